@@ -8,12 +8,8 @@ import os
 import statistics
 import sys
 
-from papilio.bench import environment, output, report
-
-# Okabe and Ito's palette: distinguishable with any colour vision, and in grey by marker.
-COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
-MARKERS = ("o", "s", "^", "D", "v", "P")
-GREY = "#666666"
+from papilio.bench import fault_plots, output, report
+from papilio.bench.plot_style import COLOURS, GREY, MARKERS, finish, size_label
 
 
 class Missing(Exception):
@@ -45,13 +41,6 @@ def load_pyplot():
     return pyplot
 
 
-def size_label(size: int) -> str:
-    for unit, name in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
-        if size >= unit:
-            return f"{size / unit:g} {name}"
-    return f"{size} B"
-
-
 def _series(content: dict, backend: str, *keys: str) -> list:
     """[(size, value of each key)], the median over cycles; sizes without a value are left out."""
     by_size: dict = {}
@@ -66,29 +55,6 @@ def _series(content: dict, backend: str, *keys: str) -> list:
     ]
 
 
-def _caption(content: dict) -> str:
-    host, git, config = content["host"][0], content["git"], content["config"]
-    dirty = " + changes" if git["dirty"] else ""
-    row = content["results"][0]
-    what = row["collective"] + ("" if row["op"] == "none" else f" {row['op']}")
-    calls = sorted({r["iterations"] for r in content["results"]})
-    spoken = f"{calls[0]}" if len(calls) == 1 else f"{calls[0]} to {calls[-1]}"
-    mode = content["args"]["mode"]
-    combined = {"max": "slowest rank", "min": "fastest rank", "avg": "mean over ranks"}.get(
-        content["config"]["combine"], "rank 0"
-    )
-    if content["args"]["faults"] or content["args"]["stragglers"]:
-        combined += " of those that nothing was planned for"
-    return (
-        f"{what} of {row['type']}, {config['ranks']} ranks "
-        f"{environment.place(content['args'].get('link'))}\n"
-        f"{host['cpus']} CPUs, {host['cpu']}; {mode} calls, {spoken} per size and backend; "
-        f"one sample = a call, {combined}\n"
-        f"papilio {content['version']} commit {git['commit']}{dirty}, "
-        f"torch {content['libraries']['torch']}, {content['start'][:16]}Z"
-    )
-
-
 def _size_axis(axis, sizes: list) -> None:
     axis.set_xscale("log", base=2)
     step = max(1, -(-len(sizes) // 9))
@@ -100,12 +66,6 @@ def _size_axis(axis, sizes: list) -> None:
 
 def _sizes(content: dict) -> list:
     return sorted({row["size"] for row in content["results"] if row["size"] > 0})
-
-
-def finish(figure, content: dict, title: str) -> None:
-    figure.suptitle(title, x=0.02, ha="left", fontsize=13, fontweight="bold")
-    figure.text(0.02, 0.012, _caption(content), fontsize=7.5, color=GREY, va="bottom")
-    figure.tight_layout(rect=(0, 0.08, 1, 1))
 
 
 def _bandwidth(pyplot, content: dict):
@@ -247,8 +207,6 @@ def draw(content: dict, folder: str) -> list:
     """Draws what the document has data for; returns the names of the files in ``folder``."""
     wanted: dict = {}
     if content["results"] and "faulted" in content["results"][0]:
-        from papilio.bench import fault_plots
-
         wanted |= {"timeline": fault_plots.timeline, "tail": fault_plots.tail}
     if len({row["size"] for row in content["results"] if row["size"] > 0}) >= 2:
         wanted |= {"busbw": _bandwidth, "latency": _latency}

@@ -1,0 +1,46 @@
+"""What all plots have in common: colours, labels, title and caption."""
+
+from typing import Any
+
+from papilio.bench import environment
+
+# Okabe and Ito's palette: distinguishable with any colour vision, and in grey by marker.
+COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
+MARKERS = ("o", "s", "^", "D", "v", "P")
+GREY = "#666666"
+
+
+def size_label(size: int) -> str:
+    for unit, name in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
+        if size >= unit:
+            return f"{size / unit:g} {name}"
+    return f"{size} B"
+
+
+def _caption(content: dict) -> str:
+    host, git, config = content["host"][0], content["git"], content["config"]
+    dirty = " + changes" if git["dirty"] else ""
+    row = content["results"][0]
+    what = row["collective"] + ("" if row["op"] == "none" else f" {row['op']}")
+    calls = sorted({r["iterations"] for r in content["results"]})
+    spoken = f"{calls[0]}" if len(calls) == 1 else f"{calls[0]} to {calls[-1]}"
+    mode = content["args"]["mode"]
+    combined = {"max": "slowest rank", "min": "fastest rank", "avg": "mean over ranks"}.get(
+        content["config"]["combine"], "rank 0"
+    )
+    if content["args"]["faults"] or content["args"]["stragglers"]:
+        combined += " of those that nothing was planned for"
+    return (
+        f"{what} of {row['type']}, {config['ranks']} ranks "
+        f"{environment.place(content['args'].get('link'))}\n"
+        f"{host['cpus']} CPUs, {host['cpu']}; {mode} calls, {spoken} per size and backend; "
+        f"one sample = a call, {combined}\n"
+        f"papilio {content['version']} commit {git['commit']}{dirty}, "
+        f"torch {content['libraries']['torch']}, {content['start'][:16]}Z"
+    )
+
+
+def finish(figure: Any, content: dict, title: str) -> None:
+    figure.suptitle(title, x=0.02, ha="left", fontsize=13, fontweight="bold")
+    figure.text(0.02, 0.012, _caption(content), fontsize=7.5, color=GREY, va="bottom")
+    figure.tight_layout(rect=(0, 0.08, 1, 1))
