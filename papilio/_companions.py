@@ -22,7 +22,7 @@ def innermost(optimizer: Any) -> Any:
     return optimizer
 
 
-def _held(thing: object, depth: int = _DEPTH) -> Iterator[object]:
+def _within(thing: object, depth: int = _DEPTH) -> Iterator[object]:
     """The objects of ``thing``, itself among them, that may be schedulers or scalers."""
     if isinstance(thing, torch.optim.Optimizer | torch.nn.Module | torch.Tensor) or depth == 0:
         return
@@ -33,7 +33,7 @@ def _held(thing: object, depth: int = _DEPTH) -> Iterator[object]:
         inside = (thing if isinstance(thing, dict) else getattr(thing, "__dict__", {})).values()
     for item in list(inside):
         if hasattr(item, "__dict__") or isinstance(item, list | tuple | dict):
-            yield from _held(item, depth - 1)
+            yield from _within(item, depth - 1)
 
 
 def _works_on(candidate: Any, optimizers: list) -> bool:
@@ -44,7 +44,7 @@ def _works_on(candidate: Any, optimizers: list) -> bool:
 
 def forgotten(optimizers: list, given: Iterable) -> list:
     """Schedulers of these (innermost) optimizers, and scalers, that ``given`` does not hold."""
-    known = {id(part) for thing in given for part in _held(thing)}
+    known = {id(part) for thing in given for part in _within(thing)}
     kinds = (LRScheduler, torch.amp.GradScaler)
     # By type(): isinstance() would ask proxies for the class of what they stand for.
     found = [
@@ -55,5 +55,5 @@ def forgotten(optimizers: list, given: Iterable) -> list:
         and _works_on(thing, optimizers)
     ]
     # A chain of schedulers has those that it is made of in its own state.
-    inner = {id(part) for thing in found for part in list(_held(thing))[1:]}
+    inner = {id(part) for thing in found for part in list(_within(thing))[1:]}
     return [thing for thing in found if id(thing) not in inner]

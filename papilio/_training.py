@@ -187,13 +187,13 @@ class Attachment:
         self._donors = [donor for donor in self._donors if donor.thread.is_alive()]
         mine = _LACKS if joining else self._replica().digest()
         digests = self._compare(mine)
-        held = {r: d for r, d in enumerate(digests) if d not in (_NOBODY, _LACKS)}
-        if not held:
+        states = {r: d for r, d in enumerate(digests) if d not in (_NOBODY, _LACKS)}
+        if not states:
             raise PeerFailed("papilio: no member of the new view holds a state")
-        counts = collections.Counter(held.values())
+        counts = collections.Counter(states.values())
         # Most have it; among equals, what the lowest rank has.
-        common = max(counts, key=lambda d: (counts[d], -min(r for r in held if held[r] == d)))
-        donors = sorted(r for r, d in held.items() if d == common)[:MOST_DONORS]
+        common = max(counts, key=lambda d: (counts[d], -min(r for r in states if states[r] == d)))
+        donors = sorted(r for r, d in states.items() if d == common)[:MOST_DONORS]
         receivers = [r for r, d in enumerate(digests) if d not in (_NOBODY, common)]
         if rank in receivers:
             if not joining:

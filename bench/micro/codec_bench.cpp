@@ -1,109 +1,99 @@
-// What every message costs beside the payload itself: checksum, header, layout.
+// The codecs beside memcpy of a chunk, in the same run. bytes/s counts tensor bytes read or written
+// plus encoded ones, so it can be read beside memcpy's; items/s counts elements.
 #include <benchmark/benchmark.h>
 
 #include <cstring>
+#include <random>
 #include <vector>
 
-#include "core/checksum.hpp"
-#include "core/layout.hpp"
-#include "core/wire.hpp"
+#include "engine/codec.hpp"
 
 namespace papilio {
 namespace {
 
-using Buffer = std::vector<std::byte>;
+constexpr std::uint64_t kNumel = 64 << 10;  // a chunk of 256 KiB as float32
 
-template <class Fn>
-void overBytes(benchmark::State& state, Fn fn) {
-  const Buffer from(static_cast<std::size_t>(state.range(0)), std::byte{0x5A});
-  Buffer to(from.size());
+std::vector<std::byte> gradient(unsigned seed) {
+  std::vector<std::byte> out(kNumel * sizeof(float));
+  std::mt19937 random(seed);
+  std::normal_distribution<float> normal;
+  for (std::uint64_t i = 0; i < kNumel; ++i) {
+    const float value = normal(random);
+    std::memcpy(&out[i * sizeof value], &value, sizeof value);
+  }
+  return out;
+}
+
+std::vector<std::byte> coded(Codec codec, const std::vector<std::byte>& in) {
+  std::vector<std::byte> out(payloadBytes(codec, sizeof(float), kNumel));
+  engine::encode(codec, DType::float32, in.data(), kNumel, out.data());
+  return out;
+}
+
+void count(benchmark::State& state, std::size_t bytes) {
+  state.SetBytesProcessed(state.iterations() * static_cast<std::int64_t>(bytes));
+  state.SetItemsProcessed(state.iterations() * static_cast<std::int64_t>(kNumel));
+}
+
+void memcpyChunk(benchmark::State& state) {
+  const auto from = gradient(1);
+  auto to = from;
   for (auto _ : state) {
-    benchmark::DoNotOptimize(fn(to, from));
+    std::memcpy(to.data(), from.data(), from.size());
     benchmark::ClobberMemory();
   }
-  state.SetBytesProcessed(state.iterations() * state.range(0));
+  count(state, 2 * from.size());
 }
+BENCHMARK(memcpyChunk);
 
-void sum(benchmark::State& state) {
-  overBytes(state, [](Buffer&, const Buffer& from) { return checksum(from); });
-}
-void sumPortable(benchmark::State& state) {
-  overBytes(state, [](Buffer&, const Buffer& from) { return checksumPortable(from); });
-}
-void copyWithSum(benchmark::State& state) {
-  overBytes(state,
-            [](Buffer& to, const Buffer& from) { return copyWithChecksum(to.data(), from); });
-}
-void copyAlone(benchmark::State& state) {
-  overBytes(state, [](Buffer& to, const Buffer& from) {
-    return std::memcpy(to.data(), from.data(), from.size());
-  });
-}
-BENCHMARK(sum)->Name("checksum")->Arg(60)->Arg(4 << 10)->Arg(256 << 10)->Arg(16 << 20);
-BENCHMARK(sumPortable)->Name("checksumPortable")->Arg(256 << 10);
-BENCHMARK(copyWithSum)->Name("copyWithChecksum")->Arg(4 << 10)->Arg(256 << 10)->Arg(16 << 20);
-BENCHMARK(copyAlone)->Name("copyAlone")->Arg(4 << 10)->Arg(256 << 10)->Arg(16 << 20);
-
-DataHeader sample(MessageType type) {
-  DataHeader header;
-  header.type = type;
-  header.group = GroupId{77};
-  header.incarnation = Incarnation{3};
-  header.view = ViewNumber{1};
-  header.src = Rank{2};
-  header.seq = Seq{118};
-  header.shape.numel = 1 << 24;
-  header.schema = schemaOf(header.shape, header.group, header.view);
-  header.chunk = ChunkIndex{5};
-  header.payload_bytes = 256 << 10;
-  if (type == MessageType::result) {
-    header.contributors = ContributorSet::firstN(4);
-    header.weight_sum = 4;
-  }
-  return header;
-}
-
-void encodeHeader(benchmark::State& state, MessageType type) {
-  const DataHeader header = sample(type);
-  EncodedHeader out;
+void encodeChunk(benchmark::State& state, Codec codec) {
+  const auto from = gradient(1);
+  auto to = coded(codec, from);
   for (auto _ : state) {
-    encode(header, out);
+    engine::encode(codec, DType::float32, from.data(), kNumel, to.data());
     benchmark::ClobberMemory();
   }
-  state.SetItemsProcessed(state.iterations());
+  count(state, from.size() + to.size());
 }
-void parseHeader(benchmark::State& state, MessageType type) {
-  EncodedHeader encoded;
-  encode(sample(type), encoded);
-  DataHeader out;
+void decodeChunk(benchmark::State& state, Codec codec) {
+  auto to = gradient(1);
+  const auto from = coded(codec, to);
   for (auto _ : state) {
-    const ParseError error = parse(encoded.view(), out);
-    if (error != ParseError::none) state.SkipWithError(name(error));
+    engine::decode(codec, DType::float32, from.data(), kNumel, to.data());
     benchmark::ClobberMemory();
   }
-  state.SetItemsProcessed(state.iterations());
+  count(state, from.size() + to.size());
 }
-BENCHMARK_CAPTURE(encodeHeader, contribution, MessageType::contribution);
-BENCHMARK_CAPTURE(encodeHeader, result, MessageType::result);
-BENCHMARK_CAPTURE(parseHeader, contribution, MessageType::contribution);
-BENCHMARK_CAPTURE(parseHeader, result, MessageType::result);
-
-// A layout and a walk over all its chunks.
-void layoutWalk(benchmark::State& state) {
-  std::uint64_t seq = 0;
-  std::uint32_t chunks = 0;
+// A reducer's work on one chunk: its own elements, the encoded ones of the others, one result.
+void reduceChunk(benchmark::State& state, Codec codec) {
+  const auto members = static_cast<std::size_t>(state.range(0));
+  const auto own = gradient(0);
+  std::vector<std::vector<std::byte>> others;
+  std::vector<engine::CodedInput> inputs{{own.data(), 1.0F, false}};
+  for (unsigned k = 1; k < members; ++k) others.push_back(coded(codec, gradient(k)));
+  for (const auto& other : others) inputs.push_back({other.data(), 1.0F, true});
+  auto out = coded(codec, own);
   for (auto _ : state) {
-    const Layout layout(static_cast<std::uint64_t>(state.range(0)), 4, 8, Seq{++seq});
-    chunks = layout.chunkCount();
-    for (std::uint32_t c = 0; c < chunks; ++c) {
-      benchmark::DoNotOptimize(layout.range(ChunkIndex{c}));
-      benchmark::DoNotOptimize(layout.owner(ChunkIndex{c}));
-    }
+    bool bad = false;
+    engine::reduceCoded(codec, DType::float32, inputs, kNumel, 1.0 / static_cast<double>(members),
+                        out.data(), &bad);
+    benchmark::DoNotOptimize(bad);
+    benchmark::ClobberMemory();
   }
-  state.counters["chunks"] = chunks;
-  state.SetItemsProcessed(state.iterations() * chunks);
+  count(state, own.size() + members * out.size());
 }
-BENCHMARK(layoutWalk)->ArgName("numel")->Arg(256)->Arg(1 << 20)->Arg(1 << 24);
+
+#define PAPILIO_PER_CODEC(Name)               \
+  BENCHMARK_CAPTURE(Name, raw, Codec::raw);   \
+  BENCHMARK_CAPTURE(Name, bf16, Codec::bf16); \
+  BENCHMARK_CAPTURE(Name, fp16, Codec::fp16); \
+  BENCHMARK_CAPTURE(Name, int8, Codec::int8)
+PAPILIO_PER_CODEC(encodeChunk);
+PAPILIO_PER_CODEC(decodeChunk);
+BENCHMARK_CAPTURE(reduceChunk, raw, Codec::raw)->ArgName("members")->Arg(4);
+BENCHMARK_CAPTURE(reduceChunk, bf16, Codec::bf16)->ArgName("members")->Arg(4);
+BENCHMARK_CAPTURE(reduceChunk, fp16, Codec::fp16)->ArgName("members")->Arg(4);
+BENCHMARK_CAPTURE(reduceChunk, int8, Codec::int8)->ArgName("members")->Arg(4);
 
 }  // namespace
 }  // namespace papilio

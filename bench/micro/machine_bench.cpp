@@ -30,11 +30,11 @@ class Mesh {
       config.me = Rank{r};
       config.size = n;
       machines_.push_back(roster::machineFor(config));
-      machines_.back()->begins(now_, {});
+      machines_.back()->begin(now_, {});
     }
     for (std::uint32_t r = 0; r < n; ++r) {
       for (std::uint32_t peer = 0; peer < n; ++peer) {
-        if (peer != r) machines_[r]->peerUp(now_, Rank{peer}, Incarnation{peer + 1});
+        if (peer != r) machines_[r]->onPeerUp(now_, Rank{peer}, Incarnation{peer + 1});
       }
     }
     settle();
@@ -85,7 +85,7 @@ class Mesh {
     ++messages_;
     if (message.control) return to.control(now_, message.from, *message.control);
     if (to.judge(now_, message.from, message.header) != Admission::drop) {
-      to.accepted(now_, message.from, message.header, true);
+      to.onAccepted(now_, message.from, message.header, true);
     }
   }
 
@@ -109,7 +109,7 @@ class Mesh {
     send(me, e.to, header);
   }
   void perform(Rank me, const effect::Reduce& e) {
-    machines_[me.value]->reduced(now_, e.seq, e.schema, e.chunk, e.contributors);
+    machines_[me.value]->onReduced(now_, e.seq, e.schema, e.chunk, e.contributors);
   }
   void perform(Rank me, effect::SendControl& e) {
     queue_.push_back({me, e.to, {}, std::make_unique<ControlBody>(std::move(e.body))});

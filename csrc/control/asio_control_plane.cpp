@@ -41,10 +41,10 @@ void setKeepalive(int fd, bool same_host) {
 }  // namespace
 
 AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& observer,
-                                   engine::Wheel& wheel)
+                                   engine::DriveLock& drive_lock)
     : config_(std::move(config)),
       observer_(observer),
-      wheel_(wheel),
+      drive_lock_(drive_lock),
       work_(asio::make_work_guard(io_)),
       acceptor_(io_),
       accept_retry_(io_) {
@@ -111,8 +111,8 @@ AsioControlPlane::~AsioControlPlane() {
 std::string AsioControlPlane::localRecord() const { return formatRecord(own_); }
 
 void AsioControlPlane::accept() {
-  acceptor_.async_accept(wheel_.guarding([this](std::error_code error,
-                                                asio::ip::tcp::socket socket) {
+  acceptor_.async_accept(drive_lock_.guarding([this](std::error_code error,
+                                                     asio::ip::tcp::socket socket) {
     if (closing_) return;
     if (error) {  // out of descriptors: try again later instead of spinning
       if (!accept_failing_) {
@@ -121,15 +121,15 @@ void AsioControlPlane::accept() {
       }
       accept_failing_ = true;
       accept_retry_.expires_after(std::chrono::milliseconds(100));
-      accept_retry_.async_wait(wheel_.guarding([this](std::error_code waited) {
+      accept_retry_.async_wait(drive_lock_.guarding([this](std::error_code waited) {
         if (!waited) accept();
       }));
       return;
     }
     accept_failing_ = false;
     if (makeRoom()) {
-      begin(std::make_shared<Connection>(std::move(socket), wheel_), Role::listener, std::nullopt,
-            0);
+      begin(std::make_shared<Connection>(std::move(socket), drive_lock_), Role::listener,
+            std::nullopt, 0);
     } else {
       ++counters_.rejected_garbage;
     }
@@ -212,7 +212,7 @@ void AsioControlPlane::onPeerEnd(Peer& peer, std::error_code error, bool broken_
   if (!peer.pidfd) return closed ? down(peer, cause, detail) : knock(peer, detail);
   // The process's end follows within moments if that is the reason, and says more.
   peer.retry.expires_after(kPidfdGrace);
-  peer.retry.async_wait(wheel_.guarding([this, &peer, cause, detail](std::error_code waited) {
+  peer.retry.async_wait(drive_lock_.guarding([this, &peer, cause, detail](std::error_code waited) {
     if (!waited) down(peer, cause, detail);
   }));
 }
@@ -229,13 +229,13 @@ void AsioControlPlane::watchProcess(Peer& peer) {
     return;
   }
   auto exited = [this, id = peer.id](std::error_code error) {
-    if (!error) ended(id, "exit seen by pidfd");
+    if (!error) onEnded(id, "exit seen by pidfd");
   };
   peer.pidfd->async_wait(asio::posix::stream_descriptor::wait_read,
-                         wheel_.guarding(std::move(exited)));
+                         drive_lock_.guarding(std::move(exited)));
 }
 
-void AsioControlPlane::ended(PeerId id, const std::string& how) {
+void AsioControlPlane::onEnded(PeerId id, const std::string& how) {
   const auto it = peers_.find(id);
   if (it == peers_.end() || it->second.state != Peer::State::up) return;
   // What it said last counts before its end.
@@ -348,20 +348,20 @@ void AsioControlPlane::wait(Duration max) {
     watched_->async_wait(
         asio::posix::stream_descriptor::wait_read,
         asio::bind_allocator(watch_room_.allocator(),
-                             wheel_.guarding([this](std::error_code) { watching_ = false; })));
+                             drive_lock_.guarding([this](std::error_code) { watching_ = false; })));
   }
   sleep(max);
 }
 
-// Whoever takes the wheel meanwhile may use everything here: handlers take it before they run.
+// Whoever takes the drive lock meanwhile may use everything here: handlers take it before they run.
 void AsioControlPlane::sleep(Duration max) {
   struct Aside {
-    explicit Aside(engine::Wheel& wheel) : held(wheel) { held.unlock(); }
-    ~Aside() { held.lock(); }
-    engine::Wheel& held;
+    explicit Aside(engine::DriveLock& drive_lock) : lock(drive_lock) { lock.unlock(); }
+    ~Aside() { lock.lock(); }
+    engine::DriveLock& lock;
   };
   {
-    const Aside aside(wheel_);
+    const Aside aside(drive_lock_);
     io_.run_one_for(max);
   }
   runReady();
@@ -383,9 +383,9 @@ void AsioControlPlane::wake() {
 
 std::unique_ptr<engine::ControlPlane> makeControlPlane(Config config,
                                                        engine::ControlObserver& observer,
-                                                       engine::Wheel& wheel) {
+                                                       engine::DriveLock& drive_lock) {
   try {
-    return std::make_unique<AsioControlPlane>(std::move(config), observer, wheel);
+    return std::make_unique<AsioControlPlane>(std::move(config), observer, drive_lock);
   } catch (const std::system_error& error) {
     throw std::runtime_error(std::string("papilio can not open its control connections: ") +
                              error.what() +

@@ -26,13 +26,13 @@ using engine::PeerId;
 
 class AsioControlPlane final : public engine::ControlPlane {
  public:
-  AsioControlPlane(Config config, engine::ControlObserver& observer, engine::Wheel& wheel);
+  AsioControlPlane(Config config, engine::ControlObserver& observer, engine::DriveLock& drive_lock);
   ~AsioControlPlane() override;
 
   std::string localRecord() const override;
   void connect(PeerId peer, const std::string& record, Duration limit) override;
   bool send(PeerId peer, std::span<const std::byte> frame) override;
-  void ended(PeerId peer, const std::string& how) override;
+  void onEnded(PeerId peer, const std::string& how) override;
   void ping(PeerId peer, const engine::LaneNote& note) override;
   void shutdown(std::uint32_t limit_ms) override;
   void watch(int fd) override;
@@ -99,8 +99,8 @@ class AsioControlPlane final : public engine::ControlPlane {
   // dialing.cpp
   void dial(Peer& peer);
   void dialIn(Peer& peer, Duration pause);
-  void answered(Peer& peer, const std::shared_ptr<Connection::Socket>& call, std::size_t way,
-                std::error_code error);
+  void onAnswered(Peer& peer, const std::shared_ptr<Connection::Socket>& call, std::size_t way,
+                  std::error_code error);
   void ledNowhere(Peer& peer, std::size_t way, const std::string& why);
   void expectAnswer(Peer& peer);
   void unreachable(Peer& peer);
@@ -136,7 +136,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   Config config_;
   Record own_;  // what others are told
   engine::ControlObserver& observer_;
-  engine::Wheel& wheel_;
+  engine::DriveLock& drive_lock_;
   engine::ControlCounters counters_;
   HandlerRoom watch_room_;  // before io_, which may end with handlers in them
   HandlerRoom wake_room_;

@@ -6,8 +6,8 @@
 
 namespace papilio::control {
 
-Connection::Connection(Socket socket, engine::Wheel& wheel)
-    : socket_(std::move(socket)), wheel_(wheel) {
+Connection::Connection(Socket socket, engine::DriveLock& drive_lock)
+    : socket_(std::move(socket)), drive_lock_(drive_lock) {
   engine::makeOwnSocket(socket_.native_handle());
   std::error_code ignored;
   socket_.set_option(asio::ip::tcp::no_delay(true), ignored);
@@ -26,11 +26,11 @@ void Connection::handOver(FrameFn on_frame, EndFn on_end) {
 }
 
 void Connection::read() {
-  if (reading_ || held_ || !open_) return;
+  if (reading_ || paused_ || !open_) return;
   reading_ = true;
   socket_.async_read_some(
       asio::buffer(chunk_),
-      wheel_.guarding([self = shared_from_this()](std::error_code error, std::size_t size) {
+      drive_lock_.guarding([self = shared_from_this()](std::error_code error, std::size_t size) {
         self->reading_ = false;
         if (!self->open_) return;
         if (error) {
@@ -44,7 +44,7 @@ void Connection::read() {
 }
 
 void Connection::resume() {
-  held_ = false;
+  paused_ = false;
   consume();
   read();
 }
@@ -53,7 +53,7 @@ void Connection::consume() {
   if (consuming_) return;  // drain() out of a frame handler
   consuming_ = true;
   std::size_t at = 0;
-  while (open_ && !held_ && input_.size() - at >= kPrefix) {
+  while (open_ && !paused_ && input_.size() - at >= kPrefix) {
     std::uint32_t length;
     std::memcpy(&length, input_.data() + at, sizeof length);
     const auto kind = static_cast<std::uint8_t>(input_[at + 4]);
@@ -100,7 +100,7 @@ void Connection::write() {
   outgoing_.swap(queue_);
   asio::async_write(
       socket_, asio::buffer(outgoing_),
-      wheel_.guarding([self = shared_from_this()](std::error_code error, std::size_t) {
+      drive_lock_.guarding([self = shared_from_this()](std::error_code error, std::size_t) {
         self->writing_ = false;
         // A failed write is not the end yet: frames that came before may still be
         // unread; the read side reports.

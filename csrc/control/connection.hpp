@@ -1,5 +1,5 @@
 // One framed TCP connection. Reads whole frames, queues writes within a limit, reports its end
-// once. Everything happens with the wheel in hand.
+// once. Everything happens with the drive lock in hand.
 #pragma once
 
 #include <asio.hpp>
@@ -25,7 +25,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   // `broken_rules`: the peer sent something that no frame can be.
   using EndFn = std::function<void(std::error_code error, bool broken_rules)>;
 
-  Connection(Socket socket, engine::Wheel& wheel);
+  Connection(Socket socket, engine::DriveLock& drive_lock);
 
   // Starts reading. Neither function runs after close().
   void start(FrameFn on_frame, EndFn on_end);
@@ -37,7 +37,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   void limitFrames(std::size_t bytes) { max_frame_ = bytes; }
   // No frame is handed out, and nothing is read, until resume(): what the other side sends
   // meanwhile waits in the kernel, which bounds it.
-  void hold() { held_ = true; }
+  void pause() { paused_ = true; }
   void resume();
   // Handles what has already arrived, without waiting.
   void drain();
@@ -56,7 +56,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   void end(std::error_code error, bool broken_rules);
 
   Socket socket_;
-  engine::Wheel& wheel_;
+  engine::DriveLock& drive_lock_;
   FrameFn on_frame_;
   EndFn on_end_;
   std::size_t max_frame_ = 64 * 1024;
@@ -68,7 +68,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   bool open_ = true;
   bool consuming_ = false;
   bool reading_ = false;
-  bool held_ = false;
+  bool paused_ = false;
 };
 
 }  // namespace papilio::control

@@ -30,10 +30,10 @@ struct Config {
 };
 
 // Throws std::runtime_error when the address can not be listened on. All calls are made with the
-// wheel in hand.
+// drive_lock in hand.
 std::unique_ptr<engine::ControlPlane> makeControlPlane(Config config,
                                                        engine::ControlObserver& observer,
-                                                       engine::Wheel& wheel);
+                                                       engine::DriveLock& drive_lock);
 
 // Equal for processes that share a kernel and a pid namespace: there pidfd works.
 std::string hostIdentity();

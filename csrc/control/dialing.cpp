@@ -23,13 +23,13 @@ void AsioControlPlane::connect(PeerId id, const std::string& record, Duration li
   peer.ways = waysTo(parsed, own_.network);
   peer.outcomes.assign(peer.ways.size(), "no answer");
   peer.limit.expires_after(limit);
-  peer.limit.async_wait(wheel_.guarding([this, &peer](std::error_code error) {
+  peer.limit.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
     if (!error) unreachable(peer);
   }));
   expectAnswer(peer);
   if (parked(peer.process) != nullptr) {
     // Not inside this call: the observer does not expect its peer before connect() has returned.
-    asio::post(io_, wheel_.guarding([this, &peer] { takeParked(peer); }));
+    asio::post(io_, drive_lock_.guarding([this, &peer] { takeParked(peer); }));
     return;
   }
   // One side calls, so that there is one connection; the other one does where no way leads here.
@@ -57,26 +57,26 @@ void AsioControlPlane::dial(Peer& peer) {
   call->open(peer.ways[way].protocol(), unopened);
   if (!unopened) engine::makeOwnSocket(call->native_handle());
   call->async_connect(peer.ways[way],
-                      wheel_.guarding([this, &peer, call, way](std::error_code error) {
-                        answered(peer, call, way, error);
+                      drive_lock_.guarding([this, &peer, call, way](std::error_code error) {
+                        onAnswered(peer, call, way, error);
                       }));
   dialIn(peer, peer.next < peer.ways.size() ? kNextWay : kRingTime);
 }
 
 void AsioControlPlane::dialIn(Peer& peer, Duration pause) {
   peer.retry.expires_after(pause);
-  peer.retry.async_wait(wheel_.guarding([this, &peer](std::error_code error) {
+  peer.retry.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
     if (!error && handshakeWith(peer) == nullptr) dial(peer);
   }));
 }
 
-void AsioControlPlane::answered(Peer& peer, const std::shared_ptr<Connection::Socket>& call,
-                                std::size_t way, std::error_code error) {
+void AsioControlPlane::onAnswered(Peer& peer, const std::shared_ptr<Connection::Socket>& call,
+                                  std::size_t way, std::error_code error) {
   if (closing_ || std::erase(peer.calls, call) == 0) return;  // another way was faster
   if (error) return ledNowhere(peer, way, error.message());
   hangUp(peer);
   peer.retry.cancel();
-  begin(std::make_shared<Connection>(std::move(*call), wheel_), Role::dialer, peer.id, way);
+  begin(std::make_shared<Connection>(std::move(*call), drive_lock_), Role::dialer, peer.id, way);
 }
 
 void AsioControlPlane::ledNowhere(Peer& peer, std::size_t way, const std::string& why) {
@@ -90,7 +90,7 @@ void AsioControlPlane::ledNowhere(Peer& peer, std::size_t way, const std::string
 
 void AsioControlPlane::expectAnswer(Peer& peer) {
   peer.reach.expires_after(config_.reach_time);
-  peer.reach.async_wait(wheel_.guarding([this, &peer](std::error_code error) {
+  peer.reach.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
     if (error || peer.reach.expiry() > std::chrono::steady_clock::now()) return;
     if (handshakeWith(peer) != nullptr) return expectAnswer(peer);
     unreachable(peer);
@@ -129,7 +129,7 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
     down(peer, cause, why + found);
   };
   peer.retry.expires_after(kKnockTime);
-  peer.retry.async_wait(wheel_.guarding([tell](std::error_code error) {
+  peer.retry.async_wait(drive_lock_.guarding([tell](std::error_code error) {
     if (!error) tell(DownCause::connection_reset, "; it does not answer a call");
   }));
   std::error_code unopened;
@@ -144,9 +144,9 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
   const auto greeted = [this, tell, ended, heard, call, greeting](std::error_code error) {
     if (error == asio::error::connection_refused) return ended();
     if (error) return tell(DownCause::connection_reset, "; a call fails: " + error.message());
-    call->async_read_some(asio::buffer(greeting.get(), 1), wheel_.guarding(heard));
+    call->async_read_some(asio::buffer(greeting.get(), 1), drive_lock_.guarding(heard));
   };
-  call->async_connect(*door, wheel_.guarding(greeted));
+  call->async_connect(*door, drive_lock_.guarding(greeted));
 }
 
 // Where a peer that is up was reached, or can be: it called from a port that nobody listens on.

@@ -32,15 +32,16 @@ void AsioControlPlane::begin(ConnectionPtr connection, Role role, std::optional<
 
 void AsioControlPlane::expireAt(Pending& pending, Duration limit, const char* why) {
   pending.timer.expires_after(limit);
-  pending.timer.async_wait(wheel_.guarding([this, id = pending.id, why](std::error_code error) {
-    Pending* found = find(id);
-    if (error || found == nullptr) return;
-    // Set anew after this handler was queued?
-    if (found->timer.expiry() > std::chrono::steady_clock::now()) return;
-    // A system that takes calls for a process that does not answer: it may be stopped.
-    if (found->dialed) expectAnswer(peers_.at(*found->dialed));
-    reject(*found, counters_.rejected_timeout, why);
-  }));
+  pending.timer.async_wait(
+      drive_lock_.guarding([this, id = pending.id, why](std::error_code error) {
+        Pending* found = find(id);
+        if (error || found == nullptr) return;
+        // Set anew after this handler was queued?
+        if (found->timer.expiry() > std::chrono::steady_clock::now()) return;
+        // A system that takes calls for a process that does not answer: it may be stopped.
+        if (found->dialed) expectAnswer(peers_.at(*found->dialed));
+        reject(*found, counters_.rejected_timeout, why);
+      }));
 }
 
 AsioControlPlane::Pending* AsioControlPlane::find(PendingId id) {
@@ -148,7 +149,7 @@ void AsioControlPlane::park(Pending& pending) {
     return;
   }
   pending.authenticated = true;
-  pending.connection->hold();
+  pending.connection->pause();
   expireAt(pending, config_.parking_time, "no group here wants it");
 }
 

@@ -1,6 +1,6 @@
 #include "core/control_message.hpp"
 
-#include "core/shape_codec.hpp"
+#include "core/shape_wire.hpp"
 
 namespace papilio {
 namespace {

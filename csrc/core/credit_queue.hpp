@@ -59,7 +59,7 @@ class CreditQueue {
   }
   void drop() { queue_.pop_front(); }
   // The chunk is settled: its credit is free again.
-  void answered(Seq seq, ChunkIndex chunk) { unanswered_.erase({seq, chunk}); }
+  void onAnswered(Seq seq, ChunkIndex chunk) { unanswered_.erase({seq, chunk}); }
   // Forgets what is queued of the round, and frees its credits.
   void forget(Seq seq) {
     std::erase_if(queue_, [&](const Item& item) { return item.seq == seq; });

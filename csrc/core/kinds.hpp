@@ -14,4 +14,9 @@ inline bool averages(const RoundShape& shape) {
   return sums(shape.kind) && linear && isFloating(shape.dtype);
 }
 
+// The result of such a one in a group of so many ranks is the mean, times this.
+inline double timesMean(const RoundShape& shape, std::uint32_t ranks) {
+  return shape.op == ReduceOp::avg ? 1.0 : static_cast<double>(ranks) * shape.premul;
+}
+
 }  // namespace papilio

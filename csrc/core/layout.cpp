@@ -7,13 +7,19 @@
 namespace papilio {
 namespace {
 
-constexpr std::uint64_t kAlignBytes = 64;  // shards and chunks start on cache lines of the tensor
-
 std::uint64_t roundUp(std::uint64_t value, std::uint64_t step) {
   return (value + step - 1) / step * step;
 }
 
+std::uint64_t alignment(std::size_t element_size) {
+  return std::max<std::uint64_t>(1, kAlignBytes / element_size);
+}
+
 }  // namespace
+
+std::uint64_t shardElements(std::uint64_t numel, std::size_t element_size, std::uint32_t members) {
+  return roundUp((numel + members - 1) / members, alignment(element_size));
+}
 
 std::uint32_t maxChunkBytes(std::uint32_t n) {
   if (n <= 16) return 256 * 1024;
@@ -37,8 +43,7 @@ Layout::Layout(std::uint64_t numel, std::size_t element_size, std::uint32_t n, S
     chunk_count_ = numel == 0 ? 0 : 1;
     return;
   }
-  const std::uint64_t align = std::max<std::uint64_t>(1, kAlignBytes / element_size);
-  cut(roundUp((numel + parts - 1) / parts, align), align, near);
+  cut(shardElements(numel, element_size, parts), alignment(element_size), near);
 }
 
 // With one chunk, a reducer that fails while it returns would leave some ranks with all of its
@@ -97,12 +102,9 @@ Succession Layout::succession(ChunkIndex chunk) const {
 
 ElementRange Layout::range(ChunkIndex chunk) const {
   if (small_) return {0, numel_};
-  const std::uint64_t shard = chunk.value / chunks_per_shard_;
-  const std::uint64_t inner = chunk.value % chunks_per_shard_;
-  const std::uint64_t shard_start = std::min(shard * shard_elems_, numel_);
-  const std::uint64_t shard_stop = std::min(shard_start + shard_elems_, numel_);
-  const std::uint64_t start = std::min(shard_start + inner * chunk_elems_, shard_stop);
-  return {start, std::min(start + chunk_elems_, shard_stop)};
+  const ElementRange shard = partOf(numel_, shard_elems_, chunk.value / chunks_per_shard_);
+  const ElementRange within = partOf(shard.size(), chunk_elems_, chunk.value % chunks_per_shard_);
+  return {shard.start + within.start, shard.start + within.stop};
 }
 
 Layout::Span Layout::shardChunks(Rank rank) const {
@@ -114,9 +116,8 @@ Layout::Span Layout::shardChunks(Rank rank) const {
     if (absent_.contains(rank)) return {0, 0};
     absent_.forEach([&](Rank gone) { part -= gone < rank ? 1 : 0; });
   }
-  const std::uint64_t start = std::min(part * shard_elems_, numel_);
-  const std::uint64_t stop = std::min(start + shard_elems_, numel_);
-  const auto count = static_cast<std::uint32_t>((stop - start + chunk_elems_ - 1) / chunk_elems_);
+  const std::uint64_t size = partOf(numel_, shard_elems_, part).size();
+  const auto count = static_cast<std::uint32_t>((size + chunk_elems_ - 1) / chunk_elems_);
   return {part * chunks_per_shard_, count};
 }
 

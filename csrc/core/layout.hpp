@@ -4,6 +4,7 @@
 // broadcast is all its root's.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <optional>
@@ -22,6 +23,18 @@ struct ElementRange {
   std::uint64_t size() const { return stop - start; }
   bool operator==(const ElementRange&) const = default;
 };
+
+// Part `index` of `total` elements that are cut after every `each`; those at the end are shorter,
+// or empty.
+inline ElementRange partOf(std::uint64_t total, std::uint64_t each, std::uint64_t index) {
+  const std::uint64_t start = std::min(index * each, total);
+  return {start, std::min(start + each, total)};
+}
+
+// Shards and chunks start on cache lines of the tensor.
+inline constexpr std::uint64_t kAlignBytes = 64;
+// Elements of a full shard, when so many members share a tensor.
+std::uint64_t shardElements(std::uint64_t numel, std::size_t element_size, std::uint32_t members);
 
 // Largest payload of one message in a group of n ranks, bytes (one message is one
 // transport segment; smaller with more peers so that memory per peer stays bounded).

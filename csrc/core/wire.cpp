@@ -5,14 +5,14 @@
 
 #include "core/bytes.hpp"
 #include "core/crc32c.hpp"
-#include "core/shape_codec.hpp"
+#include "core/shape_wire.hpp"
 
 namespace papilio {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x4c495050;  // "PPIL"
 constexpr std::uint8_t kVersion = 12;
-constexpr std::uint16_t kOfResult = kHeld | kNonFiniteDropped;
+constexpr std::uint16_t kOfResult = kPassedOn | kNonFiniteDropped;
 constexpr std::uint16_t kOfContribution = kOfHost | kListens;
 
 // The first 60 bytes as they lie on the wire; the CRC word follows, then the extension.
@@ -42,7 +42,8 @@ std::size_t extensionBytes(MessageType type, std::uint16_t flags) {
     case MessageType::contribution:
       return kShapeBytes + sizeof(Seq) + ((flags & kOfHost) != 0 ? 2 * kSetBytes : 0);
     case MessageType::result:
-      return sizeof(double) + sizeof(Seq) + kSetBytes + ((flags & kHeld) != 0 ? kShapeBytes : 0) +
+      return sizeof(double) + sizeof(Seq) + kSetBytes +
+             ((flags & kPassedOn) != 0 ? kShapeBytes : 0) +
              ((flags & kNonFiniteDropped) != 0 ? kSetBytes : 0);
     case MessageType::block:
     case MessageType::piece: return 0;
@@ -72,7 +73,7 @@ void writeExtension(const DataHeader& header, std::byte* to) {
     to += sizeof header.weight_sum;
     std::memcpy(to, &header.open.value, sizeof header.open.value);
     to += sizeof header.open.value;
-    if ((header.flags & kHeld) != 0) {
+    if ((header.flags & kPassedOn) != 0) {
       writeShapeTo(to, header.shape);
       to += kShapeBytes;
     }
@@ -102,7 +103,7 @@ bool readExtension(std::span<const std::byte> bytes, DataHeader& out) {
   } else if (out.type == MessageType::result) {
     out.weight_sum = reader.read<double>();
     out.open = Seq{reader.read<std::uint64_t>()};
-    if ((out.flags & kHeld) != 0 && !takeShape()) return false;
+    if ((out.flags & kPassedOn) != 0 && !takeShape()) return false;
     readSets({&out.contributors});
     if ((out.flags & kNonFiniteDropped) != 0) readSets({&out.nonfinite});
   }

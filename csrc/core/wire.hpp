@@ -23,7 +23,7 @@ enum class MessageType : std::uint8_t {
 };
 
 // Flags of a RESULT.
-inline constexpr std::uint16_t kHeld = 1;  // instead of data: its sender has it already
+inline constexpr std::uint16_t kPassedOn = 1;  // instead of data: its sender has it already
 inline constexpr std::uint16_t kNonFiniteDropped =
     2;  // contributions with NaN or Inf are not in it
 // Flags of a CONTRIB.
@@ -48,8 +48,8 @@ struct DataHeader {
   // Of a contribution: what its sender got from one reducer some rounds ago (fault/witness.hpp).
   std::uint16_t witness = 0;
 
-  // Extension of a contribution, and of a result with kHeld: lets its maker open the round before
-  // its own rank enters.
+  // Extension of a contribution, and of a result with kPassedOn: lets its maker open the round
+  // before its own rank enters.
   RoundShape shape;
   // Extension of a result: who is in it, and the sum of their weights. With kOfHost that of a
   // contribution: whose data it is.

@@ -36,7 +36,7 @@ void OwnBoard::describe(Reference& out) const {
 // Before the memory is written: who finds the old number read all of it before.
 void OwnBoard::endUses(std::uint64_t below) { page().valid_from = below; }
 
-void OwnBoard::partDone(Seq seq, std::uint64_t members) {
+void OwnBoard::markPartDone(Seq seq, std::uint64_t members) {
   page().done[seq.value % kRoundsOnBoard] = partWord(seq, members);
 }
 

@@ -40,7 +40,7 @@ class OwnBoard {
   // Fills in what others need to find this.
   void describe(Reference& out) const;
   void endUses(std::uint64_t below);
-  void partDone(Seq seq, std::uint64_t members);
+  void markPartDone(Seq seq, std::uint64_t members);
   void hasRead(Seq seq);
 
  private:

@@ -148,7 +148,7 @@ void Lane::release(const Use& use, std::optional<Seq> seq,
   changed_.notify_all();
 }
 
-void Lane::decided(Seq seq, const ContributorSet& contributors) {
+void Lane::onDecided(Seq seq, const ContributorSet& contributors) {
   std::lock_guard lock(mutex_);
   if (seq < latest_) return;
   latest_ = seq;
@@ -179,7 +179,7 @@ Lane::Source Lane::sourceOf(Rank rank, const Reference& row) {
     peer.memory.erase(row.handle);
     const auto text = "the memory of rank " + std::to_string(rank.value) + " (process " +
                       std::to_string(row.pid) + ") can not be read: " + error.what();
-    if (gone(row)) throw OwnerGone(text);
+    if (onGone(row)) throw OwnerGone(text);
     throw std::runtime_error(text);
   }
 }

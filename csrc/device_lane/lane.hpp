@@ -56,7 +56,7 @@ class Lane {
   // round. A round without a number was decided by nobody: nobody reads it.
   void release(const Use& use, std::optional<Seq> seq, std::vector<std::shared_ptr<Event>> after);
   // Who took part in the latest round: whom reserve() waits for.
-  void decided(Seq seq, const ContributorSet& contributors);
+  void onDecided(Seq seq, const ContributorSet& contributors);
   // Wakes up reserve(), which fails from now on.
   void leave();
 

@@ -46,7 +46,7 @@ void Round::release() {
                  {staged_, last_});
 }
 
-void Round::failed(Seq seq) {
+void Round::onFailed(Seq seq) {
   decision_.seq = seq;
   if (step_ == Step::staging || released_) return;
   try {
@@ -110,7 +110,7 @@ void Round::begin(const Decision& decision, Factor own, std::byte* out, Stream s
   own_ = own;
   out_ = out;
   stream_ = stream;
-  lane_->decided(decision.seq, decision.contributors);
+  lane_->onDecided(decision.seq, decision.contributors);
   if (decision.contributors.empty()) return restore("");
   try {
     findMembers();
@@ -202,7 +202,7 @@ Round::State Round::poll() {
         restore(kTooLate);
         return State::running;
       }
-      lane_->board().partDone(decision_.seq, members_word_);
+      lane_->board().markPartDone(decision_.seq, members_word_);
       give_up_ = Clock::now() + kPartPatience;
       step_ = Step::gathering;
       [[fallthrough]];

@@ -54,7 +54,7 @@ class Round {
 
   // It was round `seq`, and ends with an error, now or after begin(). Others may use its elements
   // all the same.
-  void failed(Seq seq);
+  void onFailed(Seq seq);
 
   // Once: begins to bring the result to `out`, which may be in host memory that the device can
   // write. `own`: the factor with which the own elements stand when there is no result. Throws

@@ -22,12 +22,12 @@ detail::Block* BlockPool::create(std::uint8_t size_class) {
   const bool in_arena = data != nullptr;
   if (!in_arena) data = static_cast<std::byte*>(std::aligned_alloc(64, bytes));
   if (data == nullptr) throw std::bad_alloc();
-  held_ += bytes;
+  resident_ += bytes;
   return new detail::Block{this, data, bytes, 0, 0, size_class, false, in_arena};
 }
 
 void BlockPool::destroy(detail::Block* block) {
-  held_ -= block->capacity;
+  resident_ -= block->capacity;
   if (block->in_arena) {
     arena_->giveBack(block->data, block->capacity);
   } else {
@@ -122,7 +122,7 @@ void BlockPool::giveBack(detail::Block* block) {
   in_use_ -= block->capacity;
   if (block->staged) staged_ -= block->capacity;
   block->staged = false;
-  if (held_ - in_use_ > kIdleLimit) {
+  if (resident_ - in_use_ > kIdleLimit) {
     return destroy(block);
   }
   free_[block->size_class].push_back(block);

@@ -105,7 +105,7 @@ class BlockPool {
   BlockRef allocate(std::uint32_t size);
 
   std::uint64_t bytesInUse() const { return in_use_; }
-  std::uint64_t bytesHeld() const { return held_; }
+  std::uint64_t bytesResident() const { return resident_; }
 
   static constexpr std::uint32_t kLargest = 256 * 1024;
 
@@ -126,7 +126,7 @@ class BlockPool {
   Arena* arena_ = nullptr;
   std::uint64_t in_use_ = 0;
   std::uint64_t staged_ = 0;
-  std::uint64_t held_ = 0;
+  std::uint64_t resident_ = 0;
   std::array<std::vector<detail::Block*>, kSizes.size()> free_;
   std::deque<detail::Borrowed*> borrowed_;  // not come home, oldest first
   std::vector<std::unique_ptr<detail::Borrowed>> free_borrowed_;

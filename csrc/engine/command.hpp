@@ -16,12 +16,12 @@ class Command {
   template <class Action>
     requires(!std::is_same_v<std::decay_t<Action>, Command>)
   Command(Action&& action) {  // NOLINT(google-explicit-constructor): as std::function
-    using Held = std::decay_t<Action>;
-    if constexpr (fits<Held>()) {
-      ::new (static_cast<void*>(room_)) Held(std::forward<Action>(action));
-      kind_ = &kInside<Held>;
+    using Stored = std::decay_t<Action>;
+    if constexpr (fits<Stored>()) {
+      ::new (static_cast<void*>(room_)) Stored(std::forward<Action>(action));
+      kind_ = &kInside<Stored>;
     } else {
-      *this = [held = std::make_unique<Held>(std::forward<Action>(action))] { (*held)(); };
+      *this = [stored = std::make_unique<Stored>(std::forward<Action>(action))] { (*stored)(); };
     }
   }
   Command(Command&& other) noexcept { take(other); }
@@ -42,22 +42,23 @@ class Command {
  private:
   static constexpr std::size_t kRoom = 256;
   struct Kind {
-    void (*run)(void* held);
+    void (*run)(void* stored);
     void (*move)(void* from, void* to);  // and destroys what it leaves
-    void (*destroy)(void* held);
+    void (*destroy)(void* stored);
   };
-  template <class Held>
+  template <class Stored>
   static constexpr bool fits() {
-    return sizeof(Held) <= kRoom && alignof(Held) <= alignof(std::max_align_t) &&
-           std::is_nothrow_move_constructible_v<Held>;
+    return sizeof(Stored) <= kRoom && alignof(Stored) <= alignof(std::max_align_t) &&
+           std::is_nothrow_move_constructible_v<Stored>;
   }
-  template <class Held>
-  static constexpr Kind kInside{[](void* held) { (*static_cast<Held*>(held))(); },
-                                [](void* from, void* to) {
-                                  ::new (to) Held(std::move(*static_cast<Held*>(from)));
-                                  std::destroy_at(static_cast<Held*>(from));
-                                },
-                                [](void* held) { std::destroy_at(static_cast<Held*>(held)); }};
+  template <class Stored>
+  static constexpr Kind kInside{
+      [](void* stored) { (*static_cast<Stored*>(stored))(); },
+      [](void* from, void* to) {
+        ::new (to) Stored(std::move(*static_cast<Stored*>(from)));
+        std::destroy_at(static_cast<Stored*>(from));
+      },
+      [](void* stored) { std::destroy_at(static_cast<Stored*>(stored)); }};
 
   void take(Command& other) {
     if (other.kind_ != nullptr) other.kind_->move(other.room_, room_);

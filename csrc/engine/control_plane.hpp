@@ -10,8 +10,8 @@
 
 #include "core/ids.hpp"
 #include "core/time.hpp"
+#include "engine/drive_lock.hpp"
 #include "engine/transport.hpp"
-#include "engine/wheel.hpp"
 
 namespace papilio::engine {
 
@@ -83,7 +83,7 @@ class ControlPlane {
   // peer must not make memory grow).
   virtual bool send(PeerId peer, std::span<const std::byte> frame) = 0;
   // The caller knows that the peer's process has ended: it goes down now. `how`: for people.
-  virtual void ended(PeerId peer, const std::string& how) = 0;
+  virtual void onEnded(PeerId peer, const std::string& how) = 0;
   // Asks for an onPong; at most one outstanding per peer, further calls are ignored.
   virtual void ping(PeerId peer, const LaneNote& note) = 0;
   // Says goodbye to everybody, flushes at most `limit_ms`, closes everything.
@@ -91,12 +91,13 @@ class ControlPlane {
 
   // Also wake when this fd is readable (the transport's). Once, before the first wait.
   virtual void watch(int fd) = 0;
-  // Handles what is ready; sleeps up to `max` if nothing is, and lets go of the wheel meanwhile.
-  // Zero: poll only. What is reported is reported with the wheel in hand.
+  // Handles what is ready; sleeps up to `max` if nothing is, and lets go of the drive lock
+  // meanwhile. Zero: poll only. What is reported is reported with the drive lock in hand.
   virtual void wait(Duration max) = 0;
   // Like wait(), but the watched fd does not end it: for a descriptor that cries wolf.
   virtual void nap(Duration max) = 0;
-  // A process of this host has ended, and wait() has not said so yet. Asked with the wheel in hand.
+  // A process of this host has ended, and wait() has not said so yet. Asked with the drive lock in
+  // hand.
   virtual bool endsUnheard() { return false; }
   // The same of one peer on any host: its process or its connection has ended.
   virtual bool endUnheard(PeerId) { return false; }

@@ -25,11 +25,12 @@ namespace papilio::engine {
 
 class DeviceWork;  // engine/device_work.hpp
 
-// How the engine gets its lanes; both factories run on the progress thread. The wheel outlives
+// How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
 // them.
 struct LaneFactory {
   std::function<std::unique_ptr<Transport>(TransportObserver&, ProcessId self)> transport;
-  std::function<std::unique_ptr<ControlPlane>(ControlObserver&, PeerHello self, Wheel&)> control;
+  std::function<std::unique_ptr<ControlPlane>(ControlObserver&, PeerHello self, DriveLock&)>
+      control;
 };
 
 enum class LogLevel : std::uint8_t { debug, info, warn, error, off };
@@ -107,7 +108,7 @@ struct Places {
 struct AllreduceRequest {
   void* data = nullptr;
   RoundShape shape;  // strict false
-  // The round begins when combined() has been called. Until then the memory is the caller's.
+  // The round begins when onCombined() has been called. Until then the memory is the caller's.
   bool combines = false;
   // `data` is a ReferenceTable with this rank's row; afterwards it has those of the contributors
   // that the report names. Of a range that is local it is untouched: the values are the caller's
@@ -238,7 +239,7 @@ class Group {
   virtual void drive(const std::function<bool()>& done, Duration limit) = 0;
   // The ranks of this host have combined their data, as `share` says, in place; or they could not,
   // and the memory is as it was. Later collectives of this rank begin after that one.
-  virtual void combined(Seq seq, fault::HostShare share) = 0;
+  virtual void onCombined(Seq seq, fault::HostShare share) = 0;
   // Ends one round or message early with this error; a round that already ended is left alone.
   virtual void cancel(Seq seq, fault::ErrorKind kind, const std::string& text) = 0;
   // Ends all rounds with `aborted` and refuses new ones (they complete with `aborted`).

@@ -51,14 +51,14 @@ void EngineCore::openLanes() {
   hello.versions = config_.versions;
   hello.data_address = transport_->localAddress();
   hello.reaches_devices = transport_->reachesDevices();
-  control_ = config_.lanes.control(*this, std::move(hello), wheel_);
+  control_ = config_.lanes.control(*this, std::move(hello), drive_lock_);
   record_ = control_->localRecord();
   control_->watch(transport_->eventFd());
 }
 
 void EngineCore::main(std::promise<void>& started) {
   pthread_setname_np(pthread_self(), "papilio-engine");
-  const std::lock_guard held(wheel_);
+  const std::lock_guard mine(drive_lock_);
   try {
     openLanes();
   } catch (...) {
@@ -72,7 +72,7 @@ void EngineCore::main(std::promise<void>& started) {
     accepting_ = true;
   }
   started.set_value();
-  guarded([this] { attend(); });
+  runGuarded([this] { attend(); });
   teardown();
 }
 
@@ -82,7 +82,7 @@ void EngineCore::attend() {
     const bool busy = step();
     // What it waits for may have been said by a control connection or a timer.
     if (driver_ == Driver::asleep) nudge_.send();
-    if (!busy || wheel_.wanted()) {
+    if (!busy || drive_lock_.wanted()) {
       sleep();
     } else if (++steps_unheard_ >= kHearEvery) {
       hear(Duration::zero());  // a system call: not in each of the few steps of a small collective
@@ -91,7 +91,7 @@ void EngineCore::attend() {
 }
 
 template <class Action>
-void EngineCore::guarded(Action action) noexcept {
+void EngineCore::runGuarded(Action action) noexcept {
   try {
     action();
   } catch (const std::exception& error) {
@@ -144,7 +144,9 @@ void EngineCore::advanceClock(ActiveTime::RealTime due) {
   clock_.advance(due);
   if (clock_.gap() == Duration::zero()) return;
   count("pauses");
-  for (auto& [id, entry] : groups_) entry.runtime->paused(clock_.gap());
+  for (auto& [id, entry] : groups_) {
+    entry.runtime->collectives().tell<&fault::Machine::onPaused>(clock_.gap());
+  }
 }
 
 bool EngineCore::post(Command command, bool urgent) {
@@ -186,7 +188,7 @@ void EngineCore::sleep() {
   Time until = std::min({nextDeadline(), next_ping_, clock_.now() + kPingEvery});
   if (driver_ == Driver::none) until = std::min(until, looksAgain());
   const Duration planned = until - clock_.now();
-  if (planned <= Duration::zero()) return wheel_.giveWay();
+  if (planned <= Duration::zero()) return drive_lock_.giveWay();
   --awake_;
   if (noCommands()) doze(planned);
   ++awake_;
@@ -195,9 +197,9 @@ void EngineCore::sleep() {
 void EngineCore::doze(Duration planned) {
   if (trace_) trace_->flush();
   const Time before = clock_.now();
-  // Whoever wants the wheel looks after the data lanes.
+  // Whoever wants the drive lock looks after the data lanes.
   const bool armed =
-      wheel_.wanted() || (driver_ == Driver::asleep ? transport_->armWaiter() : armProgress());
+      drive_lock_.wanted() || (driver_ == Driver::asleep ? transport_->armWaiter() : armProgress());
   // Usually something just arrived. A lane that refuses again and again (it is closing endpoints)
   // must not cost a whole core.
   if (!armed && ++refusals_ < kRefusalLimit) return;
@@ -316,19 +318,19 @@ void EngineCore::teardown() {
     accepting_ = false;
   }
   do {
-    guarded([this] { runCommands(); });
+    runGuarded([this] { runCommands(); });
   } while (!running_.empty() || !noCommands());
   for (auto& [id, entry] : groups_) {
-    guarded([&group = *entry.runtime] { group.abort("the engine was shut down"); });
-    guarded([&group = *entry.runtime] { group.abandon("the engine was shut down"); });
-    if (!entry.leaving) guarded([&] { sayLeave(id); });
+    runGuarded([&group = *entry.runtime] { group.abort("the engine was shut down"); });
+    runGuarded([&group = *entry.runtime] { group.abandon("the engine was shut down"); });
+    if (!entry.leaving) runGuarded([&] { sayLeave(id); });
     std::lock_guard lock(entry.shared->mutex);
     entry.shared->aborted = entry.shared->left = true;
     entry.shared->changed.notify_all();
   }
-  for (DeviceWork* device : devices_) guarded([device] { device->finish(kDeviceLimit); });
-  guarded([this] { control_->shutdown(300); });
-  guarded([this] { transport_->shutdown(1000); });
+  for (DeviceWork* device : devices_) runGuarded([device] { device->finish(kDeviceLimit); });
+  runGuarded([this] { control_->shutdown(300); });
+  runGuarded([this] { transport_->shutdown(1000); });
   for (auto& slot : slots_) slot.message.payload = {};
   groups_.clear();
   if (trace_) trace_->close();
@@ -363,7 +365,7 @@ StatsMap EngineCore::collectStats() const {
   out["rejected.duplicate_connection"] = static_cast<double>(control.rejected_duplicate);
   out["control.frames_dropped"] = static_cast<double>(control.frames_dropped);
   out["staging.bytes_in_use"] = static_cast<double>(pool_.bytesInUse());
-  out["staging.bytes_held"] = static_cast<double>(pool_.bytesHeld());
+  out["staging.bytes_held"] = static_cast<double>(pool_.bytesResident());
   double in_flight = 0;
   for (const auto& peer : peers_) in_flight += static_cast<double>(peer.in_flight_bytes);
   out["queue.bytes_in_flight"] = in_flight;

@@ -1,6 +1,6 @@
 // The one engine of a process: progress thread, lanes, peers, groups. Other threads post commands,
 // or drive it while they wait for a collective; everything below "progress thread" belongs to the
-// thread that holds the wheel.
+// thread that holds the drive lock.
 #pragma once
 
 #include <atomic>
@@ -20,13 +20,13 @@
 #include "engine/active_clock.hpp"
 #include "engine/block_pool.hpp"
 #include "engine/command.hpp"
+#include "engine/drive_lock.hpp"
 #include "engine/engine.hpp"
-#include "engine/group_runtime.hpp"
+#include "engine/group/runtime.hpp"
 #include "engine/nudge.hpp"
 #include "engine/origin.hpp"
 #include "engine/peer_link.hpp"
 #include "engine/trace_file.hpp"
-#include "engine/wheel.hpp"
 
 namespace papilio::engine {
 
@@ -60,7 +60,7 @@ class EngineCore final : public Engine,
   // not answer within kAnswerLimit.
   template <class T>
   T ask(std::function<T()> question, T otherwise) {
-    if (wheel_.held()) return question();
+    if (drive_lock_.mine()) return question();
     auto answer = std::make_shared<std::promise<T>>();
     auto future = answer->get_future();
     if (!post([answer, question = std::move(question)] { answer->set_value(question()); })) {
@@ -148,7 +148,7 @@ class EngineCore final : public Engine,
   void teardown();
   // Runs `action`; an exception is logged instead of ending the process.
   template <class Action>
-  void guarded(Action action) noexcept;
+  void runGuarded(Action action) noexcept;
 
   // engine_drive.cpp: a thread in place of the progress thread
   bool driveUntil(const std::function<bool()>& done, ActiveTime::RealTime end);
@@ -162,22 +162,22 @@ class EngineCore final : public Engine,
   void addGroup(GroupConfig config, std::shared_ptr<GroupShared> shared);
   PeerId peerFor(const std::string& record);
   void announce(GroupRuntime& group, PeerLink& peer);
-  void gotJoin(PeerLink& peer, GroupId id, const msg::Join& join);
-  void connected(const PeerLink& peer, bool up);  // for those that want to join a group
+  void onJoin(PeerLink& peer, GroupId id, const msg::Join& join);
+  void onConnection(const PeerLink& peer, bool up);  // for those that want to join a group
   void removeGroup(GroupId id);
   void openTrace(Rank rank);
 
   // engine_leave.cpp: who leaves, and who is left
   void goOnLeaving(GroupId id);
-  bool hasLeft(GroupId id);
+  bool advanceLeaving(GroupId id);
   void sayLeave(PeerLink& peer, GroupId id, bool for_next_view);
   void sayLeave(GroupId id);  // to all
-  void gotLeave(PeerLink& peer, GroupId id, const msg::Leave& leave);
+  void onLeave(PeerLink& peer, GroupId id, const msg::Leave& leave);
   void hearLeave(PeerLink& peer, GroupId id, const msg::Leave& leave);
   void hearLeaves(PeerLink& peer);
-  void leftEarly(PeerLink& peer, GroupId id, const msg::Leave& leave);
-  void released(GroupId id, PeerId by);
-  void gotBye(PeerLink& peer);
+  void onLeftEarly(PeerLink& peer, GroupId id, const msg::Leave& leave);
+  void onReleased(GroupId id, PeerId by);
+  void onBye(PeerLink& peer);
   void endInGoodOrder(PeerId id);
 
   // engine_lanes.cpp: what the lanes report, and sending
@@ -191,17 +191,17 @@ class EngineCore final : public Engine,
   void onLaneFrame(PeerId from, std::span<const std::byte> frame) override;
   void onSendDone(SendToken token, bool delivered) override;
   void onPeerError(PeerId peer, const std::string& why) override;
-  void onPeerEnded(PeerId peer) override { control_->ended(peer, "seen in its shared memory"); }
+  void onPeerEnded(PeerId peer) override { control_->onEnded(peer, "seen in its shared memory"); }
   void onPeerUp(PeerId peer, const PeerHello& hello) override;
   void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;
   void onPing(PeerId peer, const LaneNote& theirs) override;
   void onPong(PeerId peer, Duration rtt) override;
-  void laneBroke(PeerId id, const std::string& why);
+  void onLaneBroke(PeerId id, const std::string& why);
   void takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way);
   void controlMessage(PeerLink& peer, std::span<const std::byte> bytes);
   // certain: its process has ended, or it will not be heard again.
-  void lost(PeerLink& peer, fault::Reason reason, const std::string& detail, bool certain = true);
+  void onLost(PeerLink& peer, fault::Reason reason, const std::string& detail, bool certain = true);
   void pumpDirty();
   void pump(PeerLink& peer);
   std::uint64_t windowOf(const PeerLink& peer) const;
@@ -216,7 +216,7 @@ class EngineCore final : public Engine,
   BlockRef refer(std::span<const std::byte> payload) override;
   bool readsInPlace(PeerId peer) const override { return transport_->readsInPlace(peer); }
   void sendControl(PeerId to, const ControlMessage& message) override;
-  void hasWork(PeerId to) override;
+  void schedule(PeerId to) override;
   void sendFirst() override { pumpDirty(); }
   void log(LogLevel level, const std::string& line) override;
   fault::Trace* trace() override { return trace_.get(); }
@@ -245,7 +245,7 @@ class EngineCore final : public Engine,
   std::atomic<bool> has_driver_{false};
   std::atomic<bool> asks_for_ends_{false};
   Nudge nudge_;  // wakes the driver
-  Wheel wheel_;
+  DriveLock drive_lock_;
 
   // Progress thread.
   std::vector<Command> running_;  // commands taken over …
@@ -279,7 +279,7 @@ class EngineCore final : public Engine,
   bool stopped_ = false;        // the lanes are gone
   std::exception_ptr failure_;  // of a driver: the progress thread ends with it
   enum class Driver : std::uint8_t { none, awake, asleep };
-  std::atomic<Driver> driver_{Driver::none};  // one that has lost the wheel leaves without it
+  std::atomic<Driver> driver_{Driver::none};  // one that has lost the drive lock leaves without it
   ActiveTime::RealTime driver_due_;           // when it wakes at the latest, while it is asleep
   ActiveTime::RealTime progress_due_;         // the same of the progress thread
   Time progress_until_{};                     // the same in active time

@@ -10,51 +10,51 @@
 namespace papilio::engine {
 
 void EngineCore::drive(const std::function<bool()>& done, Duration limit) {
-  if (!origin_.here() || wheel_.held()) return;
+  if (!origin_.here() || drive_lock_.mine()) return;
   if (has_driver_.exchange(true)) return wakeProgress();  // for what the caller has just posted
   const auto end = ActiveTime::RealClock::now() + limit;
   ++awake_;
-  // Whoever does not let go of the wheel (a bug) keeps the engine, but not the caller.
-  bool held = wheel_.lockUntil(end);
+  // Whoever does not let go of the drive lock (a bug) keeps the engine, but not the caller.
+  bool locked = drive_lock_.lockUntil(end);
   try {
-    if (held) held = driveUntil(done, end);
+    if (locked) locked = driveUntil(done, end);
   } catch (...) {
     failure_ = std::current_exception();
   }
   --awake_;
   driver_ = Driver::none;
-  if (held && !stopped_) handBack();
-  if (held) wheel_.unlock();
-  if (!held) wakeProgress();
+  if (locked && !stopped_) handBack();
+  if (locked) drive_lock_.unlock();
+  if (!locked) wakeProgress();
   has_driver_.store(false);
 }
 
 // Processes that had ended before a strict collective are known when it begins, as they are when
 // the progress thread begins with it: it would fail because of them instead of going on over the
-// rest. The progress thread is awake by now, and says so. False: the wheel is lost.
+// rest. The progress thread is awake by now, and says so. False: the drive lock is lost.
 bool EngineCore::hearOfEnds(ActiveTime::RealTime end) {
   if (clock_.now() < ends_heard_ + kEndsFresh) return true;  // to ask is a system call
   for (int i = 0; i < kEndsLimit && !stopped_ && control_->endsUnheard(); ++i) {
-    wheel_.unlock();
+    drive_lock_.unlock();
     sched_yield();
-    if (!wheel_.lockUntil(end)) return false;
+    if (!drive_lock_.lockUntil(end)) return false;
   }
   ends_heard_ = clock_.now();
   return true;
 }
 
 // Lets the ranks that are to send have the processor, where there are more ranks than processors.
-// False: it has lost the wheel.
+// False: it has lost the drive lock.
 bool EngineCore::yieldUntil(ActiveTime::RealTime end, ActiveTime::RealTime now) {
-  wheel_.unlock();
+  drive_lock_.unlock();
   sched_yield();
-  if (!wheel_.lockUntil(end)) return false;
+  if (!drive_lock_.lockUntil(end)) return false;
   const bool alone = ActiveTime::RealClock::now() - now < kEmptyYield;
   looks_ = alone ? kLooks : 0;
   return true;
 }
 
-// False: it has lost the wheel.
+// False: it has lost the drive lock.
 bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealTime end) {
   driver_ = Driver::awake;
   if (!stopped_) advanceClock(progress_due_);  // it may have slept since
@@ -68,14 +68,14 @@ bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealT
     if (now >= end) return true;
     if (busy) {
       idle_since = kBusy;
-      if (!wheel_.giveWayUntil(end)) return false;
+      if (!drive_lock_.giveWayUntil(end)) return false;
       continue;
     }
     if (done()) return true;
     if (!std::exchange(heard, true) && !hearOfEnds(end)) return false;
     if (idle_since == kBusy) idle_since = now;
     if (now - idle_since < kSpin) {
-      if (looks_-- > 0 && !wheel_.wanted()) continue;
+      if (looks_-- > 0 && !drive_lock_.wanted()) continue;
       if (!yieldUntil(end, now)) return false;
     } else if (!dozeAsDriver(end)) {
       return false;
@@ -96,20 +96,20 @@ bool EngineCore::dozeAsDriver(ActiveTime::RealTime end) {
     refusals_ = 0;
   }
   --awake_;
-  bool held = true;
+  bool locked = true;
   if (noCommands()) {
     driver_ = Driver::asleep;
     driver_due_ = clock_.dueIn(planned);
     if (trace_) trace_->flush();
     const int fd = transport_->waiterFd();
-    wheel_.unlock();
+    drive_lock_.unlock();
     nudge_.await(fd, planned);
-    held = wheel_.lockUntil(std::max(end, driver_due_ + kNap));
+    locked = drive_lock_.lockUntil(std::max(end, driver_due_ + kNap));
     driver_ = Driver::awake;
-    if (held && !stopped_) advanceClock(std::min(driver_due_, progress_due_));
+    if (locked && !stopped_) advanceClock(std::min(driver_due_, progress_due_));
   }
   ++awake_;
-  return held;
+  return locked;
 }
 
 // Nothing is open here that others or the local rank wait for.

@@ -57,7 +57,7 @@ PeerId EngineCore::peerFor(const std::string& record) {
   try {
     control_->connect(peer.id, record, kConnectLimit);
   } catch (const std::exception& error) {
-    lost(peer, fault::Reason::unreachable, error.what());
+    onLost(peer, fault::Reason::unreachable, error.what());
   }
   return peer.id;
 }
@@ -79,9 +79,9 @@ void EngineCore::addGroup(GroupConfig config, std::shared_ptr<GroupShared> share
     PeerLink& peer = peers_[peers[r].value];
     peer.groups.emplace_back(&group, Rank{r});
     if (peer.state == PeerLink::State::down) {
-      group.gone(Rank{r}, peer.down_reason, peer.down_detail);
+      group.onGone(Rank{r}, peer.down_reason, peer.down_detail);
     } else if (peer.went_on_from == id) {
-      group.control(Rank{r}, msg::Leave{true});
+      group.onControl(Rank{r}, msg::Leave{true});
     } else if (peer.state == PeerLink::State::up) {
       announce(group, peer);
     }
@@ -92,7 +92,7 @@ void EngineCore::addGroup(GroupConfig config, std::shared_ptr<GroupShared> share
   pending_joins_.erase(pending);
   for (const auto& [peer, join] : joins) {
     --peers_[peer.value].early_joins;
-    gotJoin(peers_[peer.value], id, join);
+    onJoin(peers_[peer.value], id, join);
   }
 }
 
@@ -101,7 +101,7 @@ void EngineCore::announce(GroupRuntime& group, PeerLink& peer) {
   sendControl(peer.id, ControlMessage{config.id, msg::Join{config.rank, config.size}});
 }
 
-void EngineCore::gotJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
+void EngineCore::onJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
   GroupRuntime* found = group(id);
   if (found == nullptr) {
     if (peer.state == PeerLink::State::down || peer.early_joins >= kMaxEarlyJoins) return;
@@ -118,7 +118,7 @@ void EngineCore::gotJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
     sayLeave(peer, id, true);
     return;
   }
-  found->joined(*rank, peer.hello.incarnation);
+  found->onJoin(*rank, peer.hello.incarnation);
 }
 
 void EngineCore::meet(const std::string& record) {
@@ -153,15 +153,15 @@ void EngineCore::want(GroupId id, const Joiner& joiner) {
   const PeerLink& peer = peers_[peerFor(joiner.record).value];
   if (peer.state == PeerLink::State::down) return;
   wanted_.emplace_back(id, joiner);
-  if (peer.state == PeerLink::State::up) connected(peer, true);
+  if (peer.state == PeerLink::State::up) onConnection(peer, true);
 }
 
-void EngineCore::connected(const PeerLink& peer, bool up) {
+void EngineCore::onConnection(const PeerLink& peer, bool up) {
   for (const auto& [id, joiner] : wanted_) {
     if (joiner.record != peer.record) continue;
     if (GroupRuntime* wanted_by = group(id)) {
-      if (up) wanted_by->want(joiner);
-      if (!up) wanted_by->unwant(joiner);
+      if (up) wanted_by->views().want(joiner);
+      if (!up) wanted_by->views().unwant(joiner);
     }
   }
   if (!up) std::erase_if(wanted_, [&](const auto& w) { return w.second.record == peer.record; });

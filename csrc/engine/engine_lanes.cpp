@@ -33,7 +33,7 @@ void EngineCore::onMessage(PeerId from, std::span<const std::byte> bytes,
   DataHeader header;
   PeerLink& peer = peers_[from.value];
   GroupRuntime* found = addressee(peer, bytes, payload.size(), header);
-  if (found != nullptr) found->message(header.src, header, payload);
+  if (found != nullptr) found->receive(header, {payload});
   if (!peer.leaves.empty()) hearLeaves(peer);
 }
 
@@ -42,9 +42,9 @@ void EngineCore::onDeviceMessage(PeerId from, std::span<const std::byte> bytes,
   DataHeader header;
   PeerLink& peer = peers_[from.value];
   GroupRuntime* found = addressee(peer, bytes, payload->size(), header);
-  if (found != nullptr && found->device() != nullptr) {
-    const BlockRef block = pool_.adopt(payload, *found->device());
-    found->message(header.src, header, block.view(), block);
+  if (found != nullptr && found->collectives().openDevice() != nullptr) {
+    const BlockRef block = pool_.adopt(payload, *found->collectives().openDevice());
+    found->receive(header, {block.view(), block});
   }
   if (!peer.leaves.empty()) hearLeaves(peer);
 }
@@ -53,14 +53,14 @@ DeviceArena* EngineCore::arenaFor(PeerId, std::span<const std::byte> bytes) {
   DataHeader header;
   if (parse(bytes, header) != ParseError::none) return nullptr;
   GroupRuntime* found = group(header.group);
-  return found != nullptr ? found->device() : nullptr;
+  return found != nullptr ? found->collectives().openDevice() : nullptr;
 }
 
 // nullptr: it is for nobody, or not from whom it says.
 GroupRuntime* EngineCore::addressee(PeerLink& peer, std::span<const std::byte> bytes,
                                     std::size_t payload_bytes, DataHeader& header) {
   peer.last_seen = clock_.now();
-  peer.lane.came();
+  peer.lane.onReceived();
   moved_ = clock_.now();
   count("bytes.received", static_cast<double>(payload_bytes));
   const auto reject = [this](const char* why) -> GroupRuntime* {
@@ -71,7 +71,7 @@ GroupRuntime* EngineCore::addressee(PeerLink& peer, std::span<const std::byte> b
   if (error != ParseError::none || header.payload_bytes != payload_bytes) {
     return reject("rejected.header");
   }
-  peer.goodput.received(clock_.now(), header.seq, payload_bytes, emptied_);
+  peer.goodput.onReceived(clock_.now(), header.seq, payload_bytes, emptied_);
   GroupRuntime* found = group(header.group);
   if (found == nullptr) return reject("rejected.unknown_group");
   const auto& config = found->config();
@@ -92,10 +92,10 @@ void EngineCore::onSendDone(SendToken token, bool delivered) {
   slot.message.payload = {};
   free_slots_.push_back(token);
   if (!delivered) count("sends_failed");
-  hasWork(slot.peer);
+  schedule(slot.peer);
   for (const PeerId waiting : starved_) {
     peers_[waiting.value].starved = false;
-    hasWork(waiting);
+    schedule(waiting);
   }
   starved_.clear();
 }
@@ -108,21 +108,21 @@ void EngineCore::onPeerUp(PeerId id, const PeerHello& hello) {
   peer.lane_open = true;
   transport_->connect(id, hello.process, hello.data_address);
   for (const auto& [group, rank] : peer.groups) announce(*group, peer);
-  connected(peer, true);
+  onConnection(peer, true);
 }
 
 void EngineCore::onPeerDown(PeerId id, DownCause cause, const std::string& detail) {
   PeerLink& peer = peers_[id.value];
   const std::string evidence = std::string(name(cause)) + (detail.empty() ? "" : ", " + detail);
-  if (cause == DownCause::bye) return gotBye(peer);
+  if (cause == DownCause::bye) return onBye(peer);
   const bool unreachable = cause == DownCause::unreachable || cause == DownCause::rejected;
   transport_->disconnect(id, cause == DownCause::process_exit);
-  lost(peer, unreachable ? fault::Reason::unreachable : fault::Reason::dead, evidence,
-       cause != DownCause::connection_reset);
+  onLost(peer, unreachable ? fault::Reason::unreachable : fault::Reason::dead, evidence,
+         cause != DownCause::connection_reset);
 }
 
-void EngineCore::lost(PeerLink& peer, fault::Reason reason, const std::string& detail,
-                      bool certain) {
+void EngineCore::onLost(PeerLink& peer, fault::Reason reason, const std::string& detail,
+                        bool certain) {
   if (peer.state == PeerLink::State::down) return;
   peer.state = PeerLink::State::down;
   peer.lane_open = false;
@@ -135,28 +135,28 @@ void EngineCore::lost(PeerLink& peer, fault::Reason reason, const std::string& d
     const auto [group, rank] = peer.groups[i];
     if (groups_.at(group->config().id).leaving) continue;  // it waits for that one no longer
     // A broken connection is no death: whoever is behind it may go on elsewhere.
-    group->gone(rank, certain ? reason : fault::Reason::unreachable, detail);
+    group->onGone(rank, certain ? reason : fault::Reason::unreachable, detail);
   }
-  connected(peer, false);
+  onConnection(peer, false);
 }
 
 void EngineCore::onPeerError(PeerId id, const std::string& why) {
   PeerLink& peer = peers_[id.value];
   peer.lane_open = false;
   if (peer.state != PeerLink::State::up) return;
-  laneBroke(id, why);
+  onLaneBroke(id, why);
 }
 
 // The control lane usually knows the reason a moment later. On a busy machine the end of the
 // process may be there to be seen for longer than that before anybody looks. After a goodbye a
 // lane that has ended brings nothing more.
-void EngineCore::laneBroke(PeerId id, const std::string& why) {
+void EngineCore::onLaneBroke(PeerId id, const std::string& why) {
   after(kLinger, [this, id, why] {
     PeerLink& peer = peers_[id.value];
     if (peer.state != PeerLink::State::up) return;
     if (peer.said_goodbye) return endInGoodOrder(id);
-    if (control_->endUnheard(id)) return laneBroke(id, why);
-    lost(peer, fault::Reason::unreachable, "its data lane broke: " + why);
+    if (control_->endUnheard(id)) return onLaneBroke(id, why);
+    onLost(peer, fault::Reason::unreachable, "its data lane broke: " + why);
   });
 }
 
@@ -180,8 +180,8 @@ void EngineCore::takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way
   count("rejected.control");
   if (taken == FrameOrder::Taken::malformed) return;
   after(Duration::zero(), [this, id = peer.id] {
-    lost(peers_[id.value], fault::Reason::unreachable,
-         "control messages that it counts have not come");
+    onLost(peers_[id.value], fault::Reason::unreachable,
+           "control messages that it counts have not come");
   });
 }
 
@@ -193,16 +193,16 @@ void EngineCore::controlMessage(PeerLink& peer, std::span<const std::byte> bytes
     return;
   }
   if (const auto* join = std::get_if<msg::Join>(&message->body)) {
-    gotJoin(peer, message->group, *join);
+    onJoin(peer, message->group, *join);
     return;
   }
   if (const auto* leave = std::get_if<msg::Leave>(&message->body)) {
-    return gotLeave(peer, message->group, *leave);
+    return onLeave(peer, message->group, *leave);
   }
-  if (std::holds_alternative<msg::Release>(message->body)) return released(message->group, from);
+  if (std::holds_alternative<msg::Release>(message->body)) return onReleased(message->group, from);
   GroupRuntime* found = group(message->group);
   const auto rank = found != nullptr ? found->rankOf(from) : std::nullopt;
-  if (rank) found->control(*rank, message->body);
+  if (rank) found->onControl(*rank, message->body);
 }
 
 // The peer may be about to call this rank late, while its data lies in a connection that stands
@@ -215,7 +215,7 @@ void EngineCore::onPing(PeerId id, const LaneNote& theirs) {
   if (!peer.lane_open || clock_.now() - moved_ < LaneLog::kStall) return;
   const auto lacking = peer.lane.lacking(clock_.now(), theirs);
   if (lacking.empty() || !transport_->detour(id)) return;
-  peer.lane.detoured(theirs);
+  peer.lane.onDetoured(theirs);
   count("lane_detours");
   const std::string who =
       peer.groups.empty() ? "" : "rank " + std::to_string(peer.groups.front().second.value) + ", ";
@@ -233,7 +233,7 @@ void EngineCore::onPing(PeerId id, const LaneNote& theirs) {
     if (parse(bytes.view(), header) != ParseError::none) continue;
     GroupRuntime* found = group(header.group);
     const auto rank = found != nullptr ? found->rankOf(id) : std::nullopt;
-    if (rank) found->again(*rank, header);
+    if (rank) found->collectives().sender().queueAgain(*rank, header);
   }
 }
 
@@ -241,7 +241,8 @@ void EngineCore::onPong(PeerId id, Duration rtt) {
   PeerLink& peer = peers_[id.value];
   peer.last_seen = clock_.now();
   peer.rtt.add(rtt);
-  for (const auto& [group, rank] : peer.groups) group->answered(rank);
+  for (const auto& [group, rank] : peer.groups)
+    group->collectives().tell<&fault::Machine::onHeard>(rank);
 }
 
 void EngineCore::ping(PeerId to) {
@@ -256,10 +257,10 @@ void EngineCore::sendControl(PeerId to, const ControlMessage& message) {
   const bool urgent = !saysWhoCame(message.body);
   if (peer.lane_open && transport_->sendFrame(to, peer.frames.frame(bytes, Way::lane), urgent)) {
     count("control.frames_by_lane");
-    peer.frames.sent(Way::lane);
+    peer.frames.onSent(Way::lane);
   } else if (control_->send(to, peer.frames.frame(bytes, Way::connection))) {
     count("control.frames_by_connection");
-    peer.frames.sent(Way::connection);
+    peer.frames.onSent(Way::connection);
   }
 }
 
@@ -275,7 +276,7 @@ BlockRef EngineCore::refer(std::span<const std::byte> payload) {
   return memory ? pool_.refer(payload, std::move(memory)) : BlockRef();
 }
 
-void EngineCore::hasWork(PeerId to) {
+void EngineCore::schedule(PeerId to) {
   if (to == kNoPeer) return;
   PeerLink& peer = peers_[to.value];
   if (peer.dirty || peer.starved || !peer.lane_open) return;
@@ -314,9 +315,11 @@ bool EngineCore::sendOne(PeerLink& peer) {
     const auto [group, rank] = peer.groups[peer.next_group % peer.groups.size()];
     ++peer.next_group;
     Outgoing message;
-    if (group->produce(rank, message, starved)) {
+    const Produced what = group->produce(rank, message);
+    starved = starved || what == Produced::no_memory;
+    if (what == Produced::message) {
       dispatch(peer, std::move(message));
-      group->posted();
+      group->onPosted();
       return true;
     }
   }
@@ -341,7 +344,7 @@ void EngineCore::dispatch(PeerLink& peer, Outgoing message) {
   ++peer.in_flight;
   peer.in_flight_bytes += bytes;
   count("bytes.sent", static_cast<double>(bytes));
-  peer.lane.gave(clock_.now(), slot.message.header);
+  peer.lane.onSent(clock_.now(), slot.message.header);
   DeviceWork* device = bytes != 0 ? slot.message.payload.device() : nullptr;
   if (device == nullptr) return give(token);
   count("payloads_from_device");

@@ -26,12 +26,12 @@ void EngineCore::leave(GroupId id, bool for_next_view) {
 
 void EngineCore::goOnLeaving(GroupId id) {
   const auto it = groups_.find(id);
-  if (it == groups_.end() || !it->second.leaving || hasLeft(id)) return;
+  if (it == groups_.end() || !it->second.leaving || advanceLeaving(id)) return;
   after(1ms, [this, id] { goOnLeaving(id); });
 }
 
 // Others may still wait for results that this rank reduced: it stays until they have them.
-bool EngineCore::hasLeft(GroupId id) {
+bool EngineCore::advanceLeaving(GroupId id) {
   GroupEntry& entry = groups_.at(id);
   const GroupRuntime& group = *entry.runtime;
   const Time now = clock_.now();
@@ -39,7 +39,7 @@ bool EngineCore::hasLeft(GroupId id) {
     const auto rank = group.rankOf(peer.id);
     if (!rank || !entry.leaving->waitsFor(*rank)) continue;
     if (peer.state != PeerLink::State::up || !peer.lane_open) {
-      entry.leaving->released(*rank);
+      entry.leaving->onReleased(*rank);
       continue;
     }
     const fault::Departure::Sight sight{group.flushed(*rank), peer.last_seen, peer.got};
@@ -66,7 +66,7 @@ void EngineCore::hurryLeaving(GroupId id) {
   const auto it = groups_.find(id);
   if (it == groups_.end() || !it->second.leaving) return;
   it->second.leaving->hurry();
-  hasLeft(id);
+  advanceLeaving(id);
 }
 
 void EngineCore::sayLeave(PeerLink& peer, GroupId id, bool for_next_view) {
@@ -80,18 +80,18 @@ void EngineCore::sayLeave(GroupId id) {
   }
 }
 
-void EngineCore::gotLeave(PeerLink& peer, GroupId id, const msg::Leave& leave) {
+void EngineCore::onLeave(PeerLink& peer, GroupId id, const msg::Leave& leave) {
   const auto it = groups_.find(id);
   // Who leaves itself, or knows nothing of the group, waits for none of its data.
   if (it == groups_.end() || it->second.leaving) return hearLeave(peer, id, leave);
-  if (!peer.leaves.hold(id, leave)) return count("rejected.control");
+  if (!peer.leaves.add(id, leave)) return count("rejected.control");
   hearLeaves(peer);
 }
 
 // Those whose data is here by now.
 void EngineCore::hearLeaves(PeerLink& peer) {
-  while (const auto held = peer.leaves.next(peer.lane.messages())) {
-    hearLeave(peer, held->first, held->second);
+  while (const auto due = peer.leaves.takeDue(peer.lane.messages())) {
+    hearLeave(peer, due->first, due->second);
   }
   if (peer.said_goodbye && peer.leaves.empty()) {
     after(kLinger, [this, id = peer.id] { endInGoodOrder(id); });
@@ -102,17 +102,17 @@ void EngineCore::hearLeaves(PeerLink& peer) {
 // then it is no news that somebody has left.
 void EngineCore::hearLeave(PeerLink& peer, GroupId id, const msg::Leave& leave) {
   sendControl(peer.id, ControlMessage{id, msg::Release{}});
-  if (!groups_.contains(id)) return leftEarly(peer, id, leave);
+  if (!groups_.contains(id)) return onLeftEarly(peer, id, leave);
   after(kLinger, [this, id, from = peer.id, leave] {
     const auto it = groups_.find(id);
     if (it == groups_.end() || it->second.leaving) return;
     const auto rank = it->second.runtime->rankOf(from);
-    if (rank) it->second.runtime->control(*rank, leave);
+    if (rank) it->second.runtime->onControl(*rank, leave);
   });
 }
 
 // Left before this rank came to the group at all.
-void EngineCore::leftEarly(PeerLink& peer, GroupId id, const msg::Leave& leave) {
+void EngineCore::onLeftEarly(PeerLink& peer, GroupId id, const msg::Leave& leave) {
   const auto pending = pending_joins_.find(id);
   if (pending == pending_joins_.end()) return;
   const auto joined = pending->second.erase(peer.id);
@@ -121,16 +121,16 @@ void EngineCore::leftEarly(PeerLink& peer, GroupId id, const msg::Leave& leave) 
   if (joined != 0 && leave.for_next_view) peer.went_on_from = id;
 }
 
-void EngineCore::released(GroupId id, PeerId by) {
+void EngineCore::onReleased(GroupId id, PeerId by) {
   const auto it = groups_.find(id);
   if (it == groups_.end() || !it->second.leaving) return;
-  if (const auto rank = it->second.runtime->rankOf(by)) it->second.leaving->released(*rank);
-  if (it->second.leaving->over()) hasLeft(id);
+  if (const auto rank = it->second.runtime->rankOf(by)) it->second.leaving->onReleased(*rank);
+  if (it->second.leaving->over()) advanceLeaving(id);
 }
 
 // It has heard that everything is here. If not, it has given this rank up, which was stopped or cut
 // off: what it sent may lie in the kernel.
-void EngineCore::gotBye(PeerLink& peer) {
+void EngineCore::onBye(PeerLink& peer) {
   peer.said_goodbye = true;
   after(peer.leaves.empty() ? kLinger : kLastData, [this, id = peer.id] { endInGoodOrder(id); });
 }
@@ -139,7 +139,7 @@ void EngineCore::endInGoodOrder(PeerId id) {
   PeerLink& peer = peers_[id.value];
   if (peer.state == PeerLink::State::down) return;
   transport_->disconnect(id, false);
-  lost(peer, fault::Reason::left, "it shut down in good order");
+  onLost(peer, fault::Reason::left, "it shut down in good order");
 }
 
 }  // namespace papilio::engine

@@ -108,7 +108,7 @@ void ErrorFeedback::encode(const Source& source, std::byte* out) {
   std::fill(out + used, out + scaleBytes(source.numel), std::byte{0});
 }
 
-void ErrorFeedback::counted(const Source& source) {
+void ErrorFeedback::onCounted(const Source& source) {
   auto* residual = room(source);
   if (residual == nullptr) return;
   alignas(64) Floats rounded;

@@ -47,7 +47,7 @@ class ErrorFeedback {
   // encode() of the chunk and its residual.
   void encode(const Source& source, std::byte* out);
   // The chunk, which still holds this rank's values, counted as encoded above.
-  void counted(const Source& source);
+  void onCounted(const Source& source);
 
   std::uint64_t bytes() const { return bytes_; }
 

@@ -22,9 +22,9 @@ class FrameOrder {
   static constexpr std::int32_t kMostMissing = 1 << 20;  // of the other way; more is garbage
   static constexpr std::size_t kPrefixBytes = sizeof(std::uint32_t);
 
-  // The frame for `message` if it takes that way; call sent() when it was taken.
+  // The frame for `message` if it takes that way; call onSent() when it was taken.
   std::vector<std::byte> frame(std::span<const std::byte> message, Way way) const;
-  void sent(Way way) { ++sent_[index(way)]; }
+  void onSent(Way way) { ++sent_[index(way)]; }
 
   using Deliver = std::function<void(std::span<const std::byte> message)>;
   enum class Taken : std::uint8_t { yes, malformed, too_many };

@@ -5,13 +5,13 @@
 namespace papilio::engine {
 
 // Those that overlap do not interrupt each other.
-bool Goodput::begins(Seq seq) {
+bool Goodput::noteRound(Seq seq) {
   if (seq <= newest_ && seq.value + kInFlight > newest_.value) return false;
   newest_ = seq;
   return true;
 }
 
-void Goodput::received(Time now, Seq seq, std::uint64_t bytes, std::uint64_t emptied) {
+void Goodput::onReceived(Time now, Seq seq, std::uint64_t bytes, std::uint64_t emptied) {
   if (bytes == 0) return;
   // The one before was the last that was there to be read.
   if (emptied != emptied_ && last_ > begun_) {
@@ -19,7 +19,7 @@ void Goodput::received(Time now, Seq seq, std::uint64_t bytes, std::uint64_t emp
     begun_ = last_;
     bytes_ = 0;
   }
-  if (begins(seq)) {
+  if (noteRound(seq)) {
     endTrain();
     begun_ = now;
     bytes_ = 0;

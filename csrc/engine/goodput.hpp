@@ -18,7 +18,7 @@ namespace papilio::engine {
 class Goodput {
  public:
   // A message of that collective is here. `emptied`: how often the lanes were found empty so far.
-  void received(Time now, Seq seq, std::uint64_t bytes, std::uint64_t emptied);
+  void onReceived(Time now, Seq seq, std::uint64_t bytes, std::uint64_t emptied);
   // The median of the last trains; 0: there was none that would tell.
   double bytesPerSecond() const;
 
@@ -40,7 +40,7 @@ class Goodput {
   static constexpr Duration kLongTrain = 250ms;
   static constexpr std::uint64_t kInFlight = 1000;  // collectives; further away is another group
 
-  bool begins(Seq seq);  // a collective
+  bool noteRound(Seq seq);  // a collective
   void add(const Stretch& stretch);
   void endTrain();
 

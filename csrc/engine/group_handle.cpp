@@ -10,17 +10,6 @@ namespace {
 
 constexpr Duration kLeaveLimit = 1500ms;  // for the progress thread to answer
 
-void endAborted(Seq seq, const RoundShape& shape, const DoneFn& done, const char* why) {
-  Completion completion;
-  completion.seq = seq;
-  completion.report.seq = seq;
-  completion.report.shape = shape;
-  completion.report.outcome = fault::Outcome::local;
-  completion.error.kind = fault::ErrorKind::aborted;
-  completion.error.text = why;
-  if (done) done(completion);
-}
-
 }  // namespace
 
 GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, GroupId id, Duration timeout,
@@ -42,22 +31,19 @@ std::map<Rank, std::string> GroupHandle::waitReady(Duration limit) {
   return out;
 }
 
-template <class Request, class Start>
-Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done,
-                         Start start) {
-  const auto issued = GroupRuntime::Clock::now();
-  const Duration limit = timeout.value_or(timeout_);
+template <class Request>
+Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done) {
+  Ticket ticket{{}, timeout.value_or(timeout_), Ticket::Clock::now(), std::move(done)};
   const RoundShape shape = request.shape;
   const bool urgent = !request.awaited;
   // An all-reduce hears of them while it waits; its own data goes out first.
   if constexpr (!std::is_same_v<Request, AllreduceRequest>) engine_->askForEnds();
   const char* refused = nullptr;
-  Seq seq;
   {
     std::lock_guard lock(order_);
-    seq = Seq{++last.value};
-    auto command = [engine = engine_.get(), shared = shared_, id = id_, seq, limit, issued, start,
-                    request = std::move(request), done]() mutable {
+    ticket.seq = Seq{++last.value};
+    auto command = [engine = engine_.get(), shared = shared_, id = id_, ticket,
+                    request = std::move(request)]() mutable {
       GroupRuntime* group = engine->group(id);
       bool over = group == nullptr;
       {
@@ -65,9 +51,11 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
         over = over || shared->aborted;
       }
       if (over) {
-        endAborted(seq, request.shape, done, "the group was aborted or destroyed");
+        ticket.fail(request.shape, fault::ErrorKind::aborted, "the group was aborted or destroyed");
+      } else if constexpr (std::is_same_v<Request, MessageRequest>) {
+        group->messages().submit(std::move(ticket), request);
       } else {
-        start(*group, seq, std::move(request), limit, issued, std::move(done));
+        group->queue().submit(std::move(ticket), std::move(request));
       }
     };
     if (aborted()) {
@@ -77,29 +65,20 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
     }
   }
   // Without the lock: it may submit again.
-  if (refused != nullptr) endAborted(seq, shape, done, refused);
-  return seq;
+  if (refused != nullptr) ticket.fail(shape, fault::ErrorKind::aborted, refused);
+  return ticket.seq;
 }
 
 Seq GroupHandle::submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) {
-  return enqueue(last_, std::move(request), timeout, std::move(done),
-                 [](GroupRuntime& group, Seq seq, AllreduceRequest r, Duration limit,
-                    GroupRuntime::Clock::time_point issued,
-                    DoneFn d) { group.allreduce(seq, r, limit, issued, std::move(d)); });
+  return enqueue(last_, std::move(request), timeout, std::move(done));
 }
 
 Seq GroupHandle::submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) {
-  return enqueue(last_, std::move(request), timeout, std::move(done),
-                 [](GroupRuntime& group, Seq seq, StrictRequest r, Duration limit,
-                    GroupRuntime::Clock::time_point issued,
-                    DoneFn d) { group.strict(seq, std::move(r), limit, issued, std::move(d)); });
+  return enqueue(last_, std::move(request), timeout, std::move(done));
 }
 
 Seq GroupHandle::submit(MessageRequest request, std::optional<Duration> timeout, DoneFn done) {
-  return enqueue(last_message_, std::move(request), timeout, std::move(done),
-                 [](GroupRuntime& group, Seq id, const MessageRequest& r, Duration limit,
-                    GroupRuntime::Clock::time_point issued,
-                    DoneFn d) { group.exchange(id, r, limit, issued, std::move(d)); });
+  return enqueue(last_message_, std::move(request), timeout, std::move(done));
 }
 
 void GroupHandle::withGroup(std::function<void(GroupRuntime&)> action) {
@@ -112,8 +91,10 @@ void GroupHandle::drive(const std::function<bool()>& done, Duration limit) {
   engine_->drive(done, limit);
 }
 
-void GroupHandle::combined(Seq seq, fault::HostShare share) {
-  withGroup([seq, share = std::move(share)](GroupRuntime& group) { group.combined(seq, share); });
+void GroupHandle::onCombined(Seq seq, fault::HostShare share) {
+  withGroup([seq, share = std::move(share)](GroupRuntime& group) {
+    group.queue().onCombined(seq, share);
+  });
 }
 
 void GroupHandle::cancel(Seq seq, fault::ErrorKind kind, const std::string& text) {
@@ -164,7 +145,7 @@ bool GroupHandle::aborted() const {
 
 Boundary GroupHandle::boundary() {
   Boundary ended{Boundary::Kind::ended, {}, {}};
-  const auto step = ++shared_->boundaries;  // before the look at `asks`: see changeView()
+  const auto step = ++shared_->boundaries;  // before the look at `asks`: see Views::tell()
   if (!shared_->asks) return {};
   const auto answer = std::make_shared<std::promise<Boundary>>();
   auto future = answer->get_future();
@@ -172,7 +153,8 @@ Boundary GroupHandle::boundary() {
     GroupRuntime* group = engine->group(id);
     // abort() ends only the wait that it finds.
     if (group == nullptr || aborted()) return answer->set_value(ended);
-    group->boundary(step, [answer](const Boundary& boundary) { answer->set_value(boundary); });
+    group->views().onBoundary(step,
+                              [answer](const Boundary& boundary) { answer->set_value(boundary); });
   });
   if (!posted) return ended;
   try {
@@ -188,7 +170,7 @@ void GroupHandle::want(const Joiner& joiner) {
 
 void GroupHandle::giveUpOn(const ContributorSet& ranks, const std::string& why) {
   ask<bool>([=](EngineCore&, GroupRuntime& group) {
-    ranks.forEach([&](Rank rank) { group.gone(rank, fault::Reason::unreachable, why); });
+    ranks.forEach([&](Rank rank) { group.onGone(rank, fault::Reason::unreachable, why); });
     return true;
   });
 }
@@ -216,14 +198,14 @@ std::vector<BlacklistInfo> GroupHandle::blacklist() {
 // Both wait, so that the next collective already sees the change.
 void GroupHandle::ban(Rank rank, const std::string& reason, std::optional<Duration> term) {
   ask<bool>([=](EngineCore&, GroupRuntime& group) {
-    group.ban(rank, term, reason);
+    group.collectives().tell<&fault::Machine::ban>(rank, term, reason);
     return true;
   });
 }
 
 void GroupHandle::unban(Rank rank) {
   ask<bool>([=](EngineCore&, GroupRuntime& group) {
-    group.unban(rank);
+    group.collectives().tell<&fault::Machine::unban>(rank);
     return true;
   });
 }

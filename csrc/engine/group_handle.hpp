@@ -19,7 +19,7 @@ class GroupHandle final : public Group {
   Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) override;
   Seq submit(MessageRequest request, std::optional<Duration> timeout, DoneFn done) override;
   void drive(const std::function<bool()>& done, Duration limit) override;
-  void combined(Seq seq, fault::HostShare share) override;
+  void onCombined(Seq seq, fault::HostShare share) override;
   void cancel(Seq seq, fault::ErrorKind kind, const std::string& text) override;
   void abort(const std::string& why) override;
   void leave() override;
@@ -38,9 +38,8 @@ class GroupHandle final : public Group {
   StatsMap stats() override;
 
  private:
-  template <class Request, class Start>
-  Seq enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done,
-              Start start);
+  template <class Request>
+  Seq enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done);
   // Asks the progress thread; an empty answer when the group or the engine is gone.
   template <class Answer>
   Answer ask(std::function<Answer(EngineCore&, GroupRuntime&)> question);

@@ -19,11 +19,11 @@ namespace papilio::engine {
 
 class LaneLog {
  public:
-  void gave(Time now, const EncodedHeader& header) {
+  void onSent(Time now, const EncodedHeader& header) {
     if (last_.size() < kMost) last_.emplace_back();
     last_[gave_++ % kMost] = {now, header};
   }
-  void came() { ++came_; }
+  void onReceived() { ++came_; }
   std::uint64_t messages() const { return came_; }
   std::uint64_t given() const { return gave_; }
 
@@ -43,7 +43,7 @@ class LaneLog {
   }
 
   // That went another way, and is not expected any more.
-  void detoured(const LaneNote& theirs) {
+  void onDetoured(const LaneNote& theirs) {
     tried_at_ = theirs.messages;
     written_off_ = gave_ - std::min(theirs.messages, gave_);
   }

@@ -14,7 +14,7 @@
 #include "engine/control_plane.hpp"
 #include "engine/frame_order.hpp"
 #include "engine/goodput.hpp"
-#include "engine/group_runtime.hpp"
+#include "engine/group/runtime.hpp"
 #include "engine/lane_log.hpp"
 #include "engine/transport.hpp"
 #include "fault/departure.hpp"
@@ -56,9 +56,9 @@ struct PeerLink {
   Goodput goodput;
   FrameOrder frames;
   LaneLog lane;
-  std::uint64_t got = 0;     // of our messages, by its newest ping
-  fault::HeldLeaves leaves;  // that its data has not caught up with
-  Time mute{};               // nothing was heard when this rank left a group: then it waits once
+  std::uint64_t got = 0;      // of our messages, by its newest ping
+  fault::EarlyLeaves leaves;  // that its data has not caught up with
+  Time mute{};                // nothing was heard when this rank left a group: then it waits once
   std::uint32_t in_flight = 0;
   std::uint64_t in_flight_bytes = 0;
   std::size_t next_group = 0;     // round robin

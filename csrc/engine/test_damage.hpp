@@ -26,7 +26,7 @@ class TestDamage {
 
   // That message is about to be given to the lane. A damaged payload is a copy: what it came from
   // may be the result that this rank keeps.
-  void sends(TestPhase phase, DataHeader& header, Rank to, BlockPool& pool, BlockRef& payload) {
+  void onSend(TestPhase phase, DataHeader& header, Rank to, BlockPool& pool, BlockRef& payload) {
     if (header.seq == seq_ && phase == phase_ && payload) [[unlikely]] {
       damage(header, to, pool, payload);
     }

@@ -35,13 +35,13 @@ class TestHook {
       hold();
     }
   }
-  // As at(), as soon as what is being produced has been given to the lane: see posted().
+  // As at(), as soon as what is being produced has been given to the lane: see onPosted().
   void whenPosted(TestPhase phase, Seq seq) {
     if (seq == seq_ && phase == phase_) [[unlikely]] {
       due_ = true;
     }
   }
-  void posted() {
+  void onPosted() {
     if (due_) [[unlikely]] {
       hold();
     }

@@ -1,5 +1,5 @@
 // The data lane as the engine needs it. Implemented by ucx_transport, and by a fake in the tests.
-// One thread at a time calls it: the one that holds the wheel.
+// One thread at a time calls it: the one that holds the drive lock.
 #pragma once
 
 #include <cstddef>

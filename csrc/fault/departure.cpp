@@ -12,22 +12,22 @@ Departure::Step Departure::look(Time now, Rank rank, const Sight& sight) {
   if (sight.got != other.got) other = {other.told, sight.got, now};
   const bool silent = now - std::max(sight.heard, begun_) >= kSilence;
   if (silent || now - other.moved >= kStandstill) {
-    released(rank);
+    onReleased(rank);
     return Step::wait;
   }
   if (other.told || !sight.flushed) return Step::wait;
   other.told = true;
-  if (PAPILIO_MUTANT(leaver_waits_for_its_data)) released(rank);
+  if (PAPILIO_MUTANT(leaver_waits_for_its_data)) onReleased(rank);
   return Step::say_leave;
 }
 
-std::optional<HeldLeaves::Entry> HeldLeaves::next(std::uint64_t came) {
-  if (held_.empty()) return std::nullopt;
-  const Entry first = held_.front();
+std::optional<EarlyLeaves::Entry> EarlyLeaves::takeDue(std::uint64_t came) {
+  if (early_.empty()) return std::nullopt;
+  const Entry first = early_.front();
   if (first.second.behind > came && !PAPILIO_MUTANT(leave_counts_behind_the_data)) {
     return std::nullopt;
   }
-  held_.pop_front();
+  early_.pop_front();
   return first;
 }
 

@@ -36,7 +36,7 @@ class Departure {
   Step look(Time now, Rank rank, const Sight& sight);
 
   // It has all that it needs of this rank, or is gone itself.
-  void released(Rank rank) { waits_.erase(rank); }
+  void onReleased(Rank rank) { waits_.erase(rank); }
   // Goes without waiting any longer.
   void hurry() { waits_ = {}; }
   bool waitsFor(Rank rank) const { return waits_.contains(rank); }
@@ -56,23 +56,23 @@ class Departure {
 };
 
 // The other side: LEAVEs of one peer process whose data has not come yet.
-class HeldLeaves {
+class EarlyLeaves {
  public:
   using Entry = std::pair<GroupId, msg::Leave>;
   static constexpr std::size_t kMost = 1024;  // more is nobody who plays by the rules
 
-  bool hold(GroupId group, const msg::Leave& leave) {
-    if (held_.size() == kMost) return false;
-    held_.emplace_back(group, leave);
+  bool add(GroupId group, const msg::Leave& leave) {
+    if (early_.size() == kMost) return false;
+    early_.emplace_back(group, leave);
     return true;
   }
   // One that counts now that so many messages have come.
-  std::optional<Entry> next(std::uint64_t came);
-  bool empty() const { return held_.empty(); }
-  void clear() { held_.clear(); }
+  std::optional<Entry> takeDue(std::uint64_t came);
+  bool empty() const { return early_.empty(); }
+  void clear() { early_.clear(); }
 
  private:
-  std::deque<Entry> held_;
+  std::deque<Entry> early_;
 };
 
 }  // namespace papilio::fault

@@ -29,7 +29,7 @@ struct SendResult {
   std::uint16_t flags = 0;
 };
 // Reduce the kept contributions in rank order, keep the encoded result, free the contributions,
-// then call Machine::reduced() with the senders whose data really went in.
+// then call Machine::onReduced() with the senders whose data really went in.
 struct Reduce {
   Seq seq;
   SchemaHash schema;
@@ -68,7 +68,7 @@ struct Forget {
   Seq seq;
   SchemaHash schema;
 };
-// Strict: stage and send this phase's piece for `to`, then call Machine::blocksPosted().
+// Strict: stage and send this phase's piece for `to`, then call Machine::onBlocksPosted().
 struct SendBlocks {
   Rank to;
   Seq seq;

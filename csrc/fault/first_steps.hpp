@@ -17,7 +17,7 @@ class FirstSteps {
   explicit FirstSteps(std::uint32_t rounds) : left_(rounds) {}
 
   // The local rank enters an average of that kind. Returns what includes() said before.
-  bool enters(SchemaHash schema) {
+  bool enter(SchemaHash schema) {
     const bool one = includes(schema);
     if (left_ > 1) {
       --left_;

@@ -1,8 +1,8 @@
 // What the engine tells the protocol of one group, and asks of it. Pure: events in, time as an
 // argument, effects out. Drain takeEffects() after every call; call tick() at nextDeadline().
 //
-//   judge()/accepted()  one data message: first its header, then, once its bytes are verified and
-//                       in place, the confirmation; damaged() if a contribution is verified later
+//   judge()/onAccepted()  one data message: first its header, then, once its bytes are verified and
+//                       in place, the confirmation; onDamaged() if a contribution is verified later
 //   control(), peer*()  one control message, or what the engine knows of a member's process
 //   enter*(), cancel()  the local rank
 //
@@ -40,10 +40,11 @@ struct MachineConfig {
 // What to do with the payload of a data message.
 enum class Admission : std::uint8_t {
   drop,   // nothing
-  take,   // verify, keep as the result of that chunk, then accepted()
-  keep,   // verify, keep as contribution, then accepted(); or verify when it is reduced: damaged()
-  apply,  // verify, copy into the user's tensor, keep as the result, then accepted()
-  place,  // verify, copy to where the strict collective wants it, then accepted()
+  take,   // verify, keep as the result of that chunk, then onAccepted()
+  keep,   // verify, keep as contribution, then onAccepted(); or verify when it is reduced:
+          // onDamaged()
+  apply,  // verify, copy into the user's tensor, keep as the result, then onAccepted()
+  place,  // verify, copy to where the strict collective wants it, then onAccepted()
 };
 
 // Monotonic counters; why messages were dropped and how rounds ended.
@@ -56,7 +57,7 @@ struct MachineCounters {
   std::uint64_t of_wrong_model = 0;  // … for their model
   std::uint64_t of_banned = 0;       // of ranks whose data does not count here
   std::uint64_t bans = 0;            // for their model, or by the user
-  std::uint64_t held = 0;            // results that this rank gave instead of its data
+  std::uint64_t passed_on = 0;       // results that this rank gave instead of its data
   std::uint64_t stood_in = 0;        // parts that it made in the place of another rank
   std::uint64_t kept_bytes = 0;      // that it keeps its own value of, after an error
   std::uint64_t equivocations = 0;   // shards of which another rank got other results than this one
@@ -67,9 +68,9 @@ class Machine {
   virtual ~Machine() = default;
 
   // Before all else. `places`: who shares a host, by rank, equal numbers; empty: unknown.
-  virtual void begins(Time now, const std::vector<std::uint32_t>& places) = 0;
+  virtual void begin(Time now, const std::vector<std::uint32_t>& places) = 0;
   // Who is left behind can take the state of another rank, at the end of a step.
-  virtual void attached() = 0;
+  virtual void onAttached() = 0;
 
   // The local rank.
   // `host`: what the tensor is made of, if the ranks of this host have combined theirs.
@@ -84,23 +85,23 @@ class Machine {
 
   // Data lane.
   virtual Admission judge(Time now, Rank from, const DataHeader& header) = 0;
-  virtual void accepted(Time now, Rank from, const DataHeader& header, bool intact) = 0;
+  virtual void onAccepted(Time now, Rank from, const DataHeader& header, bool intact) = 0;
   // Reports of the engine about effects it performed.
-  virtual void reduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-                       const ContributorSet& actual) = 0;
+  virtual void onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                         const ContributorSet& actual) = 0;
   // Data of these, accepted as intact, proved to be damaged when it was to be reduced.
-  virtual void damaged(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-                       const ContributorSet& from) = 0;
-  virtual void blocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) = 0;
+  virtual void onDamaged(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                         const ContributorSet& from) = 0;
+  virtual void onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) = 0;
 
   // Control lane and process liveness.
   virtual void control(Time now, Rank from, const ControlBody& body) = 0;
-  virtual void peerUp(Time now, Rank rank, Incarnation incarnation) = 0;
-  virtual void peerGone(Time now, Rank rank, Reason reason, const std::string& evidence) = 0;
+  virtual void onPeerUp(Time now, Rank rank, Incarnation incarnation) = 0;
+  virtual void onPeerGone(Time now, Rank rank, Reason reason, const std::string& evidence) = 0;
   // This process did not run for `gap`: whatever looks late now may be this rank's own doing.
-  virtual void paused(Time now, Duration gap) = 0;
+  virtual void onPaused(Time now, Duration gap) = 0;
   // A member's progress thread answered a ping.
-  virtual void heard(Time now, Rank from) = 0;
+  virtual void onHeard(Time now, Rank from) = 0;
 
   virtual void tick(Time now) = 0;
   virtual Time nextDeadline() const = 0;
@@ -122,7 +123,7 @@ class Machine {
   virtual bool holdsInput(Seq seq, ChunkIndex chunk) const = 0;
   virtual const RoundShape* shapeOf(Seq seq, SchemaHash schema) const = 0;
   virtual std::uint64_t keptBytes() const = 0;
-  virtual std::size_t roundsHeld() const = 0;
+  virtual std::size_t roundsKept() const = 0;
 };
 
 }  // namespace papilio::fault

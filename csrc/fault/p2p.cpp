@@ -51,7 +51,7 @@ void P2p::receive(p2p::Operation operation) {
   }
 }
 
-// An offer of a rank that is gone can not be fulfilled any more; peerGone() has dropped those.
+// An offer of a rank that is gone can not be fulfilled any more; onPeerGone() has dropped those.
 bool P2p::matchOne(Receive& receive) {
   const auto& wanted = receive.operation;
   const auto it = std::find_if(offers_.begin(), offers_.end(), [&](const auto& entry) {
@@ -126,7 +126,7 @@ void P2p::control(Rank from, const msg::Withdraw& withdraw) {
   }
 }
 
-void P2p::peerGone(Rank rank, Reason reason) {
+void P2p::onPeerGone(Rank rank, Reason reason) {
   if (gone_[rank.value] != Reason::none) return;
   gone_[rank.value] = reason;
   std::erase_if(offers_, [&](const auto& entry) { return entry.first == rank; });
@@ -161,21 +161,21 @@ std::optional<p2p::Wanted> P2p::wants(Rank from, Seq id, std::uint32_t block) co
   return p2p::Wanted{receive->operation.id, receive->bytes};
 }
 
-void P2p::placed(Rank from, Seq id, std::uint32_t block) {
+void P2p::onPlaced(Rank from, Seq id, std::uint32_t block) {
   Receive* receive = receiveOf(from, id);
   if (receive == nullptr || block >= receive->got.size() || receive->got[block]) return;
   receive->got[block] = true;
   if (--receive->left == 0) finish(receive->operation.id, from, {});
 }
 
-void P2p::damaged(Rank from, Seq id) {
+void P2p::onDamaged(Rank from, Seq id) {
   if (const Receive* receive = receiveOf(from, id)) {
     fail(receive->operation.id, ErrorKind::peer_failed, Reason::corrupt, from,
          "a block from " + rankText(from) + " came damaged");
   }
 }
 
-void P2p::posted(Seq id) {
+void P2p::onPosted(Seq id) {
   const auto it = sends_.find(id);
   if (it != sends_.end()) finish(id, *it->second.operation.peer, {});
 }

@@ -29,7 +29,7 @@ struct SendControl {
   Rank to;
   ControlBody body;
 };
-// Stage and send all blocks of the message; then P2p::posted().
+// Stage and send all blocks of the message; then P2p::onPosted().
 struct SendBlocks {
   Rank to;
   Seq id;
@@ -72,19 +72,19 @@ class P2p {
   void cancel(Seq id, ErrorKind kind, const std::string& text);
   void cancelAll(ErrorKind kind, const std::string& text);
   // All blocks of a SendBlocks effect were staged.
-  void posted(Seq id);
+  void onPosted(Seq id);
 
   // Peers.
   void control(Rank from, const msg::Offer& offer);
   void control(Rank from, const msg::Accept& accept);
   void control(Rank from, const msg::Withdraw& withdraw);
-  void peerGone(Rank rank, Reason reason);
-  // The local receive that this block belongs to, if it is wanted. Then place it; placed() once it
-  // is verified and copied.
+  void onPeerGone(Rank rank, Reason reason);
+  // The local receive that this block belongs to, if it is wanted. Then place it; onPlaced() once
+  // it is verified and copied.
   std::optional<p2p::Wanted> wants(Rank from, Seq id, std::uint32_t block) const;
-  void placed(Rank from, Seq id, std::uint32_t block);
+  void onPlaced(Rank from, Seq id, std::uint32_t block);
   // The block came damaged: the receive fails, there is nothing to send it again from.
-  void damaged(Rank from, Seq id);
+  void onDamaged(Rank from, Seq id);
 
   void tick(Time now);
   Time nextDeadline() const;

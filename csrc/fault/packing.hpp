@@ -11,7 +11,7 @@
 
 #include "core/bytes.hpp"
 #include "core/control_message.hpp"
-#include "core/shape_codec.hpp"
+#include "core/shape_wire.hpp"
 #include "core/wire.hpp"
 #include "fault/fields.hpp"
 
@@ -81,7 +81,7 @@ class Packer {
   template <class... T>
   void put(const std::variant<T...>& value) {
     put(static_cast<std::uint8_t>(value.index()));
-    std::visit([&](const auto& held) { put(held); }, value);
+    std::visit([&](const auto& one) { put(one); }, value);
   }
   template <Plain T>
   void put(const T& value) {

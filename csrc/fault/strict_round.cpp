@@ -59,7 +59,7 @@ void StrictRound::announceEntry(Effects& out) {
 // Members hear of a death one after the other. A sum over one set and a sum over another are two
 // values, and shards laid over them do not fit: who misses a rank that a peer counts on fails the
 // collective because of it, and that peer, which may not know why yet, hears it from that failure.
-bool StrictRound::agreesOnMembers(const ContributorSet& members, Effects& out) {
+bool StrictRound::checkMembers(const ContributorSet& members, Effects& out) {
   if (PAPILIO_MUTANT(strict_members_agree)) return true;
   if (spec_.shape.kind != OpKind::allreduce || members == counted_on_) return true;
   const ContributorSet missed = (members & members_.all()) - counted_on_;
@@ -70,9 +70,9 @@ bool StrictRound::agreesOnMembers(const ContributorSet& members, Effects& out) {
   return false;
 }
 
-void StrictRound::peerEntered(Rank from, const ContributorSet& members, Effects& out) {
+void StrictRound::onPeerEntered(Rank from, const ContributorSet& members, Effects& out) {
   if (ended_ || !taking_part_.contains(from) || entered_.contains(from)) return;
-  if (!agreesOnMembers(members, out)) return;
+  if (!checkMembers(members, out)) return;
   entered_.insert(from);
   // It has buffers for this collective now: everything launched so far may go to it.
   for (std::uint16_t p = 0; p < launched_; ++p) {
@@ -97,14 +97,14 @@ bool StrictRound::wantsBlock(Rank from, std::uint16_t phase, std::uint32_t index
          index < got_[phase][from.value].size() && !got_[phase][from.value][index];
 }
 
-void StrictRound::blockPlaced(Rank from, std::uint16_t phase, std::uint32_t index, Effects& out) {
+void StrictRound::onBlockPlaced(Rank from, std::uint16_t phase, std::uint32_t index, Effects& out) {
   if (!wantsBlock(from, phase, index)) return;
   got_[phase][from.value][index] = true;
   --left_[phase][from.value];
   advance(out);
 }
 
-void StrictRound::blocksPosted(Rank to, std::uint16_t phase, Effects& out) {
+void StrictRound::onBlocksPosted(Rank to, std::uint16_t phase, Effects& out) {
   if (ended_) return;
   unsent_[phase].erase(to);
   advance(out);
@@ -141,7 +141,7 @@ ContributorSet StrictRound::owing() const {
   return out;
 }
 
-void StrictRound::peerGone(Rank rank, Reason reason, Effects& out) {
+void StrictRound::onPeerGone(Rank rank, Reason reason, Effects& out) {
   if (ended_ || !taking_part_.contains(rank)) return;
   const bool owes = owing().contains(rank);
   bool only_sends = entered_.contains(rank);

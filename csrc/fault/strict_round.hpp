@@ -43,14 +43,14 @@ class StrictRound {
   // Announces the entry to every member; fails at once if somebody needed is gone.
   void start(Effects& out);
   // `from` entered with the same shape, counting on `members`.
-  void peerEntered(Rank from, const ContributorSet& members, Effects& out);
-  // Is this block expected? Then place it; blockPlaced() once it is verified and copied.
+  void onPeerEntered(Rank from, const ContributorSet& members, Effects& out);
+  // Is this block expected? Then place it; onBlockPlaced() once it is verified and copied.
   bool wantsBlock(Rank from, std::uint16_t phase, std::uint32_t index) const;
-  void blockPlaced(Rank from, std::uint16_t phase, std::uint32_t index, Effects& out);
+  void onBlockPlaced(Rank from, std::uint16_t phase, std::uint32_t index, Effects& out);
   // All blocks of a SendBlocks effect were staged: the user's memory is not needed for it any more.
-  void blocksPosted(Rank to, std::uint16_t phase, Effects& out);
+  void onBlocksPosted(Rank to, std::uint16_t phase, Effects& out);
   // The rank is gone for good.
-  void peerGone(Rank rank, Reason reason, Effects& out);
+  void onPeerGone(Rank rank, Reason reason, Effects& out);
   // Somebody else failed this collective and says because of whom.
   void peerFailedIt(Rank from, const msg::StrictFailed& failure, Effects& out);
   void fail(RoundError error, Effects& out);
@@ -64,7 +64,7 @@ class StrictRound {
   void finish(RoundError error, Effects& out);
   void advance(Effects& out);
   void launchPhase(Effects& out);
-  bool agreesOnMembers(const ContributorSet& members, Effects& out);
+  bool checkMembers(const ContributorSet& members, Effects& out);
   void failBecauseOf(Rank rank, Reason reason, Effects& out);
   msg::StrictFailed failureOf(const RoundError& error) const;
 

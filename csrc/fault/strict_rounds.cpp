@@ -33,7 +33,7 @@ StrictRound* StrictRounds::begun(Seq seq) const {
   return it == rounds_.end() ? nullptr : it->second.round.get();
 }
 
-void StrictRounds::passes(Seq seq) {
+void StrictRounds::skip(Seq seq) {
   passed_ = std::max(passed_, seq);
   std::erase_if(rounds_, [&](const auto& entry) {
     return entry.first <= passed_ && entry.second.round == nullptr;
@@ -46,7 +46,7 @@ void StrictRounds::enter(Time now, Seq seq, StrictSpec spec, Time deadline, Roun
   const SchemaHash schema = schemaOf(shape);
   entry.round = std::make_unique<StrictRound>(members_, seq, schema, std::move(spec), deadline);
   ++running_;
-  passes(seq);
+  skip(seq);
   if (error) {
     entry.round->fail(std::move(error), out_);
     return settle(seq);
@@ -57,7 +57,7 @@ void StrictRounds::enter(Time now, Seq seq, StrictSpec spec, Time deadline, Roun
     if (members_.gone(rank)) {  // it was not, when it entered
       refuse(seq, rank);
     } else if (schemaOf(other.shape) == schema) {
-      entry.round->peerEntered(rank, other.members, out_);
+      entry.round->onPeerEntered(rank, other.members, out_);
     }
   }
   for (const auto& [rank, failure] : entry.failures) failedBy(now, rank, failure, entry);
@@ -125,7 +125,7 @@ void StrictRounds::hear(Time now, Rank from, const msg::Enter& enter) {
     entry.enters[from] = enter;
     return;
   }
-  if (schema == running->schema()) running->peerEntered(from, enter.members, out_);
+  if (schema == running->schema()) running->onPeerEntered(from, enter.members, out_);
   compare(now, entry);
   settle(enter.seq);
 }
@@ -147,9 +147,9 @@ void StrictRounds::failedBy(Time now, Rank from, const msg::StrictFailed& failur
   entry.round->peerFailedIt(from, failure, out_);
 }
 
-void StrictRounds::gone(Rank rank, Reason reason) {
+void StrictRounds::onGone(Rank rank, Reason reason) {
   each([&](Seq seq, StrictRound& round) {
-    round.peerGone(rank, reason, out_);
+    round.onPeerGone(rank, reason, out_);
     settle(seq);
   });
 }
@@ -169,11 +169,11 @@ Admission StrictRounds::judge(Rank from, const DataHeader& header) {
   return Admission::place;
 }
 
-void StrictRounds::accepted(Rank from, const DataHeader& header, bool intact) {
+void StrictRounds::onAccepted(Rank from, const DataHeader& header, bool intact) {
   StrictRound* round = begun(header.seq);
   if (round == nullptr) return;
   if (intact) {
-    round->blockPlaced(from, header.attempt, header.chunk.value, out_);
+    round->onBlockPlaced(from, header.attempt, header.chunk.value, out_);
     return settle(header.seq);
   }
   ++counters_.dropped_corrupt;
@@ -183,8 +183,8 @@ void StrictRounds::accepted(Rank from, const DataHeader& header, bool intact) {
   fail(header.seq, std::move(error));
 }
 
-void StrictRounds::blocksPosted(Rank to, Seq seq, std::uint16_t phase) {
-  if (StrictRound* round = begun(seq)) round->blocksPosted(to, phase, out_);
+void StrictRounds::onBlocksPosted(Rank to, Seq seq, std::uint16_t phase) {
+  if (StrictRound* round = begun(seq)) round->onBlocksPosted(to, phase, out_);
   settle(seq);
 }
 

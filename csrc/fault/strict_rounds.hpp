@@ -46,14 +46,14 @@ class StrictRounds {
     return silent.empty() ? begun(seq)->owing() : silent;
   }
   // It called something else there, or comes to no round before that one any more.
-  void passes(Seq seq);
+  void skip(Seq seq);
 
   Admission judge(Rank from, const DataHeader& header);
-  void accepted(Rank from, const DataHeader& header, bool intact);
-  void blocksPosted(Rank to, Seq seq, std::uint16_t phase);
+  void onAccepted(Rank from, const DataHeader& header, bool intact);
+  void onBlocksPosted(Rank to, Seq seq, std::uint16_t phase);
   void hear(Time now, Rank from, const msg::Enter& enter);
   void hear(Time now, Rank from, const msg::StrictFailed& failure);
-  void gone(Rank rank, Reason reason);
+  void onGone(Rank rank, Reason reason);
   void tick(Time now);
   Time nextDeadline() const;
 

@@ -50,12 +50,12 @@ struct MachineCallList {
 
 // Everything that changes a machine. Traces have the places as numbers: new ones go to the end.
 using MachineCalls =
-    MachineCallList<&Machine::takeEffects, &Machine::begins, &Machine::attached,
+    MachineCallList<&Machine::takeEffects, &Machine::begin, &Machine::onAttached,
                     &Machine::enterAllreduce, &Machine::enterStrict, &Machine::cancel,
                     &Machine::cancelAll, &Machine::ban, &Machine::unban, &Machine::judge,
-                    &Machine::accepted, &Machine::reduced, &Machine::damaged,
-                    &Machine::blocksPosted, &Machine::control, &Machine::peerUp, &Machine::peerGone,
-                    &Machine::paused, &Machine::heard, &Machine::tick>;
+                    &Machine::onAccepted, &Machine::onReduced, &Machine::onDamaged,
+                    &Machine::onBlocksPosted, &Machine::control, &Machine::onPeerUp,
+                    &Machine::onPeerGone, &Machine::onPaused, &Machine::onHeard, &Machine::tick>;
 
 // What a machine answered, as a number: two builds that answer alike have the same ones. For
 // effects the upper half is how many there are; texts do not count.
@@ -91,17 +91,17 @@ class MachineRecorder {
     record_.put(number_);
     std::apply([&](const auto&... argument) { (record_.put(argument), ...); }, arguments);
   }
-  void returned() {
+  void recordReturn() {
     record_.put(true);
     add();
   }
   template <class Answer>
-  void returned(const Answer& answer) {
+  void recordReturn(const Answer& answer) {
     record_.put(true);
     record_.put(digest_.of(answer));
     add();
   }
-  void threw() {
+  void recordThrow() {
     record_.put(false);
     add();
   }
@@ -155,14 +155,14 @@ class TracedMachine {
     try {
       if constexpr (Call::kAnswers) {
         auto answer = Call::on(*machine_, given);
-        recorder_->returned(answer);
+        recorder_->recordReturn(answer);
         return answer;
       } else {
         Call::on(*machine_, given);
-        recorder_->returned();
+        recorder_->recordReturn();
       }
     } catch (...) {
-      recorder_->threw();
+      recorder_->recordThrow();
       throw;
     }
   }

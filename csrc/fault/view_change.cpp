@@ -44,7 +44,7 @@ void ViewChange::unwant(const Joiner& joiner) {
   if (it != wants_.end() && it->second == joiner) wants_.erase(it);
 }
 
-void ViewChange::gone(Time now, Rank rank, Gone how, std::uint64_t reached) {
+void ViewChange::onGone(Time now, Rank rank, Gone how, std::uint64_t reached) {
   if (!config_.members.contains(rank)) return;
   gone_.insert(rank);
   if (how == Gone::dead || how == Gone::left) ended_.insert(rank);
@@ -91,7 +91,7 @@ void ViewChange::control(Time now, Rank from, const msg::Ballot& ballot, std::ui
   }
 }
 
-void ViewChange::arrived(Time now, std::uint64_t step) {
+void ViewChange::onBoundary(Time now, std::uint64_t step) {
   waiting_ = step;
   wait_until_ = now + config_.patience * kHoldPatiences;
   if (std::exchange(at_first_boundary_, false) && needed(step)) schedule(now);

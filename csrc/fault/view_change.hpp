@@ -8,7 +8,7 @@
 // missed two ballots; that one is expelled and comes back as a joiner.
 //
 // Every event carries `reached`: how many boundaries the local rank has reached. While it asks(),
-// the rank must call arrived() at each boundary and wait for the answer.
+// the rank must call onBoundary() at each boundary and wait for the answer.
 #pragma once
 
 #include <cstdint>
@@ -35,7 +35,7 @@ struct SendControl {
   Rank to;
   msg::Ballot ballot;
 };
-// Answers to arrived(): go on in this view; …
+// Answers to onBoundary(): go on in this view; …
 struct Pass {};
 // … this boundary begins that view; …
 struct Install {
@@ -73,10 +73,10 @@ class ViewChange {
   // no reason for another view, as at the end of a job all leave. Neither has a vote any more.
   // away: out of reach. ahead: gone on to a view whose decision this rank has missed.
   enum class Gone : std::uint8_t { dead, left, away, ahead };
-  void gone(Time now, Rank rank, Gone how, std::uint64_t reached);
+  void onGone(Time now, Rank rank, Gone how, std::uint64_t reached);
   void control(Time now, Rank from, const msg::Ballot& ballot, std::uint64_t reached);
   // The local rank stands at boundary `step` and waits for an answer.
-  void arrived(Time now, std::uint64_t step);
+  void onBoundary(Time now, std::uint64_t step);
   void tick(Time now, std::uint64_t reached);
   Time nextDeadline() const;
   view::Effects takeEffects() { return std::exchange(effects_, {}); }

@@ -23,7 +23,7 @@ class Witness {
 
   // The round is over here. `digest`: of the checksums of what came from that reducer itself; 0:
   // not all of it did, or nothing has checksums.
-  void got(Seq seq, Rank reducer, std::uint16_t digest) {
+  void record(Seq seq, Rank reducer, std::uint16_t digest) {
     entries_[seq.value % entries_.size()] = {seq, reducer, digest};
   }
   // What to say in a contribution to `seq`; 0: nothing.
@@ -37,7 +37,7 @@ class Witness {
     Seq seq;  // the round whose results differ
   };
   // What another rank said in its contribution to `seq`.
-  std::optional<Contradiction> hears(Seq seq, std::uint16_t digest) const {
+  std::optional<Contradiction> compare(Seq seq, std::uint16_t digest) const {
     const Entry* entry = before(seq);
     if (digest == 0 || entry == nullptr || entry->digest == 0 || entry->digest == digest) {
       return std::nullopt;

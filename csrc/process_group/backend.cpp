@@ -33,10 +33,10 @@ std::set<BackendPapilio*> living;
 // Where the store is; empty when that is no host, but a file say.
 std::string hostOf(c10d::Store& store) {
   const c10d::Store* inner = &store;
-  c10::intrusive_ptr<c10d::Store> held;
+  c10::intrusive_ptr<c10d::Store> owned;
   if (auto* prefixed = dynamic_cast<c10d::PrefixStore*>(&store)) {
-    held = prefixed->getUnderlyingNonPrefixStore();
-    inner = held.get();
+    owned = prefixed->getUnderlyingNonPrefixStore();
+    inner = owned.get();
   }
   const auto* tcp = dynamic_cast<const c10d::TCPStore*>(inner);
   return tcp != nullptr ? tcp->getHost() : "";
@@ -102,7 +102,7 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
   Readiness(store, met, group, Rank{static_cast<std::uint32_t>(rank)}, backend->timeout_.load())
       .await("[rank " + std::to_string(rank) + "/" + std::to_string(size) + " " + backend->name_ +
              "]");
-  backend->process_->began(met.records);
+  backend->process_->onBegan(met.records);
   backend->join(std::move(group), std::move(met), rank);
   return backend;
 }
@@ -156,25 +156,25 @@ void BackendPapilio::abort() {
 }
 
 void BackendPapilio::registerAbortHook(int64_t id, c10d::AbortHook hook) {
-  auto held = std::make_shared<c10d::AbortHook>(std::move(hook));
+  auto owned = std::make_shared<c10d::AbortHook>(std::move(hook));
   std::lock_guard lock(hooks_mutex_);
-  abort_hooks_[id].swap(held);
+  abort_hooks_[id].swap(owned);
 }
 
 void BackendPapilio::unregisterAbortHook(int64_t id) {
-  std::shared_ptr<c10d::AbortHook> held;  // dropped without the lock
+  std::shared_ptr<c10d::AbortHook> owned;  // dropped without the lock
   std::lock_guard lock(hooks_mutex_);
   if (const auto found = abort_hooks_.find(id); found != abort_hooks_.end()) {
-    held.swap(found->second);
+    owned.swap(found->second);
     abort_hooks_.erase(found);
   }
 }
 
 void BackendPapilio::registerOnCompletionHook(WorkLedger::Hook&& hook) {
-  const auto held = std::make_shared<WorkLedger::Hook>(std::move(hook));
-  ledger_->setHook(held);
+  const auto owned = std::make_shared<WorkLedger::Hook>(std::move(hook));
+  ledger_->setHook(owned);
   // What torch's hasHooks() looks at.
-  onCompletionHook_ = [held](std::shared_ptr<c10d::WorkInfo> info) { (*held)(std::move(info)); };
+  onCompletionHook_ = [owned](std::shared_ptr<c10d::WorkInfo> info) { (*owned)(std::move(info)); };
 }
 
 #ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
@@ -389,7 +389,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     request.awaited = awaited;
     if (returns) done = orAlone(request, std::move(done), returns);
     const Seq seq = group->submit(std::move(request), work->timeout(), std::move(done));
-    work->issued(group, seq);
+    work->onIssued(group, seq);
   };
   if (queued) {
     queue->add(on_device, [start = std::move(start), work, callbacks, op = on_device] {

@@ -107,7 +107,7 @@ bool DeviceOp::ready() {
   if (!sum_) return true;
   {
     const c10::StreamGuard guard(sum_stream_);
-    if (!sum_->arrived()) return false;
+    if (!sum_->pollArrival()) return false;
   }
   if (sum_->share().combined()) return true;
   sum_.reset();
@@ -126,7 +126,7 @@ void DeviceOp::enqueueSecondPart(bool gated) {
     gate_ = c10d::cuda::StreamBlockRegistry()->Create(c10::DeviceTypeName(stream_.device_type()),
                                                       kNever);
     closed_ = gate_.get();
-    if (ended_) {  // meanwhile, and ended() may have looked before
+    if (ended_) {  // meanwhile, and onEnded() may have looked before
       gate_->abort();
       gated = false;
     }
@@ -149,14 +149,14 @@ void DeviceOp::follow() {
   done_.block(currentStream(stream_.device()));
 }
 
-void DeviceOp::ended() {
+void DeviceOp::onEnded() {
   ended_ = true;
   if (auto* gate = closed_.load()) gate->abort();
 }
 
 void DeviceOp::finish(bool good) {
   if (!good) staged_.blank(!in_host_);
-  ended();
+  onEnded();
   std::lock_guard lock(mutex_);
   if (!second_part_) enqueueSecondPart(false);
 }

@@ -74,7 +74,7 @@ class DeviceOp {
   // What the current stream of the calling thread gets from now on begins after that.
   void follow();
   // The engine's thread: it ended well, host memory holds the result. Never waits.
-  void ended();
+  void onEnded();
   // Afterwards and however it ended: another thread.
   void finish(bool good);
 
@@ -93,9 +93,9 @@ class DeviceOp {
   std::atomic<bool> in_host_{false};  // copies to host memory are enqueued
   c10::Event ready_;
   c10::Event done_;
-  std::mutex mutex_;  // held while the second part is enqueued; not by ended()
+  std::mutex mutex_;  // held while the second part is enqueued; not by onEnded()
   std::unique_ptr<c10d::cuda::StreamBlock> gate_;
-  std::atomic<c10d::cuda::StreamBlock*> closed_{nullptr};  // gate_, for ended()
+  std::atomic<c10d::cuda::StreamBlock*> closed_{nullptr};  // gate_, for onEnded()
   std::atomic<bool> ended_{false};                         // host memory does not change any more
   std::atomic<bool> second_part_{false};
 };

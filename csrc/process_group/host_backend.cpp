@@ -168,7 +168,7 @@ bool BackendSum::copyTo(const at::Tensor& host) {
   }
 }
 
-bool BackendSum::arrived() {
+bool BackendSum::pollArrival() {
   if (!mean_of_.defined() || !share().combined()) return true;
   const at::NoGradGuard no_grad;
   const double weight = tail_.narrow(0, 0, tail_.numel() / 2).clamp_min(0.0).sum().item<double>();

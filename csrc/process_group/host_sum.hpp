@@ -24,7 +24,7 @@ class HostSum {
   virtual bool copyTo(const at::Tensor& host) = 0;
   // When what was enqueued is done. False: there is more to come. True: `host` holds sums of the
   // weighted tensors, or weighted means (fault::combinedIsSum).
-  virtual bool arrived() = 0;
+  virtual bool pollArrival() = 0;
   // Then. Empty: `host` is of no use, the own data is wanted.
   virtual fault::HostShare share() const = 0;
 };

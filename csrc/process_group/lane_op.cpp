@@ -3,17 +3,14 @@
 #include <c10/core/StreamGuard.h>
 #include <c10/util/Exception.h>
 
+#include "core/kinds.hpp"
+#include "process_group/by_reference.hpp"
+
 namespace papilio::pg {
 
 namespace {
 
 using State = device::Round::State;
-
-// With which factor a sum of weight `over` becomes the result (engine: factorFor()).
-device::Round::Factor factorFor(const LaneIssue& issue, double over) {
-  if (issue.shape.op == ReduceOp::avg) return {1.0, over};
-  return {static_cast<double>(issue.size) * issue.shape.premul, over};
-}
 
 std::byte* dataOf(const at::Tensor& tensor) { return static_cast<std::byte*>(tensor.data_ptr()); }
 
@@ -27,11 +24,7 @@ LaneOp::LaneOp(LaneIssue issue, c10::Stream stream)
 
 engine::AllreduceRequest LaneOp::request() {
   table_ = round_.table();
-  engine::AllreduceRequest out;
-  out.data = table_.data();
-  out.shape = issue_.shape;
-  out.by_reference = true;
-  return out;
+  return requestByReference(table_, issue_.shape);
 }
 
 engine::DoneFn LaneOp::completer(std::shared_ptr<engine::Group> group, engine::DoneFn done,
@@ -73,20 +66,12 @@ void LaneOp::begin() {
   begun_ = true;
   const auto& completion = outcome_->completion;
   if (completion.error) {
-    round_.failed(completion.seq);
+    round_.onFailed(completion.seq);
     return tell();
   }
-  device::Round::Decision decision;
-  decision.seq = completion.seq;
-  // One chunk: there is one answer for all of it.
-  const auto& chunk = completion.report.chunks.at(0);
-  if (chunk.source != fault::Source::local) {
-    decision.contributors = chunk.contributors;
-    decision.rows = table_;
-    decision.factor = factorFor(issue_, chunk.weight);
-  }
-  auto own = factorFor(issue_, 1.0);
-  if (issue_.zero) own.times = 0.0;
+  auto decision = decisionOf(completion, table_);
+  decision.factor.times = timesMean(issue_.shape, issue_.size);
+  const device::Round::Factor own{issue_.zero ? 0.0 : decision.factor.times, 1.0};
   round_.begin(decision, own, dataOf(issue_.tensor), stream_.native_handle());
 }
 
@@ -108,7 +93,7 @@ void LaneOp::finish(State state) {
 
 void LaneOp::fail(const std::string& why) {
   auto& error = outcome_->completion.error;
-  round_.failed(outcome_->completion.seq);
+  round_.onFailed(outcome_->completion.seq);
   error.kind = fault::ErrorKind::aborted;
   error.text = "the average could not be made on " + issue_.tensor.device().str() + ": " + why +
                ". The tensor may hold parts of it";

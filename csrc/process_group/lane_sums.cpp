@@ -6,8 +6,7 @@
 #include <mutex>
 #include <optional>
 
-#include "core/reference.hpp"
-#include "device_lane/round.hpp"
+#include "process_group/by_reference.hpp"
 #include "process_group/engine_combiner.hpp"
 
 namespace papilio::pg {
@@ -27,7 +26,7 @@ class LaneSum final : public HostSum {
                static_cast<const std::byte*>(tensor.const_data_ptr()), currentStream()) {}
   ~LaneSum() override {
     std::lock_guard lock(answer_->mutex);
-    if (answer_->completion) round_.failed(answer_->completion->seq);
+    if (answer_->completion) round_.onFailed(answer_->completion->seq);
   }
 
   State look() override {
@@ -37,17 +36,13 @@ class LaneSum final : public HostSum {
     }
     std::lock_guard lock(answer_->mutex);
     if (!answer_->completion) return State::running;
-    return combined(*answer_->completion) ? State::there : State::failed;
+    const auto decision = decisionOf(*answer_->completion, answer_->table);
+    return decision.contributors.empty() ? State::failed : State::there;
   }
 
   bool copyTo(const at::Tensor& host) override {
-    const auto& completion = *answer_->completion;
-    const auto& chunk = completion.report.chunks.at(0);
-    device::Round::Decision decision;
-    decision.seq = completion.seq;
-    decision.contributors = chunk.contributors;
-    decision.rows = answer_->table;
-    if (!fault::combinedIsSum(shape_.dtype)) decision.factor.over = chunk.weight;
+    auto decision = decisionOf(*answer_->completion, answer_->table);
+    if (fault::combinedIsSum(shape_.dtype)) decision.factor = {};
     try {
       round_.begin(decision, {}, static_cast<std::byte*>(host.data_ptr()), currentStream());
       return true;
@@ -57,7 +52,7 @@ class LaneSum final : public HostSum {
     }
   }
 
-  bool arrived() override {
+  bool pollArrival() override {
     try {
       const auto state = round_.poll();
       if (state == device::Round::State::running) return false;
@@ -87,20 +82,11 @@ class LaneSum final : public HostSum {
   void submit() {
     submitted_ = true;
     answer_->table = round_.table();
-    engine::AllreduceRequest request;
-    request.data = answer_->table.data();
-    request.shape = shape_;
-    request.by_reference = true;
+    const auto request = requestByReference(answer_->table, shape_);
     group_->submit(request, std::nullopt, [answer = answer_](const engine::Completion& done) {
       std::lock_guard lock(answer->mutex);
       answer->completion = done;
     });
-  }
-
-  static bool combined(const engine::Completion& done) {
-    if (done.error || done.report.chunks.size() != 1) return false;
-    const auto& chunk = done.report.chunks[0];
-    return chunk.source != fault::Source::local && !chunk.contributors.empty();
   }
 
   void warn(const std::string& why) const {

@@ -49,7 +49,8 @@ std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, const
 
 std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, const Log& log,
                                                   engine::ControlObserver& observer,
-                                                  engine::PeerHello self, engine::Wheel& wheel) {
+                                                  engine::PeerHello self,
+                                                  engine::DriveLock& drive_lock) {
   control::Config lane;
   lane.self = std::move(self);
   lane.self.host = hostName();
@@ -61,7 +62,7 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
   lane.announce = settings.ports.control;
   lane.secret = bytesOf(settings.secret);
   lane.log = log;
-  return control::makeControlPlane(std::move(lane), observer, wheel);
+  return control::makeControlPlane(std::move(lane), observer, drive_lock);
 }
 
 }  // namespace
@@ -73,8 +74,8 @@ engine::LaneFactory lanes(LaneSettings settings, std::function<void(const std::s
   };
   out.control = [settings = std::move(settings), log = std::move(log)](
                     engine::ControlObserver& observer, engine::PeerHello self,
-                    engine::Wheel& wheel) {
-    return controlLane(settings, log, observer, std::move(self), wheel);
+                    engine::DriveLock& drive_lock) {
+    return controlLane(settings, log, observer, std::move(self), drive_lock);
   };
   return out;
 }

@@ -86,7 +86,7 @@ std::shared_ptr<Process> Process::acquire(const std::string& transport,
   return fresh;
 }
 
-void Process::began(const std::vector<std::string>& records) {
+void Process::onBegan(const std::vector<std::string>& records) {
   if (haveTalked(records)) return;
   std::lock_guard lock(begun_mutex_);
   begun_.emplace_back(records.begin(), records.end());

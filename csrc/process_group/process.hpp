@@ -45,7 +45,7 @@ class Process {
   CallbackThreads& callbacks() { return *callbacks_; }
   // Groups that began on all of their ranks: those of their members can talk to each other, and
   // know that of each other. By the members' records.
-  void began(const std::vector<std::string>& records);
+  void onBegan(const std::vector<std::string>& records);
   bool haveTalked(const std::vector<std::string>& records);
   std::shared_ptr<CallbackThreads> sharedCallbacks() { return callbacks_; }
   // Number of groups that this process has created so far: makes the identity of a re-created

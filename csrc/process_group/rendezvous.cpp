@@ -157,11 +157,11 @@ class Visit {
 
   void await(const std::vector<std::string>& keys, std::int64_t number) {
     const auto silence = std::min(until_, begun_ + kSilence);
-    if (arrived(keys, silence)) return;
+    if (pollArrival(keys, silence)) return;
     if (silence < until_) {
       TORCH_WARN("papilio: rank ", rank_, " waits for ", missing(number),
                  " at the store, for at most ", limit_.count() / 1000, " s");
-      if (arrived(keys, until_)) return;
+      if (pollArrival(keys, until_)) return;
     }
     C10_THROW_ERROR(DistBackendError,
                     "papilio: " + missing(number) + " did not show up at the store within " +
@@ -169,7 +169,7 @@ class Visit {
                         " s; was it started, with the same world size and MASTER_ADDR/PORT?");
   }
 
-  bool arrived(const std::vector<std::string>& keys, Clock::time_point until) {
+  bool pollArrival(const std::vector<std::string>& keys, Clock::time_point until) {
     const auto left = std::chrono::duration_cast<Millis>(until - Clock::now());
     try {
       store_.wait(keys, std::max(left, Millis{1}));

@@ -52,10 +52,10 @@ class Shelf {
     static_cast<void>(madvise(piece.data, piece.bytes, MADV_FREE));
     std::lock_guard lock(mutex_);
     kept_.push_back(piece);
-    std::uint64_t held = 0;
-    for (const Piece& each : kept_) held += each.bytes;
-    for (; held > kMostKept; kept_.erase(kept_.begin())) {  // the oldest go
-      held -= kept_.front().bytes;
+    std::uint64_t total = 0;
+    for (const Piece& each : kept_) total += each.bytes;
+    for (; total > kMostKept; kept_.erase(kept_.begin())) {  // the oldest go
+      total -= kept_.front().bytes;
       unmap(kept_.front());
     }
   }

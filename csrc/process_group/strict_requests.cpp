@@ -6,6 +6,7 @@
 #include <memory>
 #include <utility>
 
+#include "core/layout.hpp"
 #include "engine/kernels.hpp"
 #include "engine/stream_copy.hpp"
 #include "process_group/scratch.hpp"
@@ -103,22 +104,6 @@ StrictRequest directAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
   return out;
 }
 
-// Shard k of a tensor belongs to the k-th member.
-struct Shards {
-  std::uint64_t numel = 0;
-  std::uint64_t element = 0;  // bytes
-  std::uint64_t each = 0;     // elements; the last ones may have fewer
-
-  Shards(const RoundShape& shape, std::uint32_t members)
-      : numel(shape.numel),
-        element(elementSize(shape.dtype)),
-        each((shape.numel + members - 1) / members) {}
-  std::uint64_t start(std::uint64_t k) const { return std::min(k * each, numel); }
-  std::uint64_t count(std::uint64_t k) const { return start(k + 1) - start(k); }
-  std::uint64_t startBytes(std::uint64_t k) const { return start(k) * element; }
-  std::uint64_t bytes(std::uint64_t k) const { return count(k) * element; }
-};
-
 struct ShardedMemory {
   Scratch theirs;  // the members' pieces of the own shard
   Scratch result;  // reaches the tensor when all of it is there
@@ -126,30 +111,33 @@ struct ShardedMemory {
 
 std::vector<StrictPhase> shardedPhases(Ring ring, const RoundShape& shape, Buffer tensor,
                                        const ShardedMemory& memory, const ContributorSet& members) {
-  const Shards shards(shape, members.count());
+  const std::uint64_t element = elementSize(shape.dtype);
+  const std::uint64_t each = shardElements(shape.numel, element, members.count()) * element;
+  // In bytes; it belongs to the k-th member.
+  const auto shard = [&](std::uint64_t k) { return partOf(tensor.bytes, each, k); };
   const auto all = members.ranks();
   const auto own =
       static_cast<std::uint64_t>(std::find(all.begin(), all.end(), Rank{ring.rank}) - all.begin());
-  const std::uint64_t mine = shards.bytes(own);
-  std::byte* my_input = tensor.data + shards.startBytes(own);
-  std::byte* my_result = memory.result.get() + shards.startBytes(own);
+  const std::uint64_t mine = shard(own).size();
+  std::byte* my_input = tensor.data + shard(own).start;
+  std::byte* my_result = memory.result.get() + shard(own).start;
   StrictPhase scatter;
   StrictPhase gather;
   scatter.pieces.resize(ring.size);
   gather.pieces.resize(ring.size);
   for (std::uint64_t k = 0; k < all.size(); ++k) {
     const std::uint32_t rank = all[k].value;
-    scatter.pieces[rank] = {tensor.data + shards.startBytes(k), shards.bytes(k),
+    scatter.pieces[rank] = {tensor.data + shard(k).start, shard(k).size(),
                             memory.theirs.get() + k * mine, mine, true};
-    gather.pieces[rank] = {my_result, mine, memory.result.get() + shards.startBytes(k),
-                           shards.bytes(k), true};
+    gather.pieces[rank] = {my_result, mine, memory.result.get() + shard(k).start, shard(k).size(),
+                           true};
   }
   scatter.then = [=](const ContributorSet&) {  // a member that died since has given its piece
     std::vector<const std::byte*> inputs;
     for (std::uint64_t k = 0; k < all.size(); ++k) {
       inputs.push_back(k == own ? my_input : memory.theirs.get() + k * mine);
     }
-    engine::reduceStrict(shape.dtype, shape.op, inputs, shards.count(own), shape.premul, my_result);
+    engine::reduceStrict(shape.dtype, shape.op, inputs, mine / element, shape.premul, my_result);
   };
   // Every member has had its piece of this tensor: its shard of the result is made of that.
   gather.then = [=](const ContributorSet&) { deliver(tensor, memory.result); };
@@ -159,7 +147,7 @@ std::vector<StrictPhase> shardedPhases(Ring ring, const RoundShape& shape, Buffe
 StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {
   StrictRequest out = requestFor(shape, tensor.bytes);
   // Enough for every number of members; the progress thread must not wait for pages.
-  const std::uint64_t padding = ring.size * elementSize(shape.dtype);
+  const std::uint64_t padding = ring.size * kAlignBytes;
   const ShardedMemory memory{makeScratch(tensor.bytes + padding), makeScratch(tensor.bytes)};
   out.plan = [=](const ContributorSet& members) {
     return shardedPhases(ring, shape, tensor, memory, members);

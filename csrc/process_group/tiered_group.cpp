@@ -13,7 +13,7 @@ Seq TieredGroup::submit(engine::AllreduceRequest request, std::optional<Duration
   if (auto share = std::exchange(request.share, std::nullopt)) {
     request.combines = true;
     const Seq seq = whole_->submit(std::move(request), timeout, std::move(done));
-    whole_->combined(seq, std::move(*share));
+    whole_->onCombined(seq, std::move(*share));
     return seq;
   }
   request.combines = worthwhile(request.shape);
@@ -22,7 +22,7 @@ Seq TieredGroup::submit(engine::AllreduceRequest request, std::optional<Duration
   // Not a reference that keeps the group: its handle must not end on the progress thread.
   host_->combine(seq, request, timeout,
                  [whole = std::weak_ptr(whole_), seq](fault::HostShare share) {
-                   if (const auto group = whole.lock()) group->combined(seq, std::move(share));
+                   if (const auto group = whole.lock()) group->onCombined(seq, std::move(share));
                  });
   return seq;
 }

@@ -36,8 +36,8 @@ class TieredGroup final : public engine::Group {
   void drive(const std::function<bool()>& done, Duration limit) override {
     whole_->drive(done, limit);
   }
-  void combined(Seq seq, fault::HostShare share) override {
-    whole_->combined(seq, std::move(share));
+  void onCombined(Seq seq, fault::HostShare share) override {
+    whole_->onCombined(seq, std::move(share));
   }
   void cancel(Seq seq, fault::ErrorKind kind, const std::string& text) override;
   // The host first: what it does with the memory is over before the whole group says that it is.

@@ -51,7 +51,7 @@ WorkPapilio::~WorkPapilio() {
   if (!completed_) ledger_->close(nullptr);  // never submitted
 }
 
-void WorkPapilio::issued(std::shared_ptr<engine::Group> group, Seq seq) {
+void WorkPapilio::onIssued(std::shared_ptr<engine::Group> group, Seq seq) {
   std::lock_guard lock(mutex_);
   group_ = std::move(group);
   seq_ = seq;
@@ -99,7 +99,7 @@ void WorkPapilio::endRecording() {
 
 bool WorkPapilio::complete(const engine::Completion& completion,
                            c10::intrusive_ptr<WorkPapilio>& self) {
-  ledger_->ended(entry_, completion.error);
+  ledger_->onEnded(entry_, completion.error);
   // Under the lock to the end: a thread in wait() may drop the last reference as soon as it can.
   std::lock_guard lock(mutex_);
   finished_ = WorkLedger::Clock::now();
@@ -108,7 +108,7 @@ bool WorkPapilio::complete(const engine::Completion& completion,
   completed_ = true;
   ended_.store(true);
   // Whoever sees the result finds its report.
-  if (device_ && !completion.error) device_->ended();
+  if (device_ && !completion.error) device_->onEnded();
   const bool left = waiting_ > 0 && untold();
   if (left) unpublished_ = std::move(self);
   cv_.notify_all();
@@ -151,7 +151,7 @@ void WorkPapilio::settle() {
     future_->setError(makeException(context_, seq_, error));
   } else {
     future_->markCompleted(c10::IValue(outputs_));
-    ledger_->completed(key_, finished_ - started_);
+    ledger_->onCompleted(key_, finished_ - started_);
   }
   ledger_->close(ledger_->hasHook()
                      ? std::make_shared<c10d::WorkInfo>(retrieveOpType(), getSequencenumber(),

@@ -33,7 +33,7 @@ class WorkPapilio final : public c10d::Work {
   ~WorkPapilio() override;
 
   // Called once, right after submission, by the thread that submits.
-  void issued(std::shared_ptr<engine::Group> group, Seq seq);
+  void onIssued(std::shared_ptr<engine::Group> group, Seq seq);
   // With the extensions of the timeout that are in force.
   std::chrono::milliseconds timeout() const { return entry_.timeout; }
   // For Group::submit(): hands a completion to this work. Holds a reference until it ran.

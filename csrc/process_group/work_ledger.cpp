@@ -26,7 +26,7 @@ WorkLedger::Entry WorkLedger::open(std::chrono::milliseconds timeout) {
   return entry;
 }
 
-void WorkLedger::ended(const Entry& entry, const fault::RoundError& error) {
+void WorkLedger::onEnded(const Entry& entry, const fault::RoundError& error) {
   if (error) error_ = errorTypeOf(error.kind);
   std::lock_guard lock(mutex_);
   std::erase_if(extensions_, [&](const auto& item) { return item.first == entry.number; });
@@ -62,23 +62,23 @@ void WorkLedger::setHook(std::shared_ptr<Hook> hook) {
 }
 
 void WorkLedger::addObserver(std::int64_t id, Observer observer) {
-  auto held = std::make_shared<Observer>(std::move(observer));
+  auto owned = std::make_shared<Observer>(std::move(observer));
   std::lock_guard lock(mutex_);
-  observers_[id].swap(held);
+  observers_[id].swap(owned);
   has_observers_ = true;
 }
 
 void WorkLedger::removeObserver(std::int64_t id) {
-  std::shared_ptr<Observer> held;  // dropped without the lock
+  std::shared_ptr<Observer> owned;  // dropped without the lock
   std::lock_guard lock(mutex_);
   if (const auto found = observers_.find(id); found != observers_.end()) {
-    held.swap(found->second);
+    owned.swap(found->second);
     observers_.erase(found);
   }
   has_observers_ = !observers_.empty();
 }
 
-void WorkLedger::completed(std::uint64_t key, Clock::duration duration) {
+void WorkLedger::onCompleted(std::uint64_t key, Clock::duration duration) {
   if (!has_observers_) return;
   std::map<std::int64_t, std::shared_ptr<Observer>> observers;
   {

@@ -35,7 +35,7 @@ class WorkLedger {
   // Issuing thread: a work with this timeout begins. Exactly one close() has to follow.
   Entry open(std::chrono::milliseconds timeout);
   // Progress thread, before anybody can see that the work is complete.
-  void ended(const Entry& entry, const fault::RoundError& error);
+  void onEnded(const Entry& entry, const fault::RoundError& error);
   // Callback threads: runs the hook (if the work was issued at all), then counts the work off.
   void close(const std::shared_ptr<c10d::WorkInfo>& info);
 
@@ -47,7 +47,7 @@ class WorkLedger {
   void addObserver(std::int64_t id, Observer observer);
   void removeObserver(std::int64_t id);
   // A work whose newKey() this is ended well.
-  void completed(std::uint64_t key, Clock::duration duration);
+  void onCompleted(std::uint64_t key, Clock::duration duration);
   // Of a work in this process; never used again.
   static std::uint64_t newKey();
   // Until every work that was issued has been through close(). Each of them has a timeout of its

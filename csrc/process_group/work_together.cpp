@@ -27,7 +27,7 @@ FuturePtr outputsAfter(const std::vector<WorkTogether::Part>& parts,
   return allOf(futures, type)
       ->then(
           [futures, outputs, ended](c10::ivalue::Future&) {
-            ended();
+            onEnded();
             for (const auto& future : futures) {
               if (future->hasError()) std::rethrow_exception(future->exception_ptr());
             }
@@ -80,7 +80,7 @@ WorkTogether::WorkTogether(int rank, c10d::OpType type, const char* title,
       result_future_(resultAfter(parts_)) {
   const auto begun = WorkLedger::Clock::now();
   future_->addCallback([ledger, begun, key = key_](c10::ivalue::Future& future) {
-    if (!future.hasError()) ledger->completed(key, WorkLedger::Clock::now() - begun);
+    if (!future.hasError()) ledger->onCompleted(key, WorkLedger::Clock::now() - begun);
   });
 }
 

@@ -70,7 +70,7 @@ void Machine::look(Time now) {
   const Seq seq = *open_.begin();
   if (std::exchange(looked_in_, seq) != seq) {
     looks_since_ = now;
-    for (Peer& peer : peers_) peer.holds = {};
+    for (Peer& peer : peers_) peer.awaited = {};
     return;
   }
   const Round& round = *mine(seq);
@@ -78,7 +78,7 @@ void Machine::look(Time now) {
   if (lacks.empty()) lacks = round.lacksResults(true);
   lacks.erase(settings_.me);
   if (2 * lacks.count() >= roster_.in().count()) return;
-  lacks.forEach([&](Rank rank) { peers_[rank.value].holds += passed; });
+  lacks.forEach([&](Rank rank) { peers_[rank.value].awaited += passed; });
   if (!slow(now).empty()) appeal_at_ = std::min(appeal_at_, now);
 }
 
@@ -86,8 +86,8 @@ ContributorSet Machine::slow(Time now) const {
   ContributorSet out;
   if (open_.empty() || looked_in_ != *open_.begin()) return out;
   roster_.in().forEach([&](Rank rank) {
-    const Duration held = peers_[rank.value].holds;
-    if (held > settings_.patience && 2 * held > now - looks_since_) out.insert(rank);
+    const Duration time = peers_[rank.value].awaited;
+    if (time > settings_.patience && 2 * time > now - looks_since_) out.insert(rank);
   });
   return out;
 }

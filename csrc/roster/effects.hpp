@@ -16,7 +16,7 @@ struct SendWord {
   Rank to;
   Seq seq;
   ChunkIndex part;
-  bool held = false;
+  bool result = false;
 };
 // A result that is kept here; of this rank's own part in a copy, its data.
 struct SendAnswer {
@@ -24,7 +24,7 @@ struct SendAnswer {
   Seq seq;
   ChunkIndex part;
 };
-// Reduce the data that these have sent, keep the result, then call Machine::reduced().
+// Reduce the data that these have sent, keep the result, then call Machine::onReduced().
 struct Reduce {
   Seq seq;
   ChunkIndex part;

@@ -34,9 +34,9 @@ void GroupMachine::notify(fault::EventKind kind, Rank rank, Reason reason, Seq s
 }
 
 void GroupMachine::translate(const effect::SendWord& e) {
-  if (e.held) {
-    ++counters_.held;
-    effects_.push_back(fault::effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, kHeld});
+  if (e.result) {
+    ++counters_.passed_on;
+    effects_.push_back(fault::effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, kPassedOn});
   } else {
     effects_.push_back(fault::effect::SendContribution{e.to, e.seq, e.part});
   }
@@ -90,7 +90,7 @@ void GroupMachine::translate(const effect::Waits& e) {
 }
 
 void GroupMachine::translate(const effect::Lost& e) {
-  if (e.ranks.contains(members_.me())) return leftBehind();
+  if (e.ranks.contains(members_.me())) return onLeftBehind();
   e.ranks.forEach([&](Rank rank) {
     const std::string why = e.why == Reason::schema    ? "it has another model than most members"
                             : e.why == Reason::slow    ? "it did not come for a patience"
@@ -110,7 +110,7 @@ void GroupMachine::translate(const effect::Lost& e) {
 }
 
 // The calls that fail say it; those that are not the roster's must not wait for anybody.
-void GroupMachine::leftBehind() {
+void GroupMachine::onLeftBehind() {
   strict_.leave([&](const RoundShape& shape) { return core_.whyOut(&shape); });
   for (const auto& [rank, why] : evidence_) {  // the others would have said whether they are out
     goOnWithout(rank, Reason::dead, why);
@@ -122,7 +122,7 @@ void GroupMachine::remember(Seq seq, const Local& local) {
   const auto shard = local.layout.shardChunks(reducer);
   const bool all = shard.count != 0 && local.watched == shard.count;
   const auto digest = static_cast<std::uint16_t>(mix64(local.digest) | 1);
-  witness_.got(seq, reducer, all ? digest : std::uint16_t{0});
+  witness_.record(seq, reducer, all ? digest : std::uint16_t{0});
 }
 
 void GroupMachine::translate(const effect::Finish& e) {

@@ -42,12 +42,12 @@ std::unique_ptr<fault::Machine> machineFor(const fault::MachineConfig& config) {
   return std::make_unique<GroupMachine>(config);
 }
 
-void GroupMachine::begins(Time now, const std::vector<std::uint32_t>& places) {
+void GroupMachine::begin(Time now, const std::vector<std::uint32_t>& places) {
   now_ = now;
   core_.begin(now, places);
 }
 
-void GroupMachine::attached() {
+void GroupMachine::onAttached() {
   attached_ = true;
   core_.letReturn();
 }
@@ -66,7 +66,7 @@ void GroupMachine::enterAllreduce(Time now, Seq seq, const RoundShape& shape, Du
                                   fault::HostShare host) {
   now_ = now;
   newest_ = std::max(newest_, seq);
-  strict_.passes(seq);
+  strict_.skip(seq);
   const Time ceiling = timeout >= kNever - now ? kNever : now + timeout;
   Local& local = locals_[seq];
   local = {shape, members_.layoutOf(shape, seq), std::move(host), ceiling, now};
@@ -85,7 +85,7 @@ void GroupMachine::enterStrict(Time now, Seq seq, fault::StrictSpec spec, Durati
   now_ = now;
   newest_ = std::max(newest_, seq);
   if (!core_.out()) {
-    core_.passes(seq);
+    core_.skip(seq);
     const Time deadline = timeout >= kNever - now ? kNever : now + timeout;
     return strict_.enter(now, seq, std::move(spec), deadline,
                          quorumHolds() ? RoundError{} : quorumError());
@@ -175,7 +175,7 @@ RoundError GroupMachine::quorumError() const {
 Word GroupMachine::wordOf(Rank from, const DataHeader& header) {
   Word out{header.seq, header.chunk, header.shape, false, {}, {}, header.open};
   if (header.type == MessageType::result) {
-    out.held = answerOf(header).made;
+    out.result = answerOf(header).made;
   } else {
     out.data = (header.flags & kListens) == 0;
     out.share = (header.flags & kOfHost) != 0 ? header.contributors
@@ -213,7 +213,7 @@ Admission GroupMachine::judge(Time now, Rank from, const DataHeader& header) {
   now_ = now;
   if (header.type == MessageType::block) return strict_.judge(from, header);
   const bool result = header.type == MessageType::result;
-  if (result && (header.flags & kHeld) == 0) {
+  if (result && (header.flags & kPassedOn) == 0) {
     const Answer answer = answerOf(header);
     const auto local = locals_.find(header.seq);
     if (core_.wants(from, answer) && schemaOf(header.seq) == header.schema &&
@@ -249,15 +249,15 @@ void GroupMachine::countStrangers(Rank from) {
   }
 }
 
-void GroupMachine::accepted(Time now, Rank from, const DataHeader& header, bool intact) {
+void GroupMachine::onAccepted(Time now, Rank from, const DataHeader& header, bool intact) {
   now_ = now;
-  if (header.type == MessageType::block) return strict_.accepted(from, header, intact);
+  if (header.type == MessageType::block) return strict_.onAccepted(from, header, intact);
   const bool result = header.type == MessageType::result;
-  const bool answer = result && (header.flags & kHeld) == 0;
+  const bool answer = result && (header.flags & kPassedOn) == 0;
   if (!intact) {
     ++counters_.dropped_corrupt;
     const RoundShape* shape = answer ? shapeOf(header.seq, header.schema) : &header.shape;
-    if (shape != nullptr) core_.damaged(from, header.seq, header.chunk, *shape);
+    if (shape != nullptr) core_.onDamaged(from, header.seq, header.chunk, *shape);
     return;
   }
   if (answer) {
@@ -280,7 +280,7 @@ void GroupMachine::accepted(Time now, Rank from, const DataHeader& header, bool 
 
 // Said once per reducer: what is wrong with its memory or its program stays wrong.
 void GroupMachine::hearWitness(Rank from, const DataHeader& header) {
-  const auto found = witness_.hears(header.seq, header.witness);
+  const auto found = witness_.compare(header.seq, header.witness);
   if (!found) return;
   ++counters_.equivocations;
   if (equivocated_.contains(found->reducer)) return;
@@ -290,8 +290,8 @@ void GroupMachine::hearWitness(Rank from, const DataHeader& header) {
              " other averages than this rank, with checksums that were right");
 }
 
-void GroupMachine::reduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-                           const ContributorSet& actual) {
+void GroupMachine::onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                             const ContributorSet& actual) {
   now_ = now;
   Made made{members_.me(), {}, 0, {}};
   const auto& given = given_[{seq, schema, chunk}];
@@ -308,7 +308,7 @@ void GroupMachine::reduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chun
   const auto local = locals_.find(seq);
   const bool own = local == locals_.end() || local->second.layout.owner(chunk) == members_.me();
   if (!own) ++counters_.stood_in;
-  core_.reduced(now, seq, chunk, made);
+  core_.onReduced(now, seq, chunk, made);
 }
 
 // How far behind the median each came to this round, by the first part that is made here.
@@ -327,16 +327,16 @@ void GroupMachine::compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& gi
   }
 }
 
-void GroupMachine::damaged(Time now, Seq seq, SchemaHash, ChunkIndex chunk,
-                           const ContributorSet& from) {
+void GroupMachine::onDamaged(Time now, Seq seq, SchemaHash, ChunkIndex chunk,
+                             const ContributorSet& from) {
   now_ = now;
   counters_.dropped_corrupt += from.count();
   core_.reopen(seq, chunk, from);
 }
 
-void GroupMachine::blocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) {
+void GroupMachine::onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) {
   now_ = now;
-  strict_.blocksPosted(to, seq, phase);
+  strict_.onBlocksPosted(to, seq, phase);
 }
 
 DataHeader GroupMachine::resultHeader(Seq seq, SchemaHash schema, ChunkIndex chunk) const {
@@ -412,7 +412,7 @@ void GroupMachine::control(Time now, Rank from, const ControlBody& body) {
                   : static_cast<void>(++counters_.dropped_malformed);
   }
   if (std::holds_alternative<msg::Leave>(body)) {
-    return peerGone(now, from, Reason::left, "left the group");
+    return onPeerGone(now, from, Reason::left, "left the group");
   }
   if (const auto* enter = std::get_if<msg::Enter>(&body)) strict_.hear(now, from, *enter);
   if (const auto* failure = std::get_if<msg::StrictFailed>(&body)) {
@@ -420,22 +420,22 @@ void GroupMachine::control(Time now, Rank from, const ControlBody& body) {
   }
 }
 
-void GroupMachine::peerUp(Time, Rank rank, Incarnation incarnation) {
+void GroupMachine::onPeerUp(Time, Rank rank, Incarnation incarnation) {
   fault::Member& member = members_.at(rank);
   if (member.link != fault::Member::Link::joining) return;
   member.link = fault::Member::Link::up;
   member.incarnation = incarnation;
 }
 
-void GroupMachine::peerGone(Time now, Rank rank, Reason reason, const std::string& evidence) {
+void GroupMachine::onPeerGone(Time now, Rank rank, Reason reason, const std::string& evidence) {
   now_ = now;
   evidence_[rank] = evidence;
   if (core_.out()) return goOnWithout(rank, reason, evidence);
-  if (reason == Reason::left) return core_.gone(now, rank, reason);
+  if (reason == Reason::left) return core_.onGone(now, rank, reason);
   if (reason == Reason::dead) {  // of one on this host all has been read
-    return core_.near(rank) ? core_.gone(now, rank, reason) : core_.ended(now, rank);
+    return core_.near(rank) ? core_.onGone(now, rank, reason) : core_.onEnded(now, rank);
   }
-  core_.lost(now, rank);
+  core_.onLost(now, rank);
   goOnWithout(rank, reason, evidence);
 }
 
@@ -445,16 +445,16 @@ void GroupMachine::goOnWithout(Rank rank, Reason reason, const std::string& why)
   members_.at(rank).link = fault::Member::Link::gone;
   members_.at(rank).gone_reason = reason;
   notify(EventKind::peer_lost, rank, reason, newest_, why);
-  strict_.gone(rank, reason);
+  strict_.onGone(rank, reason);
   if (quorumHolds()) return;
   strict_.failAll(quorumError());
   const auto open = locals_;
   for (const auto& [seq, local] : open) core_.quit(now_, seq, quorumError());
 }
 
-void GroupMachine::paused(Time now, Duration gap) {
+void GroupMachine::onPaused(Time now, Duration gap) {
   now_ = paused_at_ = now;
-  core_.paused(now, gap);
+  core_.onPaused(now, gap);
 }
 
 void GroupMachine::tick(Time now) {

@@ -21,8 +21,8 @@ class GroupMachine final : public fault::Machine {
  public:
   explicit GroupMachine(const fault::MachineConfig& config);
 
-  void begins(Time now, const std::vector<std::uint32_t>& places) override;
-  void attached() override;
+  void begin(Time now, const std::vector<std::uint32_t>& places) override;
+  void onAttached() override;
 
   void enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout,
                       fault::HostShare host) override;
@@ -33,20 +33,20 @@ class GroupMachine final : public fault::Machine {
   void unban(Time now, Rank rank) override;
 
   fault::Admission judge(Time now, Rank from, const DataHeader& header) override;
-  void accepted(Time now, Rank from, const DataHeader& header, bool intact) override;
-  void reduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-               const ContributorSet& actual) override;
-  void damaged(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-               const ContributorSet& from) override;
-  void blocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) override;
+  void onAccepted(Time now, Rank from, const DataHeader& header, bool intact) override;
+  void onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                 const ContributorSet& actual) override;
+  void onDamaged(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                 const ContributorSet& from) override;
+  void onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) override;
 
   void control(Time now, Rank from, const ControlBody& body) override;
-  void peerUp(Time now, Rank rank, Incarnation incarnation) override;
-  void peerGone(Time now, Rank rank, Reason reason, const std::string& evidence) override;
-  void paused(Time now, Duration gap) override;
-  void heard(Time now, Rank from) override {
+  void onPeerUp(Time now, Rank rank, Incarnation incarnation) override;
+  void onPeerGone(Time now, Rank rank, Reason reason, const std::string& evidence) override;
+  void onPaused(Time now, Duration gap) override;
+  void onHeard(Time now, Rank from) override {
     members_.at(from).heard = now;
-    core_.answered(now, from);
+    core_.onAnswered(now, from);
   }
 
   void tick(Time now) override;
@@ -63,7 +63,7 @@ class GroupMachine final : public fault::Machine {
   bool holdsInput(Seq seq, ChunkIndex chunk) const override;
   const RoundShape* shapeOf(Seq seq, SchemaHash schema) const override;
   std::uint64_t keptBytes() const override { return core_.keptBytes(); }
-  std::size_t roundsHeld() const override { return core_.rounds() + strict_.size(); }
+  std::size_t roundsKept() const override { return core_.rounds() + strict_.size(); }
 
  private:
   struct Local {
@@ -111,7 +111,7 @@ class GroupMachine final : public fault::Machine {
   void translate(const effect::Finish& e);
   void translate(const effect::Waits& e);
   void translate(const effect::Lost& e);
-  void leftBehind();
+  void onLeftBehind();
   void remember(Seq seq, const Local& local);
 
   // group_report.cpp

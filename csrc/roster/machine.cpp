@@ -32,7 +32,7 @@ Round& Machine::roundOf(Seq seq, const RoundShape& shape) {
   const Key key{seq, schemaOf(shape, settings_.group, settings_.view)};
   const auto [it, fresh] = rounds_.try_emplace(key, roster_, settings_.ground, seq, shape, memory_);
   if (fresh) {
-    if (unsure_until_ != Time{}) it->second.hold(true, effects_);
+    if (unsure_until_ != Time{}) it->second.suspend(true, effects_);
     if (const auto quit = quitters_.find(seq); quit != quitters_.end()) {
       quit->second.forEach([&](Rank rank) { it->second.quit(rank, effects_); });
     }
@@ -43,7 +43,7 @@ Round& Machine::roundOf(Seq seq, const RoundShape& shape) {
 Seq Machine::oldestOpen() const { return open_.empty() ? Seq{newest_.value + 1} : *open_.begin(); }
 
 // Whoever waits begins to count anew.
-void Machine::moved(Time now) {
+void Machine::onProgress(Time now) {
   moved_ = now;
   said_ = false;
   appeal_at_ = now + step();
@@ -51,12 +51,12 @@ void Machine::moved(Time now) {
 
 void Machine::enter(Time now, Seq seq, const RoundShape& shape, Round::Shares shares) {
   newest_ = std::max(newest_, seq);
-  if (open_.empty()) moved(now);
+  if (open_.empty()) onProgress(now);
   open_.insert(seq);
   if (out()) return finish(seq, whyOut());
   const SchemaHash schema = schemaOf(shape, settings_.group, settings_.view);
   entered_[seq] = schema;
-  if (first_steps_.enters(schema)) starting_.insert(seq);
+  if (first_steps_.enter(schema)) starting_.insert(seq);
   roundOf(seq, shape).enter(std::move(shares), effects_);
   settle(now);
 }
@@ -67,7 +67,7 @@ void Machine::settle(Time now) {
   for (auto it = std::ranges::find_if(open_, over); it != open_.end();
        it = std::ranges::find_if(open_, over)) {
     finish(*it, {});
-    moved(now);
+    onProgress(now);
   }
   const auto hopeless = std::ranges::find_if(open_, [&](Seq s) { return mine(s)->hopeless(); });
   if (hopeless == open_.end()) return;
@@ -90,7 +90,7 @@ void Machine::quit(Time now, Seq seq, fault::RoundError why) {
   changing(seq)->quitHere();
   toOthers(Quit{seq});
   finish(seq, std::move(why));
-  moved(now);
+  onProgress(now);
 }
 
 Effects Machine::takeEffects() {
@@ -125,7 +125,7 @@ void Machine::forget() {
 // Data lane.
 
 bool Machine::wants(Rank from, const Word& word) const {
-  if (!word.data && !word.held) return false;
+  if (!word.data && !word.result) return false;
   if (!roster_.in().contains(from) || word.seq < all_open_) return false;
   if (word.seq.value > newest_.value + kFar) return false;
   const auto it = rounds_.find({word.seq, schemaOf(word.shape, settings_.group, settings_.view)});
@@ -137,12 +137,12 @@ void Machine::hear(Time now, Rank from, const Word& word) {
   if (!roster_.in().contains(from)) return tellOut(from, from);  // it does not know
   Peer& peer = peers_[from.value];
   peer.came = peer.heard = now;
-  if (word.held) peer.damaged = 0;  // data may prove damaged when it is summed
+  if (word.result) peer.damaged = 0;  // data may prove damaged when it is summed
   if (word.seq < all_open_ || word.seq.value > newest_.value + kFar) return;
   peer.open = std::max(peer.open, word.open);
   Round& round = roundOf(word.seq, word.shape);
   if (!round.has(word.part)) return;
-  if (word.seq == oldestOpen()) moved(now);
+  if (word.seq == oldestOpen()) onProgress(now);
   round.hear(from, word, effects_);
   // It is in a round of this rank with another shape: no use in waiting.
   if (!round.entered() && mine(word.seq) != nullptr) appeal_at_ = std::min(appeal_at_, now);
@@ -160,7 +160,7 @@ void Machine::take(Time now, Rank from, const Answer& answer) {
   peers_[from.value].came = peers_[from.value].heard = now;
   if (!wants(from, answer)) return;
   peers_[from.value].damaged = 0;
-  if (answer.seq == oldestOpen()) moved(now);
+  if (answer.seq == oldestOpen()) onProgress(now);
   changing(answer.seq)->take(answer, effects_);
   settle(now);
   all_open_ = std::max(all_open_, answer.open);
@@ -172,7 +172,7 @@ std::uint64_t Machine::keptBytes() const {
   return out;
 }
 
-void Machine::damaged(Rank from, Seq seq, ChunkIndex part, const RoundShape& shape) {
+void Machine::onDamaged(Rank from, Seq seq, ChunkIndex part, const RoundShape& shape) {
   if (++peers_[from.value].damaged <= kDamaged) return to(from, Again{seq, part, shape});
   appeal_at_ = Time{};
 }
@@ -188,14 +188,14 @@ void Machine::reopen(Seq seq, ChunkIndex part, const ContributorSet& damaged) {
   Round* round = changing(seq);
   if (round == nullptr) return;
   round->reopen(part, damaged);
-  damaged.forEach([&](Rank rank) { this->damaged(rank, seq, part, round->shape()); });
+  damaged.forEach([&](Rank rank) { this->onDamaged(rank, seq, part, round->shape()); });
 }
 
-void Machine::reduced(Time now, Seq seq, ChunkIndex part, const Made& made) {
+void Machine::onReduced(Time now, Seq seq, ChunkIndex part, const Made& made) {
   Round* round = changing(seq);
   if (round == nullptr) return;
   made.from.forEach([&](Rank rank) { peers_[rank.value].damaged = 0; });
-  round->reduced(part, made, effects_);
+  round->onReduced(part, made, effects_);
   settle(now);
 }
 
@@ -217,20 +217,20 @@ void Machine::toOthers(const Control& body) {
   });
 }
 
-void Machine::gone(Time now, Rank rank, Reason why) {
+void Machine::onGone(Time now, Rank rank, Reason why) {
   remove(now, {only(rank), why, {}, {}});
   if (ask_at_ != kNever && !out()) ask(now);  // some may wait to hear it
 }
 
 // It may have decided with others that this rank is out. Those who live are asked first.
-void Machine::ended(Time now, Rank rank) {
+void Machine::onEnded(Time now, Rank rank) {
   if (out() || !roster_.in().contains(rank)) return;
-  if (PAPILIO_MUTANT(last_words_are_asked_for)) return gone(now, rank, Reason::dead);
+  if (PAPILIO_MUTANT(last_words_are_asked_for)) return onGone(now, rank, Reason::dead);
   peers_[rank.value].lost = peers_[rank.value].ended = true;
   ask_at_ == kNever ? appeal(now) : ask(now);
 }
 
-void Machine::lost(Time now, Rank rank) {
+void Machine::onLost(Time now, Rank rank) {
   peers_[rank.value].lost = true;
   if (roster_.in().contains(rank)) appeal_at_ = now;
 }
@@ -244,7 +244,7 @@ void Machine::remove(Time now, const Out& news) {
   for (auto& [key, round] : rounds_) {
     ranks.forEach([&](Rank rank) { round.without(rank, effects_); });
   }
-  moved(now);
+  onProgress(now);
   alone_since_ = kNever;
   // Who waited for them is not to blame for that.
   if (!PAPILIO_MUTANT(who_waited_is_not_slow)) looked_in_ = Seq{};
@@ -324,25 +324,25 @@ void Machine::on(Time now, Rank, const Out& news) {
 }
 
 // This process did not run: it may be out, and what would tell it is still to be read.
-void Machine::paused(Time now, Duration gap) {
+void Machine::onPaused(Time now, Duration gap) {
   if (out() || gap < step() || PAPILIO_MUTANT(who_was_away_makes_nothing)) return;
   unsure_until_ = now + step();
-  hold(true);
-  moved(now);
+  suspend(true);
+  onProgress(now);
   for (Peer& peer : peers_) peer.deaf = false;
   ask_at_ = alone_since_ = kNever;
   looked_in_ = Seq{};
 }
 
-void Machine::hold(bool on) {
-  for (auto& [key, round] : rounds_) round.hold(on, effects_);
+void Machine::suspend(bool on) {
+  for (auto& [key, round] : rounds_) round.suspend(on, effects_);
 }
 
 void Machine::tick(Time now) {
   if (out()) return;
   if (unsure_until_ != Time{} && now >= unsure_until_) {
     unsure_until_ = Time{};
-    hold(false);
+    suspend(false);
     settle(now);
   }
   if (now >= ask_at_) {

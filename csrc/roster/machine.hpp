@@ -45,8 +45,8 @@ class Machine {
   void enter(Time now, Seq seq, const RoundShape& shape, Round::Shares shares = {});
   void quit(Time now, Seq seq, fault::RoundError why);
   void mute(const ContributorSet& ranks) { roster_.mute(ranks); }
-  void letReturn() { settings_.returns = true; }              // Settings
-  void passes(Seq seq) { newest_ = std::max(newest_, seq); }  // that one is strict
+  void letReturn() { settings_.returns = true; }            // Settings
+  void skip(Seq seq) { newest_ = std::max(newest_, seq); }  // that one is strict
 
   // Data lane. wants(): the payload is needed; the engine verifies it, keeps it (an answer goes
   // into the tensor too), and calls hear() or take() in any case.
@@ -54,8 +54,8 @@ class Machine {
   void hear(Time now, Rank from, const Word& word);
   bool wants(Rank from, const Answer& answer) const;
   void take(Time now, Rank from, const Answer& answer);
-  void damaged(Rank from, Seq seq, ChunkIndex part, const RoundShape& shape);
-  void reduced(Time now, Seq seq, ChunkIndex part, const Made& made);
+  void onDamaged(Rank from, Seq seq, ChunkIndex part, const RoundShape& shape);
+  void onReduced(Time now, Seq seq, ChunkIndex part, const Made& made);
   // It was not reduced: data of these was damaged after all.
   void reopen(Seq seq, ChunkIndex part, const ContributorSet& damaged);
   // For what is about to be sent.
@@ -65,12 +65,12 @@ class Machine {
   // Control lane and processes.
   void control(Time now, Rank from, const Control& body);
   // Its process has ended, or it has left; all that it had said to this rank has been heard.
-  void gone(Time now, Rank rank, Reason why);
+  void onGone(Time now, Rank rank, Reason why);
   // The same, but its last words may be lost.
-  void ended(Time now, Rank rank);
-  void lost(Time now, Rank rank);       // no way leads there, and it may live
-  void paused(Time now, Duration gap);  // this process did not run
-  void answered(Time now, Rank rank) { peers_[rank.value].heard = now; }  // it lives
+  void onEnded(Time now, Rank rank);
+  void onLost(Time now, Rank rank);       // no way leads there, and it may live
+  void onPaused(Time now, Duration gap);  // this process did not run
+  void onAnswered(Time now, Rank rank) { peers_[rank.value].heard = now; }  // it lives
 
   void tick(Time now);
   Time nextDeadline() const;
@@ -104,7 +104,7 @@ class Machine {
     bool ended = false;            // … because there is no process any more
     bool deaf = false;             // did not ask when it was told that somebody waits
     std::uint32_t damaged = 0;     // messages from it, one after the other
-    Duration holds{};  // for so long the oldest open round has waited for it, and few others
+    Duration awaited{};  // for so long the oldest open round has waited for it, and few others
   };
   using Key = std::pair<Seq, SchemaHash>;
   static constexpr int kSilent = 4;               // steps without an answer
@@ -115,12 +115,12 @@ class Machine {
   Round* changing(Seq seq) { return const_cast<Round*>(mine(seq)); }
   Seq oldestOpen() const;
   void settle(Time now);
-  void moved(Time now);
+  void onProgress(Time now);
   void finish(Seq seq, fault::RoundError error);
   void forget();
   void remove(Time now, const Out& news);
   void fail(const Out& news);
-  void hold(bool on);
+  void suspend(bool on);
 
   void on(Time now, Rank from, const Again& again);
   void on(Time now, Rank from, const Quit& quit);

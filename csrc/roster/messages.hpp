@@ -33,7 +33,7 @@ struct Word {
   RoundShape shape;
   bool data = false;
   ContributorSet share;  // whose data it is, or will be in that of the first of them that is in
-  std::optional<Made> held;
+  std::optional<Made> result;
   Seq open;  // the oldest round that the sender is not through with
 };
 // From its maker, or from who speaks for the receiver's host.

@@ -49,7 +49,7 @@ Word Round::word(ChunkIndex index) const {
   const Rank me = roster_.me();
   Word out{seq_, index, shape_, false, {}, {}, {}};
   if (part.state == State::kept && !PAPILIO_MUTANT(who_has_a_result_says_so)) {
-    out.held = part.made;
+    out.result = part.made;
   } else if (!gave_up_ && (sums() || makerOf(index) == roster_.me())) {
     out.share.insert(me);
     if (!shares_.empty()) out.share = shares_[index.value];
@@ -58,7 +58,7 @@ Word Round::word(ChunkIndex index) const {
   return out;
 }
 
-void Round::arrived(Part& part) {
+void Round::markAnswered(Part& part) {
   if (part.here || left_ == 0) return;
   part.here = true;
   --left_;
@@ -166,7 +166,7 @@ bool Round::askOthers(ChunkIndex index, Effects& out) {
 
 void Round::close(ChunkIndex index, Effects& out) {
   Part& part = parts_[index.value];
-  if (part.state != State::open || hold_ || !entered_) return;
+  if (part.state != State::open || suspended_ || !entered_) return;
   if (makerOf(index) != roster_.me() || !missing(index).empty()) return;
   if (!part.shares.empty() && askOthers(index, out)) return;
   const ContributorSet from = givers(part);
@@ -178,7 +178,7 @@ void Round::close(ChunkIndex index, Effects& out) {
   out.push_back(effect::Reduce{seq_, index, from});
 }
 
-void Round::reduced(ChunkIndex index, const Made& made, Effects& out) {
+void Round::onReduced(ChunkIndex index, const Made& made, Effects& out) {
   keep(index, made, out);
   release(index, out);
 }
@@ -203,7 +203,7 @@ void Round::keep(ChunkIndex index, const Made& made, Effects& out) {
   part.made = made;
   if (entered_ && !part.here && speaks(roster_.me(), index) && left_ != 0) {
     if (takes(roster_.me())) out.push_back(effect::Apply{seq_, index});
-    arrived(part);
+    markAnswered(part);
   }
   if (makerOf(index) != roster_.me()) return;
   part.made.by = roster_.me();
@@ -222,19 +222,19 @@ void Round::serve(ChunkIndex index, const ContributorSet& ranks, Effects& out) {
 bool Round::wants(Rank from, const Word& word) const {
   const Part& part = parts_[word.part.value];
   if (part.state != State::open) return false;
-  return word.held || (word.data && !part.data.contains(from));
+  return word.result || (word.data && !part.data.contains(from));
 }
 
 void Round::hear(Rank from, const Word& word, Effects& out) {
   Part& part = parts_[word.part.value];
   if (part.released) return;  // said twice: it has the result since
   part.said.insert(from);
-  if (word.held) {
+  if (word.result) {
     part.has.insert(from);
     part.served.insert(from);
     part.shares.erase(from);
     const bool makes = part.state == State::kept && makerOf(word.part) == roster_.me();
-    if (part.state == State::open) return keep(word.part, *word.held, out);
+    if (part.state == State::open) return keep(word.part, *word.result, out);
     if (makes) return keep(word.part, part.made, out);  // it hands on nothing any more
     return close(word.part, out);
   }
@@ -278,7 +278,7 @@ bool Round::wants(Rank from, const Answer& answer) const {
 
 void Round::take(const Answer& answer, Effects& out) {
   Part& part = parts_[answer.part.value];
-  arrived(part);
+  markAnswered(part);
   part.state = State::kept;
   part.made = answer.made;
   serve(answer.part, followers(answer.part), out);
@@ -310,8 +310,8 @@ void Round::shrink(Rank rank, Effects& out) {
   });
 }
 
-void Round::hold(bool on, Effects& out) {
-  hold_ = on;
+void Round::suspend(bool on, Effects& out) {
+  suspended_ = on;
   if (!on) each([&](ChunkIndex index) { close(index, out); });
 }
 

@@ -60,13 +60,13 @@ class Round {
   void hear(Rank from, const Word& word, Effects& out);
   bool wants(Rank from, const Answer& answer) const;
   void take(const Answer& answer, Effects& out);
-  void reduced(ChunkIndex part, const Made& made, Effects& out);
+  void onReduced(ChunkIndex part, const Made& made, Effects& out);
   // Without the data of these, which they will send again.
   void reopen(ChunkIndex part, const ContributorSet& damaged);
   // What this rank has sent to `to` arrived damaged.
   void again(Rank to, ChunkIndex part, Effects& out);
   // No results are made while it is set.
-  void hold(bool on, Effects& out);
+  void suspend(bool on, Effects& out);
 
   // This rank's word is with `maker`, and is not answered.
   bool waitsAt(Rank maker, ChunkIndex part) const {
@@ -118,7 +118,7 @@ class Round {
   void close(ChunkIndex index, Effects& out);
   void keep(ChunkIndex index, const Made& made, Effects& out);
   void serve(ChunkIndex index, const ContributorSet& ranks, Effects& out);
-  void arrived(Part& part);
+  void markAnswered(Part& part);
   void release(ChunkIndex index, Effects& out);
   void shrink(Rank rank, Effects& out);
   template <class Fn>
@@ -136,7 +136,7 @@ class Round {
   std::uint32_t left_ = 0;  // answers that this rank waits for
   bool entered_ = false;
   bool gave_up_ = false;
-  bool hold_ = false;
+  bool suspended_ = false;
   bool hopeless_ = false;
 };
 

@@ -3,7 +3,7 @@
 #include <type_traits>
 
 #include "core/bytes.hpp"
-#include "core/shape_codec.hpp"
+#include "core/shape_wire.hpp"
 
 namespace papilio::roster {
 

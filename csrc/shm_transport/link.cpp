@@ -37,7 +37,7 @@ void Link::stopReading() {
   segment_.reset();
 }
 
-bool Link::ends() {
+bool Link::takeEnd() {
   if (ended_ || !segment_ || !endedWith(segment_->control().life)) return false;
   return ended_ = true;
 }
@@ -163,7 +163,7 @@ std::shared_ptr<const void> Link::hold() {
   return out;
 }
 
-void Link::handled() {
+void Link::onHandled() {
   ++read_;
   sayTaken();
 }
@@ -183,7 +183,7 @@ void Link::settle() {
   if (theirs_ != nullptr && theirs_->wants_room.load() != 0) wake();
 }
 
-bool Link::readyBeforeSleep() {
+bool Link::pollBeforeSleep() {
   const bool wants = pending_bytes_ >= kRoomBytes || published_ - released_ >= kRoomMessages;
   ours_->wants_room.store(wants ? 1 : 0);
   if (!broken_.empty()) return false;
@@ -198,12 +198,12 @@ void Link::urge() {
   if (theirs_->read_when_idle.load() != published_) wake();
 }
 
-void Link::idles() {
+void Link::beginIdling() {
   ours_->wants_room.store(0);
   ours_->read_when_idle.store(read_);
 }
 
-bool Link::readyBeforeIdling() {
+bool Link::pollBeforeIdling() {
   if (!broken_.empty()) return false;
   if (theirs_ == nullptr) return segment_ && open();
   return theirs_->published.load() != read_ &&

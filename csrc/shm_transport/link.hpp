@@ -34,7 +34,7 @@ class Link : public std::enable_shared_from_this<Link> {
   bool usable() const { return segment_ != nullptr && broken_.empty(); }
 
   // True once, when its process has ended.
-  bool ends();
+  bool takeEnd();
 
   // Puts a message into the ring. False: full, or the payload is not in the own segment.
   bool publish(std::span<const std::byte> header, std::span<const std::byte> payload,
@@ -45,9 +45,9 @@ class Link : public std::enable_shared_from_this<Link> {
   bool takeDone(SendToken& token);
   // Oldest pending send, taken or not.
   bool takePending(SendToken& token);
-  // A message that has arrived; `entry` is a copy. Call handled() when it has been handled.
+  // A message that has arrived; `entry` is a copy. Call onHandled() when it has been handled.
   bool next(Entry& entry, std::span<const std::byte>& payload);
-  void handled();
+  void onHandled();
   // In between: the message counts as taken only when what is returned is gone.
   std::shared_ptr<const void> hold();
   std::shared_ptr<const void> memory() const {
@@ -56,11 +56,11 @@ class Link : public std::enable_shared_from_this<Link> {
   // After a batch: wakes a peer that waits for room.
   void settle();
   // Anything to do? Says in the segment whether this side waits for room.
-  bool readyBeforeSleep();
-  // The same for an idle sleep, which begins with idles(): messages that lie there do not hinder it
-  // while their sender is awake. That one calls urge() before it sleeps itself.
-  void idles();
-  bool readyBeforeIdling();
+  bool pollBeforeSleep();
+  // The same for an idle sleep, which begins with beginIdling(): messages that lie there do not
+  // hinder it while their sender is awake. That one calls urge() before it sleeps itself.
+  void beginIdling();
+  bool pollBeforeIdling();
   void urge();
   // `urgent`: an idle peer too.
   void wake(bool urgent = true);

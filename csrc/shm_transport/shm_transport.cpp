@@ -170,7 +170,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     for (std::size_t i = 0; i < order_.size(); ++i) {
       const auto it = links_.find(order_[i]);
       if (it == links_.end()) continue;
-      if (it->second->ends()) ended.push_back(order_[i]);
+      if (it->second->takeEnd()) ended.push_back(order_[i]);
       events += serve(*it->second);
     }
     events += sendWaiting();
@@ -296,13 +296,13 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     if (!resources_) return other_->arm();
     const bool idles = who == Sleeper::idle;
     if (idles) {
-      for (auto& [peer, link] : links_) link->idles();
+      for (auto& [peer, link] : links_) link->beginIdling();
     }
     if (idles || sleeperOf(sleep_) != who) say(who);
     bool ready = !errors_.empty();
     for (auto& [peer, link] : links_) {
       link->urge();
-      ready = (idles ? link->readyBeforeIdling() : link->readyBeforeSleep()) || ready;
+      ready = (idles ? link->pollBeforeIdling() : link->pollBeforeSleep()) || ready;
     }
     if (!ready && !other_quiet_) other_quiet_ = other_->arm();
     if (!ready && other_quiet_) return true;
@@ -403,7 +403,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
         observer_.onMessage(link.peer(), header, payload);
       }
       received_ += payload.size();
-      link.handled();
+      link.onHandled();
       ++events;
     }
     reported_ = nullptr;

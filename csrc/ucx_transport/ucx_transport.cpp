@@ -47,7 +47,7 @@ class UcxTransport final : public engine::Transport {
             context_.get(), worker_.get(),
             [this](PeerId from, std::span<const std::byte> header, const DevicePayload& payload) {
               received_ += payload->size();
-              guarded([&] { observer_.onDeviceMessage(from, header, payload); });
+              runGuarded([&] { observer_.onDeviceMessage(from, header, payload); });
             })) {
     ucp_am_handler_param_t handler{};
     handler.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_CB |
@@ -344,12 +344,12 @@ class UcxTransport final : public engine::Transport {
     const SendToken token = slot.token;
     self.freeSlot(slot);
     library.ucp_request_free(request);
-    self.guarded([&] { self.report(token, status == UCS_OK); });
+    self.runGuarded([&] { self.report(token, status == UCS_OK); });
   }
 
   // Nothing may be thrown through UCX: progress() throws it on.
   template <class Action>
-  void guarded(Action action) noexcept {
+  void runGuarded(Action action) noexcept {
     try {
       action();
     } catch (...) {
@@ -373,7 +373,7 @@ class UcxTransport final : public engine::Transport {
     const auto* bytes = static_cast<const std::byte*>(header);
     if (waits) return self.fetch(*peer, {bytes + kPreamble, header_size - kPreamble}, data, size);
     self.received_ += size;
-    self.guarded([&] {
+    self.runGuarded([&] {
       self.observer_.onMessage(*peer, {bytes + kPreamble, header_size - kPreamble},
                                {static_cast<const std::byte*>(data), size});
     });
@@ -385,7 +385,7 @@ class UcxTransport final : public engine::Transport {
                      std::size_t size) noexcept {
     ucs_status_t answer = UCS_ERR_REJECTED;
     if (size == 0 || size > config_.max_payload) return answer;
-    guarded([&] {
+    runGuarded([&] {
       DeviceArena* memory = observer_.arenaFor(from, header);
       if (memory != nullptr) answer = devices_->fetch(from, header, descriptor, size, *memory);
     });

@@ -109,4 +109,3 @@ class Judge:
             ended = "left" if self.fault.reasons == ("left",) else "dead"
             if peer["rank"] in self.victims and self.fault.hard and state != ended:
                 self.found(rank, f"takes the victim for {state}")
-

@@ -43,16 +43,16 @@ Plane::Plane(std::uint64_t process, const std::string& secret,
   config.secret = bytesOf(secret);
   config.log = [this](const std::string& line) { log.push_back(line); };
   if (change) change(config);
-  plane = makeControlPlane(std::move(config), seen, wheel);
+  plane = makeControlPlane(std::move(config), seen, drive_lock);
 }
 
 void Plane::wait(Duration limit) {
-  const std::lock_guard held(wheel);
+  const std::lock_guard held(drive_lock);
   plane->wait(limit);
 }
 
 void Plane::nap(Duration limit) {
-  const std::lock_guard held(wheel);
+  const std::lock_guard held(drive_lock);
   plane->nap(limit);
 }
 

@@ -51,7 +51,7 @@ struct Plane {
 
   Recorder seen;
   std::vector<std::string> log;
-  engine::Wheel wheel;
+  engine::DriveLock drive_lock;
   std::unique_ptr<ControlPlane> plane;
 
   std::string record() const { return plane->localRecord(); }

@@ -8,7 +8,7 @@
 #include <string>
 
 #include "core/layout.hpp"
-#include "core/shape_codec.hpp"
+#include "core/shape_wire.hpp"
 
 namespace papilio {
 namespace {

@@ -30,10 +30,10 @@ TEST(CreditQueue, OnlySoManyAreUnanswered) {
   CreditQueue queue;
   for (std::uint32_t c = 0; c < 10; ++c) queue.push(item(1, c));
   EXPECT_EQ(send(queue), (Chunks{0, 1, 2, 3}));
-  queue.answered(Seq{1}, ChunkIndex{1});
+  queue.onAnswered(Seq{1}, ChunkIndex{1});
   EXPECT_EQ(send(queue), Chunks{}) << "chunk 4 is a window after chunk 0, which is unanswered";
-  queue.answered(Seq{1}, ChunkIndex{0});
-  queue.answered(Seq{1}, ChunkIndex{0});  // twice is once
+  queue.onAnswered(Seq{1}, ChunkIndex{0});
+  queue.onAnswered(Seq{1}, ChunkIndex{0});  // twice is once
   EXPECT_EQ(send(queue), (Chunks{4, 5}));
   queue.forget(Seq{1});
   EXPECT_TRUE(queue.idle());
@@ -44,7 +44,7 @@ TEST(CreditQueue, AnotherRoundHasResultsOfItsOwn) {
   for (std::uint32_t c = 0; c < 4; ++c) queue.push(item(1, c));
   queue.push(item(2, 9));
   send(queue);
-  queue.answered(Seq{1}, ChunkIndex{1});
+  queue.onAnswered(Seq{1}, ChunkIndex{1});
   EXPECT_EQ(send(queue), Chunks{9});
 }
 
@@ -73,11 +73,11 @@ TEST(CreditQueue, PartsOfSeveralShardsShareTheCredits) {
   for (std::uint32_t c = 0; c < 5; ++c) queue.push(item(2, c, 0));
   for (std::uint32_t c = 20; c < 26; ++c) queue.push(item(2, c, 1));
   EXPECT_EQ(send(queue), (Chunks{0, 1, 2, 3}));
-  for (const std::uint32_t c : {0, 1, 2}) queue.answered(Seq{2}, ChunkIndex{c});
+  for (const std::uint32_t c : {0, 1, 2}) queue.onAnswered(Seq{2}, ChunkIndex{c});
   EXPECT_EQ(send(queue), (Chunks{4, 20, 21})) << "chunk 3 is of another shard than 20";
-  for (const std::uint32_t c : {3, 4, 21}) queue.answered(Seq{2}, ChunkIndex{c});
+  for (const std::uint32_t c : {3, 4, 21}) queue.onAnswered(Seq{2}, ChunkIndex{c});
   EXPECT_EQ(send(queue), (Chunks{22, 23}));
-  queue.answered(Seq{2}, ChunkIndex{22});
+  queue.onAnswered(Seq{2}, ChunkIndex{22});
   EXPECT_EQ(send(queue), Chunks{}) << "chunk 24 is a window after chunk 20";
 }
 
@@ -105,7 +105,7 @@ TEST(CreditQueue, SendersThatAreAskedInPiecesDoNotWaitForEachOther) {
       for (auto& queue : queues) {
         for (const auto chunk : send(queue)) {
           if (++came[chunk] < kSenders) continue;
-          for (auto& other : queues) other.answered(Seq{1}, ChunkIndex{chunk});
+          for (auto& other : queues) other.onAnswered(Seq{1}, ChunkIndex{chunk});
           ++closed;
           idle = 0;
         }

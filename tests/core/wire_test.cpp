@@ -15,7 +15,7 @@ DataHeader sample(MessageType type) {
   DataHeader header;
   header.type = type;
   if (type == MessageType::result) {
-    header.flags = kHeld | kNonFiniteDropped;
+    header.flags = kPassedOn | kNonFiniteDropped;
   }
   header.group = GroupId{0x1234};
   header.incarnation = Incarnation{7};
@@ -92,7 +92,7 @@ TEST(Wire, IllegalFieldsWithAValidChecksum) {
   };
   EXPECT_EQ(reject([](std::byte*) {}), ParseError::none);
   EXPECT_EQ(reject([](std::byte* b) { b[7] = std::byte{0x80}; }), ParseError::range);  // no flag
-  EXPECT_EQ(reject([](std::byte* b) { b[6] = std::byte{kHeld}; }),
+  EXPECT_EQ(reject([](std::byte* b) { b[6] = std::byte{kPassedOn}; }),
             ParseError::range);                                                      // result's
   EXPECT_EQ(reject([](std::byte* b) { b[22] = std::byte{1}; }), ParseError::range);  // rank
   EXPECT_EQ(reject([](std::byte* b) { std::memset(b + 24, 0, 8); }), ParseError::range);  // seq 0

@@ -42,9 +42,9 @@ TEST(Combined, LaterCollectivesBeginAfterIt) {
     later.push_back(allreduce(*cluster.groups[r], second[r], tolerant(kCombined)));
   }
   // Rank 1 has begun neither round; rank 0's second one can not be over without it.
-  cluster.groups[0]->combined(rounds[0].seq, {});
+  cluster.groups[0]->onCombined(rounds[0].seq, {});
   EXPECT_EQ(later[0].wait_for(0s), std::future_status::timeout);
-  cluster.groups[1]->combined(rounds[1].seq, {});
+  cluster.groups[1]->onCombined(rounds[1].seq, {});
   for (std::uint32_t r = 0; r < 2; ++r) {
     const auto one = get(rounds[r].pending);
     const auto two = get(later[r]);
@@ -65,7 +65,7 @@ TEST(Combined, ACancelledOneEndsWhenTheMemoryIsFree) {
   cluster.groups[0]->cancel(round.seq, fault::ErrorKind::deadline_exceeded, "enough");
   EXPECT_EQ(cluster.groupStat(0, "rounds_open"), 0.0);  // the command before is through
   EXPECT_EQ(round.pending.wait_for(0s), std::future_status::timeout);
-  cluster.groups[0]->combined(round.seq, sumOf(2, 4.0));
+  cluster.groups[0]->onCombined(round.seq, sumOf(2, 4.0));
   const auto done = get(round.pending);
   EXPECT_EQ(done.error.kind, fault::ErrorKind::deadline_exceeded);
   EXPECT_EQ(done.error.text, "enough");
@@ -91,7 +91,7 @@ TEST(Combined, AbortEndsWhatHasNotBegun) {
   EXPECT_EQ(get(round.pending).error.kind, fault::ErrorKind::aborted);
   EXPECT_EQ(get(behind).error.kind, fault::ErrorKind::aborted);
   EXPECT_EQ(more, std::vector<float>(kCombined, 1.0F));
-  cluster.groups[0]->combined(round.seq, {});  // too late, and harmless
+  cluster.groups[0]->onCombined(round.seq, {});  // too late, and harmless
 }
 
 }  // namespace

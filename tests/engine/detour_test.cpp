@@ -31,14 +31,14 @@ Numbers lacking(LaneLog& log, Time now, const LaneNote& note) {
     EXPECT_EQ(parse(bytes.view(), header), ParseError::none);
     out.push_back(header.seq.value - 1);
   }
-  if (!out.empty()) log.detoured(note);
+  if (!out.empty()) log.onDetoured(note);
   return out;
 }
 
 TEST(LaneLog, WhatStaysAwayIsNamedOnce) {
   LaneLog log;
   const Time start{1s};
-  for (std::uint64_t k = 0; k < 5; ++k) log.gave(start, numbered(k));
+  for (std::uint64_t k = 0; k < 5; ++k) log.onSent(start, numbered(k));
   EXPECT_EQ(lacking(log, start + kLong, {5, kLong}), Numbers{}) << "all is there";
   EXPECT_EQ(lacking(log, start + kLong, {3, kLong / 2}), Numbers{}) << "something comes";
   EXPECT_EQ(lacking(log, start + kLong / 2, {3, 10s}), Numbers{}) << "it was sent just now";
@@ -49,22 +49,22 @@ TEST(LaneLog, WhatStaysAwayIsNamedOnce) {
 TEST(LaneLog, AnotherDetourNeedsASignThatOneHelps) {
   LaneLog log;
   const Time start{1s};
-  log.gave(start, numbered(0));
+  log.onSent(start, numbered(0));
   EXPECT_EQ(lacking(log, start + kLong, {0, kLong}), Numbers{0});
-  log.gave(start + kLong, numbered(0));  // the other way
+  log.onSent(start + kLong, numbered(0));  // the other way
   EXPECT_EQ(lacking(log, start + 9 * kLong, {0, 9 * kLong}), Numbers{}) << "nothing comes at all";
-  log.gave(start + 9 * kLong, numbered(1));
+  log.onSent(start + 9 * kLong, numbered(1));
   EXPECT_EQ(lacking(log, start + 10 * kLong, {1, kLong}), Numbers{1});
 }
 
 TEST(LaneLog, WhatComesAfterAllIsCounted) {
   LaneLog log;
   const Time start{1s};
-  for (std::uint64_t k = 0; k < 3; ++k) log.gave(start, numbered(k));
+  for (std::uint64_t k = 0; k < 3; ++k) log.onSent(start, numbered(k));
   EXPECT_EQ(lacking(log, start + kLong, {1, kLong}), (Numbers{1, 2}));
-  for (std::uint64_t k = 1; k < 3; ++k) log.gave(start + kLong, numbered(k));
+  for (std::uint64_t k = 1; k < 3; ++k) log.onSent(start + kLong, numbered(k));
   EXPECT_EQ(lacking(log, start + 2 * kLong, {5, kLong}), Numbers{}) << "by both ways";
-  log.gave(start + 2 * kLong, numbered(7));
+  log.onSent(start + 2 * kLong, numbered(7));
   EXPECT_EQ(lacking(log, start + 3 * kLong, {5, kLong}), Numbers{7});
 }
 
@@ -72,7 +72,7 @@ TEST(LaneLog, OnlyTheLastAreKnownAndNothingIsBelieved) {
   LaneLog log;
   const Time start{1s};
   EXPECT_EQ(lacking(log, start, {9, 10s}), Numbers{}) << "more than there were";
-  for (std::uint64_t k = 0; k < 100; ++k) log.gave(start, numbered(k));
+  for (std::uint64_t k = 0; k < 100; ++k) log.onSent(start, numbered(k));
   Numbers last(LaneLog::kMost);
   std::iota(last.begin(), last.end(), 100 - LaneLog::kMost);
   EXPECT_EQ(lacking(log, start + kLong, {0, kLong}), last);

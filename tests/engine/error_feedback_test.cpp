@@ -56,7 +56,7 @@ TEST(ErrorFeedback, OverManyRoundsEverythingArrives) {
       for (std::uint64_t i = 0; i < kNumel; ++i) {
         sum[i] += testing::loadFloating(DType::float32, got.data(), i);
       }
-      feedback.counted(tensor.source(static_cast<std::uint64_t>(round)));
+      feedback.onCounted(tensor.source(static_cast<std::uint64_t>(round)));
     }
     for (std::uint64_t i = 0; i < kNumel; ++i) {
       const double value = testing::loadFloating(dtype, tensor.bytes.data(), i);
@@ -73,7 +73,7 @@ TEST(ErrorFeedback, StagingAgainChangesNothing) {
   encode(Codec::int8, DType::float32, tensor.bytes.data(), 1000, plain.data());
   EXPECT_EQ(tensor.staged(feedback, 1), plain);
   EXPECT_EQ(tensor.staged(feedback, 1), plain) << "nothing counted yet";
-  feedback.counted(tensor.source(1));
+  feedback.onCounted(tensor.source(1));
   const auto second = tensor.staged(feedback, 2);
   EXPECT_NE(second, plain);
   EXPECT_EQ(tensor.staged(feedback, 2), second);
@@ -85,7 +85,7 @@ TEST(ErrorFeedback, AnotherShapeOrAddressHasItsOwn) {
   const Tensor a(1000, DType::float32, values), b(1000, DType::float32, values);
   ErrorFeedback feedback;
   const auto plain = a.staged(feedback, 1);
-  feedback.counted(a.source(1));
+  feedback.onCounted(a.source(1));
   EXPECT_EQ(b.staged(feedback, 2), plain);
   Tensor c = a;
   c.shape.op = ReduceOp::avg;
@@ -101,7 +101,7 @@ TEST(ErrorFeedback, AReusedAddressCostsAStepAtMost) {
   constexpr std::uint64_t kNumel = 1000;
   Tensor tensor(kNumel, DType::float32, tinyBesideLarge(DType::float32, kNumel));
   ErrorFeedback feedback;
-  feedback.counted(tensor.source(1));
+  feedback.onCounted(tensor.source(1));
   const auto next = testing::randomFloating(DType::float32, kNumel, 7);
   for (std::uint64_t i = 0; i < kNumel; ++i) {
     testing::storeFloating(DType::float32, tensor.bytes.data(), i,
@@ -123,7 +123,7 @@ TEST(ErrorFeedback, WhatIsNotFiniteLeavesNoTrace) {
   testing::storeFloating(DType::float32, tensor.bytes.data(), 11, HUGE_VAL);
   const auto bad = tensor.staged(feedback, 1);
   EXPECT_TRUE(codedNonFinite(Codec::int8, DType::float32, bad.data(), 1000));
-  feedback.counted(tensor.source(1));
+  feedback.onCounted(tensor.source(1));
   tensor.bytes = clean;  // same size: same address
   const auto after = tensor.staged(feedback, 2);
   EXPECT_FALSE(codedNonFinite(Codec::int8, DType::float32, after.data(), 1000));
@@ -138,7 +138,7 @@ TEST(ErrorFeedback, MemoryIsBoundedAndStaleTensorsMakeRoom) {
   const auto count = [&](std::uint64_t address, std::uint64_t seq) {
     auto source = tensor.source(seq);
     source.tensor = reinterpret_cast<const std::byte*>(address);
-    feedback.counted(source);
+    feedback.onCounted(source);
   };
   const std::uint64_t fit = ErrorFeedback::kMostBytes / each;
   std::uint64_t seq = 0;

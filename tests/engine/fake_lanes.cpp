@@ -113,8 +113,8 @@ bool FakeTransport::shutdown(std::uint32_t limit_ms) {
 }
 
 FakeControl::FakeControl(FakeNetwork& network, ControlObserver& observer, PeerHello self,
-                         Wheel& wheel)
-    : network_(network), observer_(observer), wheel_(wheel) {
+                         DriveLock& drive_lock)
+    : network_(network), observer_(observer), drive_lock_(drive_lock) {
   std::lock_guard lock(network_.mutex_);
   for (const auto& node : network_.nodes_) {
     if (node->process == self.process) node_ = node;
@@ -179,14 +179,14 @@ void FakeControl::shutdown(std::uint32_t) {
   node_->gone = true;
   for (const auto& other : network_.nodes_) {
     if (node_->up.contains(other->index)) {
-      network_.peerGone(*other, node_->index, DownCause::bye, "");
+      network_.onPeerGone(*other, node_->index, DownCause::bye, "");
     }
   }
   node_->control.clear();
 }
 
 void FakeControl::sleep(Duration max, bool with_data) {
-  if (max > Duration::zero()) wheel_.unlock();
+  if (max > Duration::zero()) drive_lock_.unlock();
   {
     std::unique_lock lock(network_.mutex_);
     if (max > Duration::zero()) ++node_->waits;
@@ -198,7 +198,7 @@ void FakeControl::sleep(Duration max, bool with_data) {
     node_->changed.wait(lock, [&] { return !node_->frozen; });
     node_->woken = false;
   }
-  if (max > Duration::zero()) wheel_.lock();
+  if (max > Duration::zero()) drive_lock_.lock();
   for (int i = 0; i < 64; ++i) {
     std::function<void(ControlObserver&)> event;
     {

@@ -26,8 +26,8 @@ LaneFactory FakeNetwork::lanes() {
   out.transport = [this](TransportObserver& observer, ProcessId self) {
     return std::make_unique<FakeTransport>(*this, observer, self);
   };
-  out.control = [this](ControlObserver& observer, PeerHello self, Wheel& wheel) {
-    return std::make_unique<FakeControl>(*this, observer, std::move(self), wheel);
+  out.control = [this](ControlObserver& observer, PeerHello self, DriveLock& drive_lock) {
+    return std::make_unique<FakeControl>(*this, observer, std::move(self), drive_lock);
   };
   return out;
 }
@@ -44,8 +44,8 @@ void FakeNetwork::meet(FakeNode& a, FakeNode& b) {
   tell(b, a);
 }
 
-void FakeNetwork::peerGone(FakeNode& node, std::size_t gone, DownCause cause,
-                           const std::string& detail) {
+void FakeNetwork::onPeerGone(FakeNode& node, std::size_t gone, DownCause cause,
+                             const std::string& detail) {
   const auto it = node.peers.find(gone);
   if (it == node.peers.end() || node.dead) return;
   node.up.erase(gone);
@@ -65,7 +65,7 @@ void FakeNetwork::kill(std::size_t index) {
   for (const auto& node : nodes_) {
     if (node->index == index) continue;
     node->closed.insert(index);
-    peerGone(*node, index, DownCause::process_exit, "exit seen by the test");
+    onPeerGone(*node, index, DownCause::process_exit, "exit seen by the test");
   }
 }
 

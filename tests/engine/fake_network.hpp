@@ -92,7 +92,7 @@ class FakeNetwork {
   void deliver(const Held& message);
   void flush();
   void flushControl();
-  void peerGone(FakeNode& node, std::size_t gone, DownCause cause, const std::string& detail);
+  void onPeerGone(FakeNode& node, std::size_t gone, DownCause cause, const std::string& detail);
   void meet(FakeNode& a, FakeNode& b);
 
   mutable std::mutex mutex_;

@@ -71,11 +71,12 @@ class FakeTransport final : public Transport {
 
 class FakeControl final : public ControlPlane {
  public:
-  FakeControl(FakeNetwork& network, ControlObserver& observer, PeerHello self, Wheel& wheel);
+  FakeControl(FakeNetwork& network, ControlObserver& observer, PeerHello self,
+              DriveLock& drive_lock);
   std::string localRecord() const override { return node_->record(); }
   void connect(PeerId peer, const std::string& record, Duration limit) override;
   bool send(PeerId peer, std::span<const std::byte> frame) override;
-  void ended(PeerId, const std::string&) override {}
+  void onEnded(PeerId, const std::string&) override {}
   // Answered by the other's thread, unless that stands still.
   void ping(PeerId peer, const LaneNote& note) override;
   void shutdown(std::uint32_t limit_ms) override;
@@ -90,7 +91,7 @@ class FakeControl final : public ControlPlane {
   void sleep(Duration max, bool with_data);
   FakeNetwork& network_;
   ControlObserver& observer_;
-  Wheel& wheel_;
+  DriveLock& drive_lock_;
   std::shared_ptr<FakeNode> node_;
 };
 

@@ -39,7 +39,7 @@ TEST(FrameOrder, IsThatOfTheSenderWhateverIsFaster) {
       if (sent < 300 && random() % 2 == 0) {
         const std::size_t way = random() % 2;
         under_way[way].push_back(sender.frame(bytesOf(sent), Way(way)));
-        sender.sent(Way(way));
+        sender.onSent(Way(way));
         ++sent;
       }
       const std::size_t way = random() % (2 + seed % 4) == 0 ? 1 : 0;
@@ -69,7 +69,7 @@ TEST(FrameOrder, WhatIsNoFrameHarmsNothing) {
 
 TEST(FrameOrder, NotMoreThanSoManyWait) {
   FrameOrder sender, receiver;
-  sender.sent(Way::connection);  // which never comes
+  sender.onSent(Way::connection);  // which never comes
   const Bytes frame = sender.frame(bytesOf(1), Way::lane);
   for (std::size_t i = 0; i < FrameOrder::kMostWaiting; ++i) {
     EXPECT_FALSE(receiver.full(Way::lane));

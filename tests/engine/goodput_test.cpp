@@ -18,13 +18,14 @@ class Link {
   void carry(int messages) {
     for (int i = 0; i < messages; ++i) {
       now_ += fromSeconds(static_cast<double>(kMessage) / rate_);
-      goodput_.received(now_, seq_, kMessage, ++emptied_);
+      goodput_.onReceived(now_, seq_, kMessage, ++emptied_);
     }
   }
   void carryWhileAway(int messages) {
     now_ += fromSeconds(static_cast<double>(kMessage) * messages / rate_);
     ++emptied_;
-    for (int i = 0; i < messages; ++i) goodput_.received(now_ + i * 20us, seq_, kMessage, emptied_);
+    for (int i = 0; i < messages; ++i)
+      goodput_.onReceived(now_ + i * 20us, seq_, kMessage, emptied_);
     now_ += messages * 20us;
   }
   // Until the next collective.

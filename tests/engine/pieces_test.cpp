@@ -1,4 +1,4 @@
-// BlockPool, Outbox, RoundBuffers, ActiveTime, RoundTrip, each alone.
+// BlockPool, RoundBuffers, ActiveTime, RoundTrip, each alone.
 #include <gtest/gtest.h>
 
 #include <thread>
@@ -6,7 +6,6 @@
 
 #include "engine/active_clock.hpp"
 #include "engine/block_pool.hpp"
-#include "engine/outbox.hpp"
 #include "engine/peer_link.hpp"
 #include "engine/round_buffers.hpp"
 #include "engine/shared_blocks.hpp"
@@ -69,7 +68,7 @@ TEST(BlockPool, BlocksAreReusedAndABurstIsGivenBack) {
     EXPECT_EQ(pool.bytesInUse(), 400u * 256 * 1024);
   }
   EXPECT_EQ(pool.bytesInUse(), 0u);
-  EXPECT_LE(pool.bytesHeld(), 25u << 20);
+  EXPECT_LE(pool.bytesResident(), 25u << 20);
 }
 
 TEST(BlockPool, HandlesCountAcrossCopiesAndMoves) {
@@ -128,42 +127,6 @@ TEST(BlockPool, BorrowedBytesComeHome) {
   young = {};
   EXPECT_EQ(let_go, 2);
   EXPECT_EQ(pool.bytesInUse(), 0u);
-}
-
-CreditQueue::Item item(std::uint64_t seq, std::uint32_t chunk) {
-  return {Seq{seq}, ChunkIndex{chunk}, Rank{1}};
-}
-
-std::vector<std::uint32_t> takeAll(Outbox& outbox) {
-  std::vector<std::uint32_t> out;
-  for (CreditQueue& queue = outbox.contributions(); queue.next() != nullptr; queue.take()) {
-    out.push_back(queue.next()->chunk.value);
-  }
-  return out;
-}
-
-TEST(Outbox, DroppingARoundFreesItsCredits) {
-  Outbox outbox;
-  for (std::uint32_t chunk = 0; chunk < 8; ++chunk) outbox.push(item(1, chunk));
-  takeAll(outbox);
-  outbox.push(item(2, 0));
-  outbox.contributions().forget(Seq{1});
-  EXPECT_EQ(takeAll(outbox), (std::vector<std::uint32_t>{0}));
-  EXPECT_TRUE(outbox.empty());
-}
-
-TEST(Outbox, ContributionsAreNotOwedToAnybody) {
-  Outbox outbox;
-  outbox.push(item(1, 0));
-  EXPECT_TRUE(outbox.flushed());
-  outbox.push(Outbox::Blocks{Seq{3}, 0, 0});
-  EXPECT_FALSE(outbox.flushed());
-  outbox.dropBlocks(Seq{3});
-  outbox.push(Outbox::Result{});
-  EXPECT_FALSE(outbox.flushed());
-  outbox.clear();
-  EXPECT_TRUE(outbox.flushed());
-  EXPECT_TRUE(outbox.empty());
 }
 
 TEST(RoundBuffers, ContributionsComeInRankOrderWhateverTheArrival) {

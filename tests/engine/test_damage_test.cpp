@@ -27,7 +27,7 @@ class Sending {
     header.seq = Seq{seq};
     header.chunk = ChunkIndex{chunk};
     header.payload_checksum = checksum(payload.view());
-    damage.sends(phase, header, Rank{to}, pool_, payload);
+    damage.onSend(phase, header, Rank{to}, pool_, payload);
     shows_ = header.payload_checksum != checksum(payload.view());
     EXPECT_EQ(payload.size(), kBytes);
     return different(payload);
@@ -107,7 +107,7 @@ TEST(TestDamage, LeavesMessagesWithoutBytesAlone) {
   BlockRef nothing;
   DataHeader header;
   header.seq = Seq{1};
-  damage.sends(TestPhase::contributing, header, Rank{1}, pool, nothing);
+  damage.onSend(TestPhase::contributing, header, Rank{1}, pool, nothing);
   EXPECT_FALSE(nothing);
   EXPECT_EQ(damage.bytes(), 0u);
 }

@@ -64,7 +64,7 @@ TEST(TestHook, IsOffWithoutAText) {
     for (std::uint64_t seq = 0; seq < 4; ++seq) {
       hook.at(TestPhase::before, Seq{seq + 1});
       hook.whenPosted(TestPhase::returning, Seq{seq + 1});
-      hook.posted();
+      hook.onPosted();
     }
   }
 }
@@ -87,10 +87,10 @@ TEST(TestHook, HoldsOnceInItsPhaseOfItsCollective) {
 TEST(TestHook, HoldsAfterWhatWasProducedHasBeenPosted) {
   const Fifos fifos;
   TestHook hook(("returning:1:" + fifos.path()).c_str());
-  hook.posted();
+  hook.onPosted();
   hook.whenPosted(TestPhase::returning, Seq{1});
   EXPECT_EQ(fifos.said(0), "");
-  auto held = std::async(std::launch::async, [&] { hook.posted(); });
+  auto held = std::async(std::launch::async, [&] { hook.onPosted(); });
   EXPECT_EQ(fifos.said(5000), "returning\n");
   fifos.release();
   held.get();

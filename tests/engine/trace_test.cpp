@@ -188,7 +188,7 @@ TEST(Trace, ATimeThatNoClockShowsIsRefused) {
   using fault::Machine;
   constexpr std::size_t kTime = 1 + sizeof(std::uint32_t);  // behind the kind and the machine
   constexpr int kKind =
-      fault::kFirstCallRecord + fault::MachineCalls::placeOf<&Machine::accepted>();
+      fault::kFirstCallRecord + fault::MachineCalls::placeOf<&Machine::onAccepted>();
   for (const std::uint8_t highest : {0x4d, 0x7f, 0x80}) {
     fault::TraceReader reader(job()[0]);
     ByteWriter changed;

@@ -17,9 +17,9 @@ TEST(Departure, SaysLeaveWhenAllIsGivenAndWaitsForTheAnswer) {
   EXPECT_EQ(departure.look(kBegin, Rank{0}, {true, kBegin, 0}), Step::say_leave);
   EXPECT_EQ(departure.look(kBegin, Rank{0}, {true, kBegin, 0}), Step::wait) << "once";
   EXPECT_TRUE(departure.told(Rank{0}));
-  departure.released(Rank{0});
+  departure.onReleased(Rank{0});
   EXPECT_FALSE(departure.over());
-  departure.released(Rank{1});
+  departure.onReleased(Rank{1});
   EXPECT_TRUE(departure.over());
 }
 
@@ -39,14 +39,14 @@ TEST(Departure, WaitsAsLongAsDataMovesAndNotForTheSilent) {
   EXPECT_TRUE(departure.over()) << "it lives, and nothing comes through";
 }
 
-TEST(HeldLeaves, CountBehindTheDataAndAreNotKeptWithoutLimit) {
-  HeldLeaves leaves;
-  EXPECT_TRUE(leaves.hold(GroupId{1}, {true, 5}));
-  EXPECT_FALSE(leaves.next(4));
-  EXPECT_EQ(leaves.next(5)->first, GroupId{1});
+TEST(EarlyLeaves, CountBehindTheDataAndAreNotKeptWithoutLimit) {
+  EarlyLeaves leaves;
+  EXPECT_TRUE(leaves.add(GroupId{1}, {true, 5}));
+  EXPECT_FALSE(leaves.takeDue(4));
+  EXPECT_EQ(leaves.takeDue(5)->first, GroupId{1});
   EXPECT_TRUE(leaves.empty());
-  for (std::size_t i = 0; i < HeldLeaves::kMost; ++i) EXPECT_TRUE(leaves.hold(GroupId{1}, {}));
-  EXPECT_FALSE(leaves.hold(GroupId{1}, {}));
+  for (std::size_t i = 0; i < EarlyLeaves::kMost; ++i) EXPECT_TRUE(leaves.add(GroupId{1}, {}));
+  EXPECT_FALSE(leaves.add(GroupId{1}, {}));
 }
 
 }  // namespace

@@ -59,9 +59,9 @@ struct Net {
         const auto wanted = peer.wants(at, blocks->id, block);
         if (!wanted) break;
         if (block == 0) moved.emplace_back(at, blocks->id, blocks->to, wanted->receive);
-        peer.placed(at, blocks->id, block);
+        peer.onPlaced(at, blocks->id, block);
       }
-      ranks[at.value].posted(blocks->id);
+      ranks[at.value].onPosted(blocks->id);
     } else if (const auto* finish = std::get_if<p2p::Finish>(&effect)) {
       ended[at].emplace(finish->id, *finish);
     }
@@ -197,7 +197,7 @@ TEST(P2p, DeathOfAPeerEndsWhatConcernsIt) {
   net.ranks[0].receive(operation(3, 2, 0));
   net.ranks[0].receive(operation(4, std::nullopt, 9));
   net.settle();
-  net.ranks[0].peerGone(Rank{1}, Reason::dead);
+  net.ranks[0].onPeerGone(Rank{1}, Reason::dead);
   net.settle();
   for (const std::uint64_t id : {1, 2}) {
     EXPECT_EQ(net.error(0, id), ErrorKind::peer_failed);
@@ -211,7 +211,7 @@ TEST(P2p, DeathOfAPeerEndsWhatConcernsIt) {
   net.settle();
   EXPECT_EQ(net.error(0, 5), ErrorKind::peer_failed);
   EXPECT_EQ(net.error(0, 6), ErrorKind::peer_failed);
-  net.ranks[0].peerGone(Rank{2}, Reason::left);
+  net.ranks[0].onPeerGone(Rank{2}, Reason::left);
   net.settle();
   EXPECT_EQ(net.error(0, 3), ErrorKind::peer_failed);
   EXPECT_EQ(net.error(0, 4), ErrorKind::peer_failed);
@@ -277,9 +277,9 @@ TEST(P2p, NothingFromAPeerIsTrusted) {
   EXPECT_FALSE(rank.wants(Rank{2}, Seq{6}, 0)) << "another rank's name";
   EXPECT_FALSE(rank.wants(Rank{1}, Seq{6}, 1)) << "no such block";
   ASSERT_TRUE(rank.wants(Rank{1}, Seq{6}, 0));
-  rank.placed(Rank{1}, Seq{6}, 0);
+  rank.onPlaced(Rank{1}, Seq{6}, 0);
   EXPECT_FALSE(rank.wants(Rank{1}, Seq{6}, 0)) << "twice";
-  rank.placed(Rank{1}, Seq{6}, 0);
+  rank.onPlaced(Rank{1}, Seq{6}, 0);
   rank.takeEffects();
   for (std::uint64_t id = 0; id < 3 * P2p::kMostUnmatched; ++id) {
     rank.control(Rank{1}, msg::Offer{Seq{100 + id}, 1, 8, 1});
@@ -301,7 +301,7 @@ TEST(P2p, ADamagedBlockEndsTheReceive) {
   Net net(2);
   net.ranks[1].receive(operation(1, 0, 0));
   net.ranks[1].control(Rank{0}, msg::Offer{Seq{4}, 0, 8, 1});
-  net.ranks[1].damaged(Rank{0}, Seq{4});
+  net.ranks[1].onDamaged(Rank{0}, Seq{4});
   net.settle();
   EXPECT_EQ(net.error(1, 1), ErrorKind::peer_failed);
   EXPECT_EQ(net.end(1, 1)->error.reason, Reason::corrupt);
@@ -328,7 +328,7 @@ TEST(P2p, RandomTrafficAlwaysEnds) {
         net.ranks[me.value].cancelAll(ErrorKind::aborted, "died");
         net.ranks[me.value].takeEffects();
         for (std::uint32_t r = 0; r < 4; ++r) {
-          if (Rank{r} != me) net.ranks[r].peerGone(me, Reason::dead);
+          if (Rank{r} != me) net.ranks[r].onPeerGone(me, Reason::dead);
         }
       }
     }

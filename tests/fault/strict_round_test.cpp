@@ -47,21 +47,21 @@ TEST_F(StrictRoundTest, EndsWhenAllDataIsThereAndSent) {
   auto round = make();
   round.start(out_);
   EXPECT_EQ(count<effect::SendControl>(), 2u);  // ENTER
-  round.peerEntered(Rank{1}, members_.all(), out_);
-  round.peerEntered(Rank{2}, members_.all(), out_);
+  round.onPeerEntered(Rank{1}, members_.all(), out_);
+  round.onPeerEntered(Rank{2}, members_.all(), out_);
   EXPECT_EQ(count<effect::SendBlocks>(), 2u);
-  round.blockPlaced(Rank{1}, 0, 0, out_);
+  round.onBlockPlaced(Rank{1}, 0, 0, out_);
   EXPECT_EQ(
       round.owing(), ContributorSet::firstN(3) - [] {
         ContributorSet me;
         me.insert(Rank{0});
         return me;
       }());
-  round.blockPlaced(Rank{2}, 0, 0, out_);
+  round.onBlockPlaced(Rank{2}, 0, 0, out_);
   EXPECT_EQ(count<effect::RunPhase>(), 1u);
   EXPECT_FALSE(round.ended());
-  round.blocksPosted(Rank{1}, 0, out_);
-  round.blocksPosted(Rank{2}, 0, out_);
+  round.onBlocksPosted(Rank{1}, 0, out_);
+  round.onBlocksPosted(Rank{2}, 0, out_);
   ASSERT_NE(finish(), nullptr);
   EXPECT_FALSE(finish()->error);
   EXPECT_EQ(finish()->report.outcome, Outcome::complete);
@@ -71,7 +71,7 @@ TEST_F(StrictRoundTest, RepeatedAndForeignBlocksAreNotWanted) {
   auto round = make();
   round.start(out_);
   EXPECT_TRUE(round.wantsBlock(Rank{1}, 0, 0));
-  round.blockPlaced(Rank{1}, 0, 0, out_);
+  round.onBlockPlaced(Rank{1}, 0, 0, out_);
   EXPECT_FALSE(round.wantsBlock(Rank{1}, 0, 0));
   EXPECT_FALSE(round.wantsBlock(Rank{1}, 0, 1));
   EXPECT_FALSE(round.wantsBlock(Rank{1}, 1, 0));
@@ -94,8 +94,8 @@ TEST_F(StrictRoundTest, FailsAtOnceWithoutANeededMember) {
 TEST_F(StrictRoundTest, ADeathBeforeItsPartNamesTheDead) {
   auto round = make();
   round.start(out_);
-  round.peerEntered(Rank{1}, members_.all(), out_);
-  round.peerGone(Rank{1}, Reason::dead, out_);
+  round.onPeerEntered(Rank{1}, members_.all(), out_);
+  round.onPeerGone(Rank{1}, Reason::dead, out_);
   ASSERT_NE(finish(), nullptr);
   EXPECT_TRUE(finish()->error.ranks.contains(Rank{1}));
   EXPECT_EQ(finish()->report.blamed.at(Rank{1}), Reason::dead);
@@ -104,13 +104,13 @@ TEST_F(StrictRoundTest, ADeathBeforeItsPartNamesTheDead) {
 TEST_F(StrictRoundTest, ADeathAfterItsPartDoesNotHurt) {
   auto round = make();
   round.start(out_);
-  round.peerEntered(Rank{1}, members_.all(), out_);
-  round.blockPlaced(Rank{1}, 0, 0, out_);
-  round.peerGone(Rank{1}, Reason::dead, out_);
+  round.onPeerEntered(Rank{1}, members_.all(), out_);
+  round.onBlockPlaced(Rank{1}, 0, 0, out_);
+  round.onPeerGone(Rank{1}, Reason::dead, out_);
   EXPECT_FALSE(round.ended());
-  round.peerEntered(Rank{2}, members_.all(), out_);
-  round.blockPlaced(Rank{2}, 0, 0, out_);
-  round.blocksPosted(Rank{2}, 0, out_);
+  round.onPeerEntered(Rank{2}, members_.all(), out_);
+  round.onBlockPlaced(Rank{2}, 0, 0, out_);
+  round.onBlocksPosted(Rank{2}, 0, out_);
   ASSERT_NE(finish(), nullptr);
   EXPECT_FALSE(finish()->error);
 }
@@ -119,13 +119,13 @@ TEST_F(StrictRoundTest, ADeathAfterItsPartDoesNotHurt) {
 TEST_F(StrictRoundTest, WhoGaveAllAndDiedIsAContributor) {
   auto round = make();
   round.start(out_);
-  round.peerEntered(Rank{1}, members_.all(), out_);
-  round.peerEntered(Rank{2}, members_.all(), out_);
-  round.blockPlaced(Rank{1}, 0, 0, out_);
+  round.onPeerEntered(Rank{1}, members_.all(), out_);
+  round.onPeerEntered(Rank{2}, members_.all(), out_);
+  round.onBlockPlaced(Rank{1}, 0, 0, out_);
   die(Rank{1});
-  round.peerGone(Rank{1}, Reason::dead, out_);
-  round.blockPlaced(Rank{2}, 0, 0, out_);
-  round.blocksPosted(Rank{2}, 0, out_);
+  round.onPeerGone(Rank{1}, Reason::dead, out_);
+  round.onBlockPlaced(Rank{2}, 0, 0, out_);
+  round.onBlocksPosted(Rank{2}, 0, out_);
   const effect::RunPhase* run = nullptr;
   for (const auto& effect : out_) {
     if (const auto* phase = std::get_if<effect::RunPhase>(&effect)) run = phase;
@@ -146,7 +146,7 @@ TEST_F(StrictRoundTest, ASumDoesNotGoOnWithoutAMemberThatOthersCountOn) {
   auto round = make();
   round.start(out_);
   EXPECT_FALSE(round.ended());
-  round.peerEntered(Rank{2}, members_.all(), out_);
+  round.onPeerEntered(Rank{2}, members_.all(), out_);
   ASSERT_NE(finish(), nullptr);
   EXPECT_EQ(finish()->error.kind, ErrorKind::peer_failed);
   EXPECT_TRUE(finish()->error.ranks.contains(Rank{1}));
@@ -161,15 +161,15 @@ TEST_F(StrictRoundTest, AMemberThatOthersMissIsNotSummedBeforeTheySayWhy) {
   spec_.needs_all = false;
   auto round = make();
   round.start(out_);
-  round.peerEntered(Rank{1}, members_.all(), out_);
+  round.onPeerEntered(Rank{1}, members_.all(), out_);
   ContributorSet without = members_.all();
   without.erase(Rank{1});
   out_.clear();
-  round.peerEntered(Rank{2}, without, out_);
+  round.onPeerEntered(Rank{2}, without, out_);
   EXPECT_EQ(count<effect::SendBlocks>(), 0u) << "laid out for other members";
-  round.blockPlaced(Rank{1}, 0, 0, out_);
-  round.blockPlaced(Rank{2}, 0, 0, out_);
-  round.blocksPosted(Rank{1}, 0, out_);
+  round.onBlockPlaced(Rank{1}, 0, 0, out_);
+  round.onBlockPlaced(Rank{2}, 0, 0, out_);
+  round.onBlocksPosted(Rank{1}, 0, out_);
   EXPECT_EQ(finish(), nullptr);
   ContributorSet culprit;
   culprit.insert(Rank{1});
@@ -186,9 +186,9 @@ TEST_F(StrictRoundTest, ASumOverTheSameMembersGoesOnWithoutTheDead) {
   round.start(out_);
   ContributorSet members = members_.all();
   members.erase(Rank{1});
-  round.peerEntered(Rank{2}, members, out_);
-  round.blockPlaced(Rank{2}, 0, 0, out_);
-  round.blocksPosted(Rank{2}, 0, out_);
+  round.onPeerEntered(Rank{2}, members, out_);
+  round.onBlockPlaced(Rank{2}, 0, 0, out_);
+  round.onBlocksPosted(Rank{2}, 0, out_);
   ASSERT_NE(finish(), nullptr);
   EXPECT_FALSE(finish()->error);
   EXPECT_EQ(finish()->report.chunks[0].contributors, members);

@@ -161,11 +161,11 @@ ViewChange::Config memberOf(std::uint32_t n, Rank me) {
 TEST(ViewChange, WithoutAQuorumTheWaitEnds) {
   ViewChange machine(memberOf(4, Rank{0}));
   const Time start{5s};
-  for (std::uint32_t r = 1; r < 4; ++r) machine.gone(start, Rank{r}, ViewChange::Gone::away, 7);
+  for (std::uint32_t r = 1; r < 4; ++r) machine.onGone(start, Rank{r}, ViewChange::Gone::away, 7);
   machine.tick(machine.nextDeadline(), 7);
   ASSERT_TRUE(machine.engaged());
   machine.takeEffects();
-  machine.arrived(start, 8);
+  machine.onBoundary(start, 8);
   Time now = start;
   view::Effects effects;
   while (effects.empty() && now < start + 10s) {
@@ -189,15 +189,15 @@ TEST(ViewChange, WhoFindsOnlyThoseWhoWentOnIsExpelled) {
   const Time start{5s};
   machine.control(start, Rank{0}, {BallotStage::prepare, kFirst, 0, 0, {}}, 0);
   machine.takeEffects();
-  machine.gone(start, Rank{0}, ViewChange::Gone::ahead, 0);
+  machine.onGone(start, Rank{0}, ViewChange::Gone::ahead, 0);
   ASSERT_TRUE(machine.asks());
   ASSERT_NE(machine.nextDeadline(), kNever);
   machine.tick(machine.nextDeadline(), 1);  // a ballot of its own, which rank 2 does not answer
-  machine.arrived(start, 1);
+  machine.onBoundary(start, 1);
   for (const auto& effect : machine.takeEffects()) {
     EXPECT_TRUE(std::holds_alternative<view::SendControl>(effect)) << "rank 2 may know";
   }
-  machine.gone(start, Rank{2}, ViewChange::Gone::ahead, 1);
+  machine.onGone(start, Rank{2}, ViewChange::Gone::ahead, 1);
   const auto effects = machine.takeEffects();
   ASSERT_EQ(effects.size(), 1U);
   const auto* expelled = std::get_if<view::Expelled>(&effects[0]);
@@ -222,10 +222,10 @@ TEST(ViewChange, WhoPromisedAndDiedIsNotProposed) {
   const Time start{5s};
   const Joiner successor{Rank{2}, "127.0.0.1:4000 00000000deadbeef"};
   machine.want(start, successor);
-  machine.gone(start, Rank{3}, ViewChange::Gone::dead, 7);
+  machine.onGone(start, Rank{3}, ViewChange::Gone::dead, 7);
   machine.tick(machine.nextDeadline(), 7);
   machine.control(start, Rank{2}, {BallotStage::promise, kFirst, 7, 0, {}}, 7);
-  machine.gone(start, Rank{2}, ViewChange::Gone::dead, 7);
+  machine.onGone(start, Rank{2}, ViewChange::Gone::dead, 7);
   machine.control(start, Rank{1}, {BallotStage::promise, kFirst, 7, 0, {}}, 7);
   const auto proposal = sent(machine, BallotStage::propose);
   ASSERT_TRUE(proposal);
@@ -240,7 +240,7 @@ TEST(ViewChange, WhoAcceptsAProposalGivesItsOlderBallotUp) {
   config.members = ContributorSet::firstN(4);
   ViewChange machine(config);
   const Time start{5s};
-  machine.gone(start, Rank{3}, ViewChange::Gone::dead, 7);
+  machine.onGone(start, Rank{3}, ViewChange::Gone::dead, 7);
   machine.tick(machine.nextDeadline(), 7);
   ASSERT_TRUE(sent(machine, BallotStage::prepare));
   const NextView next{8, ContributorSet::firstN(3), {}};
@@ -274,7 +274,7 @@ class Post {
     collect(rank);
   }
   void ballot(std::uint32_t rank, std::uint32_t without) {
-    machines_[rank].gone(kNow, Rank{without}, ViewChange::Gone::away, 7);
+    machines_[rank].onGone(kNow, Rank{without}, ViewChange::Gone::away, 7);
     tick(rank);
   }
   // The oldest message of that stage from one to the other.
@@ -340,9 +340,9 @@ TEST(ViewChange, AtTheEndOfAJobNobodyWaitsForThoseWhoLeft) {
   config.members = ContributorSet::firstN(3);
   ViewChange machine(config);
   const Time start{5s};
-  machine.gone(start, Rank{1}, ViewChange::Gone::left, 7);
+  machine.onGone(start, Rank{1}, ViewChange::Gone::left, 7);
   EXPECT_EQ(machine.nextDeadline(), kNever);  // no reason for a ballot
-  machine.gone(start, Rank{2}, ViewChange::Gone::dead, 7);
+  machine.onGone(start, Rank{2}, ViewChange::Gone::dead, 7);
   machine.tick(machine.nextDeadline(), 7);
   ASSERT_TRUE(machine.decided());  // its vote alone is the quorum
   EXPECT_EQ(machine.decided()->members.count(), 1U);

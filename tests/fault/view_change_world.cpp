@@ -66,13 +66,13 @@ void ViewWorld::perform(Rank rank) {
         });
       });
     } else if (auto* install = std::get_if<view::Install>(&effect)) {
-      answered(rank, State::installed, install->next);
+      onAnswered(rank, State::installed, install->next);
     } else if (auto* expelled = std::get_if<view::Expelled>(&effect)) {
-      answered(rank, State::expelled, expelled->next);
+      onAnswered(rank, State::expelled, expelled->next);
     } else if (std::holds_alternative<view::Undecided>(effect)) {
-      answered(rank, State::undecided, {});
+      onAnswered(rank, State::undecided, {});
     } else {
-      answered(rank, State::training, {});
+      onAnswered(rank, State::training, {});
     }
   }
   const Time next = node.machine->nextDeadline();
@@ -84,7 +84,7 @@ void ViewWorld::tick(Rank rank) {
   feed(rank, [this](Node& node) { node.machine->tick(now_, node.reached); });
 }
 
-void ViewWorld::answered(Rank rank, State state, std::optional<NextView> view) {
+void ViewWorld::onAnswered(Rank rank, State state, std::optional<NextView> view) {
   Node& node = nodes_[rank.value];
   node.state = state;
   node.view = std::move(view);
@@ -98,9 +98,9 @@ void ViewWorld::answered(Rank rank, State state, std::optional<NextView> view) {
 void ViewWorld::train(Rank rank) {
   feed(rank, [this, rank](Node& node) {
     ++node.reached;
-    if (!node.machine->asks()) return answered(rank, State::training, {});
+    if (!node.machine->asks()) return onAnswered(rank, State::training, {});
     node.state = State::held;
-    node.machine->arrived(now_, node.reached);
+    node.machine->onBoundary(now_, node.reached);
   });
 }
 
@@ -114,7 +114,7 @@ void ViewWorld::kill(Rank rank) {
   for (std::uint32_t r = 0; r < size(); ++r) {
     at(now_ + delay() * 3, [this, r, rank] {
       feed(Rank{r}, [this, rank](Node& node) {
-        node.machine->gone(now_, rank, ViewChange::Gone::dead, node.reached);
+        node.machine->onGone(now_, rank, ViewChange::Gone::dead, node.reached);
       });
     });
   }

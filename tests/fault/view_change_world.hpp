@@ -49,7 +49,7 @@ class ViewWorld {
  private:
   void feed(Rank rank, std::function<void(Node&)> event);
   void perform(Rank rank);
-  void answered(Rank rank, State state, std::optional<NextView> view);
+  void onAnswered(Rank rank, State state, std::optional<NextView> view);
   void train(Rank rank);
   void tick(Rank rank);
 

@@ -34,20 +34,20 @@ bool Replay::Subject::allows(Call<&Machine::judge>, Time, Rank from, const DataH
   judged = {from, header};
   return true;
 }
-bool Replay::Subject::allows(Call<&Machine::accepted>, Time, Rank from, const DataHeader& header,
+bool Replay::Subject::allows(Call<&Machine::onAccepted>, Time, Rank from, const DataHeader& header,
                              bool) {
   const Admission how = std::exchange(admitted, Admission::drop);  // once
   return how != Admission::drop && judged == std::pair(from, header);
 }
-bool Replay::Subject::allows(Call<&Machine::reduced>, Time, Seq seq, SchemaHash schema,
+bool Replay::Subject::allows(Call<&Machine::onReduced>, Time, Seq seq, SchemaHash schema,
                              ChunkIndex chunk, const ContributorSet&) {
   return reducing.erase({seq, schema, chunk}) != 0;
 }
-bool Replay::Subject::allows(Call<&Machine::damaged>, Time, Seq seq, SchemaHash schema,
+bool Replay::Subject::allows(Call<&Machine::onDamaged>, Time, Seq seq, SchemaHash schema,
                              ChunkIndex chunk, const ContributorSet&) {
   return reducing.erase({seq, schema, chunk}) != 0;
 }
-bool Replay::Subject::allows(Call<&Machine::blocksPosted>, Time, Rank to, Seq seq,
+bool Replay::Subject::allows(Call<&Machine::onBlocksPosted>, Time, Rank to, Seq seq,
                              std::uint16_t phase) {
   return sending.erase({to, seq, phase}) != 0;
 }

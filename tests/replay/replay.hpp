@@ -81,15 +81,17 @@ class Replay {
     bool allows(Call, const Given&...) const {
       return true;
     }
-    bool allows(Call<&Machine::begins>, Time, const std::vector<std::uint32_t>& places) {
+    bool allows(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>& places) {
       return places.empty() || places.size() == config.size;
     }
     bool allows(Call<&Machine::judge>, Time, Rank from, const DataHeader& header);
     bool allows(Call<&Machine::enterStrict>, Time, Seq, const fault::StrictSpec& spec, Duration);
-    bool allows(Call<&Machine::accepted>, Time, Rank from, const DataHeader& header, bool);
-    bool allows(Call<&Machine::reduced>, Time, Seq, SchemaHash, ChunkIndex, const ContributorSet&);
-    bool allows(Call<&Machine::damaged>, Time, Seq, SchemaHash, ChunkIndex, const ContributorSet&);
-    bool allows(Call<&Machine::blocksPosted>, Time, Rank, Seq, std::uint16_t);
+    bool allows(Call<&Machine::onAccepted>, Time, Rank from, const DataHeader& header, bool);
+    bool allows(Call<&Machine::onReduced>, Time, Seq, SchemaHash, ChunkIndex,
+                const ContributorSet&);
+    bool allows(Call<&Machine::onDamaged>, Time, Seq, SchemaHash, ChunkIndex,
+                const ContributorSet&);
+    bool allows(Call<&Machine::onBlocksPosted>, Time, Rank, Seq, std::uint16_t);
 
     template <class T>
     void clock(const T&) {}

@@ -72,10 +72,10 @@ Line Story::operator()(Call<&Machine::enterStrict>, Time, Seq seq, const StrictS
                        Duration) const {
   return {"enters" + text(seq) + " " + describe(spec.shape), seq, false};
 }
-Line Story::operator()(Call<&Machine::begins>, Time, const std::vector<std::uint32_t>&) const {
+Line Story::operator()(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>&) const {
   return {"begins", std::nullopt, true};
 }
-Line Story::operator()(Call<&Machine::attached>) const {
+Line Story::operator()(Call<&Machine::onAttached>) const {
   return {"can come back with the state of others", std::nullopt, true};
 }
 Line Story::operator()(Call<&Machine::cancel>, Time, Seq seq, ErrorKind kind,
@@ -96,20 +96,20 @@ Line Story::operator()(Call<&Machine::unban>, Time, Rank rank) const {
 Line Story::operator()(Call<&Machine::judge>, Time, Rank from, const DataHeader& header) const {
   return {"<= " + text(from) + " " + sim::words(header), header.seq, true};
 }
-Line Story::operator()(Call<&Machine::accepted>, Time, Rank from, const DataHeader& header,
+Line Story::operator()(Call<&Machine::onAccepted>, Time, Rank from, const DataHeader& header,
                        bool intact) const {
   if (intact) return {};
   return {"sees damage in a message of " + text(from), header.seq, false};
 }
-Line Story::operator()(Call<&Machine::reduced>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
+Line Story::operator()(Call<&Machine::onReduced>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
                        const ContributorSet& actual) const {
   return {"has reduced" + text(seq, chunk) + text(actual), seq, true};
 }
-Line Story::operator()(Call<&Machine::damaged>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
+Line Story::operator()(Call<&Machine::onDamaged>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
                        const ContributorSet& from) const {
   return {"sees damage in what it kept of" + text(from) + text(seq, chunk), seq, false};
 }
-Line Story::operator()(Call<&Machine::blocksPosted>, Time, Rank to, Seq seq,
+Line Story::operator()(Call<&Machine::onBlocksPosted>, Time, Rank to, Seq seq,
                        std::uint16_t phase) const {
   return {"has sent its blocks to " + text(to) + text(seq) + " phase " + std::to_string(phase), seq,
           true};
@@ -117,18 +117,18 @@ Line Story::operator()(Call<&Machine::blocksPosted>, Time, Rank to, Seq seq,
 Line Story::operator()(Call<&Machine::control>, Time, Rank from, const ControlBody& body) const {
   return control("<- ", from, body);
 }
-Line Story::operator()(Call<&Machine::peerUp>, Time, Rank rank, Incarnation) const {
+Line Story::operator()(Call<&Machine::onPeerUp>, Time, Rank rank, Incarnation) const {
   return {"meets rank " + text(rank), std::nullopt, false};
 }
-Line Story::operator()(Call<&Machine::peerGone>, Time, Rank rank, Reason reason,
+Line Story::operator()(Call<&Machine::onPeerGone>, Time, Rank rank, Reason reason,
                        const std::string& evidence) const {
   return {"hears that rank " + text(rank) + " is gone (" + name(reason) + "): " + evidence,
           std::nullopt, false};
 }
-Line Story::operator()(Call<&Machine::paused>, Time, Duration gap) const {
+Line Story::operator()(Call<&Machine::onPaused>, Time, Duration gap) const {
   return {"was away for " + milliseconds(gap), std::nullopt, false};
 }
-Line Story::operator()(Call<&Machine::heard>, Time, Rank from) const {
+Line Story::operator()(Call<&Machine::onHeard>, Time, Rank from) const {
   return {"hears from rank " + text(from), std::nullopt, true};
 }
 Line Story::operator()(Call<&Machine::tick>, Time) const {

@@ -21,8 +21,8 @@ using Call = fault::MachineCall<Function>;
 
 struct Story {
   Line operator()(Call<&Machine::takeEffects>) const;
-  Line operator()(Call<&Machine::begins>, Time, const std::vector<std::uint32_t>& places) const;
-  Line operator()(Call<&Machine::attached>) const;
+  Line operator()(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>& places) const;
+  Line operator()(Call<&Machine::onAttached>) const;
   Line operator()(Call<&Machine::enterAllreduce>, Time, Seq seq, const RoundShape& shape, Duration,
                   const fault::HostShare& host) const;
   Line operator()(Call<&Machine::enterStrict>, Time, Seq seq, const fault::StrictSpec& spec,
@@ -35,19 +35,20 @@ struct Story {
                   const std::string& why) const;
   Line operator()(Call<&Machine::unban>, Time, Rank rank) const;
   Line operator()(Call<&Machine::judge>, Time, Rank from, const DataHeader& header) const;
-  Line operator()(Call<&Machine::accepted>, Time, Rank from, const DataHeader& header,
+  Line operator()(Call<&Machine::onAccepted>, Time, Rank from, const DataHeader& header,
                   bool intact) const;
-  Line operator()(Call<&Machine::reduced>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
+  Line operator()(Call<&Machine::onReduced>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
                   const ContributorSet& actual) const;
-  Line operator()(Call<&Machine::damaged>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
+  Line operator()(Call<&Machine::onDamaged>, Time, Seq seq, SchemaHash, ChunkIndex chunk,
                   const ContributorSet& from) const;
-  Line operator()(Call<&Machine::blocksPosted>, Time, Rank to, Seq seq, std::uint16_t phase) const;
+  Line operator()(Call<&Machine::onBlocksPosted>, Time, Rank to, Seq seq,
+                  std::uint16_t phase) const;
   Line operator()(Call<&Machine::control>, Time, Rank from, const ControlBody& body) const;
-  Line operator()(Call<&Machine::peerUp>, Time, Rank rank, Incarnation) const;
-  Line operator()(Call<&Machine::peerGone>, Time, Rank rank, fault::Reason reason,
+  Line operator()(Call<&Machine::onPeerUp>, Time, Rank rank, Incarnation) const;
+  Line operator()(Call<&Machine::onPeerGone>, Time, Rank rank, fault::Reason reason,
                   const std::string& evidence) const;
-  Line operator()(Call<&Machine::paused>, Time, Duration gap) const;
-  Line operator()(Call<&Machine::heard>, Time, Rank from) const;
+  Line operator()(Call<&Machine::onPaused>, Time, Duration gap) const;
+  Line operator()(Call<&Machine::onHeard>, Time, Rank from) const;
   Line operator()(Call<&Machine::tick>, Time) const;
 };
 

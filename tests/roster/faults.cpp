@@ -25,7 +25,8 @@ void World::kill(Rank rank) {
     queue_.at(std::max(queue_.now(), last) + random_.upTo(20ms), [this, rank, other, reset] {
       on(other, [this, rank, other, reset] {
         Machine& machine = *nodes_[other.value].machine;
-        reset ? machine.ended(clock(other), rank) : machine.gone(clock(other), rank, Reason::dead);
+        reset ? machine.onEnded(clock(other), rank)
+              : machine.onGone(clock(other), rank, Reason::dead);
       });
     });
   }
@@ -39,7 +40,8 @@ void World::leave(Rank rank) {
     if (Rank{r} == rank) continue;
     const Link& link = links_[rank.value * job_.size + r];
     queue_.at(std::max({queue_.now(), link.free[0], link.free[1]}) + 1us, [this, rank, r] {
-      on(Rank{r}, [this, rank, r] { nodes_[r].machine->gone(clock(Rank{r}), rank, Reason::left); });
+      on(Rank{r},
+         [this, rank, r] { nodes_[r].machine->onGone(clock(Rank{r}), rank, Reason::left); });
     });
   }
 }
@@ -74,7 +76,7 @@ void World::freeze(Rank rank, Duration length) {
     say(rank, "goes on");
     auto backlog = std::exchange(self.backlog, {});
     const auto paused = [this, rank, length] {
-      nodes_[rank.value].machine->paused(clock(rank), length);
+      nodes_[rank.value].machine->onPaused(clock(rank), length);
     };
     // Whatever comes first tells it that it did not run.
     backlog.insert(backlog.begin(), paused);

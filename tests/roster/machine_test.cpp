@@ -56,7 +56,7 @@ TEST(Machine, WhoWasAwayMakesNothingBeforeItWouldHaveHeard) {
                    {Seq{1}, ChunkIndex{0}, small(), true, only(Rank{r}), {}, Seq{1}});
     }
   };
-  machine.paused(Time{9s}, 8s);
+  machine.onPaused(Time{9s}, 8s);
   everybodySpeaks();
   EXPECT_EQ(reductions(machine), 0);
   machine.tick(Time{9s} + 1s);

@@ -22,7 +22,7 @@ std::string place(Seq seq, ChunkIndex part) {
 }
 
 std::string words(const Word& word) {
-  return place(word.seq, word.part) + (word.held   ? " the result of " + listed(word.held->from)
+  return place(word.seq, word.part) + (word.result ? " the result of " + listed(word.result->from)
                                        : word.data ? " data of " + listed(word.share)
                                                    : " nothing");
 }
@@ -180,7 +180,7 @@ void World::breaks(Rank a, Rank b) {
   for (const auto& [one, other] : {std::pair{a, b}, std::pair{b, a}}) {
     links_[one.value * job_.size + other.value].broken = true;
     on(one,
-       [this, one = one, other = other] { nodes_[one.value].machine->lost(clock(one), other); });
+       [this, one = one, other = other] { nodes_[one.value].machine->onLost(clock(one), other); });
   }
 }
 
@@ -197,7 +197,7 @@ std::int64_t World::kept(Rank rank, Seq seq, ChunkIndex part) {
 }
 
 void World::perform(Rank me, const effect::SendWord& e) {
-  if (e.held) return sendWord(me, e.to, e.seq, e.part);
+  if (e.result) return sendWord(me, e.to, e.seq, e.part);
   const Rank owner = layoutOf(shapeOf(me, e.seq), e.seq).owner(e.part);
   nodes_[me.value].words[e.to.value].push({e.seq, e.part, owner});
 }
@@ -223,15 +223,15 @@ void World::sendWord(Rank me, Rank to, Seq seq, ChunkIndex part) {
   if (!node.machine->knows(seq)) return;
   const Word word = node.machine->word(seq, part);
   std::int64_t value = 0;
-  if (word.held) value = kept(me, seq, part);
+  if (word.result) value = kept(me, seq, part);
   if (word.data) value = summed(word.share, seq, part);
   say(me, "=> " + std::to_string(to.value) + " " + words(word));
   const bool damaged = random_.chance(job_.damage);
   send(me, to, true, [this, me, to, word, value, damaged] {
     Node& other = nodes_[to.value];
     const bool wanted = other.machine->wants(me, word);
-    if (wanted && damaged) return other.machine->damaged(me, word.seq, word.part, word.shape);
-    if (wanted && word.held) {
+    if (wanted && damaged) return other.machine->onDamaged(me, word.seq, word.part, word.shape);
+    if (wanted && word.result) {
       other.results[{word.seq, schemaOf(word.shape, {}, ViewNumber{1}), word.part}] = value;
     }
     if (wanted && word.data) {
@@ -252,11 +252,11 @@ void World::perform(Rank me, const effect::SendAnswer& e) {
   send(me, e.to, true, [this, me, to = e.to, answer, value, damaged, shape] {
     Node& other = nodes_[to.value];
     const bool wanted = other.machine->wants(me, answer);
-    if (wanted && damaged) return other.machine->damaged(me, answer.seq, answer.part, shape);
+    if (wanted && damaged) return other.machine->onDamaged(me, answer.seq, answer.part, shape);
     if (wanted) {
       other.results[{answer.seq, schemaOf(shape, {}, ViewNumber{1}), answer.part}] = value;
       other.memory[{answer.seq, answer.part}] = {value, answer.made};
-      answered(to, answer.seq, answer.part);
+      onAnswered(to, answer.seq, answer.part);
     }
     other.machine->take(clock(to), me, answer);
   });
@@ -264,8 +264,8 @@ void World::perform(Rank me, const effect::SendAnswer& e) {
 }
 
 // Its credit is free again.
-void World::answered(Rank me, Seq seq, ChunkIndex part) {
-  for (auto& [to, queue] : nodes_[me.value].words) queue.answered(seq, part);
+void World::onAnswered(Rank me, Seq seq, ChunkIndex part) {
+  for (auto& [to, queue] : nodes_[me.value].words) queue.onAnswered(seq, part);
 }
 
 void World::perform(Rank me, const effect::Reduce& e) {
@@ -285,14 +285,14 @@ void World::perform(Rank me, const effect::Reduce& e) {
   });
   made.weight = made.from.count();
   node.results[{e.seq, schema, e.part}] = sum;
-  node.machine->reduced(clock(me), e.seq, e.part, made);
+  node.machine->onReduced(clock(me), e.seq, e.part, made);
 }
 
 void World::perform(Rank me, const effect::Apply& e) {
   Node& node = nodes_[me.value];
   const Made& made = node.machine->answer(e.seq, e.part).made;
   node.memory[{e.seq, e.part}] = {kept(me, e.seq, e.part), made};
-  answered(me, e.seq, e.part);
+  onAnswered(me, e.seq, e.part);
 }
 
 void World::perform(Rank me, const effect::Release& e) {

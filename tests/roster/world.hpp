@@ -111,7 +111,7 @@ class World {
   std::int64_t summed(const ContributorSet& ranks, Seq seq, ChunkIndex part) const;
   ContributorSet hostOf(Rank rank) const;
   void sendWords(Rank me);
-  void answered(Rank me, Seq seq, ChunkIndex part);
+  void onAnswered(Rank me, Seq seq, ChunkIndex part);
   void sendWord(Rank me, Rank to, Seq seq, ChunkIndex part);
   void on(Rank rank, std::function<void()> action);
   void flush(Rank rank);

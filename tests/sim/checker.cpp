@@ -278,8 +278,8 @@ void Checker::quiescent(const Node& node) {
   }
   if (node.unanswered() != 0) fail(who + "credits are missing");
   // Until others come to the next round nobody knows that they are through with this one.
-  if (fault_free_ && machine.roundsHeld() > 10) {
-    fail(who + "holds " + std::to_string(machine.roundsHeld()) + " rounds");
+  if (fault_free_ && machine.roundsKept() > 10) {
+    fail(who + "holds " + std::to_string(machine.roundsKept()) + " rounds");
   }
 }
 

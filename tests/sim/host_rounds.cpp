@@ -38,7 +38,7 @@ void HostRounds::join(Rank rank, Seq seq, const RoundShape& shape, Done done) {
   finishIfAll(key);
 }
 
-void HostRounds::gone(Rank rank) {
+void HostRounds::onGone(Rank rank) {
   gone_.insert(rank);
   std::vector<Key> open;
   for (const auto& [key, round] : rounds_) {

@@ -29,7 +29,7 @@ class HostRounds {
   bool combines(Rank rank, const RoundShape& shape) const;
   void join(Rank rank, Seq seq, const RoundShape& shape, Done done);
   // Its process has ended, or it has left.
-  void gone(Rank rank);
+  void onGone(Rank rank);
   // From now on ranks now and then get something else than their neighbours.
   void disturb(bool on = true) { disturbed_ = on; }
 

@@ -41,7 +41,7 @@ Node::Node(Surroundings world, Rank me)
       outboxes_(world.work.size()),
       others_(world.work.size()),
       active_(plan_.clock_start) {
-  machine_->begins(Time{plan_.clock_start}, {});
+  machine_->begin(Time{plan_.clock_start}, {});
   network_.attach(me, this);
 }
 
@@ -95,7 +95,7 @@ void Node::start() {
   since_ = queue_.now();
   run([this] {
     for (std::uint32_t r = 0; r < work_.size(); ++r) {
-      if (Rank{r} != me_) machine_->peerUp(now(), Rank{r}, Incarnation{r + 1});
+      if (Rank{r} != me_) machine_->onPeerUp(now(), Rank{r}, Incarnation{r + 1});
     }
   });
 }
@@ -186,9 +186,9 @@ void Node::resume() {
   auto waiting = std::move(inbox_);
   inbox_.clear();
   const bool knows_first = random_.chance(0.5);
-  if (knows_first) run([&] { machine_->paused(now(), gap); });
+  if (knows_first) run([&] { machine_->onPaused(now(), gap); });
   for (const auto& action : waiting) run(action);
-  if (!knows_first) run([&] { machine_->paused(now(), gap); });
+  if (!knows_first) run([&] { machine_->onPaused(now(), gap); });
 }
 
 // Others may still wait for results that this rank reduced: they go out first.
@@ -239,7 +239,7 @@ void Node::sayLeave(Rank to) {
 // Those of the rank whose data is here by now.
 void Node::hearLeaves(Rank from) {
   Other& other = others_[from.value];
-  while (const auto heard = other.leaves.next(other.came)) {
+  while (const auto heard = other.leaves.takeDue(other.came)) {
     perform(fault::effect::SendControl{from, msg::Release{}});
     if (!leaving_) machine_->control(now(), from, heard->second);
   }
@@ -255,17 +255,17 @@ void Node::abort(const std::string& why) {
   run([=, this] { machine_->cancelAll(now(), fault::ErrorKind::aborted, why); });
 }
 
-void Node::gone(Rank rank, fault::Reason reason, const std::string& evidence) {
+void Node::onGone(Rank rank, fault::Reason reason, const std::string& evidence) {
   run([=, this] {
     lost_.insert(rank);
     outboxes_[rank.value].clear();
-    if (leaving_) return leaving_->released(rank);
-    machine_->peerGone(now(), rank, reason, evidence);
+    if (leaving_) return leaving_->onReleased(rank);
+    machine_->onPeerGone(now(), rank, reason, evidence);
   });
 }
 
 void Node::connectionLost(Rank peer) {
-  gone(peer, fault::Reason::unreachable, "nothing was acknowledged for 15 s");
+  onGone(peer, fault::Reason::unreachable, "nothing was acknowledged for 15 s");
 }
 
 void Node::arrives(DataMessage message) {
@@ -294,11 +294,11 @@ void Node::takeControl(Rank from, const Bytes& frame) {
   }
   say("<- " + std::to_string(from.value) + " " + words(message->body));
   if (const auto* leave = std::get_if<msg::Leave>(&message->body)) {
-    others_[from.value].leaves.hold(kGroup, *leave);
+    others_[from.value].leaves.add(kGroup, *leave);
     return hearLeaves(from);
   }
   if (std::holds_alternative<msg::Release>(message->body)) {
-    if (leaving_) leaving_->released(from);
+    if (leaving_) leaving_->onReleased(from);
     return;
   }
   if (const auto* words = std::get_if<msg::OfRoster>(&message->body)) {
@@ -314,7 +314,7 @@ bool Node::takePing(Rank from, const Bytes& frame) {
   if (frame == kPing) {
     network_.sendControl(me_, from, kPong);
   } else if (frame == kPong) {
-    machine_->heard(now(), from);
+    machine_->onHeard(now(), from);
   }
   return frame == kPing || frame == kPong;
 }
@@ -346,7 +346,7 @@ void Node::take(const DataMessage& message) {
     case fault::Admission::place: intact = place(header.src, header, *message.payload); break;
   }
   if (!intact) say("sees damage in a message of " + std::to_string(header.src.value));
-  machine_->accepted(now(), header.src, header, intact);
+  machine_->onAccepted(now(), header.src, header, intact);
 }
 
 bool Node::keep(Rank from, const DataHeader& header, const SharedBytes& payload) {

@@ -51,7 +51,7 @@ class Node final : public Endpoint {
   void unban(Rank rank);
   void abort(const std::string& why);
   // Hard evidence about another process.
-  void gone(Rank rank, fault::Reason reason, const std::string& evidence);
+  void onGone(Rank rank, fault::Reason reason, const std::string& evidence);
 
   // Endpoint.
   void arrives(DataMessage message) override;
@@ -166,7 +166,7 @@ class Node final : public Endpoint {
   struct Other {
     Time heard{};            // its last sign of life
     std::uint64_t came = 0;  // data messages from it
-    fault::HeldLeaves leaves;
+    fault::EarlyLeaves leaves;
   };
   std::vector<Other> others_;
   std::set<Rank> lost_;                       // their connection is gone

@@ -81,7 +81,7 @@ void Node::perform(const effect::Reduce& e) {
   const Layout layout = machine_->members().layoutOf(*shape, e.seq);
   const Key key{e.seq, e.schema, e.chunk};
   if (const ContributorSet damaged = dropDamaged(key, e.contributors); !damaged.empty()) {
-    return machine_->damaged(now(), e.seq, e.schema, e.chunk, damaged);
+    return machine_->onDamaged(now(), e.seq, e.schema, e.chunk, damaged);
   }
   std::multimap<Rank, Kept> inputs;  // one that is kept twice counts twice
   for (auto& kept : contributions_[key]) {
@@ -130,7 +130,7 @@ void Node::perform(const effect::Reduce& e) {
   const auto done = [this, e, key, actual, result] {
     if (machine_->shapeOf(e.seq, e.schema) == nullptr) return;  // the round is forgotten
     if (!actual.empty()) results_[key] = result;
-    machine_->reduced(now(), e.seq, e.schema, e.chunk, actual);
+    machine_->onReduced(now(), e.seq, e.schema, e.chunk, actual);
   };
   if (plan_.reduce_takes == Duration::zero()) return done();
   queue_.after(plan_.reduce_takes, [this, done] { run(done); });
@@ -171,7 +171,7 @@ void Node::perform(const effect::FillLocal& e) {
 }
 
 void Node::settled(Seq seq, ChunkIndex chunk) {
-  for (auto& outbox : outboxes_) outbox.contributions.answered(seq, chunk);
+  for (auto& outbox : outboxes_) outbox.contributions.onAnswered(seq, chunk);
 }
 
 void Node::perform(const effect::SendControl& e) {

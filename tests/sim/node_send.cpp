@@ -66,7 +66,7 @@ bool Node::sendBlock(Rank to) {
     transmit(to, header, std::move(payload));
     if (stop == all.size()) {
       queue.pop_front();
-      machine_->blocksPosted(now(), to, sent.seq, sent.phase);
+      machine_->onBlocksPosted(now(), to, sent.seq, sent.phase);
       drain();
     }
     return true;

@@ -11,7 +11,7 @@ std::string words(const DataHeader& header) {
   std::string out = kNames[static_cast<std::uint8_t>(header.type)];
   out +=
       " seq " + std::to_string(header.seq.value) + " chunk " + std::to_string(header.chunk.value);
-  if ((header.flags & kHeld) != 0) out += " that it has already";
+  if ((header.flags & kPassedOn) != 0) out += " that it has already";
   if ((header.flags & kListens) != 0) out += " listens";
   if ((header.flags & kOfHost) != 0) {
     out += " for";

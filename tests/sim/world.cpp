@@ -30,13 +30,13 @@ void World::crash(Rank rank, Duration evidence_after, const std::map<Rank, Durat
   if (!victim.through()) ++fired_;
   checker_.mark(rank);
   victim.crash();
-  queue_.after(evidence_after, [this, rank] { hosts_.gone(rank); });
+  queue_.after(evidence_after, [this, rank] { hosts_.onGone(rank); });
   for (auto& other : nodes_) {
     if (other->rank() == rank) continue;
     const Duration chance = evidence_after + random_.upTo(evidence_after);
     const auto exactly = told.find(other->rank());
     queue_.after(exactly == told.end() ? chance : exactly->second, [&other = *other, rank] {
-      other.gone(rank, fault::Reason::dead, "process ended (exit seen by pidfd)");
+      other.onGone(rank, fault::Reason::dead, "process ended (exit seen by pidfd)");
     });
   }
 }
@@ -53,7 +53,7 @@ void World::leave(Rank rank) {
   checker_.mark(rank);
   if (!node(rank).through()) ++fired_;
   node(rank).leave();
-  hosts_.gone(rank);
+  hosts_.onGone(rank);
 }
 
 void World::block(Rank from, Rank to, Duration length) {

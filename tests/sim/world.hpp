@@ -66,7 +66,7 @@ class World final : public Observer {
   void noticed(Rank rank, const fault::Event& event) override;
   void leaving(Rank rank) override {
     checker_.mark(rank);
-    hosts_.gone(rank);
+    hosts_.onGone(rank);
   }
   bool tracing() const override { return tracing_; }
   void trace(Rank rank, const std::string& line) override;

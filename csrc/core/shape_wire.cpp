@@ -1,4 +1,4 @@
-#include "core/shape_codec.hpp"
+#include "core/shape_wire.hpp"
 
 #include <array>
 #include <cmath>

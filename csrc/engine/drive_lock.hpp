@@ -1,6 +1,6 @@
-// Who holds the wheel drives the engine: the progress thread, or for a while a thread that waits
-// for a collective (docs/adr/0016). Everything marked "progress thread" needs it. Nobody sleeps
-// with it.
+// Who holds the drive lock drives the engine: the progress thread, or for a while a thread that
+// waits for a collective (docs/adr/0016). Everything marked "progress thread" needs it. Nobody
+// sleeps with it.
 #pragma once
 
 #include <sched.h>
@@ -13,7 +13,7 @@
 
 namespace papilio::engine {
 
-class Wheel {
+class DriveLock {
  public:
   using TimePoint = std::chrono::steady_clock::time_point;
 
@@ -43,7 +43,7 @@ class Wheel {
     mutex_.unlock();
   }
   // By the calling thread.
-  bool held() const { return holder_.load() == std::this_thread::get_id(); }
+  bool mine() const { return holder_.load() == std::this_thread::get_id(); }
   // Another thread waits for it.
   bool wanted() const { return wanted_.load() != 0; }
   // Lets those have it that wait for it; a mutex alone would be taken again before they wake up.
@@ -58,11 +58,11 @@ class Wheel {
     letOthers();
     return lockUntil(end);
   }
-  // `action`, with the wheel in hand: for handlers that run wherever their event is seen.
+  // `action`, with the drive lock in hand: for handlers that run wherever their event is seen.
   template <class Action>
   auto guarding(Action action) {
     return [this, action = std::move(action)](auto&&... args) mutable {
-      if (held()) return action(std::forward<decltype(args)>(args)...);
+      if (mine()) return action(std::forward<decltype(args)>(args)...);
       const std::lock_guard lock(*this);
       action(std::forward<decltype(args)>(args)...);
     };

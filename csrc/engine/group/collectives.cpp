@@ -1,0 +1,195 @@
+#include "engine/group/collectives.hpp"
+
+#include "core/kinds.hpp"
+#include "engine/device_work.hpp"
+
+namespace papilio::engine {
+
+using fault::Admission;
+using fault::Machine;
+
+Collectives::Collectives(GroupContext& group, Copier& copier, Views& views)
+    : group_(group),
+      views_(views),
+      payloads_(group, calls_, copier, [this] { drain(); }),
+      sender_(group, calls_, copier, payloads_) {
+  news_.sayBeginning();
+}
+
+// Events.
+
+Call& Collectives::add(Ticket ticket, const RoundShape& shape) {
+  Call& call = calls_.add(ticket.seq);
+  call.ticket = std::move(ticket);
+  call.shape = shape;
+  call.schema = schemaOf(shape, group_.config.id, group_.config.view);
+  return call;
+}
+
+void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::HostShare share) {
+  RoundShape shape = request.shape;
+  if (request.on_device && openDevice() == nullptr) {
+    return ticket.fail(shape, fault::ErrorKind::aborted,
+                       "the device of the tensor can not be used; see the log");
+  }
+  // Within a host nothing is rounded: shared memory is faster than any codec.
+  const fault::GroupOptions& options = group_.config.options;
+  shape.codec = averages(shape) && !options.of_host ? options.codec : Codec::raw;
+  if (request.by_reference) shape.codec = Codec::reference;
+  if (request.on_device) shape.codec = Codec::device;
+  Call& call = add(std::move(ticket), shape);
+  const Seq seq = call.ticket.seq;
+  call.data = static_cast<std::byte*>(request.data);
+  call.places = request.places;
+  call.layout = group_.machine->members().layoutOf(shape, seq);
+  call.ranges = share.ranges;
+  group_.hook.at(TestPhase::before, seq);
+  tell<&Machine::enterAllreduce>(seq, shape, call.ticket.timeout, std::move(share));
+}
+
+void Collectives::begin(Ticket ticket, StrictRequest request) {
+  if (request.plan) request.phases = request.plan(group_.machine->members().present());
+  fault::StrictSpec spec;
+  spec.shape = request.shape;
+  spec.needs_all = request.needs_all;
+  spec.needed = request.needed;
+  spec.nbytes = request.nbytes;
+  for (const auto& phase : request.phases) {
+    auto& exchange = spec.phases.emplace_back();
+    for (const auto& piece : phase.pieces) {
+      const auto blocks = (piece.recv_bytes + group_.block_bytes - 1) / group_.block_bytes;
+      exchange.push_back({static_cast<std::uint32_t>(blocks), piece.send_bytes != 0});
+    }
+  }
+  Call& call = add(std::move(ticket), request.shape);
+  call.strict = std::move(request);
+  tell<&Machine::enterStrict>(call.ticket.seq, std::move(spec), call.ticket.timeout);
+}
+
+void Collectives::receive(Rank from, const DataHeader& header, const Incoming& payload) {
+  const Admission how = group_.machine.tell<&Machine::judge>(group_.host.now(), from, header);
+  if (how == Admission::drop) return drain();
+  if (how == Admission::keep && !payloads_.makeRoom(from, header.seq)) return drain();
+  const bool intact = payloads_.admit(how, from, header, payload);
+  if (intact && how == Admission::apply) settle(header.seq, header.chunk);
+  tell<&Machine::onAccepted>(from, header, intact);
+}
+
+// Effects.
+
+void Collectives::drain() {
+  if (draining_) return;  // the outer call goes on until nothing is left
+  draining_ = true;
+  struct Reset {  // also when an effect throws
+    bool& flag;
+    ~Reset() { flag = false; }
+  } const reset{draining_};
+  for (bool over = false; !over;) {
+    fault::Effects effects = group_.machine.tell<&Machine::takeEffects>();
+    over = effects.empty();
+    for (auto& effect : effects) std::visit([&](auto& e) { perform(e); }, effect);
+    group_.machine.reuse(std::move(effects));
+  }
+}
+
+// The tensor has there what it will have in the end.
+void Collectives::settle(Seq seq, ChunkIndex chunk) {
+  payloads_.buffers().dropOwn(seq, chunk);
+  sender_.returnCredit(seq, chunk);
+}
+
+void Collectives::perform(const fault::effect::Reduce& e) {
+  group_.host.sendFirst();  // others reduce meanwhile
+  payloads_.reduce(e);
+}
+
+void Collectives::perform(const fault::effect::ApplyOwn& e) {
+  const Call* call = calls_.find(e.seq);
+  const KeptChunk* kept = payloads_.buffers().result({e.seq, e.schema, e.chunk});
+  if (call == nullptr || kept == nullptr) return;
+  payloads_.chunks(call->shape).applyKept(*call, e.chunk, kept->block);
+  settle(e.seq, e.chunk);
+}
+
+void Collectives::perform(const fault::effect::FillLocal& e) {
+  const Call* call = calls_.find(e.seq);
+  if (call == nullptr) return;
+  // Anything else has no local value but the one that it was.
+  if (averages(call->shape)) payloads_.chunks(call->shape).fillLocal(*call, e.chunk);
+  settle(e.seq, e.chunk);
+}
+
+void Collectives::perform(const fault::effect::RunPhase& e) {
+  const Call* call = calls_.find(e.seq);
+  if (call == nullptr || !call->strict) return;
+  if (const auto& then = call->strict->phases[e.phase].then) then(e.members);
+}
+
+void Collectives::perform(fault::effect::Finish& e) {
+  const auto taken = calls_.take(e.seq);
+  if (taken.empty()) return;
+  const Call& call = taken.mapped();
+  payloads_.buffers().dropOwn(e.seq);
+  sender_.dropCall(e.seq);
+  e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
+  if (!e.report.blamed.empty()) {
+    news_.sayWhoIsLeftOut(e.report);
+    if (!e.error) call.completePieces(e.report);
+  }
+  {
+    std::lock_guard lock(group_.shared->mutex);
+    group_.shared->reports.add(e.report);
+  }
+  const DoneFn& done = call.ticket.done;
+  if (!done) return;
+  Completion completion{e.seq, std::move(e.report), std::move(e.error), std::nullopt};
+  if (call.onDevice()) return openDevice()->then([done, completion] { done(completion); });
+  done(completion);
+  e.report = std::move(completion.report);  // the machine takes its memory back
+}
+
+void Collectives::perform(const fault::effect::DropResult& e) {
+  payloads_.buffers().dropResult({e.seq, e.schema, e.chunk});
+}
+
+void Collectives::perform(const fault::effect::Notify& e) {
+  if (e.event.kind == fault::EventKind::peer_lost && !group_.config.options.of_host) {
+    sender_.dropRank(e.event.rank);  // it may have ended before it was known to be out
+    views_.onOut(e.event.rank, e.event.reason);
+  }
+  news_.say(e.event);
+}
+
+void Collectives::addStats(StatsMap& stats) const {
+  const Machine& machine = *group_.machine;
+  const fault::MachineCounters& c = machine.counters();
+  const std::initializer_list<std::pair<const char*, std::uint64_t>> counts{
+      {"rounds.complete", c.rounds_complete},
+      {"rounds.degraded", c.rounds_degraded},
+      {"rounds.local", c.rounds_local},
+      {"rounds.failed", c.rounds_failed},
+      {"rejected.stale", c.dropped_stale},
+      {"rejected.duplicate", c.dropped_duplicate},
+      {"rejected.malformed", c.dropped_malformed},
+      {"rejected.corrupt", c.dropped_corrupt},
+      {"rejected.unexpected", c.dropped_unexpected},
+      {"rejected.schema", c.of_wrong_model},
+      {"rejected.blacklisted", c.of_banned},
+      {"late_contributions", c.from_outside},
+      {"strikes", c.left_behind},
+      {"bans", c.bans},
+      {"fallback_bytes", c.kept_bytes},
+      {"equivocations", c.equivocations},
+      {"fetches", c.passed_on},
+      {"redone_chunks", c.stood_in},
+      {"retained_bytes", machine.keptBytes()},
+      {"rounds_held", machine.roundsKept()},
+      {"rounds_open", calls_.size()},
+  };
+  for (const auto& [name, count] : counts) stats[name] = static_cast<double>(count);
+  stats["arrival_budget_seconds"] = toSeconds(group_.config.options.patience);
+  payloads_.addStats(stats);
+  sender_.addStats(stats);
+}
+
+}  // namespace papilio::engine

@@ -1,0 +1,65 @@
+// The collectives of a group: tells the protocol machine what happens, and performs its effects.
+#pragma once
+
+#include <string>
+#include <utility>
+
+#include "engine/group/news.hpp"
+#include "engine/group/sender.hpp"
+#include "engine/group/views.hpp"
+
+namespace papilio::engine {
+
+class Collectives {
+ public:
+  Collectives(GroupContext& group, Copier& copier, Views& views);
+
+  void begin(Ticket ticket, const AllreduceRequest& request, fault::HostShare share);
+  void begin(Ticket ticket, StrictRequest request);
+  void receive(Rank from, const DataHeader& header, const Incoming& payload);
+  // Any other event, now: tell<&fault::Machine::unban>(rank).
+  template <auto Event, class... Given>
+  void tell(Given&&... given) {
+    group_.machine.tell<Event>(group_.host.now(), std::forward<Given>(given)...);
+    drain();
+  }
+  // Performs what the machine has decided.
+  void drain();
+  // Without the machine, which has failed.
+  void abandon(const std::string& why) { calls_.failAll(fault::ErrorKind::aborted, why); }
+
+  Sender& sender() { return sender_; }
+  const Sender& sender() const { return sender_; }
+  DeviceWork* openDevice() { return payloads_.openDevice(); }
+  const Norms& norms() const { return payloads_.norms(); }
+  bool idle() const { return calls_.size() == 0; }
+  void addStats(StatsMap& stats) const;
+
+ private:
+  Call& add(Ticket ticket, const RoundShape& shape);
+  void settle(Seq seq, ChunkIndex chunk);
+
+  void perform(const fault::effect::SendContribution& e) { sender_.queue(e); }
+  void perform(const fault::effect::SendResult& e) { sender_.queue(e); }
+  void perform(const fault::effect::SendBlocks& e) { sender_.queue(e); }
+  void perform(const fault::effect::SendControl& e) { group_.sendControl(e.to, e.body); }
+  void perform(const fault::effect::Reduce& e);
+  void perform(const fault::effect::ApplyOwn& e);
+  void perform(const fault::effect::FillLocal& e);
+  void perform(const fault::effect::RunPhase& e);
+  void perform(fault::effect::Finish& e);
+  void perform(const fault::effect::DropResult& e);
+  void perform(const fault::effect::Forget& e) { payloads_.buffers().forget(e.seq, e.schema); }
+  void perform(const fault::effect::Notify& e);
+  void perform(const fault::effect::Warn& e) { group_.log(LogLevel::warn, e.seq, e.text); }
+
+  GroupContext& group_;
+  Views& views_;
+  Calls calls_{&group_.memory};
+  Payloads payloads_;
+  Sender sender_;
+  News news_{group_};
+  bool draining_ = false;
+};
+
+}  // namespace papilio::engine

@@ -1,0 +1,64 @@
+#include "engine/group/context.hpp"
+
+#include <cstdlib>
+
+#include "roster/group_machine.hpp"
+
+namespace papilio::engine {
+
+namespace {
+
+// A step may be hundreds of averages, and what is compiled at the second one counts too.
+constexpr std::uint32_t kFirstRounds = 1000;
+
+fault::MachineConfig machineConfig(const GroupConfig& config) {
+  fault::MachineConfig out;
+  out.group = config.id;
+  out.me = config.rank;
+  out.size = config.size;
+  out.options = config.options;
+  out.view = config.view;
+  out.absent = config.absent;
+  out.absent_because = config.absent_because;
+  // Who does not come to its host's part of a round is waited for in the round, if at all.
+  out.first_rounds = config.options.of_host ? 0 : kFirstRounds;
+  return out;
+}
+
+}  // namespace
+
+GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<PeerId> by_rank,
+                           Incarnation own, std::shared_ptr<GroupShared> with_others)
+    : host(engine),
+      config(std::move(settings)),
+      peers(std::move(by_rank)),
+      incarnation(own),
+      shared(std::move(with_others)),
+      block_bytes(maxChunkBytes(config.size)),
+      machine(roster::machineFor(machineConfig(config)), machineConfig(config), host.trace()),
+      hook(config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_HOOK")) {
+  const std::vector<std::uint32_t> one_host(config.size, 0);
+  machine.tell<&fault::Machine::begin>(host.now(), config.options.near ? one_host : config.places);
+  // Who does not come to its host's part of a round brings its own data to the round.
+  if (config.options.of_host) machine.tell<&fault::Machine::onAttached>();
+}
+
+void GroupContext::sendControl(Rank to, const ControlBody& body) {
+  if (joined.contains(to)) host.sendControl(peers[to.value], ControlMessage{config.id, body});
+}
+
+void GroupContext::seal(DataHeader& header, Outgoing& out) const {
+  header.group = config.id;
+  header.incarnation = incarnation;
+  header.view = config.view;
+  header.src = config.rank;
+  header.payload_bytes = out.payload ? out.payload.size() : 0;
+  encode(header, out.header);
+}
+
+std::string GroupContext::prefix(Seq seq) const {
+  return "papilio[rank " + std::to_string(config.rank.value) + "/" + std::to_string(config.size) +
+         " " + config.name + " seq " + std::to_string(seq.value) + "] ";
+}
+
+}  // namespace papilio::engine

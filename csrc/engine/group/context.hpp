@@ -1,0 +1,100 @@
+// What all parts of a group have in common: who is in it, its protocol machine, and the engine
+// around it. Belongs to who drives the engine, except GroupShared.
+#pragma once
+
+#include <atomic>
+#include <condition_variable>
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <vector>
+
+#include "core/recycler.hpp"
+#include "core/wire.hpp"
+#include "engine/block_pool.hpp"
+#include "engine/engine.hpp"
+#include "engine/report_history.hpp"
+#include "engine/test_hook.hpp"
+#include "fault/traced_machine.hpp"
+
+namespace papilio::engine {
+
+// What a group needs of the engine around it.
+class GroupHost {
+ public:
+  virtual ~GroupHost() = default;
+  virtual Time now() const = 0;
+  virtual BlockPool& pool() = 0;
+  // The payload that is being handled, where it lies; empty: it has to be copied.
+  virtual BlockRef borrow(std::span<const std::byte> payload) = 0;
+  // The same, in memory that its sender keeps as long as anybody may need it.
+  virtual BlockRef refer(std::span<const std::byte> payload) = 0;
+  virtual bool readsInPlace(PeerId peer) const = 0;  // Transport::readsInPlace()
+  virtual void sendControl(PeerId to, const ControlMessage& message) = 0;
+  virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
+  virtual void sendFirst() = 0;          // … and what takes long comes after it
+  virtual void log(LogLevel level, const std::string& line) = 0;
+  virtual fault::Trace* trace() = 0;           // nullptr: none
+  virtual void watch(DeviceWork& device) = 0;  // it has steps to run
+};
+
+// The part of a group that other threads read.
+struct GroupShared {
+  explicit GroupShared(std::size_t report_history) : reports(report_history) {}
+
+  std::mutex mutex;
+  std::condition_variable changed;
+  std::map<Rank, std::string> not_ready;  // ranks that are neither up nor gone, and why
+  std::map<Rank, std::string> refused;    // ranks that this one could never meet, and why
+  ReportHistory reports;
+  bool aborted = false;
+  bool left = false;
+  std::atomic<std::uint64_t> boundaries{0};  // that the local rank has reached
+  std::atomic<bool> asks{false};             // it must wait at each for an answer
+};
+
+// A message ready for the lane.
+struct Outgoing {
+  EncodedHeader header;
+  BlockRef payload;
+};
+
+// The payload of a message that is being handled.
+struct Incoming {
+  std::span<const std::byte> bytes;
+  BlockRef on_device{};  // the same, when they are in the memory of the group's device
+};
+
+// What came of asking for the next message to a rank.
+enum class Produced : std::uint8_t { nothing, message, no_memory };
+
+struct GroupContext {
+  // `by_rank`: the own entry is unused.
+  GroupContext(GroupHost& engine, GroupConfig settings, std::vector<PeerId> by_rank,
+               Incarnation own, std::shared_ptr<GroupShared> with_others);
+
+  bool checksums() const { return config.options.payload_checksum; }
+  void schedule(Rank to) { host.schedule(peers[to.value]); }
+  void sendControl(Rank to, const ControlBody& body);
+  // Fills in whose it is, and how long `out.payload` is.
+  void seal(DataHeader& header, Outgoing& out) const;
+  std::string prefix(Seq seq) const;  // of lines for people
+  void log(LogLevel level, Seq seq, const std::string& text) const {
+    host.log(level, prefix(seq) + text);
+  }
+
+  GroupHost& host;
+  const GroupConfig config;
+  const std::vector<PeerId> peers;
+  const Incarnation incarnation;
+  const std::shared_ptr<GroupShared> shared;
+  const std::uint32_t block_bytes;  // of a strict collective, or of a message between two ranks
+  Recycler memory;                  // of rounds
+  fault::TracedMachine machine;
+  ContributorSet joined;  // the others that have this group, too
+  TestHook hook;
+};
+
+}  // namespace papilio::engine

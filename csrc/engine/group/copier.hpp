@@ -1,0 +1,40 @@
+// Bytes between the user's memory and the blocks that travel: with their checksum, and through the
+// caches or past them. `whole` is the size of the tensor that they are a part of.
+#pragma once
+
+#include <cstdint>
+#include <span>
+
+#include "engine/group/context.hpp"
+#include "engine/round_buffers.hpp"
+#include "engine/staged_copy.hpp"
+
+namespace papilio::engine {
+
+class Copier {
+ public:
+  explicit Copier(GroupContext& group) : group_(group) {}
+
+  // Into a new block for others; an empty one without staging memory.
+  KeptChunk stage(std::span<const std::byte> bytes, std::uint64_t whole);
+  // Into one that is there; returns the checksum.
+  std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from, std::uint64_t whole);
+  bool goesPastCaches(std::uint64_t whole) const {
+    return streams(whole) || staged_.way() == Store::past;
+  }
+
+  // Into the user's memory, in one pass with the checksum of what that place has got.
+  static std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
+                                 std::uint64_t whole);
+  // Checked before the first byte goes in. False: it came damaged.
+  bool putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
+                 std::uint32_t sum) const;
+
+ private:
+  bool streams(std::uint64_t whole) const;
+
+  GroupContext& group_;
+  StagedCopy staged_;
+};
+
+}  // namespace papilio::engine

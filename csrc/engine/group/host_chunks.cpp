@@ -1,0 +1,207 @@
+#include "engine/group/host_chunks.hpp"
+
+#include <array>
+#include <cstring>
+#include <stdexcept>
+
+#include "core/kinds.hpp"
+#include "core/reference.hpp"
+#include "engine/kernels.hpp"
+#include "engine/stream_copy.hpp"
+
+namespace papilio::engine {
+
+namespace {
+
+ErrorFeedback::Source sourceOf(const Call& call, ChunkIndex chunk) {
+  return {call.data,      &call.shape, chunk, call.output(chunk), call.layout.range(chunk).size(),
+          call.ticket.seq};
+}
+
+bool hasResidual(const Call& call, ChunkIndex chunk) {
+  return ErrorFeedback::applies(
+      codecFor(call.shape.codec, call.layout.elementSize(), call.layout.range(chunk).size()));
+}
+
+void decodeInto(const Call& call, ChunkIndex chunk, const std::byte* payload) {
+  if (call.shape.codec == Codec::raw) {
+    const std::span bytes(payload, call.layout.bytes(chunk));
+    return copyIntoTensor(call.output(chunk), bytes, call.layout.totalPayload());
+  }
+  decode(call.shape.codec, call.shape.dtype, payload, call.layout.range(chunk).size(),
+         call.output(chunk));
+}
+
+// Every rank can speak for itself only: of its table one row counts.
+Reference referenceOf(const Reduction& job, std::size_t input) {
+  Reference out;
+  if (const std::uint32_t row = job.ranks[input].value; row < kMaxReferences) {
+    std::memcpy(&out, job.inputs[input].data + row * sizeof(Reference), sizeof(Reference));
+  }
+  return out;
+}
+
+bool isNonFinite(const Reduction& job, std::size_t input) {
+  const RoundShape& shape = job.shape;
+  if (shape.codec == Codec::reference) {
+    return (referenceOf(job, input).flags & Reference::nonfinite) != 0;
+  }
+  const CodedInput& one = job.inputs[input];
+  return one.coded ? codedNonFinite(shape.codec, shape.dtype, one.data, job.numel)
+                   : hasNonFinite(shape.dtype, one.data, job.numel);
+}
+
+void joinReferences(Reduction& job, bool* nonfinite) {
+  ReferenceTable rows{};
+  for (std::size_t k = 0; k < job.ranks.size(); ++k) {
+    if (job.ranks[k].value >= kMaxReferences) continue;
+    rows[job.ranks[k].value] = referenceOf(job, k);
+    if (nonfinite != nullptr) *nonfinite = *nonfinite || isNonFinite(job, k);
+  }
+  std::memcpy(job.result.block.data(), rows.data(), sizeof(rows));
+}
+
+}  // namespace
+
+KeptChunk HostChunks::stage(const Call& call, ChunkIndex chunk) {
+  const Layout& layout = call.layout;
+  BlockPool& pool = group_.host.pool();
+  if (call.shape.codec == Codec::raw) {
+    KeptChunk out = copier_.stage({call.input(chunk), layout.bytes(chunk)}, layout.totalPayload());
+    // What is sent can bring back what replace() overwrites.
+    if (out.block && group_.checksums() && out.block.size() >= kWorthHolding && pool.hasRoom()) {
+      buffers_.keepOwn(call.ticket.seq, chunk, out);
+    }
+    return out;
+  }
+  KeptChunk out{pool.tryAllocate(static_cast<std::uint32_t>(layout.payload(chunk)))};
+  if (!out.block) return out;
+  if (hasResidual(call, chunk)) {
+    feedback_.encode(sourceOf(call, chunk), out.block.data());
+  } else {
+    encode(call.shape.codec, call.shape.dtype, call.input(chunk), layout.range(chunk).size(),
+           out.block.data());
+  }
+  if (group_.checksums()) out.checksum = checksum(out.block.view());
+  return out;
+}
+
+void HostChunks::reduce(Reduction& job, const Reduced& then) {
+  near_.forget();
+  if (!job.inputs.empty()) {
+    job.result.block = group_.host.pool().allocate(job.payload_bytes);
+    averages(job.shape) ? averageFinite(job) : reduceExactly(job);
+  }
+  then(job);
+}
+
+// Once more without those who have a NaN or an infinity, where they are left out.
+void HostChunks::averageFinite(Reduction& job) {
+  bool seen = false;
+  average(job, job.dropsNonFinite() ? &seen : nullptr);
+  if (!seen || !job.damaged().empty()) return;
+  std::vector<std::size_t> nonfinite;
+  for (std::size_t k = 0; k < job.inputs.size(); ++k) {
+    if (isNonFinite(job, k)) nonfinite.push_back(k);
+  }
+  if (job.leaveOut(nonfinite)) average(job, nullptr);
+}
+
+// Contributions are decoded on the way; this rank's own comes from its tensor, with all its digits.
+// The result is encoded once: everybody, this rank included, takes what it decodes to.
+void HostChunks::average(Reduction& job, bool* nonfinite) {
+  const RoundShape& shape = job.shape;
+  std::byte* out = job.result.block.data();
+  if (group_.checksums() && shape.codec == Codec::raw) {
+    const bool past = copier_.goesPastCaches(shape.numel * elementSize(shape.dtype));
+    job.result.checksum =
+        reduceChecked(shape.dtype, job.inputs, job.numel, job.factor(), job.unchecked, out,
+                      past ? near_.of(out) : nullptr, nonfinite);
+    return;
+  }
+  if (shape.codec == Codec::reference) {
+    joinReferences(job, nonfinite);
+  } else {
+    reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
+  }
+  if (group_.checksums()) job.result.checksum = checksum(job.result.block.view());
+}
+
+// What is no average of floats: counts, flags, extremes, and what is moved as it is.
+void HostChunks::reduceExactly(Reduction& job) {
+  const RoundShape& shape = job.shape;
+  std::byte* out = job.result.block.data();
+  const std::size_t bytes = job.payload_bytes;
+  for (Unchecked& each : job.unchecked) {
+    each.intact = checksum({job.inputs[each.input].data, bytes}) == each.expected;
+  }
+  if (!sums(shape.kind)) {  // one gives it
+    job.result.checksum = copier_.copyForOthers(out, {job.inputs[0].data, bytes},
+                                                shape.numel * elementSize(shape.dtype));
+    return;
+  }
+  // A slot without data counts what the next one has given: then a sum of ones is the size of the
+  // group, and the quotient of two sums a share.
+  std::array<const std::byte*, kMaxRanks> slots;
+  const std::uint32_t size = group_.config.size;
+  for (std::uint32_t slot = 0, next = 0; slot < size; ++slot) {
+    while (next < job.ranks.size() && job.ranks[next].value < slot) ++next;
+    slots[slot] = job.inputs[next % job.inputs.size()].data;
+  }
+  reduceStrict(shape.dtype, shape.op, {slots.data(), size}, job.numel, shape.premul, out);
+  if (group_.checksums()) job.result.checksum = checksum({out, bytes});
+}
+
+bool HostChunks::apply(const Call& call, const DataHeader& header, const Incoming& result) {
+  if (result.on_device) return false;
+  if (const KeptChunk* own = buffers_.own(header.seq, header.chunk)) {
+    return replace(call, header, result.bytes, *own);
+  }
+  // Checked before the first byte goes in: a damaged result must not cost the local gradient.
+  if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;
+  // Now: the chunk still has what this rank contributed.
+  if (header.contributors.contains(group_.config.rank) && hasResidual(call, header.chunk)) {
+    feedback_.onCounted(sourceOf(call, header.chunk));
+  }
+  decodeInto(call, header.chunk, result.bytes.data());
+  return true;
+}
+
+// A result right into the tensor: what is checked is what it gets, as no byte is read twice. False:
+// it was damaged, and the local gradient is there again.
+bool HostChunks::replace(const Call& call, const DataHeader& header,
+                         std::span<const std::byte> result, const KeptChunk& own) const {
+  std::byte* data = call.output(header.chunk);
+  const std::uint32_t sum = Copier::putAndSum(data, result, call.layout.totalPayload());
+  if (sum == header.payload_checksum) return true;
+  if (copyWithChecksum(data, own.block.view()) == own.checksum) return false;
+  throw std::runtime_error(
+      group_.prefix(header.seq) +
+      "a result came damaged, and so is this rank's own contribution, in its own memory: test the "
+      "memory of this host");
+}
+
+void HostChunks::applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) {
+  decodeInto(call, chunk, near_.orElse(result.data()));
+  near_.forget();  // the block may come back with a result that another rank has made
+}
+
+void HostChunks::fillLocal(const Call& call, ChunkIndex chunk) {
+  const RoundShape& shape = call.shape;
+  const fault::GroupOptions& options = group_.config.options;
+  if (shape.codec == Codec::reference) return;  // the caller sees to it
+  std::byte* data = call.output(chunk);
+  const ElementRange within = call.layout.range(chunk);
+  if (options.fallback == fault::Fallback::zero) {
+    std::memset(data, 0, call.layout.bytes(chunk));
+  } else if (!call.ranges.empty()) {
+    scaleHostSums(call.ranges, shape, group_.config.size, call.data, within);
+  } else if (options.of_host) {
+    if (!fault::combinedIsSum(shape.dtype)) return;
+    scale(shape.dtype, data, within.size(), static_cast<double>(options.weight));
+  } else if (shape.op != ReduceOp::avg) {
+    scale(shape.dtype, data, within.size(), timesMean(shape, group_.config.size));
+  }
+}
+
+}  // namespace papilio::engine

@@ -1,0 +1,37 @@
+// Chunks of tensors in host memory: the codec, its residuals, and the kernels.
+#pragma once
+
+#include "engine/error_feedback.hpp"
+#include "engine/group/chunks.hpp"
+#include "engine/group/copier.hpp"
+
+namespace papilio::engine {
+
+class HostChunks final : public Chunks {
+ public:
+  HostChunks(GroupContext& group, Copier& copier, RoundBuffers& buffers)
+      : group_(group), copier_(copier), buffers_(buffers) {}
+
+  KeptChunk stage(const Call& call, ChunkIndex chunk) override;
+  void reduce(Reduction& job, const Reduced& then) override;
+  bool apply(const Call& call, const DataHeader& header, const Incoming& result) override;
+  void applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) override;
+  void fillLocal(const Call& call, ChunkIndex chunk) override;
+
+  std::uint64_t residualBytes() const { return feedback_.bytes(); }
+
+ private:
+  void averageFinite(Reduction& job);
+  void average(Reduction& job, bool* nonfinite);
+  void reduceExactly(Reduction& job);
+  bool replace(const Call& call, const DataHeader& header, std::span<const std::byte> result,
+               const KeptChunk& own) const;
+
+  GroupContext& group_;
+  Copier& copier_;
+  RoundBuffers& buffers_;
+  NearCopy near_;
+  ErrorFeedback feedback_;
+};
+
+}  // namespace papilio::engine

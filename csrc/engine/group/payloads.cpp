@@ -1,0 +1,198 @@
+#include "engine/group/payloads.hpp"
+
+#include <algorithm>
+#include <array>
+#include <cstdio>
+#include <cstring>
+
+#include "core/kinds.hpp"
+
+namespace papilio::engine {
+
+Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier, std::function<void()> told)
+    : group_(group),
+      calls_(calls),
+      copier_(copier),
+      reduced_([this, told = std::move(told)](Reduction& job) {
+        conclude(job);
+        told();
+      }) {}
+
+// What comes.
+
+// A peer's credits bound what it may have unanswered here, but for what needs none: while this rank
+// begins to stand in for others, lower chunks come after higher ones. Twice that, because it may
+// give a chunk up before it is reduced.
+bool Payloads::makeRoom(Rank from, Seq seq) {
+  if (buffers_.keptOf(from) < 2 * kCredits * group_.config.size) return true;
+  ++flooded_;
+  return buffers_.dropLater(from, seq);  // what is needed first stays
+}
+
+bool Payloads::admit(fault::Admission how, Rank from, const DataHeader& header,
+                     const Incoming& payload) {
+  if (how == fault::Admission::keep) return keepContribution(from, header, payload);
+  if (how == fault::Admission::place) return placeBlock(from, header, payload.bytes);
+  if (how == fault::Admission::apply) {
+    const Call* call = calls_.find(header.seq);
+    if (call == nullptr || !chunks(call->shape).apply(*call, header, payload)) return false;
+  } else if (group_.checksums() && !payload.on_device &&
+             checksum(payload.bytes) != header.payload_checksum) {
+    return false;
+  }
+  keepResult(header, payload);
+  return true;
+}
+
+bool Payloads::keepContribution(Rank from, const DataHeader& header, const Incoming& payload) {
+  const auto& [bytes, on_device] = payload;
+  if ((header.shape.codec == Codec::device) != static_cast<bool>(on_device)) return false;
+  const bool check = group_.checksums() && !on_device;  // its way has checksums of its own
+  const bool of_host = (header.flags & kOfHost) != 0;
+  std::optional<std::uint32_t> later;
+  BlockRef block = on_device;
+  if (!block && bytes.size() >= kWorthHolding) block = group_.host.borrow(bytes);
+  if (!block) {
+    block = group_.host.pool().allocate(static_cast<std::uint32_t>(bytes.size()));
+    if (!check) std::memcpy(block.data(), bytes.data(), bytes.size());
+    if (check && copyWithChecksum(block.data(), bytes) != header.payload_checksum) return false;
+  } else if (check && header.shape.codec == Codec::raw && !of_host) {
+    later = header.payload_checksum;  // it goes through memory once less
+  } else if (check && checksum(bytes) != header.payload_checksum) {
+    return false;
+  }
+  buffers_.keep({header.seq, header.schema, header.chunk},
+                {from, header.weight, std::move(block), of_host, later});
+  return true;
+}
+
+// Whoever lacks it may ask this rank, when its maker is gone. Within a host the maker's memory has
+// it for as long: it drops a result when all are through with it.
+void Payloads::keepResult(const DataHeader& header, const Incoming& payload) {
+  const auto bytes = payload.bytes;
+  BlockRef block = payload.on_device;
+  // Only the checksum tells whether it is still there.
+  if (!block && group_.checksums() && bytes.size() >= kWorthHolding)
+    block = group_.host.refer(bytes);
+  if (!block) {
+    block = group_.host.pool().allocate(static_cast<std::uint32_t>(bytes.size()));
+    std::memcpy(block.data(), bytes.data(), bytes.size());
+  }
+  buffers_.keepResult({header.seq, header.schema, header.chunk},
+                      {std::move(block), header.payload_checksum});
+}
+
+// What its maker has dropped since, all have: then a block without bytes says so.
+KeptChunk Payloads::fetchResult(const ChunkKey& key) {
+  const KeptChunk* kept = buffers_.result(key);
+  if (kept == nullptr) return {};
+  if (!kept->block.foreign() || kept->block.device() != nullptr) return *kept;
+  KeptChunk out{group_.host.pool().allocate(kept->block.size()), kept->checksum};
+  if (copyWithChecksum(out.block.data(), kept->block.view()) == out.checksum) {
+    buffers_.keepResult(key, out);
+  } else {
+    out.block = group_.host.pool().allocate(0);
+  }
+  return out;
+}
+
+bool Payloads::placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload) {
+  const Call* call = calls_.find(header.seq);
+  if (call == nullptr || !call->strict) return false;
+  const StrictPhase& phase = call->strict->phases[header.attempt];
+  const auto& piece = phase.pieces[from.value];
+  const ElementRange block = partOf(piece.recv_bytes, group_.block_bytes, header.chunk.value);
+  if (block.size() == 0 || payload.size() != block.size()) return false;
+  std::byte* to = piece.recv + block.start;
+  if (piece.scratch && group_.checksums()) {
+    return Copier::putAndSum(to, payload, phase.footprint()) == header.payload_checksum;
+  }
+  return copier_.putIntact(to, payload, phase.footprint(), header.payload_checksum);
+}
+
+// What is made here.
+
+void Payloads::reduce(const fault::effect::Reduce& what) {
+  const RoundShape* shape = group_.machine->shapeOf(what.seq, what.schema);
+  if (shape == nullptr) return;
+  group_.hook.at(TestPhase::reducing, what.seq);
+  const Call* call = calls_.find(what.seq);
+  const Layout layout =
+      call != nullptr ? call->layout : group_.machine->members().layoutOf(*shape, what.seq);
+  Reduction job(group_.config, &group_.memory);
+  job.key = {what.seq, what.schema, what.chunk};
+  job.shape = *shape;
+  job.numel = layout.range(what.chunk).size();
+  job.payload_bytes = static_cast<std::uint32_t>(layout.payload(what.chunk));
+  addInputs(what.contributors, call, job);
+  chunks(job.shape).reduce(job, reduced_);
+}
+
+void Payloads::addInputs(const ContributorSet& senders, const Call* call, Reduction& job) {
+  const ChunkKey key = job.key;
+  job.kept = buffers_.takeContributions(key);
+  senders.forEach([&](Rank rank) {
+    if (rank == group_.config.rank) {
+      // The tensor may have been completed from elsewhere since the machine decided.
+      if (call == nullptr || !group_.machine->holdsInput(key.seq, key.chunk)) return;
+      const DataHeader mine = group_.machine->contributionHeader(key.seq, key.chunk);
+      return job.add(rank, call->input(key.chunk), mine.weight, (mine.flags & kOfHost) != 0);
+    }
+    for (const auto& kept : job.kept) {
+      if (kept.rank != rank) continue;
+      if (kept.checksum) job.unchecked.push_back({job.inputs.size(), *kept.checksum});
+      job.add(rank, kept.block.data(), kept.weight, kept.of_host);
+    }
+  });
+}
+
+void Payloads::conclude(Reduction& job) {
+  const auto [seq, schema, chunk] = job.key;
+  if (group_.machine->shapeOf(seq, schema) == nullptr) return;  // nobody would drop the result
+  if (const auto damaged = job.damaged(); !damaged.empty()) return reopen(job, damaged);
+  nonfinite_dropped_ += job.left_out;
+  if (Norms::wanted(seq)) compareNorms(job);
+  const ContributorSet senders = job.senders();
+  if (!senders.empty()) buffers_.keepResult(job.key, std::move(job.result));
+  group_.machine.tell<&fault::Machine::onReduced>(group_.host.now(), seq, schema, chunk, senders);
+}
+
+// Nobody gets that sum, and the contributions of the others are kept as before.
+void Payloads::reopen(Reduction& job, const ContributorSet& damaged) {
+  const ContributorSet summed = job.senders();
+  for (auto& kept : job.kept) {
+    if (damaged.contains(kept.rank)) continue;
+    if (summed.contains(kept.rank)) kept.checksum.reset();  // it is known to be right
+    buffers_.keep(job.key, std::move(kept));
+  }
+  const auto [seq, schema, chunk] = job.key;
+  group_.machine.tell<&fault::Machine::onDamaged>(group_.host.now(), seq, schema, chunk, damaged);
+}
+
+void Payloads::compareNorms(const Reduction& job) {
+  // Sums of a host and encoded chunks are left out: their norms say less, or cost more.
+  const bool by_hosts = !group_.config.hosts.empty() || group_.config.options.of_host;
+  if (!averages(job.shape) || job.shape.codec != Codec::raw || by_hosts) return;
+  const Layout layout = group_.machine->members().layoutOf(job.shape, job.key.seq);
+  if (layout.shardChunks(layout.owner(job.key.chunk)).first != job.key.chunk.value) return;
+  std::pmr::vector<Norms::Sample> samples(&group_.memory);
+  for (std::size_t k = 0; k < job.ranks.size(); ++k) {
+    samples.push_back({job.ranks[k], job.inputs[k].data});
+  }
+  const auto odd = norms_.add(job.shape.dtype, job.numel, samples);
+  if (!odd) return;
+  std::array<char, 32> ratio{};
+  std::snprintf(ratio.data(), ratio.size(), "%.3g", norms_.of(*odd));
+  group_.log(LogLevel::warn, job.key.seq,
+             "gradients of rank " + std::to_string(odd->value) + " are " + ratio.data() +
+                 " times as large as those of most ranks; they count: look at its "
+                 "data, loss scale and learning rate");
+}
+
+void Payloads::addStats(StatsMap& stats) const {
+  stats["nonfinite_dropped"] = static_cast<double>(nonfinite_dropped_);
+  stats["residual_bytes"] = static_cast<double>(host_.residualBytes());
+  stats["rejected.flood"] = static_cast<double>(flooded_);
+}
+
+}  // namespace papilio::engine

@@ -1,0 +1,57 @@
+// The bytes of a group's rounds: what has come is verified and kept, reduced, and put into the
+// tensor.
+#pragma once
+
+#include <functional>
+
+#include "engine/group/device_chunks.hpp"
+#include "engine/group/host_chunks.hpp"
+#include "engine/norms.hpp"
+
+namespace papilio::engine {
+
+class Payloads {
+ public:
+  // `told`: the machine has heard of a reduction, perhaps long after it asked for it.
+  Payloads(GroupContext& group, Calls& calls, Copier& copier, std::function<void()> told);
+
+  Chunks& chunks(const RoundShape& shape) {
+    if (shape.codec == Codec::device) return device_;
+    return host_;
+  }
+  DeviceWork* openDevice() { return device_.open(); }
+  RoundBuffers& buffers() { return buffers_; }
+
+  // For one more contribution of that rank. False: it is as if it had been lost on the way.
+  bool makeRoom(Rank from, Seq seq);
+  // Does with a payload what the machine has said. False: it came damaged.
+  bool admit(fault::Admission how, Rank from, const DataHeader& header, const Incoming& payload);
+  void reduce(const fault::effect::Reduce& what);
+  // A kept result, in the memory of this process; an empty block: there is none.
+  KeptChunk fetchResult(const ChunkKey& key);
+
+  const Norms& norms() const { return norms_; }
+  void addStats(StatsMap& stats) const;
+
+ private:
+  bool keepContribution(Rank from, const DataHeader& header, const Incoming& payload);
+  void keepResult(const DataHeader& header, const Incoming& payload);
+  bool placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload);
+  void addInputs(const ContributorSet& senders, const Call* call, Reduction& job);
+  void conclude(Reduction& job);
+  void reopen(Reduction& job, const ContributorSet& damaged);
+  void compareNorms(const Reduction& job);
+
+  GroupContext& group_;
+  Calls& calls_;
+  Copier& copier_;
+  RoundBuffers buffers_{&group_.memory};
+  HostChunks host_{group_, copier_, buffers_};
+  DeviceChunks device_{group_};
+  Chunks::Reduced reduced_;
+  Norms norms_{group_.config.size};
+  std::uint64_t nonfinite_dropped_ = 0;
+  std::uint64_t flooded_ = 0;  // contributions beyond what credits allow
+};
+
+}  // namespace papilio::engine

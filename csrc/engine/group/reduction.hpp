@@ -1,0 +1,48 @@
+// One chunk that is being reduced: what goes in, and by which rules. The same wherever the bytes
+// are.
+#pragma once
+
+#include <memory_resource>
+#include <vector>
+
+#include "engine/checked_sum.hpp"
+#include "engine/codec.hpp"
+#include "engine/engine.hpp"
+#include "engine/round_buffers.hpp"
+
+namespace papilio::engine {
+
+struct Reduction {
+  Reduction(const GroupConfig& group, std::pmr::memory_resource* memory)
+      : config(group),
+        inputs(memory),
+        weights(memory),
+        ranks(memory),
+        unchecked(memory),
+        kept(memory) {}
+
+  // In the order of the ranks. `of_host`: the data of several ranks, combined before.
+  void add(Rank rank, const std::byte* data, float weight, bool of_host);
+  ContributorSet senders() const;
+  ContributorSet damaged() const;  // known after the sum
+  Factor factor() const;           // makes the result of the weighted sum
+  // Could a NaN or an infinity in the result be a reason to do without some of the inputs?
+  bool dropsNonFinite() const;
+  // Leaves out these inputs (ascending), which have one. False: they are too many for that.
+  bool leaveOut(const std::vector<std::size_t>& nonfinite);
+
+  const GroupConfig& config;
+  ChunkKey key;
+  RoundShape shape;
+  std::uint64_t numel = 0;
+  std::uint32_t payload_bytes = 0;
+  std::pmr::vector<CodedInput> inputs;
+  std::pmr::vector<double> weights;  // of the data behind each
+  std::pmr::vector<Rank> ranks;
+  std::pmr::vector<Unchecked> unchecked;
+  RoundBuffers::Contributions kept;  // where the data of others is
+  std::size_t left_out = 0;
+  KeptChunk result;  // of no use without inputs, or if one is damaged
+};
+
+}  // namespace papilio::engine

@@ -1,0 +1,69 @@
+// One group inside the engine. It owns the parts in this folder, and hands on what concerns several
+// of them. Belongs to who drives the engine.
+#pragma once
+
+#include <algorithm>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "engine/group/call_queue.hpp"
+#include "engine/group/messages.hpp"
+
+namespace papilio::engine {
+
+class GroupRuntime {
+ public:
+  // `peers`: by rank; the own entry is unused.
+  GroupRuntime(GroupHost& host, GroupConfig config, std::vector<PeerId> peers,
+               Incarnation incarnation, std::shared_ptr<GroupShared> shared)
+      : group_(host, std::move(config), std::move(peers), incarnation, std::move(shared)) {}
+
+  CallQueue& queue() { return queue_; }
+  Collectives& collectives() { return collectives_; }
+  Messages& messages() { return messages_; }
+  Views& views() { return views_; }
+
+  // The local rank.
+  void cancel(Seq seq, fault::ErrorKind kind, const std::string& text);
+  void abort(const std::string& why);
+  // For what abort() could not end because a machine failed: every DoneFn still runs.
+  void abandon(const std::string& why);
+
+  // Peers and lanes.
+  void onJoin(Rank rank, Incarnation incarnation);
+  void onGone(Rank rank, fault::Reason reason, const std::string& evidence);
+  void onControl(Rank from, const ControlBody& body);
+  void receive(const DataHeader& header, const Incoming& payload);
+  Produced produce(Rank to, Outgoing& out);
+  void onPosted() {
+    group_.hook.onPosted();
+  }  // what produce() filled in has been given to the lane
+  void tick();
+
+  Time nextDeadline() const {
+    return std::min({machine().nextDeadline(), messages_.nextDeadline(), views_.nextDeadline()});
+  }
+  bool flushed(Rank rank) const;  // nothing is owed to it any more
+  bool quiet() const;             // nothing is under way here
+  const GroupConfig& config() const { return group_.config; }
+  const fault::Machine& machine() const { return *group_.machine; }
+  const Norms& norms() const { return collectives_.norms(); }
+  PeerId peerOf(Rank rank) const { return group_.peers[rank.value]; }
+  std::optional<Rank> rankOf(PeerId peer) const;
+  StatsMap stats() const;
+  std::vector<BlacklistInfo> blacklist() const;
+
+ private:
+  void publishWhoIsReady();
+
+  GroupContext group_;
+  Copier copier_{group_};
+  Views views_{group_};
+  Messages messages_{group_, copier_};
+  Collectives collectives_{group_, copier_, views_};
+  CallQueue queue_{collectives_, group_.config.size};
+  bool attached_ = false;  // this rank reaches boundaries
+};
+
+}  // namespace papilio::engine

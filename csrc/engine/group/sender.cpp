@@ -1,0 +1,154 @@
+#include "engine/group/sender.hpp"
+
+#include <algorithm>
+#include <cstdlib>
+
+namespace papilio::engine {
+
+Sender::Sender(GroupContext& group, Calls& calls, Copier& copier, Payloads& payloads)
+    : group_(group),
+      calls_(calls),
+      copier_(copier),
+      payloads_(payloads),
+      damage_(group.config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_DAMAGE")) {
+  outboxes_.reserve(group.config.size);  // to move one would take it out of that memory
+  for (std::uint32_t r = 0; r < group.config.size; ++r) outboxes_.emplace_back(&group.memory);
+}
+
+void Sender::queue(const fault::effect::SendContribution& e) {
+  const Call* call = calls_.find(e.seq);
+  if (call == nullptr) return;
+  outboxes_[e.to.value].contributions.push({e.seq, e.chunk, call->layout.owner(e.chunk)});
+  group_.schedule(e.to);
+}
+
+void Sender::queue(const fault::effect::SendResult& e) {
+  DataHeader header = group_.machine->resultHeader(e.seq, e.schema, e.chunk);
+  if (e.to == group_.config.rank || header.contributors.empty()) return;
+  KeptChunk result = payloads_.fetchResult({e.seq, e.schema, e.chunk});
+  if (!result.block) return;
+  header.flags |= e.flags;
+  header.payload_checksum = result.checksum;
+  outboxes_[e.to.value].results.push_back({header, std::move(result.block)});
+  group_.schedule(e.to);
+}
+
+void Sender::queue(const fault::effect::SendBlocks& e) {
+  outboxes_[e.to.value].pieces.push_back({e.seq, e.phase, 0});
+  group_.schedule(e.to);
+}
+
+void Sender::queueAgain(Rank to, const DataHeader& sent) {
+  if (sent.type == MessageType::contribution) {
+    queue(fault::effect::SendContribution{to, sent.seq, sent.chunk});
+  } else if (sent.type == MessageType::result) {
+    queue(fault::effect::SendResult{to, sent.seq, sent.schema, sent.chunk, sent.flags});
+  }
+}
+
+Produced Sender::seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out) {
+  damage_.onSend(phase, header, to, group_.host.pool(), out.payload);
+  group_.hook.whenPosted(phase, header.seq);
+  group_.seal(header, out);
+  return Produced::message;
+}
+
+Produced Sender::produceResult(Rank to, Outgoing& out) {
+  auto& results = outboxes_[to.value].results;
+  if (results.empty()) return Produced::nothing;
+  out.payload = std::move(results.front().payload);
+  seal(TestPhase::returning, results.front().header, to, out);
+  results.pop_front();
+  return Produced::message;
+}
+
+// Once for all ranks that get the same bytes.
+KeptChunk Sender::stageBlock(Call& call, std::uint16_t phase, Rank to, ElementRange block) {
+  const StrictPhase& all = call.strict->phases[phase];
+  const auto& piece = all.pieces[to.value];
+  const std::span bytes(piece.send + block.start, block.size());
+  if (const KeptChunk* staged = call.shared.find(phase, bytes)) return *staged;
+  KeptChunk out = copier_.stage(bytes, all.footprint());
+  const auto same = [&](const StrictPhase::Piece& other) {
+    return other.send == piece.send && other.send_bytes == piece.send_bytes;
+  };
+  if (out.block && group_.host.pool().hasRoom() && std::ranges::count_if(all.pieces, same) > 1) {
+    call.shared.keep(phase, bytes.data(), out);
+  }
+  return out;
+}
+
+Produced Sender::produceBlock(Rank to, Outgoing& out) {
+  for (auto& pieces = outboxes_[to.value].pieces; !pieces.empty(); pieces.pop_front()) {
+    const Piece piece = pieces.front();
+    Call* call = calls_.find(piece.seq);
+    if (call == nullptr || !call->strict) continue;
+    const std::uint64_t bytes = call->strict->phases[piece.phase].pieces[to.value].send_bytes;
+    const ElementRange block = partOf(bytes, group_.block_bytes, piece.next);
+    KeptChunk staged = stageBlock(*call, piece.phase, to, block);
+    if (!staged.block) return Produced::no_memory;
+    DataHeader header;
+    header.type = MessageType::block;
+    header.seq = piece.seq;
+    header.schema = call->schema;
+    header.chunk = ChunkIndex{pieces.front().next++};
+    header.attempt = piece.phase;
+    header.payload_checksum = staged.checksum;
+    out.payload = std::move(staged.block);
+    group_.seal(header, out);
+    if (block.stop == bytes) {
+      pieces.pop_front();
+      group_.machine.tell<&fault::Machine::onBlocksPosted>(group_.host.now(), to, piece.seq,
+                                                           piece.phase);
+    }
+    return Produced::message;
+  }
+  return Produced::nothing;
+}
+
+Produced Sender::produceContribution(Rank to, Outgoing& out) {
+  for (CreditQueue& queue = outboxes_[to.value].contributions; queue.next() != nullptr;
+       queue.drop()) {
+    const CreditQueue::Item item = *queue.next();
+    const Call* call = calls_.find(item.seq);
+    if (call == nullptr || !group_.machine->wantsSend(to, item.seq, item.chunk)) continue;
+    DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);
+    if ((header.flags & kListens) == 0) {
+      KeptChunk staged = payloads_.chunks(call->shape).stage(*call, item.chunk);
+      if (!staged.block) return Produced::no_memory;
+      header.payload_checksum = staged.checksum;
+      out.payload = std::move(staged.block);
+    }
+    queue.take();
+    return seal(TestPhase::contributing, header, to, out);
+  }
+  return Produced::nothing;
+}
+
+void Sender::returnCredit(Seq seq, ChunkIndex chunk) {
+  for (std::uint32_t r = 0; r < outboxes_.size(); ++r) {
+    CreditQueue& queue = outboxes_[r].contributions;
+    queue.onAnswered(seq, chunk);
+    if (queue.queued() != 0) group_.schedule(Rank{r});
+  }
+}
+
+void Sender::dropCall(Seq seq) {
+  for (std::uint32_t r = 0; r < outboxes_.size(); ++r) {
+    Outbox& outbox = outboxes_[r];
+    if (!outbox.pieces.empty()) {
+      std::erase_if(outbox.pieces, [&](const Piece& piece) { return piece.seq == seq; });
+    }
+    if (outbox.contributions.idle()) continue;
+    outbox.contributions.forget(seq);
+    group_.schedule(Rank{r});  // later calls may have waited for its credits
+  }
+}
+
+void Sender::dropRank(Rank rank) { outboxes_[rank.value] = Outbox(&group_.memory); }
+
+void Sender::addStats(StatsMap& stats) const {
+  if (damage_.on()) stats["test.damaged_bytes"] = static_cast<double>(damage_.bytes());
+}
+
+}  // namespace papilio::engine

@@ -1,0 +1,72 @@
+// What the collectives of a group still have to send to each rank. Names are queued; the user's
+// bytes are staged when the lane has room for them.
+#pragma once
+
+#include <deque>
+#include <memory_resource>
+#include <vector>
+
+#include "core/credit_queue.hpp"
+#include "engine/group/payloads.hpp"
+#include "engine/test_damage.hpp"
+
+namespace papilio::engine {
+
+class Sender {
+ public:
+  Sender(GroupContext& group, Calls& calls, Copier& copier, Payloads& payloads);
+
+  void queue(const fault::effect::SendContribution& e);
+  void queue(const fault::effect::SendResult& e);
+  void queue(const fault::effect::SendBlocks& e);
+  // That message was given to the lane and has not come: once more, if it is still wanted. Blocks
+  // of strict collectives wait for the lane; nobody is judged by them.
+  void queueAgain(Rank to, const DataHeader& sent);
+
+  Produced produceResult(Rank to, Outgoing& out);
+  Produced produceBlock(Rank to, Outgoing& out);  // the machine hears of the last one of a piece
+  Produced produceContribution(Rank to, Outgoing& out);
+
+  // The chunk is settled: whoever was to reduce it has room for the next one.
+  void returnCredit(Seq seq, ChunkIndex chunk);
+  void dropCall(Seq seq);  // whatever would read its tensor
+  void dropRank(Rank rank);
+
+  // Nothing is owed that it waits for; contributions do not count.
+  bool flushed(Rank rank) const {
+    return outboxes_[rank.value].results.empty() && outboxes_[rank.value].pieces.empty();
+  }
+  void addStats(StatsMap& stats) const;
+
+ private:
+  // With a reference of its own: the round may be forgotten before a slow peer took it.
+  struct Result {
+    DataHeader header;
+    BlockRef payload;
+  };
+  // Of a strict phase, cut into blocks as it is sent.
+  struct Piece {
+    Seq seq;
+    std::uint16_t phase = 0;
+    std::uint32_t next = 0;  // block
+  };
+  struct Outbox {
+    explicit Outbox(std::pmr::memory_resource* memory)
+        : results(memory), pieces(memory), contributions(memory) {}
+    std::pmr::deque<Result> results;
+    std::pmr::deque<Piece> pieces;
+    CreditQueue contributions;
+  };
+
+  KeptChunk stageBlock(Call& call, std::uint16_t phase, Rank to, ElementRange block);
+  Produced seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out);
+
+  GroupContext& group_;
+  Calls& calls_;
+  Copier& copier_;
+  Payloads& payloads_;
+  std::vector<Outbox> outboxes_;  // by rank
+  TestDamage damage_;
+};
+
+}  // namespace papilio::engine
