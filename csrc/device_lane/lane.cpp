@@ -179,7 +179,7 @@ Lane::Source Lane::sourceOf(Rank rank, const Reference& row) {
     peer.memory.erase(row.handle);
     const auto text = "the memory of rank " + std::to_string(rank.value) + " (process " +
                       std::to_string(row.pid) + ") can not be read: " + error.what();
-    if (onGone(row)) throw OwnerGone(text);
+    if (gone(row)) throw OwnerGone(text);
     throw std::runtime_error(text);
   }
 }

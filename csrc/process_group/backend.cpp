@@ -374,10 +374,12 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
       effective(issue.call.timeout), timing_.load(), on_device, std::move(issue.staged));
   const bool queued = on_device || (queue && !queue->idle());
   const bool may_return = !message && trains_alone_;
-  auto start = [work, group, returns = may_return ? left_behind_ : nullptr, callbacks, on_device,
-                queue, make = std::move(make), message, op = issue.op,
+  const bool parts = !message && issue.type != c10d::OpType::BARRIER && ofParts();
+  auto start = [work, group, parts, returns = may_return ? left_behind_ : nullptr, callbacks,
+                on_device, queue, make = std::move(make), message, op = issue.op,
                 first_results = first_results_, awaited = issue.call.awaited && !queued] {
     auto done = work->completer(callbacks);
+    if (parts) done = requiringAll(std::move(done));
     if (!message && first_results->wanted()) {
       done = first_results->around(op, work->result(), std::move(done));
     }
@@ -422,7 +424,7 @@ BackendPapilio::WorkPtr BackendPapilio::submit(Issue issue, MakeStrict make) {
 
 BackendPapilio::WorkPtr BackendPapilio::submit(Issue issue, const RoundShape& shape,
                                                MakeAgreed agreed, MakeStrict make) {
-  const bool parts = parts_seen_.exact(shape, static_cast<std::uint32_t>(size_));
+  const bool parts = parts_seen_.note(shape, static_cast<std::uint32_t>(size_));
   if (parts || !agrees(shape)) return submit(std::move(issue), std::move(make));
   const auto made_for = ring();
   return submitAny(

@@ -1,6 +1,6 @@
-// The c10d backend "papilio". Every collective returns at once with a WorkPapilio; floating
-// all-reduces (SUM, AVG, PREMUL_SUM) are tolerant rounds, everything else is strict. Tensors on a
-// device go through pinned host memory, in the order of the caller's stream (device_op.hpp).
+// The c10d backend "papilio". Every collective returns at once with a WorkPapilio; which of them go
+// on without a rank: docs/collectives.md. Tensors on a device go through pinned host memory, in the
+// order of the caller's stream (device_op.hpp).
 #pragma once
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
@@ -20,7 +20,7 @@
 #include "process_group/first_results.hpp"
 #include "process_group/host_combiner.hpp"
 #include "process_group/options.hpp"
-#include "process_group/parts_seen.hpp"
+#include "process_group/parts.hpp"
 #include "process_group/process.hpp"
 #include "process_group/rendezvous.hpp"
 #include "process_group/strict_requests.hpp"
@@ -287,7 +287,8 @@ class BackendPapilio final : public c10d::Backend {
   WorkPtr ended(const char* op, Millis timeout, const fault::RoundError& error);
   void requireOwnProcess(const char* what) const;
   Millis effective(Millis timeout) const;
-  bool goesOn() const;  // without a rank: by the mode of this call
+  bool goesOn() const;   // without a rank: by the mode of this call
+  bool ofParts() const;  // this call
   bool tolerant(const RoundShape& shape) const;
   bool agrees(const RoundShape& shape) const;  // all get the same, whoever fails
   RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) const;

@@ -45,6 +45,13 @@ bool BackendPapilio::goesOn() const {
   return settings_.group.mode != fault::Mode::strict;
 }
 
+// A program that has said attach(), tolerant() or "bounded" has said that it holds replicas.
+bool BackendPapilio::ofParts() const {
+  const bool replicas = trains_alone_ || modeOverride() == ModeOverride::tolerant ||
+                        settings_.group.mode == fault::Mode::bounded;
+  return !replicas && (inFunctionalCollective() || describesParts(getGroupDesc()));
+}
+
 // By what all ranks know alike: they have to decide alike.
 std::optional<c10::Device> BackendPapilio::directFor(const at::Tensor& tensor,
                                                      const RoundShape& shape) const {
@@ -213,7 +220,7 @@ BackendPapilio::WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Ten
                                                       const std::vector<Buffer>& inputs,
                                                       const c10d::ReduceOp& op) {
   RoundShape shape = shapeFor(OpKind::reduce_scatter, output);
-  parts_seen_.exact(shape, static_cast<std::uint32_t>(size_));
+  parts_seen_.note(shape, static_cast<std::uint32_t>(size_));
   shape.numel = numel;
   const auto operation = operationOf(op, shape.dtype);
   shape.op = operation.op;

@@ -27,7 +27,7 @@ FuturePtr outputsAfter(const std::vector<WorkTogether::Part>& parts,
   return allOf(futures, type)
       ->then(
           [futures, outputs, ended](c10::ivalue::Future&) {
-            onEnded();
+            ended();
             for (const auto& future : futures) {
               if (future->hasError()) std::rethrow_exception(future->exception_ptr());
             }

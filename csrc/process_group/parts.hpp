@@ -5,17 +5,30 @@
 
 #include <cstdint>
 #include <mutex>
+#include <string_view>
 
 #include "core/contributor_set.hpp"
 #include "core/round_shape.hpp"
+#include "engine/engine.hpp"
 
 namespace papilio::pg {
 
+// Is this thread within one of torch's functional collectives? DTensor calls no others.
+bool inFunctionalCollective();
+
+// Does the description of a group ("mesh_tp", "TENSOR_MODEL_PARALLEL_GROUP") say that it has parts?
+bool describesParts(std::string_view description);
+
+// `done`, but a result in which anybody is missing is an error that names the rank. What travels is
+// as in any other call, so ranks need not agree on it.
+engine::DoneFn requiringAll(engine::DoneFn done);
+
 class PartsSeen {
  public:
-  // Is that call to be exact? Sharded models scatter what they reduce (FSDP), or every rank is the
-  // root for what it alone computes (ZeRO); from then on their gathers and broadcasts are of parts.
-  bool exact(const RoundShape& shape, std::uint32_t size) {
+  // Returns whether that call is of parts. Sharded models scatter what they reduce (FSDP), or every
+  // rank is the root for what it alone computes (ZeRO); from then on their gathers and broadcasts
+  // are of parts.
+  bool note(const RoundShape& shape, std::uint32_t size) {
     const std::lock_guard lock(mutex_);
     const bool moves = shape.kind == OpKind::broadcast;
     if (shape.kind == OpKind::reduce_scatter) scatters_ = true;
