@@ -18,7 +18,9 @@ class ContributorSet {
 
   static ContributorSet firstN(std::uint32_t n) {
     ContributorSet set;
-    for (std::uint32_t i = 0; i < n; ++i) set.insert(Rank{i});
+    for (std::uint32_t w = 0; w < kWords && w * 64 < n; ++w) {
+      set.words_[w] = n - w * 64 >= 64 ? ~std::uint64_t{0} : bit(Rank{n}) - 1;
+    }
     return set;
   }
 

@@ -10,7 +10,7 @@ Status Machine::status(Time now, Seq about) const {
   Status out;
   out.in = roster_.in();
   out.entered = newest_;
-  const bool strict = open_.empty() && strict_ != nullptr && !strict_->empty();
+  const bool strict = open_.empty() && strict_ != nullptr && !strict_->empty() && newest_ < about;
   out.waited = strict ? Duration{} : now - moved_;  // there it waits for others, too
   if (!open_.empty()) {
     const Round& round = *mine(*open_.begin());
@@ -35,7 +35,7 @@ Status Machine::status(Time now, Seq about) const {
     if (!roster_.in().contains(rank)) continue;
     if (peers_[r].lost) out.lost.insert(rank);
     if (peers_[r].damaged > kDamaged) out.damaged.insert(rank);
-    if (now - peers_[r].heard < kSilent * step()) out.hears.insert(rank);
+    if (now - peers_[r].heard < silence()) out.hears.insert(rank);
     if (now - peers_[r].came >= kLinkPatience * settings_.patience) out.quiet.insert(rank);
   }
   return out;
@@ -44,7 +44,8 @@ Status Machine::status(Time now, Seq about) const {
 // Who is silent, or has not said its word, rather than those that wait themselves.
 effect::Waits Machine::waitsFor(Seq seq) const {
   const ContributorSet owing = (asked_.owing & roster_.in()) - only(settings_.me);
-  if (asked_.about == seq && !owing.empty()) return {seq, owing, asked_.silent};
+  if (asked_.about == seq && !owing.empty())
+    return {seq, owing, asked_.silent, asked_.missing & owing};
   const Round* round = mine(seq);
   if (round == nullptr) return {seq, {}, false};
   const ContributorSet words = round->lacksWords();
@@ -138,13 +139,17 @@ Ask Machine::owed(Time now) const {
     if (peer.status) answers.of.emplace(rank, *peer.status);
     if (!peer.status && now - peer.answers >= 2 * step()) answers.silent.insert(rank);
   });
-  return {stuckAt(answers), owing(answers), !answers.silent.empty()};
+  return {stuckAt(answers), owing(answers), !answers.silent.empty(), missing(answers)};
 }
 
 void Machine::ask(Time now) {
   ask_at_ = now + step();
   for (Peer& peer : peers_) peer.status.reset();
-  toOthers(Ask{about_, asked_.owing, asked_.silent});
+  (roster_.in() - only(roster_.me())).forEach([&](Rank rank) {  // or when one has had its time
+    const Time over = peers_[rank.value].answers + silence();
+    if (over > now) ask_at_ = std::min(ask_at_, over);
+  });
+  toOthers(Ask{about_, asked_.owing, asked_.silent, asked_.missing});
   decide(now);  // who is alone
 }
 
@@ -178,8 +183,8 @@ void Machine::decide(Time now) {
   }
   roster_.in().forEach([&](Rank rank) {
     const Peer& peer = peers_[rank.value];
-    const bool lives = heard.contains(rank);
-    const Duration most = lives ? kLinkPatience * settings_.patience : kSilent * step();
+    const bool lives = heard.contains(rank) && !PAPILIO_MUTANT(whom_others_hear_lives);
+    const Duration most = lives ? kLinkPatience * settings_.patience : silence();
     if (rank == roster_.me()) return;
     if (peer.status) {
       answers.of.emplace(rank, *peer.status);

@@ -56,7 +56,8 @@ struct Finish {
 struct Waits {  // for people: long, in that round, for these
   Seq seq;
   ContributorSet ranks;
-  bool silent = false;  // nothing has come from them meanwhile
+  bool silent = false;       // nothing has come from them meanwhile
+  ContributorSet missing{};  // verdict.hpp
 };
 struct Lost {  // for people
   ContributorSet ranks;

@@ -30,20 +30,24 @@ void GroupMachine::reuse(fault::Effects&& performed) {
 
 void GroupMachine::notify(fault::EventKind kind, Rank rank, Reason reason, Seq seq,
                           std::string detail) {
-  effects_.push_back(fault::effect::Notify{{kind, rank, reason, seq, std::move(detail)}});
+  effects_.emplace_back(fault::effect::Notify{{kind, rank, reason, seq, std::move(detail)}});
 }
 
+// A rank to which no way leads is on the roster until the chair has decided.
 void GroupMachine::translate(const effect::SendWord& e) {
+  if (members_.gone(e.to)) return;
   if (e.result) {
     ++counters_.passed_on;
-    effects_.push_back(fault::effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, kPassedOn});
+    effects_.emplace_back(
+        fault::effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, kPassedOn});
   } else {
-    effects_.push_back(fault::effect::SendContribution{e.to, e.seq, e.part});
+    effects_.emplace_back(fault::effect::SendContribution{e.to, e.seq, e.part});
   }
 }
 
 void GroupMachine::translate(const effect::SendAnswer& e) {
-  effects_.push_back(fault::effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, 0});
+  if (members_.gone(e.to)) return;
+  effects_.emplace_back(fault::effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, 0});
 }
 
 void GroupMachine::translate(const effect::Reduce& e) {
@@ -54,25 +58,25 @@ void GroupMachine::translate(const effect::Reduce& e) {
     given_[{e.seq, mine.schema, e.part}][members_.me()] = {wordOf(members_.me(), mine).share,
                                                            mine.weight, entered, mine.nonfinite};
   }
-  effects_.push_back(fault::effect::Reduce{e.seq, schemaOf(e.seq), e.part, e.from});
+  effects_.emplace_back(fault::effect::Reduce{e.seq, schemaOf(e.seq), e.part, e.from});
 }
 
 void GroupMachine::translate(const effect::Apply& e) {
-  effects_.push_back(fault::effect::ApplyOwn{e.seq, schemaOf(e.seq), e.part});
+  effects_.emplace_back(fault::effect::ApplyOwn{e.seq, schemaOf(e.seq), e.part});
 }
 
 void GroupMachine::translate(const effect::Release& e) {
-  effects_.push_back(fault::effect::DropResult{e.seq, schemaOf(e.seq), e.part});
+  effects_.emplace_back(fault::effect::DropResult{e.seq, schemaOf(e.seq), e.part});
 }
 
 void GroupMachine::translate(const effect::Forget& e) {
   given_.erase(given_.lower_bound({e.seq, e.schema, ChunkIndex{}}),
                given_.upper_bound({e.seq, e.schema, ChunkIndex{~0U}}));
-  effects_.push_back(fault::effect::Forget{e.seq, e.schema});
+  effects_.emplace_back(fault::effect::Forget{e.seq, e.schema});
 }
 
 void GroupMachine::translate(const effect::SendControl& e) {
-  effects_.push_back(fault::effect::SendControl{e.to, encode(e.body)});
+  effects_.emplace_back(fault::effect::SendControl{e.to, encode(e.body)});
 }
 
 void GroupMachine::translate(const effect::Waits& e) {
@@ -84,13 +88,16 @@ void GroupMachine::translate(const effect::Waits& e) {
       attached_ ? "" : " (with papilio.attach() the others go on, and give it their state later)";
   std::array<char, 32> seconds{};
   std::snprintf(seconds.data(), seconds.size(), "%.3g", toSeconds(config_.options.patience));
-  effects_.push_back(fault::effect::Warn{e.seq, "waits for " + who + " since " + seconds.data() +
-                                                    " s in " + describe(round->shape()) +
-                                                    otherwise + "; " + why});
+  effects_.emplace_back(fault::effect::Warn{e.seq, "waits for " + who + " since " + seconds.data() +
+                                                       " s in " + describe(round->shape()) +
+                                                       otherwise + "; " + why});
+  if (core_.ranksReturn()) return;  // then the event comes when they are left behind
+  e.missing.forEach(
+      [&](Rank rank) { notify(fault::EventKind::peer_slow, rank, Reason::slow, e.seq, why); });
 }
 
 void GroupMachine::translate(const effect::Lost& e) {
-  if (e.ranks.contains(members_.me())) return onLeftBehind();
+  if (e.ranks.contains(members_.me())) return onLeftBehind(e.why);
   e.ranks.forEach([&](Rank rank) {
     const std::string why = e.why == Reason::schema    ? "it has another model than most members"
                             : e.why == Reason::slow    ? "it did not come for a patience"
@@ -104,13 +111,21 @@ void GroupMachine::translate(const effect::Lost& e) {
       notify(fault::EventKind::blacklisted, rank, e.why, newest_, why);
     }
     if (e.why == Reason::slow) ++counters_.left_behind;
+    if (e.why == Reason::slow || (e.why == Reason::unreachable && !evidence_.contains(rank))) {
+      notify(fault::EventKind::peer_slow, rank, Reason::slow, newest_, why);
+    }
     goOnWithout(rank, e.why, why);
     members_.at(rank).gone_reason = e.why;  // it may have been out of reach before
   });
 }
 
 // The calls that fail say it; those that are not the roster's must not wait for anybody.
-void GroupMachine::onLeftBehind() {
+void GroupMachine::onLeftBehind(Reason reason) {
+  if (reason != Reason::schema) {
+    notify(fault::EventKind::isolated, members_.me(), reason, newest_,
+           std::string("this rank is out of the group (") + fault::name(reason) +
+               "): what it computes from here on is not what the others have");
+  }
   strict_.leave([&](const RoundShape& shape) { return core_.whyOut(&shape); });
   for (const auto& [rank, why] : evidence_) {  // the others would have said whether they are out
     goOnWithout(rank, Reason::dead, why);
@@ -137,7 +152,7 @@ void GroupMachine::translate(const effect::Finish& e) {
     ++(report.outcome == fault::Outcome::complete ? counters_.rounds_complete
                                                   : counters_.rounds_degraded);
   }
-  effects_.push_back(fault::effect::Finish{e.seq, std::move(report), e.error});
+  effects_.emplace_back(fault::effect::Finish{e.seq, std::move(report), e.error});
   locals_.erase(it);
 }
 

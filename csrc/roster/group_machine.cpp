@@ -196,11 +196,14 @@ Answer GroupMachine::answerOf(const DataHeader& header) {
 bool GroupMachine::wellFormed(const DataHeader& header) const {
   const RoundShape& shape = header.shape;
   if (header.view != config_.view || shape.strict || shape.numel == 0 || header.seq.value == 0 ||
-      !std::isfinite(header.weight) || header.weight < 0 ||
-      papilio::schemaOf(shape, config_.group, config_.view) != header.schema) {
+      shape.root >= config_.size || !std::isfinite(header.weight) || header.weight < 0) {
     return false;
   }
-  const Layout layout = members_.layoutOf(shape, header.seq);
+  const Round* known = core_.find(header.seq, shape);
+  const SchemaHash schema =
+      known != nullptr ? known->schema() : papilio::schemaOf(shape, config_.group, config_.view);
+  if (header.schema != schema) return false;
+  const Layout layout = known != nullptr ? known->layout() : members_.layoutOf(shape, header.seq);
   if (header.chunk.value >= layout.chunkCount()) return false;
   // Of a result that all have, its name is enough.
   const bool result = header.type == MessageType::result;
@@ -212,22 +215,25 @@ bool GroupMachine::wellFormed(const DataHeader& header) const {
 Admission GroupMachine::judge(Time now, Rank from, const DataHeader& header) {
   now_ = now;
   if (header.type == MessageType::block) return strict_.judge(from, header);
+  const auto malformed = [&] {
+    ++counters_.dropped_malformed;
+    return Admission::drop;
+  };
+  if (!((header.contributors | header.nonfinite) - members_.slots()).empty()) return malformed();
   const bool result = header.type == MessageType::result;
   if (result && (header.flags & kPassedOn) == 0) {
     const Answer answer = answerOf(header);
-    const auto local = locals_.find(header.seq);
-    if (core_.wants(from, answer) && schemaOf(header.seq) == header.schema &&
-        local->second.layout.payload(header.chunk) == header.payload_bytes) {
-      return Admission::apply;
+    if (!core_.wants(from, answer)) {
+      core_.take(now, from, answer);  // a sign of life
+      return Admission::drop;
     }
-    core_.take(now, from, answer);
-    return Admission::drop;
+    const Round& round = *core_.mine(header.seq);
+    const bool fits = round.schema() == header.schema &&
+                      round.layout().payload(header.chunk) == header.payload_bytes;
+    return fits ? Admission::apply : malformed();
   }
   if (!result && header.type != MessageType::contribution) return Admission::drop;
-  if (!wellFormed(header)) {
-    ++counters_.dropped_malformed;
-    return Admission::drop;
-  }
+  if (!wellFormed(header)) return malformed();
   countStrangers(from);
   const Word word = wordOf(from, header);
   if (core_.wants(from, word)) {
@@ -393,13 +399,12 @@ bool GroupMachine::holdsInput(Seq seq, ChunkIndex chunk) const {
 
 SchemaHash GroupMachine::schemaOf(Seq seq) const {
   const roster::Round* round = core_.mine(seq);
-  return round == nullptr ? SchemaHash{1}
-                          : papilio::schemaOf(round->shape(), config_.group, config_.view);
+  return round == nullptr ? SchemaHash{1} : round->schema();
 }
 
 const RoundShape* GroupMachine::shapeOf(Seq seq, SchemaHash schema) const {
   const roster::Round* round = core_.mine(seq);
-  return round == nullptr || schemaOf(seq) != schema ? nullptr : &round->shape();
+  return round == nullptr || round->schema() != schema ? nullptr : &round->shape();
 }
 
 // Control lane and processes.

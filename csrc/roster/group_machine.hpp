@@ -111,7 +111,7 @@ class GroupMachine final : public fault::Machine {
   void translate(const effect::Finish& e);
   void translate(const effect::Waits& e);
   void translate(const effect::Lost& e);
-  void onLeftBehind();
+  void onLeftBehind(Reason reason);
   void remember(Seq seq, const Local& local);
 
   // group_report.cpp

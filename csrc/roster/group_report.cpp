@@ -56,6 +56,7 @@ fault::Report GroupMachine::reportOf(Seq seq, const Local& local, bool failed) {
   for (std::uint32_t c = 0; round != nullptr && c < local.layout.chunkCount(); ++c) {
     touched = touched || round->answered(ChunkIndex{c});
   }
+  const std::uint64_t local_before = counters_.kept_bytes;
   bool complete = !failed;
   bool alone = sums(local.shape.kind);
   ContributorSet missing;
@@ -93,6 +94,10 @@ fault::Report GroupMachine::reportOf(Seq seq, const Local& local, bool failed) {
   out.outcome = complete ? fault::Outcome::complete
                 : alone  ? fault::Outcome::local
                          : fault::Outcome::degraded;
+  if (const auto bytes = counters_.kept_bytes - local_before; bytes != 0) {
+    notify(fault::EventKind::fallback, members_.me(), Reason::none, seq,
+           std::to_string(bytes) + " bytes kept the local value");
+  }
   if (!failed) blame(out, missing, dropped);
   return out;
 }

@@ -23,14 +23,19 @@ void Machine::begin(Time now, const std::vector<std::uint32_t>& hosts) {
 
 // Rounds.
 
-const Round* Machine::mine(Seq seq) const {
-  const auto schema = entered_.find(seq);
-  return schema == entered_.end() ? nullptr : &rounds_.at({seq, schema->second});
+const Round* Machine::find(Seq seq, const RoundShape& shape) const {
+  for (auto it = rounds_.lower_bound({seq, SchemaHash{}});
+       it != rounds_.end() && it->first.first == seq; ++it) {
+    if (it->second.shape() == shape) return &it->second;
+  }
+  return nullptr;
 }
 
 Round& Machine::roundOf(Seq seq, const RoundShape& shape) {
+  if (const Round* known = find(seq, shape)) return const_cast<Round&>(*known);
   const Key key{seq, schemaOf(shape, settings_.group, settings_.view)};
-  const auto [it, fresh] = rounds_.try_emplace(key, roster_, settings_.ground, seq, shape, memory_);
+  const auto [it, fresh] =
+      rounds_.try_emplace(key, roster_, settings_.ground, seq, shape, key.second, memory_);
   if (fresh) {
     if (unsure_until_ != Time{}) it->second.suspend(true, effects_);
     if (const auto quit = quitters_.find(seq); quit != quitters_.end()) {
@@ -54,10 +59,10 @@ void Machine::enter(Time now, Seq seq, const RoundShape& shape, Round::Shares sh
   if (open_.empty()) onProgress(now);
   open_.insert(seq);
   if (out()) return finish(seq, whyOut());
-  const SchemaHash schema = schemaOf(shape, settings_.group, settings_.view);
-  entered_[seq] = schema;
-  if (first_steps_.enter(schema)) starting_.insert(seq);
-  roundOf(seq, shape).enter(std::move(shares), effects_);
+  Round& round = roundOf(seq, shape);
+  entered_[seq] = &round;
+  if (first_steps_.enter(round.schema())) starting_.insert(seq);
+  round.enter(std::move(shares), effects_);
   settle(now);
 }
 
@@ -82,7 +87,7 @@ void Machine::settle(Time now) {
 void Machine::finish(Seq seq, fault::RoundError error) {
   open_.erase(seq);
   starting_.erase(seq);
-  effects_.push_back(effect::Finish{seq, std::move(error)});
+  effects_.emplace_back(effect::Finish{seq, std::move(error)});
 }
 
 void Machine::quit(Time now, Seq seq, fault::RoundError why) {
@@ -115,7 +120,7 @@ void Machine::forget() {
   const auto before = [&](const auto& entry) { return entry.first < all_open_; };
   while (!rounds_.empty() && rounds_.begin()->first.first < all_open_) {
     const auto [seq, schema] = rounds_.begin()->first;
-    effects_.push_back(effect::Forget{seq, schema});
+    effects_.emplace_back(effect::Forget{seq, schema});
     rounds_.erase(rounds_.begin());
   }
   std::erase_if(entered_, before);
@@ -128,8 +133,8 @@ bool Machine::wants(Rank from, const Word& word) const {
   if (!word.data && !word.result) return false;
   if (!roster_.in().contains(from) || word.seq < all_open_) return false;
   if (word.seq.value > newest_.value + kFar) return false;
-  const auto it = rounds_.find({word.seq, schemaOf(word.shape, settings_.group, settings_.view)});
-  return it == rounds_.end() || (it->second.has(word.part) && it->second.wants(from, word));
+  const Round* round = find(word.seq, word.shape);
+  return round == nullptr || (round->has(word.part) && round->wants(from, word));
 }
 
 void Machine::hear(Time now, Rank from, const Word& word) {
@@ -163,7 +168,7 @@ void Machine::take(Time now, Rank from, const Answer& answer) {
   if (answer.seq == oldestOpen()) onProgress(now);
   changing(answer.seq)->take(answer, effects_);
   settle(now);
-  all_open_ = std::max(all_open_, answer.open);
+  all_open_ = std::max(all_open_, std::min(answer.open, oldestOpen()));
 }
 
 std::uint64_t Machine::keptBytes() const {
@@ -239,7 +244,7 @@ void Machine::remove(Time now, const Out& news) {
   const ContributorSet ranks = news.ranks & roster_.in();
   if (ranks.empty()) return;
   ranks.forEach([&](Rank rank) { roster_.remove(rank, news.why); });
-  effects_.push_back(effect::Lost{ranks, news.why});
+  effects_.emplace_back(effect::Lost{ranks, news.why});
   if (out()) return fail(news);
   for (auto& [key, round] : rounds_) {
     ranks.forEach([&](Rank rank) { round.without(rank, effects_); });

@@ -14,9 +14,9 @@
 
 #include "fault/first_steps.hpp"
 #include "fault/strict_rounds.hpp"
-#include "roster/ballot.hpp"
 #include "roster/effects.hpp"
 #include "roster/round.hpp"
+#include "roster/verdict.hpp"
 
 namespace papilio::roster {
 
@@ -79,7 +79,12 @@ class Machine {
 
   const Roster& roster() const { return roster_; }
   // nullptr: not entered, or forgotten.
-  const Round* mine(Seq seq) const;
+  const Round* mine(Seq seq) const {
+    const auto it = entered_.find(seq);
+    return it == entered_.end() ? nullptr : it->second;
+  }
+  // One that anybody has spoken of; nullptr: none.
+  const Round* find(Seq seq, const RoundShape& shape) const;
   // Is that still to be sent? Nobody needs what is forgotten.
   bool knows(Seq seq) const { return mine(seq) != nullptr; }
   bool near(Rank rank) const {  // on this host
@@ -88,6 +93,7 @@ class Machine {
   }
   // With what its calls fail then; of that shape, if it was in one when it heard.
   fault::RoundError whyOut(const RoundShape* shape = nullptr) const;
+  bool ranksReturn() const { return settings_.returns; }
   bool out() const { return !roster_.in().contains(roster_.me()); }
   effect::Waits waitsFor(Seq seq) const;  // in a round that this rank is in
   std::size_t rounds() const { return rounds_.size(); }
@@ -107,7 +113,6 @@ class Machine {
     Duration awaited{};  // for so long the oldest open round has waited for it, and few others
   };
   using Key = std::pair<Seq, SchemaHash>;
-  static constexpr int kSilent = 4;               // steps without an answer
   static constexpr std::uint32_t kDamaged = 32;   // after so many nothing will come through
   static constexpr std::uint64_t kFar = 1 << 16;  // no rank is ahead by so many rounds
 
@@ -139,6 +144,9 @@ class Machine {
   void ask(Time now);
   void decide(Time now);
   Duration step() const { return settings_.patience / 5; }
+  // Without an answer. With the step before anybody asks, a twentieth of the patience is left to
+  // tell all and to finish the round.
+  Duration silence() const { return settings_.patience * 3 / 4; }
   void toOthers(const Control& body);
   void tellOut(Rank to, Rank rank);
   void to(Rank rank, const Control& body) {
@@ -151,9 +159,9 @@ class Machine {
   std::vector<Peer> peers_;
   std::pmr::memory_resource* memory_;  // of rounds
   std::pmr::map<Key, Round> rounds_{memory_};
-  std::pmr::map<Seq, SchemaHash> entered_{memory_};  // by this rank, and not forgotten
-  std::pmr::set<Seq> open_{memory_};                 // those of them that are not over here
-  std::map<Seq, ContributorSet> quitters_;           // of rounds that may still come
+  std::pmr::map<Seq, Round*> entered_{memory_};  // by this rank, and not forgotten
+  std::pmr::set<Seq> open_{memory_};             // those of them that are not over here
+  std::map<Seq, ContributorSet> quitters_;       // of rounds that may still come
   fault::FirstSteps first_steps_;
   std::pmr::set<Seq> starting_{memory_};  // of those that are open
   Seq newest_;

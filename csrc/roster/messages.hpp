@@ -63,8 +63,9 @@ struct Appeal {
 // From the chair: how do things look from there, and what was called in that round?
 struct Ask {
   Seq about;
-  ContributorSet owing;  // for these all others wait, …
-  bool silent = false;   // … who do not answer
+  ContributorSet owing;      // for these all others wait, …
+  bool silent = false;       // … who do not answer
+  ContributorSet missing{};  // verdict.hpp
 };
 struct Status {
   ContributorSet in;       // by the sender's roster

@@ -4,10 +4,11 @@
 namespace papilio::roster {
 
 Round::Round(const Roster& roster, const Ground& ground, Seq seq, const RoundShape& shape,
-             std::pmr::memory_resource* memory)
+             SchemaHash schema, std::pmr::memory_resource* memory)
     : roster_(roster),
       seq_(seq),
       shape_(shape),
+      schema_(schema),
       layout_(Layout::of(shape, ground.size, seq, ground.absent, ground.near)),
       parts_(layout_.chunkCount(), memory) {}
 
@@ -35,7 +36,7 @@ void Round::say(ChunkIndex index, Effects& out) {
   const bool kept = part.state == State::kept;
   if (part.maker != roster_.me()) {
     const bool told = gave_up_ && !kept;
-    if (!told) out.push_back(effect::SendWord{part.maker, seq_, index, kept});
+    if (!told) out.emplace_back(effect::SendWord{part.maker, seq_, index, kept});
   } else if (kept) {
     part.served = part.has;  // what was sent for the maker before was not taken, perhaps
     keep(index, part.made, out);
@@ -158,7 +159,7 @@ bool Round::askOthers(ChunkIndex index, Effects& out) {
       part.speaks = true;
       hear(rank, word(index), out);
     } else {
-      out.push_back(effect::SendControl{rank, Again{seq_, index, shape_}});
+      out.emplace_back(effect::SendControl{rank, Again{seq_, index, shape_}});
     }
   });
   return !asked.empty();
@@ -175,7 +176,7 @@ void Round::close(ChunkIndex index, Effects& out) {
     return;
   }
   part.state = State::reducing;
-  out.push_back(effect::Reduce{seq_, index, from});
+  out.emplace_back(effect::Reduce{seq_, index, from});
 }
 
 void Round::onReduced(ChunkIndex index, const Made& made, Effects& out) {
@@ -194,7 +195,7 @@ void Round::release(ChunkIndex index, Effects& out) {
   if (layout_.owner(before) != owner || parts_[index.value].made.by != owner) return;
   if (part.made.by != owner || !part.here || part.released) return;
   part.released = true;
-  out.push_back(effect::Release{seq_, before});
+  out.emplace_back(effect::Release{seq_, before});
 }
 
 void Round::keep(ChunkIndex index, const Made& made, Effects& out) {
@@ -202,7 +203,7 @@ void Round::keep(ChunkIndex index, const Made& made, Effects& out) {
   part.state = State::kept;
   part.made = made;
   if (entered_ && !part.here && speaks(roster_.me(), index) && left_ != 0) {
-    if (takes(roster_.me())) out.push_back(effect::Apply{seq_, index});
+    if (takes(roster_.me())) out.emplace_back(effect::Apply{seq_, index});
     markAnswered(part);
   }
   if (makerOf(index) != roster_.me()) return;
@@ -216,7 +217,7 @@ void Round::serve(ChunkIndex index, const ContributorSet& ranks, Effects& out) {
   Part& part = parts_[index.value];
   const auto to = (ranks & roster_.in()) - part.served - quit_;
   part.served = part.served | to;
-  to.forEach([&](Rank rank) { out.push_back(effect::SendAnswer{rank, seq_, index}); });
+  to.forEach([&](Rank rank) { out.emplace_back(effect::SendAnswer{rank, seq_, index}); });
 }
 
 bool Round::wants(Rank from, const Word& word) const {
@@ -260,9 +261,9 @@ void Round::again(Rank to, ChunkIndex index, Effects& out) {
   if (part.released) return;  // it had been sent twice
   if (entered_ && part.maker == to) {
     part.speaks = true;  // what has no data can not have come damaged
-    out.push_back(effect::SendWord{to, seq_, index, part.state == State::kept});
+    out.emplace_back(effect::SendWord{to, seq_, index, part.state == State::kept});
   } else if (part.state == State::kept) {
-    out.push_back(effect::SendAnswer{to, seq_, index});
+    out.emplace_back(effect::SendAnswer{to, seq_, index});
   }
 }
 

@@ -38,9 +38,11 @@ class Round {
   using Shares = std::vector<ContributorSet>;  // by part; none: all data is this rank's own
 
   Round(const Roster& roster, const Ground& ground, Seq seq, const RoundShape& shape,
+        SchemaHash schema = {},
         std::pmr::memory_resource* memory = std::pmr::get_default_resource());
 
   const RoundShape& shape() const { return shape_; }
+  SchemaHash schema() const { return schema_; }
   const Layout& layout() const { return layout_; }
   bool entered() const { return entered_; }
   bool has(ChunkIndex part) const { return part.value < parts_.size(); }
@@ -129,6 +131,7 @@ class Round {
   const Roster& roster_;
   Seq seq_;
   RoundShape shape_;
+  SchemaHash schema_;
   Layout layout_;
   std::pmr::vector<Part> parts_;
   Shares shares_;

@@ -16,7 +16,7 @@ void each(Fields& f, auto& m) {
   if constexpr (std::is_same_v<Message, Again>) f(m.seq, m.part, m.shape);
   if constexpr (std::is_same_v<Message, Quit>) f(m.seq);
   if constexpr (std::is_same_v<Message, Appeal>) f(m.deaf);
-  if constexpr (std::is_same_v<Message, Ask>) f(m.about, m.owing, m.silent);
+  if constexpr (std::is_same_v<Message, Ask>) f(m.about, m.owing, m.silent, m.missing);
   if constexpr (std::is_same_v<Message, Status>) {
     f(m.in, m.entered, m.stuck, m.waited, m.starts, m.about, m.shape, m.words, m.results, m.slow,
       m.quiet, m.damaged, m.hears, m.lost, m.ended);

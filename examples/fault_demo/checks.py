@@ -147,8 +147,8 @@ def steps_bounded(h: History, normal: float, patience: float) -> Check:
             )
             if not slept and step["seconds"] > worst:
                 worst, where = step["seconds"], f"rank {rank} step {step['step']}"
-    limit = 1.2 * patience + normal
-    text = f"longest {worst:.2f} s ({where}), limit {1.2 * patience:g} + {normal:.2f} s"
+    limit = patience + normal
+    text = f"longest {worst:.2f} s ({where}), limit {patience:g} + {normal:.2f} s"
     promise = "no step of a survivor takes longer than patience, a fifth of it and a normal step"
     return Check(0 < worst <= limit, promise, text)
 

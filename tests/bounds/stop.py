@@ -11,7 +11,7 @@ from faults import stopped
 from figures import Figure
 
 TIMES = 20
-HIT = 1.3  # patiences on top of three normal rounds: it ends, and the chair has to notice
+HIT = 1.0  # patiences on top of three normal rounds
 LATER = 1.1  # of a round of three
 WARM, AFTER = 10, 10  # rounds
 

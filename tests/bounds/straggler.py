@@ -1,8 +1,7 @@
 """The steps of three ranks while a fourth one computes 0.5 s longer in each, or sits behind a link
 of 200 Mbit/s among links of 1 Gbit/s: how even they are once it is out, beside Gloo's.
 
-Patience is below the lag, or it would be waited for: with default options nobody is out who is less
-than a second behind.
+Patience is below the lag, or it would be waited for.
 """
 
 import contextlib
@@ -70,7 +69,7 @@ def linked(backend: str):
         for host in range(RANKS):
             hosts.limit(host, SLOW_LINK if host == SLOW else FAST_LINK, burst="256kb")
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-        options = {"patience": PATIENCE}
+        options = {"patience": PATIENCE, "mode": "bounded"}
         with Job(RANKS, Plan(0, (), ()), options, network=hosts, backend=backend) as job:
             yield job.ranks
             assert hosts.limited(SLOW) > 0, "the limit was never reached"

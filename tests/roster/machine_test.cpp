@@ -63,5 +63,40 @@ TEST(Machine, WhoWasAwayMakesNothingBeforeItWouldHaveHeard) {
   EXPECT_EQ(reductions(machine), 1) << "nobody said anything";
 }
 
+TEST(Machine, NoAnswerMakesItForgetARoundThatItIsIn) {
+  Machine machine = entered(1);
+  const Rank maker{(machine.roster().me().value + 2) % 3};
+  machine.enter(Time{1s}, Seq{2}, small());
+  machine.take(Time{1s}, maker, {Seq{1}, ChunkIndex{0}, {maker, only(maker), 1, {}}, Seq{99}});
+  while (!machine.takeEffects().empty()) {
+  }
+  EXPECT_FALSE(machine.knows(Seq{1}));
+  EXPECT_TRUE(machine.knows(Seq{2}));
+}
+
+// Rank 0 is the chair for two patiences, in which only rank 1 answers.
+bool staysIfRankOneHears(const ContributorSet& whom) {
+  Settings settings;
+  settings.ground.size = 3;
+  settings.returns = true;
+  Machine chair(settings);
+  chair.begin(Time{1s}, {});
+  chair.enter(Time{1s}, Seq{1}, small());
+  Status status;
+  status.in = chair.roster().in();
+  status.entered = status.stuck = Seq{1};
+  status.hears = whom;
+  for (Time now{1s}; now < Time{1s} + 2 * settings.patience; now += 100ms) {
+    chair.tick(now);
+    chair.control(now, Rank{1}, status);
+  }
+  return chair.roster().in().contains(Rank{2});
+}
+
+TEST(Machine, AChairBehindABadLinkDoesNotPutOutWhomOthersHear) {
+  EXPECT_TRUE(staysIfRankOneHears(only(Rank{2})));
+  EXPECT_FALSE(staysIfRankOneHears({}));
+}
+
 }  // namespace
 }  // namespace papilio::roster

@@ -104,5 +104,13 @@ TEST(Random, AllGetTheSameWhoeverFails) {
   EXPECT_EQ(failed, 0u);
 }
 
+// A rank wakes that was frozen for several patiences, and whom it had held up has not moved yet.
+TEST(Random, NobodyGoesForOneThatWakes) {
+  for (const std::uint64_t seed : {1000188, 1001483, 1048879, 1113762, 1147342, 1295306}) {
+    const Played played = play(seed, false);
+    for (const auto& what : played.world->violations()) ADD_FAILURE() << seed << ": " << what;
+  }
+}
+
 }  // namespace
 }  // namespace papilio::roster

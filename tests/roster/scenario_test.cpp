@@ -41,6 +41,8 @@ TEST(Scenario, AMakerDiesWhenItHasToldOneOfThem) {
 }
 
 TEST(Scenario, ASilentRankIsWaitedForOnceIfItCanComeBack) {
+  World calm(four(true), 3);
+  calm.run();
   for (std::uint32_t victim = 0; victim < 4; ++victim) {
     World world(four(true), 3);
     world.after(20ms, [&] { world.freeze(Rank{victim}, 5s); });
@@ -50,7 +52,7 @@ TEST(Scenario, ASilentRankIsWaitedForOnceIfItCanComeBack) {
     for (std::uint32_t r = 0; r < 4; ++r) {
       if (r == victim) continue;
       EXPECT_TRUE(world.in(Rank{r}));
-      EXPECT_LT(world.longest(Rank{r}), four().patience * 12 / 10);
+      EXPECT_LT(world.longest(Rank{r}) - calm.longest(Rank{r}), four().patience);
     }
   }
 }

@@ -32,7 +32,8 @@ ContributorSet membersLeft(const World& world) {
   ContributorSet running;
   for (std::uint32_t r = 0; r < world.work().size(); ++r) {
     const Node& node = world.node(Rank{r});
-    if (node.state() == Node::State::running && !node.stopped()) running.insert(Rank{r});
+    const bool member = !node.stopped() && !node.out();
+    if (node.state() == Node::State::running && member) running.insert(Rank{r});
   }
   ContributorSet out = running;
   running.forEach([&](Rank here) {

@@ -201,7 +201,8 @@ void Node::leave() {
     locals_.clear();  // of rounds that have not begun
     ContributorSet others;
     for (std::uint32_t r = 0; r < work_.size(); ++r) {
-      if (Rank{r} != me_ && !machine_->members().gone(Rank{r})) others.insert(Rank{r});
+      const bool gone = lost_.count(Rank{r}) != 0 || machine_->members().gone(Rank{r});
+      if (Rank{r} != me_ && !gone) others.insert(Rank{r});
     }
     leaving_.emplace(now(), work_.size(), others);
     finishLeave();

@@ -29,6 +29,8 @@ Seq stuckAt(const Answers& answers);
 
 // For whom the others wait: not those that can not go on themselves.
 ContributorSet owing(const Answers& answers);
+// Who can be blamed for it: silent, or busy with something else, while at least half are there.
+ContributorSet missing(const Answers& answers);
 
 // Who has ended, or does not answer.
 Out unheard(const Answers& answers);

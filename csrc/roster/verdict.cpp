@@ -1,4 +1,4 @@
-#include "roster/ballot.hpp"
+#include "roster/verdict.hpp"
 #include "fault/mutant.hpp"
 
 #include <algorithm>
@@ -40,6 +40,7 @@ std::optional<Out> outvoted(const Answers& answers, Seq seq) {
 
 // Two can not both have bad memory.
 ContributorSet damaging(const Answers& answers) {
+  if (PAPILIO_MUTANT(who_damages_goes)) return {};
   ContributorSet once, twice;
   for (const auto& [rank, status] : answers.of) {
     twice = twice | (once & status.damaged);
@@ -51,19 +52,25 @@ ContributorSet damaging(const Answers& answers) {
 // Nothing comes through between two that live: the fewest that touch all such pairs have to go.
 ContributorSet atBadLinks(const Answers& answers, Seq seq) {
   const ContributorSet there = who(answers);
+  // While anybody moves, one that was stopped say, others may lack only what it is about to give.
+  const bool standstill = std::ranges::all_of(answers.of, [&](const auto& answer) {
+    return answer.second.waited >= answers.patience ||
+           PAPILIO_MUTANT(links_are_judged_at_a_standstill);
+  });
   std::vector<std::pair<Rank, Rank>> pairs;
   for (const Rank a : there.ranks()) {
     const Status& lacks = answers.of.at(a);
     (lacks.lost & there).forEach([&](Rank b) {  // b may have answered, and ended since
       if (answers.of.at(b).lost.contains(a)) pairs.emplace_back(a, b);
     });
-    if (lacks.stuck != seq || lacks.waited < kLinkPatience * answers.patience) continue;
+    if (!standstill || lacks.stuck != seq || lacks.waited < kLinkPatience * answers.patience)
+      continue;
     ((lacks.words | lacks.results) & lacks.quiet & there).forEach([&](Rank b) {
       const Status& other = answers.of.at(b);
       const bool gave = lacks.words.contains(b) && other.stuck == seq;
       const bool has_words = other.stuck != seq || other.words.empty();
       const bool made = lacks.results.contains(b) && other.entered >= seq && has_words;
-      if ((gave || made) && other.waited >= answers.patience) pairs.emplace_back(a, b);
+      if (gave || made) pairs.emplace_back(a, b);
     });
   }
   ContributorSet out;
@@ -107,6 +114,8 @@ ContributorSet holdingUp(const Answers& answers, Seq seq) {
   if (answers.roster.in().count() < 3) return {};  // slower than whom?
   std::map<Rank, std::uint32_t> votes;
   for (const auto& [rank, status] : answers.of) {
+    // Then makers wait for that one, and may not have done so for long enough to say it.
+    if (status.entered < seq && !PAPILIO_MUTANT(trickling_takes_all_in_the_round)) return {};
     if (status.stuck != seq) continue;
     if (status.starts) return {};
     ContributorSet blamed;
@@ -145,6 +154,17 @@ ContributorSet owing(const Answers& answers) {
     if (status.stuck == seq) out = out | status.words;
   }
   return out;
+}
+
+ContributorSet missing(const Answers& answers) {
+  const Seq seq = stuckAt(answers);
+  // Who is heard, and does not answer, follows another chair.
+  ContributorSet out = answers.silent - answers.of.at(answers.roster.me()).hears;
+  for (const auto& [rank, status] : answers.of) {
+    const bool elsewhere = status.stuck == Seq{} && 2 * status.waited >= answers.patience;
+    if (elsewhere && status.entered < seq) out.insert(rank);
+  }
+  return 2 * out.count() <= answers.roster.in().count() ? out : ContributorSet{};
 }
 
 Out unheard(const Answers& answers) {
