@@ -122,6 +122,33 @@ TEST(Held, BlocksForSeveralAreStagedOnce) {
   EXPECT_GE(corrupt, 1);
 }
 
+// Node 1 stands in for node 3, and one of these results does not reach node 2. Node 0 has it, in
+// its tensor at first, and has to pass it on when that has long been used for something else.
+TEST(Held, AResultOutlivesTheTensorThatHadIt) {
+  Cluster cluster(4);
+  constexpr std::size_t kMany = 4U << 20;  // 16 chunks in a shard
+  constexpr ChunkIndex kLost{3 * 16 + 10};
+  cluster.network.kill(3);
+  cluster.network.onData([&](FakeNetwork::Message message) {
+    DataHeader header;
+    const bool result =
+        parse(message.header, header) == ParseError::none && header.type == MessageType::result;
+    return result && message.from == 1 && message.to == 2 && header.chunk == kLost ? 0 : 1;
+  });
+  std::vector<std::vector<float>> data;
+  std::vector<Pending> pending;
+  for (const float value : {1.0F, 8.0F, 3.0F}) data.emplace_back(kMany, value);
+  for (std::size_t node = 0; node < 3; ++node) {
+    pending.push_back(allreduce(*cluster.groups[node], data[node], tolerant(kMany)));
+  }
+  for (std::size_t node = 0; node < 2; ++node) EXPECT_FALSE(get(pending[node]).error);
+  std::ranges::fill(data[0], -1.0F);
+  EXPECT_EQ(pending[2].wait_for(0s), std::future_status::timeout);
+  cluster.network.kill(1);
+  EXPECT_FALSE(get(pending[2]).error);
+  EXPECT_TRUE(data[2] == std::vector<float>(kMany, 4.0F));
+}
+
 // 64 chunks are reduced on each node; no more results stay than somebody may ask for again.
 TEST(Held, ResultsThatAllHaveAreNot) {
   Cluster cluster(2);

@@ -223,3 +223,36 @@ def test_nobody_stands_in_for_a_part(before, call, outcome):
         for rank in (ranks[0], ranks[2]):
             answer = rank.receive()
             assert answer["ok"] and answer["result"] == outcome, answer
+
+
+@pytest.mark.timeout(60)
+def test_who_is_out_says_so_and_nobody_waits_for_its_messages():
+    with Cluster(3, mode="bounded", patience=1.0) as ranks:
+        ranks.run(REPLICA + STEP.format(steps=5))
+        ranks.run(STEP.format(steps=1), ranks=[0, 1])
+        answer = ranks[0].call("collective", timeout=10, source="dist.recv(torch.ones(1), 2)")
+        assert (answer["error"], answer["ranks"]) == ("PeerFailed", [2])
+        wait_until(lambda: "this rank is out of the group (slow)" in "".join(ranks[2].errors))
+
+
+IN_THE_NEXT_VIEW = """
+while papilio.last_report().view < 2:
+    papilio.step_boundary()
+    dist.barrier()
+parts = torch.empty(n, 200_000)
+dist.all_gather_into_tensor(parts.view(-1), torch.full((200_000,), float(rank)))
+result = [part.unique().tolist() for part in parts]
+"""
+
+
+@pytest.mark.timeout(60)
+def test_a_slot_without_a_process_gets_the_whole_part_of_the_next_rank():
+    """Its chunks are made by all others, and nobody is blamed for them any more."""
+    with Cluster(4) as ranks:
+        ranks.run(
+            "model = torch.nn.Linear(1, 1)\n"
+            "papilio.attach(model, torch.optim.SGD(model.parameters()), hook=False)\n"
+            "dist.barrier()"
+        )
+        ranks[1].kill()
+        assert ranks.run(IN_THE_NEXT_VIEW, ranks=[0, 2, 3]) == [[[0], [2], [2], [3]]] * 3

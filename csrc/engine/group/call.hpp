@@ -35,6 +35,7 @@ struct Call {
   std::shared_ptr<const Places> places;  // the same
   Layout layout;
   std::vector<fault::ReportChunk> ranges;  // fault::HostShare
+  bool keeps_results = false;              // in its tensor (payloads.cpp)
   std::optional<StrictRequest> strict;
   SharedBlocks shared;  // of that
 

@@ -8,9 +8,10 @@ namespace papilio::engine {
 using fault::Admission;
 using fault::Machine;
 
-Collectives::Collectives(GroupContext& group, Copier& copier, Views& views)
+Collectives::Collectives(GroupContext& group, Copier& copier, Views& views, Messages& messages)
     : group_(group),
       views_(views),
+      messages_(messages),
       payloads_(group, calls_, copier, [this] { drain(); }),
       sender_(group, calls_, copier, payloads_) {
   news_.sayBeginning();
@@ -129,10 +130,10 @@ void Collectives::perform(fault::effect::Finish& e) {
   const auto taken = calls_.take(e.seq);
   if (taken.empty()) return;
   const Call& call = taken.mapped();
-  payloads_.buffers().dropOwn(e.seq);
+  payloads_.letGoOf(call);
   sender_.dropCall(e.seq);
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
-  if (!e.report.blamed.empty()) {
+  if (e.report.outcome != fault::Outcome::complete) {
     news_.sayWhoIsLeftOut(e.report);
     if (!e.error) call.completePieces(e.report);
   }
@@ -155,6 +156,7 @@ void Collectives::perform(const fault::effect::DropResult& e) {
 void Collectives::perform(const fault::effect::Notify& e) {
   if (e.event.kind == fault::EventKind::peer_lost && !group_.config.options.of_host) {
     sender_.dropRank(e.event.rank);  // it may have ended before it was known to be out
+    messages_.onGone(e.event.rank, e.event.reason);
     views_.onOut(e.event.rank, e.event.reason);
   }
   news_.say(e.event);

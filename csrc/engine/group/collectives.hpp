@@ -4,6 +4,7 @@
 #include <string>
 #include <utility>
 
+#include "engine/group/messages.hpp"
 #include "engine/group/news.hpp"
 #include "engine/group/sender.hpp"
 #include "engine/group/views.hpp"
@@ -12,7 +13,7 @@ namespace papilio::engine {
 
 class Collectives {
  public:
-  Collectives(GroupContext& group, Copier& copier, Views& views);
+  Collectives(GroupContext& group, Copier& copier, Views& views, Messages& messages);
 
   void begin(Ticket ticket, const AllreduceRequest& request, fault::HostShare share);
   void begin(Ticket ticket, StrictRequest request);
@@ -54,7 +55,8 @@ class Collectives {
   void perform(const fault::effect::Warn& e) { group_.log(LogLevel::warn, e.seq, e.text); }
 
   GroupContext& group_;
-  Views& views_;
+  Views& views_;  // both hear who is out
+  Messages& messages_;
   Calls calls_{&group_.memory};
   Payloads payloads_;
   Sender sender_;

@@ -33,14 +33,15 @@ bool Payloads::admit(fault::Admission how, Rank from, const DataHeader& header,
                      const Incoming& payload) {
   if (how == fault::Admission::keep) return keepContribution(from, header, payload);
   if (how == fault::Admission::place) return placeBlock(from, header, payload.bytes);
+  Call* call = nullptr;
   if (how == fault::Admission::apply) {
-    const Call* call = calls_.find(header.seq);
+    call = calls_.find(header.seq);
     if (call == nullptr || !chunks(call->shape).apply(*call, header, payload)) return false;
   } else if (group_.checksums() && !payload.on_device &&
              checksum(payload.bytes) != header.payload_checksum) {
     return false;
   }
-  keepResult(header, payload);
+  keepResult(header, payload, call);
   return true;
 }
 
@@ -66,20 +67,46 @@ bool Payloads::keepContribution(Rank from, const DataHeader& header, const Incom
   return true;
 }
 
-// Whoever lacks it may ask this rank, when its maker is gone. Within a host the maker's memory has
-// it for as long: it drops a result when all are through with it.
-void Payloads::keepResult(const DataHeader& header, const Incoming& payload) {
+namespace {
+
+// Without a fault nobody can ask for it by the end of the call (core/layout.hpp, kCredits).
+bool isReleasedEarly(const Layout& layout, ChunkIndex chunk) {
+  const Layout::Span shard = layout.shardChunks(layout.owner(chunk));
+  return chunk.value + kCredits < shard.first + shard.count;
+}
+
+}  // namespace
+
+// Whoever lacks it may ask this rank, when its maker is gone. That takes no copy within a host,
+// where the maker's memory has it until all are through with it, nor while the tensor has it.
+void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to) {
   const auto bytes = payload.bytes;
-  BlockRef block = payload.on_device;
+  BlockPool& pool = group_.host.pool();
+  KeptChunk kept{payload.on_device, header.payload_checksum};
   // Only the checksum tells whether it is still there.
-  if (!block && group_.checksums() && bytes.size() >= kWorthHolding)
-    block = group_.host.refer(bytes);
-  if (!block) {
-    block = group_.host.pool().allocate(static_cast<std::uint32_t>(bytes.size()));
-    std::memcpy(block.data(), bytes.data(), bytes.size());
+  if (!kept.block && group_.checksums() && bytes.size() >= kWorthHolding) {
+    kept.block = group_.host.refer(bytes);
+    if (!kept.block && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
+        isReleasedEarly(applied_to->layout, header.chunk)) {
+      kept.block = pool.refer({applied_to->output(header.chunk), bytes.size()}, nullptr);
+      applied_to->keeps_results = true;
+    }
   }
-  buffers_.keepResult({header.seq, header.schema, header.chunk},
-                      {std::move(block), header.payload_checksum});
+  if (!kept.block) {
+    kept.block = pool.allocate(static_cast<std::uint32_t>(bytes.size()));
+    std::memcpy(kept.block.data(), bytes.data(), bytes.size());
+  }
+  buffers_.keepResult({header.seq, header.schema, header.chunk}, std::move(kept));
+}
+
+void Payloads::letGoOf(const Call& call) {
+  buffers_.dropOwn(call.ticket.seq);
+  for (std::uint32_t c = 0; call.keeps_results && c < call.layout.chunkCount(); ++c) {
+    const ChunkKey key{call.ticket.seq, call.schema, ChunkIndex{c}};
+    const KeptChunk* kept = buffers_.result(key);
+    if (kept == nullptr || kept->block.data() != call.output(key.chunk)) continue;
+    buffers_.keepResult(key, fetchResult(key));
+  }
 }
 
 // What its maker has dropped since, all have: then a block without bytes says so.

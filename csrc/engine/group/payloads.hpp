@@ -29,13 +29,15 @@ class Payloads {
   void reduce(const fault::effect::Reduce& what);
   // A kept result, in the memory of this process; an empty block: there is none.
   KeptChunk fetchResult(const ChunkKey& key);
+  // That call ends: nothing that is kept lies in its tensor any more.
+  void letGoOf(const Call& call);
 
   const Norms& norms() const { return norms_; }
   void addStats(StatsMap& stats) const;
 
  private:
   bool keepContribution(Rank from, const DataHeader& header, const Incoming& payload);
-  void keepResult(const DataHeader& header, const Incoming& payload);
+  void keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to);
   bool placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload);
   void addInputs(const ContributorSet& senders, const Call* call, Reduction& job);
   void conclude(Reduction& job);

@@ -61,7 +61,7 @@ class GroupRuntime {
   Copier copier_{group_};
   Views views_{group_};
   Messages messages_{group_, copier_};
-  Collectives collectives_{group_, copier_, views_};
+  Collectives collectives_{group_, copier_, views_, messages_};
   CallQueue queue_{collectives_, group_.config.size};
   bool attached_ = false;  // this rank reaches boundaries
 };
