@@ -5,7 +5,7 @@ PY := .venv/bin/python
 .PHONY: help setup build extension demo test conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint format asan tsan cuda gpu-check wheel wheels clean
 
 help:
-	@echo "make demo | test | conformance | chaos | bounds | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | frameworks | lint | format | asan | tsan | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
+	@echo "make demo | test | conformance | chaos | bounds | trainings | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | frameworks | lint | format | asan | tsan | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
 
 setup:
 	@tools/setup.sh
@@ -48,6 +48,16 @@ bounds: extension
 # The table of the last `make bounds` into docs/results.md.
 bounds-docs: setup
 	@$(PY) tests/bounds --output-dir build/bounds --docs docs/results.md
+
+# DDP trainings through every fault: equal weights, and the loss of a run without (a quarter of an
+# hour). TRAININGS_ARGS takes e.g. --only amp "4 ranks"
+.PHONY: trainings trainings-docs
+trainings: extension
+	@$(PY) tests/trainings $(TRAININGS_ARGS)
+
+# The same, and its table into docs/results.md.
+trainings-docs: extension
+	@$(PY) tests/trainings --docs docs/results.md $(TRAININGS_ARGS)
 
 # The simulator alone: a million collectives under random faults, over all cores. SOAK_ARGS takes
 # e.g. --rounds 5000000 --first 7

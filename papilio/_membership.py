@@ -32,6 +32,10 @@ def newest_view(store, place: str) -> dict | None:
     return json.loads(store.get(f"{place}/view")) if store.check([f"{place}/view"]) else None
 
 
+def _admission(place: str, rank: int, record: str) -> str:
+    return f"{place}/admit/{rank}/{record}"
+
+
 def leader(group=None) -> int:
     """The lowest rank of the group that lives: who saves, prints, or tells the others.
 
@@ -70,15 +74,19 @@ class _Watch(threading.Thread):
         self._place = membership.backend._membership()["place"]
         self._store = own_connection(membership.backend._store)
         self._seen = 0
-        self._asked: dict = {}  # rank -> record
-        self._lock = threading.Lock()
+        self._asked: dict = {}  # rank -> record, until it is let in
         self._end = threading.Event()
+        self._news = threading.Event()  # a new view, which knows of no request; or the end
         self._complained = False
 
     def run(self) -> None:
         pause = _LOOK
-        while not self._end.wait(pause) and not self._membership.backend._is_shut_down:
-            pause = self._pause() if self._look() else _RETRY
+        while True:
+            if anew := self._news.wait(pause):
+                self._news.clear()
+            if self._end.is_set() or self._membership.backend._is_shut_down:
+                break
+            pause = self._pause() if self._look(anew) else _RETRY
         self._store = None  # closes the connection
 
     def _pause(self) -> float:
@@ -86,11 +94,14 @@ class _Watch(threading.Thread):
             return _LOOK
         return max(_LOOK_MISSING, self._membership.backend.size() / _LOOKS)
 
-    def _look(self) -> bool:
+    def _look(self, anew: bool) -> bool:
         try:
             count = self._store.add(f"{self._place}/joins", 0)
-            for number in range(self._seen + 1, count + 1):
+            numbers = range(self._seen + 1, count + 1)
+            for number in numbers:
                 self._read(number)
+            if numbers or anew:
+                self._tell()
             return True
         except (RuntimeError, ValueError) as error:  # the store's errors are RuntimeErrors
             over = self._end.is_set() or self._membership.backend._is_shut_down
@@ -111,31 +122,22 @@ class _Watch(threading.Thread):
                 return  # … or died right then, and nothing will come
             self._end.wait(_LOOK_MISSING)
         asked = json.loads(self._store.get(key))
-        self._add(asked["rank"], asked["record"])
-
-    def _add(self, rank: int, record: str) -> None:
-        with self._lock:
-            self._asked[rank] = record
-        self._tell()
+        self._asked[asked["rank"]] = asked["record"]
 
     def _tell(self) -> None:
-        """Again for every view: it forgets with the group."""
-        with self._lock:
-            asked = dict(self._asked)
-        try:
-            view = self._membership.backend._membership()
-            for rank, record in asked.items():
-                known = 0 <= rank < len(view["records"])
-                if known and (rank in view["absent"] or view["records"][rank] != record):
-                    self._membership.backend._want(rank, record)
-        except RuntimeError:
-            pass  # shut down meanwhile
+        """A request counts once: who is left behind a second time may not be ready to come back."""
+        for rank, record in list(self._asked.items()):
+            if self._store.check([_admission(self._place, rank, record)]):
+                del self._asked[rank]
+            elif 0 <= rank < self._membership.backend.size():
+                self._membership.backend._want(rank, record)
 
     def view_changed(self) -> None:
-        self._tell()
+        self._news.set()
 
     def stop(self) -> None:
         self._end.set()
+        self._news.set()
         self.join(2.0)
 
 
@@ -211,7 +213,7 @@ class Membership:
             store = self.backend._store
             store.set(f"{place}/view", text)
             for rank in view["fresh"]:
-                store.set(f"{place}/admit/{rank}/{view['records'][rank]}", text)
+                store.set(_admission(place, rank, view["records"][rank]), text)
         except RuntimeError as error:
             self.say(f"the store does not take the new view: {str(error).splitlines()[0]}")
 
@@ -225,7 +227,7 @@ class Membership:
         """Asks to be let in, and blocks until it is; the step that the group has reached."""
         backend, store, place = self.backend, self.store, self._place
         rank, record = backend.rank(), backend._record
-        admit = f"{place}/admit/{rank}/{record}"
+        admit = _admission(place, rank, record)
         store.delete_key(admit)  # of an earlier time, when this process comes back once more
         number = store.add(f"{place}/joins", 1)
         store.set(f"{place}/join/{number}", json.dumps({"rank": rank, "record": record}))

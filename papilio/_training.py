@@ -17,7 +17,7 @@ from papilio._transfer import MOST_DONORS, Donor, receive
 
 _NOBODY = 2**63 - 1  # in the table of digests: no word from that slot
 _LACKS = -1  # that rank has no state of its own yet
-_TRIES = 8  # of comparing the replicas; each member that dies during one costs one
+_TRIES = 8  # of comparing replicas, and of joining; each member that dies during one costs one
 # Of a restarted rank, before it asks to be let in: DDP regroups its buckets in the second step,
 # with a collective that the others do not call.
 _STEPS_ALONE = 2
@@ -117,7 +117,16 @@ class Attachment:
             self._membership.stop()
 
     def _join(self) -> None:
-        self.step = self._membership.join(self._wait)
+        """It may be left behind once more before it has the state, or its donors may die."""
+        for left in reversed(range(_TRIES)):
+            try:
+                self.step = self._membership.join(self._wait)
+                break
+            except PeerFailed as error:
+                if not left:
+                    raise
+                self._membership.say(f"it was let in, but got no state ({error}); it asks again")
+                self._backend._withdraw()
         self._came_back = True
 
     def _boundary_alone(self) -> None:

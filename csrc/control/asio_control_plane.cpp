@@ -31,11 +31,13 @@ void setKeepalive(int fd, bool same_host) {
     setsockopt(fd, IPPROTO_TCP, option, &value, sizeof value);
   };
   set(TCP_KEEPIDLE, 5);
-  set(TCP_KEEPINTVL, 1);
-  set(TCP_KEEPCNT, 5);
-  // Another host that vanished leaves our pings unacknowledged. A stopped process does not: its
-  // kernel goes on acknowledging.
-  if (!same_host) set(TCP_USER_TIMEOUT, 15'000);
+  set(TCP_KEEPINTVL, engine::kKeepaliveEvery);
+  set(TCP_KEEPCNT, engine::kKeepalives);
+  if (same_host) return;
+  set(TCP_USER_TIMEOUT, engine::kKeepalives * engine::kKeepaliveEvery * 1000);
+  // A network that is back is noticed in a second, not after as long again as it was down.
+  constexpr int kRtoMaxMs = 44;  // Linux 6.15; older headers do not have it
+  set(kRtoMaxMs, 1000);
 }
 
 }  // namespace
@@ -296,6 +298,18 @@ void AsioControlPlane::ping(PeerId id, const engine::LaneNote& note) {
   const Duration now = std::chrono::steady_clock::now().time_since_epoch();
   const Ping ping{now.count(), note.quiet.count(), note.messages};
   peer.ping_outstanding = peer.connection->send(Kind::ping, std::as_bytes(std::span(&ping, 1)));
+}
+
+// A host that has vanished leaves pings and keep-alives unacknowledged. A stopped process does not:
+// its kernel goes on acknowledging.
+Duration AsioControlPlane::hostSilence(PeerId id) const {
+  const auto it = peers_.find(id);
+  if (it == peers_.end() || it->second.state != Peer::State::up) return {};
+  tcp_info info{};
+  socklen_t size = sizeof info;
+  getsockopt(it->second.connection->socket().native_handle(), IPPROTO_TCP, TCP_INFO, &info, &size);
+  const bool in_vain = info.tcpi_retransmits > 0 || info.tcpi_probes > 1;
+  return std::chrono::milliseconds(in_vain ? info.tcpi_last_ack_recv : 0);
 }
 
 void AsioControlPlane::shutdown(std::uint32_t limit_ms) {

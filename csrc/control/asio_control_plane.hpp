@@ -39,6 +39,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   void wait(Duration max) override;
   void nap(Duration max) override;
   void wake() override;
+  Duration hostSilence(PeerId id) const override;
   bool endsUnheard() override;
   bool endUnheard(PeerId id) override;
   engine::ControlCounters counters() const override { return counters_; }

@@ -86,6 +86,8 @@ class ControlPlane {
   virtual void onEnded(PeerId peer, const std::string& how) = 0;
   // Asks for an onPong; at most one outstanding per peer, further calls are ignored.
   virtual void ping(PeerId peer, const LaneNote& note) = 0;
+  // For so long the peer's host has acknowledged nothing, though it was asked to.
+  virtual Duration hostSilence(PeerId) const { return {}; }
   // Says goodbye to everybody, flushes at most `limit_ms`, closes everything.
   virtual void shutdown(std::uint32_t limit_ms) = 0;
 

@@ -294,6 +294,7 @@ void EngineCore::pingPeers(Time now) {
     if (!misses && peer.leaves.empty() && now < peer.pinged + kPingEvery) continue;
     peer.pinged = now;
     ping(peer.id);
+    if (now - peer.last_seen > 2 * kPingEvery) checkWay(peer);
   }
 }
 

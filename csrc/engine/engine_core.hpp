@@ -86,6 +86,7 @@ class EngineCore final : public Engine,
   static constexpr Duration kLinger = 100ms;  // for the reason of an end to come here as well
   static constexpr Duration kLastData = 1s;   // of a process that has gone without waiting for this
   static constexpr Duration kPingEvery = 1s;
+  static constexpr std::chrono::seconds kHostSilence{15};  // then no way leads there, for now
   static constexpr Duration kConnectLimit = std::chrono::minutes(10);
   static constexpr std::uint64_t kStagingBudget = 24ULL << 20;
   static constexpr std::uint32_t kWindowMessages = 64;
@@ -202,6 +203,8 @@ class EngineCore final : public Engine,
   void controlMessage(PeerLink& peer, std::span<const std::byte> bytes);
   // certain: its process has ended, or it will not be heard again.
   void onLost(PeerLink& peer, fault::Reason reason, const std::string& detail, bool certain = true);
+  void checkWay(const PeerLink& peer);
+  void tellGroups(const PeerLink& peer, fault::Reason reason, const std::string& detail);
   void pumpDirty();
   void pump(PeerLink& peer);
   std::uint64_t windowOf(const PeerLink& peer) const;

@@ -131,13 +131,28 @@ void EngineCore::onLost(PeerLink& peer, fault::Reason reason, const std::string&
   peer.leaves.clear();
   for (auto& [group, joins] : pending_joins_) joins.erase(peer.id);
   std::erase_if(pending_joins_, [](const auto& entry) { return entry.second.empty(); });
+  // A broken connection is no death: whoever is behind it may go on elsewhere.
+  tellGroups(peer, certain ? reason : fault::Reason::unreachable, detail);
+  onConnection(peer, false);
+}
+
+// Its groups go on as if the connections had broken. But these stay, for a later view.
+void EngineCore::checkWay(const PeerLink& peer) {
+  const bool news = std::ranges::any_of(peer.groups, [](const auto& entry) {
+    return !entry.first->machine().members().gone(entry.second);
+  });
+  if (!news || control_->hostSilence(peer.id) < kHostSilence) return;
+  tellGroups(
+      peer, fault::Reason::unreachable,
+      "its host has acknowledged nothing for " + std::to_string(kHostSilence.count()) + " s");
+}
+
+void EngineCore::tellGroups(const PeerLink& peer, fault::Reason reason, const std::string& detail) {
   for (std::size_t i = 0; i < peer.groups.size(); ++i) {
     const auto [group, rank] = peer.groups[i];
     if (groups_.at(group->config().id).leaving) continue;  // it waits for that one no longer
-    // A broken connection is no death: whoever is behind it may go on elsewhere.
-    group->onGone(rank, certain ? reason : fault::Reason::unreachable, detail);
+    group->onGone(rank, reason, detail);
   }
-  onConnection(peer, false);
 }
 
 void EngineCore::onPeerError(PeerId id, const std::string& why) {

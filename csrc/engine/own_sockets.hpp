@@ -13,7 +13,10 @@ namespace papilio::engine {
 // By these two options together they are known, also those that UCX opens. How often a connection
 // is tried, and the seconds between two questions whether an idle one still stands.
 inline constexpr int kSynRetries = 2;
-inline constexpr int kKeepaliveEvery = 1;
+inline constexpr int kKeepaliveEvery = 7;
+// So many of these may go unanswered, the most that Linux takes: a connection outlasts a network
+// that is down for a quarter of an hour. Nobody waits for that; but who is behind it can come back.
+inline constexpr int kKeepalives = 127;
 
 inline int tcpOption(int fd, int name) {
   int value = 0;

@@ -109,7 +109,7 @@ void StrictRounds::hear(Time now, Rank from, const msg::Enter& enter) {
   if (members_.gone(from)) return refuse(enter.seq, from);
   StrictRound* running = begun(enter.seq);
   if (running == nullptr && enter.seq <= passed_) {
-    // This rank has called something else there, and the chair will find out (roster/ballot.hpp);
+    // This rank has called something else there, and the chair will find out (roster/verdict.hpp);
     // or it is over, which takes all that have not gone.
     ++counters_.dropped_stale;
     return;

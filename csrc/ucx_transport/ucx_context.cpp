@@ -51,8 +51,9 @@ std::vector<Setting> settingsFor(const Config& config) {
       {"TCP_CONN_NB", "y"},
       {"TCP_SYN_CNT", std::to_string(engine::kSynRetries)},
       {"TCP_KEEPIDLE", "5s"},
-      {"TCP_KEEPINTVL", std::to_string(engine::kKeepaliveEvery) + "s"},
-      {"TCP_KEEPCNT", "3"},
+      // UCX converts it to clock ticks and back, and rounds down.
+      {"TCP_KEEPINTVL", std::to_string(engine::kKeepaliveEvery) + ".1s"},
+      {"TCP_KEEPCNT", std::to_string(engine::kKeepalives)},
       {"TCP_PUT_ENABLE", "n"},
       {"TCP_MAX_NUM_EPS", "512"},
       {"RNDV_THRESH", "inf"},
