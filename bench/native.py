@@ -22,17 +22,20 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 PROGRAM = ROOT / "build" / "release" / "papilio_perf"
 
 
-def measure(name: str, seconds: float) -> list:
+def measure(name: str, seconds: float, program: pathlib.Path | None = None) -> list:
     """Google Benchmark's results. Raises RuntimeError with what the program said."""
-    command = [str(PROGRAM), f"--benchmark_filter=^{name}/", f"--benchmark_min_time={seconds}"]
+    program = program or PROGRAM
+    command = [str(program), f"--benchmark_filter=^{name}/", f"--benchmark_min_time={seconds}"]
     try:
         done = subprocess.run(
             [*command, "--benchmark_format=json"], capture_output=True, text=True, check=True
         )
     except FileNotFoundError:
-        raise RuntimeError(f"there is no {PROGRAM}; `make bench-perf` builds it") from None
+        raise RuntimeError(f"there is no {program}; `make bench-perf` builds it") from None
     except subprocess.CalledProcessError as error:
         raise RuntimeError(error.stderr.strip() or f"exit status {error.returncode}") from None
+    if not done.stdout.strip():
+        raise RuntimeError(f"{program} has no {name}; --benchmark_list_tests shows what it has")
     results = json.loads(done.stdout)["benchmarks"]
     for result in results:
         if result.get("error_occurred"):

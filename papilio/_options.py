@@ -124,11 +124,11 @@ class Options:
     transport: typing.Literal["auto", "ucx", "shm"] | None = None
     gpu_direct: typing.Literal["off", "auto", "on"] | None = None
     interface: str | None = None
-    listen: str | None = None
-    announce: str | None = None
     hierarchy: typing.Literal["off", "host"] | None = None
     host_backend: str | None = None
     report_history: int | None = None
+    listen: str | None = None
+    announce: str | None = None
 
     def validate(self) -> "Options":
         """Returns these options with every field filled in; raises ValueError for a bad one."""
