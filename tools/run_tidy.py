@@ -92,7 +92,7 @@ def main() -> int:
         path = pathlib.Path(os.path.realpath(entry["file"]))
         if path.parts[: len(ROOT.parts) + 1] != (*ROOT.parts, "csrc"):
             continue
-        if not options.rooms or path.parent.name in options.rooms:
+        if not options.rooms or path.parts[len(ROOT.parts) + 1] in options.rooms:
             jobs[path] = flags_of(entry)
     if not jobs:
         sys.exit("lint: no files to look at")
