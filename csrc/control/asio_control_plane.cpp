@@ -230,8 +230,16 @@ void AsioControlPlane::watchProcess(Peer& peer) {
     peer.pidfd.reset();
     return;
   }
-  auto exited = [this, id = peer.id](std::error_code error) {
-    if (!error) onEnded(id, "exit seen by pidfd");
+  awaitExit(peer);
+}
+
+// Asio reuses what it keeps of a closed socket, with the events that were pending there, so the end
+// of a wait proves nothing.
+void AsioControlPlane::awaitExit(Peer& peer) {
+  auto exited = [this, &peer](std::error_code error) {
+    if (error || peer.state != Peer::State::up) return;
+    pollfd process{peer.pidfd->native_handle(), POLLIN, 0};
+    ::poll(&process, 1, 0) > 0 ? onEnded(peer.id, "exit seen by pidfd") : awaitExit(peer);
   };
   peer.pidfd->async_wait(asio::posix::stream_descriptor::wait_read,
                          drive_lock_.guarding(std::move(exited)));

@@ -95,6 +95,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   void onPeerFrame(Peer& peer, Kind kind, std::span<const std::byte> body);
   void onPeerEnd(Peer& peer, std::error_code error, bool broken_rules);
   void watchProcess(Peer& peer);
+  void awaitExit(Peer& peer);
   void down(Peer& peer, DownCause cause, const std::string& detail);
   Peer* byProcess(ProcessId process);
   // dialing.cpp
