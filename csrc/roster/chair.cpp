@@ -188,7 +188,7 @@ void Machine::decide(Time now) {
     if (rank == roster_.me()) return;
     if (peer.status) {
       answers.of.emplace(rank, *peer.status);
-    } else if (peer.ended) {
+    } else if (ended_.contains(rank)) {
       answers.silent.insert(rank);
       answers.ended.insert(rank);
     } else if (now - peer.answers >= most && (settings_.returns || peer.lost)) {

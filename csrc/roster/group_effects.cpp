@@ -121,7 +121,7 @@ void GroupMachine::translate(const effect::Lost& e) {
 
 // The calls that fail say it; those that are not the roster's must not wait for anybody.
 void GroupMachine::onLeftBehind(Reason reason) {
-  if (reason != Reason::schema) {
+  if (reason != Reason::schema && reason != Reason::left) {
     notify(fault::EventKind::isolated, members_.me(), reason, newest_,
            std::string("this rank is out of the group (") + fault::name(reason) +
                "): what it computes from here on is not what the others have");

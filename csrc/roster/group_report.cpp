@@ -20,7 +20,7 @@ void GroupMachine::sayWhoStandsIn(const fault::Report& report) {
            "rank " + std::to_string(next.value) + " stands in for rank " +
                std::to_string(rank.value) +
                " in counts and gathers, and the lowest rank in its broadcasts. Where each rank has "
-               "a part of its own, use papilio.strict()");
+               "a part of its own, use dist.new_group(group_desc=\"parts\")");
   }
 }
 

@@ -231,7 +231,8 @@ void Machine::onGone(Time now, Rank rank, Reason why) {
 void Machine::onEnded(Time now, Rank rank) {
   if (out() || !roster_.in().contains(rank)) return;
   if (PAPILIO_MUTANT(last_words_are_asked_for)) return onGone(now, rank, Reason::dead);
-  peers_[rank.value].lost = peers_[rank.value].ended = true;
+  peers_[rank.value].lost = true;
+  ended_.insert(rank);
   ask_at_ == kNever ? appeal(now) : ask(now);
 }
 
@@ -321,7 +322,9 @@ void Machine::on(Time now, Rank from, const Quit& quit) {
   settle(now);
 }
 
-void Machine::on(Time now, Rank, const Out& news) {
+void Machine::on(Time now, Rank from, const Out& news) {
+  if (roster_.why(from) == Reason::left)
+    return;  // said after its goodbye, as the chair that it was
   const ContributorSet ranks = news.ranks & roster_.in();
   if (ranks.empty()) return;
   toOthers(news);
@@ -359,7 +362,7 @@ void Machine::tick(Time now) {
     }
   }
   if (settings_.returns && !open_.empty() && now >= looked_at_ + step()) look(now);
-  if (!open_.empty() && now >= appeal_at_) appeal(now);
+  if (!out() && needsChair() && now >= appeal_at_) appeal(now);
   sayWaits(now);
 }
 
@@ -367,7 +370,7 @@ Time Machine::nextDeadline() const {
   if (out()) return kNever;
   Time next = ask_at_;
   if (unsure_until_ != Time{}) next = std::min(next, unsure_until_);
-  if (!open_.empty()) next = std::min(next, appeal_at_);
+  if (needsChair()) next = std::min(next, appeal_at_);
   if (settings_.returns && !open_.empty()) next = std::min(next, looked_at_ + step());
   if (!open_.empty() && !said_) next = std::min(next, moved_ + settings_.patience);
   return next;

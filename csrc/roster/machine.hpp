@@ -106,8 +106,7 @@ class Machine {
     Time heard{};                  // … and its newest message of any kind
     Time answers{};                // its newest answer to this rank as the chair
     std::optional<Status> status;  // of this asking
-    bool lost = false;             // no connection …
-    bool ended = false;            // … because there is no process any more
+    bool lost = false;             // no connection
     bool deaf = false;             // did not ask when it was told that somebody waits
     std::uint32_t damaged = 0;     // messages from it, one after the other
     Duration awaited{};  // for so long the oldest open round has waited for it, and few others
@@ -134,6 +133,10 @@ class Machine {
   void on(Time now, Rank from, const Status& status);
   void on(Time now, Rank from, const Out& news);
   Status status(Time now, Seq about) const;
+  bool needsChair() const {
+    return !open_.empty() ||
+           (!(ended_ & roster_.in()).empty() && !PAPILIO_MUTANT(a_death_is_told_until_it_counts));
+  }
   void appeal(Time now);
   void sayWaits(Time now);
   void look(Time now);
@@ -157,6 +160,7 @@ class Machine {
   const fault::StrictRounds* strict_;
   Roster roster_;
   std::vector<Peer> peers_;
+  ContributorSet ended_;               // on other hosts: they are in until the chair has asked all
   std::pmr::memory_resource* memory_;  // of rounds
   std::pmr::map<Key, Round> rounds_{memory_};
   std::pmr::map<Seq, Round*> entered_{memory_};  // by this rank, and not forgotten

@@ -13,6 +13,13 @@ ContributorSet who(const Answers& answers) {
   return out & answers.roster.in();
 }
 
+// Else makers may wait for the one that has not, and all others for them: no link is to blame.
+bool allHaveCome(const Answers& answers, Seq seq) {
+  return PAPILIO_MUTANT(links_are_judged_with_all_there) ||
+         std::ranges::all_of(answers.of,
+                             [&](const auto& one) { return one.second.entered >= seq; });
+}
+
 // Most have another model, or made another call, than these. Nothing: all called the same.
 std::optional<Out> outvoted(const Answers& answers, Seq seq) {
   const ContributorSet& in = answers.roster.in();
@@ -53,10 +60,11 @@ ContributorSet damaging(const Answers& answers) {
 ContributorSet atBadLinks(const Answers& answers, Seq seq) {
   const ContributorSet there = who(answers);
   // While anybody moves, one that was stopped say, others may lack only what it is about to give.
-  const bool standstill = std::ranges::all_of(answers.of, [&](const auto& answer) {
-    return answer.second.waited >= answers.patience ||
-           PAPILIO_MUTANT(links_are_judged_at_a_standstill);
-  });
+  const bool standstill =
+      allHaveCome(answers, seq) && std::ranges::all_of(answers.of, [&](const auto& answer) {
+        return answer.second.waited >= answers.patience ||
+               PAPILIO_MUTANT(links_are_judged_at_a_standstill);
+      });
   std::vector<std::pair<Rank, Rank>> pairs;
   for (const Rank a : there.ranks()) {
     const Status& lacks = answers.of.at(a);
@@ -69,7 +77,7 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
       const Status& other = answers.of.at(b);
       const bool gave = lacks.words.contains(b) && other.stuck == seq;
       const bool has_words = other.stuck != seq || other.words.empty();
-      const bool made = lacks.results.contains(b) && other.entered >= seq && has_words;
+      const bool made = lacks.results.contains(b) && has_words;
       if (gave || made) pairs.emplace_back(a, b);
     });
   }
@@ -110,12 +118,10 @@ ContributorSet late(const Answers& answers, Seq seq) {
 // from them. Who waits itself passes the blame on, but not to one that waits for it: behind a slow
 // link all others look slow.
 ContributorSet holdingUp(const Answers& answers, Seq seq) {
-  if (PAPILIO_MUTANT(trickling_is_slow)) return {};
+  if (PAPILIO_MUTANT(trickling_is_slow) || !allHaveCome(answers, seq)) return {};
   if (answers.roster.in().count() < 3) return {};  // slower than whom?
   std::map<Rank, std::uint32_t> votes;
   for (const auto& [rank, status] : answers.of) {
-    // Then makers wait for that one, and may not have done so for long enough to say it.
-    if (status.entered < seq && !PAPILIO_MUTANT(trickling_takes_all_in_the_round)) return {};
     if (status.stuck != seq) continue;
     if (status.starts) return {};
     ContributorSet blamed;
@@ -158,13 +164,14 @@ ContributorSet owing(const Answers& answers) {
 
 ContributorSet missing(const Answers& answers) {
   const Seq seq = stuckAt(answers);
-  // Who is heard, and does not answer, follows another chair.
-  ContributorSet out = answers.silent - answers.of.at(answers.roster.me()).hears;
+  ContributorSet out = answers.silent;
   for (const auto& [rank, status] : answers.of) {
     const bool elsewhere = status.stuck == Seq{} && 2 * status.waited >= answers.patience;
     if (elsewhere && status.entered < seq) out.insert(rank);
   }
-  return 2 * out.count() <= answers.roster.in().count() ? out : ContributorSet{};
+  // Else those that do not answer may follow another chair.
+  const std::uint32_t all = answers.roster.in().count();
+  return 2 * who(answers).count() > all || all == 2 ? out : ContributorSet{};
 }
 
 Out unheard(const Answers& answers) {

@@ -29,7 +29,7 @@ Seq stuckAt(const Answers& answers);
 
 // For whom the others wait: not those that can not go on themselves.
 ContributorSet owing(const Answers& answers);
-// Who can be blamed for it: silent, or busy with something else, while at least half are there.
+// Who can be blamed for it: silent, or busy with something else, while most answer.
 ContributorSet missing(const Answers& answers);
 
 // Who has ended, or does not answer.

@@ -74,6 +74,29 @@ TEST(Machine, NoAnswerMakesItForgetARoundThatItIsIn) {
   EXPECT_TRUE(machine.knows(Seq{2}));
 }
 
+// A strict collective waits for a dead rank for as long as that is on the roster.
+TEST(Machine, ADeathOnAnotherHostIsToldUntilItCounts) {
+  Settings settings;
+  settings.ground.size = 3;
+  settings.me = Rank{1};
+  Machine machine(settings);
+  machine.begin(Time{1s}, {});
+  machine.onEnded(Time{1s}, Rank{2});  // rank 0 is told, and does not ask
+  const Time again = machine.nextDeadline();
+  ASSERT_LT(again, Time{1s} + settings.patience);
+  machine.tick(again);
+  machine.control(again, Rank{0}, Status{});
+  EXPECT_EQ(machine.roster().why(Rank{2}), Reason::dead);
+}
+
+TEST(Machine, WhoHasLeftPutsNobodyOut) {
+  Machine machine = entered(1);
+  const Rank other{(machine.roster().me().value + 1) % 3};
+  machine.onGone(Time{2s}, other, Reason::left);
+  machine.control(Time{2s}, other, Out{only(machine.roster().me()), Reason::unreachable, {}, {}});
+  EXPECT_FALSE(machine.out());
+}
+
 // Rank 0 is the chair for two patiences, in which only rank 1 answers.
 bool staysIfRankOneHears(const ContributorSet& whom) {
   Settings settings;

@@ -83,8 +83,7 @@ HostShare HostRounds::shareFor(const Key& key, Rank to) {
   ContributorSet self;
   self.insert(to);
   const bool late = round.waiting.count(to) == 0;
-  const bool alone = late && random_.chance(0.5);  // nobody had a result for it any more
-  const auto most = alone ? self : round.in;
+  const auto most = late ? self : round.in;  // its host's group has gone on without it
   const bool apart = disturbed_ && random_.chance(0.1);
   if (apart && numel > 1 && random_.chance(0.7)) {
     const auto cut = random_.between(1, numel - 1);
