@@ -10,8 +10,12 @@ constexpr std::size_t kFailuresKept = 64;
 constexpr std::uint64_t kWindow = 1ULL << 16;  // rounds that nobody is ahead
 constexpr int kTiePatience = 3;  // x patience: how long a tie among the votes stays open
 
-// What is usually behind two different calls at the same place.
+}  // namespace
+
 const char* usualCause(const RoundShape& mine, const RoundShape& theirs) {
+  if (mine.codec != theirs.codec && mine.kind == theirs.kind && mine.numel == theirs.numel) {
+    return "set the same codec on all ranks (Options.codec, PAPILIO_CODEC)";
+  }
   const bool same_kind = mine.kind == theirs.kind;
   if (!same_kind && (mine.kind == OpKind::broadcast || theirs.kind == OpKind::broadcast)) {
     return "usually the broadcast is from a forward pass that only one side ran (DDP broadcasts "
@@ -21,12 +25,14 @@ const char* usualCause(const RoundShape& mine, const RoundShape& theirs) {
   const bool reduces = mine.kind == OpKind::allreduce || theirs.kind == OpKind::allreduce;
   if (reduces && (!same_kind || mine.numel != theirs.numel)) {
     return "usually one side has fewer batches, and has ended its epoch while the other still "
-           "trains: give all ranks as many, or train inside `with model.join():`";
+           "trains: give all ranks as many, or train inside `with model.join():`. Else check that "
+           "all build the same model";
+  }
+  if (same_kind && (mine.dtype != theirs.dtype || mine.fingerprint != theirs.fingerprint)) {
+    return "check that all ranks build the same model, in the same dtype";
   }
   return "all ranks have to make the same calls in the same order";
 }
-
-}  // namespace
 
 StrictRound* StrictRounds::begun(Seq seq) const {
   const auto it = rounds_.find(seq);

@@ -14,6 +14,9 @@
 
 namespace papilio::fault {
 
+// What is usually behind two different calls at the same place, and what to do.
+const char* usualCause(const RoundShape& mine, const RoundShape& theirs);
+
 class StrictRounds {
  public:
   // All of it outlives this.

@@ -99,7 +99,8 @@ void GroupMachine::translate(const effect::Waits& e) {
 void GroupMachine::translate(const effect::Lost& e) {
   if (e.ranks.contains(members_.me())) return onLeftBehind(e.why);
   e.ranks.forEach([&](Rank rank) {
-    const std::string why = e.why == Reason::schema    ? "it has another model than most members"
+    const std::string why = e.why == Reason::schema
+                                ? "it has another model than most members, or made another call"
                             : e.why == Reason::slow    ? "it did not come for a patience"
                             : e.why == Reason::corrupt ? "what it sends arrives damaged"
                             : evidence_.contains(rank) ? evidence_.at(rank)

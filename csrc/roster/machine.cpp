@@ -279,11 +279,7 @@ fault::RoundError Machine::whyOut(const RoundShape* shape) const {
     out.mine = describe(mine);
     out.theirs = describe(theirs);
     out.text = (halves ? "half of the members have " : "most members have ") + out.theirs +
-               ", this rank has " + out.mine +
-               (theirs.codec != mine.codec
-                    ? "; set the same codec on all ranks (Options.codec, PAPILIO_CODEC)"
-                    : "; check that all ranks build the same model, in the same dtype, and have as "
-                      "many batches");
+               ", this rank has " + out.mine + "; " + fault::usualCause(mine, theirs);
   } else if (news.why == Reason::slow) {
     out.text = "the others did not wait for this rank any longer, and went on without it";
   } else if (news.why == Reason::corrupt) {

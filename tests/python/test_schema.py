@@ -54,3 +54,20 @@ def test_two_ranks_that_disagree_both_fail():
             answer = rank.receive()
             assert answer["error"] == "SchemaMismatch", answer
             assert answer["mine"] != answer["theirs"]
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        ("dist.broadcast(torch.ones(128), 0)", "call model.module"),
+        ("dist.all_reduce(torch.ones(2))", "model.join()"),
+        ("dist.all_reduce(torch.ones(5000).double())", "in the same dtype"),
+    ],
+)
+def test_the_error_names_the_usual_cause(call, advice):
+    with Cluster(3, patience=1.0) as ranks:
+        source = f"{call} if rank == 0 else dist.all_reduce(torch.ones(5000))"
+        wrong, *others = ranks.all("collective", source=source)
+    assert wrong["error"] == "SchemaMismatch" and advice in wrong["text"]
+    assert all(answer["ok"] for answer in others)
