@@ -151,6 +151,7 @@ class Membership:
         self.store = own_connection(backend._store)  # also when the group has ended
         self._place = backend._membership()["place"]
         self._on_install = on_install
+        self.returned: set[int] = set()  # ranks that have come back, and so have missed steps
         self._watch: _Watch | None = None
         if not backend._alone:
             self._start_watch()
@@ -200,7 +201,8 @@ class Membership:
 
     def _install(self, view: dict) -> None:
         # Before the wait for the new member, which learns from here that it is let in.
-        self._publish(view)
+        self.returned |= set(view["fresh"])
+        self._publish(view | {"returned": sorted(self.returned)})
         self.backend._install(view)
         self._on_install(False)
         if self._watch is not None:
@@ -253,6 +255,7 @@ class Membership:
                 self.say(f"waits {now - begin:.0f} s to be let in at the end of a step")
             time.sleep(_LOOK / 10)
         view = json.loads(store.get(admit))
+        self.returned = set(view.pop("returned"))
         backend._install(view)
         self._on_install(True)
         self._start_watch()

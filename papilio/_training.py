@@ -134,8 +134,12 @@ class Attachment:
             self._join()
 
     def _is_over(self) -> bool:
-        """Have all others left? Who came back has its own count of steps, if its loop has one."""
-        return all(peer["state"] in ("self", "left") for peer in self._backend._peers())
+        """Who came back has its own count of steps, if its loop has one. The job is over when only
+        such ranks are there, and at least as many have left: a few may leave a job that goes on."""
+        peers = self._backend._peers()
+        there = {peer["rank"] for peer in peers if peer["state"] in ("self", "live", "blacklisted")}
+        left = sum(peer["state"] == "left" for peer in peers)
+        return there <= self._membership.returned and left >= len(there)
 
     def _leave_start(self) -> None:
         try:

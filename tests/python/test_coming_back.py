@@ -193,3 +193,18 @@ def test_the_others_train_on_while_it_stays_away():
         summaries = job.stop()
         assert same(summaries)
         assert max(summaries[0]["longest"], summaries[2]["longest"]) < 1.0
+
+
+def test_two_that_came_back_do_not_train_on_when_the_job_is_over():
+    with Cluster(4, patience=PATIENCE) as ranks:
+        job = Job(ranks)
+        job.start()
+        job.await_step(10)
+        job.source = job.source.replace("run()", "run(for_ever=True)")
+        for rank in (2, 3):
+            ranks[rank].kill()
+            job.restart(rank)
+            job.await_joined(rank)
+        assert same(job.stop([0, 1]))
+        finish(ranks, [0, 1])
+        assert ended_well(ranks[2]) and ended_well(ranks[3])
