@@ -136,11 +136,11 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
   call->open(door->protocol(), unopened);
   if (!unopened) engine::makeOwnSocket(call->native_handle());
   const auto ended = [tell] { tell(DownCause::connection_closed, "; nobody listens there"); };
-  const auto heard = [tell, ended](std::error_code error, std::size_t) {
+  const auto greeting = std::make_shared<char>();  // lives until it has been read
+  const auto heard = [tell, ended, greeting](std::error_code error, std::size_t) {
     if (error) return ended();
     tell(DownCause::unreachable, ", though its process lives");
   };
-  const auto greeting = std::make_shared<char>();
   const auto greeted = [this, tell, ended, heard, call, greeting](std::error_code error) {
     if (error == asio::error::connection_refused) return ended();
     if (error) return tell(DownCause::connection_reset, "; a call fails: " + error.message());
