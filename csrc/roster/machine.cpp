@@ -129,6 +129,16 @@ void Machine::forget() {
 
 // Data lane.
 
+namespace {
+
+// Something came whole. Beyond the limit a message was not asked for again, and is missing for
+// good.
+void forgive(std::uint32_t& damaged, std::uint32_t limit) {
+  if (damaged <= limit) damaged = 0;
+}
+
+}  // namespace
+
 bool Machine::wants(Rank from, const Word& word) const {
   if (!word.data && !word.result) return false;
   if (!roster_.in().contains(from) || word.seq < all_open_) return false;
@@ -142,7 +152,7 @@ void Machine::hear(Time now, Rank from, const Word& word) {
   if (!roster_.in().contains(from)) return tellOut(from, from);  // it does not know
   Peer& peer = peers_[from.value];
   peer.came = peer.heard = now;
-  if (word.result) peer.damaged = 0;  // data may prove damaged when it is summed
+  if (word.result) forgive(peer.damaged, kDamaged);  // data may prove damaged when it is summed
   if (word.seq < all_open_ || word.seq.value > newest_.value + kFar) return;
   peer.open = std::max(peer.open, word.open);
   Round& round = roundOf(word.seq, word.shape);
@@ -164,7 +174,7 @@ bool Machine::wants(Rank from, const Answer& answer) const {
 void Machine::take(Time now, Rank from, const Answer& answer) {
   peers_[from.value].came = peers_[from.value].heard = now;
   if (!wants(from, answer)) return;
-  peers_[from.value].damaged = 0;
+  forgive(peers_[from.value].damaged, kDamaged);
   if (answer.seq == oldestOpen()) onProgress(now);
   changing(answer.seq)->take(answer, effects_);
   settle(now);
@@ -199,7 +209,7 @@ void Machine::reopen(Seq seq, ChunkIndex part, const ContributorSet& damaged) {
 void Machine::onReduced(Time now, Seq seq, ChunkIndex part, const Made& made) {
   Round* round = changing(seq);
   if (round == nullptr) return;
-  made.from.forEach([&](Rank rank) { peers_[rank.value].damaged = 0; });
+  made.from.forEach([&](Rank rank) { forgive(peers_[rank.value].damaged, kDamaged); });
   round->onReduced(part, made, effects_);
   settle(now);
 }

@@ -89,6 +89,16 @@ TEST(Machine, ADeathOnAnotherHostIsToldUntilItCounts) {
   EXPECT_EQ(machine.roster().why(Rank{2}), Reason::dead);
 }
 
+TEST(Machine, WhatWasGivenUpAsDamagedIsNotMadeGoodByAnotherMessage) {
+  Machine machine = entered(1);
+  const Rank maker{(machine.roster().me().value + 2) % 3};
+  for (int i = 0; i < 40; ++i) machine.onDamaged(maker, Seq{2}, ChunkIndex{0}, small());
+  machine.take(Time{1s}, maker, {Seq{1}, ChunkIndex{0}, {maker, only(maker), 1, {}}, Seq{1}});
+  machine.control(Time{1s}, maker, Ask{});
+  const auto said = std::get<effect::SendControl>(machine.takeEffects().back());
+  EXPECT_EQ(std::get<Status>(said.body).damaged, only(maker));
+}
+
 TEST(Machine, WhoHasLeftPutsNobodyOut) {
   Machine machine = entered(1);
   const Rank other{(machine.roster().me().value + 1) % 3};
