@@ -132,13 +132,13 @@ ContributorSet Round::speakers(ChunkIndex part) const {
 ContributorSet Round::missing(ChunkIndex index) const {
   const Part& part = parts_[index.value];
   if (PAPILIO_MUTANT(all_speak_first)) return {};
-  auto out = speakers(index) - part.said - quit_;
+  auto out = speakers(index) - part.said;
   for (const auto& [rank, share] : part.shares) {
     const Rank gives = leader(share, rank);
     const bool nothing = part.said.contains(gives) && !part.shares.contains(gives);
     if (roster_.in().contains(rank) && !part.data.contains(gives) && !nothing) out.insert(gives);
   }
-  return out;
+  return out - quit_;
 }
 
 // All have spoken, but the sum of a host has failed at the one that was to give it. Another one
@@ -149,7 +149,7 @@ bool Round::askOthers(ChunkIndex index, Effects& out) {
   for (const auto& [rank, share] : part.shares) able.insert(rank);
   for (const auto& [rank, share] : part.shares) {
     const bool given = part.data.contains(leader(share, rank)) || part.data.contains(rank);
-    if (!given && roster_.in().contains(rank) && leader(share & able, rank) == rank) {
+    if (!given && (roster_.in() - quit_).contains(rank) && leader(share & able, rank) == rank) {
       asked.insert(rank);
     }
   }

@@ -31,5 +31,23 @@ TEST(Round, AWordThatWentElsewhereIsNotAnsweredByTheOldMaker) {
   EXPECT_TRUE(round.wants(next, {seq, ChunkIndex{0}, {next, roster.in(), 3, {}}, seq}));
 }
 
+// The sum of the host of ranks 0 and 1 has failed at rank 0, and rank 1, the maker, has timed out.
+TEST(Round, WhoHasQuitIsNotAskedForTheSumOfItsHost) {
+  const Roster roster(Rank{1}, 3);
+  RoundShape shape;
+  shape.numel = 10;
+  const ChunkIndex part{0};
+  Seq seq{1};
+  while (Layout::of(shape, 3, seq, {}, false).owner(part) != roster.me()) ++seq.value;
+  Round round(roster, {3}, seq, shape);
+  Effects effects;
+  round.enter({ContributorSet::firstN(2)}, effects);
+  round.quitHere();
+  round.hear(Rank{0}, {seq, part, shape, false, {}, {}, seq}, effects);
+  round.hear(Rank{2}, {seq, part, shape, true, only(Rank{2}), {}, seq}, effects);
+  ASSERT_EQ(effects.size(), 1u);
+  EXPECT_EQ(std::get<effect::Reduce>(effects[0]).from, only(Rank{2}));
+}
+
 }  // namespace
 }  // namespace papilio::roster
