@@ -42,7 +42,7 @@ out=build/lint/findings.txt
     sort -u -t: -k1,1
   check_python
   for tool in check_layout run_tidy; do
-    $bin/python tools/$tool.py 2>build/lint/$tool.err || true
+    $bin/python tools/$tool.py 2>build/lint/$tool.err || (($? == 1)) || echo "tools/$tool.py was ended"
     # A tool that broke has found nothing, and that is a finding.
     grep -H "^[A-Za-z]*\(Error\|Exception\): " build/lint/$tool.err || true
   done

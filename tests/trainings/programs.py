@@ -52,8 +52,9 @@ class Model(nn.Module):
         return zlib.crc32(torch.cat([p.detach().flatten() for p in self.parameters()]).numpy())
 
     def held_out(self):
+        """By the statistics of this batch: running means have the noise of the last few steps."""
         x, y = batch(10**6, 0, 4096)
-        return nn.functional.mse_loss(self.eval()(x), y).item()
+        return nn.functional.mse_loss(self(x), y).item()
 
 
 def optimizer_of(model):
@@ -65,9 +66,9 @@ def undisturbed(kind, ranks, steps):
     model = Model(kind)
     optimizer, schedule = optimizer_of(model)
     for step in range(steps):
-        x, y = map(torch.cat, zip(*(batch(step, rank) for rank in range(ranks)), strict=True))
         optimizer.zero_grad()
-        nn.functional.mse_loss(model(x, step), y).backward()
+        for x, y in (batch(step, rank) for rank in range(ranks)):
+            (nn.functional.mse_loss(model(x, step), y) / ranks).backward()
         optimizer.step()
         schedule.step()
     return model.held_out()
