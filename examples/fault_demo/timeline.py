@@ -88,10 +88,8 @@ def text(history: History, frozen: int, witness: int) -> str:
     lines = ["    time  what happened", "  ------  " + "-" * 60]
     for when, what in rows(history, frozen, witness):
         indent = 2 if what.startswith("  ") else 0
-        body = textwrap.wrap(what.strip(), WIDTH - 10 - indent) or [""]
-        if len(body) > 3:
-            body = body[:3]
-            body[-1] += " ..."
+        room = WIDTH - 10 - indent
+        body = textwrap.wrap(what.strip(), room, max_lines=3, placeholder=" ...") or [""]
         lines.append(f"{history.t(when):6.2f} s  " + " " * indent + body[0])
         lines += [" " * (12 + indent) + line for line in body[1:]]
     return "\n".join(lines)
