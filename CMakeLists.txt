@@ -22,7 +22,7 @@ include(PythonPackages)
 # Arrows point one way: a room sees the headers of the rooms it lists and no others.
 papilio_room(core)
 papilio_room(fault DEPENDS core)
-papilio_room(roster DEPENDS core fault)
+papilio_room(trace DEPENDS core fault)
 papilio_lanes_interface()
 papilio_room(control DEPENDS lanes EXTERNAL OpenSSL::Crypto Threads::Threads
              PRECOMPILE <asio.hpp>)
@@ -31,7 +31,7 @@ papilio_room(device_lane DEPENDS core shm_transport)
 if(PAPILIO_UCX)
   papilio_room(ucx_transport DEPENDS lanes EXTERNAL papilio_ucx_libs)
 endif()
-papilio_room(engine DEPENDS core fault roster EXTERNAL Threads::Threads)
+papilio_room(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
 # At -O2 g++ 12 vectorizes next to nothing, and no choice between two floats while it cares for
 # traps, which nobody enables; the values are the same.
 set_source_files_properties(csrc/engine/kernels.cpp csrc/engine/kernels_strict.cpp
@@ -50,13 +50,14 @@ if(PAPILIO_TESTS)
   enable_testing()
   papilio_tests(core ROOMS core)
   papilio_tests(fault ROOMS fault core)
-  papilio_tests(roster ROOMS roster SOURCES tests/sim/words.cpp)
+  papilio_tests(roster ROOMS fault)
+  papilio_tests(trace ROOMS trace)
   if(NOT PAPILIO_SANITIZE MATCHES "thread")  # virtual time on one thread: no race to be found
-    papilio_tests(sim ROOMS roster fault core)
+    papilio_tests(sim ROOMS fault core)
     # All tests of the protocol over a build whose rules can be switched off, one at a time. Not part
     # of `all`: `make mutants` builds and runs it.
     file(GLOB mutated CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/fault/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/csrc/roster/*.cpp"
+                                        "${CMAKE_SOURCE_DIR}/csrc/fault/roster/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/fault/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/roster/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/sim/*.cpp"
@@ -64,8 +65,7 @@ if(PAPILIO_TESTS)
     add_executable(mutated EXCLUDE_FROM_ALL ${mutated})
     set_target_properties(mutated PROPERTIES UNITY_BUILD OFF)  # test cases share names
     target_include_directories(mutated PRIVATE "${CMAKE_SOURCE_DIR}/tests"
-                                               "${PAPILIO_INCLUDE_ROOT}/fault"
-                                               "${PAPILIO_INCLUDE_ROOT}/roster")
+                                               "${PAPILIO_INCLUDE_ROOT}/fault")
     target_link_libraries(mutated PRIVATE papilio_core GTest::gmock GTest::gtest_main)
     target_precompile_headers(mutated PRIVATE <gmock/gmock.h> <gtest/gtest.h>)
     target_compile_definitions(mutated PRIVATE PAPILIO_MUTANTS
@@ -81,7 +81,7 @@ if(PAPILIO_TESTS)
   set(replay tests/replay/replay.cpp tests/replay/story.cpp tests/sim/words.cpp)
   add_executable(papilio_replay tests/replay/main.cpp ${replay})
   target_include_directories(papilio_replay PRIVATE "${CMAKE_SOURCE_DIR}/tests")
-  target_link_libraries(papilio_replay PRIVATE papilio_roster papilio_fault)
+  target_link_libraries(papilio_replay PRIVATE papilio_trace)
   papilio_tests(engine ROOMS engine cuda_twins SOURCES ${replay})
   set_target_properties(engine_cases PROPERTIES UNITY_BUILD ${PAPILIO_UNITY})
   papilio_publish(process_group)
@@ -112,7 +112,7 @@ if(PAPILIO_BENCH)
     list(FILTER sim_sources EXCLUDE REGEX "_test.cpp$")
     add_executable(papilio_sim EXCLUDE_FROM_ALL bench/sim/allreduce_bench.cpp ${sim_sources})
     target_include_directories(papilio_sim PRIVATE "${CMAKE_SOURCE_DIR}/tests")
-    target_link_libraries(papilio_sim PRIVATE papilio_roster papilio_fault papilio_core benchmark::benchmark
+    target_link_libraries(papilio_sim PRIVATE papilio_fault papilio_core benchmark::benchmark
                           benchmark::benchmark_main)
   endif()
   # The same for `make bench-perf`: engine and lanes between processes, without torch and Python.

@@ -72,10 +72,10 @@ mutants: setup
 	@tools/build.sh release mutated
 	@tools/mutants.py $(MUTANTS_ARGS)
 
-# All that can happen while three or four members agree on the next view. Needs only spin and a C
-# compiler; MODEL_ARGS takes e.g. --mutants
-model:
-	@python3 tests/model/check.py $(MODEL_ARGS)
+# All that can happen while three members agree on the next view, and a million ways for more.
+model: setup
+	@tools/build.sh release fault_test
+	@PAPILIO_TEST_SOAK=1 build/release/fault_test --gtest_filter='BallotSearch.*'
 
 bench: build
 	@$(PY) -m papilio.bench --interleave papilio,gloo --output-dir build/bench $(BENCH_ARGS)

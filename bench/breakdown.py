@@ -35,8 +35,8 @@ PARTS = [
     ("sums", r"(?:sum|divide)Lines|sumFloats|reduceWeighted"),
     ("allocation", r"malloc|_int_free|cfree|operator (?:new|delete)|tcache|unlink_chunk"),
     (
-        "protocol (csrc/roster, csrc/fault)",
-        r"papilio::(?:roster|fault)::|ContributorSet|papilio::Layout",
+        "protocol (csrc/fault)",
+        r"papilio::fault::|ContributorSet|papilio::Layout",
     ),
     ("lanes (csrc/shm_transport, csrc/control)", r"papilio::(?:shm|control|ucx)::|uc[pst]_"),
     ("engine, wire format (csrc/engine, csrc/core)", r"papilio::"),

@@ -41,14 +41,17 @@ if(PAPILIO_CUDA)
   find_package(CUDAToolkit REQUIRED)
   file(GLOB kernels CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/cuda/*.cu")
   add_library(papilio_cuda STATIC ${kernels})
-  # In place of g++'s flags. No fused multiply-add; spills and every other warning are errors; the
-  # PTX stays, for tools/build_cuda.sh to read.
-  file(MAKE_DIRECTORY "${CMAKE_BINARY_DIR}/ptx")
+  # In place of g++'s flags. No fused multiply-add; spills and every other warning are errors.
   set_property(TARGET papilio_cuda PROPERTY COMPILE_OPTIONS
     --fmad=false $<$<BOOL:${PAPILIO_WERROR}>:--Werror=all-warnings> --Wreorder
-    --keep --keep-dir=${CMAKE_BINARY_DIR}/ptx
     -Xptxas=--verbose,--warn-on-spills,--warn-on-local-memory-usage
     -Xcompiler=-Wall,-Wextra,-Wshadow$<$<BOOL:${PAPILIO_WERROR}>:,-Werror>,-ffp-contract=off)
+  if(PAPILIO_WHEEL)
+    set_property(TARGET papilio_cuda PROPERTY CUDA_COMPILER_LAUNCHER ${CMAKE_CXX_COMPILER_LAUNCHER})
+  else()  # the PTX stays, for tools/build_cuda.sh to read; ccache would not bring it back
+    file(MAKE_DIRECTORY "${CMAKE_BINARY_DIR}/ptx")
+    target_compile_options(papilio_cuda PRIVATE --keep --keep-dir=${CMAKE_BINARY_DIR}/ptx)
+  endif()
   target_link_libraries(papilio_cuda PUBLIC papilio_cuda_twins CUDA::cudart_static
                         papilio_device_lane)
 endif()

@@ -281,10 +281,7 @@ class Membership:
 def _refusal(what: str, ranks: list, backend) -> Exception:
     rank = backend.rank()
     if what == "expelled":
-        error = Evicted(
-            f"papilio: the others (ranks {ranks}) went on without rank {rank}, which did not "
-            "answer when the next view was decided; call papilio.rejoin(), or end and be restarted"
-        )
+        error = Evicted(f"papilio: the others (ranks {ranks}) went on without rank {rank}")
         error.ranks, error.reason = tuple(ranks), "slow"
     elif what == "undecided":
         error = QuorumLost(

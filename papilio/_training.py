@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from papilio import _start
 from papilio._companions import forgotten, innermost
-from papilio._errors import PeerFailed
+from papilio._errors import Evicted, PeerFailed
 from papilio._exile import Exile
 from papilio._groups import _backend
 from papilio._membership import Membership
@@ -69,8 +69,8 @@ class Attachment:
     def step_boundary(self) -> int:
         """Between two steps: members may change here. Returns ``step``.
 
-        Raises Evicted when the others went on without this rank, QuorumLost when no majority can
-        be reached.
+        If the others went on without this rank, it takes over their state. Raises QuorumLost when
+        no majority can be reached.
         """
         if self._backend._is_shut_down:
             return self.step  # the optimizer may well be used after the group
@@ -86,7 +86,10 @@ class Attachment:
         if self._steps == _STEPS_ALONE:
             self._leave_start()
             self._backend._end_first_results()
-        self._membership.boundary()
+        try:
+            self._membership.boundary()
+        except Evicted:  # after its last collective: in the optimizer, say
+            return self._catch_up()
         if self._came_back and self._is_over():
             self._membership.end(f"the others have finished the job before step {self.step}")
         return self.step

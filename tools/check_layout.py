@@ -29,8 +29,8 @@ VALUES = {"fault/options.hpp", "fault/report.hpp"}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},
-    "roster": {"core", "roster", "fault"},
-    "engine": {"core", "fault", "roster", "engine"},
+    "trace": {"core", "trace", "fault"},
+    "engine": {"core", "fault", "trace", "engine"},
     "ucx_transport": {"core", "ucx_transport"} | LANE_INTERFACES,
     "control": {"core", "control"} | LANE_INTERFACES,
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
@@ -56,7 +56,7 @@ OWNERS = {
     "cuda_runtime_api.h": {"cuda"},
 }
 # The core rooms: the standard library without clocks, threads, randomness, files and sockets.
-PURE_ROOMS = {"core", "fault", "roster"}
+PURE_ROOMS = {"core", "fault", "trace"}
 PURE_EXTRA = {
     "immintrin.h", "nmmintrin.h",  # instructions for checksums
     "sanitizer/asan_interface.h",  # memory that waits for its next use is not to be touched

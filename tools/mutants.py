@@ -3,7 +3,7 @@
 
     tools/mutants.py [RULE ...] [--jobs 2] [--runs 50000]
 
-Switches off each rule that csrc/fault and csrc/roster mark with PAPILIO_MUTANT, one at a time, and
+Switches off each rule that csrc/fault marks with PAPILIO_MUTANT, one at a time, and
 runs the tests of the protocol and of the simulator (build/release/mutated) until one fails; if none
 does, random jobs. Prints what noticed it. Exit status 1: nothing noticed one. The test that noticed
 a rule last time is run first.
@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 BUILD = ROOT / "build/release"
-JOBS = "Random.AllGetTheSameWhoeverFails"
+JOBS = "Random.All*WhoeverFails"
 SLOW = "*.HoldTheInvariants:*.OnSharedHostsToo:*.OnDevicesToo:StrictDeath.*"
 QUICK = f"-{JOBS}:{SLOW}"
 LAST = BUILD / "noticed_by.json"
@@ -28,8 +28,7 @@ LIMIT = 600  # seconds; some rules are there so that something ends
 
 
 def rules() -> list:
-    rooms = (ROOT / "csrc/fault", ROOT / "csrc/roster")
-    files = [path for room in rooms for path in room.glob("*.[ch]pp")]
+    files = (ROOT / "csrc/fault").rglob("*.[ch]pp")
     text = "".join(path.read_text() for path in files if path.stem != "mutant")
     return sorted(set(re.findall(r"PAPILIO_MUTANT\((\w+)\)", text)))
 

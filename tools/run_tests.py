@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 # In simulated time, each in one thread: so many parts of them run beside each other.
-SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2}
+SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2, "trace_test": 1}
 # Gives way to whatever else wants to run.
 IDLE = ["chrt", "--idle", "0"] if shutil.which("chrt") else ["nice", "-n", "19"]
 # Leak reports of code that is not ours: UCX keeps its tables until the process ends.

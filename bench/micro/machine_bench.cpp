@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "core/layout.hpp"
-#include "roster/group_machine.hpp"
+#include "fault/machine.hpp"
 
 namespace papilio {
 namespace {
@@ -29,7 +29,7 @@ class Mesh {
       config.view = kView;
       config.me = Rank{r};
       config.size = n;
-      machines_.push_back(roster::machineFor(config));
+      machines_.push_back(std::make_unique<fault::Machine>(config));
       machines_.back()->begin(now_, {});
     }
     for (std::uint32_t r = 0; r < n; ++r) {

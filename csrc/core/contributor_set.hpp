@@ -81,4 +81,20 @@ class ContributorSet {
   std::array<std::uint64_t, kWords> words_{};
 };
 
+inline ContributorSet only(Rank rank) {
+  ContributorSet out;
+  out.insert(rank);
+  return out;
+}
+
+// The lowest of them; `otherwise` of none.
+inline Rank lowest(const ContributorSet& ranks, Rank otherwise) {
+  std::uint32_t before = 0;
+  for (const std::uint64_t word : ranks.words()) {
+    if (word != 0) return Rank{before + static_cast<std::uint32_t>(std::countr_zero(word))};
+    before += 64;
+  }
+  return otherwise;
+}
+
 }  // namespace papilio

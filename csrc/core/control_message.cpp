@@ -1,178 +1,115 @@
 #include "core/control_message.hpp"
 
+#include <concepts>
+
 #include "core/shape_wire.hpp"
 
 namespace papilio {
 namespace {
 
-// One byte in front of the fields, in the order of the variant.
-enum class Tag : std::uint8_t {
-  join = 1,
-  leave,
-  enter,
-  strict_failed,
-  offer,
-  accept,
-  withdraw,
-  ballot,
-  release,
-  of_roster,
+// One function says which fields a message has, for writing and for reading.
+void eachField(auto&& f, auto& m) {
+  using Message = std::remove_cvref_t<decltype(m)>;
+  if constexpr (std::same_as<Message, msg::Join>) f(m.rank, m.size);
+  if constexpr (std::same_as<Message, msg::Leave>) f(m.rank, m.for_next_view, m.behind);
+  if constexpr (std::same_as<Message, msg::Enter>) f(m.seq, m.shape, m.members);
+  if constexpr (std::same_as<Message, msg::Offer>) f(m.id, m.tag, m.bytes, m.blocks);
+  if constexpr (std::same_as<Message, msg::Want>) f(m.seq, m.part, m.shape);
+  if constexpr (std::same_as<Message, msg::Quit>) f(m.seq, m.why, m.culprits, m.by_receiver);
+  if constexpr (std::same_as<Message, msg::Ask>) f(m.about, m.owing, m.silent, m.missing);
+  if constexpr (std::same_as<Message, msg::Status>) {
+    f(m.in, m.entered, m.stuck, m.waited, m.starts, m.about, m.shape, m.words, m.results, m.slow,
+      m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told);
+  }
+  if constexpr (std::same_as<Message, msg::Out>) f(m.ranks, m.why, m.instead, m.against);
+  if constexpr (std::same_as<Message, msg::Next>) f(m.maker, m.reached, m.view);
+}
+
+struct FieldWriter {
+  ByteWriter& out;
+
+  void operator()(const auto&... fields) { (put(fields), ...); }
+  void put(std::integral auto number) { out.write(number); }
+  template <class Tag, class Rep>
+  void put(StrongId<Tag, Rep> id) {
+    put(id.value);
+  }
+  void put(const ContributorSet& set) {
+    for (const auto word : set.words()) put(word);
+  }
+  void put(Duration duration) { put(duration.count()); }
+  void put(Reason why) { put(static_cast<std::uint8_t>(why)); }
+  void put(const RoundShape& shape) { writeShape(out, shape); }
+  void put(const NextView& view) { writeView(out, view); }
+  template <class T>
+  void put(const std::optional<T>& value) {
+    put(value.has_value());
+    if (value) put(*value);
+  }
 };
 
-void put(ByteWriter& w, Rank rank) { w.write(rank.value); }
-void put(ByteWriter& w, Seq seq) { w.write(seq.value); }
-void put(ByteWriter& w, const ContributorSet& set) {
-  for (const auto word : set.words()) w.write(word);
-}
-void put(ByteWriter& w, const RoundShape& shape) { writeShape(w, shape); }
+struct FieldReader {
+  ByteReader& in;
 
-void write(ByteWriter& w, const msg::Join& m) {
-  put(w, m.rank);
-  w.write(m.size);
-}
-void write(ByteWriter& w, const msg::Leave& m) {
-  w.write(static_cast<std::uint8_t>(m.for_next_view));
-  w.write(m.behind);
-}
-void write(ByteWriter&, const msg::Release&) {}
-void write(ByteWriter& w, const msg::Enter& m) {
-  put(w, m.seq);
-  put(w, m.members);
-  put(w, m.shape);
-}
-void write(ByteWriter& w, const msg::StrictFailed& m) {
-  put(w, m.seq);
-  put(w, m.culprits);
-  w.write(m.reason);
-}
-void write(ByteWriter& w, const msg::Offer& m) {
-  put(w, m.id);
-  w.write(m.tag);
-  w.write(m.bytes);
-  w.write(m.blocks);
-}
-void write(ByteWriter& w, const msg::Accept& m) { put(w, m.id); }
-void write(ByteWriter& w, const msg::Withdraw& m) {
-  put(w, m.id);
-  w.write(static_cast<std::uint8_t>(m.by_receiver));
-  w.write(m.reason);
-}
+  void operator()(auto&... fields) { (get(fields), ...); }
+  template <class T>
+  T below(std::size_t limit) {
+    const auto number = in.read<T>();
+    if (number >= limit) in.fail();
+    return number;
+  }
+  template <std::integral T>
+  void get(T& number) {
+    number = in.read<T>();
+  }
+  template <class Tag, class Rep>
+  void get(StrongId<Tag, Rep>& id) {
+    get(id.value);
+  }
+  void get(Rank& rank) { rank.value = below<std::uint32_t>(kMaxRanks); }
+  void get(bool& value) { value = below<std::uint8_t>(2) == 1; }
+  void get(Reason& why) { why = static_cast<Reason>(below<std::uint8_t>(kReasonNames.size())); }
+  void get(ContributorSet& set) {
+    for (std::uint32_t w = 0; w < ContributorSet::kWords; ++w) {
+      set.setWord(w, in.read<std::uint64_t>());
+    }
+  }
+  void get(Duration& duration) { duration = Duration(in.read<Duration::rep>()); }
+  void get(RoundShape& shape) {
+    const auto read = readShape(in);
+    if (!read) return in.fail();
+    shape = *read;
+  }
+  void get(NextView& view) { view = readView(in); }
+  template <class T>
+  void get(std::optional<T>& value) {
+    if (below<std::uint8_t>(2) == 1) get(value.emplace());
+  }
+};
 
-void write(ByteWriter& w, const msg::OfRoster& m) {
-  w.write(static_cast<std::uint16_t>(m.bytes.size()));
-  w.writeBytes(m.bytes);
-}
+bool legal(const auto&) { return true; }
+bool legal(const msg::Join& m) { return m.size <= kMaxRanks && m.rank.value < m.size; }
 
-void write(ByteWriter& w, const msg::Ballot& m) {
-  w.write(static_cast<std::uint8_t>(m.stage));
-  w.write(m.number);
-  w.write(m.step);
-  w.write(m.accepted);
-  w.write(static_cast<std::uint8_t>(m.next.has_value()));
-  if (m.next) writeView(w, *m.next);
-}
-
-Rank getRank(ByteReader& r) { return Rank{r.read<std::uint32_t>()}; }
-Seq getSeq(ByteReader& r) { return Seq{r.read<std::uint64_t>()}; }
-ContributorSet getSet(ByteReader& r) {
-  ContributorSet out;
-  for (std::uint32_t w = 0; w < ContributorSet::kWords; ++w)
-    out.setWord(w, r.read<std::uint64_t>());
-  return out;
-}
-
-using Body = std::optional<ControlBody>;
-
-Body readJoin(ByteReader& r) {
-  msg::Join m;
-  m.rank = getRank(r);
-  m.size = r.read<std::uint32_t>();
-  if (m.size == 0 || m.size > kMaxRanks || m.rank.value >= m.size) return std::nullopt;
-  return m;
-}
-Body readLeave(ByteReader& r) {
-  const auto for_next_view = r.read<std::uint8_t>();
-  if (for_next_view > 1) return std::nullopt;
-  return msg::Leave{for_next_view == 1, r.read<std::uint64_t>()};
-}
-Body readEnter(ByteReader& r) {
-  msg::Enter m;
-  m.seq = getSeq(r);
-  m.members = getSet(r);
-  const auto shape = readShape(r);
-  if (!shape) return std::nullopt;
-  m.shape = *shape;
-  return m;
-}
-Body readStrictFailed(ByteReader& r) {
-  msg::StrictFailed m;
-  m.seq = getSeq(r);
-  m.culprits = getSet(r);
-  m.reason = r.read<std::uint8_t>();
-  return m;
-}
-Body readOffer(ByteReader& r) {
-  msg::Offer m;
-  m.id = getSeq(r);
-  m.tag = r.read<std::int32_t>();
-  m.bytes = r.read<std::uint64_t>();
-  m.blocks = r.read<std::uint32_t>();
-  return m;
-}
-Body readWithdraw(ByteReader& r) {
-  msg::Withdraw m;
-  m.id = getSeq(r);
-  const auto by_receiver = r.read<std::uint8_t>();
-  m.reason = r.read<std::uint8_t>();
-  if (by_receiver > 1) return std::nullopt;
-  m.by_receiver = by_receiver == 1;
-  return m;
-}
-
-Body readOfRoster(ByteReader& r) {
-  const auto size = r.read<std::uint16_t>();
-  const auto bytes = r.readBytes(size);
-  return msg::OfRoster{{bytes.begin(), bytes.end()}};
-}
-
-Body readBallot(ByteReader& r) {
-  msg::Ballot m;
-  const auto stage = r.read<std::uint8_t>();
-  if (stage < 1 || stage > kBallotStageLast) return std::nullopt;
-  m.stage = static_cast<BallotStage>(stage);
-  m.number = r.read<std::uint64_t>();
-  m.step = r.read<std::uint64_t>();
-  m.accepted = r.read<std::uint64_t>();
-  const auto has_next = r.read<std::uint8_t>();
-  if (has_next > 1) return std::nullopt;
-  if (has_next == 1) m.next = readView(r);
-  const bool carries = m.stage == BallotStage::propose || m.stage == BallotStage::decide;
-  const bool may_carry = carries || (m.stage == BallotStage::promise && m.accepted != 0);
-  if (m.number == 0 || (carries && !m.next) || (m.next && !may_carry)) return std::nullopt;
-  return m;
-}
-
-}  // namespace
-
-Body readBody(ByteReader& r) {
-  switch (static_cast<Tag>(r.read<std::uint8_t>())) {
-    case Tag::join: return readJoin(r);
-    case Tag::leave: return readLeave(r);
-    case Tag::enter: return readEnter(r);
-    case Tag::strict_failed: return readStrictFailed(r);
-    case Tag::offer: return readOffer(r);
-    case Tag::accept: return msg::Accept{getSeq(r)};
-    case Tag::withdraw: return readWithdraw(r);
-    case Tag::ballot: return readBallot(r);
-    case Tag::release: return msg::Release{};
-    case Tag::of_roster: return readOfRoster(r);
+template <std::size_t Index = 0>
+std::optional<ControlBody> readTagged(std::size_t tag, ByteReader& reader) {
+  if constexpr (Index < std::variant_size_v<ControlBody>) {
+    if (tag != Index + 1) return readTagged<Index + 1>(tag, reader);
+    std::variant_alternative_t<Index, ControlBody> message;
+    eachField(FieldReader{reader}, message);
+    if (!reader.failed() && legal(message)) return message;
   }
   return std::nullopt;
 }
 
+}  // namespace
+
+std::optional<ControlBody> readBody(ByteReader& reader) {
+  return readTagged(reader.read<std::uint8_t>(), reader);
+}
+
 void writeBody(ByteWriter& writer, const ControlBody& body) {
-  writer.write(static_cast<std::uint8_t>(body.index() + 1));  // Tag, in variant order
-  std::visit([&](const auto& m) { write(writer, m); }, body);
+  writer.write(static_cast<std::uint8_t>(body.index() + 1));
+  std::visit([&](const auto& m) { eachField(FieldWriter{writer}, m); }, body);
 }
 
 std::vector<std::byte> encode(const ControlMessage& message) {
@@ -185,58 +122,57 @@ std::vector<std::byte> encode(const ControlMessage& message) {
 std::optional<ControlMessage> parseControl(std::span<const std::byte> bytes) {
   if (bytes.size() > kMaxControlBytes) return std::nullopt;
   ByteReader reader(bytes);
-  ControlMessage out;
-  out.group = GroupId{reader.read<std::uint32_t>()};
+  const GroupId group{reader.read<std::uint32_t>()};
   auto body = readBody(reader);
   if (!body || !reader.exhausted()) return std::nullopt;
-  out.body = std::move(*body);
-  return out;
+  return ControlMessage{group, std::move(*body)};
 }
 
 namespace {
 
 std::string text(Seq seq) { return " seq " + std::to_string(seq.value); }
-std::string text(const ContributorSet& set) {
-  std::string out = " {";
-  set.forEach([&](Rank rank) {
-    if (out.size() > 2) out += ",";
-    out += std::to_string(rank.value);
-  });
-  return out + "}";
+std::string text(const char* label, const ContributorSet& set) {
+  std::string out;
+  set.forEach([&](Rank rank) { out += (out.empty() ? "" : ",") + std::to_string(rank.value); });
+  return out.empty() ? out : label + (" {" + out + "}");
 }
 
-std::string message(Seq id) { return " message " + std::to_string(id.value); }
-
 struct Describe {
-  std::string operator()(const msg::Offer& m) const {
-    return "OFFER" + message(m.id) + " tag " + std::to_string(m.tag) + ", " +
-           std::to_string(m.bytes) + " bytes";
-  }
-  std::string operator()(const msg::Accept& m) const { return "ACCEPT" + message(m.id); }
-  std::string operator()(const msg::Withdraw& m) const {
-    return "WITHDRAW" + message(m.id) + (m.by_receiver ? " by its receiver" : "");
-  }
   std::string operator()(const msg::Join& m) const {
     return "JOIN rank " + std::to_string(m.rank.value) + "/" + std::to_string(m.size);
   }
   std::string operator()(const msg::Leave& m) const {
     return m.for_next_view ? "LEAVE for the next view" : "LEAVE";
   }
-  std::string operator()(const msg::Release&) const { return "RELEASE"; }
-  std::string operator()(const msg::OfRoster& m) const {
-    return "ROSTER " + std::to_string(m.bytes.size()) + " bytes";
-  }
   std::string operator()(const msg::Enter& m) const {
-    return "ENTER" + text(m.seq) + " " + describe(m.shape) + " members" + text(m.members);
+    return "ENTER" + text(m.seq) + " " + describe(m.shape) + text(" members", m.members);
   }
-  std::string operator()(const msg::StrictFailed& m) const {
-    return "STRICT_FAILED" + text(m.seq) + " culprits" + text(m.culprits);
+  std::string operator()(const msg::Offer& m) const {
+    return "OFFER" + text(m.id) + " tag " + std::to_string(m.tag) + ", " + std::to_string(m.bytes) +
+           " bytes";
   }
-  std::string operator()(const msg::Ballot& m) const {
-    static constexpr const char* kStages[] = {"?",       "PREPARE", "PROMISE", "REFUSE",
-                                              "PROPOSE", "ACCEPT",  "DECIDE"};
-    return kStages[static_cast<std::uint8_t>(m.stage)] + (" ballot " + std::to_string(m.number)) +
-           (m.next ? " view " + describe(*m.next) : "");
+  std::string operator()(const msg::Want& m) const {
+    return "WANT" + text(m.seq) + " chunk " + std::to_string(m.part.value);
+  }
+  std::string operator()(const msg::Quit& m) const {
+    return "QUIT" + text(m.seq) + text(" because of", m.culprits);
+  }
+  std::string operator()(const msg::Ask& m) const { return "ASK about" + text(m.about); }
+  std::string operator()(const msg::Status& m) const {
+    return "STATUS has entered" + text(m.entered) +
+           (m.stuck == Seq{} ? ""
+                             : ", waits in" + text(m.stuck) + " for " + milliseconds(m.waited)) +
+           text(" words of", m.words) + text(" results of", m.results) + text(" slow", m.slow) +
+           text(" quiet", m.quiet) + text(" lost", m.lost) + text(" ended", m.ended) +
+           text(", unasked by", m.told);
+  }
+  std::string operator()(const msg::Out& m) const {
+    return "OUT" + text("", m.ranks) + " (" + name(m.why) + ")";
+  }
+  std::string operator()(const msg::Next& m) const {
+    if (m.view) return "NEXT view " + describe(*m.view);
+    return "NEXT by rank " + std::to_string(m.maker.value) + ", after step " +
+           std::to_string(m.reached);
   }
 };
 

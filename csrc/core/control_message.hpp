@@ -1,5 +1,5 @@
-// Messages of the protocol on the control lane. The control room carries them as opaque frames;
-// this is their meaning, their encoding and their validation.
+// All messages of the control lane. The control room carries them as opaque frames; this is their
+// meaning, their encoding and their validation.
 #pragma once
 
 #include <cstddef>
@@ -13,16 +13,45 @@
 #include "core/bytes.hpp"
 #include "core/contributor_set.hpp"
 #include "core/ids.hpp"
+#include "core/reason.hpp"
 #include "core/round_shape.hpp"
+#include "core/time.hpp"
 #include "core/view.hpp"
 
 namespace papilio {
 
-// Paxos, for one value: the next view.
-enum class BallotStage : std::uint8_t { prepare = 1, promise, refuse, propose, accept, decide };
-inline constexpr std::uint8_t kBallotStageLast = 6;
-
 namespace msg {
+
+// About calls. `seq` names a collective, or a message between two ranks by its sender's number.
+
+// A strict collective was entered here, by a rank that counts on these members.
+struct Enter {
+  Seq seq;
+  RoundShape shape;
+  ContributorSet members;
+};
+// A message waits here for a receive.
+struct Offer {
+  Seq id;
+  std::int32_t tag = 0;
+  std::uint64_t bytes = 0;
+  std::uint32_t blocks = 0;
+};
+// Send it: the message that a receive has matched, or that part, which has not come whole.
+struct Want {
+  Seq seq;
+  ChunkIndex part{};
+  RoundShape shape{};
+};
+// That call has ended here without its result: I give nothing and need nothing there any more.
+struct Quit {
+  Seq seq;
+  Reason why = Reason::none;
+  ContributorSet culprits{};  // with any it fails for all, because of these
+  bool by_receiver = false;   // of a message
+};
+
+// About members.
 
 // The group exists here; sent to every member once, and again after a reconnect.
 struct Join {
@@ -32,60 +61,55 @@ struct Join {
 // The group was destroyed here (a clean leave), or left for its next view. Counts when that many
 // data messages have come from the sender, in all groups: between hosts it is faster than they are.
 struct Leave {
+  Rank rank;
   bool for_next_view = false;
   std::uint64_t behind = 0;
 };
-// The answer: they are here, the sender of LEAVE may go.
-struct Release {};
-// A strict collective was entered here, by a rank that counts on these members.
-struct Enter {
-  Seq seq;
-  RoundShape shape;
-  ContributorSet members;
+// From the chair: how do things look from there, and what was called in that round?
+struct Ask {
+  Seq about;
+  ContributorSet owing;      // for these all others wait, …
+  bool silent = false;       // … who do not answer
+  ContributorSet missing{};  // fault/roster/verdict.hpp
 };
-// A strict collective failed here; everybody fails it with the same culprits.
-struct StrictFailed {
-  Seq seq;
-  ContributorSet culprits;
-  std::uint8_t reason = 0;  // fault::Reason
+// The answer; or unasked, to make the chair ask.
+struct Status {
+  ContributorSet in;       // by the sender's roster
+  Seq entered;             // the newest round
+  Seq stuck;               // the oldest one that the sender is in; 0: it is in none
+  Duration waited{};       // for so long nothing has come in its rounds
+  bool starts = false;     // that round is one of the first of its kind, which may take long
+  Seq about;               // 0: it has not come to the round that was asked about
+  RoundShape shape;        // … else what it called there
+  ContributorSet words;    // whose words it lacks there …
+  ContributorSet results;  // … and whose results
+  ContributorSet slow;     // these alone it has waited for most of the time, and for a patience
+  ContributorSet quiet;    // nothing at all has come from these for long …
+  ContributorSet damaged;  // … or it was damaged, again and again
+  ContributorSet hears;    // from these a sign of life has come lately
+  ContributorSet lost;     // no connection
+  ContributorSet ended;    // their processes have ended, for certain
+  ContributorSet told;     // these have got it unasked, and have not asked since
 };
-// A point-to-point message waits here for a receive.
-struct Offer {
-  Seq id;  // the sender's name for it
-  std::int32_t tag = 0;
-  std::uint64_t bytes = 0;
-  std::uint32_t blocks = 0;
+// These are out. Whoever hears it for the first time tells everybody. Also the answer to LEAVE.
+struct Out {
+  ContributorSet ranks;
+  Reason why = Reason::none;
+  std::optional<RoundShape> instead{};  // schema: what most others have …
+  std::optional<RoundShape> against{};  // … or one half, and this the other one: then all are out
 };
-// A receive has matched that message: send it.
-struct Accept {
-  Seq id;
-};
-// The sender, or the receiver that had matched it, gave the message up.
-struct Withdraw {
-  Seq id;
-  bool by_receiver = false;
-  std::uint8_t reason = 0;  // fault::Reason
-};
-
-// One step of the ballot on the next view (fault/view_change.hpp). `number` 0 means none.
-struct Ballot {
-  BallotStage stage = BallotStage::prepare;
-  std::uint64_t number = 0;    // of the ballot; refuse: of the one that was promised instead
-  std::uint64_t step = 0;      // promise: boundaries that the sender has reached
-  std::uint64_t accepted = 0;  // promise: the ballot in which it accepted `next`
-  std::optional<NextView> next;
-};
-
-// A message of the roster (roster/messages.hpp), which alone knows what is in it.
-struct OfRoster {
-  std::vector<std::byte> bytes;
+// The sender's word on the next view (fault/ballot.hpp).
+struct Next {
+  Rank maker;                      // from whom alone it takes the view …
+  std::uint64_t reached = 0;       // … and passes no boundary after this one before …
+  std::optional<NextView> view{};  // … or the view, if it has it
+  bool operator==(const Next&) const = default;
 };
 
 }  // namespace msg
 
-using ControlBody =
-    std::variant<msg::Join, msg::Leave, msg::Enter, msg::StrictFailed, msg::Offer, msg::Accept,
-                 msg::Withdraw, msg::Ballot, msg::Release, msg::OfRoster>;
+using ControlBody = std::variant<msg::Join, msg::Leave, msg::Enter, msg::Offer, msg::Want,
+                                 msg::Quit, msg::Ask, msg::Status, msg::Out, msg::Next>;
 
 struct ControlMessage {
   GroupId group;
@@ -100,7 +124,7 @@ std::optional<ControlMessage> parseControl(std::span<const std::byte> bytes);
 // The same without the group, as a part of something else.
 void writeBody(ByteWriter& writer, const ControlBody& body);
 std::optional<ControlBody> readBody(ByteReader& reader);
-// "STRICT_FAILED seq 7 culprits {3}", for traces.
+// "QUIT seq 7 because of {3}", for traces.
 std::string describe(const ControlBody& body);
 
 }  // namespace papilio

@@ -53,6 +53,7 @@ class Succession {
   // `turn`: which of the n - 1 others comes first.
   Succession(Rank owner, std::uint32_t turn, std::uint32_t n) : owner_(owner), turn_(turn), n_(n) {}
 
+  bool operator==(const Succession&) const = default;
   Rank owner() const { return owner_; }
   std::uint32_t size() const { return n_; }
   // The rank that reduces after `attempt` others were passed over; attempt < size().

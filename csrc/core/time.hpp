@@ -24,6 +24,9 @@ using namespace std::chrono_literals;
 
 inline constexpr Time kNever = Time::max();
 
+constexpr Time deadlineAfter(Time start, Duration timeout) {
+  return timeout >= kNever - start ? kNever : start + timeout;
+}
 constexpr Duration fromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }

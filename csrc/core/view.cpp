@@ -1,6 +1,13 @@
 #include "core/view.hpp"
 
+#include <algorithm>
+
 namespace papilio {
+
+bool stays(const NextView& view, Rank member) {
+  return view.members.contains(member) &&
+         std::ranges::count(view.joiners, member, &Joiner::rank) == 0;
+}
 
 void writeView(ByteWriter& writer, const NextView& view) {
   writer.write(view.step);

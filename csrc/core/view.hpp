@@ -32,6 +32,23 @@ struct NextView {
   bool operator==(const NextView&) const = default;
 };
 
+// Does that member go on? A joiner's slot is not that of the process which had it before.
+bool stays(const NextView& view, Rank member);
+
+// What a boundary says (fault/ballot.hpp).
+struct Boundary {
+  enum class Kind : std::uint8_t {
+    pass,       // go on in this view
+    install,    // `next` begins here
+    expelled,   // `next` went on without this rank
+    undecided,  // no agreement with `silent` in time
+    ended,      // the group was aborted or destroyed
+  };
+  Kind kind = Kind::pass;
+  NextView next;
+  ContributorSet silent;
+};
+
 void writeView(ByteWriter& writer, const NextView& view);
 // Sets the reader's error for anything that writeView() can not have made.
 NextView readView(ByteReader& reader);

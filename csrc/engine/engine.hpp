@@ -57,7 +57,7 @@ struct GroupConfig {
   ViewNumber view{1};
   std::uint64_t boundaries = 0;  // reached before this view
   ContributorSet absent;         // slots without a process; their records are not looked at
-  fault::Reason absent_because = fault::Reason::dead;
+  Reason absent_because = Reason::dead;
   ContributorSet fresh;               // members that were not in the view before
   std::vector<std::uint32_t> places;  // by rank; members with equal numbers share a host
   // Members with equal numbers share a host, by rank, and combine their data before the round
@@ -67,20 +67,6 @@ struct GroupConfig {
   // once, when it is first needed; lives longer than the engine. Null: such rounds are not for
   // this rank.
   std::function<DeviceWork*()> device;
-};
-
-// What a boundary says (fault/view_change.hpp).
-struct Boundary {
-  enum class Kind : std::uint8_t {
-    pass,       // go on in this view
-    install,    // `next` begins here
-    expelled,   // `next` went on without this rank
-    undecided,  // no agreement with `silent` in time
-    ended,      // the group was aborted or destroyed
-  };
-  Kind kind = Kind::pass;
-  NextView next;
-  ContributorSet silent;
 };
 
 // How a collective ended. Exactly one per submission.

@@ -202,9 +202,9 @@ class EngineCore final : public Engine,
   void takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way);
   void controlMessage(PeerLink& peer, std::span<const std::byte> bytes);
   // certain: its process has ended, or it will not be heard again.
-  void onLost(PeerLink& peer, fault::Reason reason, const std::string& detail, bool certain = true);
+  void onLost(PeerLink& peer, Reason reason, const std::string& detail, bool certain = true);
   void checkWay(const PeerLink& peer);
-  void tellGroups(const PeerLink& peer, fault::Reason reason, const std::string& detail);
+  void tellGroups(const PeerLink& peer, Reason reason, const std::string& detail);
   void pumpDirty();
   void pump(PeerLink& peer);
   std::uint64_t windowOf(const PeerLink& peer) const;

@@ -57,7 +57,7 @@ PeerId EngineCore::peerFor(const std::string& record) {
   try {
     control_->connect(peer.id, record, kConnectLimit);
   } catch (const std::exception& error) {
-    onLost(peer, fault::Reason::unreachable, error.what());
+    onLost(peer, Reason::unreachable, error.what());
   }
   return peer.id;
 }
@@ -81,7 +81,7 @@ void EngineCore::addGroup(GroupConfig config, std::shared_ptr<GroupShared> share
     if (peer.state == PeerLink::State::down) {
       group.onGone(Rank{r}, peer.down_reason, peer.down_detail);
     } else if (peer.went_on_from == id) {
-      group.onControl(Rank{r}, msg::Leave{true});
+      group.onControl(Rank{r}, msg::Leave{Rank{r}, true});
     } else if (peer.state == PeerLink::State::up) {
       announce(group, peer);
     }
@@ -113,7 +113,7 @@ void EngineCore::onJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
     count("rejected.join");
     return;
   }
-  if (found->machine().members().at(*rank).link == fault::Member::Link::gone) {
+  if (found->machine().members().gone(*rank)) {
     // It comes too late: the others have given it up, and it must not wait for them.
     sayLeave(peer, id, true);
     return;

@@ -117,12 +117,11 @@ void EngineCore::onPeerDown(PeerId id, DownCause cause, const std::string& detai
   if (cause == DownCause::bye) return onBye(peer);
   const bool unreachable = cause == DownCause::unreachable || cause == DownCause::rejected;
   transport_->disconnect(id, cause == DownCause::process_exit);
-  onLost(peer, unreachable ? fault::Reason::unreachable : fault::Reason::dead, evidence,
+  onLost(peer, unreachable ? Reason::unreachable : Reason::dead, evidence,
          cause != DownCause::connection_reset);
 }
 
-void EngineCore::onLost(PeerLink& peer, fault::Reason reason, const std::string& detail,
-                        bool certain) {
+void EngineCore::onLost(PeerLink& peer, Reason reason, const std::string& detail, bool certain) {
   if (peer.state == PeerLink::State::down) return;
   peer.state = PeerLink::State::down;
   peer.lane_open = false;
@@ -132,7 +131,7 @@ void EngineCore::onLost(PeerLink& peer, fault::Reason reason, const std::string&
   for (auto& [group, joins] : pending_joins_) joins.erase(peer.id);
   std::erase_if(pending_joins_, [](const auto& entry) { return entry.second.empty(); });
   // A broken connection is no death: whoever is behind it may go on elsewhere.
-  tellGroups(peer, certain ? reason : fault::Reason::unreachable, detail);
+  tellGroups(peer, certain ? reason : Reason::unreachable, detail);
   onConnection(peer, false);
 }
 
@@ -143,11 +142,11 @@ void EngineCore::checkWay(const PeerLink& peer) {
   });
   if (!news || control_->hostSilence(peer.id) < kHostSilence) return;
   tellGroups(
-      peer, fault::Reason::unreachable,
+      peer, Reason::unreachable,
       "its host has acknowledged nothing for " + std::to_string(kHostSilence.count()) + " s");
 }
 
-void EngineCore::tellGroups(const PeerLink& peer, fault::Reason reason, const std::string& detail) {
+void EngineCore::tellGroups(const PeerLink& peer, Reason reason, const std::string& detail) {
   for (std::size_t i = 0; i < peer.groups.size(); ++i) {
     const auto [group, rank] = peer.groups[i];
     if (groups_.at(group->config().id).leaving) continue;  // it waits for that one no longer
@@ -171,7 +170,7 @@ void EngineCore::onLaneBroke(PeerId id, const std::string& why) {
     if (peer.state != PeerLink::State::up) return;
     if (peer.said_goodbye) return endInGoodOrder(id);
     if (control_->endUnheard(id)) return onLaneBroke(id, why);
-    onLost(peer, fault::Reason::unreachable, "its data lane broke: " + why);
+    onLost(peer, Reason::unreachable, "its data lane broke: " + why);
   });
 }
 
@@ -195,8 +194,7 @@ void EngineCore::takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way
   count("rejected.control");
   if (taken == FrameOrder::Taken::malformed) return;
   after(Duration::zero(), [this, id = peer.id] {
-    onLost(peers_[id.value], fault::Reason::unreachable,
-           "control messages that it counts have not come");
+    onLost(peers_[id.value], Reason::unreachable, "control messages that it counts have not come");
   });
 }
 
@@ -214,10 +212,11 @@ void EngineCore::controlMessage(PeerLink& peer, std::span<const std::byte> bytes
   if (const auto* leave = std::get_if<msg::Leave>(&message->body)) {
     return onLeave(peer, message->group, *leave);
   }
-  if (std::holds_alternative<msg::Release>(message->body)) return onReleased(message->group, from);
   GroupRuntime* found = group(message->group);
   const auto rank = found != nullptr ? found->rankOf(from) : std::nullopt;
-  if (rank) found->onControl(*rank, message->body);
+  if (!rank) return;
+  if (fault::releases(message->body, found->config().rank)) return onReleased(message->group, from);
+  found->onControl(*rank, message->body);
 }
 
 // The peer may be about to call this rank late, while its data lies in a connection that stands

@@ -70,7 +70,8 @@ void EngineCore::hurryLeaving(GroupId id) {
 }
 
 void EngineCore::sayLeave(PeerLink& peer, GroupId id, bool for_next_view) {
-  sendControl(peer.id, ControlMessage{id, msg::Leave{for_next_view, peer.lane.given()}});
+  const Rank me = group(id)->config().rank;
+  sendControl(peer.id, ControlMessage{id, msg::Leave{me, for_next_view, peer.lane.given()}});
 }
 
 void EngineCore::sayLeave(GroupId id) {
@@ -101,7 +102,7 @@ void EngineCore::hearLeaves(PeerLink& peer) {
 // What ends the group there, the end of a job or a failed collective, may be about to do so here:
 // then it is no news that somebody has left.
 void EngineCore::hearLeave(PeerLink& peer, GroupId id, const msg::Leave& leave) {
-  sendControl(peer.id, ControlMessage{id, msg::Release{}});
+  sendControl(peer.id, ControlMessage{id, fault::answerTo(leave)});
   if (!groups_.contains(id)) return onLeftEarly(peer, id, leave);
   after(kLinger, [this, id, from = peer.id, leave] {
     const auto it = groups_.find(id);
@@ -139,7 +140,7 @@ void EngineCore::endInGoodOrder(PeerId id) {
   PeerLink& peer = peers_[id.value];
   if (peer.state == PeerLink::State::down) return;
   transport_->disconnect(id, false);
-  onLost(peer, fault::Reason::left, "it shut down in good order");
+  onLost(peer, Reason::left, "it shut down in good order");
 }
 
 }  // namespace papilio::engine

@@ -170,7 +170,7 @@ void GroupHandle::want(const Joiner& joiner) {
 
 void GroupHandle::giveUpOn(const ContributorSet& ranks, const std::string& why) {
   ask<bool>([=](EngineCore&, GroupRuntime& group) {
-    ranks.forEach([&](Rank rank) { group.onGone(rank, fault::Reason::unreachable, why); });
+    ranks.forEach([&](Rank rank) { group.onGone(rank, Reason::unreachable, why); });
     return true;
   });
 }

@@ -47,7 +47,7 @@ struct PeerLink {
   bool lane_open = false;
   bool dirty = false;    // a group may have something to send
   bool starved = false;  // waits for staging memory
-  fault::Reason down_reason = fault::Reason::none;
+  Reason down_reason = Reason::none;
   std::string down_detail;
   PeerHello hello;
   RoundTrip rtt;

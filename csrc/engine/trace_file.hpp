@@ -1,5 +1,5 @@
 // The file behind PAPILIO_TRACE: everything that the protocol machines of this process were told
-// (fault/trace.hpp), for tests/replay. Belongs to who drives the engine.
+// (trace/trace.hpp), for tests/replay. Belongs to who drives the engine.
 //
 // Records are written in blocks, and whenever the engine has nothing to do. So a process that is
 // killed leaves a file that can be read, and loses at most what it did since it last waited, or
@@ -12,7 +12,7 @@
 
 #include "core/ids.hpp"
 #include "engine/engine.hpp"
-#include "fault/trace.hpp"
+#include "trace/trace.hpp"
 
 namespace papilio::engine {
 

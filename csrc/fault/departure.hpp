@@ -1,6 +1,6 @@
 // Leaving a group in good order. What a rank sent last is still on its way when its control
 // messages are there already, and ends with its process. So LEAVE says how many data messages went
-// before it; it counts when these have come, and is answered by RELEASE. The leaver stays for that.
+// before it; it counts when these have come, and is answered by OUT. The leaver stays for that.
 #pragma once
 
 #include <cstddef>
@@ -15,6 +15,12 @@
 #include "core/time.hpp"
 
 namespace papilio::fault {
+
+inline msg::Out answerTo(const msg::Leave& leave) { return {only(leave.rank), Reason::left}; }
+inline bool releases(const ControlBody& body, Rank leaver) {
+  const auto* out = std::get_if<msg::Out>(&body);
+  return out != nullptr && out->why == Reason::left && out->ranks.contains(leaver);
+}
 
 // The leaver's side. Pure: ask look() about everybody again and again until over().
 class Departure {

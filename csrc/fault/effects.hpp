@@ -80,6 +80,11 @@ struct RunPhase {
   std::uint16_t phase = 0;
   ContributorSet members;
 };
+// Who is on it now; and whether a member is missing that has not said goodbye.
+struct RosterChanged {
+  ContributorSet in;
+  bool misses = false;
+};
 struct Notify {
   Event event;
 };
@@ -93,7 +98,7 @@ struct Warn {
 using Effect = std::variant<effect::SendContribution, effect::SendResult, effect::Reduce,
                             effect::ApplyOwn, effect::FillLocal, effect::SendControl,
                             effect::Finish, effect::DropResult, effect::Forget, effect::SendBlocks,
-                            effect::RunPhase, effect::Notify, effect::Warn>;
+                            effect::RunPhase, effect::Notify, effect::Warn, effect::RosterChanged>;
 using Effects = std::vector<Effect>;
 
 }  // namespace papilio::fault

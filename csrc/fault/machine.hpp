@@ -15,12 +15,15 @@
 #include <vector>
 
 #include "core/control_message.hpp"
+#include "core/recycler.hpp"
 #include "core/wire.hpp"
 #include "fault/effects.hpp"
 #include "fault/host_share.hpp"
 #include "fault/members.hpp"
 #include "fault/options.hpp"
+#include "fault/roster/machine.hpp"
 #include "fault/strict_round.hpp"
+#include "fault/witness.hpp"
 
 namespace papilio::fault {
 
@@ -65,65 +68,154 @@ struct MachineCounters {
 
 class Machine {
  public:
-  virtual ~Machine() = default;
+  explicit Machine(const MachineConfig& config);
+  Machine(const Machine&) = delete;  // its parts refer to each other
 
   // Before all else. `places`: who shares a host, by rank, equal numbers; empty: unknown.
-  virtual void begin(Time now, const std::vector<std::uint32_t>& places) = 0;
+  void begin(Time now, const std::vector<std::uint32_t>& places);
   // Who is left behind can take the state of another rank, at the end of a step.
-  virtual void onAttached() = 0;
+  void onAttached();
 
   // The local rank.
   // `host`: what the tensor is made of, if the ranks of this host have combined theirs.
-  virtual void enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout,
-                              HostShare host) = 0;
-  virtual void enterStrict(Time now, Seq seq, StrictSpec spec, Duration timeout) = 0;
+  void enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout, HostShare host);
+  void enterStrict(Time now, Seq seq, StrictSpec spec, Duration timeout);
   // Ends a round of this rank early; unknown or ended rounds are left alone.
-  virtual void cancel(Time now, Seq seq, ErrorKind kind, const std::string& text) = 0;
-  virtual void cancelAll(Time now, ErrorKind kind, const std::string& text) = 0;
-  virtual void ban(Time now, Rank rank, std::optional<Duration> term, const std::string& why) = 0;
-  virtual void unban(Time now, Rank rank) = 0;
+  void cancel(Time now, Seq seq, ErrorKind kind, const std::string& text);
+  void cancelAll(Time now, ErrorKind kind, const std::string& text);
+  void ban(Time now, Rank rank, std::optional<Duration> term, const std::string& why);
+  void unban(Time now, Rank rank);
 
   // Data lane.
-  virtual Admission judge(Time now, Rank from, const DataHeader& header) = 0;
-  virtual void onAccepted(Time now, Rank from, const DataHeader& header, bool intact) = 0;
+  Admission judge(Time now, Rank from, const DataHeader& header);
+  void onAccepted(Time now, Rank from, const DataHeader& header, bool intact);
   // Reports of the engine about effects it performed.
-  virtual void onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-                         const ContributorSet& actual) = 0;
+  void onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                 const ContributorSet& actual);
   // Data of these, accepted as intact, proved to be damaged when it was to be reduced.
-  virtual void onDamaged(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
-                         const ContributorSet& from) = 0;
-  virtual void onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) = 0;
+  void onDamaged(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
+                 const ContributorSet& from);
+  void onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase);
 
   // Control lane and process liveness.
-  virtual void control(Time now, Rank from, const ControlBody& body) = 0;
-  virtual void onPeerUp(Time now, Rank rank, Incarnation incarnation) = 0;
-  virtual void onPeerGone(Time now, Rank rank, Reason reason, const std::string& evidence) = 0;
+  void control(Time now, Rank from, const ControlBody& body);
+  void onPeerUp(Time now, Rank rank, Incarnation incarnation);
+  void onPeerGone(Time now, Rank rank, Reason reason, const std::string& evidence);
   // This process did not run for `gap`: whatever looks late now may be this rank's own doing.
-  virtual void onPaused(Time now, Duration gap) = 0;
+  void onPaused(Time now, Duration gap);
   // A member's progress thread answered a ping.
-  virtual void onHeard(Time now, Rank from) = 0;
+  void onHeard(Time now, Rank from) { core_.onAnswered(now, from); }
+  // Whether this rank waits for others to agree on the next view (ballot.hpp).
+  void onBallot(Time now, bool waits) { core_.onBallot(now, waits); }
 
-  virtual void tick(Time now) = 0;
-  virtual Time nextDeadline() const = 0;
-  virtual Effects takeEffects() = 0;
+  void tick(Time now);
+  Time nextDeadline() const;
+  Effects takeEffects();
   // Effects that were performed: their memory serves the next ones.
-  virtual void reuse(Effects&& performed) = 0;
+  void reuse(Effects&& performed);
 
-  virtual const Members& members() const = 0;
-  virtual const MachineCounters& counters() const = 0;
-  virtual ViewNumber view() const = 0;
+  const Members& members() const { return members_; }
+  const MachineCounters& counters() const { return counters_; }
+  ViewNumber view() const { return config_.view; }
   // Contributors, weight and maker, for the header of an outgoing RESULT.
-  virtual DataHeader resultHeader(Seq seq, SchemaHash schema, ChunkIndex chunk) const = 0;
+  DataHeader resultHeader(Seq seq, SchemaHash schema, ChunkIndex chunk) const;
   // Shape, weight and whose data it is, for the header of an outgoing CONTRIB. With kListens it has
   // no payload.
-  virtual DataHeader contributionHeader(Seq seq, ChunkIndex chunk) const = 0;
+  DataHeader contributionHeader(Seq seq, ChunkIndex chunk) const;
   // Is the local contribution to this chunk still wanted by `to`?
-  virtual bool wantsSend(Rank to, Seq seq, ChunkIndex chunk) const = 0;
+  bool wantsSend(Rank to, Seq seq, ChunkIndex chunk) const;
   // Does the local tensor still hold this rank's input of the chunk? (Nothing was written to it.)
-  virtual bool holdsInput(Seq seq, ChunkIndex chunk) const = 0;
-  virtual const RoundShape* shapeOf(Seq seq, SchemaHash schema) const = 0;
-  virtual std::uint64_t keptBytes() const = 0;
-  virtual std::size_t roundsKept() const = 0;
+  bool holdsInput(Seq seq, ChunkIndex chunk) const;
+  const RoundShape* shapeOf(Seq seq, SchemaHash schema) const;
+  std::uint64_t keptBytes() const { return core_.keptBytes(); }
+  std::size_t roundsKept() const { return core_.rounds() + strict_.size(); }
+
+ private:
+  struct Local {
+    RoundShape shape;
+    Layout layout;
+    HostShare host;
+    Time entered{};
+    bool compared = false;     // who came how late
+    std::uint64_t digest = 0;  // of what came from the reducer that is watched (fault/witness.hpp)
+    std::uint32_t watched = 0;
+  };
+  struct Given {
+    ContributorSet share;
+    float weight = 1;
+    Time came{};
+    ContributorSet nonfinite{};  // left out of the sum of its host
+  };
+  using Place = std::tuple<Seq, SchemaHash, ChunkIndex>;
+
+  bool wellFormed(const DataHeader& header) const;
+  static roster::Word wordOf(Rank from, const DataHeader& header);
+  static roster::Answer answerOf(const DataHeader& header);
+  const ReportChunk* rangeOf(const Local& local, ChunkIndex chunk) const;
+  SchemaHash schemaOf(Seq seq) const;
+  void countStrangers(Rank from);
+  void hearWitness(Rank from, const DataHeader& header);
+  void compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& given);
+
+  void onCall(Time now, Seq seq, Duration timeout);
+  void fail(Seq seq, const RoundError& error);
+  RoundError quorumError() const;  // none while there are enough
+  void goOnWithout(Rank rank, Reason reason, const std::string& why);
+  void expireBans(Time now);
+  void syncMutes();
+
+  // machine_strict.cpp
+  StrictRound* runningStrict(Seq seq);
+  StrictRound* openStrict(Seq seq);
+  void hear(Rank from, const msg::Enter& enter);
+  Admission judgeBlock(Rank from, const DataHeader& header);
+  void onBlock(Rank from, const DataHeader& header, bool intact);
+  void sweepStrict();
+
+  // machine_effects.cpp
+  void finish(effect::Finish end);
+  void sayRoster();
+  void notify(EventKind kind, Rank rank, Reason reason, Seq seq, std::string detail);
+  void translate(const roster::effect::SendWord& e);
+  void translate(const roster::effect::SendAnswer& e);
+  void translate(const roster::effect::Reduce& e);
+  void translate(const roster::effect::Apply& e);
+  void translate(const roster::effect::Release& e);
+  void translate(const roster::effect::Forget& e);
+  void translate(const roster::effect::SendControl& e);
+  void translate(const roster::effect::Finish& e);
+  void translate(const roster::effect::Waits& e);
+  void translate(const roster::effect::Lost& e);
+  void onLeftBehind(Reason reason);
+  void remember(Seq seq, const Local& local);
+
+  // machine_report.cpp
+  std::vector<ReportChunk> localOf(const Local& local, ChunkIndex chunk) const;
+  Report reportOf(Seq seq, const Local& local, bool failed);
+  void blame(Report& report, const ContributorSet& missing, const ContributorSet& dropped) const;
+  void sayWhoStandsIn(const Report& report);
+
+  Recycler memory_;  // of rounds
+  MachineConfig config_;
+  Members members_;
+  MachineCounters counters_;
+  Effects effects_;
+  Effects spare_effects_;                  // empty, with room
+  std::vector<ReportChunk> spare_chunks_;  // the same, for a report
+  std::pmr::map<Seq, StrictRound> strict_{&memory_};
+  std::pmr::map<Seq, Time> ceilings_{&memory_};  // of all calls that this rank is in
+  roster::Machine core_;
+  bool attached_ = false;
+  std::pmr::map<Seq, Local> locals_{&memory_};
+  std::pmr::map<Place, std::pmr::map<Rank, Given>> given_{&memory_};
+  std::map<Rank, std::string> evidence_;
+  ContributorSet stood_in_for_;  // of whom that was said
+  std::uint32_t lag_samples_ = 0;
+  Witness witness_;
+  ContributorSet equivocated_;  // reducers of whom that was said
+  Seq newest_;                  // that the local rank has entered
+  Time now_{};
+  Time paused_at_{};
 };
 
 }  // namespace papilio::fault

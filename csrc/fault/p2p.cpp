@@ -68,8 +68,7 @@ void P2p::begin(Receive& receive, Rank from, const msg::Offer& offer) {
   const auto& wanted = receive.operation;
   const bool fits = wanted.exact ? offer.bytes == wanted.bytes : offer.bytes <= wanted.bytes;
   if (!fits || offer.blocks != blocksOf(offer.bytes)) {
-    effects_.push_back(p2p::SendControl{
-        from, msg::Withdraw{offer.id, true, static_cast<std::uint8_t>(Reason::schema)}});
+    effects_.push_back(p2p::SendControl{from, msg::Quit{offer.id, Reason::schema, {}, true}});
     return fail(wanted.id, ErrorKind::schema_mismatch, Reason::schema, from,
                 rankText(from) + " sends " + bytesText(offer.bytes) +
                     ", this receive has room for " + (wanted.exact ? "exactly " : "") +
@@ -80,7 +79,7 @@ void P2p::begin(Receive& receive, Rank from, const msg::Offer& offer) {
   receive.bytes = offer.bytes;
   receive.got.assign(offer.blocks, false);
   receive.left = offer.blocks;
-  effects_.push_back(p2p::SendControl{from, msg::Accept{offer.id}});
+  effects_.push_back(p2p::SendControl{from, msg::Want{offer.id}});
   if (receive.left == 0) finish(wanted.id, from, {});
 }
 
@@ -98,29 +97,29 @@ void P2p::control(Rank from, const msg::Offer& offer) {
   if (static_cast<std::size_t>(same) < kMostUnmatched) offers_.emplace_back(from, offer);
 }
 
-void P2p::control(Rank from, const msg::Accept& accept) {
-  const auto it = sends_.find(accept.id);
+void P2p::control(Rank from, const msg::Want& want) {
+  const auto it = sends_.find(want.seq);
   if (it == sends_.end() || it->second.accepted || *it->second.operation.peer != from) return;
   it->second.accepted = true;
-  if (it->second.operation.bytes == 0) return finish(accept.id, from, {});
-  effects_.push_back(p2p::SendBlocks{from, accept.id});
+  if (it->second.operation.bytes == 0) return finish(want.seq, from, {});
+  effects_.push_back(p2p::SendBlocks{from, want.seq});
 }
 
-void P2p::control(Rank from, const msg::Withdraw& withdraw) {
-  if (withdraw.by_receiver) {
-    const auto it = sends_.find(withdraw.id);
+void P2p::control(Rank from, const msg::Quit& quit) {
+  if (quit.by_receiver) {
+    const auto it = sends_.find(quit.seq);
     if (it == sends_.end() || *it->second.operation.peer != from) return;
-    const bool shape = withdraw.reason == static_cast<std::uint8_t>(Reason::schema);
-    return fail(withdraw.id, shape ? ErrorKind::schema_mismatch : ErrorKind::peer_failed,
-                static_cast<Reason>(std::min(withdraw.reason, kReasonLast)), from,
+    const bool shape = quit.why == Reason::schema;
+    return fail(quit.seq, shape ? ErrorKind::schema_mismatch : ErrorKind::peer_failed, quit.why,
+                from,
                 rankText(from) + (shape ? " has no tensor of the right size for the " +
                                               bytesText(it->second.operation.bytes) + " sent"
                                         : " gave its receive up"));
   }
   std::erase_if(offers_, [&](const auto& entry) {
-    return entry.first == from && entry.second.id == withdraw.id;
+    return entry.first == from && entry.second.id == quit.seq;
   });
-  if (const Receive* receive = receiveOf(from, withdraw.id)) {
+  if (const Receive* receive = receiveOf(from, quit.seq)) {
     fail(receive->operation.id, ErrorKind::peer_failed, Reason::none, from,
          rankText(from) + " gave up sending this message");
   }
@@ -204,11 +203,11 @@ void P2p::fail(Seq id, ErrorKind kind, Reason reason, std::optional<Rank> peer, 
   if (const auto it = sends_.find(id); it != sends_.end()) {
     const Rank to = *it->second.operation.peer;
     if (kind != ErrorKind::schema_mismatch && kind != ErrorKind::invalid) {
-      effects_.push_back(p2p::SendControl{to, msg::Withdraw{id, false, 0}});
+      effects_.push_back(p2p::SendControl{to, msg::Quit{id}});
     }
   } else if (const auto in = receives_.find(id); in != receives_.end() && in->second.from) {
     effects_.push_back(
-        p2p::SendControl{*in->second.from, msg::Withdraw{in->second.message, true, 0}});
+        p2p::SendControl{*in->second.from, msg::Quit{in->second.message, Reason::none, {}, true}});
   }
   RoundError error;
   error.kind = kind;

@@ -1,5 +1,5 @@
 // Point-to-point messages of one group: pure, like Machine. A send is announced (OFFER) and moves
-// only when the other side has a receive for it (ACCEPT), so an unmatched send costs no memory.
+// only when the other side has a receive for it (WANT), so an unmatched send costs no memory.
 // Messages between two ranks with one tag match receives in the order in which both were issued. A
 // shorter message fills the front of what a receive has room for.
 //
@@ -76,8 +76,8 @@ class P2p {
 
   // Peers.
   void control(Rank from, const msg::Offer& offer);
-  void control(Rank from, const msg::Accept& accept);
-  void control(Rank from, const msg::Withdraw& withdraw);
+  void control(Rank from, const msg::Want& want);
+  void control(Rank from, const msg::Quit& quit);
   void onPeerGone(Rank rank, Reason reason);
   // The local receive that this block belongs to, if it is wanted. Then place it; onPlaced() once
   // it is verified and copied.

@@ -8,26 +8,14 @@
 
 #include "core/contributor_set.hpp"
 #include "core/ids.hpp"
+#include "core/reason.hpp"
 #include "core/round_shape.hpp"
 #include "core/time.hpp"
 
 namespace papilio::fault {
 
-// Why a rank is missing. Users see the names in `Report.blamed`.
-enum class Reason : std::uint8_t {
-  none,
-  dead,
-  slow,
-  schema,
-  blacklisted,
-  corrupt,
-  nonfinite,
-  unreachable,
-  left,
-  manual,
-};
-inline constexpr std::uint8_t kReasonLast = 9;
-const char* name(Reason reason);
+// "3, 5", for texts.
+std::string listed(const ContributorSet& ranks);
 
 enum class Outcome : std::uint8_t { complete, degraded, local };
 const char* name(Outcome outcome);
@@ -75,9 +63,9 @@ struct RoundError {
   ErrorKind kind = ErrorKind::none;
   ContributorSet ranks;  // whom it names
   Reason reason = Reason::none;
-  std::string text;  // evidence and what happens next, one sentence each
-  std::string mine;  // schema_mismatch: what this rank has, and what the others have
-  std::string theirs;
+  std::string text{};  // evidence and what happens next, one sentence each
+  std::string mine{};  // schema_mismatch: what this rank has, and what the others have
+  std::string theirs{};
   explicit operator bool() const { return kind != ErrorKind::none; }
 };
 

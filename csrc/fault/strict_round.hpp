@@ -1,15 +1,10 @@
 // One strict collective: all members enter with the same shape, then exchange blocks in phases. It
-// ends in the result, or in an error that names the culprit; never in a partial value.
+// ends in the result, or in an error that names the culprit. Who fails it tells all.
 #pragma once
 
-#include <cstdint>
 #include <map>
-#include <optional>
-#include <string>
 #include <vector>
 
-#include "core/contributor_set.hpp"
-#include "core/round_shape.hpp"
 #include "fault/effects.hpp"
 #include "fault/members.hpp"
 
@@ -31,63 +26,58 @@ struct StrictSpec {
 
 class StrictRound {
  public:
-  StrictRound(const Members& members, Seq seq, SchemaHash schema, StrictSpec spec, Time deadline);
+  // It begins with the first that comes, this rank or another.
+  StrictRound(const Members& members, Seq seq, Effects& out)
+      : members_(members), seq_(seq), out_(out) {}
 
-  const StrictSpec& spec() const { return spec_; }
-  SchemaHash schema() const { return schema_; }
-  Time deadline() const { return deadline_; }
-  bool ended() const { return ended_; }
-  // How it failed here, if it did: the answer to a member that enters after that.
-  const std::optional<msg::StrictFailed>& failure() const { return failure_; }
+  // The local rank. With an `error` it is over at once.
+  void enter(StrictSpec spec, SchemaHash schema, RoundError error = {});
+  void fail(RoundError error);  // because of the ranks that it names, else of this one
 
-  // Announces the entry to every member; fails at once if somebody needed is gone.
-  void start(Effects& out);
-  // `from` entered with the same shape, counting on `members`.
-  void onPeerEntered(Rank from, const ContributorSet& members, Effects& out);
-  // Is this block expected? Then place it; onBlockPlaced() once it is verified and copied.
-  bool wantsBlock(Rank from, std::uint16_t phase, std::uint32_t index) const;
-  void onBlockPlaced(Rank from, std::uint16_t phase, std::uint32_t index, Effects& out);
+  void hear(Rank from, const msg::Enter& enter);
+  void hear(Rank from, const msg::Quit& quit);
+  void onGone(Rank rank);
+  // Is this block expected? Then place it; onPlaced() once it is verified and copied.
+  bool wants(Rank from, std::uint16_t phase, std::uint32_t index) const;
+  void onPlaced(Rank from, std::uint16_t phase, std::uint32_t index);
   // All blocks of a SendBlocks effect were staged: the user's memory is not needed for it any more.
-  void onBlocksPosted(Rank to, std::uint16_t phase, Effects& out);
-  // The rank is gone for good.
-  void onPeerGone(Rank rank, Reason reason, Effects& out);
-  // Somebody else failed this collective and says because of whom.
-  void peerFailedIt(Rank from, const msg::StrictFailed& failure, Effects& out);
-  void fail(RoundError error, Effects& out);
-  // The others are told that it is because of this rank.
-  void failByItself(RoundError error, Effects& out);
-  // Members that have not entered, or owe data: whom a deadline blames.
-  ContributorSet owing() const;
+  void onPosted(Rank to, std::uint16_t phase);
+
+  bool entered() const { return !counted_on_.empty(); }
+  bool runs() const { return entered() && !end_; }
+  const std::optional<effect::Finish>& end() const { return end_; }
+  const RoundShape& shape() const { return spec_.shape; }
+  SchemaHash schema() const { return schema_; }
+  ContributorSet owing() const;  // they have not entered, or not given or taken their data
 
  private:
-  void announceEntry(Effects& out);
-  void finish(RoundError error, Effects& out);
-  void advance(Effects& out);
-  void launchPhase(Effects& out);
-  bool checkMembers(const ContributorSet& members, Effects& out);
-  void failBecauseOf(Rank rank, Reason reason, Effects& out);
-  msg::StrictFailed failureOf(const RoundError& error) const;
+  struct Phase {
+    std::vector<std::vector<bool>> got;  // by rank and block
+    ContributorSet lacks;                // not all blocks of these
+    ContributorSet offered;              // what there is for these was given to the engine, …
+    ContributorSet unsent;               // … which has yet to post it
+  };
+  void look();
+  void admit(Rank from, const msg::Enter& enter);
+  void advance();
+  void failWithout(const ContributorSet& gone, const char* what);
+  bool failAsOutvoted(const ContributorSet& wrong);
+  void failWith(Rank from, const msg::Quit& quit);
+  void finish(RoundError error, const ContributorSet& culprits);
 
   const Members& members_;
   Seq seq_;
-  SchemaHash schema_;
+  Effects& out_;
   StrictSpec spec_;
-  Time deadline_;
-  ContributorSet taking_part_;  // members of this collective, self included
-  ContributorSet counted_on_;   // the same at entry
-  ContributorSet entered_;
-  std::vector<ContributorSet> unsent_;  // per phase: SendBlocks not yet posted
-  ContributorSet gave_;                 // gone since, but all its data is here and counts
-  bool ended_ = false;
-  std::optional<msg::StrictFailed> failure_;
-  bool self_suspect_ = false;                        // others gave it up because of this rank
-  std::uint16_t phase_ = 0;                          // the one whose data is being collected
-  std::uint16_t launched_ = 0;                       // phases whose sends were asked for
-  std::vector<std::vector<std::vector<bool>>> got_;  // [phase][rank][block]
-  std::vector<std::vector<std::uint32_t>> left_;     // blocks still to come, [phase][rank]
+  SchemaHash schema_;
+  std::map<Rank, msg::Enter> enters_;
+  std::map<Rank, msg::Quit> quits_;
+  ContributorSet counted_on_;  // at the entry, this rank too
+  ContributorSet awaited_;     // of those
+  ContributorSet there_;       // they have entered with the same; some may be gone since
+  std::vector<Phase> phases_;
+  std::uint16_t phase_ = 0;  // the one whose data is being collected
+  std::optional<effect::Finish> end_;
 };
-
-// "3, 5", for texts.
-std::string listed(const ContributorSet& ranks);
 
 }  // namespace papilio::fault

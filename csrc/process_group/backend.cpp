@@ -321,7 +321,7 @@ engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
   return [done = std::move(done), request, behind](engine::Completion completion) {
     const auto& error = completion.error;
     const bool evicted = error.kind == fault::ErrorKind::evicted;
-    if (evicted && error.reason != fault::Reason::schema) *behind = true;
+    if (evicted && error.reason != Reason::schema) *behind = true;
     if (*behind && error) {
       if constexpr (std::is_same_v<Request, engine::AllreduceRequest>) answerAlone(request);
       completion.error = {};

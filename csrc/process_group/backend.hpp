@@ -194,7 +194,7 @@ class BackendPapilio final : public c10d::Backend {
   // Connects to processes; see engine::Engine::reachable().
   std::pair<std::size_t, std::size_t> meetMembers(const std::vector<std::string>& records);
   // Blocks while a change is being decided; see engine::Group::boundary().
-  engine::Boundary boundary();
+  Boundary boundary();
   // The membership that a decision leads to; the same on all members.
   Meeting following(const NextView& next) const;
   // Leaves the present view for that one. Waits up to patience for its members and goes on without

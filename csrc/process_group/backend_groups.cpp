@@ -62,7 +62,7 @@ std::shared_ptr<engine::Group> BackendPapilio::open(const Meeting& met, int rank
   config.absent = met.absent;
   config.fresh = met.fresh;
   if (met.view == ViewNumber{0}) {  // nobody is known yet
-    config.absent_because = fault::Reason::left;
+    config.absent_because = Reason::left;
     config.options.min_peers = 1;
   } else {
     config.options.near = onOneHost(met);

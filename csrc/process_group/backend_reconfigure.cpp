@@ -65,7 +65,7 @@ fault::RoundError lostMembers(engine::Group& group) {
     if (peer.state != fault::PeerState::dead && peer.state != fault::PeerState::left) continue;
     error.kind = fault::ErrorKind::peer_failed;
     const bool left = peer.state == fault::PeerState::left;
-    error.reason = left ? fault::Reason::left : fault::Reason::dead;
+    error.reason = left ? Reason::left : Reason::dead;
     error.ranks.insert(peer.rank);
     error.text = "its process has ended or left; reconfigure again, with a new uuid and without it";
   }
@@ -80,7 +80,7 @@ std::map<Rank, std::string> awaitMembers(engine::Group& group, Clock::time_point
     auto missing = group.waitReady(std::max<Clock::duration>(slice - Clock::now(), kLeast));
     error = lostMembers(group);
     // Who leaves while others are missing has waited for them until its own end of time.
-    if (error.reason == fault::Reason::left && !missing.empty()) {
+    if (error.reason == Reason::left && !missing.empty()) {
       error.ranks.forEach([&](Rank rank) { missing.emplace(rank, "it has given up waiting"); });
       error = {};
       return missing;

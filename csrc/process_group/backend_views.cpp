@@ -74,7 +74,7 @@ std::pair<std::size_t, std::size_t> BackendPapilio::meetMembers(
   return process->engine().reachable(records);
 }
 
-engine::Boundary BackendPapilio::boundary() {
+Boundary BackendPapilio::boundary() {
   settleDevice();
   return group()->boundary();
 }

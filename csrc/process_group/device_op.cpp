@@ -100,8 +100,8 @@ bool DeviceOp::takeSum() {
   return true;
 }
 
-bool DeviceOp::ready() {
-  if (lane_) return lane_->ready();
+bool DeviceOp::pollReady() {
+  if (lane_) return lane_->pollReady();
   if (!in_host_ && !takeSum()) return false;
   if (!ready_.query()) return false;
   if (!sum_) return true;

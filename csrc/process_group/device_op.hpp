@@ -66,7 +66,7 @@ class DeviceOp {
   // Null: it goes through host memory.
   LaneOp* lane() const { return lane_.get(); }
   // The inputs are in host memory, or where others can read them. For one thread.
-  bool ready();
+  bool pollReady();
   // Then: whose data they are, if not the own ones. Nullopt: there was to be no sum.
   std::optional<fault::HostShare> share() const;
   // The outputs are in the memory of the device; nothing uses tensors or host memory any more.

@@ -93,7 +93,7 @@ bool DeviceQueue::submitReady(std::unique_lock<std::mutex>& lock) {
   if (waiting_.empty()) return false;
   auto& first = waiting_.front();  // a deque's elements stay where they are
   lock.unlock();
-  const bool ready = !first.op || first.op->ready();
+  const bool ready = !first.op || first.op->pollReady();
   lock.lock();
   if (!ready && !forced()) return false;
   lock.unlock();

@@ -26,7 +26,7 @@ fault::HostShare shareOf(const engine::Completion& done, const std::vector<Rank>
     out.ranges.push_back(chunk);
   }
   for (const auto& [rank, reason] : done.report.blamed) {
-    if (reason == fault::Reason::nonfinite) out.nonfinite.insert(members[rank.value]);
+    if (reason == Reason::nonfinite) out.nonfinite.insert(members[rank.value]);
   }
   return out;
 }

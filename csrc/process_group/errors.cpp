@@ -22,7 +22,7 @@ const char* className(fault::ErrorKind kind) {
 }
 
 const char* whatNext(const fault::RoundError& error) {
-  if (error.reason == fault::Reason::schema) return "mend that and start the rank again";
+  if (error.reason == Reason::schema) return "mend that and start the rank again";
   switch (error.kind) {
     case fault::ErrorKind::peer_failed:
       return "the group goes on without them where the collective allows it; look at their logs";
@@ -46,7 +46,7 @@ std::exception_ptr pythonException(const char* name, const std::string& text,
   py::object type = py::module_::import("papilio._errors").attr(name);
   py::object value = type(text);
   value.attr("ranks") = py::tuple(py::cast(ranks));
-  value.attr("reason") = fault::name(error.reason);
+  value.attr("reason") = papilio::name(error.reason);
   value.attr("mine") = error.mine;
   value.attr("theirs") = error.theirs;
   value.attr("op") = context.op;
@@ -69,8 +69,8 @@ std::string errorText(const ErrorContext& context, Seq seq, const fault::RoundEr
                     std::to_string(seq.value) + "] " + context.op + " failed";
   if (error.kind == fault::ErrorKind::deadline_exceeded) out += ": Timed out ";
   if (!ranks.empty()) out += " because of rank " + ranks;
-  if (error.reason != fault::Reason::none) {
-    out += std::string(" (") + fault::name(error.reason) + ")";
+  if (error.reason != Reason::none) {
+    out += std::string(" (") + name(error.reason) + ")";
   }
   if (!error.text.empty()) out += ": " + error.text;
   return out + "; next: " + whatNext(error);

@@ -38,7 +38,7 @@ class LaneOp {
   LaneOp(LaneIssue issue, c10::Stream stream);
 
   // For the thread that looks after the device; nothing waits.
-  bool ready() { return round_.staged(); }
+  bool pollReady() { return round_.staged(); }
   engine::AllreduceRequest request();
   // `done` of the submission: called when this is over. `wake`: it is worth a look at advance().
   engine::DoneFn completer(std::shared_ptr<engine::Group> group, engine::DoneFn done,

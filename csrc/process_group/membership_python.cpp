@@ -55,14 +55,14 @@ Meeting meetingOf(const py::dict& view, std::size_t size) {
 
 // (what, view or None, ranks that were not heard)
 py::tuple boundary(BackendPapilio& backend) {
-  engine::Boundary answer;
+  Boundary answer;
   Meeting next;
   {
     py::gil_scoped_release unlocked;
     answer = backend.boundary();
-    if (answer.kind == engine::Boundary::Kind::install) next = backend.following(answer.next);
+    if (answer.kind == Boundary::Kind::install) next = backend.following(answer.next);
   }
-  using Kind = engine::Boundary::Kind;
+  using Kind = Boundary::Kind;
   switch (answer.kind) {
     case Kind::pass: return py::make_tuple("pass", py::none(), py::list());
     case Kind::install: return py::make_tuple("install", meetingDict(next), py::list());

@@ -63,7 +63,7 @@ engine::DoneFn requiringAll(engine::DoneFn done) {
     fault::RoundError& error = failed.error;
     error.kind = fault::ErrorKind::peer_failed;
     error.ranks = report.late;
-    error.reason = report.blamed.empty() ? fault::Reason::slow : report.blamed.begin()->second;
+    error.reason = report.blamed.empty() ? Reason::slow : report.blamed.begin()->second;
     for (const auto& [rank, reason] : report.blamed) error.ranks.insert(rank);
     error.text =
         "each rank has a part of its own in this call (DTensor, tensor parallelism), and no other "

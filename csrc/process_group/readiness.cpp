@@ -56,7 +56,7 @@ Readiness::Troubles Readiness::meetAll() {
     std::erase_if(refused, [](const auto& entry) { return entry.second == engine::kNotMet; });
     if (!refused.empty()) return refused;
     if (Clock::now() >= until_ || group_->aborted()) return missing;
-    if (elsewhere()) return {};
+    if (pollElsewhere()) return {};
   }
 }
 
@@ -82,7 +82,7 @@ Readiness::Troubles Readiness::exchangeData() {
       for (const auto i : {2 * rank.value, 2 * rank.value + 1}) {
         const auto error = messages.wait(i, slice);
         if (error.kind == fault::ErrorKind::deadline_exceeded && Clock::now() < until_) return;
-        if (error && error.reason != fault::Reason::dead && error.reason != fault::Reason::left) {
+        if (error && error.reason != Reason::dead && error.reason != Reason::left) {
           const auto known = group_->waitReady(Millis(1));
           const auto why = known.find(rank);
           out[rank] = "it answers, but no data comes through: " +
@@ -91,7 +91,7 @@ Readiness::Troubles Readiness::exchangeData() {
       }
       open.erase(rank);
     });
-    if (!out.empty() || open.empty() || elsewhere()) return out;
+    if (!out.empty() || open.empty() || pollElsewhere()) return out;
     out = blocked(open, waiting);
     if (!out.empty()) return out;
   }
@@ -204,7 +204,7 @@ ContributorSet Readiness::gone() {
   return out;
 }
 
-bool Readiness::elsewhere() {
+bool Readiness::pollElsewhere() {
   elsewhere_ = elsewhere_ || has(met_.place + "/trouble");
   return elsewhere_;
 }

@@ -40,7 +40,7 @@ class Readiness {
   std::string hearAll(const std::string& mine);
   std::string readAll(const std::vector<std::string>& keys);
   ContributorSet gone();
-  bool elsewhere();  // another rank has said that something is wrong
+  bool pollElsewhere();  // another rank has said that something is wrong
   // Of the store. It may end with rank 0, as soon as that has heard all: then nobody else can say
   // anything, and this rank goes by what it knows itself.
   void put(const std::string& key, const std::string& value);

@@ -45,7 +45,7 @@ class TieredGroup final : public engine::Group {
   void leave() override;
   void retire() override;
   bool aborted() const override { return whole_->aborted(); }
-  engine::Boundary boundary() override { return whole_->boundary(); }
+  Boundary boundary() override { return whole_->boundary(); }
   void want(const Joiner& joiner) override { whole_->want(joiner); }
   void giveUpOn(const ContributorSet& ranks, const std::string& why) override {
     whole_->giveUpOn(ranks, why);

@@ -50,12 +50,11 @@ py::dict toDict(const Settings& settings) {
 py::dict toDict(const fault::Report& report, fault::Mode mode) {
   py::list chunks;
   for (const auto& chunk : report.chunks) {
-    chunks.append(py::make_tuple(chunk.start, chunk.stop, fault::name(chunk.source),
+    chunks.append(py::make_tuple(chunk.start, chunk.stop, name(chunk.source),
                                  tupleOf(chunk.contributors), chunk.weight));
   }
   py::dict blamed;
-  for (const auto& [rank, reason] : report.blamed)
-    blamed[py::int_(rank.value)] = fault::name(reason);
+  for (const auto& [rank, reason] : report.blamed) blamed[py::int_(rank.value)] = name(reason);
   py::dict out;
   out["op"] = std::string(name(report.shape.kind));
   out["reduce_op"] = std::string(name(report.shape.op));
@@ -63,7 +62,7 @@ py::dict toDict(const fault::Report& report, fault::Mode mode) {
   out["view"] = report.view.value;
   const bool asked_for = mode == fault::Mode::strict;  // papilio.tolerant()
   out["mode"] = report.shape.strict ? "strict" : nameOf(asked_for ? fault::Mode::bounded : mode);
-  out["outcome"] = fault::name(report.outcome);
+  out["outcome"] = name(report.outcome);
   out["numel"] = report.shape.numel;
   out["nbytes"] = report.nbytes;
   out["elapsed"] = toSeconds(report.elapsed);
@@ -77,7 +76,7 @@ py::dict toDict(const fault::Report& report, fault::Mode mode) {
 py::dict toDict(const engine::PeerInfo& peer) {
   py::dict out;
   out["rank"] = peer.rank.value;
-  out["state"] = fault::name(peer.state);
+  out["state"] = name(peer.state);
   out["incarnation"] = peer.incarnation.value;
   out["lane"] = peer.lane;
   out["address"] = peer.address;
@@ -93,7 +92,7 @@ py::dict toDict(const engine::BlacklistInfo& info) {
   py::dict out;
   out["rank"] = info.entry.rank.value;
   out["incarnation"] = info.entry.incarnation.value;
-  out["reason"] = fault::name(info.entry.reason);
+  out["reason"] = name(info.entry.reason);
   out["strikes"] = info.entry.strikes;
   out["since_ago"] = info.since_seconds_ago;
   out["expires_in"] = info.expires_in_seconds;
@@ -102,10 +101,10 @@ py::dict toDict(const engine::BlacklistInfo& info) {
 
 py::dict toDict(const std::string& group, const fault::Event& event) {
   py::dict out;
-  out["kind"] = fault::name(event.kind);
+  out["kind"] = name(event.kind);
   out["group"] = group;
   out["rank"] = event.rank.value;
-  out["reason"] = fault::name(event.reason);
+  out["reason"] = name(event.reason);
   out["seq"] = event.seq.value;
   out["detail"] = event.detail;
   return out;

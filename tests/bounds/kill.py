@@ -8,6 +8,7 @@ from figures import Figure
 
 TIMES = 50
 MEDIAN, LONGEST = 100, 500  # ms
+COST = 20  # ms
 NEXT = 1.05  # of a round of three
 WARM, AFTER = 8, 3  # rounds
 # What a survivor may know when it returns: a reducer that heard of the death before it did says who
@@ -22,7 +23,9 @@ def run(arguments):
     of = f"{len(runs)} kills; the kernel had ended the process after {ended:.0f} ms (median)"
     other = sum(not set(one["reasons"]) <= {"dead", ""} for one in runs)  # "": nothing was missing
     said = f"in {other} of the rounds somebody did not call it dead" if other else ""
+    cost = statistics.median(one["hit"] - one["normal"] for one in runs) * 1e3
     return [
+        Figure("kill", "hit round less a normal round, median", cost, COST, "ms", ""),
         Figure("kill", "kill to return of the others, median", statistics.median(back), MEDIAN,
                "ms", of),
         Figure("kill", "kill to return of the others, longest", max(back), LONGEST, "ms", said),

@@ -25,15 +25,17 @@ std::vector<ControlBody> samples() {
   some.insert(Rank{1});
   some.insert(Rank{200});
   return {msg::Join{Rank{1}, 4},
-          msg::Leave{true, 1ULL << 33},
+          msg::Leave{Rank{3}, true, 1ULL << 33},
           msg::Enter{Seq{5}, shape, ContributorSet::firstN(3)},
-          msg::StrictFailed{Seq{6}, some, 1},
           msg::Offer{Seq{15}, -3, 1ULL << 40, 7},
-          msg::Accept{Seq{16}},
-          msg::Withdraw{Seq{17}, true, 2},
-          msg::Ballot{BallotStage::propose, 65537, 0, 0, largestView()},
-          msg::Release{},
-          msg::OfRoster{{std::byte{1}, std::byte{2}}}};
+          msg::Want{Seq{16}, ChunkIndex{4}, shape},
+          msg::Quit{Seq{17}, Reason::slow, some, true},
+          msg::Ask{Seq{7}, some, true, only(Rank{1})},
+          msg::Status{some, Seq{9}, Seq{8}, 1500ms, true, Seq{8}, shape, only(Rank{1}),
+                      only(Rank{2}), only(Rank{3}), only(Rank{4}), only(Rank{5}), only(Rank{6}),
+                      only(Rank{7}), only(Rank{8}), only(Rank{9})},
+          msg::Out{some, Reason::schema, shape, {}},
+          msg::Next{Rank{2}, 65537, largestView()}};
 }
 
 TEST(ControlMessage, RoundTrip) {
@@ -69,7 +71,7 @@ TEST(ControlMessage, IllegalFieldsAreRejected) {
   const auto view = [](auto change) {
     NextView next = largestView();
     change(next);
-    return msg::Ballot{BallotStage::decide, 1, 0, 0, next};
+    return msg::Next{Rank{0}, 1, next};
   };
   EXPECT_FALSE(rejected(view([](NextView&) {})));
   EXPECT_TRUE(rejected(view([](NextView& v) { v.step = 0; })));
@@ -77,13 +79,12 @@ TEST(ControlMessage, IllegalFieldsAreRejected) {
   EXPECT_TRUE(rejected(view([](NextView& v) { v.joiners[1].rank = Rank{0}; })));
   EXPECT_TRUE(rejected(view([](NextView& v) { v.joiners[1].record.clear(); })));
   EXPECT_TRUE(rejected(view([](NextView& v) { v.joiners.push_back({Rank{99}, "r"}); })));
-  EXPECT_TRUE(rejected(msg::Ballot{BallotStage::propose, 1, 0, 0, {}}));
-  EXPECT_TRUE(rejected(msg::Ballot{BallotStage::accept, 0, 0, 0, {}}));
-  EXPECT_TRUE(rejected(msg::Ballot{BallotStage::promise, 1, 0, 0, largestView()}));
-  EXPECT_TRUE(rejected(msg::Ballot{static_cast<BallotStage>(7), 1, 0, 0, {}}));
-  auto withdraw = encode(ControlMessage{GroupId{1}, msg::Withdraw{Seq{1}, true, 0}});
-  withdraw[withdraw.size() - 2] = std::byte{2};
-  EXPECT_FALSE(parseControl(withdraw));
+  EXPECT_TRUE(rejected(msg::Leave{Rank{kMaxRanks}}));
+  EXPECT_TRUE(rejected(msg::Quit{Seq{1}, static_cast<Reason>(200)}));
+  EXPECT_FALSE(rejected(msg::Want{Seq{1}})) << "of a message, which has no shape";
+  auto quit = encode(ControlMessage{GroupId{1}, msg::Quit{Seq{1}}});
+  quit.back() = std::byte{2};
+  EXPECT_FALSE(parseControl(quit));
 }
 
 TEST(ControlMessage, NoiseNeverCrashes) {

@@ -152,7 +152,7 @@ TEST_P(Coded, AMinoritysNanIsDropped) {
       const auto exact = explain(round.done[r].report, damaged, std::vector<float>(3, 1.0F), r);
       ASSERT_EQ(firstDifference(DType::float32, round.tensors[r].data(), exact.data(), 300'000),
                 300'000u);
-      EXPECT_EQ(round.done[r].report.blamed.at(Rank{1}), fault::Reason::nonfinite);
+      EXPECT_EQ(round.done[r].report.blamed.at(Rank{1}), Reason::nonfinite);
       ASSERT_EQ(round.tensors[r], round.tensors[0]);
     }
   }
@@ -180,7 +180,7 @@ TEST(CodedMismatch, TheOddOneIsToldWhy) {
   std::vector<Bytes> inputs(3, Bytes(40'000));
   const auto round = run(cluster, tolerant(10'000), inputs);
   EXPECT_FALSE(round.done[0].error);
-  EXPECT_EQ(round.done[0].report.blamed.at(Rank{2}), fault::Reason::schema);
+  EXPECT_EQ(round.done[0].report.blamed.at(Rank{2}), Reason::schema);
   const auto& error = round.done[2].error;
   EXPECT_EQ(error.kind, fault::ErrorKind::schema_mismatch);
   for (const char* part : {"codec=bf16", "this rank has", "codec=int8", "PAPILIO_CODEC"}) {

@@ -55,7 +55,7 @@ TEST(Dead, InTheMiddleOfARoundAndBeforeTheNext) {
     expectExplained(cluster, round, r, done);
     if (r == 0) {
       EXPECT_EQ(done.report.outcome, fault::Outcome::degraded);
-      EXPECT_EQ(done.report.blamed.at(Rank{2}), fault::Reason::dead);
+      EXPECT_EQ(done.report.blamed.at(Rank{2}), Reason::dead);
     }
   }
   // Patience is two minutes: whoever waited for the dead would fail the whole test.
@@ -110,7 +110,7 @@ TEST(Dead, WhoseLaneBreaksFirstIsNotMerelyUnreachable) {
     const std::uint32_t r = k == 0 ? 0 : 2;
     const auto done = get(round.pending[k]);
     expectExplained(cluster, round, r, done);
-    EXPECT_EQ(done.report.blamed.at(Rank{1}), fault::Reason::dead);
+    EXPECT_EQ(done.report.blamed.at(Rank{1}), Reason::dead);
   }
 }
 
@@ -125,7 +125,7 @@ TEST(Dead, ABrokenLaneIsAnUnreachablePeer) {
     const std::uint32_t r = k == 0 ? 0 : 2;
     const auto done = get(round.pending[k]);
     expectExplained(cluster, round, r, done);
-    EXPECT_EQ(done.report.blamed.at(Rank{1}), fault::Reason::unreachable);
+    EXPECT_EQ(done.report.blamed.at(Rank{1}), Reason::unreachable);
   }
 }
 
@@ -255,7 +255,7 @@ void expectRank2Left(Cluster& cluster) {
   for (const std::uint32_t r : {0u, 1u}) {
     const auto done = get(next.pending[r]);
     expectExplained(cluster, next, r, done);
-    EXPECT_EQ(done.report.blamed.at(Rank{2}), fault::Reason::left);
+    EXPECT_EQ(done.report.blamed.at(Rank{2}), Reason::left);
   }
 }
 

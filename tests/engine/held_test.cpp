@@ -90,7 +90,7 @@ TEST(Held, DamageIsFoundInTheSumAndSentAgain) {
     for (const auto& chunk : done.report.chunks) {
       EXPECT_TRUE(chunk.contributors.contains(Rank{0}) && chunk.contributors.contains(Rank{1}));
     }
-    EXPECT_EQ(done.report.blamed, (std::map<Rank, fault::Reason>{{Rank{2}, fault::Reason::slow}}));
+    EXPECT_EQ(done.report.blamed, (std::map<Rank, Reason>{{Rank{2}, Reason::slow}}));
   }
   for (std::size_t node = 0; node < 2; ++node) {
     ASSERT_EQ(data[node], std::vector<float>(kHeld, 4.0F));
@@ -118,7 +118,7 @@ TEST(Held, BlocksForSeveralAreStagedOnce) {
     pending.push_back(strict(*cluster.groups[r], broadcastRequest(3, r, 1, data[r])));
   }
   int corrupt = 0;
-  for (auto& call : pending) corrupt += get(call).error.reason == fault::Reason::corrupt ? 1 : 0;
+  for (auto& call : pending) corrupt += get(call).error.reason == Reason::corrupt ? 1 : 0;
   EXPECT_GE(corrupt, 1);
 }
 

@@ -348,7 +348,7 @@ Bytes afterDamagedBroadcast(bool scratch) {
   const auto done = get(pending[0]);
   get(pending[1]);
   EXPECT_EQ(done.error.kind, fault::ErrorKind::peer_failed);
-  EXPECT_EQ(done.error.reason, fault::Reason::corrupt);
+  EXPECT_EQ(done.error.reason, Reason::corrupt);
   return data[0];
 }
 

@@ -95,9 +95,9 @@ TEST(Views, ABoundaryPassesAtOnceUntilSomethingChanges) {
 
 TEST(Views, AbortEndsAWaitAtABoundary) {
   Cluster cluster(3, hasty(60s));
-  cluster.network.freeze(1);  // its promise does not come, and patience is long
+  cluster.network.freeze(1);  // its word does not come, and patience is long
   cluster.groups[0]->boundary();
-  cluster.network.kill(2);
+  cluster.groups[0]->giveUpOn(only(Rank{2}), "the test says so");
   std::atomic<bool> over{false};
   Boundary answer;
   std::thread rank([&] {

@@ -41,7 +41,7 @@ TEST(Departure, WaitsAsLongAsDataMovesAndNotForTheSilent) {
 
 TEST(EarlyLeaves, CountBehindTheDataAndAreNotKeptWithoutLimit) {
   EarlyLeaves leaves;
-  EXPECT_TRUE(leaves.add(GroupId{1}, {true, 5}));
+  EXPECT_TRUE(leaves.add(GroupId{1}, {Rank{1}, true, 5}));
   EXPECT_FALSE(leaves.takeDue(4));
   EXPECT_EQ(leaves.takeDue(5)->first, GroupId{1});
   EXPECT_TRUE(leaves.empty());

@@ -51,8 +51,8 @@ struct Net {
       if (cut.contains(control->to)) return;
       P2p& peer = ranks[control->to.value];
       if (const auto* m = std::get_if<msg::Offer>(&control->body)) peer.control(at, *m);
-      if (const auto* m = std::get_if<msg::Accept>(&control->body)) peer.control(at, *m);
-      if (const auto* m = std::get_if<msg::Withdraw>(&control->body)) peer.control(at, *m);
+      if (const auto* m = std::get_if<msg::Want>(&control->body)) peer.control(at, *m);
+      if (const auto* m = std::get_if<msg::Quit>(&control->body)) peer.control(at, *m);
     } else if (const auto* blocks = std::get_if<p2p::SendBlocks>(&effect)) {
       P2p& peer = ranks[blocks->to.value];
       for (std::uint32_t block = 0;; ++block) {
@@ -246,14 +246,14 @@ TEST(P2p, GivingUpAfterTheMatchEndsBothSides) {
     sender.send(operation(1, 1, 0));
     receiver.control(Rank{0}, msg::Offer{Seq{1}, 0, 8, 1});
     receiver.receive(operation(7, 0, 0));
-    sender.control(Rank{1}, msg::Accept{Seq{1}});
+    sender.control(Rank{1}, msg::Want{Seq{1}});
     (sender_gives_up ? sender : receiver)
         .cancel(Seq{sender_gives_up ? 1U : 7U}, ErrorKind::aborted, "stop");
-    std::optional<msg::Withdraw> told;
+    std::optional<msg::Quit> told;
     for (const auto& effect : (sender_gives_up ? sender : receiver).takeEffects()) {
       const auto* control = std::get_if<p2p::SendControl>(&effect);
       if (control == nullptr) continue;
-      if (const auto* m = std::get_if<msg::Withdraw>(&control->body)) told = *m;
+      if (const auto* m = std::get_if<msg::Quit>(&control->body)) told = *m;
     }
     ASSERT_TRUE(told);
     EXPECT_EQ(told->by_receiver, !sender_gives_up);
@@ -266,9 +266,9 @@ TEST(P2p, GivingUpAfterTheMatchEndsBothSides) {
 TEST(P2p, NothingFromAPeerIsTrusted) {
   P2p rank(Rank{0}, 3, kBlock);
   rank.receive(operation(1, 1, 0));
-  rank.control(Rank{1}, msg::Accept{Seq{1}});                // of nothing
-  rank.control(Rank{1}, msg::Withdraw{Seq{99}, true, 200});  // of nothing
-  rank.control(Rank{2}, msg::Offer{Seq{5}, 0, 8, 1});        // not the one asked for
+  rank.control(Rank{1}, msg::Want{Seq{1}});                           // of nothing
+  rank.control(Rank{1}, msg::Quit{Seq{99}, Reason::dead, {}, true});  // of nothing
+  rank.control(Rank{2}, msg::Offer{Seq{5}, 0, 8, 1});                 // not the one asked for
   EXPECT_FALSE(rank.wants(Rank{2}, Seq{5}, 0));
   rank.control(Rank{1}, msg::Offer{Seq{5}, 0, 8, 0xffffffff});  // would be 4 billion blocks
   EXPECT_EQ(rank.open(), 0u) << "a mismatch, nothing was allocated";

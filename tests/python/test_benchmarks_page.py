@@ -197,7 +197,7 @@ def test_samples_count_only_within_rounds():
     assert {part for part, _ in breakdown.table(whole)[1:]} == {
         "the kernel",
         "allocation",
-        "protocol (csrc/roster, csrc/fault)",
+        "protocol (csrc/fault)",
         "lanes (csrc/shm_transport, csrc/control)",
         "the benchmark",
     }

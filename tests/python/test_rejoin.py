@@ -176,6 +176,20 @@ def test_one_that_was_frozen_during_a_change_is_told_and_comes_back():
         assert [summary["received"] for summary in summaries] == [0, 1, 0, 1]
 
 
+def test_one_that_was_frozen_in_its_optimizer_comes_back_without_an_exception():
+    with Cluster(3, patience=0.5) as ranks:
+        job = Job(ranks)
+        job.source = "import trainer; trainer.FREEZES = (1, 20)\n" + job.source
+        job.start()
+        job.await_step(10)
+        wait_until(lambda: job.at(0)[2] >= 2, what="a view without rank 1")
+        ranks[1].signal(signal.SIGCONT)
+        wait_until(lambda: job.at(0)[2] == job.at(1)[2] > 2, what="rank 1 in a view again")
+        summaries = job.stop()
+        assert same(summaries)
+        assert [(one["received"], one["evicted"]) for one in summaries] == [(0, 0), (1, 0), (0, 0)]
+
+
 def test_a_lone_restarted_rank_says_that_nobody_is_left():
     with Cluster(2, patience=PATIENCE) as ranks:
         job = Job(ranks)

@@ -10,6 +10,7 @@ whether joined, view).
 """
 
 import json
+import signal
 import threading
 import time
 import zlib
@@ -31,6 +32,9 @@ def _parameters(wrapped: bool):
     model.register_buffer("seen", torch.zeros((), dtype=torch.int64))
     model.forward = lambda factor: (model.weight * factor).sum()
     return DistributedDataParallel(model) if wrapped else model
+
+
+FREEZES = None  # a rank and a step: it stops itself there, before the optimizer
 
 
 class Trainer:
@@ -72,6 +76,8 @@ class Trainer:
             dist.all_reduce(mine, op=dist.ReduceOp.AVG)
             self.weight.grad = mine
         report = papilio.last_report()
+        if (self.rank, step) == FREEZES:
+            signal.raise_signal(signal.SIGSTOP)
         self.optimizer.step()
         self.schedule.step()
         if self.job.states_received != received:

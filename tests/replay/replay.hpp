@@ -1,4 +1,4 @@
-// Lives through the trace of a real run again (fault/trace.hpp): fresh machines are told what the
+// Lives through the trace of a real run again (trace/trace.hpp): fresh machines are told what the
 // real ones were told, and their answers are compared with those of the run.
 #pragma once
 
@@ -11,8 +11,8 @@
 #include <string>
 #include <tuple>
 
+#include "fault/machine.hpp"
 #include "replay/story.hpp"
-#include "roster/group_machine.hpp"
 
 namespace papilio::replay {
 
@@ -60,7 +60,7 @@ class Replay {
   // A machine, and what it may be told because it asked for that.
   struct Subject {
     Subject(std::uint32_t given, const fault::MachineConfig& made)
-        : number(given), config(made), machine(roster::machineFor(made)) {}
+        : number(given), config(made), machine(std::make_unique<fault::Machine>(made)) {}
 
     // No clock shows more, and a machine can add them up.
     static constexpr Duration kLongestUptime = std::chrono::years(50);

@@ -25,7 +25,7 @@ std::optional<Seq> seqOf(const ControlBody& body) {
 }
 
 Line control(const std::string& way, Rank peer, const ControlBody& body) {
-  return {way + text(peer) + " " + sim::words(body), seqOf(body), false};
+  return {way + text(peer) + " " + describe(body), seqOf(body), false};
 }
 
 struct Done {
@@ -77,6 +77,9 @@ Line Story::operator()(Call<&Machine::begin>, Time, const std::vector<std::uint3
 }
 Line Story::operator()(Call<&Machine::onAttached>) const {
   return {"can come back with the state of others", std::nullopt, true};
+}
+Line Story::operator()(Call<&Machine::onBallot>, Time, bool waits) const {
+  return {waits ? "waits for words on the next view" : "", std::nullopt, true};
 }
 Line Story::operator()(Call<&Machine::cancel>, Time, Seq seq, ErrorKind kind,
                        const std::string& why) const {

@@ -5,7 +5,7 @@
 #include <optional>
 #include <string>
 
-#include "fault/traced_machine.hpp"
+#include "trace/traced_machine.hpp"
 
 namespace papilio::replay {
 
@@ -23,6 +23,7 @@ struct Story {
   Line operator()(Call<&Machine::takeEffects>) const;
   Line operator()(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>& places) const;
   Line operator()(Call<&Machine::onAttached>) const;
+  Line operator()(Call<&Machine::onBallot>, Time, bool waits) const;
   Line operator()(Call<&Machine::enterAllreduce>, Time, Seq seq, const RoundShape& shape, Duration,
                   const fault::HostShare& host) const;
   Line operator()(Call<&Machine::enterStrict>, Time, Seq seq, const fault::StrictSpec& spec,
@@ -45,7 +46,7 @@ struct Story {
                   std::uint16_t phase) const;
   Line operator()(Call<&Machine::control>, Time, Rank from, const ControlBody& body) const;
   Line operator()(Call<&Machine::onPeerUp>, Time, Rank rank, Incarnation) const;
-  Line operator()(Call<&Machine::onPeerGone>, Time, Rank rank, fault::Reason reason,
+  Line operator()(Call<&Machine::onPeerGone>, Time, Rank rank, Reason reason,
                   const std::string& evidence) const;
   Line operator()(Call<&Machine::onPaused>, Time, Duration gap) const;
   Line operator()(Call<&Machine::onHeard>, Time, Rank from) const;

@@ -3,7 +3,7 @@
 
 #include "roster/world.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 
 void World::whenAnswering(Rank rank, std::function<void()> action) {
   nodes_[rank.value].answering = std::move(action);
@@ -40,8 +40,10 @@ void World::leave(Rank rank) {
     if (Rank{r} == rank) continue;
     const Link& link = links_[rank.value * job_.size + r];
     queue_.at(std::max({queue_.now(), link.free[0], link.free[1]}) + 1us, [this, rank, r] {
-      on(Rank{r},
-         [this, rank, r] { nodes_[r].machine->onGone(clock(Rank{r}), rank, Reason::left); });
+      on(Rank{r}, [this, rank, r] {
+        if (nodes_[rank.value].view) nodes_[r].ballot->onAhead(rank);
+        nodes_[r].machine->onGone(clock(Rank{r}), rank, Reason::left);
+      });
     });
   }
 }
@@ -53,7 +55,7 @@ void World::abort(Rank rank) {
       Node& node = nodes_[rank.value];
       say(rank, "aborts");
       node.failed = true;
-      const fault::RoundError error{fault::ErrorKind::aborted, {}, Reason::none, "", {}, {}};
+      const RoundError error{ErrorKind::aborted, {}, Reason::none, "", {}, {}};
       for (std::uint64_t seq = node.finished + 1; seq < node.next; ++seq) {
         node.machine->quit(clock(rank), Seq{seq}, error);
       }
@@ -114,4 +116,4 @@ void World::block(Rank from, Rank to, Duration length, bool data_alone) {
   if (length > kBreak) queue_.after(kBreak, [this, from, to] { breaks(from, to); });
 }
 
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

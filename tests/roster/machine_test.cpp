@@ -1,5 +1,5 @@
 // What a rank does that may be out.
-#include "roster/machine.hpp"
+#include "fault/roster/machine.hpp"
 
 #include <gtest/gtest.h>
 
@@ -7,7 +7,7 @@
 
 #include "core/layout.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 namespace {
 
 RoundShape small() {
@@ -132,4 +132,4 @@ TEST(Machine, AChairBehindABadLinkDoesNotPutOutWhomOthersHear) {
 }
 
 }  // namespace
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

@@ -8,7 +8,7 @@
 
 #include "roster/world.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 namespace {
 
 std::uint64_t fromEnvironment(const char* name, std::uint64_t otherwise) {
@@ -55,7 +55,7 @@ struct Played {
   std::size_t faults = 0;
 };
 
-Played play(std::uint64_t seed, bool tells) {
+Played play(std::uint64_t seed, bool tells, bool views = false) {
   Random random(seed);
   Job job;
   job.size = static_cast<std::uint32_t>(random.between(2, 6));
@@ -66,6 +66,10 @@ Played play(std::uint64_t seed, bool tells) {
   if (random.chance(0.4)) {
     for (std::uint32_t r = 0; r < job.size; ++r) job.hosts.push_back(random.rank(1 + job.size / 2));
     job.shares = random.chance(0.7);
+  }
+  if (views) {
+    job.views = job.returns = true;
+    job.depth = 1;
   }
   Played out;
   out.world = std::make_unique<World>(job, random.bits(), tells);
@@ -83,14 +87,15 @@ Played play(std::uint64_t seed, bool tells) {
   return out;
 }
 
-TEST(Random, AllGetTheSameWhoeverFails) {
+void playMany(bool views) {
   const std::uint64_t only = fromEnvironment("PAPILIO_ROSTER_SEED", 0);
   const std::uint64_t jobs = only != 0 ? 1 : fromEnvironment("PAPILIO_ROSTER_JOBS", 3000);
-  std::uint64_t failed = 0, returned = 0;
+  std::uint64_t failed = 0, returned = 0, changed = 0;
   for (std::uint64_t i = 0; i < jobs; ++i) {
     const std::uint64_t seed = only != 0 ? only : fromEnvironment("PAPILIO_ROSTER_FIRST", 1) + i;
-    const Played played = play(seed, only != 0);
+    const Played played = play(seed, only != 0, views);
     const World& world = *played.world;
+    changed += world.changedView() ? 1 : 0;
     returned += world.returned();
     for (const auto& line : world.lines()) std::cout << line << "\n";
     EXPECT_TRUE(!played.calm || world.controls() == 0) << "seed " << seed;
@@ -102,7 +107,11 @@ TEST(Random, AllGetTheSameWhoeverFails) {
   }
   std::cout << jobs << " jobs, " << returned << " returns, " << failed << " failed\n";
   EXPECT_EQ(failed, 0u);
+  EXPECT_GE(changed, views ? jobs / 4 : 0);
 }
+
+TEST(Random, AllGetTheSameWhoeverFails) { playMany(false); }
+TEST(Random, AllEnterTheSameViewWhoeverFails) { playMany(true); }
 
 // A rank wakes that was frozen for several patiences, and whom it had held up has not moved yet.
 TEST(Random, NobodyGoesForOneThatWakes) {
@@ -112,5 +121,13 @@ TEST(Random, NobodyGoesForOneThatWakes) {
   }
 }
 
+// The link of the rank that speaks for a host stands still for more than a patience.
+TEST(Random, NobodyGoesForTheSpeakerOfItsHost) {
+  for (const std::uint64_t seed : {11483, 23386}) {
+    const Played played = play(seed, false, true);
+    for (const auto& what : played.world->violations()) ADD_FAILURE() << seed << ": " << what;
+  }
+}
+
 }  // namespace
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

@@ -1,9 +1,9 @@
 // The one rule that random jobs rarely need: nothing is taken from who is not the maker any more.
 #include <gtest/gtest.h>
 
-#include "roster/round.hpp"
+#include "fault/roster/round.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 namespace {
 
 RoundShape small() {
@@ -49,5 +49,22 @@ TEST(Round, WhoHasQuitIsNotAskedForTheSumOfItsHost) {
   EXPECT_EQ(std::get<effect::Reduce>(effects[0]).from, only(Rank{2}));
 }
 
+// Else the first round after a death waits for the pages of a whole shard.
+TEST(Round, OfAStandInOneWindowIsKeptAsOfAnOwner) {
+  Roster roster(Rank{2}, 3);
+  roster.remove(Rank{0}, Reason::dead);
+  RoundShape shape;
+  shape.numel = 3 << 22;
+  Round round(roster, {3}, Seq{1}, shape);
+  Effects effects;
+  round.enter({}, effects);
+  for (std::uint32_t p = 0; p < 5 * kCredits; ++p) {
+    const Answer answer{Seq{1}, ChunkIndex{p}, {Rank{1}, roster.in(), 2, {}}, Seq{1}};
+    ASSERT_TRUE(round.wants(Rank{1}, answer));
+    round.take(answer, effects);
+  }
+  EXPECT_EQ(round.keptBytes(), kCredits * maxChunkBytes(3));
+}
+
 }  // namespace
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

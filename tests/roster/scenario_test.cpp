@@ -3,7 +3,7 @@
 
 #include "roster/world.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 namespace {
 
 Job four(bool returns = false) {
@@ -161,4 +161,4 @@ TEST(Scenario, TheWrongModelIsOutWithoutAPatience) {
 }
 
 }  // namespace
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

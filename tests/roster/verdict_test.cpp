@@ -1,9 +1,9 @@
 // Who has to go, from what all have answered.
-#include "roster/verdict.hpp"
+#include "fault/roster/verdict.hpp"
 
 #include <gtest/gtest.h>
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 namespace {
 
 constexpr Seq kRound{4};
@@ -81,4 +81,4 @@ TEST(Verdict, NobodyGoesWhoHoldsUpAFewOnly) {
 }
 
 }  // namespace
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

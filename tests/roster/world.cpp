@@ -3,9 +3,8 @@
 #include <algorithm>
 
 #include "core/hash.hpp"
-#include "sim/words.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 
 namespace {
 
@@ -48,6 +47,8 @@ World::World(Job job, std::uint64_t seed, bool tells)
     settings.returns = job_.returns;
     nodes_[r].machine = std::make_unique<Machine>(settings);
     nodes_[r].machine->begin(Time{1h}, job_.hosts);
+    if (job_.views)
+      nodes_[r].ballot.emplace(Rank{r}, ContributorSet::firstN(job_.size), Quorum::live);
   }
 }
 
@@ -118,7 +119,7 @@ void World::flush(Rank rank) {
     }
   }
   sendWords(rank);
-  compute(rank);
+  if (!job_.views || vote(rank)) compute(rank);
   arm(rank);
 }
 
@@ -310,7 +311,7 @@ void World::perform(Rank me, const effect::Forget& e) {
 
 void World::perform(Rank me, const effect::SendControl& e) {
   ++controls_;
-  say(me, "-> " + std::to_string(e.to.value) + " " + sim::words(e.body));
+  say(me, "-> " + std::to_string(e.to.value) + " " + describe(e.body));
   send(me, e.to, false, [this, me, to = e.to, body = e.body] {
     nodes_[to.value].machine->control(clock(to), me, body);
   });
@@ -321,10 +322,11 @@ void World::perform(Rank me, const effect::Waits& e) {
 }
 
 void World::perform(Rank me, const effect::Lost& e) {
-  say(me, "goes on without " + listed(e.ranks) + " (" + fault::name(e.why) + ")");
+  say(me, "goes on without " + listed(e.ranks) + " (" + papilio::name(e.why) + ")");
   e.ranks.forEach([&](Rank rank) {
-    if (!guilty(rank)) {
-      fail(name(me) + " goes on without " + name(rank) + " (" + fault::name(e.why) +
+    const bool went_on = e.why == Reason::left && nodes_[rank.value].view;
+    if (!guilty(rank) && !went_on) {
+      fail(name(me) + " goes on without " + name(rank) + " (" + papilio::name(e.why) +
            "), which did nothing");
     }
   });
@@ -382,7 +384,7 @@ bool World::guilty(Rank rank) const {
 
 bool World::done(Rank rank) const {
   const Node& node = nodes_[rank.value];
-  return node.finished >= job_.rounds || node.failed;
+  return node.finished >= job_.rounds || node.failed || node.view;
 }
 
 void World::run() {
@@ -398,6 +400,7 @@ void World::run() {
     }
   }
   check();
+  checkViews();
 }
 
 void World::check() {
@@ -419,4 +422,4 @@ void World::check() {
   }
 }
 
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

@@ -10,11 +10,12 @@
 #include <vector>
 
 #include "core/credit_queue.hpp"
-#include "roster/machine.hpp"
+#include "fault/ballot.hpp"
+#include "fault/roster/machine.hpp"
 #include "sim/event_queue.hpp"
 #include "sim/random.hpp"
 
-namespace papilio::roster {
+namespace papilio::fault::roster {
 
 using sim::EventQueue;
 using sim::Instant;
@@ -30,7 +31,8 @@ struct Job {
   bool shares = false;               // ranks of a host have summed before
   bool mixed = false;                // any collective, not averages alone
   bool returns = false;
-  double damage = 0;  // of data messages
+  bool views = false;  // a boundary follows each round; the job ends where the next view begins
+  double damage = 0;   // of data messages
 };
 
 class World {
@@ -61,6 +63,7 @@ class World {
   const std::vector<std::string>& lines() const { return lines_; }
   std::uint64_t controls() const { return controls_; }
   std::uint64_t returned() const { return returned_; }
+  bool changedView() const;
   Duration longest(Rank rank) const { return nodes_[rank.value].longest; }
   bool in(Rank rank) const { return alive(rank) && !nodes_[rank.value].machine->out(); }
   bool done(Rank rank) const;
@@ -76,6 +79,8 @@ class World {
   };
   struct Node {
     std::unique_ptr<Machine> machine;
+    std::optional<Ballot> ballot;
+    std::optional<NextView> view;  // that it has entered
     bool dead = false, left = false;
     Seq wrong_from{~0ULL};  // its model from there on
     Instant frozen_until{}, frozen_at{};
@@ -115,6 +120,8 @@ class World {
   void sendWord(Rank me, Rank to, Seq seq, ChunkIndex part);
   void on(Rank rank, std::function<void()> action);
   void flush(Rank rank);
+  bool vote(Rank rank);
+  void checkViews();
   void arm(Rank rank);
   void compute(Rank rank);
   void send(Rank from, Rank to, bool data, std::function<void()> arrives);
@@ -144,4 +151,4 @@ class World {
   std::uint64_t controls_ = 0, returned_ = 0;
 };
 
-}  // namespace papilio::roster
+}  // namespace papilio::fault::roster

@@ -91,7 +91,7 @@ TEST(Broadcast, SurvivorsAgreeWhoeverDiesWhenever) {
   Sum sum;
   for (std::uint64_t seed = 1; seed <= 400; ++seed) play(seed, sum);
   for (const auto& [source, count] : sum.broadcasts) {
-    std::cout << "broadcasts " << fault::name(source) << ": " << count << "\n";
+    std::cout << "broadcasts " << name(source) << ": " << count << "\n";
   }
   EXPECT_GT(sum.killed, 350u);
   EXPECT_GT(sum.broadcasts[Source::reduced], 0u);

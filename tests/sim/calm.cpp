@@ -18,7 +18,7 @@ std::string numbersOf(const ContributorSet& ranks) {
 // Nothing comes from it here, for a reason that healing does not take away.
 bool apart(const World& world, Rank here, Rank rank) {
   return world.network().broken(here, rank) ||
-         world.node(here).machine().members().goneReason(rank) == fault::Reason::schema;
+         world.node(here).machine().members().goneReason(rank) == Reason::schema;
 }
 
 }  // namespace

@@ -61,7 +61,7 @@ TEST(Damage, ThatDoesNotEndCostsThePlace) {
       EXPECT_FALSE(done.round.error) << done.round.error.text;
       EXPECT_LE(done.round.active, 500ms);
       for (const auto& [rank, reason] : done.round.report.blamed) {
-        EXPECT_EQ(reason, fault::Reason::corrupt);
+        EXPECT_EQ(reason, Reason::corrupt);
       }
     }
   }

@@ -5,8 +5,7 @@
 
 #include "core/checksum.hpp"
 #include "core/control_message.hpp"
-#include "roster/group_machine.hpp"
-#include "roster/wire.hpp"
+#include "fault/machine.hpp"
 #include "sim/words.hpp"
 
 namespace papilio::sim {
@@ -37,7 +36,7 @@ Node::Node(Surroundings world, Rank me)
       hosts_(world.hosts),
       me_(me),
       plan_(world.work.ranks[me.value]),
-      machine_(roster::machineFor(configFor(world.work, me))),
+      machine_(std::make_unique<fault::Machine>(configFor(world.work, me))),
       outboxes_(world.work.size()),
       others_(world.work.size()),
       active_(plan_.clock_start) {
@@ -234,14 +233,14 @@ void Node::finishLeave() {
 }
 
 void Node::sayLeave(Rank to) {
-  perform(fault::effect::SendControl{to, msg::Leave{false, outboxes_[to.value].sent}});
+  perform(fault::effect::SendControl{to, msg::Leave{me_, false, outboxes_[to.value].sent}});
 }
 
 // Those of the rank whose data is here by now.
 void Node::hearLeaves(Rank from) {
   Other& other = others_[from.value];
   while (const auto heard = other.leaves.takeDue(other.came)) {
-    perform(fault::effect::SendControl{from, msg::Release{}});
+    perform(fault::effect::SendControl{from, fault::answerTo(heard->second)});
     if (!leaving_) machine_->control(now(), from, heard->second);
   }
 }
@@ -256,7 +255,7 @@ void Node::abort(const std::string& why) {
   run([=, this] { machine_->cancelAll(now(), fault::ErrorKind::aborted, why); });
 }
 
-void Node::onGone(Rank rank, fault::Reason reason, const std::string& evidence) {
+void Node::onGone(Rank rank, Reason reason, const std::string& evidence) {
   run([=, this] {
     lost_.insert(rank);
     outboxes_[rank.value].clear();
@@ -266,7 +265,7 @@ void Node::onGone(Rank rank, fault::Reason reason, const std::string& evidence) 
 }
 
 void Node::connectionLost(Rank peer) {
-  onGone(peer, fault::Reason::unreachable, "nothing was acknowledged for 15 s");
+  onGone(peer, Reason::unreachable, "nothing was acknowledged for 15 s");
 }
 
 void Node::arrives(DataMessage message) {
@@ -293,20 +292,17 @@ void Node::takeControl(Rank from, const Bytes& frame) {
     ++bad_headers_;
     return;
   }
-  say("<- " + std::to_string(from.value) + " " + words(message->body));
+  say("<- " + std::to_string(from.value) + " " + describe(message->body));
   if (const auto* leave = std::get_if<msg::Leave>(&message->body)) {
     others_[from.value].leaves.add(kGroup, *leave);
     return hearLeaves(from);
   }
-  if (std::holds_alternative<msg::Release>(message->body)) {
+  if (fault::releases(message->body, me_)) {
     if (leaving_) leaving_->onReleased(from);
     return;
   }
-  if (const auto* words = std::get_if<msg::OfRoster>(&message->body)) {
-    const auto parsed = roster::parse(words->bytes);
-    const auto* out = parsed ? std::get_if<roster::Out>(&*parsed) : nullptr;
-    out_ = out_ || (out != nullptr && out->ranks.contains(me_));
-  }
+  const auto* out = std::get_if<msg::Out>(&message->body);
+  out_ = out_ || (out != nullptr && out->ranks.contains(me_));
   machine_->control(now(), from, message->body);
 }
 

@@ -51,7 +51,7 @@ class Node final : public Endpoint {
   void unban(Rank rank);
   void abort(const std::string& why);
   // Hard evidence about another process.
-  void onGone(Rank rank, fault::Reason reason, const std::string& evidence);
+  void onGone(Rank rank, Reason reason, const std::string& evidence);
 
   // Endpoint.
   void arrives(DataMessage message) override;
@@ -140,6 +140,7 @@ class Node final : public Endpoint {
   void perform(const fault::effect::RunPhase& e);
   void perform(const fault::effect::Notify& e);
   void perform(const fault::effect::Warn& e);
+  void perform(const fault::effect::RosterChanged&) {}
   void settled(Seq seq, ChunkIndex chunk);
   // node_send.cpp
   void pump(Rank to);

@@ -176,7 +176,7 @@ void Node::settled(Seq seq, ChunkIndex chunk) {
 
 void Node::perform(const effect::SendControl& e) {
   if (e.to == me_ || lost_.count(e.to) != 0) return;
-  say("-> " + std::to_string(e.to.value) + " " + words(e.body));
+  say("-> " + std::to_string(e.to.value) + " " + describe(e.body));
   network_.sendControl(me_, e.to, encode(ControlMessage{kGroup, e.body}));
 }
 

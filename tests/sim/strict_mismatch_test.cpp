@@ -55,7 +55,7 @@ void play(std::uint64_t seed, std::uint64_t& mismatches) {
       continue;
     }
     ++mismatches;
-    EXPECT_EQ(round.error.reason, fault::Reason::schema) << where;
+    EXPECT_EQ(round.error.reason, Reason::schema) << where;
     if (done.rank == odd) {
       EXPECT_EQ(round.error.kind, fault::ErrorKind::schema_mismatch) << where;
       EXPECT_FALSE(round.error.ranks.contains(odd)) << where;

@@ -2,8 +2,6 @@
 
 #include <cstdio>
 
-#include "roster/wire.hpp"
-
 namespace papilio::sim {
 
 std::string words(const DataHeader& header) {
@@ -18,49 +16,6 @@ std::string words(const DataHeader& header) {
     header.contributors.forEach([&](Rank rank) { out += " " + std::to_string(rank.value); });
   }
   return out;
-}
-
-namespace {
-
-std::string listed(const ContributorSet& ranks) {
-  std::string out;
-  ranks.forEach([&](Rank rank) { out += (out.empty() ? "" : ",") + std::to_string(rank.value); });
-  return "{" + out + "}";
-}
-
-std::string given(const char* name, const ContributorSet& ranks) {
-  return ranks.empty() ? "" : std::string(" ") + name + " " + listed(ranks);
-}
-
-std::string at(Seq seq) { return " seq " + std::to_string(seq.value); }
-
-struct Describe {
-  std::string operator()(const roster::Again& m) const {
-    return "AGAIN" + at(m.seq) + " chunk " + std::to_string(m.part.value);
-  }
-  std::string operator()(const roster::Quit& m) const { return "QUIT" + at(m.seq); }
-  std::string operator()(const roster::Appeal& m) const { return "APPEAL" + given("deaf", m.deaf); }
-  std::string operator()(const roster::Ask& m) const { return "ASK about" + at(m.about); }
-  std::string operator()(const roster::Status& m) const {
-    return "STATUS has entered" + at(m.entered) +
-           (m.stuck == Seq{} ? "" : ", waits in" + at(m.stuck) + " for " + milliseconds(m.waited)) +
-           given("words of", m.words) + given("results of", m.results) + given("slow", m.slow) +
-           given("quiet", m.quiet) + given("lost", m.lost) + given("ended", m.ended);
-  }
-  std::string operator()(const roster::Out& m) const {
-    return "OUT " + listed(m.ranks) + " (" + fault::name(m.why) + ")";
-  }
-};
-
-}  // namespace
-
-std::string words(const roster::Control& message) { return std::visit(Describe{}, message); }
-
-std::string words(const ControlBody& message) {
-  const auto* of_roster = std::get_if<msg::OfRoster>(&message);
-  if (of_roster == nullptr) return describe(message);
-  const auto parsed = roster::parse(of_roster->bytes);
-  return parsed ? words(*parsed) : "NONSENSE";
 }
 
 std::string words(const fault::Event& event) {

@@ -7,14 +7,11 @@
 #include "core/time.hpp"
 #include "core/wire.hpp"
 #include "fault/report.hpp"
-#include "roster/messages.hpp"
 
 namespace papilio::sim {
 
 // "CONTRIB seq 7 chunk 2 late"
 std::string words(const DataHeader& header);
-std::string words(const roster::Control& message);
-std::string words(const ControlBody& message);
 // "EVENT peer_lost rank 2 (dead) seq 7: …"
 std::string words(const fault::Event& event);
 // "RETURNS seq 7 complete [0,40000)=reduced{0,1,2,3}"

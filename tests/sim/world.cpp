@@ -36,7 +36,7 @@ void World::crash(Rank rank, Duration evidence_after, const std::map<Rank, Durat
     const Duration chance = evidence_after + random_.upTo(evidence_after);
     const auto exactly = told.find(other->rank());
     queue_.after(exactly == told.end() ? chance : exactly->second, [&other = *other, rank] {
-      other.onGone(rank, fault::Reason::dead, "process ended (exit seen by pidfd)");
+      other.onGone(rank, Reason::dead, "process ended (exit seen by pidfd)");
     });
   }
 }

@@ -2,8 +2,6 @@
 
 #include <cstdlib>
 
-#include "roster/group_machine.hpp"
-
 namespace papilio::engine {
 
 namespace {
@@ -35,7 +33,7 @@ GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<
       incarnation(own),
       shared(std::move(with_others)),
       block_bytes(maxChunkBytes(config.size)),
-      machine(roster::machineFor(machineConfig(config)), machineConfig(config), host.trace()),
+      machine(machineConfig(config), host.trace()),
       hook(config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_HOOK")) {
   const std::vector<std::uint32_t> one_host(config.size, 0);
   machine.tell<&fault::Machine::begin>(host.now(), config.options.near ? one_host : config.places);

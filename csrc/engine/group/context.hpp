@@ -17,7 +17,7 @@
 #include "engine/engine.hpp"
 #include "engine/report_history.hpp"
 #include "engine/test_hook.hpp"
-#include "fault/traced_machine.hpp"
+#include "trace/traced_machine.hpp"
 
 namespace papilio::engine {
 

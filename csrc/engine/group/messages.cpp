@@ -40,7 +40,7 @@ void Messages::abandon(const std::string& why) {
   }
 }
 
-void Messages::onGone(Rank rank, fault::Reason reason) {
+void Messages::onGone(Rank rank, Reason reason) {
   accepted_[rank.value].clear();
   machine_.onPeerGone(rank, reason);
   drain();

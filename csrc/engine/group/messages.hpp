@@ -26,7 +26,7 @@ class Messages {
     machine_.control(from, message);
     drain();
   }
-  void onGone(Rank rank, fault::Reason reason);
+  void onGone(Rank rank, Reason reason);
   void receive(Rank from, const DataHeader& header, std::span<const std::byte> payload);
   Produced produce(Rank to, Outgoing& out);
   void tick();

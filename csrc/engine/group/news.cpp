@@ -5,7 +5,6 @@
 namespace papilio::engine {
 
 using fault::EventKind;
-using fault::Reason;
 
 void News::sayBeginning() const {
   const GroupConfig& config = group_.config;
@@ -42,8 +41,8 @@ void News::sayView() const {
 
 void News::say(const fault::Event& event) const {
   const std::string peer = "peer " + std::to_string(event.rank.value);
-  const std::string why = std::string(fault::name(event.reason)) + ": " + event.detail;
-  const std::string plainly = fault::name(event.kind) + (" " + peer) + " (" + why + ")";
+  const std::string why = std::string(name(event.reason)) + ": " + event.detail;
+  const std::string plainly = name(event.kind) + (" " + peer) + " (" + why + ")";
   const auto log = [&](LogLevel level, const std::string& text) {
     group_.log(level, event.seq, text);
   };

@@ -26,17 +26,17 @@ void GroupRuntime::abandon(const std::string& why) {
 void GroupRuntime::onJoin(Rank rank, Incarnation incarnation) {
   group_.joined.insert(rank);
   collectives_.tell<&Machine::onPeerUp>(rank, incarnation);
+  views_.onJoin(rank);
   publishWhoIsReady();
   group_.schedule(rank);
 }
 
-void GroupRuntime::onGone(Rank rank, fault::Reason reason, const std::string& evidence) {
-  if (reason == fault::Reason::unreachable) {
+void GroupRuntime::onGone(Rank rank, Reason reason, const std::string& evidence) {
+  if (reason == Reason::unreachable) {
     std::lock_guard lock(group_.shared->mutex);
     group_.shared->refused[rank] = evidence;
   }
   collectives_.sender().dropRank(rank);
-  views_.onGone(rank, reason);
   collectives_.tell<&Machine::onPeerGone>(rank, reason, evidence);
   messages_.onGone(rank, reason);
   publishWhoIsReady();
@@ -44,18 +44,21 @@ void GroupRuntime::onGone(Rank rank, fault::Reason reason, const std::string& ev
 
 void GroupRuntime::publishWhoIsReady() {
   std::lock_guard lock(group_.shared->mutex);
-  std::erase_if(group_.shared->not_ready, [&](const auto& entry) {
-    return machine().members().at(entry.first).link != fault::Member::Link::joining;
-  });
+  std::erase_if(group_.shared->not_ready,
+                [&](const auto& entry) { return !machine().members().joining(entry.first); });
   group_.shared->changed.notify_all();
 }
 
 void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   if (const auto* offer = std::get_if<msg::Offer>(&body)) return messages_.onControl(from, *offer);
-  if (const auto* yes = std::get_if<msg::Accept>(&body)) return messages_.onControl(from, *yes);
-  if (const auto* no = std::get_if<msg::Withdraw>(&body)) return messages_.onControl(from, *no);
-  if (const auto* ballot = std::get_if<msg::Ballot>(&body)) return views_.onBallot(from, *ballot);
-  if (const auto* leave = std::get_if<msg::Leave>(&body)) views_.onLeave(from, *leave);
+  const auto of_message = [](const auto* m) {
+    return m != nullptr && m->seq.value >= kMessageNumbers;
+  };
+  if (auto* m = std::get_if<msg::Want>(&body); of_message(m)) return messages_.onControl(from, *m);
+  if (auto* m = std::get_if<msg::Quit>(&body); of_message(m)) return messages_.onControl(from, *m);
+  if (const auto* word = std::get_if<msg::Next>(&body)) return views_.onWord(from, *word);
+  const auto* leave = std::get_if<msg::Leave>(&body);
+  if (leave != nullptr && leave->for_next_view) views_.onAhead(from);
   collectives_.tell<&Machine::control>(from, body);
 }
 

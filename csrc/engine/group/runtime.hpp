@@ -32,7 +32,7 @@ class GroupRuntime {
 
   // Peers and lanes.
   void onJoin(Rank rank, Incarnation incarnation);
-  void onGone(Rank rank, fault::Reason reason, const std::string& evidence);
+  void onGone(Rank rank, Reason reason, const std::string& evidence);
   void onControl(Rank from, const ControlBody& body);
   void receive(const DataHeader& header, const Incoming& payload);
   Produced produce(Rank to, Outgoing& out);

@@ -1,0 +1,60 @@
+// Which view follows this one (docs/views.md): a round of the roster with one part, which the
+// lowest rank makes. It has no clock, and no opinion on who is there. A value; call look() after
+// each event.
+//
+// A *boundary* is what the local rank calls between two training steps, counted from 1. Who has
+// said its word passes none until it has the view, and that begins after all that were reached.
+#pragma once
+
+#include <map>
+#include <optional>
+
+#include "core/control_message.hpp"
+#include "fault/members.hpp"
+
+namespace papilio::fault {
+
+class Ballot {
+ public:
+  // `members`: of the present view.
+  Ballot(Rank me, const ContributorSet& members, Quorum quorum)
+      : me_(me), members_(members), in_(members), quorum_(quorum) {}
+
+  // Who is on the roster, and whether a member is missing that has not said goodbye.
+  void onRoster(const ContributorSet& in, bool misses) {
+    in_ = in;
+    misses_ = misses;
+  }
+  // A process asks for a slot, or is gone before it was let in.
+  void want(const Joiner& joiner) { wants_[joiner.rank] = joiner; }
+  void unwant(const Joiner& joiner);
+  void hear(Rank from, const msg::Next& word);
+  void onAhead(Rank rank);  // it has left for another view
+  // The local rank has reached so many boundaries. True: word() is another one; tell all.
+  bool look(std::uint64_t reached);
+
+  const std::optional<msg::Next>& word() const { return word_; }
+  // Else every boundary passes.
+  bool asks() const { return word_ || misses_ || !ahead_.empty() || !in_.contains(me_); }
+  // For the rank that stands at that boundary; nothing: it has to wait.
+  std::optional<Boundary> at(std::uint64_t step) const;
+  // For whom this rank waits. The chair finds out whether they are there.
+  ContributorSet lacks() const;
+
+ private:
+  bool needed(std::uint64_t reached) const;
+  bool quorate() const { return quorum_ == Quorum::live || 2 * in_.count() > members_.count(); }
+  std::optional<NextView> make() const;
+
+  Rank me_;
+  ContributorSet members_;
+  ContributorSet in_;
+  Quorum quorum_;
+  bool misses_ = false;
+  ContributorSet ahead_;
+  std::map<Rank, Joiner> wants_;
+  std::optional<msg::Next> word_;    // of this rank
+  std::map<Rank, msg::Next> words_;  // the newest of each other one
+};
+
+}  // namespace papilio::fault

@@ -1,0 +1,174 @@
+// What the roster decides, as effects and reports of the engine.
+#include <algorithm>
+#include <array>
+#include <cstdio>
+
+#include "core/hash.hpp"
+#include "core/kinds.hpp"
+#include "fault/machine.hpp"
+
+namespace papilio::fault {
+
+// Everything that was taken before has been performed.
+Effects Machine::takeEffects() {
+  roster::Effects taken = core_.takeEffects();
+  for (const auto& effect : taken) std::visit([&](const auto& e) { translate(e); }, effect);
+  core_.reuse(std::move(taken));
+  sweepStrict();
+  return std::exchange(effects_, std::exchange(spare_effects_, {}));
+}
+
+void Machine::reuse(Effects&& performed) {
+  for (Effect& effect : performed) {
+    auto* end = std::get_if<effect::Finish>(&effect);
+    if (end != nullptr) spare_chunks_ = std::move(end->report.chunks);
+  }
+  performed.clear();
+  spare_chunks_.clear();
+  spare_effects_ = std::move(performed);
+}
+
+void Machine::notify(EventKind kind, Rank rank, Reason reason, Seq seq, std::string detail) {
+  effects_.emplace_back(effect::Notify{{kind, rank, reason, seq, std::move(detail)}});
+}
+
+// A rank to which no way leads is on the roster until the chair has decided.
+void Machine::translate(const roster::effect::SendWord& e) {
+  if (members_.gone(e.to)) return;
+  if (e.result) {
+    ++counters_.passed_on;
+    effects_.emplace_back(effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, kPassedOn});
+  } else {
+    effects_.emplace_back(effect::SendContribution{e.to, e.seq, e.part});
+  }
+}
+
+void Machine::translate(const roster::effect::SendAnswer& e) {
+  if (members_.gone(e.to)) return;
+  effects_.emplace_back(effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, 0});
+}
+
+void Machine::translate(const roster::effect::Reduce& e) {
+  if (e.from.contains(members_.me())) {  // now: the call may be over before it is reduced
+    const DataHeader mine = contributionHeader(e.seq, e.part);
+    const auto local = locals_.find(e.seq);
+    const Time entered = local == locals_.end() ? now_ : local->second.entered;
+    given_[{e.seq, mine.schema, e.part}][members_.me()] = {wordOf(members_.me(), mine).share,
+                                                           mine.weight, entered, mine.nonfinite};
+  }
+  effects_.emplace_back(effect::Reduce{e.seq, schemaOf(e.seq), e.part, e.from});
+}
+
+void Machine::translate(const roster::effect::Apply& e) {
+  effects_.emplace_back(effect::ApplyOwn{e.seq, schemaOf(e.seq), e.part});
+}
+
+void Machine::translate(const roster::effect::Release& e) {
+  effects_.emplace_back(effect::DropResult{e.seq, schemaOf(e.seq), e.part});
+}
+
+void Machine::translate(const roster::effect::Forget& e) {
+  given_.erase(given_.lower_bound({e.seq, e.schema, ChunkIndex{}}),
+               given_.upper_bound({e.seq, e.schema, ChunkIndex{~0U}}));
+  effects_.emplace_back(effect::Forget{e.seq, e.schema});
+}
+
+void Machine::translate(const roster::effect::SendControl& e) {
+  effects_.emplace_back(effect::SendControl{e.to, e.body});
+}
+
+void Machine::translate(const roster::effect::Waits& e) {
+  const roster::Round* round = core_.mine(e.seq);
+  const std::string who = (e.ranks.count() == 1 ? "rank " : "ranks ") + listed(e.ranks);
+  const std::string why = e.silent ? "nothing comes from there: is it stopped, or its host?"
+                                   : "it answers: is it busy, or its link slow?";
+  const std::string otherwise =
+      attached_ ? "" : " (with papilio.attach() the others go on, and give it their state later)";
+  std::array<char, 32> seconds{};
+  std::snprintf(seconds.data(), seconds.size(), "%.3g", toSeconds(config_.options.patience));
+  effects_.emplace_back(effect::Warn{e.seq, "waits for " + who + " since " + seconds.data() +
+                                                " s in " + describe(round->shape()) + otherwise +
+                                                "; " + why});
+  if (core_.ranksReturn()) return;  // then the event comes when they are left behind
+  e.missing.forEach(
+      [&](Rank rank) { notify(EventKind::peer_slow, rank, Reason::slow, e.seq, why); });
+}
+
+void Machine::translate(const roster::effect::Lost& e) {
+  if (e.ranks.contains(members_.me())) return onLeftBehind(e.why);
+  e.ranks.forEach([&](Rank rank) {
+    const std::string why = e.why == Reason::schema
+                                ? "it has another model than most members, or made another call"
+                            : e.why == Reason::slow    ? "it did not come for a patience"
+                            : e.why == Reason::corrupt ? "what it sends arrives damaged"
+                            : evidence_.contains(rank) ? evidence_.at(rank)
+                            : e.why == Reason::dead    ? "another rank has seen its process end"
+                                                       : "it gave no sign of life for a patience";
+    if (e.why == Reason::schema) {
+      members_.blacklist().add(now_, rank, members_.at(rank).incarnation.value_or(Incarnation{}),
+                               e.why, std::nullopt);
+      ++counters_.bans;
+      notify(EventKind::blacklisted, rank, e.why, newest_, why);
+    }
+    if (e.why == Reason::slow) ++counters_.left_behind;
+    if (e.why == Reason::slow || (e.why == Reason::unreachable && !evidence_.contains(rank))) {
+      notify(EventKind::peer_slow, rank, Reason::slow, newest_, why);
+    }
+    goOnWithout(rank, e.why, why);
+    members_.onGone(rank, e.why);  // it may have been out of reach before
+  });
+  sayRoster();
+}
+
+void Machine::sayRoster() {
+  bool misses = false;
+  (members_.all() - members_.present()).forEach([&](Rank rank) {
+    misses = misses || members_.goneReason(rank) != Reason::left;
+  });
+  effects_.emplace_back(effect::RosterChanged{core_.roster().in(), misses});
+}
+
+// The calls that fail say it; those that are not the roster's must not wait for anybody.
+void Machine::onLeftBehind(Reason reason) {
+  if (reason != Reason::schema && reason != Reason::left) {
+    notify(EventKind::isolated, members_.me(), reason, newest_,
+           std::string("this rank is out of the group (") + name(reason) +
+               "): what it computes from here on is not what the others have");
+  }
+  for (auto& [seq, round] : strict_) round.fail(core_.whyOut(&round.shape()));
+  sayRoster();
+  for (const auto& [rank, why] : evidence_) {  // the others would have said whether they are out
+    goOnWithout(rank, Reason::dead, why);
+  }
+}
+
+void Machine::remember(Seq seq, const Local& local) {
+  const Rank reducer = Witness::watched(local.layout, seq);
+  const auto shard = local.layout.shardChunks(reducer);
+  const bool all = shard.count != 0 && local.watched == shard.count;
+  const auto digest = static_cast<std::uint16_t>(mix64(local.digest) | 1);
+  witness_.record(seq, reducer, all ? digest : std::uint16_t{0});
+}
+
+void Machine::translate(const roster::effect::Finish& e) {
+  const auto it = locals_.find(e.seq);
+  if (it == locals_.end()) return;
+  Report report = reportOf(e.seq, it->second, static_cast<bool>(e.error));
+  remember(e.seq, it->second);
+  if (!e.error && !averages(report.shape)) sayWhoStandsIn(report);
+  locals_.erase(it);
+  finish({e.seq, std::move(report), e.error});
+}
+
+void Machine::finish(effect::Finish end) {
+  end.report.seq = end.seq;
+  end.report.view = config_.view;
+  const bool whole = end.report.outcome == Outcome::complete;
+  ++(end.error ? counters_.rounds_failed
+     : whole   ? counters_.rounds_complete
+               : counters_.rounds_degraded);
+  ceilings_.erase(end.seq);
+  effects_.emplace_back(std::move(end));
+}
+
+}  // namespace papilio::fault

@@ -1,0 +1,236 @@
+// The chair, and those who need it.
+#include <algorithm>
+
+#include "fault/mutant.hpp"
+#include "fault/roster/machine.hpp"
+
+namespace papilio::fault::roster {
+
+Status Machine::status(Time now, Seq about) const {
+  Status out;
+  out.in = roster_.in();
+  out.entered = newest_;
+  const bool held = open_.empty() && (in_ballot_ || (!strict_.empty() && newest_ < about));
+  out.waited = held ? Duration{} : now - moved_;  // there it waits for others, too
+  if (!open_.empty()) {
+    const Round& round = *mine(*open_.begin());
+    out.stuck = *open_.begin();
+    out.starts = starting_.contains(out.stuck);
+    out.words = round.lacksWords();
+    out.results = round.lacksResults(true);
+    out.slow = slow(now);
+  }
+  if (const Round* round = mine(about); round != nullptr || strict_.contains(about)) {
+    out.about = about;
+    out.shape = round != nullptr ? round->shape() : strict_.at(about);
+  }
+  for (std::uint32_t r = 0; r < roster_.size(); ++r) {
+    const Rank rank{r};
+    if (rank == roster_.me()) continue;
+    if (roster_.why(rank) == Reason::dead) out.ended.insert(rank);
+    if (!roster_.in().contains(rank)) continue;
+    if (peers_[r].lost()) out.lost.insert(rank);
+    if (peers_[r].reach == Reach::told) out.told.insert(rank);
+    if (peers_[r].damaged > kDamaged) out.damaged.insert(rank);
+    if (now - peers_[r].heard < silence()) out.hears.insert(rank);
+    if (now - peers_[r].came >= kLinkPatience * settings_.patience) out.quiet.insert(rank);
+  }
+  return out;
+}
+
+// Who is silent, or has not said its word, rather than those that wait themselves.
+effect::Waits Machine::waitsFor(Seq seq) const {
+  const ContributorSet owing = (asked_.owing & roster_.in()) - only(settings_.me);
+  if (asked_.about == seq && !owing.empty())
+    return {seq, owing, asked_.silent, asked_.missing & owing};
+  const Round* round = mine(seq);
+  if (round == nullptr) return {seq, {}, false};
+  const ContributorSet words = round->lacksWords();
+  effect::Waits out{seq, words.empty() ? round->lacksResults() : words, false};
+  out.ranks.erase(settings_.me);
+  ContributorSet silent;
+  (round->lacksResults() | words).forEach([&](Rank rank) {
+    if (rank != settings_.me && peers_[rank.value].heard <= moved_) silent.insert(rank);
+  });
+  return silent.empty() ? out : effect::Waits{seq, silent, true};
+}
+
+// Each is asked for one every second.
+ContributorSet Machine::silent(Time now) const {
+  ContributorSet out;
+  (roster_.in() - only(roster_.me())).forEach([&](Rank rank) {
+    if (now - peers_[rank.value].heard > 1500ms) out.insert(rank);
+  });
+  return out;
+}
+
+void Machine::sayWaits(Time now) {
+  if (said_ || open_.empty() || now < moved_ + settings_.patience) return;
+  said_ = true;
+  const effect::Waits waits = waitsFor(*open_.begin());
+  if (!waits.ranks.empty()) effects_.push_back(waits);
+}
+
+// Data that trickles is never missing for long, and may take for ever all the same.
+void Machine::look(Time now) {
+  const Duration passed = now - std::exchange(looked_at_, now);
+  const Seq seq = *open_.begin();
+  if (std::exchange(looked_in_, seq) != seq) {
+    looks_since_ = now;
+    for (Peer& peer : peers_) peer.awaited = {};
+    return;
+  }
+  const Round& round = *mine(seq);
+  ContributorSet lacks = round.lacksWords();
+  if (lacks.empty()) lacks = round.lacksResults(true);
+  lacks.erase(settings_.me);
+  if (2 * lacks.count() >= roster_.in().count()) return;
+  lacks.forEach([&](Rank rank) { peers_[rank.value].awaited += passed; });
+  if (!slow(now).empty()) appeal_at_ = std::min(appeal_at_, now);
+}
+
+ContributorSet Machine::slow(Time now) const {
+  ContributorSet out;
+  if (open_.empty() || looked_in_ != *open_.begin()) return out;
+  roster_.in().forEach([&](Rank rank) {
+    const Duration time = peers_[rank.value].awaited;
+    if (time > settings_.patience && 2 * time > now - looks_since_) out.insert(rank);
+  });
+  return out;
+}
+
+void Machine::onBallot(Time now, bool waits) {
+  if (std::exchange(in_ballot_, waits) != waits && open_.empty()) onProgress(now);
+}
+
+bool Machine::needsChair() const {
+  bool out = !open_.empty() || (in_ballot_ && !PAPILIO_MUTANT(a_ballot_calls_the_chair));
+  if (out || PAPILIO_MUTANT(a_death_is_told_until_it_counts)) return out;
+  roster_.in().forEach([&](Rank rank) { out = out || peers_[rank.value].reach == Reach::ended; });
+  return out;
+}
+
+void Machine::appeal(Time now) {
+  Status mine = status(now, {});
+  const Rank chair = lowest(roster_.in() - mine.told - mine.lost, roster_.me());
+  appeal_at_ = now + 3 * step() / 2;
+  if (chair == roster_.me()) return preside(now, mine.told);
+  peers_[chair.value].reach = Reach::told;
+  mine.told.insert(chair);
+  to(chair, mine);
+}
+
+// By a lower rank, which asked a moment ago and lives.
+bool Machine::served(Time now, Rank than) const {
+  return now < chair_until_ && chair_ < than && !peers_[chair_.value].lost() &&
+         !PAPILIO_MUTANT(one_chair_at_a_time);
+}
+
+void Machine::preside(Time now, const ContributorSet& told) {
+  if (ask_at_ != kNever) return;
+  answered_.assign(roster_.size(), now);
+  (told & roster_.in()).forEach([&](Rank rank) { answered_[rank.value] -= 3 * step() / 2; });
+  ask(now);
+}
+
+// To the last question, of those that are in.
+Answers Machine::answersAt(Time now) const {
+  Answers out{roster_, statuses_, {}, {}, settings_.patience, settings_.returns, settings_.hosts};
+  std::erase_if(out.of, [&](const auto& one) { return !roster_.in().contains(one.first); });
+  out.of.emplace(roster_.me(), status(now, about_));
+  return out;
+}
+
+// For whom all wait.
+Ask Machine::owed(Time now) const {
+  Answers answers = answersAt(now);
+  roster_.in().forEach([&](Rank rank) {
+    const bool late = now - answered_[rank.value] >= 2 * step();
+    if (late && !answers.of.contains(rank)) answers.silent.insert(rank);
+  });
+  return {stuckAt(answers), owing(answers), !answers.silent.empty(), missing(answers)};
+}
+
+void Machine::ask(Time now) {
+  ask_at_ = now + step();
+  statuses_.clear();
+  (roster_.in() - only(roster_.me())).forEach([&](Rank rank) {  // or when one has had its time
+    const Time over = answered_[rank.value] + silence();
+    if (over > now) ask_at_ = std::min(ask_at_, over);
+  });
+  toOthers(Ask{about_, asked_.owing, asked_.silent, asked_.missing});
+  decide(now);  // who is alone
+}
+
+void Machine::on(Time now, Rank from, const Ask& ask) {
+  if (!peers_[from.value].lost()) peers_[from.value].reach = Reach::well;
+  if (served(now, from)) return;  // one at a time, the lowest first
+  chair_ = from;
+  chair_until_ = now + 2 * step();
+  appeal_at_ = std::max(appeal_at_, chair_until_);
+  if (from < roster_.me()) ask_at_ = kNever;
+  asked_ = ask;
+  to(from, status(now, ask.about));
+}
+
+void Machine::on(Time now, Rank from, const Status& status) {
+  if (status.told.contains(roster_.me())) {  // unasked
+    // It listened to somebody else when it was asked, who has ended since.
+    if (ask_at_ != kNever && !statuses_.contains(from)) return to(from, Ask{about_, {}, false});
+    if (!served(now, roster_.me())) preside(now, status.told);
+    return;
+  }
+  if (ask_at_ == kNever) return;
+  const ContributorSet unknown = status.in - roster_.in();
+  unknown.forEach([&](Rank rank) { tellOut(from, rank); });
+  answered_[from.value] = now;
+  statuses_[from] = status;
+  decide(now);
+}
+
+void Machine::decide(Time now) {
+  Answers answers = answersAt(now);
+  bool all = true;
+  ContributorSet heard;  // by others: then it is this rank whose link is slow, or cut
+  for (const auto& [rank, status] : statuses_) heard = heard | status.hears;
+  roster_.in().forEach([&](Rank rank) {
+    const Peer& peer = peers_[rank.value];
+    const bool lives = heard.contains(rank) && !PAPILIO_MUTANT(whom_others_hear_lives);
+    const Duration most = lives ? kLinkPatience * settings_.patience : silence();
+    if (answers.of.contains(rank)) return;
+    if (peer.reach == Reach::ended) {
+      answers.silent.insert(rank);
+      answers.ended.insert(rank);
+    } else if (now - answered_[rank.value] >= most && (settings_.returns || peer.lost())) {
+      answers.silent.insert(rank);
+    } else {
+      all = false;
+    }
+  });
+  if (!all) return;
+  Out verdict = unheard(answers);
+  const Seq stuck = stuckAt(answers);
+  if (verdict.ranks.empty() && stuck != about_) {
+    about_ = stuck;
+    if (stuck != Seq{}) return ask(now);
+  }
+  if (verdict.ranks.empty()) verdict = judge(answers);
+  if (verdict.ranks.empty()) {
+    const bool waits = std::ranges::any_of(
+        answers.of, [&](const auto& entry) { return entry.second.stuck != Seq{}; });
+    if (!waits) ask_at_ = kNever;
+    return;
+  }
+  // Whoever has ended, or answers, can not go on elsewhere.
+  if (verdict.why != Reason::unreachable || mayGoOnWithout(answers, verdict.ranks)) {
+    toOthers(verdict);
+    return remove(now, verdict);
+  }
+  alone_since_ = std::min(alone_since_, now);
+  if (now < alone_since_ + 3 * settings_.patience) return;
+  const Out apart{roster_.in() - verdict.ranks, Reason::unreachable};
+  toOthers(apart);
+  remove(now, apart);
+}
+
+}  // namespace papilio::fault::roster

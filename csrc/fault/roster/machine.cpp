@@ -1,0 +1,382 @@
+#include "fault/roster/machine.hpp"
+
+#include <algorithm>
+
+#include "fault/mutant.hpp"
+#include "fault/vote.hpp"
+
+namespace papilio::fault::roster {
+
+Machine::Machine(Settings settings, std::pmr::memory_resource* memory)
+    : settings_(std::move(settings)),
+      roster_(settings_.me, settings_.ground.size),
+      peers_(settings_.ground.size),
+      memory_(memory),
+      first_steps_(settings_.first_rounds) {
+  settings_.ground.absent.forEach([&](Rank rank) { roster_.remove(rank, Reason::dead); });
+}
+
+void Machine::begin(Time now, const std::vector<std::uint32_t>& hosts) {
+  settings_.hosts = hosts;
+  for (Peer& peer : peers_) peer.came = peer.heard = now;
+}
+
+// Rounds.
+
+const Round* Machine::find(Seq seq, const RoundShape& shape) const {
+  for (auto it = rounds_.lower_bound({seq, SchemaHash{}});
+       it != rounds_.end() && it->first.first == seq; ++it) {
+    if (it->second.shape() == shape) return &it->second;
+  }
+  return nullptr;
+}
+
+Round& Machine::roundOf(Seq seq, const RoundShape& shape) {
+  if (const Round* known = find(seq, shape)) return const_cast<Round&>(*known);
+  const Key key{seq, schemaOf(shape, settings_.group, settings_.view)};
+  const auto [it, fresh] =
+      rounds_.try_emplace(key, roster_, settings_.ground, seq, shape, key.second, memory_);
+  if (fresh) {
+    if (unsure_until_ != Time{}) it->second.suspend(true, effects_);
+    if (const auto quit = quitters_.find(seq); quit != quitters_.end()) {
+      quit->second.forEach([&](Rank rank) { it->second.quit(rank, effects_); });
+    }
+  }
+  return it->second;
+}
+
+Seq Machine::oldestOpen() const { return open_.empty() ? Seq{newest_.value + 1} : *open_.begin(); }
+
+// Whoever waits begins to count anew.
+void Machine::onProgress(Time now) {
+  moved_ = now;
+  said_ = false;
+  appeal_at_ = now + step();
+}
+
+void Machine::enter(Time now, Seq seq, const RoundShape& shape, Round::Shares shares) {
+  newest_ = std::max(newest_, seq);
+  if (open_.empty()) onProgress(now);
+  open_.insert(seq);
+  if (out()) return finish(seq, whyOut());
+  Round& round = roundOf(seq, shape);
+  entered_[seq] = &round;
+  if (first_steps_.enter(round.schema())) starting_.insert(seq);
+  round.enter(std::move(shares), effects_);
+  settle(now);
+}
+
+// Ends what is over here.
+void Machine::settle(Time now) {
+  const auto over = [&](Seq seq) { return mine(seq)->over(); };
+  for (auto it = std::ranges::find_if(open_, over); it != open_.end();
+       it = std::ranges::find_if(open_, over)) {
+    finish(*it, {});
+    onProgress(now);
+  }
+  const auto hopeless = std::ranges::find_if(open_, [&](Seq s) { return mine(s)->hopeless(); });
+  if (hopeless == open_.end()) return;
+  const ContributorSet gone = ContributorSet::firstN(roster_.size()) - roster_.in();
+  RoundError error{ErrorKind::peer_failed, gone, Reason::dead};
+  if (gone.empty()) error.ranks = roster_.in() - only(settings_.me);
+  error.text = "a rank of this host failed when their data was half summed, and nobody has it now";
+  quit(now, *hopeless, std::move(error));
+  settle(now);
+}
+
+void Machine::finish(Seq seq, RoundError error) {
+  open_.erase(seq);
+  starting_.erase(seq);
+  effects_.emplace_back(effect::Finish{seq, std::move(error)});
+}
+
+void Machine::quit(Time now, Seq seq, RoundError why) {
+  if (!open_.contains(seq)) return;
+  changing(seq)->quitHere();
+  toOthers(Quit{seq});
+  finish(seq, std::move(why));
+  onProgress(now);
+}
+
+Effects Machine::takeEffects() {
+  if (effects_.empty()) forget();  // before, they name what would be forgotten
+  return std::exchange(effects_, std::exchange(spare_effects_, {}));
+}
+
+void Machine::reuse(Effects&& performed) {
+  performed.clear();
+  spare_effects_ = std::move(performed);
+}
+
+void Machine::forget() {
+  if (out()) return;  // others may still read results where this rank keeps them
+  Seq open = oldestOpen();
+  roster_.in().forEach([&](Rank rank) {
+    if (rank == roster_.me() || PAPILIO_MUTANT(results_stay_while_wanted)) return;
+    open = std::min(open, peers_[rank.value].open);
+  });
+  all_open_ = std::max(all_open_, open);
+  if (rounds_.empty() || rounds_.begin()->first.first >= all_open_) return;
+  const auto before = [&](const auto& entry) { return entry.first < all_open_; };
+  while (!rounds_.empty() && rounds_.begin()->first.first < all_open_) {
+    const auto [seq, schema] = rounds_.begin()->first;
+    effects_.emplace_back(effect::Forget{seq, schema});
+    rounds_.erase(rounds_.begin());
+  }
+  std::erase_if(entered_, before);
+  std::erase_if(quitters_, before);
+}
+
+// Data lane.
+
+namespace {
+
+// Something came whole. Beyond the limit a message was not asked for again, and is missing for
+// good.
+void forgive(std::uint32_t& damaged, std::uint32_t limit) {
+  if (damaged <= limit) damaged = 0;
+}
+
+}  // namespace
+
+bool Machine::wants(Rank from, const Word& word) const {
+  if (!word.data && !word.result) return false;
+  if (!roster_.in().contains(from) || word.seq < all_open_) return false;
+  if (word.seq.value > newest_.value + kFar) return false;
+  const Round* round = find(word.seq, word.shape);
+  return round == nullptr || (round->has(word.part) && round->wants(from, word));
+}
+
+void Machine::hear(Time now, Rank from, const Word& word) {
+  if (out()) return;
+  if (!roster_.in().contains(from)) return tellOut(from, from);  // it does not know
+  Peer& peer = peers_[from.value];
+  peer.came = peer.heard = now;
+  if (word.result) forgive(peer.damaged, kDamaged);  // data may prove damaged when it is summed
+  if (word.seq < all_open_ || word.seq.value > newest_.value + kFar) return;
+  peer.open = std::max(peer.open, word.open);
+  Round& round = roundOf(word.seq, word.shape);
+  if (!round.has(word.part)) return;
+  if (word.seq == oldestOpen()) onProgress(now);
+  round.hear(from, word, effects_);
+  // It is in a round of this rank with another shape: no use in waiting.
+  if (!round.entered() && mine(word.seq) != nullptr) appeal_at_ = std::min(appeal_at_, now);
+  settle(now);
+}
+
+bool Machine::wants(Rank from, const Answer& answer) const {
+  // It may have ended without its result.
+  if (!open_.contains(answer.seq) && !PAPILIO_MUTANT(who_is_out_takes_no_answer)) return false;
+  const Round* round = mine(answer.seq);
+  return round->has(answer.part) && round->wants(from, answer);
+}
+
+void Machine::take(Time now, Rank from, const Answer& answer) {
+  peers_[from.value].came = peers_[from.value].heard = now;
+  if (!wants(from, answer)) return;
+  forgive(peers_[from.value].damaged, kDamaged);
+  if (answer.seq == oldestOpen()) onProgress(now);
+  changing(answer.seq)->take(answer, effects_);
+  settle(now);
+  all_open_ = std::max(all_open_, std::min(answer.open, oldestOpen()));
+}
+
+std::uint64_t Machine::keptBytes() const {
+  std::uint64_t out = 0;
+  for (const auto& [key, round] : rounds_) out += round.keptBytes();
+  return out;
+}
+
+void Machine::onDamaged(Rank from, Seq seq, ChunkIndex part, const RoundShape& shape) {
+  if (++peers_[from.value].damaged <= kDamaged) return to(from, Want{seq, part, shape});
+  appeal_at_ = Time{};
+}
+
+void Machine::on(Time, Rank from, const Want& again) {
+  const auto it = rounds_.find({again.seq, schemaOf(again.shape, settings_.group, settings_.view)});
+  if (it != rounds_.end() && it->second.has(again.part)) {
+    it->second.again(from, again.part, effects_);
+  }
+}
+
+void Machine::reopen(Seq seq, ChunkIndex part, const ContributorSet& damaged) {
+  Round* round = changing(seq);
+  if (round == nullptr) return;
+  round->reopen(part, damaged);
+  damaged.forEach([&](Rank rank) { this->onDamaged(rank, seq, part, round->shape()); });
+}
+
+void Machine::onReduced(Time now, Seq seq, ChunkIndex part, const Made& made) {
+  Round* round = changing(seq);
+  if (round == nullptr) return;
+  made.from.forEach([&](Rank rank) { forgive(peers_[rank.value].damaged, kDamaged); });
+  round->onReduced(part, made, effects_);
+  settle(now);
+}
+
+Word Machine::word(Seq seq, ChunkIndex part) const {
+  Word out = mine(seq)->word(part);
+  out.open = oldestOpen();
+  return out;
+}
+
+Answer Machine::answer(Seq seq, ChunkIndex part) const {
+  return {seq, part, mine(seq)->made(part), all_open_};
+}
+
+// Who is in.
+
+void Machine::toOthers(const ControlBody& body) {
+  roster_.in().forEach([&](Rank rank) {
+    if (rank != roster_.me()) to(rank, body);
+  });
+}
+
+void Machine::onGone(Time now, Rank rank, Reason why) {
+  remove(now, {only(rank), why});
+  if (ask_at_ != kNever && !out()) ask(now);  // some may wait to hear it
+}
+
+// It may have decided with others that this rank is out. Those who live are asked first.
+void Machine::onEnded(Time now, Rank rank) {
+  if (out() || !roster_.in().contains(rank)) return;
+  if (PAPILIO_MUTANT(last_words_are_asked_for)) return onGone(now, rank, Reason::dead);
+  peers_[rank.value].reach = Reach::ended;
+  ask_at_ == kNever ? appeal(now) : ask(now);
+}
+
+void Machine::onLost(Time now, Rank rank) {
+  peers_[rank.value].reach = std::max(peers_[rank.value].reach, Reach::lost);
+  if (roster_.in().contains(rank)) appeal_at_ = now;
+}
+
+void Machine::remove(Time now, const Out& news) {
+  const ContributorSet ranks = news.ranks & roster_.in();
+  if (ranks.empty()) return;
+  ranks.forEach([&](Rank rank) { roster_.remove(rank, news.why); });
+  effects_.emplace_back(effect::Lost{ranks, news.why});
+  if (out()) return fail(news);
+  for (auto& [key, round] : rounds_) {
+    ranks.forEach([&](Rank rank) { round.without(rank, effects_); });
+  }
+  onProgress(now);
+  alone_since_ = kNever;
+  // Who waited for them is not to blame for that.
+  if (!PAPILIO_MUTANT(who_waited_is_not_slow)) looked_in_ = Seq{};
+  settle(now);
+}
+
+// This rank is out: whatever it waits for does not come.
+void Machine::fail(const Out& news) {
+  why_out_ = news;
+  const auto open = open_;
+  for (const Seq seq : open) finish(seq, whyOut(&mine(seq)->shape()));
+  ask_at_ = kNever;
+}
+
+RoundError Machine::whyOut(const RoundShape* shape) const {
+  const Out& news = *why_out_;
+  // Whom the others are with; where half is against half, all others.
+  ContributorSet others = news.against ? news.ranks : roster_.in();
+  others.erase(settings_.me);
+  RoundError out{ErrorKind::evicted, others, news.why};
+  if (news.instead && shape != nullptr) {
+    const RoundShape& mine = *shape;
+    const bool halves = news.against.has_value();
+    const RoundShape& theirs = halves && *news.instead == mine ? *news.against : *news.instead;
+    out.kind = ErrorKind::schema_mismatch;
+    out.mine = describe(mine);
+    out.theirs = describe(theirs);
+    out.text = (halves ? "half of the members have " : "most members have ") + out.theirs +
+               ", this rank has " + out.mine + "; " + usualCause(mine, theirs);
+  } else if (news.why == Reason::slow) {
+    out.text = "the others did not wait for this rank any longer, and went on without it";
+  } else if (news.why == Reason::corrupt) {
+    out.text =
+        "what this rank sent arrived damaged, again and again, and the others went on without it: "
+        "test the memory and the network card of its host";
+  } else if (news.why == Reason::schema) {
+    out.text = "this rank has another model than most; restart it with the right one";
+  } else {
+    out.text =
+        "the others heard nothing from this rank for a patience, and went on without it: its "
+        "process was stopped, or its network is cut; start it again";
+  }
+  return out;
+}
+
+void Machine::control(Time now, Rank from, const ControlBody& body) {
+  if (out()) return;
+  peers_[from.value].heard = now;
+  const bool news = std::holds_alternative<Out>(body);
+  if (!roster_.in().contains(from) && !news) return tellOut(from, from);  // it does not know
+  std::visit([&](const auto& message) { on(now, from, message); }, body);
+}
+
+void Machine::tellOut(Rank to, Rank rank) { this->to(to, Out{only(rank), roster_.why(rank)}); }
+
+void Machine::on(Time now, Rank from, const Quit& quit) {
+  if (quit.seq < all_open_ || quit.seq.value > newest_.value + kFar) return;
+  quitters_[quit.seq].insert(from);
+  for (auto it = rounds_.lower_bound({quit.seq, SchemaHash{}});
+       it != rounds_.end() && it->first.first == quit.seq; ++it) {
+    it->second.quit(from, effects_);
+  }
+  settle(now);
+}
+
+void Machine::on(Time now, Rank from, const Out& news) {
+  if (roster_.why(from) == Reason::left)
+    return;  // said after its goodbye, as the chair that it was
+  const ContributorSet ranks = news.ranks & roster_.in();
+  if (ranks.empty()) return;
+  toOthers(news);
+  remove(now, news);
+}
+
+// This process did not run: it may be out, and what would tell it is still to be read.
+void Machine::onPaused(Time now, Duration gap) {
+  if (out() || gap < step() || PAPILIO_MUTANT(who_was_away_makes_nothing)) return;
+  unsure_until_ = now + step();
+  suspend(true);
+  onProgress(now);
+  for (Peer& peer : peers_) peer.reach = peer.lost() ? peer.reach : Reach::well;
+  ask_at_ = alone_since_ = kNever;
+  looked_in_ = Seq{};
+}
+
+void Machine::suspend(bool on) {
+  for (auto& [key, round] : rounds_) round.suspend(on, effects_);
+}
+
+void Machine::tick(Time now) {
+  if (out()) return;
+  if (unsure_until_ != Time{} && now >= unsure_until_) {
+    unsure_until_ = Time{};
+    suspend(false);
+    settle(now);
+  }
+  if (now >= ask_at_) {
+    decide(now);
+    if (ask_at_ != kNever && !out()) {
+      asked_ = owed(now);
+      about_ = asked_.about;
+      ask(now);
+    }
+  }
+  if (settings_.returns && !open_.empty() && now >= looked_at_ + step()) look(now);
+  if (!out() && needsChair() && now >= appeal_at_) appeal(now);
+  sayWaits(now);
+}
+
+Time Machine::nextDeadline() const {
+  if (out()) return kNever;
+  Time next = ask_at_;
+  if (unsure_until_ != Time{}) next = std::min(next, unsure_until_);
+  if (needsChair()) next = std::min(next, appeal_at_);
+  if (settings_.returns && !open_.empty()) next = std::min(next, looked_at_ + step());
+  if (!open_.empty() && !said_) next = std::min(next, moved_ + settings_.patience);
+  return next;
+}
+
+}  // namespace papilio::fault::roster

@@ -1,0 +1,147 @@
+// One collective, part by part: what this rank gives and gets, and what it makes for the others.
+//
+//   1  A part has an order of ranks; the first one that is in makes it.
+//   2  Who gives to a part or takes it says one word to its maker, and takes the answer of nobody
+//      else. To a sum all give; of a gather or a broadcast the maker gives, and the others listen.
+//   3  It is made when all have said their word. Who has a result already says that instead of its
+//      data, and then that is the result.
+//   4  When a maker goes out, what was said to it is said to the next one.
+//
+// So there is one result. Suppose that a maker has made one, and went out, and that its successor
+// makes another. All that are in have said their word to the successor; who had taken the first
+// result said so, and who had not takes it no more, since its word is elsewhere now.
+//
+// Ranks of one host may have summed their data before (`share`). The first of them that is in gives
+// it, and hands the result on; the others say a word without data, and wait for both.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <memory_resource>
+#include <vector>
+
+#include "core/layout.hpp"
+#include "fault/roster/effects.hpp"
+#include "fault/roster/roster.hpp"
+
+namespace papilio::fault::roster {
+
+// The slots of a group: how many, which have no process, and whether all share a host.
+struct Ground {
+  std::uint32_t size = 1;
+  ContributorSet absent{};
+  bool near = false;
+};
+
+class Round {
+ public:
+  using Shares = std::vector<ContributorSet>;  // by part; none: all data is this rank's own
+
+  Round(const Roster& roster, const Ground& ground, Seq seq, const RoundShape& shape,
+        SchemaHash schema = {},
+        std::pmr::memory_resource* memory = std::pmr::get_default_resource());
+
+  const RoundShape& shape() const { return shape_; }
+  SchemaHash schema() const { return schema_; }
+  const Layout& layout() const { return layout_; }
+  bool entered() const { return entered_; }
+  bool has(ChunkIndex part) const { return part.value < parts_.size(); }
+  // For this rank: it has what it takes, and has given what it gives.
+  bool over() const { return entered_ && left_ == 0; }
+  bool hopeless() const { return hopeless_ && !over(); }  // nobody has anything to give
+
+  void enter(Shares shares, Effects& out);
+  // That rank has gone out, or has quit this round.
+  void without(Rank rank, Effects& out) { shrink(rank, out); }
+  void quit(Rank rank, Effects& out);
+  // This rank ends it without the results that are missing.
+  void quitHere();
+
+  // Is the payload needed? Then it is kept (an answer is applied, too) before the next call.
+  bool wants(Rank from, const Word& word) const;
+  void hear(Rank from, const Word& word, Effects& out);
+  bool wants(Rank from, const Answer& answer) const;
+  void take(const Answer& answer, Effects& out);
+  void onReduced(ChunkIndex part, const Made& made, Effects& out);
+  // Without the data of these, which they will send again.
+  void reopen(ChunkIndex part, const ContributorSet& damaged);
+  // What this rank has sent to `to` arrived damaged.
+  void again(Rank to, ChunkIndex part, Effects& out);
+  // No results are made while it is set.
+  void suspend(bool on, Effects& out);
+
+  // This rank's word is with `maker`, and is not answered.
+  bool waitsAt(Rank maker, ChunkIndex part) const {
+    const Part& one = parts_[part.value];
+    return entered_ && !gave_up_ && !one.here && one.maker == maker;
+  }
+  bool answered(ChunkIndex part) const { return parts_[part.value].here; }
+  // Of this rank, as of now.
+  Word word(ChunkIndex part) const;
+  const Made& made(ChunkIndex part) const { return parts_[part.value].made; }
+  std::uint64_t keptBytes() const;  // of results of sums
+  // Whose words are missing for the first part that can not be made here; whose results are.
+  ContributorSet lacksWords() const;
+  ContributorSet lacksResults(bool directly = false) const;  // but for what others hand on
+
+ private:
+  enum class State : std::uint8_t { open, reducing, kept };
+  struct Part {
+    State state = State::open;
+    bool here = false;      // it was answered
+    bool released = false;  // … everywhere, and nobody keeps it
+    bool speaks = false;    // for its host, whoever else could
+    Rank maker;             // whom this rank has given its word
+    ContributorSet said;
+    ContributorSet data;    // who has given some
+    ContributorSet served;  // who is sent the result …
+    ContributorSet has;     // … and who said that it has it
+    std::map<Rank, ContributorSet> shares;
+    Made made;
+  };
+  // Who has quit has no data to give alone, but can sum that of others.
+  Rank makerOf(ChunkIndex part) const {
+    return roster_.first(layout_.succession(part), sums() ? ContributorSet{} : quit_);
+  }
+  bool sums() const { return papilio::sums(shape_.kind); }
+  bool takes(Rank rank) const { return shape_.kind != OpKind::gather || rank.value == shape_.root; }
+  bool speaks(Rank rank, ChunkIndex part) const {
+    return takes(rank) || layout_.owner(part) == rank;
+  }
+  ContributorSet speakers(ChunkIndex part) const;
+  ContributorSet missing(ChunkIndex index) const;
+  ContributorSet givers(const Part& part) const;
+  ContributorSet led(const Part& part) const;
+  Rank leader(const ContributorSet& share, Rank otherwise) const;
+  Rank leader(ChunkIndex part) const;
+  ContributorSet followers(ChunkIndex part) const;
+  void say(ChunkIndex index, Effects& out);
+  bool askOthers(ChunkIndex index, Effects& out);
+  void close(ChunkIndex index, Effects& out);
+  void keep(ChunkIndex index, const Made& made, Effects& out);
+  void serve(ChunkIndex index, const ContributorSet& ranks, Effects& out);
+  void markAnswered(Part& part);
+  void release(ChunkIndex index, Effects& out);
+  void shrink(Rank rank, Effects& out);
+  template <class Fn>
+  void each(Fn fn) const {
+    for (std::uint32_t p = 0; p < parts_.size(); ++p) fn(ChunkIndex{p});
+  }
+
+  const Roster& roster_;
+  Seq seq_;
+  RoundShape shape_;
+  SchemaHash schema_;
+  Layout layout_;
+  std::pmr::vector<Part> parts_;
+  Shares shares_;
+  ContributorSet quit_;
+  std::uint32_t left_ = 0;  // answers that this rank waits for
+  bool entered_ = false;
+  bool shrunk_ = false;  // somebody has gone since
+  bool gave_up_ = false;
+  bool suspended_ = false;
+  bool hopeless_ = false;
+};
+
+}  // namespace papilio::fault::roster

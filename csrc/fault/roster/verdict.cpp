@@ -1,0 +1,205 @@
+#include "fault/roster/verdict.hpp"
+
+#include <algorithm>
+
+#include "fault/mutant.hpp"
+#include "fault/vote.hpp"
+
+namespace papilio::fault::roster {
+
+namespace {
+
+ContributorSet who(const Answers& answers) {
+  ContributorSet out;
+  for (const auto& [rank, status] : answers.of) out.insert(rank);
+  return out & answers.roster.in();
+}
+
+// Else makers may wait for the one that has not, and all others for them: no link is to blame.
+bool allHaveCome(const Answers& answers, Seq seq) {
+  return PAPILIO_MUTANT(links_are_judged_with_all_there) ||
+         std::ranges::all_of(answers.of,
+                             [&](const auto& one) { return one.second.entered >= seq; });
+}
+
+std::map<Rank, RoundShape> callsAt(const Answers& answers, Seq seq) {
+  std::map<Rank, RoundShape> out;
+  for (const auto& [rank, status] : answers.of) {
+    if (status.about == seq) out.emplace(rank, status.shape);
+  }
+  return out;
+}
+
+// Two can not both have bad memory.
+ContributorSet damaging(const Answers& answers) {
+  if (PAPILIO_MUTANT(who_damages_goes)) return {};
+  ContributorSet once, twice;
+  for (const auto& [rank, status] : answers.of) {
+    twice = twice | (once & status.damaged);
+    once = once | status.damaged;
+  }
+  return twice & answers.roster.in();
+}
+
+// Nothing comes through between two that live: the fewest that touch all such pairs have to go.
+ContributorSet atBadLinks(const Answers& answers, Seq seq) {
+  const ContributorSet there = who(answers);
+  // While anybody moves, one that was stopped say, others may lack only what it is about to give.
+  const bool standstill =
+      allHaveCome(answers, seq) && std::ranges::all_of(answers.of, [&](const auto& answer) {
+        return answer.second.waited >= answers.patience ||
+               PAPILIO_MUTANT(links_are_judged_at_a_standstill);
+      });
+  std::vector<std::pair<Rank, Rank>> pairs;
+  for (const Rank a : there.ranks()) {
+    const Status& lacks = answers.of.at(a);
+    (lacks.lost & there).forEach([&](Rank b) {  // b may have answered, and ended since
+      if (answers.of.at(b).lost.contains(a)) pairs.emplace_back(a, b);
+    });
+    if (!standstill || lacks.stuck != seq || lacks.waited < kLinkPatience * answers.patience)
+      continue;
+    ((lacks.words | lacks.results) & lacks.quiet & there).forEach([&](Rank b) {
+      const Status& other = answers.of.at(b);
+      const bool gave = lacks.words.contains(b) && other.stuck == seq;
+      const bool has_words = other.stuck != seq || other.words.empty();
+      const bool made = lacks.results.contains(b) && has_words;
+      if (gave || made) pairs.emplace_back(a, b);
+    });
+  }
+  ContributorSet out;
+  while (!pairs.empty()) {
+    std::map<Rank, int> ends;
+    for (const auto& [a, b] : pairs) {
+      ++ends[a];
+      ++ends[b];
+    }
+    Rank worst = ends.begin()->first;
+    for (const auto& [rank, count] : ends) {
+      if (count >= ends.at(worst)) worst = rank;
+    }
+    out.insert(worst);
+    std::erase_if(pairs, [&](const auto& p) { return p.first == worst || p.second == worst; });
+  }
+  return out;
+}
+
+// Most have waited long in a round to which these have not come, by no other rank's fault.
+ContributorSet late(const Answers& answers, Seq seq) {
+  ContributorSet waiting, out;
+  for (const auto& [rank, status] : answers.of) {
+    if (status.stuck == seq && status.starts) return {};
+    if (status.stuck == seq && status.waited >= answers.patience) waiting.insert(rank);
+    const bool elsewhere = status.stuck == Seq{} && status.waited >= answers.patience;
+    if (elsewhere && status.entered < seq) out.insert(rank);
+  }
+  const ContributorSet& in = answers.roster.in();
+  waiting = waiting & in;
+  const bool most = waiting.count() * 2 > in.count() || waiting == in - out ||
+                    PAPILIO_MUTANT(lateness_takes_most);
+  return most ? out & in : ContributorSet{};
+}
+
+// Most wait for nobody but these, for most of the time that the round takes, though something comes
+// from them. Who waits itself passes the blame on, but not to one that waits for it: behind a slow
+// link all others look slow.
+ContributorSet holdingUp(const Answers& answers, Seq seq) {
+  if (PAPILIO_MUTANT(trickling_is_slow) || !allHaveCome(answers, seq)) return {};
+  if (answers.roster.in().count() < 3) return {};  // slower than whom?
+  std::map<Rank, std::uint32_t> votes;
+  for (const auto& [rank, status] : answers.of) {
+    if (status.stuck != seq) continue;
+    if (status.starts) return {};
+    ContributorSet blamed;
+    (status.slow & who(answers)).forEach([&](Rank next) {
+      ContributorSet others;
+      (answers.of.at(next).slow & who(answers)).forEach([&](Rank other) {
+        if (!answers.of.at(other).words.contains(next)) others.insert(other);
+      });
+      blamed = blamed | (others.empty() ? only(next) : others);
+    });
+    blamed.forEach([&](Rank each) { ++votes[each]; });
+  }
+  ContributorSet out;
+  for (const auto& [rank, count] : votes) {
+    // Its credits come back with the results that the speaker of its host hands on.
+    const Status& its = answers.of.at(rank);
+    const bool led = its.stuck == seq && (its.words | its.results).empty();
+    if (led && !PAPILIO_MUTANT(who_waits_for_its_speaker_is_not_slow)) continue;
+    if (2 * count >= answers.roster.in().count()) out.insert(rank);
+  }
+  return out & answers.roster.in();
+}
+
+}  // namespace
+
+Seq stuckAt(const Answers& answers) {
+  Seq out;
+  for (const auto& [rank, status] : answers.of) {
+    if (status.stuck == Seq{} || !answers.roster.in().contains(rank)) continue;
+    if (out == Seq{} || status.stuck < out) out = status.stuck;
+  }
+  return out;
+}
+
+ContributorSet owing(const Answers& answers) {
+  if (!answers.silent.empty()) return answers.silent;
+  const Seq seq = stuckAt(answers);
+  ContributorSet out;
+  for (const auto& [rank, status] : answers.of) {
+    if (status.stuck == seq) out = out | status.words;
+  }
+  return out;
+}
+
+ContributorSet missing(const Answers& answers) {
+  const Seq seq = stuckAt(answers);
+  ContributorSet out = answers.silent;
+  for (const auto& [rank, status] : answers.of) {
+    const bool elsewhere = status.stuck == Seq{} && 2 * status.waited >= answers.patience;
+    if (elsewhere && status.entered < seq) out.insert(rank);
+  }
+  // Else those that do not answer may follow another chair.
+  const std::uint32_t all = answers.roster.in().count();
+  return 2 * who(answers).count() > all || all == 2 ? out : ContributorSet{};
+}
+
+Out unheard(const Answers& answers) {
+  const ContributorSet& in = answers.roster.in();
+  for (const auto& [rank, status] : answers.of) {
+    const auto ended = status.ended & in;
+    if (!ended.empty()) return {ended, Reason::dead};
+  }
+  const ContributorSet silent = answers.silent & in;
+  return {silent, silent == answers.ended ? Reason::dead : Reason::unreachable};
+}
+
+Out judge(const Answers& answers) {
+  const ContributorSet& in = answers.roster.in();
+  const Seq seq = stuckAt(answers);
+  const bool alike =
+      std::ranges::all_of(answers.of, [&](const auto& answer) { return answer.second.in == in; });
+  if (seq == Seq{} || !alike) return {};  // who has yet to hear who is out holds others up
+  if (const auto wrong = outvoted(callsAt(answers, seq), in)) return *wrong;
+  if (const auto bad = damaging(answers); !bad.empty()) return {bad, Reason::corrupt};
+  if (const auto cut = atBadLinks(answers, seq); !cut.empty()) return {cut, Reason::unreachable};
+  if (answers.returns) return {late(answers, seq) | holdingUp(answers, seq), Reason::slow};
+  return {};
+}
+
+bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks) {
+  if (PAPILIO_MUTANT(the_larger_part_goes_on)) return true;
+  if ((ranks - answers.ended).empty()) return true;  // nobody is left who could do the same
+  const ContributorSet there = who(answers) - ranks;
+  ContributorSet apart = ranks & answers.roster.in();
+  if (!answers.hosts.empty()) {
+    ranks.forEach([&](Rank rank) {
+      there.forEach([&](Rank mate) {
+        if (answers.hosts[mate.value] == answers.hosts[rank.value]) apart.erase(rank);
+      });
+    });
+  }
+  if (there.count() != apart.count()) return there.count() > apart.count();
+  return !there.empty() && there.ranks().front() < apart.ranks().front();
+}
+
+}  // namespace papilio::fault::roster

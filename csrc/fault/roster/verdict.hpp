@@ -1,0 +1,45 @@
+// Who has to go, of those who may still live: decided by one rank, the chair, with everybody's
+// answers in hand. Pure functions; the machine asks and publishes.
+#pragma once
+
+#include <map>
+#include <optional>
+#include <vector>
+
+#include "fault/roster/roster.hpp"
+#include "fault/roster/words.hpp"
+
+namespace papilio::fault::roster {
+
+// As long as nothing comes from one that answers and says that it has sent all, in patiences.
+inline constexpr int kLinkPatience = 3;
+
+struct Answers {
+  const Roster& roster;
+  std::map<Rank, Status> of;  // the newest word of each that answers, the chair too
+  ContributorSet silent;      // who has not answered for so long that it has to go …
+  ContributorSet ended;       // … or has ended, with last words that may be lost
+  Duration patience{};
+  bool returns = false;                     // who answers, but does not come, is left behind
+  const std::vector<std::uint32_t>& hosts;  // by rank, equal numbers on one host; empty: unknown
+};
+
+// The oldest round that somebody waits in; 0: nobody waits.
+Seq stuckAt(const Answers& answers);
+
+// For whom the others wait: not those that can not go on themselves.
+ContributorSet owing(const Answers& answers);
+// Who can be blamed for it: silent, or busy with something else, while most answer.
+ContributorSet missing(const Answers& answers);
+
+// Who has ended, or does not answer.
+Out unheard(const Answers& answers);
+// Of those who answer: the first reason that is found, and whom it concerns; nobody: all have to
+// wait on. Takes everybody's word about the round of stuckAt().
+Out judge(const Answers& answers);
+
+// May those who answer go on without these? A network that breaks leaves two parts, and only one
+// may go on: the larger one, or of two halves that with the lowest rank. Hosts do not break in two.
+bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks);
+
+}  // namespace papilio::fault::roster

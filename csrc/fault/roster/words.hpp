@@ -1,0 +1,40 @@
+// What the ranks of a group say to each other on the data lane.
+#pragma once
+
+#include <optional>
+
+#include "core/control_message.hpp"
+#include "fault/report.hpp"
+
+namespace papilio::fault::roster {
+
+using msg::Ask, msg::Out, msg::Quit, msg::Status, msg::Want;
+
+// A result: who made it, whose data is in it, the sum of their weights, and whose data was left out
+// because of a NaN or an infinity.
+struct Made {
+  Rank by;
+  ContributorSet from;
+  double weight = 0;
+  ContributorSet dropped{};
+};
+
+// To the maker of a part: my data, or the result if I have it already, or neither.
+struct Word {
+  Seq seq;
+  ChunkIndex part;
+  RoundShape shape;
+  bool data = false;
+  ContributorSet share;  // whose data it is, or will be in that of the first of them that is in
+  std::optional<Made> result;
+  Seq open;  // the oldest round that the sender is not through with
+};
+// From its maker, or from who speaks for the receiver's host.
+struct Answer {
+  Seq seq;
+  ChunkIndex part;
+  Made made;
+  Seq open;  // the oldest round that somebody is not through with
+};
+
+}  // namespace papilio::fault::roster

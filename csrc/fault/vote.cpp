@@ -1,0 +1,54 @@
+#include "fault/vote.hpp"
+
+#include <algorithm>
+
+#include "fault/mutant.hpp"
+
+namespace papilio::fault {
+
+std::optional<msg::Out> outvoted(const std::map<Rank, RoundShape>& calls,
+                                 const ContributorSet& voters) {
+  std::vector<std::pair<RoundShape, ContributorSet>> votes;  // the lowest rank votes first
+  ContributorSet voted;
+  for (const auto& [rank, shape] : calls) {
+    if (!voters.contains(rank)) continue;
+    voted.insert(rank);
+    const auto same = std::ranges::find(votes, shape, [](const auto& v) { return v.first; });
+    (same == votes.end() ? votes.emplace_back(shape, ContributorSet{}) : *same).second.insert(rank);
+  }
+  if (votes.size() < 2) return std::nullopt;
+  const auto& [shape, ranks] =
+      *std::ranges::max_element(votes, {}, [](const auto& vote) { return vote.second.count(); });
+  const bool most = ranks.count() * 2 > voters.count() || PAPILIO_MUTANT(most_have_the_right_model);
+  if (!most && voted != voters) return msg::Out{};
+  for (const auto& [other, those] : votes) {
+    if (!most && other != shape && those.count() == ranks.count()) {
+      return msg::Out{voters, Reason::schema, shape, other};
+    }
+  }
+  return msg::Out{voted - ranks, Reason::schema, shape, {}};
+}
+
+const char* usualCause(const RoundShape& mine, const RoundShape& theirs) {
+  if (mine.codec != theirs.codec && mine.kind == theirs.kind && mine.numel == theirs.numel) {
+    return "set the same codec on all ranks (Options.codec, PAPILIO_CODEC)";
+  }
+  const bool same_kind = mine.kind == theirs.kind;
+  if (!same_kind && (mine.kind == OpKind::broadcast || theirs.kind == OpKind::broadcast)) {
+    return "usually the broadcast is from a forward pass that only one side ran (DDP broadcasts "
+           "the buffers of BatchNorm in each): validate on all ranks, or call model.module; or one "
+           "side skipped a batch";
+  }
+  const bool reduces = mine.kind == OpKind::allreduce || theirs.kind == OpKind::allreduce;
+  if (reduces && (!same_kind || mine.numel != theirs.numel)) {
+    return "usually one side has fewer batches, and has ended its epoch while the other still "
+           "trains: give all ranks as many, or train inside `with model.join():`. Else check that "
+           "all build the same model";
+  }
+  if (same_kind && (mine.dtype != theirs.dtype || mine.fingerprint != theirs.fingerprint)) {
+    return "check that all ranks build the same model, in the same dtype";
+  }
+  return "all ranks have to make the same calls in the same order";
+}
+
+}  // namespace papilio::fault

@@ -1,0 +1,42 @@
+// Headers that come from the right rank at the right time, and do not fit.
+#include "fault/machine.hpp"
+
+#include <gtest/gtest.h>
+
+namespace papilio::fault {
+namespace {
+
+TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
+  RoundShape shape;
+  shape.numel = 10;
+  const Rank maker = Layout::of(shape, 2, Seq{1}, {}, false).owner(ChunkIndex{0});
+  fault::MachineConfig config;
+  config.size = 2;
+  config.me = Rank{1 - maker.value};
+  Machine machine(config);
+  machine.begin(Time{1s}, {});
+  machine.enterAllreduce(Time{1s}, Seq{1}, shape, 1h, {});
+
+  DataHeader right;
+  right.type = MessageType::result;
+  right.seq = Seq{1};
+  right.schema = schemaOf(shape, config.group, config.view);
+  right.attempt = static_cast<std::uint16_t>(maker.value);
+  right.contributors = ContributorSet::firstN(2);
+  right.payload_bytes = 40;
+  DataHeader empty = right, of_another_model = right, of_strangers = right;
+  empty.payload_bytes = 0;
+  ++of_another_model.schema.value;
+  of_strangers.contributors.insert(Rank{200});
+
+  for (const DataHeader& wrong : {empty, of_another_model, of_strangers}) {
+    EXPECT_EQ(machine.judge(Time{1s}, maker, wrong), fault::Admission::drop);
+    EXPECT_TRUE(machine.holdsInput(Seq{1}, ChunkIndex{0}))
+        << "the call would return its own values";
+  }
+  EXPECT_EQ(machine.counters().dropped_malformed, 3u);
+  EXPECT_EQ(machine.judge(Time{1s}, maker, right), fault::Admission::apply);
+}
+
+}  // namespace
+}  // namespace papilio::fault
