@@ -74,10 +74,10 @@ class Options:
     Seconds are floats; ``validate()`` raises ``ValueError`` naming field, value and allowed range.
 
     Attributes:
-        mode: ``"consistent"`` (all ranks that return have the same bits, whoever fails; who lives
-            is waited for, with ``papilio.attach()`` for one ``patience``), ``"bounded"`` (for one
-            ``patience`` in any script; then its next call raises ``Evicted``) or ``"strict"`` (no
-            partial result). The same on all ranks.
+        mode: ``"consistent"`` (all ranks that return have the same bits, whoever fails; who
+            answers is waited for, with ``papilio.attach()`` for one ``patience``), ``"bounded"``
+            (for one ``patience`` in any script; then its next call raises ``Evicted``) or
+            ``"strict"`` (no partial result). The same on all ranks.
         patience: seconds after which a rank that waits says for whom, and after which the others
             go on without one that can come back.
         fallback: what the other parts of a tensor hold when a call fails after some of the result

@@ -106,6 +106,7 @@ struct AllreduceRequest {
   std::optional<fault::HostShare> share = std::nullopt;
   bool awaited = false;  // the caller calls Group::drive() at once: nobody need be woken for it
   std::shared_ptr<const Places> places{};  // null: `data` is all
+  bool expendable = false;                 // the job can do without a rank that never comes back
 };
 
 // One step of a strict collective: what goes to and comes from every rank, then a local operation.

@@ -18,16 +18,21 @@ void Ballot::onAhead(Rank rank) {
   if (in_.contains(rank)) ahead_.insert(rank);
 }
 
+// Who is ahead has given this rank up. The larger part decides.
+bool Ballot::behind() const {
+  return !in_.contains(me_) || ahead_.count() >= (in_ - ahead_).count();
+}
+
 // Without boundaries no view can begin, and a rank that has reached none may never do. Of joiners
 // the maker has to know: it would make a view without them.
 bool Ballot::needed(std::uint64_t reached) const {
   const auto has_room = [&](const auto& entry) { return !in_.contains(entry.first); };
-  return !words_.empty() || (misses_ && reached != 0) ||
+  return !words_.empty() || ((misses_ || !ahead_.empty()) && reached != 0) ||
          (lowest(in_, me_) == me_ && std::ranges::any_of(wants_, has_room));
 }
 
 bool Ballot::look(std::uint64_t reached) {
-  if (!in_.contains(me_) || !ahead_.empty() || (!word_ && !needed(reached))) return false;
+  if (behind() || (!word_ && !needed(reached))) return false;
   const auto before = word_;
   if (!word_) word_ = {me_, reached};
   const Rank maker = word_->maker = lowest(in_, me_);
@@ -57,7 +62,7 @@ std::optional<NextView> Ballot::make() const {
 }
 
 ContributorSet Ballot::lacks() const {
-  if (!word_ || !ahead_.empty()) return {};
+  if (!word_ || behind()) return {};
   if (!word_->view && word_->maker != me_) return only(word_->maker);
   ContributorSet out = in_ - only(me_);
   for (const auto& [rank, word] : words_) {
@@ -67,11 +72,11 @@ ContributorSet Ballot::lacks() const {
 }
 
 // A rank may be out and not know it yet, with a view that nobody else has: it enters one only when
-// all have said that they have it. Who is ahead has waited there, and given this one up.
+// all have said that they have it.
 std::optional<Boundary> Ballot::at(std::uint64_t step) const {
   using Kind = Boundary::Kind;
   const NextView* view = word_ && word_->view ? &*word_->view : nullptr;
-  if (!in_.contains(me_) || !ahead_.empty() || (view != nullptr && !stays(*view, me_))) {
+  if (behind() || (view != nullptr && (!stays(*view, me_) || step > view->step))) {
     return Boundary{Kind::expelled, {0, (in_ | ahead_) - only(me_), {}}, {}};
   }
   if (!word_ || (view != nullptr && step < view->step)) return Boundary{};

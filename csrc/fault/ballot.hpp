@@ -42,6 +42,7 @@ class Ballot {
   ContributorSet lacks() const;
 
  private:
+  bool behind() const;
   bool needed(std::uint64_t reached) const;
   bool quorate() const { return quorum_ == Quorum::live || 2 * in_.count() > members_.count(); }
   std::optional<NextView> make() const;

@@ -75,6 +75,8 @@ class Machine {
   void begin(Time now, const std::vector<std::uint32_t>& places);
   // Who is left behind can take the state of another rank, at the end of a step.
   void onAttached();
+  // Whether the job can do without a rank that never comes back.
+  void onExpendable(bool yes) { core_.setExpendable(yes); }
 
   // The local rank.
   // `host`: what the tensor is made of, if the ranks of this host have combined theirs.

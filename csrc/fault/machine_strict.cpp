@@ -25,9 +25,8 @@ StrictRound* Machine::openStrict(Seq seq) {
 }
 
 void Machine::hear(Rank from, const msg::Enter& enter) {
-  if (members_.gone(from)) {  // it does not know, and must wait for nobody
-    const msg::Quit refusal{enter.seq, members_.goneReason(from), only(from)};
-    effects_.emplace_back(effect::SendControl{from, refusal});
+  if (members_.gone(from)) {
+    effects_.emplace_back(refusal(members_, enter.seq, from));
   } else if (StrictRound* round = openStrict(enter.seq)) {
     round->hear(from, enter);
   } else {

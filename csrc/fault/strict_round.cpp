@@ -52,13 +52,14 @@ void StrictRound::hear(Rank from, const msg::Quit& quit) {
 // values, and shards laid over them do not fit: who misses a rank that a peer counts on fails the
 // collective because of it, and that peer, which may not know why yet, hears it from that failure.
 void StrictRound::admit(Rank from, const msg::Enter& enter) {
+  if (members_.gone(from)) out_.emplace_back(refusal(members_, seq_, from));
   if (!awaited_.contains(from) || enter.shape != shape()) return;
   if (shape().kind != OpKind::allreduce || enter.members == counted_on_ ||
       PAPILIO_MUTANT(strict_members_agree)) {
     awaited_.erase(from);
     there_.insert(from);
   } else if (const auto missed = (enter.members & members_.all()) - counted_on_; !missed.empty()) {
-    failWithout(missed, "had not given its part; the next collective runs without it");
+    failWithout(missed, "had not given its part; later calls go on if they need none");
   }
 }
 
@@ -76,7 +77,7 @@ void StrictRound::look() {
     if (!wrong.empty()) failAsOutvoted(wrong);
   }
   for (const auto& [from, quit] : quits_) {
-    if (runs() && counted_on_.contains(from)) failWith(from, quit);
+    if (runs() && !members_.gone(from)) failWith(from, quit);
   }
   advance();
 }
@@ -130,7 +131,7 @@ void StrictRound::onGone(Rank rank) {
     there_.erase(rank);
   }
   if (!owing().contains(rank)) return look();
-  failWithout(only(rank), "had not given its part; the next collective runs without it");
+  failWithout(only(rank), "had not given its part; later calls go on if they need none");
 }
 
 // How it fails.

@@ -24,6 +24,11 @@ struct StrictSpec {
   std::uint64_t nbytes = 0;
 };
 
+// For a rank that enters and is gone here: it does not know, and must wait for nobody.
+inline effect::SendControl refusal(const Members& members, Seq seq, Rank to) {
+  return {to, msg::Quit{seq, members.goneReason(to), only(to)}};
+}
+
 class StrictRound {
  public:
   // It begins with the first that comes, this rank or another.

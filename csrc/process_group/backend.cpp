@@ -375,8 +375,10 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
   const bool queued = on_device || (queue && !queue->idle());
   const bool may_return = !message && trains_alone_;
   const bool parts = !message && issue.type != c10d::OpType::BARRIER && ofParts();
-  auto start = [work, group, parts, returns = may_return ? left_behind_ : nullptr, callbacks,
-                on_device, queue, make = std::move(make), message, op = issue.op,
+  if (parts) noteOwnPart();
+  const bool expendable = !one_ends_all_ && !hasOwnPart();
+  auto start = [work, group, parts, expendable, returns = may_return ? left_behind_ : nullptr,
+                callbacks, on_device, queue, make = std::move(make), message, op = issue.op,
                 first_results = first_results_, awaited = issue.call.awaited && !queued] {
     auto done = work->completer(callbacks);
     if (parts) done = requiringAll(std::move(done));
@@ -389,6 +391,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     }
     auto request = make(on_device.get());
     request.awaited = awaited;
+    if constexpr (requires { request.expendable; }) request.expendable = expendable;
     if (returns) done = orAlone(request, std::move(done), returns);
     const Seq seq = group->submit(std::move(request), work->timeout(), std::move(done));
     work->onIssued(group, seq);

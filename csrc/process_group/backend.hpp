@@ -332,6 +332,7 @@ class BackendPapilio final : public c10d::Backend {
   std::atomic<bool> alone_{false};
   std::atomic<bool> trains_alone_{false};
   PartsSeen parts_seen_;
+  const bool one_ends_all_ = allStartAnew();  // by its exception
   const std::shared_ptr<std::atomic<bool>> left_behind_ = std::make_shared<std::atomic<bool>>();
   std::atomic<std::uint32_t> monitored_barriers_{0};
 

@@ -24,10 +24,32 @@ std::map<Rank, std::string> stillAwaited(engine::Group& group,
   return missing;
 }
 
-std::map<Rank, std::string> awaitView(engine::Group& group, Clock::time_point until) {
+// Of the members of the next view those that are in the present one, and not lost there.
+ContributorSet goingOn(engine::Group& present, const Meeting& next) {
+  using enum fault::PeerState;
+  ContributorSet out;
+  for (const auto& peer : present.peers()) {
+    if (peer.state == self || peer.state == live || peer.state == blacklisted)
+      out.insert(peer.rank);
+  }
+  return out - next.absent - next.fresh;
+}
+
+// For a patience; the smaller part of those that go on can not give the larger one up, and waits
+// on.
+std::map<Rank, std::string> awaitView(engine::Group& group, engine::Group& present,
+                                      const Meeting& next, Duration patience, Duration timeout) {
+  const auto begin = Clock::now();
   while (true) {
     const auto missing = stillAwaited(group, group.waitReady(kLookForDeaths));
-    if (missing.empty() || group.aborted() || Clock::now() >= until) return missing;
+    const auto waited = Clock::now() - begin;
+    if (missing.empty() || group.aborted() || waited >= timeout) return missing;
+    if (waited < patience) continue;
+    const ContributorSet all = goingOn(present, next);
+    ContributorSet came = all;
+    for (const auto& [rank, why] : missing) came.erase(rank);
+    const std::uint32_t casting_vote = came.contains(lowest(all, {})) ? 1 : 0;
+    if (all.empty() || 2 * came.count() + casting_vote > all.count()) return missing;
   }
 }
 
@@ -106,7 +128,8 @@ std::map<Rank, std::string> BackendPapilio::install(Meeting next) {
     std::lock_guard lock(state_mutex_);
     forming_ = group;
   }
-  const auto missing = awaitView(*group, Clock::now() + settings_.group.patience);
+  const auto missing =
+      awaitView(*group, *this->group(), next, settings_.group.patience, timeout_.load());
   {
     std::lock_guard lock(state_mutex_);
     forming_ = nullptr;

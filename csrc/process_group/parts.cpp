@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <utility>
 
 namespace papilio::pg {
@@ -13,6 +14,7 @@ namespace papilio::pg {
 namespace {
 
 thread_local bool in_functional = false;
+std::atomic<bool> has_own_part = false;
 
 void markFunctional(const c10::OperatorHandle& op, c10::DispatchKeySet keys,
                     torch::jit::Stack* stack) {
@@ -36,6 +38,9 @@ TORCH_LIBRARY_IMPL(_c10d_functional, BackendSelect, operators) {
 }  // namespace
 
 bool inFunctionalCollective() { return in_functional; }
+
+void noteOwnPart() { has_own_part.store(true, std::memory_order_relaxed); }
+bool hasOwnPart() { return has_own_part.load(std::memory_order_relaxed); }
 
 bool describesParts(std::string_view description) {
   using namespace std::string_view_literals;

@@ -19,6 +19,10 @@ bool inFunctionalCollective();
 // Does the description of a group ("mesh_tp", "TENSOR_MODEL_PARALLEL_GROUP") say that it has parts?
 bool describesParts(std::string_view description);
 
+// This process has a part of its own, in any of its groups: without it the job is over.
+void noteOwnPart();
+bool hasOwnPart();
+
 // `done`, but a result in which anybody is missing is an error that names the rank. What travels is
 // as in any other call, so ranks need not agree on it.
 engine::DoneFn requiringAll(engine::DoneFn done);
@@ -34,6 +38,7 @@ class PartsSeen {
     if (shape.kind == OpKind::reduce_scatter) scatters_ = true;
     if (moves || shape.kind == OpKind::reduce) roots_.insert(Rank{shape.root});
     const bool parts = scatters_ || roots_.count() == size;
+    if (parts) noteOwnPart();
     return parts && (moves || shape.kind == OpKind::allgather);
   }
   // A new view begins, and with it what all of its members have seen.

@@ -225,9 +225,6 @@ bool hasPredecessor(const std::string& list, std::size_t rank, const Published& 
          members[rank].number >= mine.number;
 }
 
-// torch's agents restart all ranks or none, and keep the store.
-bool allStartAnew() { return std::getenv("TORCHELASTIC_RUN_ID") != nullptr; }
-
 std::string randomHex() {
   std::random_device device;
   std::string out;
@@ -253,6 +250,8 @@ std::string drawnSecret(c10d::Store& store) {
 }
 
 }  // namespace
+
+bool allStartAnew() { return std::getenv("TORCHELASTIC_RUN_ID") != nullptr; }
 
 Meeting meet(c10d::Store& store, int rank, int size, const std::string& record,
              const std::string& hierarchy, std::uint64_t group_number, Millis limit, bool rejoin) {

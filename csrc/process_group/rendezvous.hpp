@@ -40,4 +40,7 @@ std::vector<std::uint32_t> hostsOf(const Meeting& met);
 // Equal on all members of the first group: from the store, unless the user set one.
 std::string jobSecret(c10d::Store& store);
 
+// torch's agents restart all ranks or none, and keep the store.
+bool allStartAnew();
+
 }  // namespace papilio::pg

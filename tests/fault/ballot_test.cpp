@@ -53,6 +53,7 @@ TEST(Ballot, TheViewBeginsAfterTheFurthestWhenAllHaveIt) {
   EXPECT_FALSE(ballot.at(10));
   ballot.hear(Rank{2}, {Rank{0}, 8, view});
   EXPECT_EQ(ballot.at(10).value().kind, Kind::install);
+  EXPECT_EQ(ballot.at(11).value().kind, Kind::expelled) << "it has missed the beginning";
 }
 
 // Two processes in one slot would both call themselves that rank.
@@ -63,10 +64,12 @@ TEST(Ballot, WhoseSlotWentToAnotherProcessIsExpelled) {
   EXPECT_EQ(ballot.at(6).value().kind, Kind::expelled);
 }
 
-TEST(Ballot, WhoFindsThatOthersWentOnIsExpelled) {
+TEST(Ballot, WhoFindsThatMostWentOnIsExpelled) {
   Ballot ballot(Rank{1}, kThree, Quorum::live);
   ballot.onAhead(Rank{0});
   EXPECT_TRUE(ballot.asks());
+  EXPECT_EQ(ballot.at(1).value().kind, Kind::pass);
+  ballot.onAhead(Rank{2});
   EXPECT_EQ(ballot.at(1).value().kind, Kind::expelled);
 }
 

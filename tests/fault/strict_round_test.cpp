@@ -250,5 +250,23 @@ TEST_F(StrictRoundTest, WhoComesLastAndIsOutvotedAccusesNobodyElse) {
   EXPECT_EQ(lastQuit().culprits, only(Rank{0}));
 }
 
+TEST_F(StrictRoundTest, WhoIsPutOutDuringABarrierCanNotFailIt) {
+  spec_ = {};
+  spec_.shape.kind = OpKind::barrier;
+  round_.enter(spec_, kSchema);
+  die(Rank{1});
+  round_.hear(Rank{1}, msg::Quit{kSeq, Reason::slow, only(Rank{1})});
+  enters(Rank{2}, members_.all());
+  EXPECT_FALSE(round_.end().value().error);
+}
+
+TEST_F(StrictRoundTest, WhoCameFirstAndWasLostSinceIsToldSo) {
+  spec_.needs_all = false;
+  enters(Rank{1}, members_.all());
+  die(Rank{1});
+  round_.enter(spec_, kSchema);
+  EXPECT_EQ(lastQuit().culprits, only(Rank{1}));
+}
+
 }  // namespace
 }  // namespace papilio::fault

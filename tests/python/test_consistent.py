@@ -135,9 +135,28 @@ def test_every_kind_of_collective_goes_on(victim):
 
 
 @pytest.mark.timeout(60)
-def test_a_silent_rank_is_waited_for_if_it_could_not_come_back():
+def test_a_stopped_rank_is_left_behind_and_told_so():
     with Cluster(3, **OPTIONS) as ranks:
-        ranks.run(REPLICA)
+        ranks.run(REPLICA + STEP.format(steps=5))
+        ranks[0].signal(signal.SIGSTOP)
+        assert alike(ranks.run(STEP.format(steps=5), ranks=[1, 2]))
+        ranks[0].signal(signal.SIGCONT)
+        assert ranks[0].call("collective", source=STEP.format(steps=1))["error"] == "Evicted"
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize(
+    ("environment", "before"),
+    [
+        ({"TORCHELASTIC_RUN_ID": "none"}, ""),
+        ({}, "dist.all_reduce(torch.ones(20), group=dist.new_group(group_desc='tp'))"),
+        ({}, "dist.reduce_scatter_tensor(torch.ones(1), torch.ones(n))"),
+    ],
+    ids=["torchrun", "parts in another group", "shards"],
+)
+def test_a_stopped_rank_is_waited_for_where_its_loss_would_end_the_job(environment, before):
+    with Cluster(3, environment=environment, **OPTIONS) as ranks:
+        ranks.run(f"{REPLICA}\n{before}")
         ranks.run(STEP.format(steps=5))
         ranks[0].signal(signal.SIGSTOP)
         for rank in ranks:

@@ -190,6 +190,33 @@ def test_one_that_was_frozen_in_its_optimizer_comes_back_without_an_exception():
         assert [(one["received"], one["evicted"]) for one in summaries] == [(0, 0), (1, 0), (0, 0)]
 
 
+# All but rank 1 save a checkpoint, for several patiences, before each boundary.
+SAVING = """
+import threading
+while papilio.last_report().view < 2:
+    threading.Event().wait(0 if rank == 1 else 1.5)
+    papilio.step_boundary()
+    dist.barrier()
+result = [sorted(papilio.last_report().chunks[0].contributors), torch.job.states_received]
+"""
+
+
+@pytest.mark.timeout(60)
+def test_who_comes_to_a_view_long_before_all_others_does_not_give_them_up():
+    with Cluster(4, patience=0.5) as ranks:
+        ranks.run(
+            "torch.manual_seed(0)\n"
+            "model = torch.nn.Linear(1, 1)\n"
+            "torch.job = papilio.attach(model, torch.optim.SGD(model.parameters()), hook=False)\n"
+            "papilio.step_boundary()\n"
+            "dist.barrier()"
+        )
+        ranks[3].kill()
+        voting = "result = papilio.stats()['view_change_under_way']"
+        wait_until(lambda: all(ranks.run(voting, ranks=[0, 1, 2])), what="the ballot")
+        assert ranks.run(SAVING, ranks=[0, 1, 2]) == [[[0, 1, 2], 0]] * 3
+
+
 def test_a_lone_restarted_rank_says_that_nobody_is_left():
     with Cluster(2, patience=PATIENCE) as ranks:
         job = Job(ranks)

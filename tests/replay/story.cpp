@@ -78,6 +78,9 @@ Line Story::operator()(Call<&Machine::begin>, Time, const std::vector<std::uint3
 Line Story::operator()(Call<&Machine::onAttached>) const {
   return {"can come back with the state of others", std::nullopt, true};
 }
+Line Story::operator()(Call<&Machine::onExpendable>, bool yes) const {
+  return {yes ? "can do without a stopped rank" : "needs all ranks", std::nullopt, true};
+}
 Line Story::operator()(Call<&Machine::onBallot>, Time, bool waits) const {
   return {waits ? "waits for words on the next view" : "", std::nullopt, true};
 }

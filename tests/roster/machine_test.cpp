@@ -108,12 +108,14 @@ TEST(Machine, WhoHasLeftPutsNobodyOut) {
 }
 
 // Rank 0 is the chair for two patiences, in which only rank 1 answers.
-bool staysIfRankOneHears(const ContributorSet& whom) {
+bool staysIfRankOneHears(const ContributorSet& whom, bool returns = true,
+                         const std::vector<std::uint32_t>& hosts = {}) {
   Settings settings;
   settings.ground.size = 3;
-  settings.returns = true;
+  settings.returns = returns;
+  settings.expendable = true;
   Machine chair(settings);
-  chair.begin(Time{1s}, {});
+  chair.begin(Time{1s}, hosts);
   chair.enter(Time{1s}, Seq{1}, small());
   Status status;
   status.in = chair.roster().in();
@@ -129,6 +131,29 @@ bool staysIfRankOneHears(const ContributorSet& whom) {
 TEST(Machine, AChairBehindABadLinkDoesNotPutOutWhomOthersHear) {
   EXPECT_TRUE(staysIfRankOneHears(only(Rank{2})));
   EXPECT_FALSE(staysIfRankOneHears({}));
+}
+
+TEST(Machine, WhoCanNotReturnGoesOnlyIfItsHostAnswers) {
+  EXPECT_FALSE(staysIfRankOneHears({}, false, {0, 1, 1}));
+  EXPECT_TRUE(staysIfRankOneHears({}, false, {0, 0, 1}));
+}
+
+// Nobody is in a round, and each of the two waits for the other's word on the next view.
+TEST(Machine, OfTwoThatLoseEachOtherInABallotOneGoes) {
+  Settings settings;
+  settings.ground.size = 3;
+  Machine chair(settings);
+  chair.begin(Time{1s}, {});
+  Status status;
+  status.in = chair.roster().in();
+  status.told = only(Rank{0});
+  chair.control(Time{2s}, Rank{1}, status);
+  status.told = {};
+  for (const std::uint32_t r : {1, 2}) {
+    status.lost = only(Rank{3 - r});
+    chair.control(Time{2s}, Rank{r}, status);
+  }
+  EXPECT_EQ(chair.roster().in(), ContributorSet::firstN(2));
 }
 
 }  // namespace

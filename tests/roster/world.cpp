@@ -45,6 +45,7 @@ World::World(Job job, std::uint64_t seed, bool tells)
     settings.ground = {job_.size};
     settings.patience = job_.patience;
     settings.returns = job_.returns;
+    settings.expendable = seed % 2 == 0;
     nodes_[r].machine = std::make_unique<Machine>(settings);
     nodes_[r].machine->begin(Time{1h}, job_.hosts);
     if (job_.views)

@@ -44,6 +44,9 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::H
   call.places = request.places;
   call.layout = group_.machine->members().layoutOf(shape, seq);
   call.ranges = share.ranges;
+  if (std::exchange(expendable_, request.expendable) != request.expendable) {
+    group_.machine.tell<&Machine::onExpendable>(expendable_);
+  }
   group_.hook.at(TestPhase::before, seq);
   tell<&Machine::enterAllreduce>(seq, shape, call.ticket.timeout, std::move(share));
 }

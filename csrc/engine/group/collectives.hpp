@@ -62,6 +62,7 @@ class Collectives {
   Payloads payloads_;
   Sender sender_;
   News news_{group_};
+  bool expendable_ = false;  // as the machine was told last
   bool draining_ = false;
 };
 

@@ -198,10 +198,14 @@ void Machine::decide(Time now) {
     const bool lives = heard.contains(rank) && !PAPILIO_MUTANT(whom_others_hear_lives);
     const Duration most = lives ? kLinkPatience * settings_.patience : silence();
     if (answers.of.contains(rank)) return;
+    const auto stopped = [&] {
+      return settings_.expendable && hasMate(answers, rank, who(answers));
+    };
     if (peer.reach == Reach::ended) {
       answers.silent.insert(rank);
       answers.ended.insert(rank);
-    } else if (now - answered_[rank.value] >= most && (settings_.returns || peer.lost())) {
+    } else if (now - answered_[rank.value] >= most &&
+               (settings_.returns || peer.lost() || stopped())) {
       answers.silent.insert(rank);
     } else {
       all = false;

@@ -28,7 +28,8 @@ struct Settings {
   // Who is left behind takes the state of another one, and comes back. Then nobody is waited for
   // longer than a patience; otherwise all that have a connection are.
   bool returns = false;
-  std::uint32_t first_rounds = 0;      // fault/first_steps.hpp: there nobody is late
+  bool expendable = false;         // … but for a stopped process, where the job can do without it
+  std::uint32_t first_rounds = 0;  // fault/first_steps.hpp: there nobody is late
   std::vector<std::uint32_t> hosts{};  // by rank, equal numbers on one host; empty: unknown
 };
 
@@ -46,6 +47,7 @@ class Machine {
   void quit(Time now, Seq seq, RoundError why);
   void mute(const ContributorSet& ranks) { roster_.mute(ranks); }
   void letReturn() { settings_.returns = true; }  // Settings
+  void setExpendable(bool yes) { settings_.expendable = yes; }
   // Where else it waits for others: the chair has to know.
   void enterStrict(Seq seq, const RoundShape& shape) {
     newest_ = std::max(newest_, seq);

@@ -7,13 +7,20 @@
 
 namespace papilio::fault::roster {
 
-namespace {
-
 ContributorSet who(const Answers& answers) {
   ContributorSet out;
   for (const auto& [rank, status] : answers.of) out.insert(rank);
   return out & answers.roster.in();
 }
+
+bool hasMate(const Answers& answers, Rank rank, const ContributorSet& mates) {
+  const auto near = [&](Rank mate) {
+    return answers.hosts[mate.value] == answers.hosts[rank.value];
+  };
+  return !answers.hosts.empty() && std::ranges::any_of(mates.ranks(), near);
+}
+
+namespace {
 
 // Else makers may wait for the one that has not, and all others for them: no link is to blame.
 bool allHaveCome(const Answers& answers, Seq seq) {
@@ -178,7 +185,8 @@ Out judge(const Answers& answers) {
   const Seq seq = stuckAt(answers);
   const bool alike =
       std::ranges::all_of(answers.of, [&](const auto& answer) { return answer.second.in == in; });
-  if (seq == Seq{} || !alike) return {};  // who has yet to hear who is out holds others up
+  if (!alike) return {};  // who has yet to hear who is out holds others up
+  if (seq == Seq{}) return {atBadLinks(answers, seq), Reason::unreachable};  // in a ballot
   if (const auto wrong = outvoted(callsAt(answers, seq), in)) return *wrong;
   if (const auto bad = damaging(answers); !bad.empty()) return {bad, Reason::corrupt};
   if (const auto cut = atBadLinks(answers, seq); !cut.empty()) return {cut, Reason::unreachable};
@@ -191,13 +199,9 @@ bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks) {
   if ((ranks - answers.ended).empty()) return true;  // nobody is left who could do the same
   const ContributorSet there = who(answers) - ranks;
   ContributorSet apart = ranks & answers.roster.in();
-  if (!answers.hosts.empty()) {
-    ranks.forEach([&](Rank rank) {
-      there.forEach([&](Rank mate) {
-        if (answers.hosts[mate.value] == answers.hosts[rank.value]) apart.erase(rank);
-      });
-    });
-  }
+  ranks.forEach([&](Rank rank) {
+    if (hasMate(answers, rank, there)) apart.erase(rank);
+  });
   if (there.count() != apart.count()) return there.count() > apart.count();
   return !there.empty() && there.ranks().front() < apart.ranks().front();
 }

@@ -38,6 +38,10 @@ Out unheard(const Answers& answers);
 // wait on. Takes everybody's word about the round of stuckAt().
 Out judge(const Answers& answers);
 
+// Does one of `mates` run on the host of that rank? Then it is not the network that keeps it away.
+bool hasMate(const Answers& answers, Rank rank, const ContributorSet& mates);
+ContributorSet who(const Answers& answers);  // has answered
+
 // May those who answer go on without these? A network that breaks leaves two parts, and only one
 // may go on: the larger one, or of two halves that with the lowest rank. Hosts do not break in two.
 bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks);
