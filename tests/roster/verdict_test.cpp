@@ -8,20 +8,27 @@ namespace {
 
 constexpr Seq kRound{4};
 
-// All are in one round, and each has waited long for these alone.
-Out judged(const std::vector<ContributorSet>& slow) {
-  const auto size = static_cast<std::uint32_t>(slow.size());
+// All are in one round, but for what `fill` says of each.
+template <class Fill>
+Out judgedOf(std::uint32_t size, bool returns, Fill fill) {
   const Roster roster(Rank{0}, size);
   const std::vector<std::uint32_t> hosts;
-  Answers answers{roster, {}, {}, {}, 1s, true, hosts};
+  Answers answers{roster, {}, {}, {}, 1s, returns, hosts};
   for (std::uint32_t r = 0; r < size; ++r) {
-    Status status;
+    Status& status = answers.of[Rank{r}];
     status.in = roster.in();
     status.entered = status.stuck = status.about = kRound;
-    status.slow = status.words = slow[r];
-    answers.of.emplace(Rank{r}, status);
+    fill(r, status);
   }
   return judge(answers);
+}
+
+// Each has waited long for these alone. All lack results of makers, but those that are `led`.
+Out judged(const std::vector<ContributorSet>& slow, const ContributorSet& led = {}) {
+  return judgedOf(static_cast<std::uint32_t>(slow.size()), true, [&](auto r, Status& status) {
+    status.slow = status.words = slow[r];
+    if (!led.contains(Rank{r})) status.results = status.in - only(Rank{r});
+  });
 }
 
 ContributorSet set(std::initializer_list<std::uint32_t> ranks) {
@@ -34,6 +41,10 @@ TEST(Verdict, WhoWaitsItselfPassesTheBlameOn) {
   EXPECT_EQ(judged({set({1}), set({2}), {}, set({1})}).ranks, set({2}));
 }
 
+TEST(Verdict, WhoWaitsForTheSpeakerOfItsHostIsNotSlow) {
+  EXPECT_TRUE(judged({set({2}), set({2}), {}, set({2})}, set({2})).ranks.empty());
+}
+
 // The data of all others comes late to the rank behind a slow link, one after the other.
 TEST(Verdict, BehindASlowLinkAllOthersLookSlow) {
   EXPECT_EQ(judged({set({2}), set({0}), set({0}), set({0})}).ranks, set({0}));
@@ -41,17 +52,10 @@ TEST(Verdict, BehindASlowLinkAllOthersLookSlow) {
 
 // Rank 0 has lacked the word of rank 1 for long, and that one has not moved either.
 Out judgedWhenTheThirdHasWaited(Duration waited) {
-  const Roster roster(Rank{0}, 3);
-  const std::vector<std::uint32_t> hosts;
-  Answers answers{roster, {}, {}, {}, 1s, false, hosts};
-  for (std::uint32_t r = 0; r < 3; ++r) {
-    Status& status = answers.of[Rank{r}];
-    status.in = roster.in();
-    status.entered = status.stuck = status.about = kRound;
+  return judgedOf(3, false, [&](auto r, Status& status) {
     status.waited = r == 2 ? waited : 9s;
     if (r == 0) status.words = status.quiet = set({1});
-  }
-  return judge(answers);
+  });
 }
 
 TEST(Verdict, ALinkIsNotBlamedWhileAnybodyMoves) {
@@ -61,18 +65,13 @@ TEST(Verdict, ALinkIsNotBlamedWhileAnybodyMoves) {
 
 // Rank 2 makes the result. It came a moment after the others, and lacks the word of rank 0.
 TEST(Verdict, AMakerDoesNotGoWithTheLateRankThatItWaitsFor) {
-  const Roster roster(Rank{0}, 4);
-  const std::vector<std::uint32_t> hosts;
-  Answers answers{roster, {}, {}, {}, 1s, true, hosts};
-  for (std::uint32_t r = 0; r < 4; ++r) {
-    Status& status = answers.of[Rank{r}];
-    status.in = roster.in();
+  const Out verdict = judgedOf(4, true, [](auto r, Status& status) {
     status.waited = 1100ms;
-    if (r != 0) status.entered = status.stuck = status.about = kRound;
+    if (r == 0) status.entered = status.stuck = status.about = Seq{};
     if (r == 2) status.words = set({0});
     if (r % 2 == 1) status.slow = status.results = set({2});
-  }
-  EXPECT_EQ(judge(answers).ranks, set({0}));
+  });
+  EXPECT_EQ(verdict.ranks, set({0}));
 }
 
 TEST(Verdict, NobodyGoesWhoHoldsUpAFewOnly) {
