@@ -52,6 +52,9 @@ if(PAPILIO_CUDA)
   target_link_libraries(papilio_C PRIVATE "$<LINK_LIBRARY:WHOLE_ARCHIVE,papilio_cuda>")
   target_compile_definitions(papilio_C PRIVATE PAPILIO_CUDA)
 endif()
+if(PAPILIO_WHEEL)  # errors name their file, which installers have unpacked to another folder each time
+  target_compile_options(papilio_C PRIVATE "-ffile-prefix-map=${CMAKE_SOURCE_DIR}/=")
+endif()
 target_precompile_headers(papilio_C PRIVATE "${CMAKE_SOURCE_DIR}/csrc/process_group/torch_headers.hpp")
 # One file takes 14 s for torch's headers alone, precompiled or not; eight together take 20. Names in
 # the anonymous namespaces of this room must differ for it.

@@ -242,8 +242,6 @@ class Group {
   virtual Boundary boundary() = 0;
   // The process behind the record asks for a slot. It is let in when it is connected.
   virtual void want(const Joiner& joiner) = 0;
-  // Goes on without members that did not come to this view.
-  virtual void giveUpOn(const ContributorSet& ranks, const std::string& why) = 0;
 
   // Blocking queries answered by the progress thread.
   virtual std::vector<PeerInfo> peers() = 0;

@@ -168,13 +168,6 @@ void GroupHandle::want(const Joiner& joiner) {
   engine_->post([engine = engine_.get(), id = id_, joiner] { engine->want(id, joiner); });
 }
 
-void GroupHandle::giveUpOn(const ContributorSet& ranks, const std::string& why) {
-  ask<bool>([=](EngineCore&, GroupRuntime& group) {
-    ranks.forEach([&](Rank rank) { group.onGone(rank, Reason::unreachable, why); });
-    return true;
-  });
-}
-
 template <class Answer>
 Answer GroupHandle::ask(std::function<Answer(EngineCore&, GroupRuntime&)> question) {
   return engine_->ask<Answer>(

@@ -27,7 +27,6 @@ class GroupHandle final : public Group {
   bool aborted() const override;
   Boundary boundary() override;
   void want(const Joiner& joiner) override;
-  void giveUpOn(const ContributorSet& ranks, const std::string& why) override;
   std::vector<PeerInfo> peers() override;
   std::vector<BlacklistInfo> blacklist() override;
   void ban(Rank rank, const std::string& reason, std::optional<Duration> term) override;

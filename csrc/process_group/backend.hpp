@@ -197,9 +197,9 @@ class BackendPapilio final : public c10d::Backend {
   Boundary boundary();
   // The membership that a decision leads to; the same on all members.
   Meeting following(const NextView& next) const;
-  // Leaves the present view for that one. Waits up to patience for its members and goes on without
-  // those that did not come; returns them. Not at the same time as a collective of another thread.
-  std::map<Rank, std::string> install(Meeting next);
+  // Leaves the present view for that one. Goes on without members that have not come a patience
+  // after most. Not at the same time as a collective of another thread.
+  void install(Meeting next);
   // Point to point, for what a new member is told; `channel` 0, 1, … keeps streams apart.
   WorkPtr sendState(const at::Tensor& tensor, int to, int channel);
   WorkPtr recvState(const at::Tensor& tensor, int from, int channel);

@@ -1,8 +1,10 @@
 // Membership that changes between training steps: each view is an engine group of its own.
 #include <algorithm>
 #include <chrono>
+#include <future>
 
 #include "core/hash.hpp"
+#include "process_group/agreed_requests.hpp"
 #include "process_group/backend.hpp"
 
 namespace papilio::pg {
@@ -15,42 +17,34 @@ GroupId hashed(std::uint64_t hash) {
   return GroupId{static_cast<std::uint32_t>(hash ^ (hash >> 32))};
 }
 
-// Members that may still come: neither there nor known to be lost.
-std::map<Rank, std::string> stillAwaited(engine::Group& group,
-                                         std::map<Rank, std::string> missing) {
-  for (const auto& peer : group.peers()) {
-    if (peer.state != fault::PeerState::joining) missing.erase(peer.rank);
-  }
-  return missing;
-}
-
-// Of the members of the next view those that are in the present one, and not lost there.
-ContributorSet goingOn(engine::Group& present, const Meeting& next) {
+// Have most of those come that go on from the present view? Who is lost does not count.
+bool mostHaveCome(engine::Group& group, engine::Group* present, const Meeting& next) {
   using enum fault::PeerState;
-  ContributorSet out;
-  for (const auto& peer : present.peers()) {
-    if (peer.state == self || peer.state == live || peer.state == blacklisted)
-      out.insert(peer.rank);
+  auto all = ContributorSet::firstN(static_cast<std::uint32_t>(next.records.size())) - next.absent -
+             next.fresh;
+  for (const auto& peer : present != nullptr ? present->peers() : std::vector<engine::PeerInfo>{}) {
+    if (peer.state == dead || peer.state == suspect || peer.state == left) all.erase(peer.rank);
   }
-  return out - next.absent - next.fresh;
+  ContributorSet came = all;
+  for (const auto& peer : group.peers()) {
+    if (peer.state == joining) came.erase(peer.rank);
+  }
+  const std::uint32_t casting_vote = came.contains(lowest(all, {})) ? 1 : 0;
+  return all.empty() || 2 * came.count() + casting_vote > all.count();
 }
 
-// For a patience; the smaller part of those that go on can not give the larger one up, and waits
-// on.
-std::map<Rank, std::string> awaitView(engine::Group& group, engine::Group& present,
-                                      const Meeting& next, Duration patience, Duration timeout) {
+// Ends when all have come or the chair has put them out. Who has not come looks stopped to it, so a
+// rank that is early must not ask before most are there. `present`: null for a joiner.
+void awaitView(engine::Group& group, engine::Group* present, const Meeting& next,
+               Duration timeout) {
   const auto begin = Clock::now();
-  while (true) {
-    const auto missing = stillAwaited(group, group.waitReady(kLookForDeaths));
-    const auto waited = Clock::now() - begin;
-    if (missing.empty() || group.aborted() || waited >= timeout) return missing;
-    if (waited < patience) continue;
-    const ContributorSet all = goingOn(present, next);
-    ContributorSet came = all;
-    for (const auto& [rank, why] : missing) came.erase(rank);
-    const std::uint32_t casting_vote = came.contains(lowest(all, {})) ? 1 : 0;
-    if (all.empty() || 2 * came.count() + casting_vote > all.count()) return missing;
+  while (!group.waitReady(kLookForDeaths).empty() && !mostHaveCome(group, present, next)) {
+    if (group.aborted() || Clock::now() - begin >= timeout) break;
   }
+  const auto met = std::make_shared<std::promise<void>>();
+  const auto over = met->get_future();
+  group.submit(agreedBarrier(), timeout, [met](const engine::Completion&) { met->set_value(); });
+  over.wait();  // if it has failed, the next collective says why
 }
 
 }  // namespace
@@ -120,7 +114,7 @@ Meeting BackendPapilio::following(const NextView& next) const {
   return out;
 }
 
-std::map<Rank, std::string> BackendPapilio::install(Meeting next) {
+void BackendPapilio::install(Meeting next) {
   requireOwnProcess("a change of members");
   std::lock_guard one_at_a_time(reconfigure_mutex_);
   auto group = open(next, rank_, timeout_.load());
@@ -128,20 +122,13 @@ std::map<Rank, std::string> BackendPapilio::install(Meeting next) {
     std::lock_guard lock(state_mutex_);
     forming_ = group;
   }
-  const auto missing =
-      awaitView(*group, *this->group(), next, settings_.group.patience, timeout_.load());
+  awaitView(*group, alone() ? nullptr : this->group().get(), next, timeout_.load());
   {
     std::lock_guard lock(state_mutex_);
     forming_ = nullptr;
   }
   TORCH_CHECK_WITH(DistBackendError, !group->aborted(), "papilio: group ", name_,
                    " was aborted while its members changed");
-  ContributorSet given_up;
-  for (const auto& [rank, why] : missing) given_up.insert(rank);
-  if (!missing.empty()) {
-    group->giveUpOn(given_up, "it did not come to view " + std::to_string(next.view.value) +
-                                  " within patience");
-  }
   std::shared_ptr<engine::Group> before;
   {
     std::lock_guard lock(state_mutex_);
@@ -151,7 +138,6 @@ std::map<Rank, std::string> BackendPapilio::install(Meeting next) {
   ++generation_;
   // Whoever is in the new view has finished its rounds of the old one.
   if (before) before->retire();
-  return missing;
 }
 
 void BackendPapilio::beAlone(Meeting met) {

@@ -74,12 +74,10 @@ py::tuple boundary(BackendPapilio& backend) {
   return py::make_tuple("ended", py::none(), py::list());
 }
 
-std::map<std::uint32_t, std::string> install(BackendPapilio& backend, const py::dict& view) {
+void install(BackendPapilio& backend, const py::dict& view) {
   Meeting next = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
   py::gil_scoped_release unlocked;
-  std::map<std::uint32_t, std::string> out;
-  for (const auto& [rank, why] : backend.install(std::move(next))) out.emplace(rank.value, why);
-  return out;
+  backend.install(std::move(next));
 }
 
 // (name of the collective, bytes of each output) by collective.

@@ -47,9 +47,6 @@ class TieredGroup final : public engine::Group {
   bool aborted() const override { return whole_->aborted(); }
   Boundary boundary() override { return whole_->boundary(); }
   void want(const Joiner& joiner) override { whole_->want(joiner); }
-  void giveUpOn(const ContributorSet& ranks, const std::string& why) override {
-    whole_->giveUpOn(ranks, why);
-  }
   std::vector<engine::PeerInfo> peers() override { return whole_->peers(); }
   std::vector<engine::BlacklistInfo> blacklist() override { return whole_->blacklist(); }
   void ban(Rank rank, const std::string& reason, std::optional<Duration> term) override;

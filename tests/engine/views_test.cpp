@@ -97,7 +97,7 @@ TEST(Views, AbortEndsAWaitAtABoundary) {
   Cluster cluster(3, hasty(60s));
   cluster.network.freeze(1);  // its word does not come, and patience is long
   cluster.groups[0]->boundary();
-  cluster.groups[0]->giveUpOn(only(Rank{2}), "the test says so");
+  cluster.groups[2]->retire();
   std::atomic<bool> over{false};
   Boundary answer;
   std::thread rank([&] {
@@ -117,11 +117,13 @@ TEST(Views, AbortEndsAWaitAtABoundary) {
 TEST(Views, WhoComesTooLateIsToldToLeave) {
   Cluster cluster(2);
   const std::vector<std::size_t> nodes{0, 1};
-  auto first = cluster.engines[0]->createGroup(cluster.configFor(80, 0, nodes));
-  ContributorSet late;
-  late.insert(Rank{1});
-  first->giveUpOn(late, "it did not come");
-  EXPECT_TRUE(first->waitReady(kPatience).size() <= 1);
+  auto config = cluster.configFor(80, 0, nodes);
+  config.options.patience = 200ms;
+  config.boundaries = 1;
+  auto first = cluster.engines[0]->createGroup(config);
+  std::vector<float> tensor(20);
+  auto pending = allreduce(*first, tensor, tolerant(20));
+  EXPECT_EQ(get(pending).report.blamed.count(Rank{1}), 1u);
   auto second = cluster.engines[1]->createGroup(cluster.configFor(80, 1, nodes));
   EXPECT_TRUE(eventually([&] { return second->peers()[0].state == fault::PeerState::left; }));
   EXPECT_EQ(second->boundary().kind, Boundary::Kind::expelled);
@@ -131,12 +133,9 @@ TEST(Views, WhoComesTooLateIsToldToLeave) {
 TEST(Views, WhoComesWhenTheOthersHaveGoneOnIsExpelled) {
   Cluster cluster(3);
   const std::vector<std::size_t> nodes{0, 1, 2};
-  ContributorSet late;
-  late.insert(Rank{2});
   std::vector<std::shared_ptr<Group>> groups;
   for (const std::size_t r : {0, 1}) {
     groups.push_back(cluster.engines[r]->createGroup(cluster.configFor(80, r, nodes)));
-    groups.back()->giveUpOn(late, "it did not come");
   }
   for (const std::size_t r : {0, 1}) {
     const auto other = [&] { return groups[r]->peers()[1 - r].state; };

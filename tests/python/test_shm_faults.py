@@ -88,7 +88,7 @@ def stands(rank) -> bool:
 
 
 def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
-    """One rank after the other for up to twice as long as it is waited for; how many, until all
+    """One rank after the other for up to two patiences; how many, until all
     have done their rounds."""
     count = 0
     while not done.wait(chance.uniform(0, 0.02)):
@@ -105,7 +105,8 @@ def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
 def test_stopped_at_random_instants():
     chance = random.Random()
     stopped, first = 0, 0
-    with Cluster(4, environment=SHARED, patience=PATIENCE) as ranks:
+    waiting = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun: no stopped rank is given up
+    with Cluster(4, environment=SHARED | waiting, patience=PATIENCE) as ranks:
         while stopped < TIMES:
             done = threading.Event()
             counts: list = []
