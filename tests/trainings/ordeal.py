@@ -32,6 +32,11 @@ class Plan:
     busy: float = 30
     partition: float = 40
 
+    @property
+    def loses_the_stopped(self):
+        """Of four ranks too few would be left to compare: these wait, as under torchrun."""
+        return not self.attached and self.ranks > 4
+
     def __str__(self):
         how = "attach()" if self.attached else "as it is"
         return f"{self.kind}, {self.ranks} ranks, {self.hosts} hosts, {how}"
@@ -82,6 +87,13 @@ class Ordeal:
         wait_until(lambda: stopped(self.ranks[rank].pid), what="SIGSTOP")
         threading.Event().wait(seconds)
         self.ranks[rank].signal(signal.SIGCONT)
+        if self.plan.loses_the_stopped:
+            one, step = self.ranks[rank], self.at(rank)
+            wait_until(lambda: one.answered() or self.at(rank) > step + 2, LIMIT, "its next step")
+            if one.answered():
+                assert "went on without it" in one.receive()["text"]
+                self.there.remove(rank)
+            assert rank not in self.there or seconds < 2 * self.plan.patience, "it was waited for"
         self.recover(f"a stop of {seconds} s")
 
     def busy(self, rank):
@@ -95,11 +107,13 @@ class Ordeal:
     def partition(self):
         """Who can not take over a state is out for good after 15 s, so then it is a short one."""
         self.struck |= set(range(self.plan.ranks // 2, self.plan.ranks))
+        before = len(self.ranks[1].errors)
         self.net.drop(1)
         threading.Event().wait(self.plan.partition if self.plan.attached else 10)
         assert all(self.net.dropped().values())
         if self.plan.attached:  # a request to come back, of an earlier time, lets nobody in now
-            assert "did not come to view" not in "".join(self.ranks[1].errors)
+            said = "".join(self.ranks[1].errors[before:])
+            assert said.count(f"peer {self.plan.ranks - 1} lost") == 1
         self.net.reset()
         self.recover("a partition")
 
@@ -115,7 +129,10 @@ class Ordeal:
             rank.send("collective", source=source)
         self.recover("the start")
         self.slow(1)
-        for rank, seconds in zip((0, plan.ranks - 1)[-len(plan.stops) :], plan.stops, strict=True):
+        first = plan.ranks - 2 if plan.loses_the_stopped else 0
+        for rank, seconds in zip(
+            (first, plan.ranks - 1)[-len(plan.stops) :], plan.stops, strict=True
+        ):
             self.stop(rank, seconds)
         self.busy(0)
         if self.net:
@@ -146,14 +163,16 @@ def run(plan):
     """How many ranks ended well, and their loss over that of a run without faults."""
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="papilio-")))
-        net, where = None, {}
+        net, where = None, {"environment": {}}
+        if not plan.loses_the_stopped:
+            where["environment"]["TORCHELASTIC_RUN_ID"] = "none"
         if plan.hosts > 1:
             net = stack.enter_context(contextlib.closing(network.Network(plan.hosts)))
             store = net.inside(
                 lambda: TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
             )
             hosts = [net.names[rank * plan.hosts // plan.ranks] for rank in range(plan.ranks)]
-            where["environment"] = {"MASTER_ADDR": net.gateway, "MASTER_PORT": str(store.port)}
+            where["environment"] |= {"MASTER_ADDR": net.gateway, "MASTER_PORT": str(store.port)}
             where["environments"] = [{"TEST_HOST": host} for host in hosts]
         ranks = stack.enter_context(Cluster(plan.ranks, patience=plan.patience, **where))
         ranks.run("dist.group.WORLD.set_timeout(timedelta(minutes=30))")
