@@ -86,6 +86,7 @@ class Ordeal:
         self.ranks[rank].signal(signal.SIGSTOP)
         wait_until(lambda: stopped(self.ranks[rank].pid), what="SIGSTOP")
         threading.Event().wait(seconds)
+        assert stopped(self.ranks[rank].pid), "somebody else has let it go on"
         self.ranks[rank].signal(signal.SIGCONT)
         if self.plan.loses_the_stopped:
             one, step = self.ranks[rank], self.at(rank)
