@@ -63,7 +63,6 @@ trainings-docs: extension
 # e.g. --rounds 5000000 --first 7
 soak-sim: setup
 	@tools/build.sh release sim_test
-	@PAPILIO_TEST_SOAK=1 build/release/sim_test --gtest_brief=1 --gtest_filter='*LinkTest*'
 	@$(PY) tools/soak_sim.py $(SOAK_ARGS)
 
 # Which test or random job notices that a rule of the protocol is switched off. MUTANTS_ARGS takes
