@@ -138,6 +138,17 @@ TEST(Machine, WhoCanNotReturnGoesOnlyIfItsHostAnswers) {
   EXPECT_TRUE(staysIfRankOneHears({}, false, {0, 0, 1}));
 }
 
+TEST(Machine, WhoIsSilentInABallotGoesThoughNobodyIsInARound) {
+  Settings settings;
+  settings.ground.size = 2;
+  settings.returns = true;
+  Machine chair(settings);
+  chair.begin(Time{1s}, {});
+  chair.onBallot(Time{1s}, true);
+  for (Time now{1s}; now <= Time{1s} + settings.patience; now += 50ms) chair.tick(now);
+  EXPECT_EQ(chair.roster().in(), only(Rank{0}));
+}
+
 // Nobody is in a round, and each of the two waits for the other's word on the next view.
 TEST(Machine, OfTwoThatLoseEachOtherInABallotOneGoes) {
   Settings settings;

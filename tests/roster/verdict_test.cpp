@@ -74,6 +74,14 @@ TEST(Verdict, AMakerDoesNotGoWithTheLateRankThatItWaitsFor) {
   EXPECT_EQ(verdict.ranks, set({0}));
 }
 
+TEST(Verdict, NobodyIsLateForWhomMostHaveOnlyBegunToWait) {
+  const Out verdict = judgedOf(4, true, [](auto r, Status& status) {
+    status.waited = r < 2 ? 1100ms : 1ms;
+    if (r == 0) status.entered = status.stuck = status.about = Seq{};
+  });
+  EXPECT_TRUE(verdict.ranks.empty());
+}
+
 TEST(Verdict, NobodyGoesWhoHoldsUpAFewOnly) {
   EXPECT_TRUE(judged({set({2}), {}, {}, {}}).ranks.empty());
   EXPECT_TRUE(judged({set({1}), set({0})}).ranks.empty()) << "of two, neither is the slow one";
