@@ -160,6 +160,20 @@ void Node::begin(Seq seq, Local& local) {
   const ContributorSet members = machine_->members().present();
   prepare(*local.strict, work_.size(), members, me_, shape, local.tensor);
   machine_->enterStrict(now(), seq, specOf(*local.strict, shape, work_.size()), work_.timeout);
+  pingDuring(seq);
+}
+
+// Each second, as the engine does: a strict collective that times out blames who does not answer.
+void Node::pingDuring(Seq seq) {
+  queue_.after(1s, [this, seq] {
+    if (!locals_.contains(seq)) return;
+    run([this, seq] {
+      (machine_->members().present() - only(me_)).forEach([&](Rank to) {
+        network_.sendControl(me_, to, kPing);
+      });
+      pingDuring(seq);
+    });
+  });
 }
 
 void Node::crash() {

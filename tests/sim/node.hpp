@@ -116,6 +116,7 @@ class Node final : public Endpoint {
   void hearLeaves(Rank from);
   void take(const DataMessage& message);
   void takeControl(Rank from, const Bytes& frame);
+  void pingDuring(Seq seq);
   bool takePing(Rank from, const Bytes& frame);
   bool keep(Rank from, const DataHeader& header, const SharedBytes& payload);
   // Of those whose contributions are looked at only now, that of a chunk.
