@@ -14,6 +14,7 @@ import json
 import os
 import pathlib
 import re
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,8 @@ JOBS = "Random.All*WhoeverFails"
 SLOW = "*.HoldTheInvariants:*.OnSharedHostsToo:*.OnDevicesToo:StrictDeath.*"
 QUICK = f"-{JOBS}:{SLOW}"
 LAST = BUILD / "noticed_by.json"
-LIMIT = 600  # seconds; some rules are there so that something ends
+# Some rules are there so that something ends. In seconds of the processor, which no load changes.
+LIMIT = 900
 
 
 def rules() -> list:
@@ -34,15 +36,13 @@ def rules() -> list:
 
 
 def output(command: list, **environment: str) -> str:
-    try:
-        ended = subprocess.run(
-            command,
-            env=os.environ | environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            timeout=LIMIT,
-        )
-    except subprocess.TimeoutExpired:
+    ended = subprocess.run(
+        ["prlimit", "--core=0", f"--cpu={LIMIT}:{LIMIT + 1}", *command],
+        env=os.environ | environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
+    if ended.returncode == -signal.SIGXCPU:
         return f"[  FAILED  ] it did not end within {LIMIT} s"
     crashed = "\n[  FAILED  ] it crashed" if ended.returncode < 0 else ""
     return ended.stdout.decode(errors="replace") + crashed

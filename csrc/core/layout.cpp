@@ -102,7 +102,8 @@ Succession Layout::succession(ChunkIndex chunk) const {
 
 ElementRange Layout::range(ChunkIndex chunk) const {
   if (small_) return {0, numel_};
-  const ElementRange shard = partOf(numel_, shard_elems_, chunk.value / chunks_per_shard_);
+  const ElementRange shard =
+      partOf(numel_, shard_elems_, sole_ ? 0 : chunk.value / chunks_per_shard_);
   const ElementRange within = partOf(shard.size(), chunk_elems_, chunk.value % chunks_per_shard_);
   return {shard.start + within.start, shard.start + within.stop};
 }

@@ -85,6 +85,8 @@ class Layout {
                    bool near);
 
   std::uint32_t chunkCount() const { return chunk_count_; }
+  // A broadcast begins anew for each rank that is lost while it gives; its chunks are numbered on.
+  std::uint32_t chunkLimit() const { return sole_ && !small_ ? chunk_count_ * n_ : chunk_count_; }
   // Rank whose shard the chunk belongs to; it is the chunk's reducer while it is there.
   Rank owner(ChunkIndex chunk) const;
   Succession succession(ChunkIndex chunk) const;

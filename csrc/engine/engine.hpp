@@ -87,9 +87,12 @@ struct Places {
   const std::byte* own = nullptr;
   std::vector<std::byte*> all{};
   std::shared_ptr<const void> holds{};  // memory that belongs to the request
+  // Of a broadcast, but at its root: the tensor, which is `own` too. What comes is collected in
+  // AllreduceRequest::data, and gets here when it is whole.
+  std::byte* whole = nullptr;
 };
 
-// A collective that goes on without who fails: an all-reduce or a broadcast, in place, or a gather.
+// A collective that goes on without who fails: an all-reduce, in place, a broadcast or a gather.
 // The memory stays valid until DoneFn has run.
 struct AllreduceRequest {
   void* data = nullptr;
@@ -133,7 +136,7 @@ struct StrictPhase {
 // A rank that is dead at entry is left out of `members`; if its data is needed (`needs_all`, or it
 // is in `needed`), the collective fails at once with PeerFailed.
 struct StrictRequest {
-  RoundShape shape;  // strict = true (false: a broadcast that outlives its root), fingerprint = 0
+  RoundShape shape;  // strict = true, fingerprint = 0
   std::vector<StrictPhase> phases;
   // Or the phases as a function of the members at entry. Runs on the progress thread: no big work.
   std::function<std::vector<StrictPhase>(const ContributorSet& members)> plan;

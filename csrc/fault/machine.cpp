@@ -172,7 +172,7 @@ bool Machine::wellFormed(const DataHeader& header) const {
       known != nullptr ? known->schema() : papilio::schemaOf(shape, config_.group, config_.view);
   if (header.schema != schema) return false;
   const Layout layout = known != nullptr ? known->layout() : members_.layoutOf(shape, header.seq);
-  if (header.chunk.value >= layout.chunkCount()) return false;
+  if (header.chunk.value >= layout.chunkLimit()) return false;
   // Of a result that all have, its name is enough.
   const bool result = header.type == MessageType::result;
   const bool listens = !result && (header.flags & kListens) != 0;

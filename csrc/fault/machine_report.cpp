@@ -51,7 +51,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
   const auto all = members_.all();
   bool touched = local.host.combined();
   for (std::uint32_t c = 0; round != nullptr && c < local.layout.chunkCount(); ++c) {
-    touched = touched || round->answered(ChunkIndex{c});
+    touched = touched || round->applied(ChunkIndex{c}) != nullptr;
   }
   const std::uint64_t local_before = counters_.kept_bytes;
   bool complete = !failed;
@@ -72,7 +72,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
     const bool others =
         local.shape.kind == OpKind::gather && members_.me().value != local.shape.root;
     if (others && !failed && !round->answered(chunk)) continue;  // only the root gets it
-    if (round == nullptr || !round->answered(chunk)) {
+    if (round == nullptr || round->applied(chunk) == nullptr) {
       for (const ReportChunk& entry : localOf(local, chunk)) add(entry, all);
       if (touched) {
         counters_.kept_bytes += local.layout.bytes(chunk);
@@ -80,7 +80,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
       }
       continue;
     }
-    const roster::Made& made = round->made(chunk);
+    const roster::Made& made = *round->applied(chunk);
     const Rank owner = local.layout.owner(chunk);
     const auto within = local.layout.range(chunk);
     dropped = dropped | made.dropped;

@@ -35,6 +35,15 @@ engine::AllreduceRequest agreedReduce(Ring ring, const RoundShape& shape, Buffer
   return inScratch(shape, copy);
 }
 
+engine::AllreduceRequest agreedBroadcast(Ring ring, const RoundShape& shape, Buffer tensor) {
+  if (ring.rank == shape.root) return {tensor.data, shape};
+  const auto room = makeScratch(tensor.bytes);
+  engine::AllreduceRequest out{room.get(), shape};
+  out.places =
+      std::make_shared<const engine::Places>(engine::Places{tensor.data, {}, room, tensor.data});
+  return out;
+}
+
 engine::AllreduceRequest agreedBarrier() {
   RoundShape shape;
   shape.kind = OpKind::barrier;

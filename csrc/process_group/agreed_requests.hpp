@@ -13,6 +13,7 @@ engine::AllreduceRequest agreedGather(Ring ring, const RoundShape& shape, Buffer
                                       const std::vector<Buffer>& outputs);
 // The tensor changes at the root only.
 engine::AllreduceRequest agreedReduce(Ring ring, const RoundShape& shape, Buffer tensor);
+engine::AllreduceRequest agreedBroadcast(Ring ring, const RoundShape& shape, Buffer tensor);
 engine::AllreduceRequest agreedBarrier();
 
 // What they give where nobody else is there: this rank's piece in every place, else nothing

@@ -109,7 +109,7 @@ BackendPapilio::WorkPtr BackendPapilio::broadcast(Tensors& tensors,
   Issue issue{"broadcast", c10d::OpType::BROADCAST, opts, tensors, tensors, {}};
   const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
   return submit(
-      std::move(issue), shape, [=](Ring) { return engine::AllreduceRequest{buffer.data, shape}; },
+      std::move(issue), shape, [=](Ring ring) { return agreedBroadcast(ring, shape, buffer); },
       [=](Ring ring) { return strictBroadcast(ring, shape, buffer); });
 }
 

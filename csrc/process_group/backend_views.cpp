@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <chrono>
 #include <future>
+#include <thread>
 
 #include "core/hash.hpp"
 #include "process_group/agreed_requests.hpp"
@@ -40,6 +41,7 @@ void awaitView(engine::Group& group, engine::Group* present, const Meeting& next
   const auto begin = Clock::now();
   while (!group.waitReady(kLookForDeaths).empty() && !mostHaveCome(group, present, next)) {
     if (group.aborted() || Clock::now() - begin >= timeout) break;
+    std::this_thread::sleep_for(1ms);  // beside one that is unreachable, waitReady() does not wait
   }
   const auto met = std::make_shared<std::promise<void>>();
   const auto over = met->get_future();

@@ -127,8 +127,8 @@ def test_every_kind_of_collective_goes_on(victim):
         for place, values in enumerate(of_one[:7]):
             assert values <= {whole[place], without[place]}
         assert all(len(values) == 1 for values in of_one[3:7]), "a piece of two ranks"
-        # All of its root, or of the lowest one that is there: of each part of the tensor.
-        assert of_one[7] <= {victim, others[0]} and of_one[8] == {3}
+        # All of its root, or of the lowest one that is there.
+        assert of_one[7] in ({victim}, {others[0]}) and of_one[8] == {3}
         for slot, values in enumerate(of_taker[9:13]):
             assert len(values) == 1 and (values == {slot} or slot == victim)
         assert of_taker[13] <= {whole[0], without[0]}

@@ -190,9 +190,8 @@ def test_buffers_outlive_rank_0(delay):
             seen, longest, better, views = answer["result"]
             assert better and longest < 2.0, (longest, better)
             assert seen == answers[0]["result"][0]  # every buffer, at every step
-            # The one broadcast in which it dies may have chunks of both (docs/guarantees.md).
-            assert [high - low for low, high, _ in seen if low != high] in ([], [1]), seen
-            marks = [low for low, _, _ in seen]
+            marks = [low for low, high, _ in seen if low == high]
+            assert len(marks) == 40, seen
             # Rank 0's while it lives, then rank 1's.
             roots = [int(mark) % 1000 for mark in marks[1:]]
             assert roots == sorted(roots) and set(roots) == {0, 1}, roots

@@ -76,8 +76,14 @@ RoundShape World::shapeOf(Rank rank, Seq seq) const {
 }
 
 std::int64_t World::input(Rank rank, Seq seq, ChunkIndex part) const {
-  const auto place = rank.value + 10'000 * part.value;
+  const auto place = rank.value + 10'000 * inTensor(rank, seq, part).value;
   return static_cast<std::int64_t>(mix64(place + 1'000'000'000 * seq.value) >> 12);
+}
+
+ChunkIndex World::inTensor(Rank rank, Seq seq, ChunkIndex part) const {
+  const RoundShape shape = shapeOf(rank, seq);
+  if (shape.kind != OpKind::broadcast) return part;
+  return ChunkIndex{part.value % layoutOf(shape, seq).chunkCount()};
 }
 
 Layout World::layoutOf(const RoundShape& shape, Seq seq) const {
@@ -257,7 +263,7 @@ void World::perform(Rank me, const effect::SendAnswer& e) {
     if (wanted && damaged) return other.machine->onDamaged(me, answer.seq, answer.part, shape);
     if (wanted) {
       other.results[{answer.seq, schemaOf(shape, {}, ViewNumber{1}), answer.part}] = value;
-      other.memory[{answer.seq, answer.part}] = {value, answer.made};
+      other.memory[{answer.seq, inTensor(to, answer.seq, answer.part)}] = {value, answer.made};
       onAnswered(to, answer.seq, answer.part);
     }
     other.machine->take(clock(to), me, answer);
@@ -293,7 +299,7 @@ void World::perform(Rank me, const effect::Reduce& e) {
 void World::perform(Rank me, const effect::Apply& e) {
   Node& node = nodes_[me.value];
   const Made& made = node.machine->answer(e.seq, e.part).made;
-  node.memory[{e.seq, e.part}] = {kept(me, e.seq, e.part), made};
+  node.memory[{e.seq, inTensor(me, e.seq, e.part)}] = {kept(me, e.seq, e.part), made};
   onAnswered(me, e.seq, e.part);
 }
 
@@ -350,12 +356,14 @@ void World::perform(Rank me, const effect::Finish& e) {
   const RoundShape shape = shapeOf(me, e.seq);
   if (shape.kind == OpKind::gather && shape.root != me.value) return;
   const std::uint32_t parts = layoutOf(shape, e.seq).chunkCount();
+  ContributorSet givers;
   for (std::uint32_t p = 0; p < parts; ++p) {
     const ChunkIndex part{p};
     const auto it = node.memory.find({e.seq, part});
     if (it == node.memory.end()) return fail(name(me) + " returns without a result");
     const auto& [value, made] = it->second;
-    const bool one = sums(shape.kind) || made.from.count() == 1;
+    givers = shape.kind == OpKind::broadcast ? givers | made.from : made.from;
+    const bool one = sums(shape.kind) || givers.count() == 1;
     if (made.from.empty() || !one || value != summed(made.from, e.seq, part)) {
       fail(name(me) + " round " + std::to_string(e.seq.value) + ": not the data of " +
            listed(made.from));

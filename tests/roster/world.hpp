@@ -110,7 +110,8 @@ class World {
   Time clock(Rank rank) const;
   RoundShape shapeOf(Rank rank, Seq seq) const;
   Layout layoutOf(const RoundShape& shape, Seq seq) const;
-  std::int64_t input(Rank rank, Seq seq, ChunkIndex part) const;  // what that rank gives to a part
+  std::int64_t input(Rank rank, Seq seq, ChunkIndex part) const;   // what that rank gives to a part
+  ChunkIndex inTensor(Rank rank, Seq seq, ChunkIndex part) const;  // in whichever pass
   Place keyOf(Rank rank, Seq seq, ChunkIndex part) const;
   std::int64_t kept(Rank rank, Seq seq, ChunkIndex part);
   std::int64_t summed(const ContributorSet& ranks, Seq seq, ChunkIndex part) const;

@@ -116,7 +116,9 @@ void Checker::checkChunk(Rank rank, const Finished& round, const fault::ReportCh
   const auto& who = chunk.contributors;
   const bool sums = papilio::sums(round.shape.kind);
   ++(sums ? tally_.chunks : tally_.broadcasts)[chunk.source];
-  if (!sums && who.count() != 1) return fail(rank, round.seq, "a broadcast from several ranks");
+  if (!sums && (who | round.report.chunks.front().contributors).count() != 1) {
+    return fail(rank, round.seq, "a broadcast from several ranks");
+  }
   if (who.empty()) return fail(rank, round.seq, "a chunk without contributors");
   double weight = 0;
   who.forEach([&](Rank from) {
@@ -211,7 +213,9 @@ void Checker::checkStrict(Rank rank, const Finished& round) {
 void Checker::checkUntouched(Rank rank, const Finished& round) {
   if (round.output == inputBytes(work_, rank, round.seq, round.shape)) return;
   if (round.shape.kind == OpKind::allgather) return;  // outputs of a failed gather are undefined
-  if (round.shape.strict) return fail(rank, round.seq, "an error tore the tensor");
+  if (round.shape.strict || round.shape.kind == OpKind::broadcast) {
+    return fail(rank, round.seq, "an error tore the tensor");
+  }
   for (const auto& chunk : round.report.chunks) checkChunk(rank, round, chunk);
 }
 

@@ -382,7 +382,7 @@ bool Node::keepResult(const DataHeader& header, const SharedBytes& payload) {
 bool Node::apply(const DataHeader& header, const Bytes& payload) {
   const auto it = locals_.find(header.seq);
   if (checksum(payload) != header.payload_checksum || it == locals_.end()) return false;
-  std::copy(payload.begin(), payload.end(), chunkAt(it->second, header.chunk));
+  std::copy(payload.begin(), payload.end(), resultAt(it->second, header.chunk));
   settled(header.seq, header.chunk);
   return true;
 }

@@ -84,6 +84,7 @@ class Node final : public Endpoint {
     SchemaHash schema;
     Layout layout;
     Bytes tensor;
+    Bytes collected;        // of a broadcast, until it is whole
     fault::HostShare host;  // what the tensor is made of
     bool waits = false;     // for that: the round has not begun
     std::optional<StrictWork> strict;
@@ -124,6 +125,7 @@ class Node final : public Endpoint {
   bool keepResult(const DataHeader& header, const SharedBytes& payload);
   bool apply(const DataHeader& header, const Bytes& payload);
   bool place(Rank from, const DataHeader& header, const Bytes& payload);
+  std::byte* resultAt(Local& local, ChunkIndex chunk);
   std::byte* chunkAt(Local& local, ChunkIndex chunk);
   void say(const std::string& line);
   // node_effects.cpp

@@ -136,12 +136,18 @@ void Node::perform(const effect::Reduce& e) {
   queue_.after(plan_.reduce_takes, [this, done] { run(done); });
 }
 
+std::byte* Node::resultAt(Local& local, ChunkIndex chunk) {
+  if (local.shape.kind != OpKind::broadcast) return chunkAt(local, chunk);
+  local.collected.resize(local.tensor.size());
+  return local.collected.data() + (chunkAt(local, chunk) - local.tensor.data());
+}
+
 void Node::perform(const effect::ApplyOwn& e) {
   const auto local = locals_.find(e.seq);
   const auto kept = results_.find({e.seq, e.schema, e.chunk});
   if (local == locals_.end() || kept == results_.end()) return;
   const Bytes& bytes = *kept->second.bytes;
-  std::copy(bytes.begin(), bytes.end(), chunkAt(local->second, e.chunk));
+  std::copy(bytes.begin(), bytes.end(), resultAt(local->second, e.chunk));
   settled(e.seq, e.chunk);
 }
 
@@ -183,6 +189,7 @@ void Node::perform(const effect::SendControl& e) {
 void Node::perform(effect::Finish& e) {
   const auto it = locals_.find(e.seq);
   if (it == locals_.end()) return;
+  if (!e.error && !it->second.collected.empty()) it->second.tensor = it->second.collected;
   Finished done{e.seq,
                 it->second.shape,
                 std::move(e.report),

@@ -5,6 +5,7 @@
 
 #include "core/kinds.hpp"
 #include "engine/kernels.hpp"
+#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 
@@ -30,10 +31,11 @@ const std::byte* Call::input(ChunkIndex chunk) const {
   return places->own + layout.range(chunk).start % shape.numel * layout.elementSize();
 }
 
-// Some of a piece may have come before its rank was gone, and the rest is the next rank's: as a
-// whole it would be nobody's. All have got the same, so all put the same in its place.
-void Call::completePieces(const fault::Report& report) const {
-  if (!places || places->all.empty()) return;
+void Call::deliver(const fault::Report& report) const {
+  if (collects()) copyIntoTensor(places->whole, {data, report.nbytes}, report.nbytes);
+  if (!places || places->all.empty() || report.outcome == fault::Outcome::complete) return;
+  // Some of a piece may have come before its rank was gone, and the rest is the next rank's: as a
+  // whole it would be nobody's. All have got the same, so all put the same in its place.
   const std::uint64_t each = shape.numel;
   const std::uint32_t size = layout.groupSize();
   ContributorSet whole = ContributorSet::firstN(size);

@@ -40,10 +40,11 @@ struct Call {
   SharedBlocks shared;  // of that
 
   bool onDevice() const { return shape.codec == Codec::device; }
+  bool collects() const { return places && places->whole != nullptr; }
   std::byte* output(ChunkIndex chunk) const;       // where its result goes
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
-  // Of a gather that has lost a rank: every piece becomes one rank's.
-  void completePieces(const fault::Report& report) const;
+  // It has ended well: a broadcast, and every piece of a gather, becomes all one rank's.
+  void deliver(const fault::Report& report) const;
 };
 
 class Calls {

@@ -135,11 +135,9 @@ void Collectives::perform(fault::effect::Finish& e) {
   const Call& call = taken.mapped();
   payloads_.letGoOf(call);
   sender_.dropCall(e.seq);
+  if (!e.error) call.deliver(e.report);
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
-  if (e.report.outcome != fault::Outcome::complete) {
-    news_.sayWhoIsLeftOut(e.report);
-    if (!e.error) call.completePieces(e.report);
-  }
+  if (e.report.outcome != fault::Outcome::complete) news_.sayWhoIsLeftOut(e.report);
   {
     std::lock_guard lock(group_.shared->mutex);
     group_.shared->reports.add(e.report);

@@ -157,6 +157,10 @@ bool HostChunks::apply(const Call& call, const DataHeader& header, const Incomin
   if (const KeptChunk* own = buffers_.own(header.seq, header.chunk)) {
     return replace(call, header, result.bytes, *own);
   }
+  if (call.collects() && group_.checksums()) {  // nobody sees damaged bytes there
+    return Copier::putAndSum(call.output(header.chunk), result.bytes, call.layout.totalPayload()) ==
+           header.payload_checksum;
+  }
   // Checked before the first byte goes in: a damaged result must not cost the local gradient.
   if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;
   // Now: the chunk still has what this rank contributed.
@@ -182,6 +186,8 @@ bool HostChunks::replace(const Call& call, const DataHeader& header,
 }
 
 void HostChunks::applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) {
+  const bool own = !sums(call.shape.kind) && call.layout.owner(chunk) == group_.config.rank;
+  if (own && call.input(chunk) == call.output(chunk)) return;
   decodeInto(call, chunk, near_.orElse(result.data()));
   near_.forget();  // the block may come back with a result that another rank has made
 }

@@ -71,7 +71,7 @@ void Machine::settle(Time now) {
   const auto over = [&](Seq seq) { return mine(seq)->over(); };
   for (auto it = std::ranges::find_if(open_, over); it != open_.end();
        it = std::ranges::find_if(open_, over)) {
-    finish(*it, {});
+    if (changing(*it)->conclude(effects_)) finish(*it, {});
     onProgress(now);
   }
   const auto hopeless = std::ranges::find_if(open_, [&](Seq s) { return mine(s)->hopeless(); });
@@ -144,7 +144,7 @@ bool Machine::wants(Rank from, const Word& word) const {
   if (!roster_.in().contains(from) || word.seq < all_open_) return false;
   if (word.seq.value > newest_.value + kFar) return false;
   const Round* round = find(word.seq, word.shape);
-  return round == nullptr || (round->has(word.part) && round->wants(from, word));
+  return round == nullptr || round->wants(from, word);
 }
 
 void Machine::hear(Time now, Rank from, const Word& word) {
@@ -156,7 +156,7 @@ void Machine::hear(Time now, Rank from, const Word& word) {
   if (word.seq < all_open_ || word.seq.value > newest_.value + kFar) return;
   peer.open = std::max(peer.open, word.open);
   Round& round = roundOf(word.seq, word.shape);
-  if (!round.has(word.part)) return;
+  if (word.part.value >= round.layout().chunkLimit()) return;
   if (word.seq == oldestOpen()) onProgress(now);
   round.hear(from, word, effects_);
   // It is in a round of this rank with another shape: no use in waiting.

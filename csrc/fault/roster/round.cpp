@@ -17,10 +17,32 @@ Round::Round(const Roster& roster, const Ground& ground, Seq seq, const RoundSha
 void Round::enter(Shares shares, Effects& out) {
   entered_ = true;
   shares_ = std::move(shares);
-  each([&](ChunkIndex index) { left_ += speaks(roster_.me(), index) ? 1 : 0; });
-  each([&](ChunkIndex index) {
+  beginPass(out);
+}
+
+void Round::beginPass(Effects& out) {
+  const auto speak = [&](ChunkIndex index) {
     if (speaks(roster_.me(), index)) say(index, out);
-  });
+  };
+  each([&](ChunkIndex index) { left_ += speaks(roster_.me(), index) ? 1 : 0; }, pass_);
+  each(speak, pass_);
+}
+
+bool Round::conclude(Effects& out) {
+  if (shape_.kind != OpKind::broadcast || PAPILIO_MUTANT(a_broadcast_is_whole)) return true;
+  ContributorSet from;
+  each([&](ChunkIndex index) { from = from | made(index).from; }, pass_);
+  if (from.count() <= 1) return true;
+  pass_ += layout_.chunkCount();
+  parts_.resize(std::max<std::size_t>(parts_.size(), pass_ + layout_.chunkCount()));
+  beginPass(out);
+  return false;
+}
+
+const Made* Round::applied(ChunkIndex chunk) const {
+  const Part& part = parts_[pass_ + chunk.value];
+  const bool withheld = shape_.kind == OpKind::broadcast && (!over() || gave_up_);
+  return part.here && !withheld ? &part.made : nullptr;
 }
 
 void Round::quitHere() {
@@ -186,8 +208,7 @@ void Round::onReduced(ChunkIndex index, const Made& made, Effects& out) {
 
 // Who gives data to a part has the results of those that lie a window before it in the shard (core/
 // credit_queue.hpp). All have given theirs to this one, so nobody will ask for that result. Of one
-// that stands in for the owner that holds if the two parts have always had the same maker, and no
-// earlier one has had this rank's word: else the result may be one that a single rank passed on.
+// that stands in for the owner that holds if the two parts have always had the same maker.
 void Round::release(ChunkIndex index, Effects& out) {
   const ChunkIndex before{index.value - kCredits};
   if (index.value < kCredits) return;
@@ -195,7 +216,7 @@ void Round::release(ChunkIndex index, Effects& out) {
   const Rank by = parts_[index.value].made.by;
   Part& part = parts_[before.value];
   if (layout_.owner(before) != owner || part.made.by != by || !part.here || part.released) return;
-  if (by != owner && (shrunk_ || layout_.succession(before) != layout_.succession(index))) return;
+  if (by != owner && layout_.succession(before) != layout_.succession(index)) return;
   part.released = true;
   out.emplace_back(effect::Release{seq_, before});
 }
@@ -204,7 +225,7 @@ void Round::keep(ChunkIndex index, const Made& made, Effects& out) {
   Part& part = parts_[index.value];
   part.state = State::kept;
   part.made = made;
-  if (entered_ && !part.here && speaks(roster_.me(), index) && left_ != 0) {
+  if (entered_ && has(index) && !part.here && speaks(roster_.me(), index) && left_ != 0) {
     if (takes(roster_.me())) out.emplace_back(effect::Apply{seq_, index});
     markAnswered(part);
   }
@@ -223,12 +244,14 @@ void Round::serve(ChunkIndex index, const ContributorSet& ranks, Effects& out) {
 }
 
 bool Round::wants(Rank from, const Word& word) const {
+  if (word.part.value >= parts_.size()) return word.part.value < layout_.chunkLimit();
   const Part& part = parts_[word.part.value];
   if (part.state != State::open) return false;
   return word.result || (word.data && !part.data.contains(from));
 }
 
 void Round::hear(Rank from, const Word& word, Effects& out) {
+  if (word.part.value >= parts_.size()) parts_.resize(word.part.value + 1);
   Part& part = parts_[word.part.value];
   if (part.released) return;  // said twice: it has the result since
   part.said.insert(from);
@@ -297,7 +320,6 @@ void Round::quit(Rank rank, Effects& out) {
 
 // Who had given that rank its word, or its data, speaks again.
 void Round::shrink(Rank rank, Effects& out) {
-  shrunk_ = entered_;
   each([&](ChunkIndex index) {
     const Part& part = parts_[index.value];
     if (part.released) return;
@@ -329,7 +351,7 @@ std::uint64_t Round::keptBytes() const {
 }
 
 ContributorSet Round::lacksWords() const {
-  for (std::uint32_t p = 0; p < parts_.size(); ++p) {
+  for (std::uint32_t p = 0; has(ChunkIndex{p}); ++p) {
     if (parts_[p].state == State::open && makerOf(ChunkIndex{p}) == roster_.me()) {
       return missing(ChunkIndex{p});
     }

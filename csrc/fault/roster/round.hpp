@@ -11,6 +11,10 @@
 // makes another. All that are in have said their word to the successor; who had taken the first
 // result said so, and who had not takes it no more, since its word is elsewhere now.
 //
+// If the parts of a broadcast are of several ranks in the end, they are so for all, and all begin
+// another pass over the tensor, with new parts. So its results must not overwrite a rank's own data
+// before it is over.
+//
 // Ranks of one host may have summed their data before (`share`). The first of them that is in gives
 // it, and hands the result on; the others say a word without data, and wait for both.
 #pragma once
@@ -45,12 +49,13 @@ class Round {
   SchemaHash schema() const { return schema_; }
   const Layout& layout() const { return layout_; }
   bool entered() const { return entered_; }
-  bool has(ChunkIndex part) const { return part.value < parts_.size(); }
+  bool has(ChunkIndex part) const { return part.value < pass_ + layout_.chunkCount(); }
   // For this rank: it has what it takes, and has given what it gives.
   bool over() const { return entered_ && left_ == 0; }
   bool hopeless() const { return hopeless_ && !over(); }  // nobody has anything to give
 
   void enter(Shares shares, Effects& out);
+  bool conclude(Effects& out);  // once it is over(). False: it goes on after all
   // That rank has gone out, or has quit this round.
   void without(Rank rank, Effects& out) { shrink(rank, out); }
   void quit(Rank rank, Effects& out);
@@ -79,7 +84,8 @@ class Round {
   // Of this rank, as of now.
   Word word(ChunkIndex part) const;
   const Made& made(ChunkIndex part) const { return parts_[part.value].made; }
-  std::uint64_t keptBytes() const;  // of results of sums
+  const Made* applied(ChunkIndex chunk) const;  // what the tensor has there; nullptr: no result
+  std::uint64_t keptBytes() const;
   // Whose words are missing for the first part that can not be made here; whose results are.
   ContributorSet lacksWords() const;
   ContributorSet lacksResults(bool directly = false) const;  // but for what others hand on
@@ -115,6 +121,7 @@ class Round {
   Rank leader(const ContributorSet& share, Rank otherwise) const;
   Rank leader(ChunkIndex part) const;
   ContributorSet followers(ChunkIndex part) const;
+  void beginPass(Effects& out);
   void say(ChunkIndex index, Effects& out);
   bool askOthers(ChunkIndex index, Effects& out);
   void close(ChunkIndex index, Effects& out);
@@ -124,8 +131,8 @@ class Round {
   void release(ChunkIndex index, Effects& out);
   void shrink(Rank rank, Effects& out);
   template <class Fn>
-  void each(Fn fn) const {
-    for (std::uint32_t p = 0; p < parts_.size(); ++p) fn(ChunkIndex{p});
+  void each(Fn fn, std::uint32_t from = 0) const {
+    for (ChunkIndex part{from}; has(part); ++part.value) fn(part);
   }
 
   const Roster& roster_;
@@ -137,8 +144,8 @@ class Round {
   Shares shares_;
   ContributorSet quit_;
   std::uint32_t left_ = 0;  // answers that this rank waits for
+  std::uint32_t pass_ = 0;  // the first part of its present pass; others may be in the next one
   bool entered_ = false;
-  bool shrunk_ = false;  // somebody has gone since
   bool gave_up_ = false;
   bool suspended_ = false;
   bool hopeless_ = false;
