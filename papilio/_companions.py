@@ -42,17 +42,20 @@ def _works_on(candidate: Any, optimizers: list) -> bool:
     return candidate.is_enabled()  # a scaler belongs to the loss: replicas have equal ones
 
 
+def _family(kind: type) -> set[type]:
+    return {kind}.union(*map(_family, kind.__subclasses__()))
+
+
 def forgotten(optimizers: list, given: Iterable) -> list:
     """Schedulers of these (innermost) optimizers, and scalers, that ``given`` does not hold."""
     known = {id(part) for thing in given for part in _within(thing)}
-    kinds = (LRScheduler, torch.amp.GradScaler)
+    kinds = _family(LRScheduler) | _family(torch.amp.GradScaler)
+    # An object refers to its class. To go through all objects in Python would take longer.
     # By type(): isinstance() would ask proxies for the class of what they stand for.
     found = [
         thing
-        for thing in gc.get_objects()
-        if issubclass(type(thing), kinds)
-        and id(thing) not in known
-        and _works_on(thing, optimizers)
+        for thing in gc.get_referrers(*kinds)
+        if type(thing) in kinds and id(thing) not in known and _works_on(thing, optimizers)
     ]
     # A chain of schedulers has those that it is made of in its own state.
     inner = {id(part) for thing in found for part in list(_within(thing))[1:]}

@@ -75,10 +75,10 @@ class Attachment:
         if self._backend._is_shut_down:
             return self.step  # the optimizer may well be used after the group
         self._steps += 1
+        if self._steps == 1:
+            self._find()  # schedulers are often made after attach()
         if self._backend._left_behind:
             return self._catch_up()
-        if self._steps == _STEPS_ALONE:
-            self._find()  # schedulers are often made after attach()
         if self._backend._alone:
             self._boundary_alone()
             return self.step

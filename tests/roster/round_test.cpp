@@ -49,6 +49,44 @@ TEST(Round, WhoHasQuitIsNotAskedForTheSumOfItsHost) {
   EXPECT_EQ(std::get<effect::Reduce>(effects[0]).from, only(Rank{2}));
 }
 
+// Its successor has made another one without a word of this rank, and some have taken that.
+TEST(Round, ARootThatHasQuitPassesNoResultOn) {
+  Roster roster(Rank{3}, 4);
+  RoundShape shape;
+  shape.kind = OpKind::broadcast;
+  shape.root = 3;
+  shape.numel = 100'000;
+  Round round(roster, {4}, Seq{1}, shape);
+  Effects effects;
+  round.enter({}, effects);
+  round.onReduced(ChunkIndex{0}, {Rank{3}, only(Rank{3}), 1, {}}, effects);
+  round.quitHere();
+  effects.clear();
+  roster.remove(Rank{0}, Reason::dead);
+  round.without(Rank{0}, effects);
+  EXPECT_TRUE(effects.empty());
+}
+
+TEST(Round, WhoHasQuitASumServesWhatOthersHaveAndNotWhatItHad) {
+  Roster roster(Rank{2}, 4);
+  RoundShape shape;
+  shape.numel = 40'000;
+  const Seq seq{1};
+  const ChunkIndex part{0};
+  Round round(roster, {4}, seq, shape);
+  Effects effects;
+  round.enter({}, effects);
+  round.take({seq, part, {Rank{0}, roster.in(), 4, {}}, seq}, effects);
+  round.quitHere();
+  for (const Rank maker : {Rank{0}, Rank{1}}) {
+    roster.remove(maker, Reason::dead);
+    round.without(maker, effects);
+  }
+  const Made second{Rank{1}, only(Rank{1}) | only(Rank{3}), 2, {}};
+  round.hear(Rank{3}, {seq, part, shape, false, {}, second, seq}, effects);
+  EXPECT_EQ(round.made(part).from, second.from);
+}
+
 // Else the first round after a death waits for the pages of a whole shard.
 TEST(Round, OfAStandInOneWindowIsKeptAsOfAnOwner) {
   Roster roster(Rank{2}, 3);

@@ -69,7 +69,8 @@ bool Payloads::keepContribution(Rank from, const DataHeader& header, const Incom
 
 namespace {
 
-// Without a fault nobody can ask for it by the end of the call (core/layout.hpp, kCredits).
+// Without a fault nobody can ask for it by the end of the call (core/layout.hpp, kCredits). Never
+// so in a later pass of a broadcast, at which letGoOf() does not look.
 bool isReleasedEarly(const Layout& layout, ChunkIndex chunk) {
   const Layout::Span shard = layout.shardChunks(layout.owner(chunk));
   return chunk.value + kCredits < shard.first + shard.count;

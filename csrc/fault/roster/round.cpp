@@ -45,11 +45,16 @@ const Made* Round::applied(ChunkIndex chunk) const {
   return part.here && !withheld ? &part.made : nullptr;
 }
 
+// No maker waits for its word from now on, so another result may come to replace one that it has
+// taken: it passes none on.
 void Round::quitHere() {
   gave_up_ = true;
   quit_.insert(roster_.me());
   left_ = 0;
-  for (Part& part : parts_) part.data.erase(roster_.me());
+  for (Part& part : parts_) {
+    part.data.erase(roster_.me());
+    if (part.maker != roster_.me() && part.has.empty() && !part.released) part.state = State::open;
+  }
 }
 
 void Round::say(ChunkIndex index, Effects& out) {
@@ -57,8 +62,7 @@ void Round::say(ChunkIndex index, Effects& out) {
   part.maker = makerOf(index);
   const bool kept = part.state == State::kept;
   if (part.maker != roster_.me()) {
-    const bool told = gave_up_ && !kept;
-    if (!told) out.emplace_back(effect::SendWord{part.maker, seq_, index, kept});
+    if (!gave_up_) out.emplace_back(effect::SendWord{part.maker, seq_, index, kept});
   } else if (kept) {
     part.served = part.has;  // what was sent for the maker before was not taken, perhaps
     keep(index, part.made, out);
