@@ -16,6 +16,7 @@ import sys
 import document
 import readme
 import runs
+import targets
 from tables import page
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
@@ -39,8 +40,10 @@ def write_pages() -> None:
     found = [
         (run, json.loads((RESULTS / run.name / "bench.json").read_text())) for run in runs.RUNS
     ]
-    (DOCS / "benchmarks.md").write_text(document.page(found))
     results = {run.name: content for run, content in found}
+    aims = targets.table(results)
+    print(page.aligned(aims))
+    (DOCS / "benchmarks.md").write_text(document.page(found, aims))
     page.put(ROOT / "README.md", *readme.FIGURES, readme.figures(results))
     for run in runs.RUNS:
         if run.plot:

@@ -27,7 +27,7 @@ MPIs'.
 
 A link's limit is the time in which it carries what a rank has to send, 2 (n - 1) / n times the
 tensor with n ranks, in TCP frames of 1514 bytes, of which 1448 are payload. bf16 and int8 are
-Papilio with that codec.
+Papilio with that codec, *strict* is Papilio with `mode="strict"`.
 
 The memory's limit is the time for copies and sums alone, measured between the calls:
 2 (n - 1) / n times what n processes take to copy a tensor each, all at once, and what they take to
@@ -38,11 +38,19 @@ Where a rank is killed, stopped or slow, both backends have the same plan, and a
 of the ranks that nothing was planned for.
 """
 
+_TARGETS = """## Targets
 
-def page(runs: list) -> str:
+What we aim at, out of the runs below; a range is over the sizes. The rows without torch are the
+only ones whose two times are of different runs.
+"""
+
+
+def page(runs: list, targets: list[list[str]] | None = None) -> str:
     """Markdown for ``runs``: pairs of a runs.Run and the content of its bench.json."""
     first = runs[0][1]
     parts = [_HEAD.format(date=first["start"][:10], machine=_machine(first))]
+    if targets:
+        parts += [_TARGETS, _page.markdown(targets) + "\n"]
     for run, content in runs:
         parts.append(f"## {run.title}\n\n`{run.command}`\n")
         parts.append(_page.markdown(_table_of(content)) + "\n")

@@ -81,11 +81,13 @@ def main() -> int:
     facts = environment.collect()
     name, table = ("checksums", costs) if options.checksums else ("allreduce/auto", times)
     try:
-        lines = table(measure(name, options.seconds))
+        results = measure(name, options.seconds)
     except RuntimeError as error:
         print(f"native: {error}", file=sys.stderr)
         return 1
-    tables.keep(options.output_dir, facts, "processes " + environment.place(None), lines)
+    place = "processes " + environment.place(None)
+    rows = [result | arguments(result) for result in results]
+    tables.keep(options.output_dir, facts, place, table(results), rows=rows)
     return 0
 
 

@@ -23,7 +23,8 @@ class Run(NamedTuple):
 
 
 _BESIDE_GLOO = "--interleave papilio,gloo "
-_SMALL = _BESIDE_GLOO + "--mode streaming --block 50 -n 1000 -b 64 -e 64K -f 4"
+_BACK_TO_BACK = "--mode streaming --block 50 -n 1000 "
+_SMALL = _BESIDE_GLOO + _BACK_TO_BACK + "-b 64 -e 64K -f 4"
 _LARGE = _BESIDE_GLOO + "-b 256K -e 64M -f 4"
 _PEER = "--interleave papilio,{},fake "
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
@@ -48,11 +49,21 @@ RUNS = [
         Run(
             f"{peer}-{ranks}",
             f"Beside {name}, {ranks} ranks",
-            _PEER.format(peer) + f"-b 256K -e 64M -f 4 --ranks {ranks}",
+            _PEER.format(peer) + f"-b 64K -e 64M -f 4 --ranks {ranks}",
         )
         for ranks in (2, 8)
         for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
     ),
+    *(
+        Run(
+            f"{peer}-small-{ranks}",
+            f"Back to back beside {name}, {ranks} ranks",
+            _PEER.format(peer) + _BACK_TO_BACK + f"-b 8 -e 4K -f 512 --ranks {ranks}",
+        )
+        for ranks in (2, 4)
+        for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
+    ),
+    Run("strict", "Strict all-reduces", "--interleave papilio,strict -b 4K -e 64M -f 128"),
     Run("ddp", "A training step under DDP", "", "ddp", "bench/ddp.py"),
     Run(
         "ddp-link",

@@ -27,6 +27,8 @@ _FOREIGN = {
 }
 MOST_CALLS = 10_000  # of -n auto
 CODECS = ("bf16", "fp16", "int8")  # as backends: papilio with that codec
+# The backends that are papilio, and with which options.
+OURS = {"papilio": {}, "strict": {"mode": "strict"}} | {name: {"codec": name} for name in CODECS}
 IDLE = "fake"  # torch's backend that does nothing: what a call costs before any backend begins
 UNCHECKED = (*CODECS, IDLE)
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
@@ -57,7 +59,7 @@ class UsageError(Exception):
 
 
 def is_ours(backend: str) -> bool:
-    return backend == "papilio" or backend in CODECS
+    return backend in OURS
 
 
 class Link:
@@ -154,6 +156,7 @@ def _add_subject(parser) -> None:
         metavar="X",
         help="backend to measure (papilio); any registered name, or "
         "bf16, fp16, int8: papilio with that codec, whose sums are rounded and not checked; or "
+        "strict: papilio in that mode; or "
         "fake: does nothing, so its time is torch's own share of every call",
     )
     add(

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from papilio.bench.cases import Case
 from papilio.bench.channel import Channel, Closed, Finish
-from papilio.bench.flags import CODECS, IDLE, UNCHECKED, is_ours
+from papilio.bench.flags import IDLE, OURS, UNCHECKED, is_ours
 from papilio.bench.hosts import enter
 from papilio.bench.injection import Fault, Injector, Straggler
 from papilio.bench.memory import Meter
@@ -96,8 +96,7 @@ class Worker:
             if is_ours(backend):
                 import papilio
 
-                codec = {"codec": backend} if backend in CODECS else {}
-                extra, name = papilio.Options(**options, **codec), "papilio"
+                extra, name = papilio.Options(**options | OURS[backend]), "papilio"
             elif backend == IDLE:  # its module registers it
                 importlib.import_module("torch.testing._internal.distributed.fake_pg")
             limit = datetime.timedelta(seconds=timeout)

@@ -21,6 +21,7 @@ import document  # noqa: E402
 import native  # noqa: E402
 import readme  # noqa: E402
 import runs  # noqa: E402
+import targets  # noqa: E402
 
 
 def of_bench() -> list:
@@ -160,6 +161,36 @@ def test_the_figures_of_the_readme():
     whole = (REPOSITORY / "README.md").read_text()
     assert [whole.count(mark) for mark in readme.FIGURES] == [1, 1]
     assert text.splitlines()[0] in whole
+
+
+def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
+    ratios = {"gloo": 0.4, "mpich": 0.3, "openmpi": 0.5, "strict": 0.5, "fake": 9.0}
+    results = {}
+    for run in of_bench():
+        options = cli.parse(run.arguments.split())
+        results[run.name] = {
+            "config": {"backends": options.backends},
+            "comparisons": [
+                {"other": name, "size": size, "ratio": ratio, "p50": 12.0, "other_p50": 12 / ratio}
+                for name, ratio in ratios.items()
+                for size in options.sizes
+            ],
+        }
+    rows = [{"ranks": n, "bytes": size, "p50_us": 12.0 * n} for n in (2, 4) for size in (8, 4096)]
+    rows[1]["p50_us"] = 48.0
+    results["native"] = {"rows": rows}
+    results["ddp"] = {"models": [{"parameters": n, "papilio": {"hidden": 1 / n}} for n in (4, 1)]}
+    said = {case: (value, verdict) for case, value, _, verdict in targets.table(results)}
+    assert said["8 B to 4 KiB without torch, 2 ranks / the better MPI"] == (
+        "1.00 to 2.00",
+        "missed",
+    )
+    assert said["up to 4 KiB through torch, 2 ranks"] == ("12.00 us", "met")
+    assert said["64 KiB to 16 MiB, 8 ranks / the better MPI"] == ("0.50", "met")
+    assert said["64 MiB, 4 ranks / the better MPI"] == ("0.50", "missed")
+    assert said["broadcast of 4 MiB / Gloo"] == ("0.40", "met")
+    assert said["strict all-reduce / tolerant one"] == ("2.00", "missed")
+    assert said["DDP, 100 M parameters: communication not hidden / all of it"] == ("0.75", "missed")
 
 
 def test_what_google_benchmark_says_becomes_rows():
