@@ -56,6 +56,7 @@ class RoundBuffers {
   Contributions takeContributions(const ChunkKey& key);
   void keepResult(const ChunkKey& key, KeptChunk result) { results_[key] = std::move(result); }
   const KeptChunk* result(const ChunkKey& key) const;
+  const std::pmr::map<ChunkKey, KeptChunk>& results() const { return results_; }
   void dropResult(const ChunkKey& key) { results_.erase(key); }
   // What this rank contributed to a chunk that is not settled. A result may go into the tensor
   // before its checksum is known, as long as this can bring back what was there.

@@ -83,12 +83,13 @@ def finish(ranks, victim: int) -> dict:
     return answers
 
 
-def kill_during(victim: int, store_in_rank0: bool, chance: random.Random) -> bool:
-    """False: the victim had returned from the call before it died, so nothing was proven."""
+def kill_during(victim: int, store_in_rank0: bool, share: float) -> bool:
+    """After that share of the first call's time. False: the victim had returned from the call
+    before it died, so nothing was proven."""
     with Cluster(4, store_in_rank0=store_in_rank0) as ranks:
         warm = ranks.all("allreduce", numel=NUMEL, salt=1)
         assert all(a["ok"] and a["wrong"] == 0 for a in warm)
-        delay = chance.random() * 0.9 * min(a["seconds"] for a in warm)
+        delay = share * min(a["seconds"] for a in warm)
         moment = []
         timer = threading.Timer(delay, lambda: moment.append(ranks[victim].kill()))
         enter(ranks)
@@ -106,9 +107,11 @@ def kill_during(victim: int, store_in_rank0: bool, chance: random.Random) -> boo
 @pytest.mark.parametrize("victim,store_in_rank0", [(0, True), (0, False), (1, False), (3, False)])
 def test_kill_during(victim, store_in_rank0):
     chance = random.Random(time.time_ns())
-    proven = 0
+    proven, latest = 0, 0.9
     for _ in range(5 * REPEAT):
-        proven += kill_during(victim, store_in_rank0, chance)
+        hit = kill_during(victim, store_in_rank0, chance.random() * latest)
+        proven += hit
+        latest = 0.9 if hit else latest / 2  # the first call is a slow one
         if proven == REPEAT:
             return
     raise AssertionError(f"the victim was hit in the call only {proven} times of {5 * REPEAT}")

@@ -124,7 +124,8 @@ def states(pid: int) -> list:
     """The state of each thread: T when it is stopped."""
     out = []
     for task in os.listdir(f"/proc/{pid}/task"):
-        with open(f"/proc/{pid}/task/{task}/stat") as file:
+        ended = contextlib.suppress(FileNotFoundError, ProcessLookupError)
+        with ended, open(f"/proc/{pid}/task/{task}/stat") as file:
             out.append(file.read().rsplit(")", 1)[1].split()[0])
     return out
 

@@ -69,7 +69,7 @@ def kill_some(chance: random.Random) -> int:
         wrong, longest, partial = result_of(survivor)
         assert wrong == 0 and longest < LIMIT, (wrong, longest, survivor.errors)
         assert partial > 0
-        assert survivor.run(MAPPED) == 1, "the memory of the dead is let go of"
+        wait_until(lambda: survivor.run(MAPPED) == 1, what="the end of the memory of the dead")
         return proven
 
 

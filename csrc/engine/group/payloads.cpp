@@ -124,6 +124,15 @@ KeptChunk Payloads::fetchResult(const ChunkKey& key) {
   return out;
 }
 
+void Payloads::fetchResultsOf(Rank owner) {
+  for (const auto& [key, kept] : buffers_.results()) {
+    const RoundShape* shape = group_.machine->shapeOf(key.seq, key.schema);
+    if (shape == nullptr) continue;
+    const Layout layout = group_.machine->members().layoutOf(*shape, key.seq);
+    if (layout.owner(key.chunk) == owner) fetchResult(key);
+  }
+}
+
 bool Payloads::placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload) {
   const Call* call = calls_.find(header.seq);
   if (call == nullptr || !call->strict) return false;

@@ -29,6 +29,9 @@ class Payloads {
   void reduce(const fault::effect::Reduce& what);
   // A kept result, in the memory of this process; an empty block: there is none.
   KeptChunk fetchResult(const ChunkKey& key);
+  // It is gone. Whoever is the last to let go of its memory pays for freeing it: in this round,
+  // which is a slow one anyway.
+  void fetchResultsOf(Rank owner);
   // That call ends: nothing that is kept lies in its tensor any more.
   void letGoOf(const Call& call);
 
