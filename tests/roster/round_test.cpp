@@ -42,7 +42,7 @@ TEST(Round, WhoHasQuitIsNotAskedForTheSumOfItsHost) {
   Round round(roster, {3}, seq, shape);
   Effects effects;
   round.enter({ContributorSet::firstN(2)}, effects);
-  round.quitHere();
+  round.quitHere(effects);
   round.hear(Rank{0}, {seq, part, shape, false, {}, {}, seq}, effects);
   round.hear(Rank{2}, {seq, part, shape, true, only(Rank{2}), {}, seq}, effects);
   ASSERT_EQ(effects.size(), 1u);
@@ -60,7 +60,7 @@ TEST(Round, ARootThatHasQuitPassesNoResultOn) {
   Effects effects;
   round.enter({}, effects);
   round.onReduced(ChunkIndex{0}, {Rank{3}, only(Rank{3}), 1, {}}, effects);
-  round.quitHere();
+  round.quitHere(effects);
   effects.clear();
   roster.remove(Rank{0}, Reason::dead);
   round.without(Rank{0}, effects);
@@ -77,7 +77,8 @@ TEST(Round, WhoHasQuitASumServesWhatOthersHaveAndNotWhatItHad) {
   Effects effects;
   round.enter({}, effects);
   round.take({seq, part, {Rank{0}, roster.in(), 4, {}}, seq}, effects);
-  round.quitHere();
+  round.quitHere(effects);
+  EXPECT_TRUE(std::holds_alternative<effect::Release>(effects.back()));
   for (const Rank maker : {Rank{0}, Rank{1}}) {
     roster.remove(maker, Reason::dead);
     round.without(maker, effects);

@@ -92,7 +92,7 @@ void Machine::finish(Seq seq, RoundError error) {
 
 void Machine::quit(Time now, Seq seq, RoundError why) {
   if (!open_.contains(seq)) return;
-  changing(seq)->quitHere();
+  changing(seq)->quitHere(effects_);
   toOthers(Quit{seq});
   finish(seq, std::move(why));
   onProgress(now);

@@ -47,14 +47,18 @@ const Made* Round::applied(ChunkIndex chunk) const {
 
 // No maker waits for its word from now on, so another result may come to replace one that it has
 // taken: it passes none on.
-void Round::quitHere() {
+void Round::quitHere(Effects& out) {
   gave_up_ = true;
   quit_.insert(roster_.me());
   left_ = 0;
-  for (Part& part : parts_) {
+  each([&](ChunkIndex index) {
+    Part& part = parts_[index.value];
     part.data.erase(roster_.me());
-    if (part.maker != roster_.me() && part.has.empty() && !part.released) part.state = State::open;
-  }
+    const bool taken = part.state == State::kept && part.maker != roster_.me() && part.has.empty();
+    if (!taken || part.released) return;
+    part.state = State::open;
+    out.emplace_back(effect::Release{seq_, index});
+  });
 }
 
 void Round::say(ChunkIndex index, Effects& out) {

@@ -60,7 +60,7 @@ class Round {
   void without(Rank rank, Effects& out) { shrink(rank, out); }
   void quit(Rank rank, Effects& out);
   // This rank ends it without the results that are missing.
-  void quitHere();
+  void quitHere(Effects& out);
 
   // Is the payload needed? Then it is kept (an answer is applied, too) before the next call.
   bool wants(Rank from, const Word& word) const;
