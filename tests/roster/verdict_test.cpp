@@ -50,6 +50,19 @@ TEST(Verdict, BehindASlowLinkAllOthersLookSlow) {
   EXPECT_EQ(judged({set({2}), set({0}), set({0}), set({0})}).ranks, set({0}));
 }
 
+// A partition has healed just after the smaller side gave its connections up. In a broadcast only
+// the root misses them.
+TEST(Verdict, WhoHasGivenUpMostOfTheOthersGoesAndNotTheOneThatWaitsForIt) {
+  const ContributorSet far = set({4, 5, 6});
+  const Out out = judgedOf(7, false, [&](auto r, Status& status) {
+    status.waited = 9s;
+    if (r == 0) status.words = status.quiet = far;
+    if (r != 0) status.results = status.quiet = set({0});
+    if (far.contains(Rank{r})) status.lost = status.in - far;
+  });
+  EXPECT_EQ(out.ranks, far);
+}
+
 // Rank 0 has lacked the word of rank 1 for long, and that one has not moved either.
 Out judgedWhenTheThirdHasWaited(Duration waited) {
   return judgedOf(3, false, [&](auto r, Status& status) {

@@ -1,6 +1,7 @@
 #include "fault/roster/verdict.hpp"
 
 #include <algorithm>
+#include <set>
 
 #include "fault/mutant.hpp"
 #include "fault/vote.hpp"
@@ -57,11 +58,13 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
         return answer.second.waited >= answers.patience ||
                PAPILIO_MUTANT(links_are_judged_at_a_standstill);
       });
-  std::vector<std::pair<Rank, Rank>> pairs;
+  std::set<std::pair<Rank, Rank>> pairs;
+  bool sure = false;  // of one of them. Then all count, also those that this round does not need
   for (const Rank a : there.ranks()) {
     const Status& lacks = answers.of.at(a);
     (lacks.lost & there).forEach([&](Rank b) {  // b may have answered, and ended since
-      if (answers.of.at(b).lost.contains(a)) pairs.emplace_back(a, b);
+      pairs.emplace(std::minmax(a, b));
+      sure = sure || answers.of.at(b).lost.contains(a);
     });
     if (!standstill || lacks.stuck != seq || lacks.waited < kLinkPatience * answers.patience)
       continue;
@@ -70,11 +73,13 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
       const bool gave = lacks.words.contains(b) && other.stuck == seq;
       const bool has_words = other.stuck != seq || other.words.empty();
       const bool made = lacks.results.contains(b) && has_words;
-      if (gave || made) pairs.emplace_back(a, b);
+      if (!gave && !made) return;
+      pairs.emplace(std::minmax(a, b));
+      sure = true;
     });
   }
   ContributorSet out;
-  while (!pairs.empty()) {
+  while (sure && !pairs.empty()) {
     std::map<Rank, int> ends;
     for (const auto& [a, b] : pairs) {
       ++ends[a];
