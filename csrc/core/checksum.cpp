@@ -8,6 +8,7 @@
 #include "core/crc32c.hpp"
 
 #if defined(__x86_64__)
+#include <cpuid.h>
 #include <immintrin.h>
 #endif
 
@@ -145,7 +146,50 @@ __attribute__((target("aes"))) void rowsAhead(const std::byte* data, std::size_t
   std::memcpy(lanes.data(), state, kRow);
 }
 
+// With registers of 32 bytes: half the instructions, so twice as many lines are on their way at a
+// time. A row is loaded before the one in front of it is stored, which serves a copy that trails
+// too.
+template <Copy copy>
+__attribute__((target("avx2,vaes"))) void wideRows(const std::byte* data, std::size_t size,
+                                                   std::byte* to, Lanes& lanes) {
+  constexpr std::size_t kPairs = kLanes / 2;
+  __m256i state[kPairs], next[kPairs];
+  const auto* in = reinterpret_cast<const __m256i*>(data);
+  auto* out = reinterpret_cast<__m256i*>(to);
+  auto* kept = reinterpret_cast<__m256i*>(lanes.data());
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < kPairs; ++k) {
+    state[k] = _mm256_loadu_si256(kept + k);
+    next[k] = _mm256_loadu_si256(in + k);
+  }
+  for (; size != 0; size -= kRow) {
+    if (size != kRow) in += kPairs;
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kPairs; ++k) {
+      const __m256i value = next[k];
+      next[k] = _mm256_loadu_si256(in + k);
+      if constexpr (copy == Copy::through) _mm256_storeu_si256(out++, value);
+      if constexpr (copy == Copy::past) _mm256_stream_si256(out++, value);
+      state[k] = _mm256_aesenc_epi128(state[k], value);
+    }
+  }
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < kPairs; ++k) _mm256_storeu_si256(kept + k, state[k]);
+}
+
+bool hasWideAes() {
+  static const bool has = [] {
+    unsigned a = 0, b = 0, c = 0, d = 0;
+    return __builtin_cpu_supports("avx2") && __get_cpuid_count(7, 0, &a, &b, &c, &d) != 0 &&
+           (c & bit_VAES) != 0;
+  }();
+  return has;
+}
+
 void withInstruction(const std::byte* data, std::size_t size, std::byte* to, Lanes& lanes) {
+  if (hasWideAes()) {
+    return (to == nullptr ? wideRows<Copy::none> : wideRows<Copy::through>)(data, size, to, lanes);
+  }
   (to == nullptr ? rows<Copy::none> : rows<Copy::through>)(data, size, to, lanes);
 }
 
@@ -203,7 +247,10 @@ void RunningChecksum::copy(std::byte* to, std::span<const std::byte> steps, Stor
   const bool aligned = reinterpret_cast<std::uintptr_t>(to) % 16 == 0;
   if (how == Store::past && aligned && hasInstruction()) {
     past_ = true;
-    const auto copy = trails(to, steps.data()) ? rowsAhead : rows<Copy::past>;
+    const bool wide = hasWideAes() && reinterpret_cast<std::uintptr_t>(to) % 32 == 0;
+    const auto copy = wide                       ? wideRows<Copy::past>
+                      : trails(to, steps.data()) ? rowsAhead
+                                                 : rows<Copy::past>;
     return copy(steps.data(), steps.size(), to, lanes_);
   }
 #endif
