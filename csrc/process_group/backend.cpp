@@ -367,9 +367,10 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     issue.staged = {};
   }
   issue.staged.copyIn();
-  const std::string title = titleOf(issue.op, issue.type);
+  const bool recorded = at::hasCallbacks() && !inOneCall();
+  const std::string title = recorded ? titleOf(issue.op, issue.type) : "";
   auto work = c10::make_intrusive<WorkPapilio>(
-      std::move(context), issue.type, inOneCall() ? nullptr : title.c_str(),
+      std::move(context), issue.type, recorded ? title.c_str() : nullptr,
       message ? 0 : takeNumber(), std::move(issue.outputs), std::move(issue.inputs), ledger_,
       effective(issue.call.timeout), timing_.load(), on_device, std::move(issue.staged));
   const bool queued = on_device || (queue && !queue->idle());
@@ -377,9 +378,10 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
   const bool parts = !message && issue.type != c10d::OpType::BARRIER && ofParts();
   if (parts) noteOwnPart();
   const bool expendable = !one_ends_all_ && !hasOwnPart();
-  auto start = [work, group, parts, expendable, returns = may_return ? left_behind_ : nullptr,
-                callbacks, on_device, queue, make = std::move(make), message, op = issue.op,
-                first_results = first_results_, awaited = issue.call.awaited && !queued] {
+  auto start = [work, group = std::move(group), parts, expendable,
+                returns = may_return ? left_behind_ : nullptr, callbacks, on_device, queue,
+                make = std::move(make), message, op = issue.op, first_results = first_results_,
+                awaited = issue.call.awaited && !queued] {
     auto done = work->completer(callbacks);
     if (parts) done = requiringAll(std::move(done));
     if (!message && first_results->wanted()) {

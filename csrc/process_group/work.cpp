@@ -32,7 +32,8 @@ WorkPapilio::WorkPapilio(ErrorContext context, c10d::OpType type, const char* ti
                          std::vector<at::Tensor> inputs, std::shared_ptr<WorkLedger> ledger,
                          std::chrono::milliseconds timeout, bool timed,
                          std::shared_ptr<DeviceOp> device, Staged copies)
-    : Work(static_cast<int>(context.rank.value), type, title, inputs),
+    : Work(static_cast<int>(context.rank.value), type, title,
+           title != nullptr ? std::optional(inputs) : std::nullopt),
       context_(std::move(context)),
       outputs_(std::move(outputs)),
       inputs_(std::move(inputs)),
@@ -42,10 +43,9 @@ WorkPapilio::WorkPapilio(ErrorContext context, c10d::OpType type, const char* ti
       timed_(timed),
       number_(number),
       started_(WorkLedger::Clock::now()),
-      device_(std::move(device)),
-      future_(c10::make_intrusive<c10::ivalue::Future>(
-          c10::ListType::create(c10::TensorType::get()), devicesOf(device_))),
-      result_future_(c10::make_intrusive<c10::ivalue::Future>(c10::IntType::get())) {}
+      device_(std::move(device)) {
+  if (device_) makeFutures();  // they end on its stream
+}
 
 WorkPapilio::~WorkPapilio() {
   if (!completed_) ledger_->close(nullptr);  // never submitted
@@ -115,15 +115,40 @@ bool WorkPapilio::complete(const engine::Completion& completion,
   return !left;
 }
 
-c10::intrusive_ptr<c10::ivalue::Future> WorkPapilio::getFuture() {
-  std::lock_guard lock(mutex_);
+void WorkPapilio::makeFutures() {
+  future_ =
+      c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors(), devicesOf(device_));
+  result_future_ = c10::make_intrusive<c10::ivalue::Future>(c10::IntType::get());
+}
+
+// Most calls are only waited for, and futures would be a good part of what a small one costs.
+void WorkPapilio::takeFutures() {
+  std::unique_lock lock(mutex_);
   future_taken_ = true;
+  if (future_) return;
+  makeFutures();
+  if (!settled_) return;
+  lock.unlock();
+  completeFutures();
+}
+
+void WorkPapilio::completeFutures() {
+  const auto& error = completion_->error;
+  result_future_->markCompleted(c10::IValue(static_cast<std::int64_t>(resultOf(error))));
+  if (error) {
+    future_->setError(makeException(context_, seq_, error));
+  } else {
+    future_->markCompleted(c10::IValue(outputs_));
+  }
+}
+
+c10::intrusive_ptr<c10::ivalue::Future> WorkPapilio::getFuture() {
+  takeFutures();
   return future_;
 }
 
 c10::intrusive_ptr<c10::ivalue::Future> WorkPapilio::getFutureResult() {
-  std::lock_guard lock(mutex_);
-  future_taken_ = true;
+  takeFutures();
   return result_future_;
 }
 
@@ -142,17 +167,15 @@ void WorkPapilio::publish() {
 }
 
 void WorkPapilio::settle() {
-  const auto& error = completion_->error;
   endRecording();
   inputs_.clear();
   copies_ = {};
-  result_future_->markCompleted(c10::IValue(static_cast<std::int64_t>(resultOf(error))));
-  if (error) {
-    future_->setError(makeException(context_, seq_, error));
-  } else {
-    future_->markCompleted(c10::IValue(outputs_));
-    ledger_->onCompleted(key_, finished_ - started_);
-  }
+  std::unique_lock lock(mutex_);
+  settled_ = true;
+  const bool has_futures = future_ != nullptr;
+  lock.unlock();
+  if (has_futures) completeFutures();
+  if (!completion_->error) ledger_->onCompleted(key_, finished_ - started_);
   ledger_->close(ledger_->hasHook()
                      ? std::make_shared<c10d::WorkInfo>(retrieveOpType(), getSequencenumber(),
                                                         started_, finished_, finished_ - started_)

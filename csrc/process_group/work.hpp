@@ -73,6 +73,9 @@ class WorkPapilio final : public c10d::Work {
   bool complete(const engine::Completion& completion, c10::intrusive_ptr<WorkPapilio>& self);
   void publish();  // that thread, or a callback thread
   void settle();   // its part that nobody waits for
+  void makeFutures();
+  void takeFutures();
+  void completeFutures();
   bool followOnDevice();
   fault::RoundError waitOnHost(std::chrono::milliseconds timeout);
   bool untold() const;
@@ -90,11 +93,12 @@ class WorkPapilio final : public c10d::Work {
   const std::uint64_t key_ = WorkLedger::newKey();
   const WorkLedger::Clock::time_point started_;
   const std::shared_ptr<DeviceOp> device_;
-  c10::intrusive_ptr<c10::ivalue::Future> future_;
+  c10::intrusive_ptr<c10::ivalue::Future> future_;  // both are set once, under mutex_
   c10::intrusive_ptr<c10::ivalue::Future> result_future_;
   std::shared_ptr<engine::Group> group_;
   Seq seq_;
-  bool future_taken_ = false;                     // guarded by mutex_, as are the next three
+  bool future_taken_ = false;                     // guarded by mutex_, as are the next four
+  bool settled_ = false;                          // who makes the futures now completes them
   bool followed_ = false;                         // a stream waits, and nobody for an error
   std::uint32_t waiting_ = 0;                     // threads in wait()
   c10::intrusive_ptr<WorkPapilio> unpublished_;   // itself, from its completion to a waiting thread
