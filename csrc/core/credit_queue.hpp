@@ -37,19 +37,19 @@ class CreditQueue {
     queue_.insert(at, item);
   }
 
-  // The next one, if it may go now.
+  // The next one, if it may go now with so many credits, kCredits at most.
   //
   // A reducer that takes over a shard in the middle of a round may get its parts from everybody in
   // another order. If the credits of two senders are spent on different chunks there, each of these
   // waits for the other sender. So the lowest chunk needs no credit: all senders reach the lowest
   // one that is open at the reducer, and it closes.
-  const Item* next() const {
+  const Item* next(std::uint32_t credits = kCredits) const {
     if (queue_.empty()) return nullptr;
     const Item& item = queue_.front();
     const Key key = keyOf(item);
     if (unanswered_.empty() || key < unanswered_.begin()->first) return &item;
     if (unanswered_.count(key) != 0) return &item;
-    return unanswered_.size() < kCredits && inWindow(item) ? &item : nullptr;
+    return unanswered_.size() < credits && inWindow(item) ? &item : nullptr;
   }
 
   // It goes, and takes a credit; or nobody wants it any more.

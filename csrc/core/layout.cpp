@@ -2,8 +2,6 @@
 
 #include <algorithm>
 
-#include "core/hash.hpp"
-
 namespace papilio {
 namespace {
 
@@ -38,7 +36,7 @@ Layout::Layout(std::uint64_t numel, std::size_t element_size, std::uint32_t n, S
   const std::uint32_t parts = n - absent.count();
   small_ = sole_ = totalPayload() <= kSmallBytes;
   if (small_) {
-    sole_owner_ = ownerOf(static_cast<std::uint32_t>(mix64(seq.value) % parts));
+    sole_owner_ = ownerOf(static_cast<std::uint32_t>(seq.value % parts));
     chunk_elems_ = numel;
     chunk_count_ = numel == 0 ? 0 : 1;
     return;

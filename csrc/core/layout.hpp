@@ -70,8 +70,9 @@ class Succession {
 
 class Layout {
  public:
-  // Tensors whose payload is at most this many bytes are one chunk with one reducer, hash(seq) mod
-  // n.
+  // Tensors whose payload is at most this many bytes are one chunk with one reducer, seq mod n.
+  // Never the same twice running: a reducer is through first, and can send while the others catch
+  // up.
   static constexpr std::uint64_t kSmallBytes = 64 * 1024;
 
   Layout() = default;

@@ -27,6 +27,7 @@ class ActiveTime {
     return now_;
   }
   Time now() const { return now_; }
+  RealTime real() const { return last_; }  // of the last reading
   // When somebody who sleeps from now on for `planned` is due.
   RealTime dueIn(Duration planned) const { return last_ + planned; }
   // How long this process was away before the last advance(); zero when it was not.

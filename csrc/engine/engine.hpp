@@ -139,7 +139,9 @@ struct StrictRequest {
   RoundShape shape;  // strict = true, fingerprint = 0
   std::vector<StrictPhase> phases;
   // Or the phases as a function of the members at entry. Runs on the progress thread: no big work.
-  std::function<std::vector<StrictPhase>(const ContributorSet& members)> plan;
+  // `near`: all share a host, so that a phase more costs next to nothing.
+  std::function<std::vector<StrictPhase>(const ContributorSet& members, bool near)> plan;
+  std::function<void()> undo;  // of what its phases have written, before it ends with an error
   bool needs_all = false;
   ContributorSet needed;
   std::uint64_t nbytes = 0;  // for the report

@@ -82,7 +82,7 @@ void EngineCore::attend() {
     const bool busy = step();
     // What it waits for may have been said by a control connection or a timer.
     if (driver_ == Driver::asleep) nudge_.send();
-    if (!busy || drive_lock_.wanted()) {
+    if (!busy || drive_lock_.wanted() || driver_ == Driver::awake) {
       sleep();
     } else if (++steps_unheard_ >= kHearEvery) {
       hear(Duration::zero());  // a system call: not in each of the few steps of a small collective
@@ -154,6 +154,7 @@ bool EngineCore::post(Command command, bool urgent) {
   std::lock_guard lock(command_mutex_);
   if (!accepting_) return false;
   commands_.push_back(std::move(command));
+  has_commands_.store(true);
   // Under the lock: teardown() takes it before it destroys the control plane.
   if (urgent && awake_.load() == 0) control_->wake();
   return true;
@@ -164,14 +165,10 @@ void EngineCore::wakeProgress() {
   if (accepting_) control_->wake();
 }
 
-bool EngineCore::noCommands() {
-  std::lock_guard lock(command_mutex_);
-  return commands_.empty();
-}
-
 bool EngineCore::runCommands() {
-  if (running_.empty()) {
+  if (running_.empty() && !noCommands()) {
     std::lock_guard lock(command_mutex_);
+    has_commands_.store(false, std::memory_order_relaxed);
     running_.swap(commands_);
   }
   if (running_.empty()) return false;
@@ -197,21 +194,15 @@ void EngineCore::sleep() {
 void EngineCore::doze(Duration planned) {
   if (trace_) trace_->flush();
   const Time before = clock_.now();
-  // Whoever wants the drive lock looks after the data lanes.
-  const bool armed =
-      drive_lock_.wanted() || (driver_ == Driver::asleep ? transport_->armWaiter() : armProgress());
+  // Whoever drives, or is about to, looks after the data lanes.
+  const bool armed = drive_lock_.wanted() ||
+                     (driver_ == Driver::none ? armProgress() : transport_->armWaiter()) ||
+                     driver_ == Driver::awake;
   // Usually something just arrived. A lane that refuses again and again (it is closing endpoints)
   // must not cost a whole core.
   if (!armed && ++refusals_ < kRefusalLimit) return;
-  // The descriptor says ready, the lane has nothing: seen with UCX after a peer's death.
-  const bool cries_wolf = armed && idle_wakeups_ >= kSpinLimit;
-  if (cries_wolf) {
-    count("spins");
-    idle_wakeups_ = kSpinLimit - 10;
-  } else if (armed) {
-    refusals_ = 0;
-  }
-  const bool naps = !armed || cries_wolf;
+  const bool naps = !armed || criesWolf();
+  if (!naps) refusals_ = 0;
   if (naps) planned = std::min(planned, kNap);
   progress_until_ = before + planned;
   progress_due_ = clock_.dueIn(planned);
@@ -222,7 +213,19 @@ void EngineCore::doze(Duration planned) {
     hear(planned);
   }
   advanceClock(driver_ == Driver::asleep ? std::min(progress_due_, driver_due_) : progress_due_);
-  if (clock_.now() - before >= kNap) {
+  countWakeUp(before);
+}
+
+// The descriptor says ready, the lane has nothing: seen with UCX after a peer's death.
+bool EngineCore::criesWolf() {
+  if (idle_wakeups_ < kSpinLimit) return false;
+  count("spins");
+  idle_wakeups_ = kSpinLimit - 10;
+  return true;
+}
+
+void EngineCore::countWakeUp(Time asleep_since) {
+  if (clock_.now() - asleep_since >= kNap) {
     if (idle_wakeups_ < kSpinLimit - 10) idle_wakeups_ = 0;
   } else {
     ++idle_wakeups_;

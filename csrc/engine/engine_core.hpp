@@ -97,10 +97,8 @@ class EngineCore final : public Engine,
   static constexpr int kEndsLimit = 1000;  // yields
   // Whoever says that a process has ended, and then has others call, takes longer.
   static constexpr Duration kEndsFresh = 100us;
-  // Nobody else wanted the processor when a yield was over so soon. Then it can wait for this many
-  // looks at the lanes.
-  static constexpr Duration kEmptyYield = 2us;
-  static constexpr int kLooks = 8;
+  // Where no peer is known to wait for the processor, whoever else does gets it so often.
+  static constexpr Duration kYieldEvery = 15us;
   static constexpr int kRefusalLimit = 20;
   static constexpr Duration kNap = 1ms;
   static constexpr Duration kTickEvery = 1ms;  // at least, however much comes
@@ -133,9 +131,11 @@ class EngineCore final : public Engine,
   void sleep();
   void doze(Duration planned);
   bool armProgress();
+  bool criesWolf();
+  void countWakeUp(Time asleep_since);
   void hear(Duration limit);
   void advanceClock(ActiveTime::RealTime due = {});
-  bool noCommands();
+  bool noCommands() const { return !has_commands_.load(); }
   void wakeProgress();
   void tickDue();
   bool lookAtDevices();
@@ -154,7 +154,7 @@ class EngineCore final : public Engine,
   // engine_drive.cpp: a thread in place of the progress thread
   bool driveUntil(const std::function<bool()>& done, ActiveTime::RealTime end);
   bool hearOfEnds(ActiveTime::RealTime end);
-  bool yieldUntil(ActiveTime::RealTime end, ActiveTime::RealTime now);
+  bool yieldUntil(ActiveTime::RealTime end);
   bool dozeAsDriver(ActiveTime::RealTime end);
   void handBack();
   bool quiet() const;
@@ -218,6 +218,7 @@ class EngineCore final : public Engine,
   BlockRef borrow(std::span<const std::byte> payload) override;
   BlockRef refer(std::span<const std::byte> payload) override;
   bool readsInPlace(PeerId peer) const override { return transport_->readsInPlace(peer); }
+  std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to.value].in_flight_bytes; }
   void sendControl(PeerId to, const ControlMessage& message) override;
   void schedule(PeerId to) override;
   void sendFirst() override { pumpDirty(); }
@@ -239,6 +240,7 @@ class EngineCore final : public Engine,
   // Shared with other threads.
   mutable std::mutex command_mutex_;
   std::vector<Command> commands_;
+  std::atomic<bool> has_commands_{false};  // to be read without the mutex
   bool accepting_ = false;
   std::set<GroupId> group_ids_;  // in use
   std::mutex trace_mutex_;
@@ -287,7 +289,6 @@ class EngineCore final : public Engine,
   ActiveTime::RealTime progress_due_;         // the same of the progress thread
   Time progress_until_{};                     // the same in active time
   Time ends_heard_{};      // when a driver last looked for processes that have ended
-  int looks_ = 0;          // at the lanes, before the driver yields again
   int refusals_ = 0;       // of arm(), in a row
   int steps_unheard_ = 0;  // since the control connections were looked at
   int idle_wakeups_ = 0;   // that came at once and brought nothing, in a row

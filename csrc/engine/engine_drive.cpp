@@ -35,9 +35,7 @@ void EngineCore::drive(const std::function<bool()>& done, Duration limit) {
 bool EngineCore::hearOfEnds(ActiveTime::RealTime end) {
   if (clock_.now() < ends_heard_ + kEndsFresh) return true;  // to ask is a system call
   for (int i = 0; i < kEndsLimit && !stopped_ && control_->endsUnheard(); ++i) {
-    drive_lock_.unlock();
-    sched_yield();
-    if (!drive_lock_.lockUntil(end)) return false;
+    if (!yieldUntil(end)) return false;
   }
   ends_heard_ = clock_.now();
   return true;
@@ -45,26 +43,25 @@ bool EngineCore::hearOfEnds(ActiveTime::RealTime end) {
 
 // Lets the ranks that are to send have the processor, where there are more ranks than processors.
 // False: it has lost the drive lock.
-bool EngineCore::yieldUntil(ActiveTime::RealTime end, ActiveTime::RealTime now) {
+bool EngineCore::yieldUntil(ActiveTime::RealTime end) {
   drive_lock_.unlock();
   sched_yield();
-  if (!drive_lock_.lockUntil(end)) return false;
-  const bool alone = ActiveTime::RealClock::now() - now < kEmptyYield;
-  looks_ = alone ? kLooks : 0;
-  return true;
+  return drive_lock_.lockUntil(end);
 }
 
 // False: it has lost the drive lock.
 bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealTime end) {
   driver_ = Driver::awake;
-  if (!stopped_) advanceClock(progress_due_);  // it may have slept since
-  bool heard = asks_for_ends_.exchange(false);
-  if (heard && !hearOfEnds(end)) return false;
+  if (stopped_) return true;
+  transport_->takeOver();
+  advanceClock(progress_due_);  // it may have slept since
+  if (asks_for_ends_.exchange(false) && !hearOfEnds(end)) return false;
   constexpr ActiveTime::RealTime kBusy{};
   auto idle_since = kBusy;
+  auto yielded = kBusy;
   while (!stopping_ && !stopped_ && !failure_ && !done()) {
     const bool busy = step();
-    const auto now = ActiveTime::RealClock::now();
+    const auto now = clock_.real();
     if (now >= end) return true;
     if (busy) {
       idle_since = kBusy;
@@ -72,11 +69,13 @@ bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealT
       continue;
     }
     if (done()) return true;
-    if (!std::exchange(heard, true) && !hearOfEnds(end)) return false;
-    if (idle_since == kBusy) idle_since = now;
+    if (idle_since == kBusy) idle_since = yielded = now;
     if (now - idle_since < kSpin) {
-      if (looks_-- > 0 && !drive_lock_.wanted()) continue;
-      if (!yieldUntil(end, now)) return false;
+      if (now - yielded < kYieldEvery && !drive_lock_.wanted() && !transport_->sharesProcessor()) {
+        continue;
+      }
+      yielded = now;
+      if (!yieldUntil(end)) return false;
     } else if (!dozeAsDriver(end)) {
       return false;
     }
@@ -95,18 +94,23 @@ bool EngineCore::dozeAsDriver(ActiveTime::RealTime end) {
   } else {
     refusals_ = 0;
   }
+  const int fd = criesWolf() ? -1 : transport_->waiterFd();
+  if (fd != transport_->waiterFd()) planned = std::min(planned, kNap);
   --awake_;
   bool locked = true;
   if (noCommands()) {
     driver_ = Driver::asleep;
     driver_due_ = clock_.dueIn(planned);
     if (trace_) trace_->flush();
-    const int fd = transport_->waiterFd();
+    const Time before = clock_.now();
     drive_lock_.unlock();
     nudge_.await(fd, planned);
     locked = drive_lock_.lockUntil(std::max(end, driver_due_ + kNap));
     driver_ = Driver::awake;
-    if (locked && !stopped_) advanceClock(std::min(driver_due_, progress_due_));
+    if (locked && !stopped_) {
+      advanceClock(std::min(driver_due_, progress_due_));
+      countWakeUp(before);
+    }
   }
   ++awake_;
   return locked;

@@ -36,7 +36,7 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
   Ticket ticket{{}, timeout.value_or(timeout_), Ticket::Clock::now(), std::move(done)};
   const RoundShape shape = request.shape;
   const bool urgent = !request.awaited;
-  // An all-reduce hears of them while it waits; its own data goes out first.
+  // An all-reduce goes on whenever it hears of them.
   if constexpr (!std::is_same_v<Request, AllreduceRequest>) engine_->askForEnds();
   const char* refused = nullptr;
   {

@@ -13,9 +13,11 @@ using Clock = std::chrono::steady_clock;
 
 constexpr std::size_t kPart = 16 * 1024;  // of a comparison
 constexpr std::size_t kLarge = 4 * kPart;
-constexpr std::uint32_t kEvery = 8;   // large copies from one comparison to the next
-constexpr std::int32_t kSure = 2;     // comparisons
-constexpr double kClearly = 4.0 / 3;  // times as fast: the reader gains from the caches
+constexpr std::uint32_t kEvery = 8;  // large copies from one comparison to the next
+constexpr std::int32_t kSure = 6;    // of `lean_`
+// A line that a far processor has takes four to six times as long as to write past it. One that is
+// in no cache, as many are after copies past them, takes up to three times: no reason to go on so.
+constexpr double kFar = 3.5;
 
 }  // namespace
 
@@ -28,6 +30,7 @@ std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from) {
 
 std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,
                                 RunningChecksum& sum) {
+  checksum(from.first(2 * kPart));  // or the time to fetch the source would hide the difference
   const auto begin = Clock::now();
   sum.copy(to, from.first(kPart), Store::past);
   const auto between = Clock::now();
@@ -37,7 +40,8 @@ std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,
 }
 
 void StagedCopy::learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past) {
-  lean_ = std::clamp(lean_ + (through > kClearly * past ? 1 : -1), -kSure, kSure);
+  // A third of the readers far away is enough.
+  lean_ = std::clamp(lean_ + (through > kFar * past ? 2 : -1), -kSure, kSure);
   if (lean_ == kSure) way_ = Store::past;
   if (lean_ == -kSure) way_ = Store::through;
 }

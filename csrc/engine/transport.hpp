@@ -124,10 +124,14 @@ class Transport {
   // arm() while nothing is open here. What lies there and what comes from this host then makes
   // eventFd() readable only when its sender has nothing else to do and sleeps too.
   virtual bool armIdle() { return arm(); }
-  // arm() for a thread that drives in place of the progress thread: what comes from this host makes
-  // waiterFd() readable instead. -1: there is none, everything shows at eventFd().
+  // arm() for a thread that drives in place of the progress thread: what comes over a lane that is
+  // in use makes waiterFd() readable instead. -1: there is none, everything shows at eventFd().
   virtual bool armWaiter() { return arm(); }
   virtual int waiterFd() const { return -1; }
+  // Such a thread begins. What shows at eventFd() by now is left to the one that sleeps there.
+  virtual void takeOver() {}
+  // May a peer be waiting for the processor of the calling thread?
+  virtual bool sharesProcessor() { return true; }
   // Who waits for a peer is to call progress() that often, whatever eventFd() says.
   virtual Duration longestSleep() const { return Duration::max(); }
   // "ucx tcp/lo" once known; for peers() and logs.

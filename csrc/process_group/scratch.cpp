@@ -12,8 +12,9 @@ namespace papilio::pg {
 namespace {
 
 constexpr std::uint64_t kHugePage = 2ULL << 20;
-constexpr std::uint64_t kLarge = kHugePage / 2;   // less would waste most of a page
-constexpr std::uint64_t kMostKept = 64ULL << 20;  // bytes, of all groups of a process
+constexpr std::uint64_t kLarge = kHugePage / 2;  // less would waste most of a page
+// Bytes, of all groups of a process: a tensor of 64 MiB, and what a stripe of it needs.
+constexpr std::uint64_t kMostKept = 72ULL << 20;
 
 struct Piece {
   std::byte* data;

@@ -104,54 +104,93 @@ StrictRequest directAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
   return out;
 }
 
-struct ShardedMemory {
-  Scratch theirs;  // the members' pieces of the own shard
-  Scratch result;  // reaches the tensor when all of it is there
-};
+// In place, one stripe of the tensor after the other, each of which has a shard for every member:
+// what is copied and summed is still in the caches. A stripe is saved before anything is sent of
+// it.
+class StripedAllreduce {
+ public:
+  StripedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
+      : ring_(ring), shape_(shape), tensor_(tensor), before_(makeScratch(tensor.bytes)) {}
 
-std::vector<StrictPhase> shardedPhases(Ring ring, const RoundShape& shape, Buffer tensor,
-                                       const ShardedMemory& memory, const ContributorSet& members) {
-  const std::uint64_t element = elementSize(shape.dtype);
-  const std::uint64_t each = shardElements(shape.numel, element, members.count()) * element;
-  // In bytes; it belongs to the k-th member.
-  const auto shard = [&](std::uint64_t k) { return partOf(tensor.bytes, each, k); };
-  const auto all = members.ranks();
-  const auto own =
-      static_cast<std::uint64_t>(std::find(all.begin(), all.end(), Rank{ring.rank}) - all.begin());
-  const std::uint64_t mine = shard(own).size();
-  std::byte* my_input = tensor.data + shard(own).start;
-  std::byte* my_result = memory.result.get() + shard(own).start;
-  StrictPhase scatter;
-  StrictPhase gather;
-  scatter.pieces.resize(ring.size);
-  gather.pieces.resize(ring.size);
-  for (std::uint64_t k = 0; k < all.size(); ++k) {
-    const std::uint32_t rank = all[k].value;
-    scatter.pieces[rank] = {tensor.data + shard(k).start, shard(k).size(),
-                            memory.theirs.get() + k * mine, mine, true};
-    gather.pieces[rank] = {my_result, mine, memory.result.get() + shard(k).start, shard(k).size(),
-                           true};
-  }
-  scatter.then = [=](const ContributorSet&) {  // a member that died since has given its piece
-    std::vector<const std::byte*> inputs;
-    for (std::uint64_t k = 0; k < all.size(); ++k) {
-      inputs.push_back(k == own ? my_input : memory.theirs.get() + k * mine);
+  std::vector<StrictPhase> phases(const ContributorSet& members, bool near) {
+    members_ = members.ranks();
+    const std::uint64_t element = elementSize(shape_.dtype);
+    const auto stripes = static_cast<std::uint32_t>(
+        near
+            ? std::clamp<std::uint64_t>(tensor_.bytes / (kShard * members_.size()), 1, kMostStripes)
+            : 1);
+    shard_ = shardElements(shape_.numel, element, stripes * members.count()) * element;
+    theirs_ = makeScratch(shard_ * members_.size());
+    std::vector<StrictPhase> out(1 + 2 * stripes,
+                                 {std::vector<StrictPhase::Piece>(ring_.size), {}});
+    for (std::uint32_t stripe = 0; stripe < stripes; ++stripe) {
+      out[2 * stripe].then = [this](const ContributorSet&) { saveNext(); };
+      lay(stripe, out[2 * stripe + 1], out[2 * stripe + 2]);
     }
-    engine::reduceStrict(shape.dtype, shape.op, inputs, mine / element, shape.premul, my_result);
-  };
-  // Every member has had its piece of this tensor: its shard of the result is made of that.
-  gather.then = [=](const ContributorSet&) { deliver(tensor, memory.result); };
-  return {std::move(scatter), std::move(gather)};
-}
+    return out;
+  }
+
+  void undo() const { deliver({tensor_.data, saved_}, before_); }
+
+ private:
+  static constexpr std::uint64_t kShard = 256 * 1024;
+  static constexpr std::uint64_t kMostStripes = 1024;
+
+  std::size_t own() const {
+    return std::ranges::find(members_, Rank{ring_.rank}) - members_.begin();
+  }
+
+  Buffer shardOf(std::uint32_t stripe, std::size_t member) const {
+    const ElementRange bytes = partOf(tensor_.bytes, shard_, stripe * members_.size() + member);
+    return {tensor_.data + bytes.start, bytes.size()};
+  }
+
+  // Nothing comes too early for its place. A member's result is made of what this rank has sent
+  // from there; and it sends of the next stripe when it has this rank's result, for which `theirs_`
+  // was.
+  void lay(std::uint32_t stripe, StrictPhase& scatter, StrictPhase& gather) {
+    const Buffer mine = shardOf(stripe, own());
+    for (std::size_t k = 0; k < members_.size(); ++k) {
+      const Buffer shard = shardOf(stripe, k);
+      const std::uint32_t rank = members_[k].value;
+      scatter.pieces[rank] = {shard.data, shard.bytes, theirs_.get() + k * shard_, mine.bytes,
+                              true};
+      gather.pieces[rank] = {mine.data, mine.bytes, shard.data, shard.bytes, true};
+    }
+    scatter.then = [this, stripe](const ContributorSet&) { reduce(stripe); };
+  }
+
+  void saveNext() {
+    const std::uint64_t bytes = std::min(shard_ * members_.size(), tensor_.bytes - saved_);
+    engine::copyIntoTensor(before_.get() + saved_, {tensor_.data + saved_, bytes}, tensor_.bytes);
+    saved_ += bytes;
+  }
+
+  // Also of a member that has died since it gave its piece.
+  void reduce(std::uint32_t stripe) const {
+    const Buffer mine = shardOf(stripe, own());
+    std::array<const std::byte*, kMaxRanks> inputs;
+    for (std::size_t k = 0; k < members_.size(); ++k) inputs[k] = theirs_.get() + k * shard_;
+    inputs[own()] = mine.data;
+    engine::reduceStrict(shape_.dtype, shape_.op, {inputs.data(), members_.size()},
+                         mine.bytes / elementSize(shape_.dtype), shape_.premul, mine.data);
+  }
+
+  Ring ring_;
+  RoundShape shape_;
+  Buffer tensor_;
+  std::vector<Rank> members_;
+  std::uint64_t shard_ = 0;  // bytes
+  Scratch theirs_;           // the members' pieces of the own shard
+  Scratch before_;           // the tensor as it was …
+  std::uint64_t saved_ = 0;  // … as far as it may have changed
+};
 
 StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {
   StrictRequest out = requestFor(shape, tensor.bytes);
-  // Enough for every number of members; the progress thread must not wait for pages.
-  const std::uint64_t padding = ring.size * kAlignBytes;
-  const ShardedMemory memory{makeScratch(tensor.bytes + padding), makeScratch(tensor.bytes)};
-  out.plan = [=](const ContributorSet& members) {
-    return shardedPhases(ring, shape, tensor, memory, members);
-  };
+  const auto striped = std::make_shared<StripedAllreduce>(ring, shape, tensor);
+  out.plan = std::bind_front(&StripedAllreduce::phases, striped);
+  out.undo = std::bind_front(&StripedAllreduce::undo, striped);
   return out;
 }
 

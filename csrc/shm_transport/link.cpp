@@ -4,7 +4,18 @@
 #include <cstring>
 #include <utility>
 
+#include "core/ask_ahead.hpp"
+
 namespace papilio::shm {
+
+namespace {
+
+// Lines of the two segments go back and forth between processors, which takes longer than all else
+// in a small message. So those that will be needed are asked for together, not one after the other.
+constexpr std::size_t kCacheLine = 64;
+constexpr std::size_t kPayloadAhead = 1024;
+
+}  // namespace
 
 Link::Link(PeerId peer, ProcessId self, const Address& address, OwnSegment& own, std::uint32_t slot)
     : peer_(peer),
@@ -65,6 +76,8 @@ bool Link::publishFrame(std::span<const std::byte> frame, bool urgent) {
 
 Entry& Link::put(std::span<const std::byte> header, Pending pending) {
   Entry& entry = ours_->ring[published_ % kRingEntries];
+  askToWrite(reinterpret_cast<std::byte*>(&ours_->published));
+  if (segment_) askToRead(reinterpret_cast<const std::byte*>(&segment_->control().sleep));
   entry.is_frame = pending.is_frame ? 1 : 0;
   entry.header_bytes = static_cast<std::uint16_t>(header.size());
   entry.payload_bytes = 0;
@@ -130,11 +143,15 @@ bool Link::next(Entry& entry, std::span<const std::byte>& payload) {
     broken_ = "its ring jumped";
     return false;
   }
+  askToWrite(reinterpret_cast<std::byte*>(&ours_->taken));
   std::memcpy(&entry, &theirs_->ring[read_ % kRingEntries], sizeof(entry));
   if (entry.header_bytes > entry.header.size() ||
       !segment_->payload(entry.payload_offset, entry.payload_bytes, payload)) {
     broken_ = "a message points outside its segment";
     return false;
+  }
+  for (std::size_t at = 0; at < std::min(payload.size(), kPayloadAhead); at += kCacheLine) {
+    askToRead(&payload[at]);
   }
   return true;
 }
@@ -183,9 +200,13 @@ void Link::settle() {
   if (theirs_ != nullptr && theirs_->wants_room.load() != 0) wake();
 }
 
+void Link::sayWantsRoom(bool wants) {
+  if ((ours_->wants_room.load() != 0) != wants) ours_->wants_room.store(wants ? 1 : 0);
+}
+
 bool Link::pollBeforeSleep() {
   const bool wants = pending_bytes_ >= kRoomBytes || published_ - released_ >= kRoomMessages;
-  ours_->wants_room.store(wants ? 1 : 0);
+  sayWantsRoom(wants);
   if (!broken_.empty()) return false;
   if (theirs_ == nullptr) return segment_ && open();
   return theirs_->published.load() != read_ ||
@@ -199,8 +220,8 @@ void Link::urge() {
 }
 
 void Link::beginIdling() {
-  ours_->wants_room.store(0);
-  ours_->read_when_idle.store(read_);
+  sayWantsRoom(false);
+  ours_->read_when_idle.store(read_, std::memory_order_release);  // `sleep` is stored after it
 }
 
 bool Link::pollBeforeIdling() {

@@ -35,6 +35,10 @@ class Link : public std::enable_shared_from_this<Link> {
 
   // True once, when its process has ended.
   bool takeEnd();
+  // That it ran on lately; -1: unknown.
+  int processor() const {
+    return segment_ ? segment_->control().processor.load(std::memory_order_relaxed) : -1;
+  }
 
   // Puts a message into the ring. False: full, or the payload is not in the own segment.
   bool publish(std::span<const std::byte> header, std::span<const std::byte> payload,
@@ -83,6 +87,7 @@ class Link : public std::enable_shared_from_this<Link> {
   class Hold;
   void letGo(std::uint64_t index);
   void sayTaken();
+  void sayWantsRoom(bool wants);
 
   PeerId peer_;
   ProcessId self_;

@@ -15,7 +15,7 @@
 
 namespace papilio::shm {
 
-inline constexpr std::uint64_t kMagic = 0x354d48534c504150;  // "PAPLSHM5"
+inline constexpr std::uint64_t kMagic = 0x364d48534c504150;  // "PAPLSHM6"
 // More than a peer may have on its way, so that a ring is never full.
 inline constexpr std::uint32_t kRingEntries = 128;
 inline constexpr std::uint32_t kSlots = kMaxRanks;
@@ -39,7 +39,7 @@ inline constexpr std::uint32_t kMostFrames = kRingEntries / 2;
 
 // One message: its header, and where in the arena its payload is; or a control message, in the
 // header's place.
-struct Entry {
+struct alignas(64) Entry {
   std::uint16_t is_frame;
   std::uint16_t header_bytes;
   std::uint32_t payload_bytes;
@@ -52,7 +52,7 @@ struct Slot {
   // The owner waits for room, so the peer is to ring when it has taken something.
   std::atomic<std::uint32_t> wants_room;
   // Messages of the peer's ring that the owner had read when it went idle.
-  std::atomic<std::uint64_t> read_when_idle;
+  alignas(64) std::atomic<std::uint64_t> read_when_idle;
   alignas(64) std::atomic<std::uint64_t> published;  // messages put into `ring` so far
   alignas(64) std::atomic<std::uint64_t> taken;      // messages of the peer's ring handled so far
   alignas(64) std::array<Entry, kRingEntries> ring;  // message k is in entry k % kRingEntries
@@ -60,9 +60,10 @@ struct Slot {
 
 struct Segment {
   std::uint64_t magic;
-  std::uint64_t bytes;   // of the whole segment: another layout has another size
-  Nonce nonce;           // the one in the owner's address
-  pthread_mutex_t life;  // LifeSign
+  std::uint64_t bytes;         // of the whole segment: another layout has another size
+  Nonce nonce;                 // the one in the owner's address
+  pthread_mutex_t life;        // LifeSign
+  std::atomic<int> processor;  // that the owner ran on lately
   // Its last two bits say who of the owner sleeps and must be woken by a doorbell (Sleeper); the
   // others count the changes.
   alignas(64) std::atomic<std::uint64_t> sleep;

@@ -1,12 +1,9 @@
 #include "shm_transport/shm_transport.hpp"
 
-#include <sys/epoll.h>
+#include <sched.h>
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
-#include <cerrno>
-#include <cstring>
 #include <deque>
 #include <stdexcept>
 #include <unordered_map>
@@ -15,6 +12,7 @@
 
 #include "shm_transport/link.hpp"
 #include "shm_transport/no_lane.hpp"
+#include "shm_transport/wakers.hpp"
 
 namespace papilio::shm {
 
@@ -22,33 +20,10 @@ namespace {
 
 constexpr int kBatch = 32;  // messages from one peer before the others are looked at
 // Without a sleep, the other lane's descriptor is looked at once in so many calls.
-constexpr unsigned kLookEvery = 32;
+constexpr unsigned kLookEvery = 256;
 constexpr Duration kLookForEnds = 10ms;
 // Pages of peers' segments that are mapped here count as resident memory of this process.
 constexpr std::uint64_t kMappedBytes = 80ULL << 20;
-
-// What a process has to have before it can offer the lane; throws std::runtime_error.
-struct Resources {
-  OwnSegment segment;
-  Doorbell bell;
-  Doorbell waiter_bell;
-  int epoll = epoll_create1(EPOLL_CLOEXEC);
-
-  explicit Resources(int other_fd) {
-    for (const int fd : {other_fd, bell.readFd()}) {
-      if (fd < 0) continue;
-      epoll_event event{EPOLLIN, {}};
-      event.data.fd = fd;
-      if (epoll >= 0 && epoll_ctl(epoll, EPOLL_CTL_ADD, fd, &event) == 0) continue;
-      const std::string why = std::strerror(errno);
-      if (epoll >= 0) close(epoll);
-      throw std::runtime_error("watching the lanes (epoll): " + why);
-    }
-  }
-  ~Resources() { close(epoll); }
-  Resources(const Resources&) = delete;
-  Resources& operator=(const Resources&) = delete;
-};
 
 // It also observes the other lane, whose end is not that of peers that share memory.
 class ShmTransport final : public engine::Transport, public engine::TransportObserver {
@@ -56,18 +31,19 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   ShmTransport(Config config, engine::TransportObserver& observer, const LaneOpener& other)
       : config_(std::move(config)), observer_(observer) {
     openOther(other);
+    wakers_.emplace(other_->eventFd());
     openOwn();
     for (std::uint32_t slot = kSlots; slot-- > 0;) free_slots_.push_back(slot);
   }
 
   std::vector<std::byte> localAddress() const override {
-    if (!resources_) return join(std::nullopt, other_->localAddress());
+    if (!segment_) return join(std::nullopt, other_->localAddress());
     Address own;
     own.host_id = config_.host_id;
     own.pid = static_cast<std::uint32_t>(getpid());
     own.segment_fd = segment().fd();
-    own.bell_fd = resources_->bell.writeFd();
-    own.waiter_bell_fd = resources_->waiter_bell.writeFd();
+    own.bell_fd = wakers_->bellFd(Sleeper::progress);
+    own.waiter_bell_fd = wakers_->bellFd(Sleeper::waiter);
     own.nonce = segment().nonce();
     return join(own, other_->localAddress());
   }
@@ -76,15 +52,13 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     const Parts parts = split(address);
     std::string why = "it has none";
     if (parts.own && parts.own->host_id != config_.host_id) why = "it is on another host";
-    const bool near = resources_ && parts.own && parts.own->host_id == config_.host_id;
+    const bool near = segment_ && parts.own && parts.own->host_id == config_.host_id;
     if (!near || !map(peer, process, *parts.own, why)) unmapped_[peer] = why;
-    other_quiet_ = false;
-    other_->connect(peer, process, parts.other_lane);
+    stirOther().connect(peer, process, parts.other_lane);
   }
 
   void disconnect(PeerId peer, bool process_is_dead) override {
-    other_quiet_ = false;
-    other_->disconnect(peer, process_is_dead);
+    stirOther().disconnect(peer, process_is_dead);
     const auto it = links_.find(peer);
     if (it == links_.end()) return;
     Link& link = *it->second;
@@ -98,7 +72,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     release(link);
     segment().control().directory[link.slot()].store(0);
     free_slots_.push_back(link.slot());
-    std::erase(order_, peer);
+    std::erase(order_, &link);
     links_.erase(it);
   }
 
@@ -111,15 +85,14 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
         return true;
       }
     }
-    other_quiet_ = false;
     if (it == links_.end() || !it->second->usable()) {
-      return other_->send(peer, header, payload, token);
+      return stirOther().send(peer, header, payload, token);
     }
     // It has no room, or the peer has not mapped this process yet.
     const Waiting message{peer, header, payload, token};
     if (!alone_.contains(peer)) {
       lent_.emplace(token, message);
-      if (other_->send(peer, header, payload, token)) return true;
+      if (stirOther().send(peer, header, payload, token)) return true;
       lent_.erase(token);
     }
     return await(message);
@@ -130,8 +103,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   bool sendFromDevice(PeerId peer, std::span<const std::byte> header,
                       std::span<const std::byte> payload, const engine::DeviceArena& memory,
                       SendToken token) override {
-    other_quiet_ = false;
-    return other_->sendFromDevice(peer, header, payload, memory, token);
+    return stirOther().sendFromDevice(peer, header, payload, memory, token);
   }
 
   bool sendFrame(PeerId peer, std::span<const std::byte> frame, bool urgent) override {
@@ -151,7 +123,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return readsInPlace(peer) ? 4ULL << 20 : other_->window(peer);
   }
 
-  bool detour(PeerId peer) override { return !links_.contains(peer) && other_->detour(peer); }
+  bool detour(PeerId peer) override { return !links_.contains(peer) && stirOther().detour(peer); }
 
   std::shared_ptr<const void> hold(std::span<const std::byte> payload) override {
     const bool current = reported_ != nullptr && payload.data() == reported_payload_;
@@ -168,10 +140,9 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     std::uint32_t events = 0;
     std::vector<PeerId> ended;
     for (std::size_t i = 0; i < order_.size(); ++i) {
-      const auto it = links_.find(order_[i]);
-      if (it == links_.end()) continue;
-      if (it->second->takeEnd()) ended.push_back(order_[i]);
-      events += serve(*it->second);
+      Link& link = *order_[i];
+      if (link.takeEnd()) ended.push_back(link.peer());
+      events += serve(link);
     }
     events += sendWaiting();
     giveUpOnClosed();
@@ -181,15 +152,25 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     for (const auto& [peer, why] : errors) observer_.onPeerError(peer, why);
     for (const PeerId peer : ended) observer_.onPeerEnded(peer);
     events += static_cast<std::uint32_t>(errors.size() + ended.size());
-    return other_quiet_ ? events : events + other_->progress();
+    return wakers_->otherQuiet() ? events : events + other_->progress();
   }
 
-  int eventFd() const override { return resources_ ? resources_->epoll : other_->eventFd(); }
+  int eventFd() const override { return wakers_->fd(Sleeper::progress); }
 
   bool arm() override { return armFor(Sleeper::progress); }
   bool armIdle() override { return armFor(Sleeper::idle); }
   bool armWaiter() override { return armFor(Sleeper::waiter); }
-  int waiterFd() const override { return resources_ ? resources_->waiter_bell.readFd() : -1; }
+  int waiterFd() const override { return wakers_->fd(Sleeper::waiter); }
+  void takeOver() override {
+    if (sleeperOf(sleep_) == Sleeper::idle) say(Sleeper::nobody);
+  }
+
+  // Where the peers of the other lane run is not known.
+  bool sharesProcessor() override {
+    if (!segment_ || !wakers_->otherQuiet()) return true;
+    const int here = sayProcessor();
+    return std::ranges::any_of(order_, [&](const Link* link) { return link->processor() == here; });
+  }
 
   std::string laneName(PeerId peer) const override {
     if (readsInPlace(peer)) return "shm";
@@ -201,7 +182,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return links_.empty() ? other_->longestSleep() : kLookForEnds;
   }
 
-  engine::Arena* arena() override { return resources_ ? &segment() : nullptr; }
+  engine::Arena* arena() override { return segment_ ? &segment() : nullptr; }
 
   void addStats(std::map<std::string, double>& out) const override {
     out["bytes.shm.sent"] += static_cast<double>(sent_);
@@ -212,7 +193,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   bool shutdown(std::uint32_t limit_ms) override {
     // Peers that live on can still read what was published: nothing of it changes any more.
     closing_ = true;
-    if (resources_) segment().freeze();
+    if (segment_) segment().freeze();
     for (auto& [peer, link] : links_) release(*link);
     for (const auto& message : std::exchange(waiting_, {})) {
       observer_.onSendDone(message.token, false);
@@ -280,7 +261,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
 
   void openOwn() {
     try {
-      if (config_.use != Use::never) resources_ = std::make_unique<Resources>(other_->eventFd());
+      if (config_.use != Use::never) segment_ = std::make_unique<OwnSegment>();
     } catch (const std::runtime_error& error) {
       if (!has_other_) throw;
       if (config_.log) config_.log(std::string("no shared memory lane: ") + error.what());
@@ -289,11 +270,21 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
 
   void say(Sleeper who) {
     sleep_ = nextSleep(sleep_, who);
-    segment().control().sleep.store(sleep_);
+    if (!segment_) return;
+    if (who != Sleeper::nobody) return segment().control().sleep.store(sleep_);
+    // Who sees this too late rings once in vain.
+    segment().control().sleep.store(sleep_, std::memory_order_release);
+    sayProcessor();
+  }
+
+  int sayProcessor() {
+    auto& said = segment().control().processor;
+    const int here = sched_getcpu();
+    if (said.load(std::memory_order_relaxed) != here) said.store(here, std::memory_order_relaxed);
+    return here;
   }
 
   bool armFor(Sleeper who) {
-    if (!resources_) return other_->arm();
     const bool idles = who == Sleeper::idle;
     if (idles) {
       for (auto& [peer, link] : links_) link->beginIdling();
@@ -304,8 +295,10 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       link->urge();
       ready = (idles ? link->pollBeforeIdling() : link->pollBeforeSleep()) || ready;
     }
-    if (!ready && !other_quiet_) other_quiet_ = other_->arm();
-    if (!ready && other_quiet_) return true;
+    if (!ready && (wakers_->otherQuiet() || other_->arm())) {
+      wakers_->watchOther(who);
+      return true;
+    }
     say(Sleeper::nobody);
     return false;
   }
@@ -337,8 +330,8 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     });
   }
 
-  OwnSegment& segment() { return resources_->segment; }
-  const OwnSegment& segment() const { return resources_->segment; }
+  OwnSegment& segment() { return *segment_; }
+  const OwnSegment& segment() const { return *segment_; }
 
   bool map(PeerId peer, ProcessId process, const Address& address, std::string& why) {
     if (free_slots_.empty()) {
@@ -357,28 +350,24 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       return false;
     }
     free_slots_.pop_back();
-    order_.push_back(peer);
+    order_.push_back(links_[peer].get());
     return true;
   }
 
   // Ends a sleep, and finds out whether the other lane has something: to progress it each time, and
   // to arm it before each sleep, would cost system calls for a lane that is mostly idle.
   void look() {
-    if (!resources_) return;
     const Sleeper slept = sleeperOf(sleep_);
     if (slept != Sleeper::nobody) say(Sleeper::nobody);
-    if (slept == Sleeper::waiter) resources_->waiter_bell.drain();
     if (slept == Sleeper::nobody && ++unseen_ < kLookEvery) return;
     unseen_ = 0;
-    std::array<epoll_event, 2> ready;
-    const int count = epoll_wait(resources_->epoll, ready.data(), ready.size(), 0);
-    for (int i = 0; i < count; ++i) {
-      if (ready[static_cast<std::size_t>(i)].data.fd == resources_->bell.readFd()) {
-        resources_->bell.drain();
-      } else {
-        other_quiet_ = false;
-      }
-    }
+    wakers_->look(slept);
+  }
+
+  // For what may give it work.
+  engine::Transport& stirOther() {
+    wakers_->watchOther(Sleeper::nobody);
+    return *other_;
   }
 
   std::uint32_t serve(Link& link) {
@@ -456,10 +445,11 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   Config config_;
   engine::TransportObserver& observer_;
   std::unique_ptr<engine::Transport> other_;
-  bool has_other_ = false;                // else it reaches nobody
-  std::unique_ptr<Resources> resources_;  // none: only the other lane
+  bool has_other_ = false;  // else it reaches nobody
+  std::optional<Wakers> wakers_;
+  std::unique_ptr<OwnSegment> segment_;  // none: only the other lane
   std::unordered_map<PeerId, std::shared_ptr<Link>> links_;
-  std::vector<PeerId> order_;
+  std::vector<Link*> order_;
   std::vector<std::uint32_t> free_slots_;
   std::vector<std::pair<PeerId, std::string>> errors_;
   std::deque<Waiting> waiting_;
@@ -471,9 +461,8 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   bool closing_ = false;
   Link* reported_ = nullptr;  // whose message is being handled
   const std::byte* reported_payload_ = nullptr;
-  std::uint64_t sleep_ = 0;   // as in the segment
-  bool other_quiet_ = false;  // armed, and nothing seen on its descriptor since
-  unsigned unseen_ = 0;       // calls of look() since it looked
+  std::uint64_t sleep_ = 0;  // as in the segment
+  unsigned unseen_ = 0;      // calls of look() since it looked
   std::uint64_t sent_ = 0;
   std::uint64_t received_ = 0;
 };

@@ -91,20 +91,10 @@ def all_cases() -> list:
     ]
 
 
-def mix64(x: int) -> int:
-    """core/hash.hpp; says which rank reduces a small tensor."""
-    mask = (1 << 64) - 1
-    x ^= x >> 33
-    x = x * 0xFF51AFD7ED558CCD & mask
-    x ^= x >> 33
-    x = x * 0xC4CEB9FE1A85EC53 & mask
-    return x ^ x >> 33
-
-
 def owner(case: Case, round_: int, start: int) -> int:
     """Which rank is to reduce the element (core/layout.hpp)."""
     if case.small:
-        return mix64(round_) % case.ranks
+        return round_ % case.ranks
     shard = -(-case.numel // case.ranks)
     return start // (-(-shard // 16) * 16)
 
@@ -138,7 +128,7 @@ def plan(case: Case) -> Plan:
     if case.small:
         # One reducer: it is the victim where it must be, and where its loss says most.
         reduces = case.phase != "contributing"
-        while (mix64(number) % n == victim) != reduces:
+        while (number % n == victim) != reduces:
             number += 1
     victims, phases = (victim,), (case.phase,)
     if case.fault == "two at once":
@@ -146,6 +136,6 @@ def plan(case: Case) -> Plan:
         if case.small and case.phase in ("reducing", "returning"):
             second = "contributing"
         victims, phases = (victim, (victim + 1 + chance // n % (n - 1)) % n), (case.phase, second)
-        if case.small and case.phase == "contributing" and mix64(number) % n == victims[1]:
+        if case.small and case.phase == "contributing" and number % n == victims[1]:
             phases = (case.phase, "before")  # the reducer itself contributes to nobody
     return Plan(number, victims, phases)

@@ -35,16 +35,23 @@ TEST(StagedCopy, CopiesAllBytesAndNoMore) {
   }
 }
 
+TEST(StagedCopy, GoesPastWhenHalfOfTheReadersAreFar) {
+  StagedCopy staged;
+  for (int k = 0; k < 20; ++k) staged.learn(k % 2 == 0 ? 50us : 11us, 10us);
+  EXPECT_EQ(staged.way(), Store::past);
+}
+
 TEST(StagedCopy, TakesTheWayThatIsClearlyFaster) {
   StagedCopy staged;
   EXPECT_EQ(staged.way(), Store::through);
   for (int k = 0; k < 10; ++k) staged.learn(13us, 10us);  // the reader gains more from the caches
   EXPECT_EQ(staged.way(), Store::through);
-  for (int k = 0; k < 4; ++k) staged.learn(40us, 10us);
+  for (int k = 0; k < 6; ++k) staged.learn(40us, 10us);
   EXPECT_EQ(staged.way(), Store::past);
   staged.learn(10us, 5ms);  // interrupted: says nothing
   EXPECT_EQ(staged.way(), Store::past);
-  for (int k = 0; k < 4; ++k) staged.learn(8us, 10us);  // the process has moved
+  // The process has moved; lines are slow only because they went past the caches.
+  for (int k = 0; k < 12; ++k) staged.learn(29us, 10us);
   EXPECT_EQ(staged.way(), Store::through);
   staged.learn(5ms, 10us);
   EXPECT_EQ(staged.way(), Store::through);

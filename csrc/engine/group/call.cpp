@@ -32,7 +32,8 @@ const std::byte* Call::input(ChunkIndex chunk) const {
 }
 
 void Call::deliver(const fault::Report& report) const {
-  if (collects()) copyIntoTensor(places->whole, {data, report.nbytes}, report.nbytes);
+  // The caches have to hold it twice.
+  if (collects()) copyIntoTensor(places->whole, {data, report.nbytes}, 2 * report.nbytes);
   if (!places || places->all.empty() || report.outcome == fault::Outcome::complete) return;
   // Some of a piece may have come before its rank was gone, and the rest is the next rank's: as a
   // whole it would be nobody's. All have got the same, so all put the same in its place.
@@ -54,7 +55,10 @@ void Call::deliver(const fault::Report& report) const {
 }
 
 void Calls::failAll(fault::ErrorKind kind, const std::string& text) {
-  for (auto& [seq, call] : std::exchange(calls_, {})) call.ticket.fail(call.shape, kind, text);
+  for (auto& [seq, call] : std::exchange(calls_, {})) {
+    call.undo();
+    call.ticket.fail(call.shape, kind, text);
+  }
 }
 
 void scaleHostSums(const std::vector<fault::ReportChunk>& sums, const RoundShape& shape,

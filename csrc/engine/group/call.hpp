@@ -45,6 +45,9 @@ struct Call {
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
   // It has ended well: a broadcast, and every piece of a gather, becomes all one rank's.
   void deliver(const fault::Report& report) const;
+  void undo() const {  // it has failed
+    if (strict && strict->undo) strict->undo();
+  }
 };
 
 class Calls {

@@ -52,7 +52,8 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::H
 }
 
 void Collectives::begin(Ticket ticket, StrictRequest request) {
-  if (request.plan) request.phases = request.plan(group_.machine->members().present());
+  if (request.plan)
+    request.phases = request.plan(group_.machine->members().present(), group_.config.options.near);
   fault::StrictSpec spec;
   spec.shape = request.shape;
   spec.needs_all = request.needs_all;
@@ -135,7 +136,12 @@ void Collectives::perform(fault::effect::Finish& e) {
   const Call& call = taken.mapped();
   payloads_.letGoOf(call);
   sender_.dropCall(e.seq);
-  if (!e.error) call.deliver(e.report);
+  if (e.error) {
+    call.undo();
+  } else {
+    group_.host.sendFirst();  // others wait for the last results
+    call.deliver(e.report);
+  }
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
   if (e.report.outcome != fault::Outcome::complete) news_.sayWhoIsLeftOut(e.report);
   {

@@ -32,6 +32,7 @@ class GroupHost {
   // The same, in memory that its sender keeps as long as anybody may need it.
   virtual BlockRef refer(std::span<const std::byte> payload) = 0;
   virtual bool readsInPlace(PeerId peer) const = 0;  // Transport::readsInPlace()
+  virtual std::uint64_t bytesUnderWay(PeerId to) const = 0;
   virtual void sendControl(PeerId to, const ControlMessage& message) = 0;
   virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
   virtual void sendFirst() = 0;          // … and what takes long comes after it

@@ -16,12 +16,12 @@ class Copier {
   explicit Copier(GroupContext& group) : group_(group) {}
 
   // Into a new block for others; an empty one without staging memory.
-  KeptChunk stage(std::span<const std::byte> bytes, std::uint64_t whole);
+  KeptChunk stage(std::span<const std::byte> bytes);
   // Into one that is there; returns the checksum.
-  std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from, std::uint64_t whole);
-  bool goesPastCaches(std::uint64_t whole) const {
-    return streams(whole) || staged_.way() == Store::past;
+  std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from) {
+    return staged_.copy(to, from);
   }
+  bool goesPastCaches() const { return staged_.way() == Store::past; }
 
   // Into the user's memory, in one pass with the checksum of what that place has got.
   static std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
@@ -31,8 +31,6 @@ class Copier {
                  std::uint32_t sum) const;
 
  private:
-  bool streams(std::uint64_t whole) const;
-
   GroupContext& group_;
   StagedCopy staged_;
 };

@@ -67,9 +67,11 @@ KeptChunk HostChunks::stage(const Call& call, ChunkIndex chunk) {
   const Layout& layout = call.layout;
   BlockPool& pool = group_.host.pool();
   if (call.shape.codec == Codec::raw) {
-    KeptChunk out = copier_.stage({call.input(chunk), layout.bytes(chunk)}, layout.totalPayload());
-    // What is sent can bring back what replace() overwrites.
-    if (out.block && group_.checksums() && out.block.size() >= kWorthHolding && pool.hasRoom()) {
+    KeptChunk out = copier_.stage({call.input(chunk), layout.bytes(chunk)});
+    // What is sent can bring back what replace() overwrites. A result that the kernel has copied is
+    // cheap to check first, and then the next chunk finds this block in the cache.
+    if (out.block && group_.checksums() && out.block.size() >= kWorthHolding && pool.hasRoom() &&
+        group_.host.readsInPlace(group_.peers[layout.owner(chunk).value])) {
       buffers_.keepOwn(call.ticket.seq, chunk, out);
     }
     return out;
@@ -113,7 +115,7 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
   const RoundShape& shape = job.shape;
   std::byte* out = job.result.block.data();
   if (group_.checksums() && shape.codec == Codec::raw) {
-    const bool past = copier_.goesPastCaches(shape.numel * elementSize(shape.dtype));
+    const bool past = copier_.goesPastCaches();
     job.result.checksum =
         reduceChecked(shape.dtype, job.inputs, job.numel, job.factor(), job.unchecked, out,
                       past ? near_.of(out) : nullptr, nonfinite);
@@ -136,8 +138,7 @@ void HostChunks::reduceExactly(Reduction& job) {
     each.intact = checksum({job.inputs[each.input].data, bytes}) == each.expected;
   }
   if (!sums(shape.kind)) {  // one gives it
-    job.result.checksum = copier_.copyForOthers(out, {job.inputs[0].data, bytes},
-                                                shape.numel * elementSize(shape.dtype));
+    job.result.checksum = copier_.copyForOthers(out, {job.inputs[0].data, bytes});
     return;
   }
   // A slot without data counts what the next one has given: then a sum of ones is the size of the

@@ -86,7 +86,7 @@ Produced Messages::produce(Rank to, Outgoing& out) {
     if (it == open_.end()) continue;  // it failed meanwhile
     const MessageRequest& request = it->second.request;
     const ElementRange block = partOf(request.bytes, group_.block_bytes, item.next);
-    KeptChunk staged = copier_.stage({request.data + block.start, block.size()}, request.bytes);
+    KeptChunk staged = copier_.stage({request.data + block.start, block.size()});
     if (!staged.block) return Produced::no_memory;
     DataHeader header;
     header.type = MessageType::piece;

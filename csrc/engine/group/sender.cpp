@@ -68,7 +68,7 @@ KeptChunk Sender::stageBlock(Call& call, std::uint16_t phase, Rank to, ElementRa
   const auto& piece = all.pieces[to.value];
   const std::span bytes(piece.send + block.start, block.size());
   if (const KeptChunk* staged = call.shared.find(phase, bytes)) return *staged;
-  KeptChunk out = copier_.stage(bytes, all.footprint());
+  KeptChunk out = copier_.stage(bytes);
   const auto same = [&](const StrictPhase::Piece& other) {
     return other.send == piece.send && other.send_bytes == piece.send_bytes;
   };
@@ -83,7 +83,15 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
     const Piece piece = pieces.front();
     Call* call = calls_.find(piece.seq);
     if (call == nullptr || !call->strict) continue;
-    const std::uint64_t bytes = call->strict->phases[piece.phase].pieces[to.value].send_bytes;
+    const StrictPhase::Piece& both = call->strict->phases[piece.phase].pieces[to.value];
+    const std::uint64_t bytes = both.send_bytes;
+    // Two of a host that exchange have work while they wait for each other, and few blocks stay in
+    // the caches.
+    const PeerId peer = group_.peers[to.value];
+    if (both.recv_bytes >= bytes && group_.host.readsInPlace(peer) &&
+        group_.host.bytesUnderWay(peer) >= BlockPool::kLargest) {
+      break;
+    }
     const ElementRange block = partOf(bytes, group_.block_bytes, piece.next);
     KeptChunk staged = stageBlock(*call, piece.phase, to, block);
     if (!staged.block) return Produced::no_memory;
@@ -112,6 +120,11 @@ Produced Sender::produceContribution(Rank to, Outgoing& out) {
     const CreditQueue::Item item = *queue.next();
     const Call* call = calls_.find(item.seq);
     if (call == nullptr || !group_.machine->wantsSend(to, item.seq, item.chunk)) continue;
+    // Through shared memory two large ones keep both sides at work, and stay in the caches.
+    if (queue.next(2) == nullptr && call->layout.payload(item.chunk) > BlockPool::kLargest / 2 &&
+        !call->onDevice() && group_.host.readsInPlace(group_.peers[to.value])) {
+      break;
+    }
     DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);
     if ((header.flags & kListens) == 0) {
       KeptChunk staged = payloads_.chunks(call->shape).stage(*call, item.chunk);
