@@ -22,7 +22,7 @@ demo: extension
 
 # The Python tests need two of the C++ test programs, too; the others are built beside them.
 test: setup
-	@tools/build.sh release papilio_C papilio_fake_device papilio_replay ucx_transport_test
+	@tools/build.sh release papilio_C papilio_fake_device papilio_bare papilio_replay ucx_transport_test
 	@$(PY) tools/run_tests.py --build
 
 # torch's own DistributedTest for papilio and for gloo; CONFORMANCE_ARGS takes e.g. --world-size 8
@@ -94,7 +94,7 @@ bench-faults: extension
 # All of docs/benchmarks.md, measured and written (30 minutes, needs perf); BENCHMARKS_ARGS takes
 # e.g. --only ucx
 benchmarks: extension
-	@tools/build.sh release papilio_perf
+	@tools/build.sh release papilio_perf papilio_bare
 	@tools/peers.sh
 	@$(PY) bench/benchmarks.py $(BENCHMARKS_ARGS)
 

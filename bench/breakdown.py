@@ -29,9 +29,9 @@ PARTS = [
     ("the benchmark", r"papilio::perf"),
     (
         "copies of payloads, with their checksums",
-        r"rows(?:Ahead|<.*\)[12]>)|copyLines|mem(?:cpy|move|set)",
+        r"[rR]ows(?:Ahead|<.*\)[12]>)|copyLines|mem(?:cpy|move|set)",
     ),
-    ("checks of payloads", r"rows<.*\)0>|[cC]hecksum"),
+    ("checks of payloads", r"[rR]ows<.*\)0>|[cC]hecksum"),
     ("sums", r"(?:sum|divide)Lines|sumFloats|reduceWeighted"),
     ("allocation", r"malloc|_int_free|cfree|operator (?:new|delete)|tcache|unlink_chunk"),
     (

@@ -10,6 +10,7 @@ link carries that much (needs root). Exit status 1: a rank failed.
 
 import argparse
 import multiprocessing
+import os
 import pathlib
 import statistics
 import sys
@@ -99,12 +100,23 @@ def times(answers: list) -> dict:
     return out
 
 
+def busy(answers: list, processors: int) -> float:
+    """The share of the processors that compute alone takes: only the rest can hide anything."""
+    return statistics.median(
+        sum(call[4] for call in calls)
+        / (processors * (max(call[3] for call in calls) - min(call[2] for call in calls)))
+        for calls in zip(*answers, strict=True)
+        if calls[0][0] == COMPUTE
+    )
+
+
 def summary(model: Model, answers: list) -> dict:
     """Medians in milliseconds; ``hidden``: the share of the communication that costs no time."""
     samples = times([calls for _, calls in answers])
     middle = {key: statistics.median(values) * 1e3 for key, values in samples.items()}
     compute = middle[COMPUTE, COMPUTE]
     out = {"model": model.name, "parameters": answers[0][0], "compute_ms": compute}
+    out["busy"] = busy([calls for _, calls in answers], len(os.sched_getaffinity(0)))
     for name in BACKENDS:
         step, communication = middle[name, "step"], middle[name, "communication"]
         shown = min(max(step - compute, 0), communication)
@@ -120,8 +132,8 @@ def summary(model: Model, answers: list) -> dict:
 
 def table(found: list) -> list:
     """Header and lines."""
-    lines = [["model", "backend", "step", "of it compute", "communication alone", "hidden",
-              "step beside gloo"]]  # fmt: skip
+    lines = [["model", "backend", "step", "of it compute", "processors busy with that",
+              "communication alone", "hidden", "step beside gloo"]]  # fmt: skip
     for item in found:
         ratio, low, high = item["ratio"]
         for name in BACKENDS:
@@ -133,6 +145,7 @@ def table(found: list) -> list:
                     name,
                     f"{part['step_ms']:.0f} ms",
                     f"{item['compute_ms']:.0f} ms",
+                    f"{item['busy']:.0%}",
                     f"{part['communication_ms']:.0f} ms",
                     f"{part['hidden']:.0%}",
                     beside,

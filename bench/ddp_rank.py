@@ -102,8 +102,8 @@ def start(place: Place) -> dict:
 
 
 def measure(place: Place, models: list, steps: int, seed: int, build, answer) -> None:
-    """Sends, for each model, its number of parameters and [name, part, begin, end] of each call, in
-    seconds of the clock that all ranks share; an error as text."""
+    """Sends, for each model, its number of parameters and [name, part, begin, end, processor time]
+    of each call, in seconds of the clock that all ranks share; an error as text."""
     try:
         groups = start(place)
         found = []
@@ -114,10 +114,11 @@ def measure(place: Place, models: list, steps: int, seed: int, build, answer) ->
             for turn in range(steps + 2):  # two to warm up: DDP builds its buckets after the first
                 for name, part in order.sample(subject.ways(), len(subject.ways())):
                     dist.barrier(groups["gloo"])
-                    begin = time.monotonic()
+                    begin, used = time.monotonic(), time.process_time()
                     subject.run(name, part)
                     if turn >= 2:
-                        calls.append((name, part, begin, time.monotonic()))
+                        used = time.process_time() - used
+                        calls.append((name, part, begin, time.monotonic(), used))
             found.append((subject.numel, calls))
             del subject
         dist.destroy_process_group()

@@ -25,6 +25,11 @@ MPICH and Open MPI do not survive a fault, and are called without torch (mpi4py)
 backend that does nothing: its time is in every call of Papilio and Gloo too, and in none of the
 MPIs'.
 
+*bare* is a yardstick for what torch and the machine take (`bench/bare`): a backend that copies
+through shared memory and sums, with no protocol, and compares no checksum. *bare_tcp* does it over
+plain sockets. *bare_strict* saves the tensor first, as a call must that can fail and leave it
+unchanged. They are simple, not the fastest possible.
+
 A link's limit is the time in which it carries what a rank has to send, 2 (n - 1) / n times the
 tensor with n ranks, in TCP frames of 1514 bytes, of which 1448 are payload. bf16 and int8 are
 Papilio with that codec, *strict* is Papilio with `mode="strict"`.
@@ -41,7 +46,10 @@ of the ranks that nothing was planned for.
 _TARGETS = """## Targets
 
 What we aim at, out of the runs below; a range is over the sizes. The rows without torch are the
-only ones whose two times are of different runs.
+only ones whose two times are of different runs; both are back to back, and that of an MPI includes
+Python. *Yardstick* is the same figure with *bare* in Papilio's place. Where that meets a target
+which Papilio misses, the machine is not the limit. Within a host communication is work for the
+processors, so under DDP the yardstick is what would show if it had all that compute leaves idle.
 """
 
 

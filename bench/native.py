@@ -55,12 +55,11 @@ def _start(result: dict) -> list:
 
 
 def times(results: list) -> list:
-    lines = [["ranks", "size", "p50", "p99", "of the memory's limit"]]
+    lines = [["ranks", "size", "p50", "p99", "back to back", "of the memory's limit"]]
     for one in results:
         share = f"{one['of_limit']:.0%}" if "of_limit" in one else "-"
-        lines.append(
-            [*_start(one), microseconds(one["p50_us"]), microseconds(one["p99_us"]), share]
-        )
+        took = [microseconds(one.get(key)) for key in ("p50_us", "p99_us", "back_to_back_us")]
+        lines.append([*_start(one), *took, share])
     return lines
 
 

@@ -23,33 +23,39 @@ class Run(NamedTuple):
 
 
 _BESIDE_GLOO = "--interleave papilio,gloo "
-_BACK_TO_BACK = "--mode streaming --block 50 -n 1000 "
-_SMALL = _BESIDE_GLOO + _BACK_TO_BACK + "-b 64 -e 64K -f 4"
-_LARGE = _BESIDE_GLOO + "-b 256K -e 64M -f 4"
-_PEER = "--interleave papilio,{},fake "
+_BARE = "--import bench.bare_backends --interleave papilio,"
+_FEW = "--max-iters 300 "
+_BACK_TO_BACK = "--mode streaming --block 50 "
+_SMALL = _BESIDE_GLOO + _BACK_TO_BACK + "-n 500 -b 64 -e 64K -f 4"
+_LARGE = _BESIDE_GLOO + _FEW + "-b 256K -e 64M -f 4"
+_TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 256K -e 64M -f 4 --transport ucx"
+_PEER = _BARE + "{},bare "
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
-_OTHERS = _BESIDE_GLOO + "-b 64 -e 4M -f 16 --collective "
+_OTHERS = _BESIDE_GLOO + _FEW + "-b 64 -e 4M -f 16 --collective "
 
 RUNS = [
-    Run("sizes", "All-reduce, each call from a common start", _BESIDE_GLOO + "-f 4", "ratio"),
+    Run(
+        "sizes", "All-reduce, each call from a common start", _BESIDE_GLOO + _FEW + "-f 4", "ratio"
+    ),
     Run("small", "Small all-reduces back to back, 4 ranks", _SMALL, "latency"),
     Run("small-2", "Small all-reduces back to back, 2 ranks", _SMALL + " --ranks 2"),
     Run("small-8", "Small all-reduces back to back, 8 ranks", _SMALL + " --ranks 8"),
     Run("large-2", "Large all-reduces, 2 ranks", _LARGE + " --ranks 2"),
     Run("large-8", "Large all-reduces, 8 ranks", _LARGE + " --ranks 8"),
-    Run("ucx", "Over UCX and TCP instead of shared memory", _LARGE + " --transport ucx"),
+    Run("ucx", "Over UCX and TCP instead of shared memory", _TCP),
+    Run("ucx-2", "Over UCX and TCP, 2 ranks", _TCP + " --ranks 2"),
     Run(
         "link",
         "Over links of 1 Gbit/s",
         "--interleave papilio,bf16,int8,gloo -b 64M -e 64M -n 15 -w 3 --link 1gbit",
     ),
-    Run("mpich", "Beside MPICH", _PEER.format("mpich") + "-f 4"),
-    Run("openmpi", "Beside Open MPI", _PEER.format("openmpi") + "-f 4"),
+    Run("mpich", "Beside MPICH", _PEER.format("mpich") + _FEW + "-f 4"),
+    Run("openmpi", "Beside Open MPI", _PEER.format("openmpi") + _FEW + "-f 4"),
     *(
         Run(
             f"{peer}-{ranks}",
             f"Beside {name}, {ranks} ranks",
-            _PEER.format(peer) + f"-b 64K -e 64M -f 4 --ranks {ranks}",
+            _PEER.format(peer) + _FEW + f"-b 64K -e 64M -f 4 --ranks {ranks}",
         )
         for ranks in (2, 8)
         for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
@@ -58,12 +64,18 @@ RUNS = [
         Run(
             f"{peer}-small-{ranks}",
             f"Back to back beside {name}, {ranks} ranks",
-            _PEER.format(peer) + _BACK_TO_BACK + f"-b 8 -e 4K -f 512 --ranks {ranks}",
+            _PEER.format(peer + ",fake")
+            + _BACK_TO_BACK
+            + f"-n 10000 -b 8 -e 4K -f 512 --ranks {ranks}",
         )
         for ranks in (2, 4)
         for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
     ),
-    Run("strict", "Strict all-reduces", "--interleave papilio,strict -b 4K -e 64M -f 128"),
+    Run(
+        "strict",
+        "Strict all-reduces",
+        _BARE + "strict,bare,bare_strict " + _FEW + "-b 4K -e 64M -f 128",
+    ),
     Run("ddp", "A training step under DDP", "", "ddp", "bench/ddp.py"),
     Run(
         "ddp-link",

@@ -1,6 +1,6 @@
 """How fast Papilio is meant to be, beside what the runs of docs/benchmarks.md have measured."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -11,61 +11,81 @@ class Target(NamedTuple):
     case: str
     values: list[float]  # one for each size
     most: float
+    bare: Sequence[float] = ()  # the same of the yardstick
     unit: str = ""
 
+    def _span(self, values: Sequence[float]) -> str:
+        if not values:
+            return "-"
+        return " to ".join(dict.fromkeys(f"{end(values):.2f}" for end in (min, max))) + self.unit
+
     def line(self) -> list[str]:
-        ends = dict.fromkeys(f"{end(self.values):.2f}" for end in (min, max))
-        verdict = "met" if max(self.values) <= self.most else "missed"
-        return [self.case, " to ".join(ends) + self.unit, f"{self.most:g}{self.unit}", verdict]
+        missed = [size for size, value in enumerate(self.values) if value > self.most]
+        verdict = "missed" if missed else "met"
+        if 0 < len(missed) < len(self.values):
+            verdict += f" at {len(missed)} of {len(self.values)} sizes"
+        if missed and self.bare and all(self.bare[size] > self.most for size in missed):
+            verdict += ", by the yardstick too"
+        most = f"{self.most:g}{self.unit}"
+        return [self.case, self._span(self.values), most, self._span(self.bare), verdict]
 
 
-def _by_size(content: dict, key: str, first: int, last: int) -> dict[int, float]:
-    """Of the comparison of a run's first backend with its second."""
-    other = content["config"]["backends"][1]
-    return {
-        item["size"]: item[key]
-        for item in content["comparisons"]
-        if item["other"] == other and first <= item["size"] <= last
-    }
+def _times(content: dict, backend: str, first: int = 0, last: int = 64 * MIB) -> list[float]:
+    rows = [row for row in content["results"] if row["backend"] == backend]
+    return [row["stats"]["p50"] for row in rows if first <= row["size"] <= last]
 
 
-def _ratios(content: dict, first: int, last: int) -> list[float]:
-    return list(_by_size(content, "ratio", first, last).values())
+def _over(these: list[float], those: list[float]) -> list[float]:
+    return [one / other for one, other in zip(these, those, strict=True)]
+
+
+def _ratios(content: dict, one: str, other: str, *sizes: int) -> list[float]:
+    return _over(_times(content, one, *sizes), _times(content, other, *sizes))
 
 
 def _small(results: dict) -> Iterator[Target]:
-    native = {(row["ranks"], row["bytes"]): row["p50_us"] for row in results["native"]["rows"]}
+    small = [row for row in results["native"]["rows"] if row["bytes"] <= 4 * KIB]
     for ranks in (2, 4):
-        one, other = (
-            _by_size(results[f"{mpi}-small-{ranks}"], "other_p50", 8, 4 * KIB) for mpi in _MPIS
-        )
-        ratios = [native[ranks, size] / min(one[size], other[size]) for size in one]
-        yield Target(f"8 B to 4 KiB without torch, {ranks} ranks / the better MPI", ratios, 1.5)
-    times = _by_size(results["small-2"], "p50", 8, 4 * KIB)
-    yield Target("up to 4 KiB through torch, 2 ranks", list(times.values()), 20, " us")
+        mine = [row["back_to_back_us"] for row in small if row["ranks"] == ranks]
+        better = list(map(min, *(_times(results[f"{mpi}-small-{ranks}"], mpi) for mpi in _MPIS)))
+        case = f"8 B to 4 KiB without torch, {ranks} ranks / the better MPI"
+        yield Target(case, _over(mine, better), 1.5)
+    mine, bare = (_times(results["openmpi-small-2"], name) for name in ("papilio", "bare"))
+    yield Target("up to 4 KiB through torch, 2 ranks", mine, 20, bare, " us")
+
+
+def _beside_mpi(results: dict, suffix: str, name: str, *sizes: int) -> list[float]:
+    return list(map(max, *(_ratios(results[mpi + suffix], name, mpi, *sizes) for mpi in _MPIS)))
 
 
 def _large(results: dict) -> Iterator[Target]:
     spans = (("64 KiB to 16 MiB", 64 * KIB, 16 * MIB, 0.9), ("64 MiB", 64 * MIB, 64 * MIB, 0.45))
     for label, first, last, most in spans:
         for ranks, suffix in ((2, "-2"), (4, ""), (8, "-8")):
-            both = (_ratios(results[mpi + suffix], first, last) for mpi in _MPIS)
-            ratios = [max(pair) for pair in zip(*both, strict=True)]
-            yield Target(f"{label}, {ranks} ranks / the better MPI", ratios, most)
-    yield Target("4 to 64 MiB over TCP / Gloo", _ratios(results["ucx"], 4 * MIB, 64 * MIB), 0.8)
+            mine = _beside_mpi(results, suffix, "papilio", first, last)
+            bare = _beside_mpi(results, suffix, "bare", first, last)
+            yield Target(f"{label}, {ranks} ranks / the better MPI", mine, most, bare)
+    for ranks, run in ((2, "ucx-2"), (4, "ucx")):
+        mine = _ratios(results[run], "papilio", "gloo", 4 * MIB)
+        bare = _ratios(results[run], "bare_tcp", "gloo", 4 * MIB)
+        yield Target(f"4 to 64 MiB over TCP, {ranks} ranks / Gloo", mine, 0.8, bare)
 
 
 def _others(results: dict) -> Iterator[Target]:
     for name in ("all-gather", "reduce-scatter", "all-to-all", "broadcast"):
-        yield Target(f"{name} of 4 MiB / Gloo", _ratios(results[name], 4 * MIB, 4 * MIB), 0.45)
-    strict = [1 / ratio for ratio in _ratios(results["strict"], 0, 64 * MIB)]
-    yield Target("strict all-reduce / tolerant one", strict, 1.1)
+        ratios = _ratios(results[name], "papilio", "gloo", 4 * MIB)
+        yield Target(f"{name} of 4 MiB / Gloo", ratios, 0.45)
+    mine = _ratios(results["strict"], "strict", "papilio")
+    bare = _ratios(results["strict"], "bare_strict", "bare")
+    yield Target("strict all-reduce / tolerant one", mine, 1.1, bare)
     large = max(results["ddp"]["models"], key=lambda model: model["parameters"])
-    shown = 1 - large["papilio"]["hidden"]
-    yield Target("DDP, 100 M parameters: communication not hidden / all of it", [shown], 0.5)
+    idle = max(1 - large["busy"], 0) * large["compute_ms"]
+    least = max(1 - idle / large["papilio"]["communication_ms"], 0)
+    case = "DDP, 100 M parameters: communication not hidden / all of it"
+    yield Target(case, [1 - large["papilio"]["hidden"]], 0.5, [least])
 
 
 def table(results: dict) -> list[list[str]]:
     """``results``: bench.json of each run by its name."""
     found = [*_small(results), *_large(results), *_others(results)]
-    return [["case", "measured", "at most", ""], *(target.line() for target in found)]
+    return [["case", "measured", "at most", "yardstick", ""], *(target.line() for target in found)]

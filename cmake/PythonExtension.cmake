@@ -59,22 +59,29 @@ target_precompile_headers(papilio_C PRIVATE "${CMAKE_SOURCE_DIR}/csrc/process_gr
 # One file takes 14 s for torch's headers alone, precompiled or not; eight together take 20. Names in
 # the anonymous namespaces of this room must differ for it.
 
-# A device without hardware, for tests/python: a module of its own that torch loads, never shipped.
-if(NOT PAPILIO_WHEEL)
-  file(GLOB fake_device CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/process_group/fake_device/*.cpp")
-  add_library(papilio_fake_device MODULE ${fake_device})
-  set_target_properties(papilio_fake_device PROPERTIES
-    PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests"
-    BUILD_RPATH "${PAPILIO_TORCH_FOLDER}/lib")
-  target_include_directories(papilio_fake_device PRIVATE "${CMAKE_SOURCE_DIR}/tests"
+# A module of its own that torch loads, of the files in one folder below `root`; never shipped.
+function(papilio_torch_module name root folder output)
+  file(GLOB files CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/${root}/${folder}/*.cpp")
+  add_library(${name} MODULE ${files})
+  set_target_properties(${name} PROPERTIES
+    PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${output}" BUILD_RPATH "${PAPILIO_TORCH_FOLDER}/lib")
+  target_include_directories(${name} PRIVATE "${CMAKE_SOURCE_DIR}/${root}"
     "${PAPILIO_INCLUDE_ROOT}/engine")
-  target_include_directories(papilio_fake_device SYSTEM PRIVATE
+  target_include_directories(${name} SYSTEM PRIVATE
     "${PAPILIO_TORCH_FOLDER}/include" "${PAPILIO_TORCH_FOLDER}/include/torch/csrc/api/include"
     "${PAPILIO_PYTHON_INCLUDE}")
-  target_compile_definitions(papilio_fake_device PRIVATE USE_C10D=1 USE_DISTRIBUTED=1)
-  target_link_libraries(papilio_fake_device PRIVATE Threads::Threads papilio_cuda_twins
-    papilio_core
+  target_compile_definitions(${name} PRIVATE USE_C10D=1 USE_DISTRIBUTED=1)
+  target_link_libraries(${name} PRIVATE Threads::Threads ${ARGN} papilio_core
     "${PAPILIO_TORCH_FOLDER}/lib/libtorch_python.so" "${PAPILIO_TORCH_FOLDER}/lib/libtorch_cpu.so"
     "${PAPILIO_TORCH_FOLDER}/lib/libc10.so")
-  target_link_options(papilio_fake_device PRIVATE -Wl,--allow-shlib-undefined)
+  target_link_options(${name} PRIVATE -Wl,--allow-shlib-undefined)
+endfunction()
+
+if(NOT PAPILIO_WHEEL)
+  # A device without hardware, for tests/python.
+  papilio_torch_module(papilio_fake_device tests process_group/fake_device
+                       "${CMAKE_BINARY_DIR}/tests" papilio_cuda_twins)
+  if(PAPILIO_BENCH)
+    papilio_torch_module(papilio_bare bench bare "${CMAKE_BINARY_DIR}" papilio_engine)
+  endif()
 endif()

@@ -24,6 +24,7 @@ namespace papilio::perf {
 namespace {
 
 constexpr std::uint32_t kWarm = 20;
+constexpr std::uint64_t kSmall = 4 << 10;  // up to here they are measured back to back as well
 constexpr std::uint64_t kLarge = 1 << 20;  // below, it is not memory that takes the time
 
 // The nearest rank, in microseconds; sorts.
@@ -50,17 +51,19 @@ void allreduce(benchmark::State& state, const char* transport) {
   try {
     Team team(ranks, transport);
     team.allreduce(bytes / 4, std::min(kWarm, rounds));
-    std::vector<double> all, copies, sums;
+    std::vector<double> all, turns, copies, sums;
     while (state.KeepRunningBatch(static_cast<std::int64_t>(rounds))) {
       const auto some = team.allreduce(bytes / 4, rounds);
       state.SetIterationTime(std::accumulate(some.begin(), some.end(), 0.0));
       append(all, some);
+      if (bytes <= kSmall) append(turns, team.backToBack(bytes / 4, rounds / kTurn));
       if (bytes < kLarge) continue;
       append(copies, team.copies(bytes / 4, rounds));
       append(sums, team.sums(bytes / 4, rounds));
     }
     state.counters["p50_us"] = percentile(all, 0.5);
     state.counters["p99_us"] = percentile(all, 0.99);
+    if (bytes <= kSmall) state.counters["back_to_back_us"] = percentile(turns, 0.5) / kTurn;
     if (bytes >= kLarge) {
       const double moved = 2 * (ranks - 1.0) / ranks;
       const double limit = moved * percentile(copies, 0.5) + percentile(sums, 0.5);

@@ -98,6 +98,12 @@ Span once(engine::Group& group, const Tensor& tensor) {
   return out;
 }
 
+void requireAll(const Tensor& tensor, float sum) {
+  for (const float value : tensor.values()) {
+    if (value != sum) throw std::runtime_error("a sum is wrong");
+  }
+}
+
 void allreduce(engine::Group& group, const Place& place, std::uint64_t numel,
                std::uint32_t rounds) {
   const Tensor tensor(numel, 0);
@@ -110,9 +116,7 @@ void allreduce(engine::Group& group, const Place& place, std::uint64_t numel,
     place.board->spans[place.rank][k] = once(group, tensor);
     rest(place);
     const float sum = static_cast<float>(place.size * k + place.size * (place.size - 1) / 2);
-    for (const float value : data) {
-      if (value != sum) throw std::runtime_error("a sum is wrong");
-    }
+    requireAll(tensor, sum);
   }
 }
 
@@ -125,6 +129,22 @@ void together(const Place& place, std::uint32_t rounds, Act act) {
     act();
     place.board->spans[place.rank][k] = {begin, Clock::now()};
     rest(place);
+  }
+}
+
+void backToBack(engine::Group& group, const Place& place, std::uint64_t numel,
+                std::uint32_t turns) {
+  std::vector<Tensor> tensors;
+  for (std::uint32_t k = 0; k < kTurn; ++k) tensors.emplace_back(numel, 0);
+  const Tensor first(numel, 0);  // not counted: the ranks begin together after it
+  for (std::uint32_t turn = 0; turn < turns; ++turn) {
+    for (const Tensor& tensor : tensors)
+      std::ranges::fill(tensor.values(), static_cast<float>(turn));
+    Span& all = place.board->spans[place.rank][turn];
+    all.begin = once(group, first).end;
+    for (const Tensor& tensor : tensors) all.end = once(group, tensor).end;
+    meet(place);
+    for (const Tensor& tensor : tensors) requireAll(tensor, static_cast<float>(turn * place.size));
   }
 }
 
@@ -154,6 +174,7 @@ void obey(const std::string& order, engine::Group& group, const Place& place) {
   std::uint32_t rounds = 0;
   std::istringstream(order) >> what >> numel >> rounds;
   if (what == kAllreduce) return allreduce(group, place, numel, rounds);
+  if (what == kBackToBack) return backToBack(group, place, numel, rounds);
   if (what == kCopies) return copies(place, numel, rounds);
   if (what == kSums) return sums(place, numel, rounds);
   throw std::runtime_error("what is " + what + "?");

@@ -33,6 +33,7 @@ struct Place {
 
 // Orders: one of these, how many elements, how many rounds. Or: leave.
 inline constexpr const char* kAllreduce = "allreduce";
+inline constexpr const char* kBackToBack = "back-to-back";
 inline constexpr const char* kCopies = "copies";
 inline constexpr const char* kSums = "sums";
 inline constexpr const char* kEnd = "end";

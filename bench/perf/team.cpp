@@ -130,6 +130,10 @@ std::vector<double> Team::allreduce(std::uint64_t numel, std::uint32_t rounds) {
   return measured(kAllreduce, numel, rounds);
 }
 
+std::vector<double> Team::backToBack(std::uint64_t numel, std::uint32_t turns) {
+  return measured(kBackToBack, numel, turns);
+}
+
 std::vector<double> Team::copies(std::uint64_t numel, std::uint32_t rounds) {
   return measured(kCopies, numel, rounds);
 }

@@ -13,6 +13,7 @@ namespace papilio::perf {
 
 inline constexpr std::uint32_t kMostRanks = 16;
 inline constexpr std::uint32_t kMostRounds = 1000;  // of one order
+inline constexpr std::uint32_t kTurn = 50;
 
 // Lies in memory that all ranks share.
 struct Board;
@@ -30,6 +31,8 @@ class Team {
   // start. Seconds per round, from the first rank's call until the last rank has its result. Throws
   // std::runtime_error.
   std::vector<double> allreduce(std::uint64_t numel, std::uint32_t rounds);
+  // The same of turns, in each of which kTurn all-reduces follow each other at once.
+  std::vector<double> backToBack(std::uint64_t numel, std::uint32_t turns);
 
   // The same of the memory work alone, all ranks at once: each copies a tensor of its own, or sums
   // as many arrays as there are ranks, each as long as a shard, in one pass.

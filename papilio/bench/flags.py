@@ -25,7 +25,7 @@ _FOREIGN = {
     "V": "CTA policy",
     "x": "CTA policy",
 }
-MOST_CALLS = 10_000  # of -n auto
+FEWEST_CALLS, MOST_CALLS = 31, 10_000  # of -n auto
 CODECS = ("bf16", "fp16", "int8")  # as backends: papilio with that codec
 # The backends that are papilio, and with which options.
 OURS = {"papilio": {}, "strict": {"mode": "strict"}} | {name: {"codec": name} for name in CODECS}
@@ -227,6 +227,12 @@ def _add_subject(parser) -> None:
 def _add_method(parser) -> None:
     add = parser.add_argument_group("how it is measured").add_argument
     add("-n", "--iters", type=_calls, metavar="N", help="calls per size (auto)")
+    add(
+        "--max-iters",
+        type=_count(FEWEST_CALLS, MOST_CALLS),
+        metavar="N",
+        help="the most that -n auto takes, without faults",
+    )
     add(
         "-w",
         "--warmup_iters",

@@ -17,12 +17,11 @@ import numpy as np
 
 from papilio.bench import cases, mpi, stats, worker
 from papilio.bench.channel import Channel, Closed, Finish
-from papilio.bench.flags import MOST_CALLS, UsageError
+from papilio.bench.flags import FEWEST_CALLS, MOST_CALLS, UsageError
 from papilio.bench.hosts import Hosts
 
 _LEAD = 200e-6  # seconds between the release of the barrier and the common start time
 _TARGET = 2.0  # seconds of calls per backend and size, -n auto
-_FEWEST = 31
 _INIT_LIMIT = 120.0  # seconds to import torch and make the groups
 _UNSUPPORTED = (
     "does not support",
@@ -259,7 +258,7 @@ class Bench:
         count, size, where = self.prepare(ranks, nominal, deadline)
         for cycle in range(options.run_cycles):
             warm = self.calls(ranks, options.warmup_iters, 0, deadline, where)
-            iterations = options.iters or auto_iterations(warm)
+            iterations = options.iters or auto_iterations(warm, options.max_iters or MOST_CALLS)
             self.progress(f"{options.collective} {size} bytes, {iterations} calls of each")
             measured = self.calls(
                 ranks, iterations, options.check, deadline, where, options.block or 0
@@ -370,10 +369,10 @@ def spread(schedule: list, backends: list, iterations: int, check: int) -> list:
     return chosen
 
 
-def auto_iterations(warm: dict) -> int:
+def auto_iterations(warm: dict, most: int = MOST_CALLS) -> int:
     """Calls per backend that take about _TARGET seconds, by the second half of the warm-up."""
     typical = [
         float(np.median(part["combined"][len(part["combined"]) // 2 :])) for part in warm.values()
     ]
     wanted = _TARGET * 1e6 * len(typical) / max(sum(typical), 1.0)
-    return int(min(max(wanted, _FEWEST), MOST_CALLS))
+    return int(max(min(wanted, most), FEWEST_CALLS))

@@ -164,46 +164,61 @@ def test_the_figures_of_the_readme():
 
 
 def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
-    ratios = {"gloo": 0.4, "mpich": 0.3, "openmpi": 0.5, "strict": 0.5, "fake": 9.0}
+    times = {"papilio": 12, "gloo": 30, "mpich": 40, "openmpi": 24, "strict": 24, "fake": 1}
+    times |= {"bare": 6, "bare_strict": 9, "bare_tcp": 3}
     results = {}
     for run in of_bench():
-        options = cli.parse(run.arguments.split())
-        results[run.name] = {
-            "config": {"backends": options.backends},
-            "comparisons": [
-                {"other": name, "size": size, "ratio": ratio, "p50": 12.0, "other_p50": 12 / ratio}
-                for name, ratio in ratios.items()
-                for size in options.sizes
-            ],
-        }
-    rows = [{"ranks": n, "bytes": size, "p50_us": 12.0 * n} for n in (2, 4) for size in (8, 4096)]
-    rows[1]["p50_us"] = 48.0
+        sizes = cli.parse(run.arguments.split()).sizes
+        rows = [{"backend": name, "stats": {"p50": took}} for name, took in times.items()]
+        results[run.name] = {"results": [row | {"size": size} for row in rows for size in sizes]}
+    rows = [
+        {"ranks": n, "bytes": size, "back_to_back_us": 24} for n in (2, 4) for size in (8, 4096)
+    ]
+    rows[1]["back_to_back_us"] = 48
     results["native"] = {"rows": rows}
-    results["ddp"] = {"models": [{"parameters": n, "papilio": {"hidden": 1 / n}} for n in (4, 1)]}
-    said = {case: (value, verdict) for case, value, _, verdict in targets.table(results)}
-    assert said["8 B to 4 KiB without torch, 2 ranks / the better MPI"] == (
-        "1.00 to 2.00",
-        "missed",
-    )
-    assert said["up to 4 KiB through torch, 2 ranks"] == ("12.00 us", "met")
-    assert said["64 KiB to 16 MiB, 8 ranks / the better MPI"] == ("0.50", "met")
-    assert said["64 MiB, 4 ranks / the better MPI"] == ("0.50", "missed")
-    assert said["broadcast of 4 MiB / Gloo"] == ("0.40", "met")
-    assert said["strict all-reduce / tolerant one"] == ("2.00", "missed")
-    assert said["DDP, 100 M parameters: communication not hidden / all of it"] == ("0.75", "missed")
+    step = {"busy": 0.98, "compute_ms": 1000, "papilio": {"hidden": 0.1, "communication_ms": 100}}
+    results["ddp"] = {"models": [{"parameters": 4} | step, {"parameters": 1}]}
+    said = {"; ".join(line) for line in targets.table(results)}
+    assert said >= {
+        "8 B to 4 KiB without torch, 2 ranks / the better MPI; 1.00 to 2.00; 1.5; -; "
+        "missed at 1 of 2 sizes",
+        "up to 4 KiB through torch, 2 ranks; 12.00 us; 20 us; 6.00 us; met",
+        "64 KiB to 16 MiB, 8 ranks / the better MPI; 0.50; 0.9; 0.25; met",
+        "64 MiB, 4 ranks / the better MPI; 0.50; 0.45; 0.25; missed",
+        "4 to 64 MiB over TCP, 2 ranks / Gloo; 0.40; 0.8; 0.10; met",
+        "broadcast of 4 MiB / Gloo; 0.40; 0.45; -; met",
+        "strict all-reduce / tolerant one; 2.00; 1.1; 1.50; missed, by the yardstick too",
+        "DDP, 100 M parameters: communication not hidden / all of it; 0.90; 0.5; 0.80; "
+        "missed, by the yardstick too",
+    }
+
+
+def test_the_yardsticks_sum_exactly(tmp_path, monkeypatch):
+    """Three ranks, so that stripes leave a rest."""
+    monkeypatch.chdir(REPOSITORY)
+    arguments = "--import bench.bare_backends --interleave bare,bare_strict,bare_tcp --ranks 3 "
+    content = measured(tmp_path, arguments + "-b 1K -e 1M -f 1024 -w 2 --max-iters 32")
+    assert (content["summary"]["verified"], content["summary"]["wrong"]) == (6, 0)
+    assert {row["stats"]["n"] for row in content["results"]} <= {31, 32}
+
+
+def test_how_busy_compute_keeps_the_processors():
+    other = ("papilio", "step", 9.0, 10.0, 0.1)
+    calls = [[("compute", "compute", begin, 5.0, 3.0), other] for begin in (1.0, 2.0)]
+    assert ddp.busy(calls, 2) == 0.75
 
 
 def test_what_google_benchmark_says_becomes_rows():
     large = {"p50_us": 75102.4, "p99_us": 98025.6, "of_limit": 0.6417}
-    small = {"p50_us": 27.153, "p99_us": 58.671}
+    small = {"p50_us": 27.153, "p99_us": 58.671, "back_to_back_us": 5.25}
     names = [
         "allreduce/auto/ranks:2/bytes:8/manual_time",
         "allreduce/auto/ranks:4/bytes:67108864/m",
     ]
     results = [{"name": name} | one for name, one in zip(names, (small, large), strict=True)]
     assert native.times(results)[1:] == [
-        ["2", "8 B", "27.15", "58.67", "-"],
-        ["4", "64 MiB", "75102", "98026", "64%"],
+        ["2", "8 B", "27.15", "58.67", "5.25", "-"],
+        ["4", "64 MiB", "75102", "98026", "-", "64%"],
     ]
     cost = {"with_us": 97.7, "without_us": 87.5, "cost_us": 10.2, "cost_percent": 11.66}
     (row,) = native.costs([{"name": "checksums/ranks:4/bytes:4096/manual_time"} | cost])[1:]
