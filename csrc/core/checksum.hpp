@@ -37,13 +37,18 @@ class RunningChecksum {
   void add(std::span<const std::byte> steps);  // whole ones
   // Copies them too; others may be told of the copy after end().
   void copy(std::byte* to, std::span<const std::byte> steps, Store how);
+  // For a loop that takes a step by itself, as said above; on a multiple of 16.
+  std::byte* lanes() {
+    any_ = true;
+    return lanes_.data();
+  }
   // With the last bytes, however many.
   std::uint32_t end(std::span<const std::byte> rest);
   // The same, and copies them.
   std::uint32_t copyEnd(std::byte* to, std::span<const std::byte> rest, Store how);
 
  private:
-  std::array<std::byte, kStep> lanes_{};
+  alignas(16) std::array<std::byte, kStep> lanes_{};
   bool any_ = false;
   bool past_ = false;
 };

@@ -5,6 +5,8 @@
 #include <memory_resource>
 #include <vector>
 
+#include "engine/checked_rows.hpp"
+
 namespace papilio::engine {
 
 namespace {
@@ -21,18 +23,37 @@ void look(Unchecked& at, std::span<const std::byte> slice, bool last) {
   }
 }
 
+bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const std::byte* past) {
+  return dtype == DType::float32 && !inputs.empty() && sumsCheckedRows() &&
+         reinterpret_cast<std::uintptr_t>(past) % 64 == 0 &&
+         std::ranges::all_of(inputs, [](const auto& input) { return input.weight == 1; });
+}
+
 }  // namespace
 
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
                             Factor factor, std::span<Unchecked> unchecked, std::byte* out,
                             std::byte* near, bool* bad) {
-  std::array<std::byte, 1024> room;
+  std::array<std::byte, 2048> room;
   std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
+  RunningChecksum result;
+  const std::uint64_t bytes = numel * elementSize(dtype);
+  std::uint64_t done = 0;
+  if (goesByRows(dtype, inputs, near != nullptr ? out : nullptr)) {
+    std::pmr::vector<RowInput> rows(&memory);
+    rows.reserve(inputs.size());
+    for (const auto& input : inputs) rows.push_back({input.data, nullptr});
+    for (auto& each : unchecked) rows[each.input].seen = &each.seen;
+    done = bytes / RunningChecksum::kStep * RunningChecksum::kStep;
+    const double by = factor.one() ? 1 : factor.times / factor.over;
+    if (sumCheckedRows(rows, done, by, result, out, near) && bad != nullptr) *bad = true;
+    out += done;
+    if (near != nullptr) near += done;
+  }
   std::pmr::vector<ReduceInput> slice(&memory);
   slice.reserve(inputs.size());
-  for (const auto& input : inputs) slice.push_back({input.data, input.weight});
-  RunningChecksum result;
-  for (std::uint64_t left = numel * elementSize(dtype);;) {
+  for (const auto& input : inputs) slice.push_back({input.data + done, input.weight});
+  for (std::uint64_t left = bytes - done;;) {
     const std::uint64_t size = std::min(kSlice, left);
     left -= size;
     for (auto& each : unchecked) look(each, {slice[each.input].data, size}, left == 0);

@@ -1,6 +1,6 @@
 // Sums contributions and checks them in one pass through memory: of each slice the checksum is
 // taken, it is added to the others, and the checksum of the result is taken, while it is in the
-// first-level cache.
+// first-level cache. Plain sums of float32 need no slices (checked_rows.hpp).
 #pragma once
 
 #include <cstddef>

@@ -4,6 +4,8 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
+#include <array>
 #include <cstring>
 #include <limits>
 #include <random>
@@ -99,6 +101,36 @@ TEST(CheckedSum, SeesWhatIsNotFiniteInAnySlice) {
     job.sum(out, &bad);
     EXPECT_TRUE(bad) << "element " << at;
     EXPECT_TRUE(job.unchecked[0].intact);
+  }
+}
+
+// Floats of all digits, and factors that round: n / k after a death, 1 / 3. Results that go past
+// the caches begin on a line, as blocks do.
+TEST(CheckedSum, RoundsAsTheFormulaSays) {
+  constexpr std::size_t kNumel = 1000;
+  std::mt19937 random(7);
+  for (const Factor factor : {Factor{3, 3}, Factor{4, 3}, Factor{1, 3}, Factor{0.1, 7}}) {
+    for (const std::size_t ranks : {1, 3, 9}) {
+      std::vector<std::vector<float>> data(ranks, std::vector<float>(kNumel));
+      std::vector<CodedInput> inputs;
+      std::vector<float> expected(kNumel);
+      for (auto& values : data) {
+        for (std::size_t i = 0; i < kNumel; ++i) {
+          expected[i] += values[i] = std::normal_distribution<float>()(random);
+        }
+        inputs.push_back({std::as_bytes(std::span(values)).data(), 1.0F, false});
+      }
+      for (float& sum : expected) sum = static_cast<float>(sum * (factor.times / factor.over));
+      const auto wanted = std::as_bytes(std::span(expected));
+      for (const bool past : {false, true}) {
+        alignas(64) std::array<std::byte, kNumel * sizeof(float)> out{}, near{};
+        EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, {}, out.data(),
+                                past ? near.data() : nullptr, nullptr),
+                  checksum(wanted));
+        EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
+        EXPECT_TRUE(!past || near == out);
+      }
+    }
   }
 }
 

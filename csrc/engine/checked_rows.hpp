@@ -1,0 +1,28 @@
+// The sum of float32 that most gradients take, in one loop with the checksums of its inputs and of
+// its result: the processor works on these while it waits for memory. Taking turns slice by slice
+// (checked_sum.cpp), it does one after the other.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+
+#include "core/checksum.hpp"
+
+namespace papilio::engine {
+
+struct RowInput {
+  const std::byte* data;
+  RunningChecksum* seen;  // nullptr: it needs no check
+};
+
+// Has this processor the instructions for sumCheckedRows()?
+bool sumsCheckedRows();
+
+// out = factor * the sum of the inputs in their order, the bits of reduceWeighted(), and `result`
+// has seen it. `bytes`: whole steps of a checksum. With `near` it goes there too, and to `out`,
+// which begins on a line then, past the caches. Returns whether a NaN or an infinity is in it.
+bool sumCheckedRows(std::span<const RowInput> inputs, std::uint64_t bytes, double factor,
+                    RunningChecksum& result, std::byte* out, std::byte* near);
+
+}  // namespace papilio::engine
