@@ -98,14 +98,21 @@ BlockRef BlockPool::adopt(DevicePayload payload, DeviceWork& device) {
 std::uint32_t BlockPool::bringHome(Time until) {
   std::uint32_t count = 0;
   for (; !borrowed_.empty() && borrowed_.front()->since <= until; ++count) {
-    detail::Borrowed* block = borrowed_.front();
-    block->home = allocate(block->size);
-    std::memcpy(block->home.data(), block->data, block->size);
-    block->data = block->home.data();
+    copyHome(borrowed_.front());
     borrowed_.pop_front();
-    block->hold.reset();
   }
   return count;
+}
+
+void BlockPool::bringHome(BlockRef referred) {
+  if (referred.block_->references > 1) copyHome(static_cast<detail::Borrowed*>(referred.block_));
+}
+
+void BlockPool::copyHome(detail::Borrowed* block) {
+  block->home = allocate(block->size);
+  std::memcpy(block->home.data(), block->data, block->size);
+  block->data = block->home.data();
+  block->hold.reset();
 }
 
 void BlockPool::giveBack(detail::Borrowed* block) {

@@ -94,6 +94,8 @@ class BlockPool {
   BlockRef adopt(DevicePayload payload, DeviceWork& device);
   // Copies what was borrowed until then, and gives it back to the lane; returns how many blocks.
   std::uint32_t bringHome(Time until);
+  // A block of refer() whose bytes are about to go: they are copied if anybody else still has it.
+  void bringHome(BlockRef referred);
   Time oldestBorrowed() const { return borrowed_.empty() ? kNever : borrowed_.front()->since; }
 
   // Empty when the budget is spent: the caller tries again when a block came back.
@@ -114,6 +116,7 @@ class BlockPool {
   void giveBack(detail::Block* block);
   void giveBack(detail::Borrowed* block);
   detail::Borrowed* lent(std::span<const std::byte> bytes, std::shared_ptr<const void> hold);
+  void copyHome(detail::Borrowed* block);
   detail::Block* create(std::uint8_t size_class);
   void destroy(detail::Block* block);
 

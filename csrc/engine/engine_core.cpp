@@ -336,6 +336,7 @@ void EngineCore::teardown() {
   runGuarded([this] { control_->shutdown(300); });
   runGuarded([this] { transport_->shutdown(1000); });
   for (auto& slot : slots_) slot.message.payload = {};
+  passing_ = {};  // of a message whose handling has thrown
   groups_.clear();
   if (trace_) trace_->close();
   peers_.clear();

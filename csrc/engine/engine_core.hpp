@@ -257,6 +257,7 @@ class EngineCore final : public Engine,
   std::size_t ran_ = 0;           // … and how many of them have run
   ActiveTime clock_;
   BlockPool pool_{kStagingBudget};
+  BlockRef passing_;  // the payload that is being handled, in the lane's own buffer
   std::unique_ptr<Transport> transport_;
   std::unique_ptr<ControlPlane> control_;
   std::deque<PeerLink> peers_;  // by PeerId

@@ -34,6 +34,7 @@ void EngineCore::onMessage(PeerId from, std::span<const std::byte> bytes,
   PeerLink& peer = peers_[from.value];
   GroupRuntime* found = addressee(peer, bytes, payload.size(), header);
   if (found != nullptr) found->receive(header, {payload});
+  if (passing_) pool_.bringHome(std::move(passing_));
   if (!peer.leaves.empty()) hearLeaves(peer);
 }
 
@@ -281,9 +282,11 @@ void EngineCore::sendControl(PeerId to, const ControlMessage& message) {
   }
 }
 
+// What a lane can not hold is there until onMessage() returns: enough for the last contribution to
+// a chunk, which is summed at once.
 BlockRef EngineCore::borrow(std::span<const std::byte> payload) {
   auto hold = transport_->hold(payload);
-  if (!hold) return {};
+  if (!hold) return passing_ = pool_.refer(payload, nullptr);
   count("payloads_held");
   return pool_.borrow(payload, std::move(hold), clock_.now());
 }

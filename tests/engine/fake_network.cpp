@@ -163,10 +163,11 @@ void FakeNetwork::deliver(const Held& message) {
       continue;
     }
     to.data.push_back(
-        [id = sender->second, header, node = &to,
+        [id = sender->second, header, node = &to, holds = holds_.load(),
          bytes = std::make_shared<std::vector<std::byte>>(payload)](TransportObserver& observer) {
-          node->reported = bytes;
+          if (holds) node->reported = bytes;
           observer.onMessage(id, header, *bytes);
+          if (!holds) std::ranges::fill(*bytes, std::byte{0xee});
           node->reported.reset();
         });
   }

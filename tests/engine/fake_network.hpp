@@ -2,6 +2,7 @@
 // them what real networks and peers do. All switches may be turned from any thread.
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <deque>
 #include <functional>
@@ -37,6 +38,8 @@ class FakeNetwork {
   void stall(std::size_t from, std::size_t to, bool on = true);
   // A lane that is stalled has another way, by which later messages pass.
   void offerDetours();
+  // As over TCP from now on: a payload is there while it is handled, and poisoned then.
+  void holdNothing() { holds_ = false; }
   // Control frames of one direction are kept back until released: one lane overtakes the other.
   void holdControl(std::size_t from, std::size_t to, bool on = true);
   // That share of the control frames goes by the data lane, drawn by chance.
@@ -108,6 +111,7 @@ class FakeNetwork {
   std::minstd_rand chance_{1};
   std::set<std::pair<std::size_t, std::size_t>> stalled_;
   bool offers_detours_ = false;
+  std::atomic<bool> holds_{true};
   std::set<std::pair<std::size_t, std::size_t>> detours_;
   std::set<std::pair<std::size_t, std::size_t>> held_control_;
   std::function<int(Message)> filter_;

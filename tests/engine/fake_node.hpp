@@ -53,7 +53,7 @@ class FakeTransport final : public Transport {
   bool sendFrame(PeerId peer, std::span<const std::byte> frame, bool urgent) override;
   // Poisons the payload when it is let go.
   std::shared_ptr<const void> hold(std::span<const std::byte> payload) override;
-  bool readsInPlace(PeerId) const override { return true; }
+  bool readsInPlace(PeerId) const override { return network_.holds_; }
   std::uint32_t progress() override;
   int eventFd() const override { return -1; }
   bool arm() override;

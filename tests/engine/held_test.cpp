@@ -36,6 +36,35 @@ TEST(Held, ContributionsAreReadInPlace) {
   }
 }
 
+// The last contribution to a chunk is summed in the lane's buffer, the earlier ones are copied out
+// of it. The first that node 1 sends of each chunk is damaged, whichever of the two it is.
+TEST(Held, NotLongerThanALaneHasThem) {
+  for (const std::uint32_t size : {2U, 4U}) {
+    Cluster cluster(size);
+    cluster.network.holdNothing();
+    std::set<std::uint32_t> seen;
+    cluster.network.onData([&](FakeNetwork::Message message) {
+      DataHeader header;
+      if (parse(message.header, header) == ParseError::none && message.from == 1 &&
+          header.type == MessageType::contribution && seen.insert(header.chunk.value).second) {
+        message.payload[message.payload.size() / 2] ^= std::byte{1};
+      }
+      return 1;
+    });
+    std::vector<std::vector<float>> data;
+    std::vector<Pending> pending;
+    for (std::uint32_t node = 0; node < size; ++node) data.emplace_back(kHeld, 2.0F * node + 1);
+    for (std::uint32_t node = 0; node < size; ++node) {
+      pending.push_back(allreduce(*cluster.groups[node], data[node], tolerant(kHeld)));
+    }
+    for (auto& call : pending) EXPECT_EQ(get(call).report.outcome, fault::Outcome::complete);
+    for (const auto& values : data) ASSERT_EQ(values, std::vector<float>(kHeld, 1.0F * size));
+    EXPECT_EQ(cluster.groupStat(0, "rejected.corrupt"), 4.0);  // the chunks of a shard
+    EXPECT_EQ(cluster.stat(0, "payloads_held"), 0.0);
+    cluster.network.onData(nullptr);
+  }
+}
+
 // Nodes 0 and 1 wait for node 2: what they hold of each other meanwhile is copied, and given back.
 TEST(Held, NotWhileAnotherIsLate) {
   Cluster cluster(3);

@@ -27,9 +27,9 @@ class GroupHost {
   virtual ~GroupHost() = default;
   virtual Time now() const = 0;
   virtual BlockPool& pool() = 0;
-  // The payload that is being handled, where it lies; empty: it has to be copied.
+  // The payload that is being handled, where it lies; copied later if it is kept for long.
   virtual BlockRef borrow(std::span<const std::byte> payload) = 0;
-  // The same, in memory that its sender keeps as long as anybody may need it.
+  // The same, in memory that its sender keeps as long as anybody may need it; empty: it does not.
   virtual BlockRef refer(std::span<const std::byte> payload) = 0;
   virtual bool readsInPlace(PeerId peer) const = 0;  // Transport::readsInPlace()
   virtual std::uint64_t bytesUnderWay(PeerId to) const = 0;
