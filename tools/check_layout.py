@@ -58,7 +58,7 @@ OWNERS = {
 # The core rooms: the standard library without clocks, threads, randomness, files and sockets.
 PURE_ROOMS = {"core", "fault", "trace"}
 PURE_EXTRA = {
-    "immintrin.h", "nmmintrin.h",  # instructions for checksums
+    "immintrin.h", "nmmintrin.h", "cpuid.h",  # instructions for checksums
     "sanitizer/asan_interface.h",  # memory that waits for its next use is not to be touched
 }  # fmt: skip
 IMPURE_HEADERS = {

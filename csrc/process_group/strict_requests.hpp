@@ -29,7 +29,8 @@ struct Ring {
 Scratch sparedFrom(const std::vector<Buffer>& outputs, Buffer own, Buffer& input);
 
 // In place, over the m members that are left. Up to kDirectBytes: one step, (m-1) S sent. Above:
-// reduce-scatter and all-gather over as many shards as members, two steps, 2 (m-1)/m S sent.
+// reduce-scatter and all-gather over as many shards as members, two steps (within a host for each
+// stripe), 2 (m-1)/m S sent. After an error the tensor is as it was.
 engine::StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor);
 inline constexpr std::uint64_t kDirectBytes = 256 * 1024;
 

@@ -162,34 +162,27 @@ TEST(OnDevice, AMinorityThatIsNotFiniteIsLeftOut) {
 // Rank 0 sees that a sum has a NaN when its own call is over, and its tensor has been used again.
 TEST(OnDevice, TheSecondLookDoesNotNeedTheTensor) {
   OnDevices test(4);
-  test.devices.stuck[0] = true;
-  const auto shape = tolerant(16'000);  // one chunk; the call after this one has another reducer
-  for (unsigned seed = 1; seed <= 4; ++seed) {
+  const auto shape = tolerant(16'000);  // one chunk, of which rank 0 reduces the fourth
+  for (unsigned seed = 1; seed < 4; ++seed) {
     auto& round = test.start(shape, firstN(4), seed, {2});
-    const double before = test.cluster.stat(0, "bytes.received");
-    // Until the average is among what the device is to do, or another rank makes it.
-    const auto reduces = [&] {
-      return test.cluster.stat(0, "bytes.received") >= before + 3.0 * 16'000 * sizeof(float);
-    };
-    if (eventually(reduces, 200ms)) {
-      test.groups[0]->cancel(Seq{seed}, fault::ErrorKind::aborted, "the test");
-      test.cluster.stat(0, "groups");  // answered behind that
-      test.devices.runOnce(0);
-      EXPECT_EQ(get(round.pending[0]).error.kind, fault::ErrorKind::aborted);
-      std::fill(round.tensors[0].begin(), round.tensors[0].end(), std::byte{0x41});
-      test.devices.stuck[0] = false;
-      for (const std::uint32_t r : {1u, 2u, 3u}) {
-        const auto done = test.end(round, r);
-        EXPECT_EQ(done.report.chunks.at(0).contributors.count(), 3u);
-        EXPECT_TRUE(done.report.chunks.at(0).contributors.contains(Rank{0}));
-      }
-      return;
-    }
-    test.devices.stuck[0] = false;
     for (std::uint32_t r = 0; r < 4; ++r) test.end(round, r);
-    test.devices.stuck[0] = true;
   }
-  FAIL() << "rank 0 was never the reducer";
+  test.devices.stuck[0] = true;
+  const double all = test.cluster.stat(0, "bytes.received") + 3.0 * 16'000 * sizeof(float);
+  auto& round = test.start(shape, firstN(4), 4, {2});
+  // Until the average is among what the device is to do.
+  ASSERT_TRUE(eventually([&] { return test.cluster.stat(0, "bytes.received") >= all; }));
+  test.groups[0]->cancel(Seq{4}, fault::ErrorKind::aborted, "the test");
+  test.cluster.stat(0, "groups");  // answered behind that
+  test.devices.runOnce(0);
+  EXPECT_EQ(get(round.pending[0]).error.kind, fault::ErrorKind::aborted);
+  std::fill(round.tensors[0].begin(), round.tensors[0].end(), std::byte{0x41});
+  test.devices.stuck[0] = false;
+  for (const std::uint32_t r : {1u, 2u, 3u}) {
+    const auto done = test.end(round, r);
+    EXPECT_EQ(done.report.chunks.at(0).contributors.count(), 3u);
+    EXPECT_TRUE(done.report.chunks.at(0).contributors.contains(Rank{0}));
+  }
 }
 
 TEST(OnDevice, ARankThatDiesInTheMiddleCostsNothingElse) {

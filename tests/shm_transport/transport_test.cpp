@@ -1,5 +1,6 @@
 // The lane between healthy processes.
 #include <gtest/gtest.h>
+#include <poll.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -240,11 +241,33 @@ TEST(ShmTransport, WithAProcessThatHasNoSegmentTheOtherLaneIsUsed) {
   without.connect(0, with);
   EXPECT_EQ(with.other->connected[PeerId{0}], Bytes(10, std::byte{7}));
   EXPECT_EQ(without.other->connected[PeerId{0}], Bytes(10, std::byte{7}));
-  EXPECT_EQ(without.transport->eventFd(), without.other->eventFd());
   EXPECT_TRUE(with.send(0, Bytes(64), Bytes(100), 1));
   EXPECT_TRUE(without.send(0, Bytes(64), Bytes(100), 1));
   EXPECT_EQ(with.other->sent, 1u);
   EXPECT_EQ(without.other->sent, 1u);
+}
+
+// With a segment or without: one thread wakes for the other lane, and while that is in use it is
+// the one that waits for a collective.
+TEST(ShmTransport, TheOtherLaneWakesOneThread) {
+  const auto readable = [](int fd) {
+    pollfd event{fd, POLLIN, 0};
+    return poll(&event, 1, 0) == 1;
+  };
+  for (const Use use : {Use::never, Use::near}) {
+    Lane lane(1, use);
+    auto& transport = *lane.transport;
+    for (const bool waiter : {false, true, true, false}) {
+      ASSERT_TRUE(waiter ? transport.armWaiter() : transport.arm());
+      EXPECT_FALSE(readable(transport.eventFd()) || readable(transport.waiterFd()));
+      const auto before = lane.other->stirred;
+      lane.other->stir();
+      EXPECT_EQ(readable(transport.waiterFd()), waiter);
+      EXPECT_EQ(readable(transport.eventFd()), !waiter);
+      transport.progress();
+      EXPECT_EQ(lane.other->stirred, before + 1);
+    }
+  }
 }
 
 // It is left alone while it has nothing, and not forgotten while shared memory keeps both sides

@@ -1,0 +1,83 @@
+// A large strict all-reduce works in the tensor itself, stripe by stripe.
+#include <gtest/gtest.h>
+
+#include <atomic>
+
+#include "core/wire.hpp"
+#include "engine/cluster.hpp"
+#include "process_group/strict_requests.hpp"
+
+namespace papilio::engine::testing {
+namespace {
+
+struct StrictSums {
+  StrictSums(std::uint32_t size, std::size_t numel, bool near) : cluster(size, optionsOf(near)) {
+    for (std::uint32_t rank = 0; rank < size; ++rank) data.push_back(times(numel, rank + 1));
+  }
+
+  static fault::GroupOptions optionsOf(bool near) {
+    fault::GroupOptions out = patient();
+    out.near = near;
+    return out;
+  }
+
+  // No two neighbouring stripes are alike.
+  static std::vector<float> times(std::size_t numel, std::uint32_t factor) {
+    std::vector<float> out(numel);
+    for (std::size_t i = 0; i < numel; ++i) out[i] = static_cast<float>((i % 1009 + 1) * factor);
+    return out;
+  }
+
+  std::vector<Pending> begin() {
+    std::vector<Pending> out;
+    for (std::uint32_t rank = 0; rank < cluster.size(); ++rank) {
+      const auto bytes = std::as_writable_bytes(std::span(data[rank]));
+      const RoundShape shape = tolerant(data[rank].size(), DType::float32, ReduceOp::sum);
+      out.push_back(
+          strict(*cluster.groups[rank],
+                 pg::strictAllreduce({rank, cluster.size()}, shape, {bytes.data(), bytes.size()})));
+    }
+    return out;
+  }
+
+  std::vector<std::vector<float>> data;  // outlives the engines
+  Cluster cluster;
+};
+
+TEST(Striped, SumsWhateverIsLeftForTheLastStripe) {
+  for (const bool near : {false, true}) {
+    for (const std::size_t numel : {65'537, 393'216, 1'000'003}) {
+      StrictSums sums(3, numel, near);
+      for (auto& call : sums.begin()) EXPECT_FALSE(get(call).error);
+      for (const auto& values : sums.data) EXPECT_TRUE(values == sums.times(numel, 6)) << numel;
+    }
+  }
+}
+
+// Node 2 gives no result of the third stripe, and dies when the others have given theirs: by then
+// two stripes and a part of the third hold sums.
+TEST(Striped, LeavesTheTensorAsItWasAfterADeath) {
+  constexpr std::size_t kNumel = 1'000'003;
+  constexpr std::uint16_t kThirdResults = 6;
+  std::atomic<std::uint32_t> gave{0};
+  StrictSums sums(3, kNumel, true);
+  sums.cluster.network.onData([&](FakeNetwork::Message message) {
+    DataHeader header;
+    if (parse(message.header, header) != ParseError::none) return 1;
+    if (header.attempt != kThirdResults) return 1;
+    gave |= 1U << message.from;
+    return message.from == 2 ? 0 : 1;
+  });
+  auto pending = sums.begin();
+  ASSERT_TRUE(eventually([&] { return gave == 7; }));
+  sums.cluster.network.kill(2);
+  for (std::uint32_t rank = 0; rank < 2; ++rank) {
+    const auto error = get(pending[rank]).error;
+    EXPECT_EQ(error.kind, fault::ErrorKind::peer_failed);
+    EXPECT_EQ(error.ranks, only(Rank{2}));
+    EXPECT_TRUE(sums.data[rank] == sums.times(kNumel, rank + 1));
+  }
+}
+
+}  // namespace
+}  // namespace papilio::engine::testing
