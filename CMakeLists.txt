@@ -9,6 +9,7 @@ option(PAPILIO_CUDA "Build the CUDA kernels (needs nvcc)" OFF)
 option(PAPILIO_WHEEL "For other hosts: relative run paths, libcrypto within" OFF)
 option(PAPILIO_WERROR "Warnings are errors" ON)
 option(PAPILIO_UNITY "Compile several files at a time: half the time of a fresh build" ON)
+option(PAPILIO_LTO "Optimize the extension across rooms when it is linked (g++)" ON)
 set(PAPILIO_SANITIZE "" CACHE STRING "Sanitizers, e.g. address,undefined")
 set(PAPILIO_PYTHON_OUTPUT "${CMAKE_SOURCE_DIR}/papilio" CACHE PATH "Where _C.so is put")
 
@@ -82,12 +83,13 @@ if(PAPILIO_TESTS)
   add_executable(papilio_replay tests/replay/main.cpp ${replay})
   target_include_directories(papilio_replay PRIVATE "${CMAKE_SOURCE_DIR}/tests")
   target_link_libraries(papilio_replay PRIVATE papilio_trace)
-  papilio_tests(engine ROOMS engine cuda_twins SOURCES ${replay})
+  papilio_tests(engine ROOMS engine cuda_twins SOURCES ${replay}
+                csrc/process_group/strict_requests.cpp csrc/process_group/scratch.cpp)
   set_target_properties(engine_cases PROPERTIES UNITY_BUILD ${PAPILIO_UNITY})
   papilio_publish(process_group)
   papilio_tests(process_group SOURCES csrc/process_group/callback_threads.cpp
                               csrc/process_group/scratch.cpp)
-  foreach(target process_group_test process_group_cases)
+  foreach(target process_group_test process_group_cases engine_test engine_cases)
     target_include_directories(${target} PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endforeach()
   papilio_tests(steady ROOMS engine control shm_transport ucx_transport
@@ -121,6 +123,7 @@ if(PAPILIO_BENCH)
     file(GLOB perf_sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/bench/perf/*.cpp")
     add_executable(papilio_perf EXCLUDE_FROM_ALL ${perf_sources}
                    csrc/process_group/lanes.cpp csrc/process_group/network.cpp)
+    set_target_properties(papilio_perf PROPERTIES PAPILIO_WHOLE ON)
     target_include_directories(papilio_perf PRIVATE "${CMAKE_SOURCE_DIR}/bench"
                                                     "${PAPILIO_INCLUDE_ROOT}/process_group")
     target_link_libraries(papilio_perf PRIVATE papilio_engine papilio_control papilio_ucx_transport

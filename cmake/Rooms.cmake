@@ -10,6 +10,16 @@ function(papilio_publish room)
   endif()
 endfunction()
 
+# A small collective is a long chain of short functions of four rooms. What users run and what is
+# measured is therefore optimized once more as a whole; the many programs of the tests take the
+# machine code that the same objects have, and link in a moment.
+if(PAPILIO_LTO AND CMAKE_CXX_COMPILER_ID STREQUAL GNU AND NOT PAPILIO_SANITIZE
+   AND NOT CMAKE_BUILD_TYPE STREQUAL Debug)
+  set(PAPILIO_WHOLE_ROOMS core fault engine shm_transport)
+  set(whole "$<BOOL:$<TARGET_PROPERTY:PAPILIO_WHOLE>>")
+  add_link_options("$<$<LINK_LANGUAGE:CXX>:$<IF:${whole},-flto=auto;-ffp-contract=off,-fno-lto>>")
+endif()
+
 function(papilio_room room)
   cmake_parse_arguments(ARG "" "" "DEPENDS;EXTERNAL;PRECOMPILE" ${ARGN})
   papilio_publish(${room})
@@ -23,6 +33,9 @@ function(papilio_room room)
     target_link_libraries(papilio_${room} PUBLIC papilio_${dependency})
   endforeach()
   target_link_libraries(papilio_${room} PRIVATE ${ARG_EXTERNAL})
+  if(room IN_LIST PAPILIO_WHOLE_ROOMS)
+    target_compile_options(papilio_${room} PRIVATE -flto -ffat-lto-objects)
+  endif()
   if(ARG_PRECOMPILE)
     target_precompile_headers(papilio_${room} PRIVATE ${ARG_PRECOMPILE})
   endif()
