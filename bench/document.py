@@ -21,9 +21,9 @@ is faster. All ranks share the machine's processors, and but for `--link` no net
 is the cost of the software. Processors differ, and a virtual machine has better and worse times:
 `make benchmarks` gives the ratios of yours. `python -m papilio.bench --help` explains the options.
 
-MPICH and Open MPI do not survive a fault, and are called without torch (mpi4py). *fake* is torch's
-backend that does nothing: its time is in every call of Papilio and Gloo too, and in none of the
-MPIs'.
+MPICH and Open MPI do not survive a fault, and are called without torch: through mpi4py, with
+arguments that are ready. *fake* is torch's backend that does nothing: its time is in every call of
+Papilio and Gloo too, and in none of the MPIs'.
 
 *bare* is a yardstick for what torch and the machine take (`bench/bare`): a backend that copies
 through shared memory and sums, with no protocol, and compares no checksum. *bare_tcp* does it over
@@ -45,11 +45,10 @@ of the ranks that nothing was planned for.
 
 _TARGETS = """## Targets
 
-What we aim at, out of the runs below; a range is over the sizes. The rows without torch are the
-only ones whose two times are of different runs; both are back to back, and that of an MPI includes
-Python. *Yardstick* is the same figure with *bare* in Papilio's place. Where that meets a target
-which Papilio misses, the machine is not the limit. Within a host communication is work for the
-processors, so under DDP the yardstick is what would show if it had all that compute leaves idle.
+What we aim at, out of the runs below; a range is over the sizes. *Yardstick* is the same figure,
+of the same run, with *bare* in Papilio's place. Where that meets a target which Papilio misses, the
+machine is not the limit. Within a host communication is work for the processors, so under DDP the
+yardstick is what would show if it had all that compute leaves idle.
 """
 
 

@@ -60,17 +60,12 @@ RUNS = [
         for ranks in (2, 8)
         for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
     ),
-    *(
-        Run(
-            f"{peer}-small-{ranks}",
-            f"Back to back beside {name}, {ranks} ranks",
-            _PEER.format(peer + ",fake")
-            + _BACK_TO_BACK
-            + f"-n 10000 -b 8 -e 4K -f 512 --ranks {ranks}",
-        )
-        for ranks in (2, 4)
-        for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
+    Run(
+        "torch",
+        "What torch takes of a small all-reduce, 2 ranks",
+        _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
     ),
+    Run("latency", "Back to back beside the MPIs, without torch", "", program="bench/latency.py"),
     Run(
         "strict",
         "Strict all-reduces",

@@ -44,13 +44,10 @@ def _ratios(content: dict, one: str, other: str, *sizes: int) -> list[float]:
 
 
 def _small(results: dict) -> Iterator[Target]:
-    small = [row for row in results["native"]["rows"] if row["bytes"] <= 4 * KIB]
     for ranks in (2, 4):
-        mine = [row["back_to_back_us"] for row in small if row["ranks"] == ranks]
-        better = list(map(min, *(_times(results[f"{mpi}-small-{ranks}"], mpi) for mpi in _MPIS)))
-        case = f"8 B to 4 KiB without torch, {ranks} ranks / the better MPI"
-        yield Target(case, _over(mine, better), 1.5)
-    mine, bare = (_times(results["openmpi-small-2"], name) for name in ("papilio", "bare"))
+        ratios = [row["ratio"][0] for row in results["latency"]["rows"] if row["ranks"] == ranks]
+        yield Target(f"8 B to 4 KiB without torch, {ranks} ranks / the better MPI", ratios, 1.5)
+    mine, bare = (_times(results["torch"], name) for name in ("papilio", "bare"))
     yield Target("up to 4 KiB through torch, 2 ranks", mine, 20, bare, " us")
 
 

@@ -18,6 +18,7 @@ sys.path.insert(0, str(REPOSITORY / "bench"))
 import breakdown  # noqa: E402
 import ddp  # noqa: E402
 import document  # noqa: E402
+import latency  # noqa: E402
 import native  # noqa: E402
 import readme  # noqa: E402
 import runs  # noqa: E402
@@ -171,11 +172,14 @@ def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
         sizes = cli.parse(run.arguments.split()).sizes
         rows = [{"backend": name, "stats": {"p50": took}} for name, took in times.items()]
         results[run.name] = {"results": [row | {"size": size} for row in rows for size in sizes]}
-    rows = [
-        {"ranks": n, "bytes": size, "back_to_back_us": 24} for n in (2, 4) for size in (8, 4096)
-    ]
-    rows[1]["back_to_back_us"] = 48
-    results["native"] = {"rows": rows}
+    mpis = {"mpich": [40, 10, 40], "openmpi": [24, 30, 12]}
+    results["latency"] = {
+        "rows": [
+            latency.row(ranks, size, {"papilio": [24 * by, 30 * by, 99]} | mpis)
+            for ranks in (2, 4)
+            for size, by in ((8, 1), (4096, 2))
+        ]
+    }
     step = {"busy": 0.98, "compute_ms": 1000, "papilio": {"hidden": 0.1, "communication_ms": 100}}
     results["ddp"] = {"models": [{"parameters": 4} | step, {"parameters": 1}]}
     said = {"; ".join(line) for line in targets.table(results)}
@@ -199,7 +203,12 @@ def test_the_yardsticks_sum_exactly(tmp_path, monkeypatch):
     arguments = "--import bench.bare_backends --interleave bare,bare_strict,bare_tcp --ranks 3 "
     content = measured(tmp_path, arguments + "-b 1K -e 1M -f 1024 -w 2 --max-iters 32")
     assert (content["summary"]["verified"], content["summary"]["wrong"]) == (6, 0)
-    assert {row["stats"]["n"] for row in content["results"]} <= {31, 32}
+    assert {row["stats"]["samples"] for row in content["results"]} <= {31, 32}
+
+
+def test_latency_says_which_mpi_is_missing(tmp_path):
+    with pytest.raises(ValueError, match="there is no mpich in .* make bench-peers"):
+        latency.of_mpi("mpich", str(tmp_path), 2)
 
 
 def test_how_busy_compute_keeps_the_processors():
