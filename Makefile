@@ -91,7 +91,7 @@ bench-peers: build
 bench-faults: extension
 	@$(PY) bench/benchmarks.py --no-page --only killed frozen straggler
 
-# All of docs/benchmarks.md, measured and written (30 minutes, needs perf); BENCHMARKS_ARGS takes
+# All of docs/benchmarks.md, measured and written (40 minutes, needs perf); BENCHMARKS_ARGS takes
 # e.g. --only ucx
 benchmarks: extension
 	@tools/build.sh release papilio_perf papilio_bare

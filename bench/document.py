@@ -91,7 +91,7 @@ def _machine(content: dict) -> str:
 
 
 def microseconds(value: float | None) -> str:
-    return "-" if value is None else f"{value:.4g}" if value < 1e4 else f"{value:.0f}"
+    return "-" if value is None else f"{value:.4g}" if abs(value) < 1e4 else f"{value:.0f}"
 
 
 def _milliseconds(seconds: float | None) -> str:

@@ -232,6 +232,7 @@ def test_what_google_benchmark_says_becomes_rows():
     cost = {"with_us": 97.7, "without_us": 87.5, "cost_us": 10.2, "cost_percent": 11.66}
     (row,) = native.costs([{"name": "checksums/ranks:4/bytes:4096/manual_time"} | cost])[1:]
     assert row == ["4", "4 KiB", "97.7", "87.5", "10.2", "11.7%"]
+    assert document.microseconds(-29930.4) == "-29930"
 
 
 def test_samples_count_only_within_rounds():
