@@ -80,7 +80,7 @@ class Case:
         received = self.block if self.collective == "reduce_scatter" else self.count
         self._sizes = (sends, received, spec["unalign"])
         self._buffers = [self._pair()]
-        self._of_mpi: dict[int, Callable[[], None]] = {}  # the call for each pair of buffers
+        self.of_mpi: dict[int, Callable[[], None]] = {}  # the call for each pair of buffers
         self.select(0)
         self.parts = self._expected_parts() if self.count else []
 
@@ -126,7 +126,7 @@ class Case:
         return max(1, min(calls, _AHEAD // max(both, 1)))
 
     def select(self, which: int) -> None:
-        self._which = which
+        self.which = which
         self.input, self.output = self._buffers[which]
 
     def prepare(self, first: int, count: int = 1) -> None:
@@ -152,9 +152,7 @@ class Case:
     def call(self, group) -> None:
         """Returns when the result is there; raises what the collective failed with."""
         if isinstance(group, mpi.World):
-            if self._which not in self._of_mpi:
-                self._of_mpi[self._which] = group.bind(self)
-            return self._of_mpi[self._which]()
+            return group.call(self)
         later = self.device.type != "cpu"
         work = self._issue(group, later)
         if not later:
