@@ -42,5 +42,8 @@ def _caption(content: dict) -> str:
 
 def finish(figure: Any, content: dict, title: str) -> None:
     figure.suptitle(title, x=0.02, ha="left", fontsize=13, fontweight="bold")
-    figure.text(0.02, 0.012, _caption(content), fontsize=7.5, color=GREY, va="bottom")
-    figure.tight_layout(rect=(0, 0.08, 1, 1))
+    caption = figure.text(
+        0.02, 0.012, _caption(content), fontsize=7.5, color=GREY, va="bottom", wrap=True
+    )
+    top = caption.get_window_extent().y1 / figure.bbox.height
+    figure.tight_layout(rect=(0, max(top, 0.08), 1, 1))
