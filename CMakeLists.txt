@@ -84,7 +84,8 @@ if(PAPILIO_TESTS)
   target_include_directories(papilio_replay PRIVATE "${CMAKE_SOURCE_DIR}/tests")
   target_link_libraries(papilio_replay PRIVATE papilio_trace)
   papilio_tests(engine ROOMS engine cuda_twins SOURCES ${replay}
-                csrc/process_group/strict_requests.cpp csrc/process_group/scratch.cpp)
+                csrc/process_group/agreed_requests.cpp csrc/process_group/strict_requests.cpp
+                csrc/process_group/scratch.cpp)
   set_target_properties(engine_cases PROPERTIES UNITY_BUILD ${PAPILIO_UNITY})
   papilio_publish(process_group)
   papilio_tests(process_group SOURCES csrc/process_group/callback_threads.cpp

@@ -31,7 +31,8 @@ _LARGE = _BESIDE_GLOO + _FEW + "-b 256K -e 64M -f 4"
 _TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 256K -e 64M -f 4 --transport ucx"
 _PEER = _BARE + "{},bare "
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
-_OTHERS = _BESIDE_GLOO + _FEW + "-b 64 -e 4M -f 16 --collective "
+_COLLECTIVE = _FEW + "-b 64 -e 4M -f 16 --collective "
+_OTHERS = _BESIDE_GLOO + _COLLECTIVE
 
 RUNS = [
     Run(
@@ -93,10 +94,10 @@ RUNS = [
         "--ranks 4 --bytes 67108864",
         program="bench/breakdown.py",
     ),
-    Run("broadcast", "Broadcast", _OTHERS + "broadcast"),
+    Run("broadcast", "Broadcast", _BARE + "gloo,bare_strict " + _COLLECTIVE + "broadcast"),
     Run("all-gather", "All-gather", _OTHERS + "all_gather"),
     Run("reduce-scatter", "Reduce-scatter", _OTHERS + "reduce_scatter"),
-    Run("all-to-all", "All-to-all", _OTHERS + "all_to_all"),
+    Run("all-to-all", "All-to-all", _BARE + "gloo,bare " + _COLLECTIVE + "all_to_all"),
     Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
     Run("killed", "A rank is killed", _FAULTY + "-n 400 --fault crash@3:150", "timeline"),
     Run(

@@ -71,7 +71,9 @@ def _large(results: dict) -> Iterator[Target]:
 def _others(results: dict) -> Iterator[Target]:
     for name in ("all-gather", "reduce-scatter", "all-to-all", "broadcast"):
         ratios = _ratios(results[name], "papilio", "gloo", 4 * MIB)
-        yield Target(f"{name} of 4 MiB / Gloo", ratios, 0.45)
+        yardstick = {"all-to-all": "bare", "broadcast": "bare_strict"}.get(name)
+        bare = _ratios(results[name], yardstick, "gloo", 4 * MIB) if yardstick else []
+        yield Target(f"{name} of 4 MiB / Gloo", ratios, 0.45, bare)
     mine = _ratios(results["strict"], "strict", "papilio")
     bare = _ratios(results["strict"], "bare_strict", "bare")
     yield Target("strict all-reduce / tolerant one", mine, 1.1, bare)

@@ -1,10 +1,11 @@
-// A yardstick: what torch, the processors and their memory take for a sum of float32 that has no
-// protocol, checks nothing and survives nothing. bench/bare_backends.py makes backends of it.
+// A yardstick: what torch, the processors and their memory take for collectives that have no
+// protocol, check nothing and survive nothing. bench/bare_backends.py makes backends of it.
 #include <torch/csrc/utils/pybind.h>
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
 #include "bare/lanes.hpp"
+#include "core/checksum.hpp"
 #include "engine/kernels.hpp"
 #include "engine/stream_copy.hpp"
 
@@ -18,7 +19,7 @@ struct Done final : c10d::Work {
 
 class Bare final : public c10d::Backend {
  public:
-  // `saves`: the tensor as it was, which any all-reduce must that can fail and leave it unchanged.
+  // `saves`: the tensor as it was, which any call must that can fail and leave it unchanged.
   Bare(int rank, int size, std::unique_ptr<Lane> lane, bool saves)
       : Backend(rank, size), lane_(std::move(lane)), saves_(saves), inputs_(size) {}
 
@@ -27,24 +28,73 @@ class Bare final : public c10d::Backend {
   c10::intrusive_ptr<c10d::Work> allreduce(std::vector<at::Tensor>& tensors,
                                            const c10d::AllreduceOptions& options) override {
     const at::Tensor& tensor = tensors.at(0);
-    TORCH_CHECK_NOT_IMPLEMENTED(tensor.scalar_type() == at::kFloat && tensor.is_contiguous() &&
-                                    options.reduceOp == c10d::ReduceOp::SUM,
-                                "bare has sums of contiguous float32 only");
-    const std::span all(static_cast<std::byte*>(tensor.data_ptr()), tensor.nbytes());
-    if (saves_ && saved_.size() < all.size()) saved_.resize(all.size());
+    TORCH_CHECK_NOT_IMPLEMENTED(
+        tensor.scalar_type() == at::kFloat && options.reduceOp == c10d::ReduceOp::SUM,
+        "bare has sums of float32 only");
+    const auto all = bytesOf(tensor);
     for (std::size_t at = 0; at < all.size();) {
       const std::size_t left = all.size() - at;
       const std::size_t shard = std::min(Lane::kSlot, left / size_ / sizeof(float) * sizeof(float));
       const auto stripe = all.subspan(at, left <= kSmall ? left : shard * size_);
-      if (saves_) engine::copyIntoTensor(&saved_[at], stripe, all.size());
+      if (saves_) engine::copyIntoTensor(roomFor(all) + at, stripe, all.size());
       left <= kSmall ? sumAtOnce(stripe) : sumByShards(stripe, all.size());
       at += stripe.size();
     }
     return c10::make_intrusive<Done>();
   }
 
+  c10::intrusive_ptr<c10d::Work> broadcast(std::vector<at::Tensor>& tensors,
+                                           const c10d::BroadcastOptions& options) override {
+    const auto all = bytesOf(tensors.at(0));
+    const auto root = static_cast<std::size_t>(options.rootRank);
+    for (std::size_t at = 0; at < all.size(); at += Lane::kSlot) {
+      const auto part = all.subspan(at, std::min(Lane::kSlot, all.size() - at));
+      if (options.rootRank == rank_) lane_->put(rank_, part);
+      const auto came = lane_->exchange(part.size(), true, root);
+      if (options.rootRank == rank_) continue;
+      if (saves_) {
+        replaceWithChecksum(part.data(), {came[root], part.size()}, roomFor(all) + at);
+      } else {
+        engine::streamCopy(part.data(), came[root], part.size());
+      }
+    }
+    return c10::make_intrusive<Done>();
+  }
+
+  c10::intrusive_ptr<c10d::Work> alltoall_base(at::Tensor& output, at::Tensor& input,
+                                               std::vector<std::int64_t>& output_sizes,
+                                               std::vector<std::int64_t>& input_sizes,
+                                               const c10d::AllToAllOptions&) override {
+    const auto to = bytesOf(output), from = bytesOf(input);
+    TORCH_CHECK_NOT_IMPLEMENTED(
+        output_sizes.empty() && input_sizes.empty() && to.size() == from.size(),
+        "bare exchanges parts of one size only");
+    const std::size_t each = from.size() / size_;
+    for (std::size_t at = 0; at < each; at += Lane::kSlot) {
+      const std::size_t bytes = std::min(Lane::kSlot, each - at);
+      for (int r = 0; r < size_; ++r) {
+        if (r != rank_) lane_->put(r, from.subspan(r * each + at, bytes));
+      }
+      const auto came = lane_->exchange(bytes, false);
+      for (int r = 0; r < size_; ++r) {
+        engine::streamCopy(&to[r * each + at], r == rank_ ? &from[r * each + at] : came[r], bytes);
+      }
+    }
+    return c10::make_intrusive<Done>();
+  }
+
  private:
   static constexpr std::size_t kSmall = 16 * 1024;
+
+  static std::span<std::byte> bytesOf(const at::Tensor& tensor) {
+    TORCH_CHECK_NOT_IMPLEMENTED(tensor.is_contiguous(), "bare takes contiguous tensors only");
+    return {static_cast<std::byte*>(tensor.data_ptr()), tensor.nbytes()};
+  }
+
+  std::byte* roomFor(std::span<const std::byte> all) {
+    if (saved_.size() < all.size()) saved_.resize(all.size());
+    return saved_.data();
+  }
 
   void sumAtOnce(std::span<std::byte> bytes) {
     lane_->put(rank_, bytes);

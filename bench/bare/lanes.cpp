@@ -40,7 +40,8 @@ class MemoryLane final : public Lane {
     copy_.copy(slot(rank_, to), bytes);
   }
 
-  std::span<const std::byte*> exchange(std::size_t, bool same_for_all) override {
+  std::span<const std::byte*> exchange(std::size_t, bool same_for_all,
+                                       std::optional<std::size_t>) override {
     signs_[rank_].processor.store(sched_getcpu(), std::memory_order_relaxed);
     signs_[rank_].steps.store(steps_ + 1, std::memory_order_release);
     for (int from = 0; from < size_; ++from) {
@@ -89,9 +90,16 @@ class SocketLane final : public Lane {
 
   void put(int to, std::span<const std::byte> bytes) override { out_[to] = bytes.data(); }
 
-  std::span<const std::byte*> exchange(std::size_t bytes, bool same_for_all) override {
+  std::span<const std::byte*> exchange(std::size_t bytes, bool same_for_all,
+                                       std::optional<std::size_t> sender) override {
     std::vector<std::size_t> sent(sockets_.size()), got(sockets_.size());
-    for (std::size_t left = 2 * bytes * (sockets_.size() - 1); left != 0;) {
+    std::size_t left = 0;
+    for (std::size_t r = 0; r < sockets_.size(); ++r) {
+      if (sender.value_or(rank_) != rank_) sent[r] = bytes;
+      if (sender.value_or(r) != r) got[r] = bytes;
+      if (r != rank_) left += 2 * bytes - sent[r] - got[r];
+    }
+    while (left != 0) {
       const std::size_t before = left;
       for (std::size_t r = 0; r < sockets_.size(); ++r) {
         if (r == rank_) continue;

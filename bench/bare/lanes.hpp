@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -17,8 +18,10 @@ class Lane {
   virtual ~Lane() = default;
   // What that rank is to get in the next exchange; under the own number, what all are to get.
   virtual void put(int to, std::span<const std::byte> bytes) = 0;
-  // Of so many bytes. Returns where they are by their sender, until the next one.
-  virtual std::span<const std::byte*> exchange(std::size_t bytes, bool same_for_all) = 0;
+  // Of so many bytes, from all or from one. Returns where they are by their sender, until the next
+  // one.
+  virtual std::span<const std::byte*> exchange(std::size_t bytes, bool same_for_all,
+                                               std::optional<std::size_t> sender = {}) = 0;
 };
 
 // `file` is the same for all ranks, and empty at first. Both throw std::system_error.

@@ -1,5 +1,6 @@
 #include "core/checksum.hpp"
 
+#include <algorithm>
 #include <array>
 #include <bit>
 #include <cstring>
@@ -98,6 +99,31 @@ __attribute__((target("aes"))) void rows(const std::byte* data, std::size_t size
       state[k] = _mm_aesenc_si128(state[k], value);
     }
     if constexpr (copy != Copy::none) to += kRow;
+  }
+  std::memcpy(lanes.data(), state, kRow);
+}
+
+// As rows<Copy::through>. A line has to be fetched before it is overwritten anyway, so to save it
+// takes little more.
+__attribute__((target("aes"))) void replaceRows(const std::byte* data, std::size_t size,
+                                                std::byte* to, std::byte* before, Lanes& lanes) {
+  __m128i state[kLanes];
+  std::memcpy(state, lanes.data(), kRow);
+  for (std::size_t at = 0; at < size; at += kRow) {
+    for (std::size_t line = at + kStoreAhead; line < std::min(size, at + kStoreAhead + kRow);
+         line += 64) {
+      askToRead(data + line);
+      askToWrite(to + line);
+      askToWrite(before + line);
+    }
+#pragma GCC unroll 8
+    for (std::size_t k = 0; k < kLanes; ++k) {
+      const __m128i value = _mm_loadu_si128(reinterpret_cast<const __m128i*>(data + at) + k);
+      auto* out = reinterpret_cast<__m128i*>(to + at) + k;
+      _mm_storeu_si128(reinterpret_cast<__m128i*>(before + at) + k, _mm_loadu_si128(out));
+      _mm_storeu_si128(out, value);
+      state[k] = _mm_aesenc_si128(state[k], value);
+    }
   }
   std::memcpy(lanes.data(), state, kRow);
 }
@@ -232,6 +258,20 @@ std::uint32_t checksum(std::span<const std::byte> bytes, std::uint32_t before) {
 std::uint32_t copyWithChecksum(std::byte* to, std::span<const std::byte> from, Store how) {
   if (how == Store::through) return sum(fastest(), from, to, 0);
   return RunningChecksum().copyEnd(to, from, how);
+}
+
+std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from,
+                                  std::byte* before) {
+  std::size_t done = 0;
+  Lanes lanes{};
+#if defined(__x86_64__)
+  if (hasInstruction()) {
+    done = from.size() / kRow * kRow;
+    replaceRows(from.data(), done, to, before, lanes);
+  }
+#endif
+  std::copy(to + done, to + from.size(), before + done);
+  return sum(fastest(), from.subspan(done), to + done, done != 0 ? crc32c(lanes) : 0);
 }
 
 void RunningChecksum::add(std::span<const std::byte> steps) {

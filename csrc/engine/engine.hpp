@@ -87,9 +87,9 @@ struct Places {
   const std::byte* own = nullptr;
   std::vector<std::byte*> all{};
   std::shared_ptr<const void> holds{};  // memory that belongs to the request
-  // Of a broadcast, but at its root: the tensor, which is `own` too. What comes is collected in
-  // AllreduceRequest::data, and gets here when it is whole.
-  std::byte* whole = nullptr;
+  // Of a broadcast, but at its root: room for the tensor as it was. That is what this rank gives if
+  // it comes to stand in, and what it has after an error.
+  std::byte* before = nullptr;
 };
 
 // A collective that goes on without who fails: an all-reduce, in place, a broadcast or a gather.

@@ -38,9 +38,9 @@ engine::AllreduceRequest agreedReduce(Ring ring, const RoundShape& shape, Buffer
 engine::AllreduceRequest agreedBroadcast(Ring ring, const RoundShape& shape, Buffer tensor) {
   if (ring.rank == shape.root) return {tensor.data, shape};
   const auto room = makeScratch(tensor.bytes);
-  engine::AllreduceRequest out{room.get(), shape};
+  engine::AllreduceRequest out{tensor.data, shape};
   out.places =
-      std::make_shared<const engine::Places>(engine::Places{tensor.data, {}, room, tensor.data});
+      std::make_shared<const engine::Places>(engine::Places{nullptr, {}, room, room.get()});
   return out;
 }
 

@@ -376,9 +376,11 @@ StrictRequest strictAlltoall(Ring ring, const RoundShape& shape, const std::vect
   }
   const Buffer from = inputs[ring.rank];
   const Buffer to = outputs[ring.rank];
+  const std::uint64_t whole = phase.footprint();
   phase.then = [=](const ContributorSet&) {
     (void)copies;
-    copyBytes(to.data, from.data, std::min(to.bytes, from.bytes));
+    if (to.bytes == 0 || from.bytes == 0) return;
+    engine::copyIntoTensor(to.data, {from.data, std::min(to.bytes, from.bytes)}, whole);
   };
   out.phases.push_back(std::move(phase));
   return out;

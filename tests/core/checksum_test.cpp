@@ -99,6 +99,19 @@ TEST(Checksum, EqualsItsTwinAndCopiesAtAllLengthsAndOffsets) {
   }
 }
 
+TEST(Checksum, ReplacesAndSavesAtAllLengthsAndOffsets) {
+  const Bytes bytes = randomBytes(6000, 3), old = randomBytes(6000, 4);
+  for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) {
+    const std::span<const std::byte> part(bytes.data() + size % 67, size);
+    const std::size_t at = size % 61;
+    Bytes place = old, saved(old.size()), replaced = old, kept(old.size());
+    std::copy(part.begin(), part.end(), &replaced[at]);
+    std::copy_n(&old[at], size, &kept[3]);
+    ASSERT_EQ(replaceWithChecksum(&place[at], part, &saved[3]), checksumPortable(part)) << size;
+    ASSERT_TRUE(place == replaced && saved == kept) << size;
+  }
+}
+
 // How source and copy lie to each other decides how they are copied past the caches.
 TEST(Checksum, CopiesBetweenAllPlacesInAPage) {
   constexpr std::size_t kPage = 4096;

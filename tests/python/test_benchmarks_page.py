@@ -190,17 +190,20 @@ def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
         "64 KiB to 16 MiB, 8 ranks / the better MPI; 0.50; 0.9; 0.25; met",
         "64 MiB, 4 ranks / the better MPI; 0.50; 0.45; 0.25; missed",
         "4 to 64 MiB over TCP, 2 ranks / Gloo; 0.40; 0.8; 0.10; met",
-        "broadcast of 4 MiB / Gloo; 0.40; 0.45; -; met",
+        "all-gather of 4 MiB / Gloo; 0.40; 0.45; -; met",
+        "broadcast of 4 MiB / Gloo; 0.40; 0.45; 0.30; met",
         "strict all-reduce / tolerant one; 2.00; 1.1; 1.50; missed, by the yardstick too",
         "DDP, 100 M parameters: communication not hidden / all of it; 0.90; 0.5; 0.80; "
         "missed, by the yardstick too",
     }
 
 
-def test_the_yardsticks_sum_exactly(tmp_path, monkeypatch):
+@pytest.mark.parametrize("collective", ["all_reduce", "broadcast", "all_to_all"])
+def test_the_yardsticks_are_exact(tmp_path, monkeypatch, collective):
     """Three ranks, so that stripes leave a rest."""
     monkeypatch.chdir(REPOSITORY)
     arguments = "--import bench.bare_backends --interleave bare,bare_strict,bare_tcp --ranks 3 "
+    arguments += f"--collective {collective} "
     content = measured(tmp_path, arguments + "-b 1K -e 1M -f 1024 -w 2 --max-iters 32")
     assert (content["summary"]["verified"], content["summary"]["wrong"]) == (6, 0)
     assert {row["stats"]["samples"] for row in content["results"]} <= {31, 32}

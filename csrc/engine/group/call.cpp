@@ -5,7 +5,6 @@
 
 #include "core/kinds.hpp"
 #include "engine/kernels.hpp"
-#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 
@@ -27,13 +26,26 @@ std::byte* Call::output(ChunkIndex chunk) const {
 }
 
 const std::byte* Call::input(ChunkIndex chunk) const {
+  if (isSaved(chunk)) return before(chunk);
   if (!places || places->own == nullptr) return output(chunk);
   return places->own + layout.range(chunk).start % shape.numel * layout.elementSize();
 }
 
+std::byte* Call::claimBefore(ChunkIndex chunk) {
+  if (!places || places->before == nullptr || isSaved(chunk)) return nullptr;
+  saved.resize(layout.chunkCount());
+  saved[chunk.value % saved.size()] = true;
+  return before(chunk);
+}
+
+void Call::undo() const {
+  if (strict && strict->undo) strict->undo();
+  for (ChunkIndex chunk{0}; chunk.value < saved.size(); ++chunk.value) {
+    if (isSaved(chunk)) std::memcpy(output(chunk), before(chunk), layout.bytes(chunk));
+  }
+}
+
 void Call::deliver(const fault::Report& report) const {
-  // The caches have to hold it twice.
-  if (collects()) copyIntoTensor(places->whole, {data, report.nbytes}, 2 * report.nbytes);
   if (!places || places->all.empty() || report.outcome == fault::Outcome::complete) return;
   // Some of a piece may have come before its rank was gone, and the rest is the next rank's: as a
   // whole it would be nobody's. All have got the same, so all put the same in its place.

@@ -36,17 +36,23 @@ struct Call {
   Layout layout;
   std::vector<fault::ReportChunk> ranges;  // fault::HostShare
   bool keeps_results = false;              // in its tensor (payloads.cpp)
+  std::vector<bool> saved;                 // the chunks that are in Places::before
   std::optional<StrictRequest> strict;
   SharedBlocks shared;  // of that
 
   bool onDevice() const { return shape.codec == Codec::device; }
-  bool collects() const { return places && places->whole != nullptr; }
   std::byte* output(ChunkIndex chunk) const;       // where its result goes
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
-  // It has ended well: a broadcast, and every piece of a gather, becomes all one rank's.
+  // Before anything goes to output(): where the caller is to put what is there. nullptr: nowhere.
+  std::byte* claimBefore(ChunkIndex chunk);
+  // It has ended well: every piece of a gather becomes all one rank's.
   void deliver(const fault::Report& report) const;
-  void undo() const {  // it has failed
-    if (strict && strict->undo) strict->undo();
+  void undo() const;  // it has failed
+
+ private:
+  std::byte* before(ChunkIndex chunk) const { return places->before + (output(chunk) - data); }
+  bool isSaved(ChunkIndex chunk) const {  // a later pass has other numbers for the same chunks
+    return !saved.empty() && saved[chunk.value % saved.size()];
   }
 };
 

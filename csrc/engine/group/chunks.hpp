@@ -18,9 +18,9 @@ class Chunks {
   virtual KeptChunk stage(const Call& call, ChunkIndex chunk) = 0;
   // `then` runs here or later, unless the group has ended by then. `job` may be moved from.
   virtual void reduce(Reduction& job, const Reduced& then) = 0;
-  // A result goes into the tensor. False: it came damaged, and the tensor is as it was.
-  virtual bool apply(const Call& call, const DataHeader& header, const Incoming& result) = 0;
-  virtual void applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) = 0;
+  // A result goes into the tensor. False: it came damaged, and Call::input() is as it was.
+  virtual bool apply(Call& call, const DataHeader& header, const Incoming& result) = 0;
+  virtual void applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) = 0;
   // No result will come for that chunk of an average: GroupOptions::fallback.
   virtual void fillLocal(const Call& call, ChunkIndex chunk) = 0;
 };

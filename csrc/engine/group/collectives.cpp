@@ -109,7 +109,7 @@ void Collectives::perform(const fault::effect::Reduce& e) {
 }
 
 void Collectives::perform(const fault::effect::ApplyOwn& e) {
-  const Call* call = calls_.find(e.seq);
+  Call* call = calls_.find(e.seq);
   const KeptChunk* kept = payloads_.buffers().result({e.seq, e.schema, e.chunk});
   if (call == nullptr || kept == nullptr) return;
   payloads_.chunks(call->shape).applyKept(*call, e.chunk, kept->block);

@@ -1,7 +1,5 @@
 #include "engine/group/copier.hpp"
 
-#include <cstring>
-
 #include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
@@ -12,7 +10,7 @@ KeptChunk Copier::stage(std::span<const std::byte> bytes) {
   if (group_.checksums()) {
     out.checksum = copyForOthers(out.block.data(), bytes);
   } else {
-    std::memcpy(out.block.data(), bytes.data(), bytes.size());
+    streamCopy(out.block.data(), bytes.data(), bytes.size());
   }
   return out;
 }

@@ -52,12 +52,12 @@ KeptChunk DeviceChunks::stage(const Call& call, ChunkIndex chunk) {
 }
 
 // Its way has checksums of its own.
-bool DeviceChunks::apply(const Call& call, const DataHeader& header, const Incoming& result) {
+bool DeviceChunks::apply(Call& call, const DataHeader& header, const Incoming& result) {
   if (result.on_device) applyKept(call, header.chunk, result.on_device);
   return static_cast<bool>(result.on_device);
 }
 
-void DeviceChunks::applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) {
+void DeviceChunks::applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) {
   const ReduceInput input{result.data(), 1.0F};
   device_->average(call.shape.dtype, {&input, 1}, call.layout.range(chunk).size(), 1.0,
                    call.output(chunk));

@@ -153,14 +153,17 @@ void HostChunks::reduceExactly(Reduction& job) {
   if (group_.checksums()) job.result.checksum = checksum({out, bytes});
 }
 
-bool HostChunks::apply(const Call& call, const DataHeader& header, const Incoming& result) {
+bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& result) {
   if (result.on_device) return false;
   if (const KeptChunk* own = buffers_.own(header.seq, header.chunk)) {
     return replace(call, header, result.bytes, *own);
   }
-  if (call.collects() && group_.checksums()) {  // nobody sees damaged bytes there
-    return Copier::putAndSum(call.output(header.chunk), result.bytes, call.layout.totalPayload()) ==
-           header.payload_checksum;
+  if (std::byte* before = call.claimBefore(header.chunk)) {  // no call ends with damaged bytes
+    std::byte* data = call.output(header.chunk);
+    if (group_.checksums()) {
+      return replaceWithChecksum(data, result.bytes, before) == header.payload_checksum;
+    }
+    streamCopy(before, data, result.bytes.size());
   }
   // Checked before the first byte goes in: a damaged result must not cost the local gradient.
   if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;
@@ -186,9 +189,12 @@ bool HostChunks::replace(const Call& call, const DataHeader& header,
       "memory of this host");
 }
 
-void HostChunks::applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) {
+void HostChunks::applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) {
   const bool own = !sums(call.shape.kind) && call.layout.owner(chunk) == group_.config.rank;
   if (own && call.input(chunk) == call.output(chunk)) return;
+  if (std::byte* before = call.claimBefore(chunk)) {
+    streamCopy(before, call.output(chunk), call.layout.bytes(chunk));
+  }
   decodeInto(call, chunk, near_.orElse(result.data()));
   near_.forget();  // the block may come back with a result that another rank has made
 }

@@ -14,8 +14,8 @@ class HostChunks final : public Chunks {
 
   KeptChunk stage(const Call& call, ChunkIndex chunk) override;
   void reduce(Reduction& job, const Reduced& then) override;
-  bool apply(const Call& call, const DataHeader& header, const Incoming& result) override;
-  void applyKept(const Call& call, ChunkIndex chunk, const BlockRef& result) override;
+  bool apply(Call& call, const DataHeader& header, const Incoming& result) override;
+  void applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) override;
   void fillLocal(const Call& call, ChunkIndex chunk) override;
 
   std::uint64_t residualBytes() const { return feedback_.bytes(); }

@@ -84,10 +84,12 @@ void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Cal
   const auto bytes = payload.bytes;
   BlockPool& pool = group_.host.pool();
   KeptChunk kept{payload.on_device, header.payload_checksum};
-  // Only the checksum tells whether it is still there.
-  if (!kept.block && group_.checksums() && bytes.size() >= kWorthHolding) {
-    kept.block = group_.host.refer(bytes);
+  if (!kept.block && bytes.size() >= kWorthHolding) {
+    // Only the checksum tells whether it is still there: in its maker's memory, or in a tensor that
+    // a later pass of a broadcast writes to.
+    if (group_.checksums()) kept.block = group_.host.refer(bytes);
     if (!kept.block && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
+        (group_.checksums() || applied_to->shape.kind != OpKind::broadcast) &&
         isReleasedEarly(applied_to->layout, header.chunk)) {
       kept.block = pool.refer({applied_to->output(header.chunk), bytes.size()}, nullptr);
       applied_to->keeps_results = true;
@@ -116,7 +118,8 @@ KeptChunk Payloads::fetchResult(const ChunkKey& key) {
   if (kept == nullptr) return {};
   if (!kept->block.foreign() || kept->block.device() != nullptr) return *kept;
   KeptChunk out{group_.host.pool().allocate(kept->block.size()), kept->checksum};
-  if (copyWithChecksum(out.block.data(), kept->block.view()) == out.checksum) {
+  const std::uint32_t found = copyWithChecksum(out.block.data(), kept->block.view());
+  if (found == out.checksum || !group_.checksums()) {
     buffers_.keepResult(key, out);
   } else {
     out.block = group_.host.pool().allocate(0);

@@ -1,0 +1,118 @@
+// The tensor serves the protocol too: a broadcast goes into it before it is whole, and results that
+// others may ask for are kept in it. With checksums of payloads and without.
+#include <gtest/gtest.h>
+
+#include <set>
+
+#include "core/wire.hpp"
+#include "engine/cluster.hpp"
+#include "process_group/agreed_requests.hpp"
+
+namespace papilio::engine::testing {
+namespace {
+
+class InTensor : public ::testing::TestWithParam<bool> {
+ protected:
+  static constexpr std::size_t kChunk = 64 * 1024;  // elements
+  static constexpr std::uint32_t kLost = 2;         // the node
+
+  static fault::GroupOptions options() {
+    fault::GroupOptions out = patient();
+    out.payload_checksum = GetParam();
+    return out;
+  }
+
+  static std::vector<float> times(std::size_t numel, std::uint32_t factor) {
+    std::vector<float> out(numel);
+    for (std::size_t i = 0; i < numel; ++i) out[i] = static_cast<float>((i % 1009 + 1) * factor);
+    return out;
+  }
+
+  void awaitChunks(std::size_t node, std::size_t chunks) {
+    const auto bytes = static_cast<double>(chunks * kChunk * sizeof(float));
+    ASSERT_TRUE(eventually([&] { return cluster_.stat(node, "bytes.received") == bytes; }));
+  }
+
+  // Of the root's chunks three arrive, the last of them damaged where that can be seen.
+  void beginBroadcast(std::size_t numel) {
+    cluster_.network.onData([this](FakeNetwork::Message message) {
+      DataHeader header;
+      if (message.from != kLost || parse(message.header, header) != ParseError::none) return 1;
+      if (header.chunk.value != 2) return header.chunk.value < 2 ? 1 : 0;
+      if (GetParam()) message.payload.back() ^= std::byte{1};
+      return served_.insert(message.to).second ? 1 : 0;
+    });
+    RoundShape shape = tolerant(numel, DType::float32, ReduceOp::sum);
+    shape.kind = OpKind::broadcast;
+    shape.root = kLost;
+    for (std::uint32_t rank = 0; rank < 3; ++rank) {
+      data_[rank] = times(numel, rank + 1);
+      const auto bytes = std::as_writable_bytes(std::span(data_[rank]));
+      const auto promise = std::make_shared<std::promise<Completion>>();
+      pending_.push_back(promise->get_future());
+      seq_ = cluster_.groups[rank]->submit(
+          pg::agreedBroadcast({rank, 3}, shape, {bytes.data(), bytes.size()}), std::nullopt,
+          [promise](const Completion& completion) { promise->set_value(completion); });
+    }
+    for (const std::size_t node : {0, 1}) {
+      awaitChunks(node, 3);
+      EXPECT_EQ(cluster_.groupStat(node, "rejected.corrupt"), GetParam() ? 1.0 : 0.0);
+    }
+  }
+
+  std::vector<std::vector<float>> data_{3};  // these outlive the engines
+  std::set<std::size_t> served_;
+  Cluster cluster_{3, options()};
+  std::vector<Pending> pending_;
+  Seq seq_;
+};
+
+TEST_P(InTensor, WhoStandsInForTheRootGivesWhatItHadBefore) {
+  constexpr std::size_t kNumel = 9 * kChunk + 5;
+  beginBroadcast(kNumel);
+  cluster_.network.kill(kLost);
+  for (const std::size_t node : {0, 1}) {
+    EXPECT_FALSE(get(pending_[node]).error);
+    EXPECT_TRUE(data_[node] == times(kNumel, 1)) << node;
+  }
+}
+
+TEST_P(InTensor, ABroadcastThatFailsIsTakenBack) {
+  constexpr std::size_t kNumel = 9 * kChunk + 5;
+  beginBroadcast(kNumel);
+  cluster_.groups[0]->cancel(seq_, fault::ErrorKind::deadline_exceeded, "it took too long");
+  EXPECT_EQ(get(pending_[0]).error.kind, fault::ErrorKind::deadline_exceeded);
+  cluster_.engines[1]->shutdown();
+  EXPECT_EQ(get(pending_[1]).error.kind, fault::ErrorKind::aborted);
+  for (const std::uint32_t node : {0, 1}) EXPECT_TRUE(data_[node] == times(kNumel, node + 1));
+}
+
+// Node 1 gets no result of node 2, so that makes as many as there are credits, and only node 0 has
+// them.
+TEST_P(InTensor, AResultIsPassedOnFromThere) {
+  constexpr std::size_t kShard = 8 * kChunk;
+  cluster_.network.holdNothing();
+  cluster_.network.onData([](FakeNetwork::Message message) {
+    DataHeader header;
+    if (parse(message.header, header) != ParseError::none) return 1;
+    return header.type == MessageType::result && message.from == kLost && message.to == 1 ? 0 : 1;
+  });
+  for (std::uint32_t rank = 0; rank < 3; ++rank) {
+    data_[rank] = times(3 * kShard, 2 * (rank + 1));
+    pending_.push_back(allreduce(*cluster_.groups[rank], data_[rank], tolerant(3 * kShard)));
+  }
+  awaitChunks(0, 2 * 8 + 8 + 4);
+  awaitChunks(1, 2 * 8 + 8);
+  cluster_.network.kill(kLost);
+  auto expected = times(3 * kShard, 3);
+  std::copy_n(times(3 * kShard, 4).begin(), 2 * kShard + 4 * kChunk, expected.begin());
+  for (const std::size_t node : {0, 1}) {
+    EXPECT_FALSE(get(pending_[node]).error);
+    EXPECT_TRUE(data_[node] == expected) << node;
+  }
+}
+
+INSTANTIATE_TEST_SUITE_P(Checksums, InTensor, ::testing::Bool());
+
+}  // namespace
+}  // namespace papilio::engine::testing
