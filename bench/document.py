@@ -27,7 +27,7 @@ Papilio and Gloo too, and in none of the MPIs'.
 
 *bare* is a yardstick for what torch and the machine take (`bench/bare`): a backend that copies
 through shared memory and sums, with no protocol, and compares no checksum. *bare_tcp* does it over
-plain sockets. *bare_strict* saves the tensor first, as a call must that can fail and leave it
+plain sockets. *bare_strict* saves what it overwrites, as a call must that can fail and leave it
 unchanged. They are simple, not the fastest possible.
 
 A link's limit is the time in which it carries what a rank has to send, 2 (n - 1) / n times the

@@ -36,8 +36,7 @@ class Bare final : public c10d::Backend {
       const std::size_t left = all.size() - at;
       const std::size_t shard = std::min(Lane::kSlot, left / size_ / sizeof(float) * sizeof(float));
       const auto stripe = all.subspan(at, left <= kSmall ? left : shard * size_);
-      if (saves_) engine::copyIntoTensor(roomFor(all) + at, stripe, all.size());
-      left <= kSmall ? sumAtOnce(stripe) : sumByShards(stripe, all.size());
+      left <= kSmall ? sumAtOnce(stripe, all) : sumByShards(stripe, all);
       at += stripe.size();
     }
     return c10::make_intrusive<Done>();
@@ -51,12 +50,7 @@ class Bare final : public c10d::Backend {
       const auto part = all.subspan(at, std::min(Lane::kSlot, all.size() - at));
       if (options.rootRank == rank_) lane_->put(rank_, part);
       const auto came = lane_->exchange(part.size(), true, root);
-      if (options.rootRank == rank_) continue;
-      if (saves_) {
-        replaceWithChecksum(part.data(), {came[root], part.size()}, roomFor(all) + at);
-      } else {
-        engine::streamCopy(part.data(), came[root], part.size());
-      }
+      if (options.rootRank != rank_) deliver(part, came[root], all);
     }
     return c10::make_intrusive<Done>();
   }
@@ -91,27 +85,39 @@ class Bare final : public c10d::Backend {
     return {static_cast<std::byte*>(tensor.data_ptr()), tensor.nbytes()};
   }
 
-  std::byte* roomFor(std::span<const std::byte> all) {
+  std::byte* roomFor(std::span<const std::byte> part, std::span<const std::byte> all) {
     if (saved_.size() < all.size()) saved_.resize(all.size());
-    return saved_.data();
+    return saved_.data() + (part.data() - all.data());
   }
 
-  void sumAtOnce(std::span<std::byte> bytes) {
+  void save(std::span<const std::byte> part, std::span<const std::byte> all) {
+    if (saves_) engine::copyIntoTensor(roomFor(part, all), part, all.size());
+  }
+
+  void deliver(std::span<std::byte> part, const std::byte* from, std::span<const std::byte> all) {
+    if (!saves_) return engine::copyIntoTensor(part.data(), {from, part.size()}, all.size());
+    replaceWithChecksum(part.data(), {from, part.size()}, roomFor(part, all));
+  }
+
+  void sumAtOnce(std::span<std::byte> bytes, std::span<const std::byte> all) {
+    save(bytes, all);
     lane_->put(rank_, bytes);
     sum(lane_->exchange(bytes.size(), true), bytes);
   }
 
-  void sumByShards(std::span<std::byte> stripe, std::size_t whole) {
+  void sumByShards(std::span<std::byte> stripe, std::span<const std::byte> all) {
     const std::size_t each = stripe.size() / size_;
     const auto shard = [&](int rank) { return stripe.subspan(rank * each, each); };
     for (int to = 0; to < size_; ++to) {
       if (to != rank_) lane_->put(to, shard(to));
     }
-    sum(lane_->exchange(each, false), shard(rank_));
+    const auto pieces = lane_->exchange(each, false);
+    save(shard(rank_), all);
+    sum(pieces, shard(rank_));
     lane_->put(rank_, shard(rank_));
     const auto results = lane_->exchange(each, true);
     for (int from = 0; from < size_; ++from) {
-      if (from != rank_) engine::copyIntoTensor(shard(from).data(), {results[from], each}, whole);
+      if (from != rank_) deliver(shard(from), results[from], all);
     }
   }
 

@@ -121,6 +121,8 @@ struct StrictPhase {
     std::byte* recv = nullptr;
     std::uint64_t recv_bytes = 0;
     bool scratch = false;  // nobody reads `recv` unless all is well: damaged bytes may get there
+    // Room for what `recv` had, which it has again if the collective ends with an error.
+    std::byte* before = nullptr;
   };
   // Bytes of memory that a rank goes through: what it sends is copied to be sent, what comes is
   // copied to its place. Decides whether any of it stays in the caches.
@@ -141,7 +143,7 @@ struct StrictRequest {
   // Or the phases as a function of the members at entry. Runs on the progress thread: no big work.
   // `near`: all share a host, so that a phase more costs next to nothing.
   std::function<std::vector<StrictPhase>(const ContributorSet& members, bool near)> plan;
-  std::function<void()> undo;  // of what its phases have written, before it ends with an error
+  std::function<void()> undo;  // of what `then` has written, before it ends with an error
   bool needs_all = false;
   ContributorSet needed;
   std::uint64_t nbytes = 0;  // for the report

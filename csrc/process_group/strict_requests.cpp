@@ -105,8 +105,7 @@ StrictRequest directAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
 }
 
 // In place, one stripe of the tensor after the other, each of which has a shard for every member:
-// what is copied and summed is still in the caches. A stripe is saved before anything is sent of
-// it.
+// what is copied and summed is still in the caches. What a result replaces is saved.
 class StripedAllreduce {
  public:
   StripedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
@@ -121,16 +120,19 @@ class StripedAllreduce {
             : 1);
     shard_ = shardElements(shape_.numel, element, stripes * members.count()) * element;
     theirs_ = makeScratch(shard_ * members_.size());
-    std::vector<StrictPhase> out(1 + 2 * stripes,
-                                 {std::vector<StrictPhase::Piece>(ring_.size), {}});
+    std::vector<StrictPhase> out(2 * stripes, {std::vector<StrictPhase::Piece>(ring_.size), {}});
     for (std::uint32_t stripe = 0; stripe < stripes; ++stripe) {
-      out[2 * stripe].then = [this](const ContributorSet&) { saveNext(); };
-      lay(stripe, out[2 * stripe + 1], out[2 * stripe + 2]);
+      lay(stripe, out[2 * stripe], out[2 * stripe + 1]);
     }
     return out;
   }
 
-  void undo() const { deliver({tensor_.data, saved_}, before_); }
+  void undo() const {
+    for (std::uint32_t stripe = 0; stripe < reduced_; ++stripe) {
+      const Buffer mine = shardOf(stripe, own());
+      copyBytes(mine.data, before(mine), mine.bytes);
+    }
+  }
 
  private:
   static constexpr std::uint64_t kShard = 256 * 1024;
@@ -145,6 +147,8 @@ class StripedAllreduce {
     return {tensor_.data + bytes.start, bytes.size()};
   }
 
+  std::byte* before(Buffer shard) const { return before_.get() + (shard.data - tensor_.data); }
+
   // Nothing comes too early for its place. A member's result is made of what this rank has sent
   // from there; and it sends of the next stripe when it has this rank's result, for which `theirs_`
   // was.
@@ -155,20 +159,16 @@ class StripedAllreduce {
       const std::uint32_t rank = members_[k].value;
       scatter.pieces[rank] = {shard.data, shard.bytes, theirs_.get() + k * shard_, mine.bytes,
                               true};
-      gather.pieces[rank] = {mine.data, mine.bytes, shard.data, shard.bytes, true};
+      gather.pieces[rank] = {mine.data, mine.bytes, shard.data, shard.bytes, true, before(shard)};
     }
     scatter.then = [this, stripe](const ContributorSet&) { reduce(stripe); };
   }
 
-  void saveNext() {
-    const std::uint64_t bytes = std::min(shard_ * members_.size(), tensor_.bytes - saved_);
-    engine::copyIntoTensor(before_.get() + saved_, {tensor_.data + saved_, bytes}, tensor_.bytes);
-    saved_ += bytes;
-  }
-
   // Also of a member that has died since it gave its piece.
-  void reduce(std::uint32_t stripe) const {
+  void reduce(std::uint32_t stripe) {
     const Buffer mine = shardOf(stripe, own());
+    engine::copyIntoTensor(before(mine), {mine.data, mine.bytes}, tensor_.bytes);
+    reduced_ = stripe + 1;
     std::array<const std::byte*, kMaxRanks> inputs;
     for (std::size_t k = 0; k < members_.size(); ++k) inputs[k] = theirs_.get() + k * shard_;
     inputs[own()] = mine.data;
@@ -180,10 +180,10 @@ class StripedAllreduce {
   RoundShape shape_;
   Buffer tensor_;
   std::vector<Rank> members_;
-  std::uint64_t shard_ = 0;  // bytes
-  Scratch theirs_;           // the members' pieces of the own shard
-  Scratch before_;           // the tensor as it was …
-  std::uint64_t saved_ = 0;  // … as far as it may have changed
+  std::uint64_t shard_ = 0;    // bytes
+  Scratch theirs_;             // the members' pieces of the own shard
+  Scratch before_;             // the tensor as it was, as far as it has changed
+  std::uint32_t reduced_ = 0;  // stripes
 };
 
 StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {

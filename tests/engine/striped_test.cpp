@@ -58,7 +58,7 @@ TEST(Striped, SumsWhateverIsLeftForTheLastStripe) {
 // two stripes and a part of the third hold sums.
 TEST(Striped, LeavesTheTensorAsItWasAfterADeath) {
   constexpr std::size_t kNumel = 1'000'003;
-  constexpr std::uint16_t kThirdResults = 6;
+  constexpr std::uint16_t kThirdResults = 5;
   std::atomic<std::uint32_t> gave{0};
   StrictSums sums(3, kNumel, true);
   sums.cluster.network.onData([&](FakeNetwork::Message message) {
@@ -76,6 +76,27 @@ TEST(Striped, LeavesTheTensorAsItWasAfterADeath) {
     EXPECT_EQ(error.kind, fault::ErrorKind::peer_failed);
     EXPECT_EQ(error.ranks, only(Rank{2}));
     EXPECT_TRUE(sums.data[rank] == sums.times(kNumel, rank + 1));
+  }
+}
+
+// Damage is found when the bytes are in the tensor already.
+TEST(Striped, LeavesTheTensorAsItWasAfterADamagedResult) {
+  constexpr std::size_t kNumel = 1'000'003;
+  for (const bool near : {false, true}) {
+    StrictSums sums(3, kNumel, near);
+    sums.cluster.network.onData([results = near ? 5 : 1](FakeNetwork::Message message) {
+      DataHeader header;
+      if (parse(message.header, header) == ParseError::none && header.attempt == results &&
+          message.from == 2 && header.chunk.value == 0) {
+        message.payload.front() ^= std::byte{1};
+      }
+      return 1;
+    });
+    auto pending = sums.begin();
+    for (std::uint32_t rank = 0; rank < 2; ++rank) {
+      EXPECT_EQ(get(pending[rank]).error.reason, Reason::corrupt);
+      EXPECT_TRUE(sums.data[rank] == sums.times(kNumel, rank + 1));
+    }
   }
 }
 

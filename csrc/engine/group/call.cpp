@@ -40,6 +40,7 @@ std::byte* Call::claimBefore(ChunkIndex chunk) {
 
 void Call::undo() const {
   if (strict && strict->undo) strict->undo();
+  for (const auto& [place, was] : replaced) std::memcpy(place, was.data(), was.size());
   for (ChunkIndex chunk{0}; chunk.value < saved.size(); ++chunk.value) {
     if (isSaved(chunk)) std::memcpy(output(chunk), before(chunk), layout.bytes(chunk));
   }

@@ -6,7 +6,9 @@
 #include <memory>
 #include <memory_resource>
 #include <optional>
+#include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "core/layout.hpp"
@@ -39,6 +41,8 @@ struct Call {
   std::vector<bool> saved;                 // the chunks that are in Places::before
   std::optional<StrictRequest> strict;
   SharedBlocks shared;  // of that
+  // The blocks that it has put into pieces with a `before`: where, and what was there.
+  std::vector<std::pair<std::byte*, std::span<const std::byte>>> replaced;
 
   bool onDevice() const { return shape.codec == Codec::device; }
   std::byte* output(ChunkIndex chunk) const;       // where its result goes

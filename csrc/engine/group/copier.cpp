@@ -1,5 +1,7 @@
 #include "engine/group/copier.hpp"
 
+#include <cstring>
+
 #include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
@@ -24,6 +26,14 @@ bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint
                        std::uint32_t sum) const {
   if (group_.checksums() && checksum(from) != sum) return false;
   copyIntoTensor(to, from, whole);
+  return true;
+}
+
+bool Copier::putAndSave(std::byte* to, std::span<const std::byte> from, std::byte* before,
+                        std::uint32_t sum) const {
+  if (group_.checksums()) return replaceWithChecksum(to, from, before) == sum;
+  streamCopy(before, to, from.size());
+  std::memcpy(to, from.data(), from.size());
   return true;
 }
 

@@ -29,6 +29,9 @@ class Copier {
   // Checked before the first byte goes in. False: it came damaged.
   bool putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
                  std::uint32_t sum) const;
+  // In one pass with the check, and what `to` had goes to `before`. False: it has damaged bytes.
+  bool putAndSave(std::byte* to, std::span<const std::byte> from, std::byte* before,
+                  std::uint32_t sum) const;
 
  private:
   GroupContext& group_;

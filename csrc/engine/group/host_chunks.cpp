@@ -159,11 +159,8 @@ bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& res
     return replace(call, header, result.bytes, *own);
   }
   if (std::byte* before = call.claimBefore(header.chunk)) {  // no call ends with damaged bytes
-    std::byte* data = call.output(header.chunk);
-    if (group_.checksums()) {
-      return replaceWithChecksum(data, result.bytes, before) == header.payload_checksum;
-    }
-    streamCopy(before, data, result.bytes.size());
+    return copier_.putAndSave(call.output(header.chunk), result.bytes, before,
+                              header.payload_checksum);
   }
   // Checked before the first byte goes in: a damaged result must not cost the local gradient.
   if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;

@@ -137,13 +137,18 @@ void Payloads::fetchResultsOf(Rank owner) {
 }
 
 bool Payloads::placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload) {
-  const Call* call = calls_.find(header.seq);
+  Call* call = calls_.find(header.seq);
   if (call == nullptr || !call->strict) return false;
   const StrictPhase& phase = call->strict->phases[header.attempt];
   const auto& piece = phase.pieces[from.value];
   const ElementRange block = partOf(piece.recv_bytes, group_.block_bytes, header.chunk.value);
   if (block.size() == 0 || payload.size() != block.size()) return false;
   std::byte* to = piece.recv + block.start;
+  if (piece.before != nullptr) {
+    std::byte* before = piece.before + block.start;
+    call->replaced.emplace_back(to, std::span(before, block.size()));
+    return copier_.putAndSave(to, payload, before, header.payload_checksum);
+  }
   if (piece.scratch && group_.checksums()) {
     return Copier::putAndSum(to, payload, phase.footprint()) == header.payload_checksum;
   }
