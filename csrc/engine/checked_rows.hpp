@@ -8,6 +8,7 @@
 #include <span>
 
 #include "core/checksum.hpp"
+#include "engine/kernels.hpp"
 
 namespace papilio::engine {
 
@@ -20,9 +21,10 @@ struct RowInput {
 bool sumsCheckedRows();
 
 // out = factor * the sum of the inputs in their order, the bits of reduceWeighted(), and `result`
-// has seen it. `bytes`: whole steps of a checksum. With `near` it goes there too, and to `out`,
-// which begins on a line then, past the caches. Returns whether a NaN or an infinity is in it.
-bool sumCheckedRows(std::span<const RowInput> inputs, std::uint64_t bytes, double factor,
+// has seen it. `out` is none of them. `bytes`: whole steps of a checksum. With `near` it goes there
+// too, and to `out`, which begins on a line then, past the caches. Returns whether a NaN or an
+// infinity is in it.
+bool sumCheckedRows(std::span<const RowInput> inputs, std::uint64_t bytes, Factor factor,
                     RunningChecksum& result, std::byte* out, std::byte* near);
 
 }  // namespace papilio::engine

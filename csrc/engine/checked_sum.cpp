@@ -45,8 +45,7 @@ std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std
     for (const auto& input : inputs) rows.push_back({input.data, nullptr});
     for (auto& each : unchecked) rows[each.input].seen = &each.seen;
     done = bytes / RunningChecksum::kStep * RunningChecksum::kStep;
-    const double by = factor.one() ? 1 : factor.times / factor.over;
-    if (sumCheckedRows(rows, done, by, result, out, near) && bad != nullptr) *bad = true;
+    if (sumCheckedRows(rows, done, factor, result, out, near) && bad != nullptr) *bad = true;
     out += done;
     if (near != nullptr) near += done;
   }

@@ -2,15 +2,11 @@
 
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <cstring>
 
 #include "core/ask_ahead.hpp"
 #include "engine/clones.hpp"
-
-#if defined(__x86_64__)
-#include <immintrin.h>
-#endif
+#include "engine/divisor.hpp"
 
 namespace papilio::engine {
 namespace {
@@ -72,60 +68,16 @@ PAPILIO_SUM_LINES(PAPILIO_CLONES, sumLines, 2, double, PAPILIO_MULTIPLY)
 PAPILIO_SUM_LINES(PAPILIO_CLONES, sumLines, 3, double, PAPILIO_MULTIPLY)
 PAPILIO_SUM_LINES(PAPILIO_CLONES, sumLines, 4, double, PAPILIO_MULTIPLY)
 
-// A sum of k of n members is multiplied by n / k, an average by 1 / k. Conversions to float64 and
-// back would cost as much as the sum; a division by k / n in float32 rounds to the same bits.
-struct Divisor {
-  float by = 0;  // zero: multiply
-  float inverse = 0;
-};
-
 #if defined(__x86_64__)
 
-// Why the bits are the same. Let `by` be an odd number below 2^8 times a power of two. Then x / by
-// is no closer than 2^-9 of its last digit to where rounding changes, or it is a float. The product
-// in float64 is off by less than 2^-27 of that digit. Here q is off by at most 2 digits; what that
-// leaves, q * by - x, fits into a float and is exact; and taking its share off again, rounded once,
-// is off by 2^-22 before that rounding. All this unless something is too small or too large for
-// float32, which the processor notes (Noted).
-Divisor divisorOf(Factor factor) {
-  static const bool there = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
-  const auto by = static_cast<float>(factor.over / factor.times);
-  const bool few_digits = (std::bit_cast<std::uint32_t>(by) & 0xffff) == 0;
-  const bool exact = static_cast<double>(by) * factor.times == factor.over;
-  if (!there || !few_digits || !exact || !(by > 1e-3F && by < 1e3F)) return {};
-  return {by, 1 / by};
-}
-
 #define PAPILIO_FMA __attribute__((target("avx2,fma")))
-#define PAPILIO_DIVIDE(eight, divisor)                                   \
-  {                                                                      \
-    const __m256 by = _mm256_set1_ps((divisor).by);                      \
-    const __m256 inverse = _mm256_set1_ps((divisor).inverse);            \
-    const __m256 q = eight * inverse;                                    \
-    eight = _mm256_fnmadd_ps(_mm256_fmsub_ps(q, by, eight), inverse, q); \
-  }
+#define PAPILIO_DIVIDE(eight, divisor) eight = quotient(eight, divisor);
 
 PAPILIO_SUM_LINES(PAPILIO_FMA, divideLines, 1, Divisor, PAPILIO_DIVIDE)
 PAPILIO_SUM_LINES(PAPILIO_FMA, divideLines, 2, Divisor, PAPILIO_DIVIDE)
 PAPILIO_SUM_LINES(PAPILIO_FMA, divideLines, 3, Divisor, PAPILIO_DIVIDE)
 PAPILIO_SUM_LINES(PAPILIO_FMA, divideLines, 4, Divisor, PAPILIO_DIVIDE)
 constexpr std::array kQuotients{divideLines1, divideLines2, divideLines3, divideLines4};
-
-// What the processor notes about float32 from here on: a result that was too small to be exact, too
-// large, or undefined.
-class Noted {
- public:
-  Noted() : before_(_mm_getcsr()) { _mm_setcsr(before_ & ~kFlags); }
-  ~Noted() { _mm_setcsr(_mm_getcsr() | (before_ & kFlags)); }
-  Noted(const Noted&) = delete;
-  Noted& operator=(const Noted&) = delete;
-  bool any() const { return (_mm_getcsr() & kFlags) != 0; }
-
- private:
-  static constexpr unsigned kFlags =
-      _MM_EXCEPT_UNDERFLOW | _MM_EXCEPT_OVERFLOW | _MM_EXCEPT_INVALID;
-  unsigned before_;
-};
 
 // False: the processor noted something, and `out` is of no use.
 bool divide(const std::byte* const* in, std::size_t count, std::uint64_t bytes, std::uint64_t room,
@@ -137,7 +89,6 @@ bool divide(const std::byte* const* in, std::size_t count, std::uint64_t bytes, 
 
 #else
 
-Divisor divisorOf(Factor) { return {}; }
 bool divide(const std::byte* const*, std::size_t, std::uint64_t, std::uint64_t, Divisor, std::byte*,
             bool&) {
   return false;

@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cmath>
 #include <cstring>
 #include <limits>
 #include <random>
@@ -130,6 +131,32 @@ TEST(CheckedSum, RoundsAsTheFormulaSays) {
         EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
         EXPECT_TRUE(!past || near == out);
       }
+    }
+  }
+}
+
+// There a division in float32 rounds otherwise, or overflows on its way: the sum is made again.
+TEST(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
+  using Limits = std::numeric_limits<float>;
+  constexpr std::size_t kNumel = 1024;
+  for (const Factor factor : {Factor{4, 3}, Factor{1, 3}, Factor{8, 7}, Factor{1, 4}}) {
+    for (const float end : {0.0F, Limits::min(), Limits::max(), Limits::infinity()}) {
+      std::vector<float> values{end}, zeros(kNumel), expected, out(kNumel);
+      while (values.size() < kNumel) values.push_back(std::nextafter(values.back(), 1.0F));
+      for (const float value : values) {
+        expected.push_back(static_cast<float>(value * (factor.times / factor.over)));
+      }
+      const auto bytes = [](auto& floats) { return std::as_writable_bytes(std::span(floats)); };
+      const std::vector<CodedInput> inputs{{bytes(values).data(), 1.0F, false},
+                                           {bytes(zeros).data(), 1.0F, false}};
+      std::vector<Unchecked> unchecked{{0, checksum(bytes(values))}, {1, ~checksum(bytes(zeros))}};
+      bool bad = false;
+      EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, unchecked, bytes(out).data(),
+                              nullptr, &bad),
+                checksum(bytes(expected)));
+      EXPECT_EQ(out, expected) << end;
+      EXPECT_EQ(bad, std::isinf(expected[0])) << end;
+      EXPECT_TRUE(unchecked[0].intact && !unchecked[1].intact) << end;
     }
   }
 }
