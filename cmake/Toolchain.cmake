@@ -31,6 +31,16 @@ endif()
 add_compile_options($<$<AND:$<COMPILE_LANGUAGE:CXX>,$<CONFIG:RelWithDebInfo>>:-g1>)
 # -ffp-contract=off: a fused multiply-add would make results depend on the processor.
 add_compile_options(-Wall -Wextra -Wshadow $<$<BOOL:${PAPILIO_WERROR}>:-Werror> -ffp-contract=off)
+# Skylake and its successors up to Cascade Lake decode a loop anew in each turn when one of its jumps
+# touches a multiple of 32 bytes. Without this, chance decides how fast the sums are.
+if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)
+  include(CheckCXXCompilerFlag)
+  set(padded -Wa,-mbranches-within-32B-boundaries)
+  check_cxx_compiler_flag(${padded} PAPILIO_PADS_JUMPS)
+  if(PAPILIO_PADS_JUMPS)
+    add_compile_options("$<$<COMPILE_LANGUAGE:CXX>:${padded}>")
+  endif()
+endif()
 # g++ 12 warns of correct code of its own standard library when it inlines (PR 105329, 105651).
 add_compile_options(-Wno-restrict -Wno-array-bounds -Wno-stringop-overflow)
 if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)
