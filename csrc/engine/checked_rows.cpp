@@ -13,7 +13,7 @@ namespace papilio::engine {
 
 namespace {
 
-#define PAPILIO_ROWS __attribute__((target("avx2,fma,aes")))
+#define PAPILIO_ROWS __attribute__((target("avx2,aes")))
 
 constexpr std::size_t kRow = RunningChecksum::kStep;
 constexpr std::size_t kEights = kRow / sizeof(__m256);
@@ -50,9 +50,8 @@ PAPILIO_ROWS inline __m256 scaled(__m256 eight, double factor) {
   return _mm256_set_m128(_mm256_cvtpd_ps(high), _mm256_cvtpd_ps(low));
 }
 
-PAPILIO_ROWS inline __m256 scaled(__m256 eight, Divisor divisor) {
-  return quotient(eight, divisor);
-}
+// The divider works beside the checksums, so here it is the faster way.
+PAPILIO_ROWS inline __m256 scaled(__m256 eight, Divisor divisor) { return eight / divisor.by; }
 
 // Not inlined: no arithmetic may move past the look at what the processor has noted.
 template <class Scale>
@@ -88,8 +87,7 @@ template <class Scale>
 }  // namespace
 
 bool sumsCheckedRows() {
-  static const bool has = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") &&
-                          __builtin_cpu_supports("aes");
+  static const bool has = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("aes");
   return has;
 }
 

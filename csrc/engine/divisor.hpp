@@ -22,10 +22,8 @@ struct Divisor {
 
 // Why the bits are the same. Let `by` be an odd number below 2^8 times a power of two. Then x / by
 // is no closer than 2^-9 of its last digit to where rounding changes, or it is a float. The product
-// in float64 is off by less than 2^-27 of that digit. Here q is off by at most 2 digits; what that
-// leaves, q * by - x, fits into a float and is exact; and taking its share off again, rounded once,
-// is off by 2^-22 before that rounding. All this unless something is too small or too large for
-// float32, which the processor notes (Noted).
+// in float64 is off by less than 2^-27 of that digit. All this unless something is too small or too
+// large for float32, which the processor notes (Noted).
 inline Divisor divisorOf(Factor factor) {
   static const bool there = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
   const auto by = static_cast<float>(factor.over / factor.times);
@@ -33,13 +31,6 @@ inline Divisor divisorOf(Factor factor) {
   const bool exact = static_cast<double>(by) * factor.times == factor.over;
   if (!there || !few_digits || !exact || !(by > 1e-3F && by < 1e3F)) return {};
   return {by, 1 / by};
-}
-
-__attribute__((target("avx2,fma"))) inline __m256 quotient(__m256 eight, Divisor divisor) {
-  const __m256 by = _mm256_set1_ps(divisor.by);
-  const __m256 inverse = _mm256_set1_ps(divisor.inverse);
-  const __m256 q = eight * inverse;
-  return _mm256_fnmadd_ps(_mm256_fmsub_ps(q, by, eight), inverse, q);
 }
 
 // What the processor notes about float32 from here on: a result that was too small to be exact, too

@@ -71,6 +71,17 @@ PAPILIO_SUM_LINES(PAPILIO_CLONES, sumLines, 4, double, PAPILIO_MULTIPLY)
 #if defined(__x86_64__)
 
 #define PAPILIO_FMA __attribute__((target("avx2,fma")))
+
+// The bits of a division, without the divider. Here q is off by at most 2 digits; what that leaves,
+// q * by - x, fits into a float and is exact; and taking its share off again, rounded once, is off
+// by 2^-22 of a digit before that rounding.
+PAPILIO_FMA inline __m256 quotient(__m256 eight, Divisor divisor) {
+  const __m256 by = _mm256_set1_ps(divisor.by);
+  const __m256 inverse = _mm256_set1_ps(divisor.inverse);
+  const __m256 q = eight * inverse;
+  return _mm256_fnmadd_ps(_mm256_fmsub_ps(q, by, eight), inverse, q);
+}
+
 #define PAPILIO_DIVIDE(eight, divisor) eight = quotient(eight, divisor);
 
 PAPILIO_SUM_LINES(PAPILIO_FMA, divideLines, 1, Divisor, PAPILIO_DIVIDE)

@@ -139,7 +139,8 @@ TEST(CheckedSum, RoundsAsTheFormulaSays) {
 TEST(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
   using Limits = std::numeric_limits<float>;
   constexpr std::size_t kNumel = 1024;
-  for (const Factor factor : {Factor{4, 3}, Factor{1, 3}, Factor{8, 7}, Factor{1, 4}}) {
+  for (const Factor factor :
+       {Factor{4, 3}, Factor{1, 3}, Factor{8, 7}, Factor{1, 4}, Factor{1, 6}}) {
     for (const float end : {0.0F, Limits::min(), Limits::max(), Limits::infinity()}) {
       std::vector<float> values{end}, zeros(kNumel), expected, out(kNumel);
       while (values.size() < kNumel) values.push_back(std::nextafter(values.back(), 1.0F));
