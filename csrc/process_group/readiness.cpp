@@ -82,7 +82,10 @@ Readiness::Troubles Readiness::exchangeData() {
       for (const auto i : {2 * rank.value, 2 * rank.value + 1}) {
         const auto error = messages.wait(i, slice);
         if (error.kind == fault::ErrorKind::deadline_exceeded && Clock::now() < until_) return;
-        if (error && error.reason != Reason::dead && error.reason != Reason::left) {
+        // Who gives up says why itself.
+        const bool gave_up =
+            error.kind == fault::ErrorKind::peer_failed && error.reason == Reason::none;
+        if (error && !gave_up && error.reason != Reason::dead && error.reason != Reason::left) {
           const auto known = group_->waitReady(Millis(1));
           const auto why = known.find(rank);
           out[rank] = "it answers, but no data comes through: " +

@@ -115,7 +115,10 @@ Bytes pack(const LaneAddress& address) {
 }
 
 LaneAddress unpack(std::span<const std::byte> bytes) {
-  if (bytes.empty()) throw std::runtime_error("the peer has no data lane between hosts");
+  if (bytes.empty()) {
+    throw std::runtime_error(
+        "the peer has nothing but shared memory (transport='shm', or UCX did not start there)");
+  }
   LaneAddress out;
   bool whole = bytes.size() <= kMost;
   for (Bytes* part : {&out.socket, &out.own, &out.announced}) {

@@ -4,6 +4,7 @@ import os
 import pathlib
 import signal
 import subprocess
+import time
 
 import pytest
 from cluster import Cluster
@@ -54,11 +55,28 @@ def test_both_in_one_group():
 
 @pytest.mark.timeout(60)
 def test_shared_memory_only_needs_it_everywhere():
+    """One rank pauses at some point of the start, so that either may be the first to give up."""
     own = [{"PAPILIO_TRANSPORT": "shm"}, {"PAPILIO_TRANSPORT": "ucx"}]
-    with Cluster(2, init=False, environments=own) as ranks:
-        for answer in ranks.all("init"):
-            assert answer["error"] == "DistBackendError"
-            assert "no shared memory with it (it has none), and transport='shm'" in answer["text"]
+    causes = [
+        "no shared memory with it (it has none), and transport='shm'",
+        "the peer has nothing but shared memory (transport='shm', or UCX did not start there)",
+    ]
+    named = set()
+    for turn in range(16):
+        with Cluster(2, init=False, environments=own) as ranks:
+            ranks.run("import papilio._C; result = None")
+            for rank in ranks:
+                rank.send("init")
+            time.sleep(turn * 0.01)
+            ranks[turn % 2].signal(signal.SIGSTOP)
+            time.sleep(0.15)
+            ranks[turn % 2].signal(signal.SIGCONT)
+            for answer in [rank.receive() for rank in ranks]:
+                assert answer["error"] == "DistBackendError"
+                assert " gave " not in answer["text"], "that is a consequence, no cause"
+                assert "transport='shm'" in answer["text"] and "firewall" not in answer["text"]
+                named |= {cause for cause in causes if cause in answer["text"]}
+    assert named == set(causes)
 
 
 @pytest.mark.timeout(60)
