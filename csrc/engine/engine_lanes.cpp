@@ -305,7 +305,7 @@ void EngineCore::schedule(PeerId to) {
 }
 
 void EngineCore::pumpDirty() {
-  if (std::exchange(pumping_, true)) return;
+  if (dirty_.empty() || std::exchange(pumping_, true)) return;
   // pump() may make peers dirty again; those wait for the next step, after progress.
   pumped_.swap(dirty_);
   for (const PeerId id : pumped_) {

@@ -1,6 +1,5 @@
 #include "engine/stream_copy.hpp"
 
-#include <algorithm>
 #include <cstdint>
 #include <cstring>
 
@@ -68,8 +67,9 @@ Store streamsBy() {
 }
 
 void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes) {
+  if (bytes < kLeastStreamed) return static_cast<void>(std::memcpy(to, from, bytes));
   const auto misaligned = reinterpret_cast<std::uintptr_t>(to) % kLine;
-  const std::size_t head = std::min(bytes, (kLine - misaligned) % kLine);
+  const std::size_t head = (kLine - misaligned) % kLine;
   std::memcpy(to, from, head);
   const std::size_t lines = (bytes - head) / kLine;
   (streamsBy() == Store::past ? copyLines<true> : copyLines<false>)(to + head, from + head, lines);

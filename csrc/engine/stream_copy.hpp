@@ -10,6 +10,9 @@
 
 namespace papilio::engine {
 
+// Less pushes nothing out of the caches that matters, and is copied by memcpy().
+inline constexpr std::size_t kLeastStreamed = 64 * 1024;  // bytes
+
 // Other threads see the bytes when they see what the caller does next. Any alignment; the two must
 // not overlap.
 void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes);

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <utility>
 
 #include "core/kinds.hpp"
 #include "engine/kernels.hpp"
@@ -26,24 +27,24 @@ std::byte* Call::output(ChunkIndex chunk) const {
 }
 
 const std::byte* Call::input(ChunkIndex chunk) const {
-  if (isSaved(chunk)) return before(chunk);
-  if (!places || places->own == nullptr) return output(chunk);
+  if (!places || places->own == nullptr) {
+    std::byte* place = output(chunk);
+    const auto was = saved_.find(place);
+    return was == saved_.end() ? place : was->second.data();
+  }
   return places->own + layout.range(chunk).start % shape.numel * layout.elementSize();
 }
 
 std::byte* Call::claimBefore(ChunkIndex chunk) {
-  if (!places || places->before == nullptr || isSaved(chunk)) return nullptr;
-  saved.resize(layout.chunkCount());
-  saved[chunk.value % saved.size()] = true;
-  return before(chunk);
+  if (!places || places->before == nullptr) return nullptr;
+  std::byte* place = output(chunk);
+  std::byte* room = places->before + (place - data);
+  return claim(place, {room, layout.bytes(chunk)}) ? room : nullptr;
 }
 
 void Call::undo() const {
   if (strict && strict->undo) strict->undo();
-  for (const auto& [place, was] : replaced) std::memcpy(place, was.data(), was.size());
-  for (ChunkIndex chunk{0}; chunk.value < saved.size(); ++chunk.value) {
-    if (isSaved(chunk)) std::memcpy(output(chunk), before(chunk), layout.bytes(chunk));
-  }
+  for (const auto& [place, was] : saved_) std::memcpy(place, was.data(), was.size());
 }
 
 void Call::deliver(const fault::Report& report) const {

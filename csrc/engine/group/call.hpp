@@ -8,7 +8,6 @@
 #include <optional>
 #include <span>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "core/layout.hpp"
@@ -30,6 +29,8 @@ struct Ticket {
 };
 
 struct Call {
+  explicit Call(std::pmr::memory_resource* memory) : saved_(memory) {}
+
   Ticket ticket;
   RoundShape shape;
   SchemaHash schema;
@@ -38,33 +39,34 @@ struct Call {
   Layout layout;
   std::vector<fault::ReportChunk> ranges;  // fault::HostShare
   bool keeps_results = false;              // in its tensor (payloads.cpp)
-  std::vector<bool> saved;                 // the chunks that are in Places::before
   std::optional<StrictRequest> strict;
   SharedBlocks shared;  // of that
-  // The blocks that it has put into pieces with a `before`: where, and what was there.
-  std::vector<std::pair<std::byte*, std::span<const std::byte>>> replaced;
 
   bool onDevice() const { return shape.codec == Codec::device; }
   std::byte* output(ChunkIndex chunk) const;       // where its result goes
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
-  // Before anything goes to output(): where the caller is to put what is there. nullptr: nowhere.
+  // Before anything goes to `place`: the caller is to put what is there into `room`, for undo().
+  // False: that was done before.
+  bool claim(std::byte* place, std::span<const std::byte> room) {
+    return saved_.try_emplace(place, room).second;
+  }
+  // The same for output(); returns the room. nullptr: nothing is to be saved.
   std::byte* claimBefore(ChunkIndex chunk);
   // It has ended well: every piece of a gather becomes all one rank's.
   void deliver(const fault::Report& report) const;
   void undo() const;  // it has failed
 
  private:
-  std::byte* before(ChunkIndex chunk) const { return places->before + (output(chunk) - data); }
-  bool isSaved(ChunkIndex chunk) const {  // a later pass has other numbers for the same chunks
-    return !saved.empty() && saved[chunk.value % saved.size()];
-  }
+  std::pmr::map<std::byte*, std::span<const std::byte>> saved_;  // by place, what was there
 };
 
 class Calls {
  public:
   explicit Calls(std::pmr::memory_resource* memory) : calls_(memory) {}
 
-  Call& add(Seq seq) { return calls_[seq]; }
+  Call& add(Seq seq) {
+    return calls_.try_emplace(seq, calls_.get_allocator().resource()).first->second;
+  }
   Call* find(Seq seq) {  // nullptr: it is over
     const auto it = calls_.find(seq);
     return it == calls_.end() ? nullptr : &it->second;

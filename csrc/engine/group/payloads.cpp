@@ -6,6 +6,7 @@
 #include <cstring>
 
 #include "core/kinds.hpp"
+#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 
@@ -97,7 +98,7 @@ void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Cal
   }
   if (!kept.block) {
     kept.block = pool.allocate(static_cast<std::uint32_t>(bytes.size()));
-    std::memcpy(kept.block.data(), bytes.data(), bytes.size());
+    streamCopy(kept.block.data(), bytes.data(), bytes.size());  // only a fault has it read
   }
   buffers_.keepResult({header.seq, header.schema, header.chunk}, std::move(kept));
 }
@@ -144,10 +145,8 @@ bool Payloads::placeBlock(Rank from, const DataHeader& header, std::span<const s
   const ElementRange block = partOf(piece.recv_bytes, group_.block_bytes, header.chunk.value);
   if (block.size() == 0 || payload.size() != block.size()) return false;
   std::byte* to = piece.recv + block.start;
-  if (piece.before != nullptr) {
-    std::byte* before = piece.before + block.start;
-    call->replaced.emplace_back(to, std::span(before, block.size()));
-    return copier_.putAndSave(to, payload, before, header.payload_checksum);
+  if (piece.before != nullptr && call->claim(to, {piece.before + block.start, block.size()})) {
+    return copier_.putAndSave(to, payload, piece.before + block.start, header.payload_checksum);
   }
   if (piece.scratch && group_.checksums()) {
     return Copier::putAndSum(to, payload, phase.footprint()) == header.payload_checksum;
