@@ -66,11 +66,14 @@ def run(command, timeout, environment, log):
     with open(log, "wb") as file:
         process = subprocess.Popen(
             command,
+            stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=subprocess.STDOUT,
             cwd=ROOT,
             env=environment,
-            start_new_session=True,  # a group of its own: the ranks it starts end with it
+            # A group of its own: the ranks it starts end with it. Not a session, since Linux shares
+            # the processors equally among those (autogroup), however idle their processes are.
+            preexec_fn=os.setpgrp,
         )
         try:
             return process.wait(timeout=timeout)
