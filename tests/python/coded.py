@@ -1,6 +1,7 @@
 """What the ranks of test_codec.py run, and what the results must be: numpy in float64."""
 
 import json
+import math
 import zlib
 
 import numpy as np
@@ -17,10 +18,10 @@ BOUND = {"raw": 1e-6, "bf16": 2 * 2**-8, "fp16": 2 * 2**-11, "int8": 2 * 1.001 /
 def integers(rank: int, numel: int, salt: int = 0) -> np.ndarray:
     """127 in every block, and ranks that differ by multiples of 12: contributions and the means of
     up to four of them are exact in every codec."""
-    index = np.arange(numel)
+    index = np.arange(math.lcm(120, 7 * 5, 64))  # then it repeats
     base = index * 37 % 120 - 60
     own = (index // 7 + rank * 5 + salt) % 5 * 12
-    return np.where(index % 64 == 0, 127, base + own).astype(np.float32)
+    return np.resize(np.where(index % 64 == 0, 127, base + own).astype(np.float32), numel)
 
 
 def exact(numel: int, salt: int = 0) -> dict:
@@ -30,12 +31,13 @@ def exact(numel: int, salt: int = 0) -> dict:
     work = dist.all_reduce(tensor, op=dist.ReduceOp.AVG, async_op=True)
     work.wait()
     report = papilio.report(work)
+    given = [integers(r, numel, salt) for r in range(dist.get_world_size())]
     wrong, stop = 0, 0
     for chunk in report.chunks:
         assert chunk.start == stop
         stop = chunk.stop
         assert chunk.source != "local" or chunk.contributors == (rank,)
-        part = [integers(r, numel, salt)[chunk.start : stop] for r in chunk.contributors]
+        part = [given[r][chunk.start : stop] for r in chunk.contributors]
         wrong += int((tensor[chunk.start : stop].numpy() != np.mean(part, axis=0)).sum())
     assert stop == numel
     return {"wrong": wrong, "outcome": report.outcome, "blamed": report.blamed}

@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 
 import pytest
+from cluster import SOAK
 from test_bench import bench
 
 from papilio.bench import cli, hosts
@@ -97,7 +98,7 @@ def test_faults_have_a_table_of_their_own(tmp_path):
     assert os.path.exists(tmp_path / "timeline.png")
 
 
-@pytest.mark.parametrize("rate", [None] if hosts.unavailable() else [None, "100mbit"])
+@pytest.mark.parametrize("rate", [None] if hosts.unavailable() else ["100mbit"] + [None] * SOAK)
 def test_a_training_step_and_its_parts(rate, tmp_path):
     link = f" --link {rate}" if rate else ""
     run = runs.Run("ddp", "Steps", f"--only demo --ranks 2 --steps 3{link}", "ddp", "bench/ddp.py")

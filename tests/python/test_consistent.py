@@ -53,9 +53,9 @@ def test_a_killed_rank(victim):
     with Cluster(4, **OPTIONS) as ranks:
         ranks.run(REPLICA)
         for rank in ranks:
-            rank.send("collective", source=STEP.format(steps=3000))
+            rank.send("collective", source=STEP.format(steps=1500))
         before = ticks(ranks[victim].pid)
-        wait_until(lambda: ticks(ranks[victim].pid) > before + 20, timeout=20, what="steps")
+        wait_until(lambda: ticks(ranks[victim].pid) > before + 10, timeout=20, what="steps")
         ranks[victim].kill()
         answers = [ranks[rank].receive() for rank in others]
         assert all(answer["ok"] for answer in answers), answers

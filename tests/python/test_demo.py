@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from cluster import REPOSITORY, wait_until
+from cluster import REPOSITORY, SOAK, wait_until
 
 sys.path.insert(0, os.path.join(REPOSITORY, "examples"))
 from fault_demo import checks, plot, summary, timeline  # noqa: E402
@@ -124,7 +124,7 @@ def test_story_tables_and_picture(history, tmp_path):
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("backend", ["papilio", "gloo"])
+@pytest.mark.parametrize("backend", ["papilio"] + ["gloo"] * SOAK)
 def test_same_script_under_torchrun(backend, tmp_path):
     command = [
         sys.executable,

@@ -20,7 +20,8 @@ def count(dtypes, sizes, every, ops) -> dict:
 
 
 def check(ranks, dtypes, sizes, ops=matrix.OPS) -> None:
-    every = SOAK or ranks.n == 2  # in the short form variants take turns
+    # In the short form variants take turns, but for one case.
+    every = SOAK or (ranks.n, ranks.options["mode"]) == (2, "bounded")
     named = "[" + ", ".join(str(dtype) for dtype in dtypes) + "]"
     text = RUN.format(dtypes=named, sizes=sizes, every=every, ops=ops)
     answers = ranks.run(text, timeout=3000 if SOAK else 170)

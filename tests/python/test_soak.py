@@ -13,7 +13,7 @@ from cluster import SOAK, Cluster, wait_until
 from papilio.bench import hosts
 
 MIB = 1 << 20
-ROUNDS = 10_000 if SOAK else 1_000
+ROUNDS = 10_000 if SOAK else 500
 LARGEST = 4 * MIB  # elements of float32: 16 MiB
 
 

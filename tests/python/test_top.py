@@ -1,5 +1,7 @@
 """``python -m papilio.top``: what it shows of a running job, and that nothing stays behind."""
 
+import contextlib
+import io
 import os
 import signal
 import socket
@@ -23,8 +25,14 @@ while time.monotonic() < end and not os.path.exists(%r):
 
 
 def show(job: str, *arguments) -> tuple[int, str]:
+    with contextlib.redirect_stdout(io.StringIO()) as text:
+        status = top.main(["--once", "-i", "0.5", "--job", job, *arguments])
+    return status, text.getvalue()
+
+
+def show_by_command(job: str) -> tuple[int, str]:
     done = subprocess.run(
-        [sys.executable, "-m", "papilio.top", "--once", "-i", "0.5", "--job", job, *arguments],
+        [sys.executable, "-m", "papilio.top", "--once", "-i", "0.5", "--job", job],
         env=os.environ | {"PYTHONPATH": REPOSITORY},
         capture_output=True,
         text=True,
@@ -67,7 +75,7 @@ def test_a_running_job_a_stopped_and_a_dead_rank(tmp_path):
             rank.send("collective", source=LOOP % end)
         for rank in ranks:
             assert rank.receive()["running"]
-        status, text = show(job)
+        status, text = show_by_command(job)
         seen = rows(text)
         assert status == 0 and f"job {job}, 3 processes" in text and "group world, 3 ranks" in text
         for rank in ranks:

@@ -12,6 +12,7 @@ for itself.
 
 import atexit
 import ctypes
+import gc
 import importlib
 import json
 import os
@@ -143,6 +144,7 @@ def main() -> None:
             connection.send(b"{}")
             continue
         environment = request["fork"]
+        gc.freeze()  # a rank's collections would walk, and so copy, all that torch has imported
         pid = fork(environment.get("TEST_NETWORK"), environment.get("TEST_HOST"))
         if pid == 0:
             connection.close()
