@@ -171,7 +171,8 @@ def main():
     arguments = parser.parse_args()
     out = ROOT / "build" / arguments.preset / "test-results"
     out.mkdir(parents=True, exist_ok=True)
-    programs = Programs(arguments.preset, arguments.timeout, out)
+    # What gives way to the Python tests may have to wait for as long as those take.
+    programs = Programs(arguments.preset, arguments.timeout * (2 if arguments.build else 1), out)
     tally = Tally()
 
     def beside() -> Tally:
