@@ -43,8 +43,8 @@ RUNS = [
     Run("small-8", "Small all-reduces back to back, 8 ranks", _SMALL + " --ranks 8"),
     Run("large-2", "Large all-reduces, 2 ranks", _LARGE + " --ranks 2"),
     Run("large-8", "Large all-reduces, 8 ranks", _LARGE + " --ranks 8"),
-    Run("ucx", "Over UCX and TCP instead of shared memory", _TCP),
-    Run("ucx-2", "Over UCX and TCP, 2 ranks", _TCP + " --ranks 2"),
+    Run("ucx", "Over TCP instead of shared memory", _TCP),
+    Run("ucx-2", "Over TCP, 2 ranks", _TCP + " --ranks 2"),
     Run(
         "link",
         "Over links of 1 Gbit/s",

@@ -1,10 +1,21 @@
 #include "engine/block_pool.hpp"
 
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <algorithm>
 #include <cstdlib>
 #include <cstring>
 #include <new>
 
 namespace papilio::engine {
+
+namespace {
+
+// A large block has its pages to itself.
+std::size_t alignmentOf(std::uint32_t bytes) { return std::min<std::size_t>(bytes, getpagesize()); }
+
+}  // namespace
 
 BlockPool::BlockPool(std::uint64_t staging_budget) : budget_(staging_budget) {}
 
@@ -20,7 +31,7 @@ detail::Block* BlockPool::create(std::uint8_t size_class) {
   const std::uint32_t bytes = kSizes[size_class];
   std::byte* data = arena_ != nullptr ? arena_->take(bytes) : nullptr;
   const bool in_arena = data != nullptr;
-  if (!in_arena) data = static_cast<std::byte*>(std::aligned_alloc(64, bytes));
+  if (!in_arena) data = static_cast<std::byte*>(std::aligned_alloc(alignmentOf(bytes), bytes));
   if (data == nullptr) throw std::bad_alloc();
   resident_ += bytes;
   return new detail::Block{this, data, bytes, 0, 0, size_class, false, in_arena};
@@ -31,6 +42,11 @@ void BlockPool::destroy(detail::Block* block) {
   if (block->in_arena) {
     arena_->giveBack(block->data, block->capacity);
   } else {
+    const bool paged = block->capacity % getpagesize() == 0;
+    // The heap gets other pages. Where it can not (mlockall), it does not get these back.
+    if (block->retired && paged && madvise(block->data, block->capacity, MADV_DONTNEED) != 0) {
+      block->data = nullptr;
+    }
     std::free(block->data);
   }
   delete block;
@@ -115,6 +131,10 @@ void BlockPool::copyHome(detail::Borrowed* block) {
   block->hold.reset();
 }
 
+void BlockPool::unstage(detail::Block& block) {
+  if (std::exchange(block.staged, false)) staged_ -= block.capacity;
+}
+
 void BlockPool::giveBack(detail::Borrowed* block) {
   const bool listed = !block->home && block->device == nullptr && block->since != kNever;
   if (listed) std::erase(borrowed_, block);
@@ -127,11 +147,8 @@ void BlockPool::giveBack(detail::Borrowed* block) {
 void BlockPool::giveBack(detail::Block* block) {
   if (block->size_class == kBorrowed) return giveBack(static_cast<detail::Borrowed*>(block));
   in_use_ -= block->capacity;
-  if (block->staged) staged_ -= block->capacity;
-  block->staged = false;
-  if (resident_ - in_use_ > kIdleLimit) {
-    return destroy(block);
-  }
+  unstage(*block);
+  if (block->retired || resident_ - in_use_ > kIdleLimit) return destroy(block);
   free_[block->size_class].push_back(block);
 }
 

@@ -29,6 +29,7 @@ struct Block {
   std::uint8_t size_class = 0;
   bool staged = false;    // counts against the staging budget
   bool in_arena = false;  // of the lane; otherwise from the heap
+  bool retired = false;   // its pages are not used again
   DeviceWork* device = nullptr;
 };
 }  // namespace detail
@@ -100,6 +101,12 @@ class BlockPool {
 
   // Empty when the budget is spent: the caller tries again when a block came back.
   BlockRef tryAllocate(std::uint32_t size);
+  // From now on it does not count against the budget: who keeps it bounds that itself.
+  void unstage(const BlockRef& block) { unstage(*block.block_); }
+  // When all have let go of it (if it is one), its pages go back to the system as they are.
+  static void retire(const BlockRef& block) {
+    if (block) block.block_->retired = true;
+  }
   // Is half of the budget left? Then a block may stay for longer than its message.
   bool hasRoom() const { return staged_ <= budget_ / 2; }
   // For what the protocol already bounds (kept contributions within credits, results). Throws
@@ -113,6 +120,7 @@ class BlockPool {
 
  private:
   friend class BlockRef;
+  void unstage(detail::Block& block);
   void giveBack(detail::Block* block);
   void giveBack(detail::Borrowed* block);
   detail::Borrowed* lent(std::span<const std::byte> bytes, std::shared_ptr<const void> hold);

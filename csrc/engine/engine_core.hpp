@@ -190,6 +190,7 @@ class EngineCore final : public Engine,
   GroupRuntime* addressee(PeerLink& peer, std::span<const std::byte> bytes,
                           std::size_t payload_bytes, DataHeader& header);
   void onLaneFrame(PeerId from, std::span<const std::byte> frame) override;
+  void onSendQueued(SendToken token) override;
   void onSendDone(SendToken token, bool delivered) override;
   void onPeerError(PeerId peer, const std::string& why) override;
   void onPeerEnded(PeerId peer) override { control_->onEnded(peer, "seen in its shared memory"); }
@@ -210,6 +211,7 @@ class EngineCore final : public Engine,
   std::uint64_t windowOf(const PeerLink& peer) const;
   bool sendOne(PeerLink& peer);
   void dispatch(PeerLink& peer, Outgoing message);
+  void makeRoom(Slot& slot);
   void give(SendToken token);
 
   // GroupHost

@@ -82,18 +82,33 @@ GroupRuntime* EngineCore::addressee(PeerLink& peer, std::span<const std::byte> b
   return genuine ? found : reject("rejected.identity");
 }
 
+void EngineCore::onSendQueued(SendToken token) {
+  moved_ = clock_.now();
+  pool_.unstage(slots_[token].message.payload);
+  makeRoom(slots_[token]);
+}
+
 void EngineCore::onSendDone(SendToken token, bool delivered) {
   Slot& slot = slots_[token];
-  if (delivered) moved_ = clock_.now();
+  makeRoom(slot);
+  if (delivered) {
+    moved_ = clock_.now();
+  } else {
+    count("sends_failed");
+    BlockPool::retire(slot.message.payload);
+  }
+  slot.message.payload = {};
+  free_slots_.push_back(token);
+}
+
+// For the next message to that peer, and for those who lack memory.
+void EngineCore::makeRoom(Slot& slot) {
   if (slot.peer != kNoPeer) {
     PeerLink& peer = peers_[slot.peer.value];
     --peer.in_flight;
     peer.in_flight_bytes -= slot.message.payload ? slot.message.payload.size() : 0;
   }
-  slot.message.payload = {};
-  free_slots_.push_back(token);
-  if (!delivered) count("sends_failed");
-  schedule(slot.peer);
+  schedule(std::exchange(slot.peer, kNoPeer));
   for (const PeerId waiting : starved_) {
     peers_[waiting.value].starved = false;
     schedule(waiting);

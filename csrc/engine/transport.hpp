@@ -63,8 +63,12 @@ struct TransportObserver {
                          std::span<const std::byte> payload) = 0;
   // What a peer gave to sendFrame(); valid during the call.
   virtual void onLaneFrame(PeerId from, std::span<const std::byte> frame) = 0;
+  // The kernel has all of that send, and goes on to read its payload. It takes no room in the
+  // window any more; onSendDone() may be as late as the peer's next message.
+  virtual void onSendQueued(SendToken) {}
   // Header and payload memory of that send are free. Runs exactly once for each accepted send,
-  // whatever happens to the peer. `delivered`: false when it failed or was cancelled.
+  // whatever happens to the peer. `delivered`: false when it failed or was cancelled; then the
+  // kernel may still read the pages of the payload, which can be given up but not written to.
   virtual void onSendDone(SendToken token, bool delivered) = 0;
   // The lane to that peer is broken for good (once per peer); later sends are refused.
   virtual void onPeerError(PeerId peer, const std::string& why) = 0;

@@ -127,12 +127,12 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
 
   std::shared_ptr<const void> hold(std::span<const std::byte> payload) override {
     const bool current = reported_ != nullptr && payload.data() == reported_payload_;
-    return current ? reported_->hold() : nullptr;
+    return current ? reported_->hold() : other_->hold(payload);
   }
 
   std::shared_ptr<const void> refer(std::span<const std::byte> payload) override {
     const bool current = reported_ != nullptr && payload.data() == reported_payload_;
-    return current ? reported_->memory() : nullptr;
+    return current ? reported_->memory() : other_->refer(payload);
   }
 
   std::uint32_t progress() override {
@@ -225,6 +225,10 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     observer_.onLaneFrame(from, frame);
   }
   void onPeerEnded(PeerId peer) override { observer_.onPeerEnded(peer); }
+  void onSendQueued(SendToken token) override {
+    lent_.erase(token);  // it may arrive, so it is not sent again
+    observer_.onSendQueued(token);
+  }
   void onSendDone(SendToken token, bool delivered) override {
     const auto message = lent_.empty() ? decltype(lent_)::node_type{} : lent_.extract(token);
     if (!delivered && message && !closing_ && await(message.mapped())) return;

@@ -1,5 +1,7 @@
 #include "ucx_transport/endpoint_table.hpp"
 
+#include <array>
+
 #include "ucx_transport/ucx_context.hpp"
 
 namespace papilio::ucx {
@@ -55,6 +57,21 @@ ucp_ep_h EndpointTable::get(PeerId peer) const {
   const auto it = by_peer_.find(peer);
   if (it == by_peer_.end() || it->second->state != State::open) return nullptr;
   return it->second->ep;
+}
+
+std::optional<EndpointTable::Way> EndpointTable::wayTo(PeerId peer) const {
+  ucp_ep_h ep = get(peer);
+  if (ep == nullptr) return std::nullopt;
+  std::array<ucp_transport_entry_t, 4> entries{};
+  ucp_ep_attr_t attributes{};
+  attributes.field_mask = UCP_EP_ATTR_FIELD_TRANSPORTS;
+  attributes.transports.entries = entries.data();
+  attributes.transports.num_entries = entries.size();
+  attributes.transports.entry_size = sizeof(ucp_transport_entry_t);
+  if (library.ucp_ep_query(ep, &attributes) != UCS_OK || attributes.transports.num_entries == 0) {
+    return std::nullopt;
+  }
+  return Way{entries[0].transport_name, entries[0].device_name};
 }
 
 const PeerId* EndpointTable::peerOf(ProcessId process) {

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <deque>
+#include <optional>
 #include <span>
 #include <string>
 #include <unordered_map>
@@ -29,6 +30,11 @@ class EndpointTable {
   bool detour(PeerId peer);
   // nullptr when there is no lane (any more).
   ucp_ep_h get(PeerId peer) const;
+  struct Way {
+    std::string transport;  // "tcp"
+    std::string device;     // "eth0"
+  };
+  std::optional<Way> wayTo(PeerId peer) const;
   // Who a message comes from.
   const PeerId* peerOf(ProcessId process);
   bool heard(ProcessId process) const;

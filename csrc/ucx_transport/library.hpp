@@ -31,7 +31,6 @@ namespace papilio::ucx {
   X(ucp_worker_create)              \
   X(ucp_worker_destroy)             \
   X(ucp_worker_get_address)         \
-  X(ucp_worker_get_efd)             \
   X(ucp_worker_progress)            \
   X(ucp_worker_release_address)     \
   X(ucp_worker_set_am_recv_handler) \

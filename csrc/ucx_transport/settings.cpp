@@ -69,6 +69,14 @@ bool set(ucp_config_t* settings, const std::string& name, const std::string& val
 
 }  // namespace
 
+bool userHasSetTcp() {
+  for (char** variable = environ; *variable != nullptr; ++variable) {
+    const std::string_view text(*variable);
+    if (text.starts_with("PAPILIO_UCX_TCP_") || text.starts_with("PAPILIO_UCX_TLS=")) return true;
+  }
+  return false;
+}
+
 SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   ucp_config_t* raw = nullptr;
   if (library.ucp_config_read(nullptr, nullptr, &raw) != UCS_OK) {

@@ -23,4 +23,7 @@ using SettingsPtr = std::unique_ptr<ucp_config_t, SettingsDeleter>;
 // After loadLibrary(). Throws std::runtime_error that names what UCX does not take.
 SettingsPtr settingsWith(const std::vector<Setting>& chosen);
 
+// Has the user chosen UCX's transports, or anything of its TCP? A stream would go past that.
+bool userHasSetTcp();
+
 }  // namespace papilio::ucx

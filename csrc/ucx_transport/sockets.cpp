@@ -1,7 +1,11 @@
 #include "ucx_transport/sockets.hpp"
 
+#include <ifaddrs.h>
+
 #include <charconv>
+#include <cstring>
 #include <filesystem>
+#include <memory>
 #include <string>
 
 #include "engine/own_sockets.hpp"
@@ -44,6 +48,20 @@ void repeatSooner(int fd) {
   if (set(kDelayedAckMaxUs, 11'000)) set(kRtoMinUs, 24'000);
 }
 
+// Nothing but its family and its address.
+sockaddr_storage hostOf(const sockaddr& socket) {
+  sockaddr_storage out{};
+  out.ss_family = socket.sa_family;
+  if (socket.sa_family == AF_INET) {
+    reinterpret_cast<sockaddr_in&>(out).sin_addr =
+        reinterpret_cast<const sockaddr_in&>(socket).sin_addr;
+  } else if (socket.sa_family == AF_INET6) {
+    reinterpret_cast<sockaddr_in6&>(out).sin6_addr =
+        reinterpret_cast<const sockaddr_in6&>(socket).sin6_addr;
+  }
+  return out;
+}
+
 }  // namespace
 
 Opening::Opening() : before_(descriptors()) {}
@@ -75,6 +93,37 @@ void adoptConnections() {
     engine::keepToThisProcess(fd);
     repeatSooner(fd);
   }
+}
+
+Descriptor openSocket(sa_family_t family) {
+  if (family != AF_INET && family != AF_INET6) return {};
+  Descriptor out(socket(family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
+  const auto set = [&](int level, int name, int value) {
+    setsockopt(out.get(), level, name, &value, sizeof value);
+  };
+  engine::makeOwnSocket(out.get());
+  repeatSooner(out.get());
+  set(IPPROTO_TCP, TCP_NODELAY, 1);
+  set(SOL_SOCKET, SO_KEEPALIVE, 1);
+  set(IPPROTO_TCP, TCP_KEEPIDLE, kKeepaliveAfter);
+  set(IPPROTO_TCP, TCP_KEEPCNT, engine::kKeepalives);
+  return out;
+}
+
+std::optional<sockaddr_storage> addressOf(const std::string& interface,
+                                          std::span<const sockaddr_storage> listening) {
+  ifaddrs* first = nullptr;
+  if (getifaddrs(&first) != 0) return std::nullopt;
+  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> all(first, freeifaddrs);
+  for (const ifaddrs* one = first; one != nullptr; one = one->ifa_next) {
+    if (one->ifa_addr == nullptr || interface != one->ifa_name) continue;
+    const sockaddr_storage host = hostOf(*one->ifa_addr);
+    for (const sockaddr_storage& socket : listening) {
+      const sockaddr_storage other = hostOf(reinterpret_cast<const sockaddr&>(socket));
+      if (std::memcmp(&host, &other, sizeof host) == 0) return host;
+    }
+  }
+  return std::nullopt;
 }
 
 }  // namespace papilio::ucx

@@ -6,8 +6,13 @@
 
 #include <sys/socket.h>
 
+#include <optional>
 #include <set>
+#include <span>
+#include <string>
 #include <vector>
+
+#include "ucx_transport/descriptor.hpp"
 
 namespace papilio::ucx {
 
@@ -28,5 +33,15 @@ class Opening {
 // The same for its connections that there are by now. Their lost packets are sent again after 24 ms
 // at the earliest, where the kernel can do that (Linux 6.15).
 void adoptConnections();
+
+inline constexpr int kKeepaliveAfter = 5;  // seconds in which a connection was idle
+
+// A TCP socket that is set as those of UCX are, and does not block. None: not of that family, or
+// there is no descriptor left.
+Descriptor openSocket(sa_family_t family);
+
+// The one of `listening` that is of that interface, without its port.
+std::optional<sockaddr_storage> addressOf(const std::string& interface,
+                                          std::span<const sockaddr_storage> listening);
 
 }  // namespace papilio::ucx

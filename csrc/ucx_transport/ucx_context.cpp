@@ -50,7 +50,7 @@ std::vector<Setting> settingsFor(const Config& config) {
       {"TCP_RX_SEG_SIZE", segment},
       {"TCP_CONN_NB", "y"},
       {"TCP_SYN_CNT", std::to_string(engine::kSynRetries)},
-      {"TCP_KEEPIDLE", "5s"},
+      {"TCP_KEEPIDLE", std::to_string(kKeepaliveAfter) + "s"},
       // UCX converts it to clock ticks and back, and rounds down.
       {"TCP_KEEPINTVL", std::to_string(engine::kKeepaliveEvery) + ".1s"},
       {"TCP_KEEPCNT", std::to_string(engine::kKeepalives)},
@@ -105,7 +105,7 @@ void requireDescriptors() {
   if (taken.size() == kNeeded) return;
   throw std::runtime_error(
       "papilio can not open its data lane: too few file descriptors are left; raise the limit "
-      "(ulimit -n), three per peer and 32 more are needed");
+      "(ulimit -n), four per peer and 32 more are needed");
 }
 
 ContextPtr contextWith(const std::vector<Setting>& chosen) {
@@ -158,9 +158,10 @@ std::string obstacleToDevices() {
          "does its work, gpu_direct='on')";
 }
 
-Listening openWorker(ucp_context_h context, std::uint16_t port) {
+Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {
   ucp_worker_params_t params{};
-  params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
+  params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE | UCP_WORKER_PARAM_FIELD_EVENT_FD;
+  params.event_fd = events;
   params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   ucp_worker_h worker = nullptr;
   const Opening opening;

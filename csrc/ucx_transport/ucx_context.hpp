@@ -35,7 +35,7 @@ struct Listening {
   WorkerPtr worker;
   std::vector<sockaddr_storage> sockets;
 };
-// `port`: 0 for any.
-Listening openWorker(ucp_context_h context, std::uint16_t port);
+// `port`: 0 for any. The worker's events show at the epoll `events`, with null as their data.
+Listening openWorker(ucp_context_h context, std::uint16_t port, int events);
 
 }  // namespace papilio::ucx

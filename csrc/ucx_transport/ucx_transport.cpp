@@ -7,13 +7,16 @@
 #include <chrono>
 #include <cstring>
 #include <exception>
+#include <unordered_set>
 #include <utility>
 
 #include "core/wire.hpp"
 #include "ucx_transport/device_payloads.hpp"
 #include "ucx_transport/endpoint_table.hpp"
 #include "ucx_transport/lane_address.hpp"
+#include "ucx_transport/settings.hpp"
 #include "ucx_transport/sockets.hpp"
+#include "ucx_transport/streams.hpp"
 #include "ucx_transport/ucx_context.hpp"
 
 namespace papilio::ucx {
@@ -28,7 +31,7 @@ constexpr std::size_t kPreamble = sizeof(std::uint64_t);
 constexpr std::size_t kMaxHeader = kPreamble + kMaxEncodedHeader;
 constexpr int kProgressBatch = 64;
 // Of a message that is nobody's but this room's.
-constexpr SendToken kGreeting = ~SendToken{0};
+constexpr SendToken kOwn = ~SendToken{0};
 // Sends of a closed endpoint completed within 25 ms in all measurements.
 constexpr auto kDrainTime = std::chrono::milliseconds(200);
 constexpr auto kCallsWithin = std::chrono::seconds(1);
@@ -39,7 +42,11 @@ class UcxTransport final : public engine::Transport {
       : config_(std::move(config)),
         observer_(observer),
         context_(openContext(config_)),
-        listening_(openWorker(context_.get(), config_.port)),
+        streams_(observer, config_.max_payload,
+                 [this](PeerId peer, std::span<const std::byte> told) {
+                   postEagerly(peer, {}, told, kOwn);
+                 }),
+        listening_(openWorker(context_.get(), config_.port, streams_.eventFd())),
         worker_(std::move(listening_.worker)),
         order_(orderOf(listening_.sockets)),
         endpoints_(worker_.get()),
@@ -57,8 +64,6 @@ class UcxTransport final : public engine::Transport {
     handler.arg = this;
     check(library.ucp_worker_set_am_recv_handler(worker_.get(), &handler),
           "setting the receive handler");
-    check(library.ucp_worker_get_efd(worker_.get(), &event_fd_),
-          "getting the worker's event descriptor");
   }
 
   ~UcxTransport() override {
@@ -94,9 +99,11 @@ class UcxTransport final : public engine::Transport {
         open(peer, to.announced.empty() ? to.own : to.announced);
       } else {
         expected_.push_back({peer, process, std::move(to), Clock::now() + kCallsWithin});
+        // Who has chosen its ports is to be reached at no other.
+        if (uses_streams_ && config_.port == 0 && config_.announce.empty()) unoffered_.insert(peer);
       }
     } catch (const std::exception& error) {
-      refused_.emplace_back(peer, error.what());
+      broken_.emplace_back(peer, error.what());
     }
   }
 
@@ -106,19 +113,27 @@ class UcxTransport final : public engine::Transport {
     // Force-closing the endpoint of a live peer can crash UCX 1.22.
     if (process_is_dead) {
       endpoints_.close(peer);
+      streams_.close(peer);
       noteClose();
     } else {
       endpoints_.retire(peer);
+      streams_.retire(peer);
     }
   }
 
   bool send(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
             SendToken token) override {
-    ucp_request_param_t param{};
-    param.op_attr_mask = UCP_OP_ATTR_FIELD_MEMORY_TYPE;
-    param.memory_type = UCS_MEMORY_TYPE_HOST;
-    param.flags = UCP_AM_SEND_FLAG_EAGER;
-    return post(peer, header, payload, token, param);
+    if (header.size() > kMaxEncodedHeader) return false;
+    if (streams_.send(peer, header, payload, token)) return true;
+    if (payload.size() >= kLargePayload) offerStream(peer);
+    return postEagerly(peer, header, payload, token);
+  }
+
+  std::shared_ptr<const void> hold(std::span<const std::byte> payload) override {
+    return streams_.hold(payload);
+  }
+  std::shared_ptr<const void> refer(std::span<const std::byte> payload) override {
+    return streams_.hold(payload);
   }
 
   bool reachesDevices() const override { return config_.devices.has_value(); }
@@ -132,11 +147,14 @@ class UcxTransport final : public engine::Transport {
     if (devices_->describe(memory, payload.data(), param)) {
       return post(peer, header, payload, token, param);
     }
-    refused_.emplace_back(peer, "UCX can not use the memory of the device here; gpu_direct='off'");
+    broken_.emplace_back(peer, "UCX can not use the memory of the device here; gpu_direct='off'");
     return false;
   }
 
   bool detour(PeerId peer) override {
+    if (streams_.stands(peer)) {
+      return endpoints_.get(peer) != nullptr && streams_.carry(peer, !streams_.carries(peer));
+    }
     try {
       return endpoints_.detour(peer);
     } catch (const std::exception& error) {
@@ -152,62 +170,60 @@ class UcxTransport final : public engine::Transport {
     rethrow();
     if (endpoints_.takeConnected()) adoptConnections();
     if (!expected_.empty()) answerCalls();
+    events += streams_.progress(broken_);
     for (const auto& [peer, why] : endpoints_.takeFailures()) {
       ++events;
       noteClose();
-      observer_.onPeerError(peer, why);
+      // A stream may have more to be read, and ends by itself if the peer has.
+      if (!streams_.carry(peer, true)) broken_.emplace_back(peer, why);
     }
-    std::vector<std::pair<PeerId, std::string>> refused;
-    refused.swap(refused_);
-    for (const auto& [peer, why] : refused) {
+    for (const auto& [peer, why] : std::exchange(broken_, {})) {
       ++events;
-      observer_.onPeerError(peer, why);
+      endpoints_.retire(peer);
+      streams_.close(peer);
+      if (reported_.insert(peer).second) observer_.onPeerError(peer, why);
     }
     endpoints_.reap();
     return events;
   }
 
-  int eventFd() const override { return event_fd_; }
+  int eventFd() const override { return streams_.eventFd(); }
 
   bool arm() override {
     // While an endpoint closes, UCX reports no events for the discarded work, not even when the
     // close itself claims to be done: keep progressing.
     if (!endpoints_.reap() || (busy() != 0 && Clock::now() < drain_until_)) return false;
-    if (failed_ || !refused_.empty() || endpoints_.hasFailures()) return false;
+    if (failed_ || !broken_.empty() || endpoints_.hasFailures()) return false;
     if (!expected_.empty()) return false;  // not for long
     return library.ucp_worker_arm(worker_.get()) == UCS_OK;
   }
 
   std::string laneName(PeerId peer) const override {
-    ucp_ep_h ep = endpoints_.get(peer);
-    if (ep == nullptr) return expects(peer) ? "ucx" : "none";
-    std::array<ucp_transport_entry_t, 4> entries{};
-    ucp_ep_attr_t attributes{};
-    attributes.field_mask = UCP_EP_ATTR_FIELD_TRANSPORTS;
-    attributes.transports.entries = entries.data();
-    attributes.transports.num_entries = entries.size();
-    attributes.transports.entry_size = sizeof(ucp_transport_entry_t);
-    if (library.ucp_ep_query(ep, &attributes) != UCS_OK || attributes.transports.num_entries == 0) {
-      return "ucx";
-    }
-    return std::string("ucx ") + entries[0].transport_name + "/" + entries[0].device_name;
+    const auto way = endpoints_.wayTo(peer);
+    if (way) return "ucx " + way->transport + "/" + way->device;
+    const bool some = endpoints_.get(peer) != nullptr || expects(peer) || streams_.stands(peer);
+    return some ? "ucx" : "none";
   }
 
   void addStats(std::map<std::string, double>& out) const override {
-    out["bytes.ucx.sent"] += static_cast<double>(sent_);
-    out["bytes.ucx.received"] += static_cast<double>(received_);
+    const StreamCommons& streams = streams_.counts();
+    out["bytes.ucx.sent"] += static_cast<double>(sent_ + streams.sent);
+    out["bytes.ucx.received"] += static_cast<double>(received_ + streams.received);
+    out["bytes.stream.sent"] += static_cast<double>(streams.sent);
+    out["bytes.stream.lent"] += static_cast<double>(streams.lent);
   }
 
   bool shutdown(std::uint32_t limit_ms) override {
     const auto end = std::chrono::steady_clock::now() + std::chrono::milliseconds(limit_ms);
     endpoints_.closeAll();
+    streams_.closeAll();
     for (const Early& message : std::exchange(early_, {})) report(message.token, false);
     bool drained = false;
     while (!drained && std::chrono::steady_clock::now() < end) {
       const bool idle = library.ucp_worker_progress(worker_.get()) == 0;
       drained = endpoints_.reap() && busy() == 0;
       // Closing goes on without events; waits of a millisecond leave the core to the others.
-      pollfd event{event_fd_, POLLIN, 0};
+      pollfd event{eventFd(), POLLIN, 0};
       if (idle && !drained) poll(&event, 1, 1);
     }
     return drained;
@@ -258,7 +274,7 @@ class UcxTransport final : public engine::Transport {
         library.ucp_am_send_nbx(ep, kMessageId, slot.header.data(), kPreamble + header.size(),
                                 payload.data(), payload.size(), &param);
     const bool refused = UCS_PTR_IS_ERR(request);
-    if (!refused) sent_ += payload.size();
+    if (!refused && token != kOwn) sent_ += payload.size();
     if (UCS_PTR_IS_PTR(request)) return true;  // onSent will run
     freeSlot(slot);
     if (!refused) report(token, true);
@@ -284,7 +300,7 @@ class UcxTransport final : public engine::Transport {
       try {
         open(one.peer, called || one.to.announced.empty() ? one.to.own : one.to.announced);
       } catch (const std::exception& error) {
-        refused_.emplace_back(one.peer, error.what());
+        broken_.emplace_back(one.peer, error.what());
         sendEarly(one.peer);
       }
     }
@@ -292,7 +308,7 @@ class UcxTransport final : public engine::Transport {
 
   void open(PeerId peer, const Bytes& address) {
     endpoints_.open(peer, address);
-    greet(peer);
+    postEagerly(peer, {}, {}, kOwn);  // it learns of a connection that its UCX has accepted
     sendEarly(peer);
   }
 
@@ -306,17 +322,26 @@ class UcxTransport final : public engine::Transport {
     }
   }
 
-  // An empty message: the peer learns of a connection that its UCX has accepted.
-  void greet(PeerId peer) {
+  // On the interface that UCX has chosen, and only where that is no better than TCP.
+  void offerStream(PeerId peer) {
+    if (endpoints_.get(peer) == nullptr || unoffered_.erase(peer) == 0) return;
+    const auto way = endpoints_.wayTo(peer);
+    if (!way || way->transport != "tcp") return;
+    const auto address = addressOf(way->device, listening_.sockets);
+    if (address) streams_.offer(peer, *address);
+  }
+
+  bool postEagerly(PeerId peer, std::span<const std::byte> header,
+                   std::span<const std::byte> payload, SendToken token) {
     ucp_request_param_t param{};
     param.op_attr_mask = UCP_OP_ATTR_FIELD_MEMORY_TYPE;
     param.memory_type = UCS_MEMORY_TYPE_HOST;
     param.flags = UCP_AM_SEND_FLAG_EAGER;
-    post(peer, {}, {}, kGreeting, param);
+    return post(peer, header, payload, token, param);
   }
 
   void report(SendToken token, bool delivered) {
-    if (token != kGreeting) observer_.onSendDone(token, delivered);
+    if (token != kOwn) observer_.onSendDone(token, delivered);
   }
 
   // Sends and payloads under way.
@@ -369,13 +394,19 @@ class UcxTransport final : public engine::Transport {
     std::uint64_t process;
     std::memcpy(&process, header, kPreamble);
     const PeerId* peer = self.endpoints_.peerOf(ProcessId{process});
-    if (peer == nullptr || header_size == kPreamble) return dropped;
+    if (peer == nullptr) return dropped;
+    const std::span payload(static_cast<const std::byte*>(data), size);
+    if (header_size == kPreamble) {
+      if (waits || size == 0 || !self.uses_streams_) return dropped;
+      self.runGuarded([&] { self.streams_.hear(*peer, payload); });
+      return UCS_OK;
+    }
     const auto* bytes = static_cast<const std::byte*>(header);
     if (waits) return self.fetch(*peer, {bytes + kPreamble, header_size - kPreamble}, data, size);
     self.received_ += size;
     self.runGuarded([&] {
-      self.observer_.onMessage(*peer, {bytes + kPreamble, header_size - kPreamble},
-                               {static_cast<const std::byte*>(data), size});
+      if (size >= kLargePayload) self.offerStream(*peer);
+      self.observer_.onMessage(*peer, {bytes + kPreamble, header_size - kPreamble}, payload);
     });
     return UCS_OK;
   }
@@ -394,13 +425,15 @@ class UcxTransport final : public engine::Transport {
 
   Config config_;
   engine::TransportObserver& observer_;
+  // Payloads of devices go by UCX, so there its endpoint is what counts.
+  const bool uses_streams_ = !config_.devices && !userHasSetTcp();
   ContextPtr context_;
+  Streams streams_;  // before the worker, which uses its epoll
   Listening listening_;
   WorkerPtr worker_;
   const Bytes order_;
   EndpointTable endpoints_;
   std::unique_ptr<DevicePayloads> devices_;
-  int event_fd_ = -1;
   Clock::time_point drain_until_{};
   std::exception_ptr failed_;
   std::uint64_t pending_ = 0;
@@ -408,7 +441,9 @@ class UcxTransport final : public engine::Transport {
   std::uint64_t received_ = 0;
   std::deque<Slot> slots_;  // stable addresses: UCX reads headers out of them
   std::vector<Slot*> free_;
-  std::vector<std::pair<PeerId, std::string>> refused_;
+  std::vector<std::pair<PeerId, std::string>> broken_;
+  std::unordered_set<PeerId> reported_;   // as broken
+  std::unordered_set<PeerId> unoffered_;  // are to get the offer of a stream, when it is of use
   std::vector<Expected> expected_;
   std::vector<Early> early_;
 };

@@ -1,4 +1,5 @@
-// Data lane over UCX: active messages, eager, one worker, one endpoint per peer process.
+// Data lane over UCX: active messages, eager, one worker, one endpoint per peer process. A pair
+// that moves large payloads over TCP gets a stream beside it (streams.hpp).
 #pragma once
 
 #include <cstdint>

@@ -1,6 +1,10 @@
 // BlockPool, RoundBuffers, ActiveTime, RoundTrip, each alone.
+#include <fcntl.h>
 #include <gtest/gtest.h>
+#include <sys/uio.h>
+#include <unistd.h>
 
+#include <array>
 #include <thread>
 #include <vector>
 
@@ -25,6 +29,37 @@ TEST(BlockPool, TheBudgetBindsStagedBlocksOnly) {
   EXPECT_FALSE(pool.tryAllocate(1)) << "somebody still holds it";
   b = {};
   EXPECT_TRUE(pool.tryAllocate(1));
+}
+
+TEST(BlockPool, ABlockCanLeaveTheBudgetAndStay) {
+  BlockPool pool(256 * 1024);
+  auto first = pool.tryAllocate(256 * 1024);
+  pool.unstage(first);
+  const auto second = pool.tryAllocate(256 * 1024);
+  ASSERT_TRUE(second);
+  first = {};
+  EXPECT_FALSE(pool.tryAllocate(1)) << "its room was given back twice";
+}
+
+// A pipe refers to pages as a socket does to which they are lent.
+TEST(BlockPool, WhatTheKernelStillReadsOfARetiredBlockStaysAsItWas) {
+  for (const bool retired : {false, true}) {
+    BlockPool pool(1 << 20);
+    std::array<int, 2> ends{};
+    ASSERT_EQ(pipe(ends.data()), 0);
+    auto block = pool.allocate(BlockPool::kLargest);
+    std::fill_n(block.data(), block.size(), std::byte{1});
+    const iovec pages{block.data(), 8192};
+    ASSERT_EQ(vmsplice(ends[1], &pages, 1, 0), 8192);
+    if (retired) BlockPool::retire(block);
+    block = {};
+    block = pool.allocate(BlockPool::kLargest);
+    std::fill_n(block.data(), block.size(), std::byte{2});
+    std::vector<char> got(8192);
+    ASSERT_EQ(read(ends[0], got.data(), got.size()), 8192);
+    EXPECT_EQ(got, std::vector<char>(8192, retired ? 1 : 2));
+    for (const int fd : ends) close(fd);
+  }
 }
 
 // Who sends the beginning of what others get needs a block of its own.

@@ -38,6 +38,24 @@ def test_ucx_alone(monkeypatch):
 
 
 @pytest.mark.timeout(60)
+def test_large_tensors_go_by_streams_and_a_kill_is_survived_there(monkeypatch):
+    """Without checksums: nothing would hide a page that was written to while it was lent."""
+    monkeypatch.setenv("PAPILIO_TRANSPORT", "ucx")
+    monkeypatch.setenv("PAPILIO_INTEGRITY", "header")
+    numel = 3 << 20
+    with Cluster(3) as ranks:
+        for salt in range(4):
+            answers = ranks.all("allreduce", numel=numel, salt=salt)
+            assert all(a["ok"] and a["wrong"] == 0 for a in answers)
+        for counts in ranks.run("result = papilio.stats()['bytes']"):
+            assert counts["stream"]["lent"] > counts["sent"] / 2, counts
+        ranks[1].kill()
+        for answer in ranks.all("allreduce", ranks=[0, 2], numel=numel, salt=9):
+            assert answer["ok"] and answer["wrong"] == 0
+            assert answer["report"]["blamed"] == {"1": "dead"}
+
+
+@pytest.mark.timeout(60)
 def test_both_in_one_group():
     """Rank 3 has no shared memory: the others reach it over UCX and each other without."""
     own = [{}, {}, {}, {"PAPILIO_TRANSPORT": "ucx"}]

@@ -20,12 +20,15 @@ void Recorder::onMessage(PeerId from, std::span<const std::byte> header,
   if (keep) {
     messages.push_back({from, {header.begin(), header.end()}, {payload.begin(), payload.end()}});
   }
+  current = payload;
   if (on_message) on_message();
 }
 void Recorder::onSendDone(SendToken token, bool ok) {
   ++done[token];
   ++finished;
   delivered[token] = ok;
+  queued.erase(token);
+  if (on_done) on_done(token);
 }
 void Recorder::onPeerError(PeerId peer, const std::string& why) { errors.emplace_back(peer, why); }
 
@@ -55,7 +58,13 @@ bool Lane::send(std::uint32_t peer, Bytes header, Bytes payload, SendToken token
   return accepted;
 }
 
-std::size_t Lane::open() const { return accepted_ - seen.finished; }
+std::size_t Lane::open() const { return accepted_ - seen.finished - seen.queued.size(); }
+
+double Lane::stat(const std::string& name) const {
+  std::map<std::string, double> all;
+  transport->addStats(all);
+  return all.at(name);
+}
 
 std::size_t openDescriptors() {
   std::size_t count = 0;
@@ -100,10 +109,11 @@ void writeAll(int fd, const Bytes& bytes) {
   close(STDOUT_FILENO);
   lane.transport->connect(PeerId{0}, ProcessId{1}, parent);
   SendToken token = 0;
+  lane.seen.on_done = [&](SendToken done) { lane.forget(done); };
   const Bytes payload = pattern(256 * 1024, 1);
   for (;;) {
     while (lane.open() < 4) {
-      if (!lane.send(0, Bytes(64), payload, ++token % 8)) _exit(0);
+      if (!lane.send(0, Bytes(64), payload, ++token)) _exit(0);
     }
     pump({&lane}, [&] { return lane.open() < 4 || !lane.seen.errors.empty(); });
     if (!lane.seen.errors.empty()) _exit(0);

@@ -7,6 +7,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -34,11 +35,14 @@ struct Recorder final : engine::TransportObserver {
   bool keep = true;  // else only counted
   std::uint64_t received = 0;
   std::map<SendToken, int> done;  // how often
+  std::set<SendToken> queued;     // and not done
   std::size_t finished = 0;
   std::map<SendToken, bool> delivered;
   std::vector<std::pair<PeerId, std::string>> errors;
   std::vector<PeerId> ended;
   std::function<void()> on_message;
+  std::span<const std::byte> current;  // its payload, meanwhile
+  std::function<void(SendToken)> on_done;
   engine::DeviceArena* arena = nullptr;
   std::vector<engine::DevicePayload> on_device;
 
@@ -51,6 +55,7 @@ struct Recorder final : engine::TransportObserver {
   void onMessage(PeerId from, std::span<const std::byte> header,
                  std::span<const std::byte> payload) override;
   void onLaneFrame(PeerId, std::span<const std::byte>) override {}
+  void onSendQueued(SendToken token) override { queued.insert(token); }
   void onSendDone(SendToken token, bool ok) override;
   void onPeerError(PeerId peer, const std::string& why) override;
   void onPeerEnded(PeerId peer) override { ended.push_back(peer); }
@@ -69,7 +74,9 @@ struct Lane {
     transport->connect(PeerId{peer}, other.process, other.transport->localAddress());
   }
   bool send(std::uint32_t peer, Bytes header, Bytes payload, SendToken token);
-  std::size_t open() const;  // sends accepted and not done
+  void forget(SendToken token) { buffers_.erase(token); }
+  std::size_t open() const;  // sends accepted, and neither done nor queued
+  double stat(const std::string& name) const;
 
  private:
   std::map<SendToken, std::pair<Bytes, Bytes>> buffers_;

@@ -18,6 +18,7 @@ namespace papilio::ucx::testing {
 namespace {
 
 constexpr std::size_t kChunk = 256 * 1024;
+constexpr std::size_t kSmall = 60'000;  // for a stream
 
 // A parent with data both ways to a child.
 struct Pair {
@@ -39,7 +40,7 @@ struct Pair {
     fill(8);
     return pump({&lane}, [&] {
       fill(8);
-      return lane.seen.received >= 8 && next >= 24;
+      return lane.seen.received >= 8 && next >= 24 && lane.stat("bytes.stream.lent") > 0;
     });
   }
 };
@@ -57,6 +58,7 @@ TEST(Killed, WithDataBothWaysEverySendCompletesOnce) {
     ASSERT_TRUE(pump({&pair.lane},
                      [&] { return !pair.lane.seen.errors.empty() && pair.lane.open() == 0; }));
     EXPECT_EQ(pair.lane.seen.errors.size(), 1u);
+    EXPECT_EQ(pair.lane.seen.done.size(), pair.next);
     EXPECT_EQ(pair.lane.seen.errors[0].first, PeerId{0});
     for (const auto& [token, times] : pair.lane.seen.done) EXPECT_EQ(times, 1);
     EXPECT_FALSE(pair.lane.send(0, Bytes(64), Bytes(10), 100'000));
@@ -203,7 +205,7 @@ TEST(Port, GarbageLeavesNoTraceAndTrafficGoesOn) {
   b.connect(0, a);
   a.seen.keep = b.seen.keep = false;
   SendToken next = 0;
-  ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kChunk), next++));
+  ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kSmall), next++));
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1; }));
   const auto ports = listeningPorts();
   ASSERT_FALSE(ports.empty());
@@ -217,7 +219,7 @@ TEST(Port, GarbageLeavesNoTraceAndTrafficGoesOn) {
       if (bytes[0] == std::byte{'A'}) bytes[0] = std::byte{0};  // surely not UCX's magic
       stranger.say(bytes);
       const auto expected = b.seen.received + 1;
-      ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kChunk), next++));
+      ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kSmall), next++));
       ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == expected; }));
     }
   }

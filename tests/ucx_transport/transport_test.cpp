@@ -13,6 +13,7 @@ namespace papilio::ucx::testing {
 namespace {
 
 constexpr std::size_t kChunk = 256 * 1024;
+constexpr std::size_t kSmall = 60'000;  // for a stream
 
 TEST(Transport, MessagesOfAllSizesArriveIntact) {
   Lane a(1), b(2);
@@ -111,10 +112,10 @@ TEST(Transport, LostPacketsAreSentAgainSoon) {
   Lane a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
-  a.send(0, Bytes(64), Bytes(kChunk), 1);
+  a.send(0, Bytes(64), Bytes(kSmall), 1);
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1; }));
   ASSERT_TRUE(a.transport->detour(PeerId{0}));
-  a.send(0, Bytes(64), Bytes(kChunk), 2);
+  a.send(0, Bytes(64), Bytes(kSmall), 2);
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 2; }));
   const int ours = socket(AF_INET, SOCK_STREAM, 0);
   const int usual = repeatsAfterUs(ours);
@@ -138,7 +139,7 @@ TEST(Transport, ADetourIsASecondConnectionAndTheNextOneLeadsBack) {
   EXPECT_FALSE(a.transport->detour(PeerId{7})) << "nobody";
   std::vector<std::size_t> open;
   for (SendToken token = 1; token <= 4; ++token) {
-    ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kChunk), token));
+    ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kSmall), token));
     ASSERT_TRUE(b.send(0, Bytes(64), Bytes(10), token));
     const auto all = [&] { return b.seen.received == token && a.seen.received == token; };
     ASSERT_TRUE(pump({&a, &b}, all));
@@ -174,12 +175,12 @@ TEST(Transport, DisconnectingALivePeerKeepsTheEndpoint) {
     Lane a(1), b(2);
     a.connect(0, b);
     b.connect(0, a);
-    a.send(0, Bytes(64), Bytes(kChunk), 1);
+    a.send(0, Bytes(64), Bytes(kSmall), 1);
     ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1; }));
     const auto before = openDescriptors();
     a.transport->disconnect(PeerId{0}, false);
     EXPECT_FALSE(a.send(0, Bytes(64), Bytes(10), 2));
-    b.send(0, Bytes(64), Bytes(kChunk), 3);
+    b.send(0, Bytes(64), Bytes(kSmall), 3);
     ASSERT_TRUE(pump({&a, &b}, [&] { return a.seen.received == 1 && b.open() == 0; }));
     kept = openDescriptors() == before;
     EXPECT_TRUE(a.seen.errors.empty());

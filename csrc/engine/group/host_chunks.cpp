@@ -68,10 +68,8 @@ KeptChunk HostChunks::stage(const Call& call, ChunkIndex chunk) {
   BlockPool& pool = group_.host.pool();
   if (call.shape.codec == Codec::raw) {
     KeptChunk out = copier_.stage({call.input(chunk), layout.bytes(chunk)});
-    // What is sent can bring back what replace() overwrites. A result that the kernel has copied is
-    // cheap to check first, and then the next chunk finds this block in the cache.
-    if (out.block && group_.checksums() && out.block.size() >= kWorthHolding && pool.hasRoom() &&
-        group_.host.readsInPlace(group_.peers[layout.owner(chunk).value])) {
+    // What is sent can bring back what replace() overwrites.
+    if (out.block && group_.checksums() && out.block.size() >= kWorthHolding && pool.hasRoom()) {
       buffers_.keepOwn(call.ticket.seq, chunk, out);
     }
     return out;

@@ -79,21 +79,23 @@ bool isReleasedEarly(const Layout& layout, ChunkIndex chunk) {
 
 }  // namespace
 
-// Whoever lacks it may ask this rank, when its maker is gone. That takes no copy within a host,
-// where the maker's memory has it until all are through with it, nor while the tensor has it.
+// Whoever lacks it may ask this rank, when its maker is gone. That takes no copy while the tensor
+// has it, nor where the lane can leave it in place. The tensor first: a lane's buffer is then free
+// for the next message while it is still in the cache.
 void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to) {
   const auto bytes = payload.bytes;
   BlockPool& pool = group_.host.pool();
   KeptChunk kept{payload.on_device, header.payload_checksum};
   if (!kept.block && bytes.size() >= kWorthHolding) {
-    // Only the checksum tells whether it is still there: in its maker's memory, or in a tensor that
-    // a later pass of a broadcast writes to.
-    if (group_.checksums()) kept.block = group_.host.refer(bytes);
-    if (!kept.block && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
+    // Only the checksum tells whether it is still there: in a tensor that a later pass of a
+    // broadcast writes to, or in its maker's memory.
+    if (applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
         (group_.checksums() || applied_to->shape.kind != OpKind::broadcast) &&
         isReleasedEarly(applied_to->layout, header.chunk)) {
       kept.block = pool.refer({applied_to->output(header.chunk), bytes.size()}, nullptr);
       applied_to->keeps_results = true;
+    } else if (group_.checksums()) {
+      kept.block = group_.host.refer(bytes);
     }
   }
   if (!kept.block) {
