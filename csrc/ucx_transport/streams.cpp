@@ -125,8 +125,9 @@ bool Streams::send(PeerId peer, std::span<const std::byte> header,
                    std::span<const std::byte> payload, engine::SendToken token) {
   const auto it = ways_.find(peer);
   if (it == ways_.end() || !it->second.carries || it->second.retired) return false;
-  it->second.stream->send(header, payload, token);
-  watchStream(it->second);
+  Way& way = it->second;
+  way.stream->send(header, payload, token);
+  watchStream(way);
   return true;
 }
 
