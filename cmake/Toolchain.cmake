@@ -49,7 +49,8 @@ endif()
 if(PAPILIO_SANITIZE)
   add_compile_options(-fsanitize=${PAPILIO_SANITIZE} -fno-omit-frame-pointer
                       -fno-sanitize-recover=all)
-  add_link_options(-fsanitize=${PAPILIO_SANITIZE})
+  # The sanitizer calls dlopen() in place of the program, and gets an RPATH of that but no RUNPATH.
+  add_link_options(-fsanitize=${PAPILIO_SANITIZE} LINKER:--disable-new-dtags)
   if(PAPILIO_SANITIZE MATCHES "undefined")
     # Its check of virtual tables reads memory through a pipe: without descriptors, which some tests
     # bring about, it reports good objects.

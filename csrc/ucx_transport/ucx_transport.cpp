@@ -263,7 +263,7 @@ class UcxTransport final : public engine::Transport {
     }
     Slot& slot = takeSlot(token);
     std::memcpy(slot.header.data(), &config_.self.value, kPreamble);
-    std::memcpy(slot.header.data() + kPreamble, header.data(), header.size());
+    if (!header.empty()) std::memcpy(slot.header.data() + kPreamble, header.data(), header.size());
     param.op_attr_mask |= UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA |
                           UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_DATATYPE;
     param.datatype = ucp_dt_make_contig(1);

@@ -40,8 +40,8 @@ class Memory final : public engine::DeviceArena {
 };
 
 struct Pair {
+  Memory from{8}, to{8};  // they outlive the lanes
   Lane a{1}, b{2};
-  Memory from{8}, to{8};
   Pair() {
     a.connect(0, b);
     b.connect(0, a);

@@ -49,6 +49,11 @@ Lane::Lane(Config config) : process(config.self) {
   transport = makeTransport(std::move(config), seen);
 }
 
+// A transport that goes with sends under way keeps its worker.
+Lane::~Lane() {
+  if (transport) transport->shutdown(2000);
+}
+
 bool Lane::send(std::uint32_t peer, Bytes header, Bytes payload, SendToken token) {
   auto& [kept_header, kept_payload] = buffers_[token];
   kept_header = std::move(header);
@@ -112,9 +117,8 @@ void writeAll(int fd, const Bytes& bytes) {
   lane.seen.on_done = [&](SendToken done) { lane.forget(done); };
   const Bytes payload = pattern(256 * 1024, 1);
   for (;;) {
-    while (lane.open() < 4) {
-      if (!lane.send(0, Bytes(64), payload, ++token)) _exit(0);
-    }
+    if (!lane.send(0, Bytes(64), payload, ++token)) _exit(0);
+    lane.transport->progress();  // also where the parent takes everything at once
     pump({&lane}, [&] { return lane.open() < 4 || !lane.seen.errors.empty(); });
     if (!lane.seen.errors.empty()) _exit(0);
   }

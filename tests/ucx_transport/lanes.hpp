@@ -65,6 +65,7 @@ struct Recorder final : engine::TransportObserver {
 struct Lane {
   explicit Lane(std::uint64_t process);  // over loopback
   explicit Lane(Config config);
+  ~Lane();
 
   Recorder seen;
   ProcessId process;
