@@ -79,9 +79,9 @@ bool isReleasedEarly(const Layout& layout, ChunkIndex chunk) {
 
 }  // namespace
 
-// Whoever lacks it may ask this rank, when its maker is gone. That takes no copy while the tensor
-// has it, nor where the lane can leave it in place. The tensor first: a lane's buffer is then free
-// for the next message while it is still in the cache.
+// Whoever lacks it may ask this rank, when its maker is gone. That takes no copy within a host,
+// where the maker's memory has it until all are through with it, nor while the tensor has it, nor
+// where it stays in a lane's buffer. That comes last: the next message would find it in the cache.
 void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to) {
   const auto bytes = payload.bytes;
   BlockPool& pool = group_.host.pool();
@@ -89,7 +89,9 @@ void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Cal
   if (!kept.block && bytes.size() >= kWorthHolding) {
     // Only the checksum tells whether it is still there: in a tensor that a later pass of a
     // broadcast writes to, or in its maker's memory.
-    if (applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
+    const bool with_maker =
+        group_.checksums() && group_.host.readsInPlace(group_.peers[header.src.value]);
+    if (!with_maker && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
         (group_.checksums() || applied_to->shape.kind != OpKind::broadcast) &&
         isReleasedEarly(applied_to->layout, header.chunk)) {
       kept.block = pool.refer({applied_to->output(header.chunk), bytes.size()}, nullptr);
