@@ -14,8 +14,9 @@ import struct
 from papilio import _native
 
 _SIOCGIFADDR = 0x8915
-DESCRIPTORS = 24  # of a process with a group, at most …
-DESCRIPTORS_PER_PEER = 4  # … and for each other process: control connection, two bells, pidfd
+DESCRIPTORS = 28  # of a process with a group, at most …
+# … and for each other process: control connection, pidfd, and two bells or two data connections
+DESCRIPTORS_PER_PEER = 4
 _OTHERS = 64  # descriptors of the training script itself
 _MOST_RANKS = 256
 _SHARED = 128 << 20  # bytes a rank may have in its segment

@@ -88,11 +88,11 @@ def test_descriptors_are_as_many_as_it_says(lane):
         with Cluster(n, init=False) as ranks:
             before = [len(rank.call("footprint")["fds"]) for rank in ranks]
             ranks.start()
-            ranks.run("dist.all_reduce(torch.ones(1 << 20))")
+            for _ in range(3):  # the first one asks for streams, the others use them
+                ranks.run("dist.all_reduce(torch.ones(1 << 20))")
             after = [len(rank.call("footprint")["fds"]) for rank in ranks]
             used[n] = max(b - a for a, b in zip(before, after, strict=True))
-    bells = 1 if lane == "ucx" else 2  # its one socket stands in for the two
-    assert used[4] - used[2] == 2 * (facts.DESCRIPTORS_PER_PEER - 2 + bells)
+    assert used[4] - used[2] == 2 * facts.DESCRIPTORS_PER_PEER
     assert used[2] <= facts.DESCRIPTORS + facts.DESCRIPTORS_PER_PEER
 
 

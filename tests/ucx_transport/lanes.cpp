@@ -49,11 +49,6 @@ Lane::Lane(Config config) : process(config.self) {
   transport = makeTransport(std::move(config), seen);
 }
 
-// A transport that goes with sends under way keeps its worker.
-Lane::~Lane() {
-  if (transport) transport->shutdown(2000);
-}
-
 bool Lane::send(std::uint32_t peer, Bytes header, Bytes payload, SendToken token) {
   auto& [kept_header, kept_payload] = buffers_[token];
   kept_header = std::move(header);

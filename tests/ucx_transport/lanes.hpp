@@ -65,7 +65,6 @@ struct Recorder final : engine::TransportObserver {
 struct Lane {
   explicit Lane(std::uint64_t process);  // over loopback
   explicit Lane(Config config);
-  ~Lane();
 
   Recorder seen;
   ProcessId process;

@@ -79,6 +79,7 @@ TEST(Transport, RefusesWhatHasNoLane) {
   Lane b(2);
   a.connect(0, b);
   EXPECT_FALSE(a.send(0, Bytes(400), Bytes(10), 2)) << "a header too long";
+  EXPECT_TRUE(a.transport->shutdown(2000));  // its greeting may be under way
 }
 
 TEST(Transport, AnEmptyAddressIsAPeerErrorOnce) {
