@@ -91,12 +91,13 @@ class Bare final : public c10d::Backend {
   }
 
   void save(std::span<const std::byte> part, std::span<const std::byte> all) {
-    if (saves_) engine::copyIntoTensor(roomFor(part, all), part, all.size());
+    if (saves_) engine::streamCopy(roomFor(part, all), part.data(), part.size());
   }
 
   void deliver(std::span<std::byte> part, const std::byte* from, std::span<const std::byte> all) {
     if (!saves_) return engine::copyIntoTensor(part.data(), {from, part.size()}, all.size());
-    replaceWithChecksum(part.data(), {from, part.size()}, roomFor(part, all));
+    replaceWithChecksum(part.data(), {from, part.size()}, roomFor(part, all),
+                        engine::streamsBy(part.size()));
   }
 
   void sumAtOnce(std::span<std::byte> bytes, std::span<const std::byte> all) {

@@ -79,6 +79,14 @@ void portable(const std::byte* data, std::size_t size, std::byte* to, Lanes& lan
 constexpr std::size_t kLoadAhead = 4096;
 constexpr std::size_t kStoreAhead = 2048;
 
+template <Copy copy>
+void askAhead(const std::byte* data, std::byte* to, std::size_t left) {
+  for (std::size_t line = 0; line < kRow; line += 64) {
+    if (left > kLoadAhead) askToRead(data + kLoadAhead + line);
+    if (copy == Copy::through && left > kStoreAhead) askToWrite(to + kStoreAhead + line);
+  }
+}
+
 // A round takes four cycles, and up to two begin in each.
 template <Copy copy>
 __attribute__((target("aes"))) void rows(const std::byte* data, std::size_t size, std::byte* to,
@@ -86,10 +94,7 @@ __attribute__((target("aes"))) void rows(const std::byte* data, std::size_t size
   __m128i state[kLanes];
   std::memcpy(state, lanes.data(), kRow);
   for (; size != 0; size -= kRow, data += kRow) {
-    for (std::size_t line = 0; line < kRow; line += 64) {
-      if (size > kLoadAhead) askToRead(data + kLoadAhead + line);
-      if (copy == Copy::through && size > kStoreAhead) askToWrite(to + kStoreAhead + line);
-    }
+    askAhead<copy>(data, to, size);
 #pragma GCC unroll 8
     for (std::size_t k = 0; k < kLanes; ++k) {
       const __m128i value = _mm_loadu_si128(reinterpret_cast<const __m128i*>(data) + k);
@@ -105,6 +110,7 @@ __attribute__((target("aes"))) void rows(const std::byte* data, std::size_t size
 
 // As rows<Copy::through>. A line has to be fetched before it is overwritten anyway, so to save it
 // takes little more.
+template <Store saved>
 __attribute__((target("aes"))) void replaceRows(const std::byte* data, std::size_t size,
                                                 std::byte* to, std::byte* before, Lanes& lanes) {
   __m128i state[kLanes];
@@ -114,17 +120,20 @@ __attribute__((target("aes"))) void replaceRows(const std::byte* data, std::size
          line += 64) {
       askToRead(data + line);
       askToWrite(to + line);
-      askToWrite(before + line);
+      if constexpr (saved == Store::through) askToWrite(before + line);
     }
 #pragma GCC unroll 8
     for (std::size_t k = 0; k < kLanes; ++k) {
       const __m128i value = _mm_loadu_si128(reinterpret_cast<const __m128i*>(data + at) + k);
       auto* out = reinterpret_cast<__m128i*>(to + at) + k;
-      _mm_storeu_si128(reinterpret_cast<__m128i*>(before + at) + k, _mm_loadu_si128(out));
+      auto* kept = reinterpret_cast<__m128i*>(before + at) + k;
+      if constexpr (saved == Store::through) _mm_storeu_si128(kept, _mm_loadu_si128(out));
+      if constexpr (saved == Store::past) _mm_stream_si128(kept, _mm_loadu_si128(out));
       _mm_storeu_si128(out, value);
       state[k] = _mm_aesenc_si128(state[k], value);
     }
   }
+  if constexpr (saved == Store::past) _mm_sfence();  // such stores are not in order with others
   std::memcpy(lanes.data(), state, kRow);
 }
 
@@ -189,6 +198,9 @@ __attribute__((target("avx2,vaes"))) void wideRows(const std::byte* data, std::s
     next[k] = _mm256_loadu_si256(in + k);
   }
   for (; size != 0; size -= kRow) {
+    if (copy != Copy::past) askAhead<copy>(data, to, size);
+    data += kRow;
+    if constexpr (copy == Copy::through) to += kRow;
     if (size != kRow) in += kPairs;
 #pragma GCC unroll 4
     for (std::size_t k = 0; k < kPairs; ++k) {
@@ -260,14 +272,16 @@ std::uint32_t copyWithChecksum(std::byte* to, std::span<const std::byte> from, S
   return RunningChecksum().copyEnd(to, from, how);
 }
 
-std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from,
-                                  std::byte* before) {
+std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from, std::byte* before,
+                                  [[maybe_unused]] Store saved) {
   std::size_t done = 0;
   Lanes lanes{};
 #if defined(__x86_64__)
   if (hasInstruction()) {
     done = from.size() / kRow * kRow;
-    replaceRows(from.data(), done, to, before, lanes);
+    const bool past = saved == Store::past && reinterpret_cast<std::uintptr_t>(before) % 16 == 0;
+    const auto replace = past ? replaceRows<Store::past> : replaceRows<Store::through>;
+    replace(from.data(), done, to, before, lanes);
   }
 #endif
   std::copy(to + done, to + from.size(), before + done);

@@ -30,10 +30,10 @@ enum class Store : std::uint8_t { through, past };
 std::uint32_t copyWithChecksum(std::byte* to, std::span<const std::byte> from,
                                Store how = Store::through);
 
-// The same through the caches, and what `to` had goes to `before`: a place can take bytes of which
-// nobody knows yet whether they are right.
-std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from,
-                                  std::byte* before);
+// The same through the caches, and what `to` had goes to `before`, as `saved` says: a place can
+// take bytes of which nobody knows yet whether they are right.
+std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from, std::byte* before,
+                                  Store saved = Store::through);
 
 // checksum() of bytes that come in steps, for who passes over them anyway.
 class RunningChecksum {

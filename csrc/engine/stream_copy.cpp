@@ -60,10 +60,11 @@ void copyLines(std::byte* to, const std::byte* from, std::size_t lines) {
 }  // namespace
 
 // Of what is in the second-level cache, a Skylake server at 2 GHz copies 4.6 GB/s past the caches
-// and 7.2 asking ahead. On an EPYC the former beat memcpy(); the latter was not tried there.
-Store streamsBy() {
-  static const bool asks_ahead = __builtin_cpu_is("intel") != 0;
-  return asks_ahead ? Store::through : Store::past;
+// and 7.2 asking ahead. From Ice Lake on, the first with GFNI, it is the other way round. On an
+// EPYC the former beat memcpy(); the latter was not tried there.
+Store streamsBy(std::size_t bytes) {
+  static const bool asks_ahead = __builtin_cpu_is("intel") && !__builtin_cpu_supports("gfni");
+  return asks_ahead || bytes < kLeastStreamed ? Store::through : Store::past;
 }
 
 void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes) {
@@ -72,14 +73,15 @@ void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes) {
   const std::size_t head = (kLine - misaligned) % kLine;
   std::memcpy(to, from, head);
   const std::size_t lines = (bytes - head) / kLine;
-  (streamsBy() == Store::past ? copyLines<true> : copyLines<false>)(to + head, from + head, lines);
+  (streamsBy(bytes) == Store::past ? copyLines<true> : copyLines<false>)(to + head, from + head,
+                                                                         lines);
   const std::size_t done = head + lines * kLine;
   std::memcpy(to + done, from + done, bytes - done);
 }
 
 #else
 
-Store streamsBy() { return Store::through; }
+Store streamsBy(std::size_t) { return Store::through; }
 
 void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes) {
   std::memcpy(to, from, bytes);

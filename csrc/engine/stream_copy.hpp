@@ -17,8 +17,8 @@ inline constexpr std::size_t kLeastStreamed = 64 * 1024;  // bytes
 // not overlap.
 void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes);
 
-// Which way it takes on this processor.
-Store streamsBy();
+// Which way it takes for so many bytes, on this processor.
+Store streamsBy(std::size_t bytes);
 
 // The beginning of a larger tensor is out of the caches again when its end has come.
 inline constexpr std::uint64_t kStreamedTensor = 8ULL << 20;  // bytes

@@ -167,7 +167,7 @@ class StripedAllreduce {
   // Also of a member that has died since it gave its piece.
   void reduce(std::uint32_t stripe) {
     const Buffer mine = shardOf(stripe, own());
-    engine::copyIntoTensor(before(mine), {mine.data, mine.bytes}, tensor_.bytes);
+    engine::streamCopy(before(mine), mine.data, mine.bytes);
     reduced_ = stripe + 1;
     std::array<const std::byte*, kMaxRanks> inputs;
     for (std::size_t k = 0; k < members_.size(); ++k) inputs[k] = theirs_.get() + k * shard_;

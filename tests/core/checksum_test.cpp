@@ -104,11 +104,15 @@ TEST(Checksum, ReplacesAndSavesAtAllLengthsAndOffsets) {
   for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) {
     const std::span<const std::byte> part(bytes.data() + size % 67, size);
     const std::size_t at = size % 61;
-    Bytes place = old, saved(old.size()), replaced = old, kept(old.size());
-    std::copy(part.begin(), part.end(), &replaced[at]);
-    std::copy_n(&old[at], size, &kept[3]);
-    ASSERT_EQ(replaceWithChecksum(&place[at], part, &saved[3]), checksumPortable(part)) << size;
-    ASSERT_TRUE(place == replaced && saved == kept) << size;
+    for (const Store how : {Store::through, Store::past}) {
+      for (const std::size_t room : {3, 16}) {  // only the second can go past the caches
+        Bytes place = old, saved(old.size()), replaced = old, kept(old.size());
+        std::copy(part.begin(), part.end(), &replaced[at]);
+        std::copy_n(&old[at], size, &kept[room]);
+        ASSERT_EQ(replaceWithChecksum(&place[at], part, &saved[room], how), checksumPortable(part));
+        ASSERT_TRUE(place == replaced && saved == kept) << size;
+      }
+    }
   }
 }
 

@@ -19,7 +19,8 @@ KeptChunk Copier::stage(std::span<const std::byte> bytes) {
 
 std::uint32_t Copier::putAndSum(std::byte* to, std::span<const std::byte> from,
                                 std::uint64_t whole) {
-  return copyWithChecksum(to, from, whole >= kStreamedTensor ? streamsBy() : Store::through);
+  const Store how = whole >= kStreamedTensor ? streamsBy(from.size()) : Store::through;
+  return copyWithChecksum(to, from, how);
 }
 
 bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
@@ -31,7 +32,8 @@ bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint
 
 bool Copier::putAndSave(std::byte* to, std::span<const std::byte> from, std::byte* before,
                         std::uint32_t sum) const {
-  if (group_.checksums()) return replaceWithChecksum(to, from, before) == sum;
+  const Store saved = streamsBy(from.size());
+  if (group_.checksums()) return replaceWithChecksum(to, from, before, saved) == sum;
   streamCopy(before, to, from.size());
   std::memcpy(to, from.data(), from.size());
   return true;

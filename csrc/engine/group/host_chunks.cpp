@@ -23,10 +23,11 @@ bool hasResidual(const Call& call, ChunkIndex chunk) {
       codecFor(call.shape.codec, call.layout.elementSize(), call.layout.range(chunk).size()));
 }
 
-void decodeInto(const Call& call, ChunkIndex chunk, const std::byte* payload) {
+// `whole`: as in copyIntoTensor().
+void decodeInto(const Call& call, ChunkIndex chunk, const std::byte* payload, std::uint64_t whole) {
   if (call.shape.codec == Codec::raw) {
     const std::span bytes(payload, call.layout.bytes(chunk));
-    return copyIntoTensor(call.output(chunk), bytes, call.layout.totalPayload());
+    return copyIntoTensor(call.output(chunk), bytes, whole);
   }
   decode(call.shape.codec, call.shape.dtype, payload, call.layout.range(chunk).size(),
          call.output(chunk));
@@ -166,7 +167,7 @@ bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& res
   if (header.contributors.contains(group_.config.rank) && hasResidual(call, header.chunk)) {
     feedback_.onCounted(sourceOf(call, header.chunk));
   }
-  decodeInto(call, header.chunk, result.bytes.data());
+  decodeInto(call, header.chunk, result.bytes.data(), call.layout.totalPayload());
   return true;
 }
 
@@ -190,7 +191,9 @@ void HostChunks::applyKept(Call& call, ChunkIndex chunk, const BlockRef& result)
   if (std::byte* before = call.claimBefore(chunk)) {
     streamCopy(before, call.output(chunk), call.layout.bytes(chunk));
   }
-  decodeInto(call, chunk, near_.orElse(result.data()));
+  // A sum has just read that place, so it is in the caches, however large the tensor.
+  const auto whole = sums(call.shape.kind) ? call.layout.bytes(chunk) : call.layout.totalPayload();
+  decodeInto(call, chunk, near_.orElse(result.data()), whole);
   near_.forget();  // the block may come back with a result that another rank has made
 }
 
