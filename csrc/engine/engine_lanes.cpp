@@ -35,6 +35,7 @@ void EngineCore::onMessage(PeerId from, std::span<const std::byte> bytes,
   GroupRuntime* found = addressee(peer, bytes, payload.size(), header);
   if (found != nullptr) found->receive(header, {payload});
   if (passing_) pool_.bringHome(std::move(passing_));
+  pumpDirty();  // now: its sender would stand idle while the messages behind it are handled
   if (!peer.leaves.empty()) hearLeaves(peer);
 }
 

@@ -77,6 +77,41 @@ TEST_P(InTensor, WhoStandsInForTheRootGivesWhatItHadBefore) {
   }
 }
 
+// Two chunks, as many as a host has credits, lie there at once. The root can make the third while
+// the second is copied.
+TEST_P(InTensor, TheNextChunkIsAskedForBeforeThoseThatHaveComeAreTaken) {
+  constexpr std::size_t kNumel = 9 * kChunk;
+  const auto given = times(kNumel, 7);
+  data_[0] = given;
+  data_[1].resize(kNumel);
+  std::atomic<int> there{-1};
+  Cluster two(2, options());
+  two.network.onData([&](FakeNetwork::Message message) {  // on the thread of its sender
+    DataHeader header;
+    const bool word = message.from == 1 && parse(message.header, header) == ParseError::none;
+    if (word && header.chunk.value == 2) {
+      there = static_cast<int>((kNumel - std::ranges::count(data_[1], 0.0F)) / kChunk);
+    }
+    return 1;
+  });
+  two.network.stall(0, 1);
+  RoundShape shape = tolerant(kNumel, DType::float32, ReduceOp::sum);
+  shape.kind = OpKind::broadcast;
+  for (std::uint32_t rank = 0; rank < 2; ++rank) {
+    const auto bytes = std::as_writable_bytes(std::span(data_[rank]));
+    const auto promise = std::make_shared<std::promise<Completion>>();
+    pending_.push_back(promise->get_future());
+    two.groups[rank]->submit(pg::agreedBroadcast({rank, 2}, shape, {bytes.data(), bytes.size()}),
+                             std::nullopt,
+                             [promise](const Completion& ended) { promise->set_value(ended); });
+  }
+  ASSERT_TRUE(eventually([&] { return two.stat(0, "bytes.sent") >= 2 * kChunk * sizeof(float); }));
+  two.network.stall(0, 1, false);
+  for (Pending& each : pending_) EXPECT_FALSE(get(each).error);
+  EXPECT_EQ(there, 1);
+  EXPECT_TRUE(data_[1] == given);
+}
+
 TEST_P(InTensor, ABroadcastThatFailsIsTakenBack) {
   constexpr std::size_t kNumel = 9 * kChunk + 5;
   beginBroadcast(kNumel);
