@@ -22,6 +22,8 @@ PROCESS = (
     "rank 0 killed",
     "two at once",
     "restart and rejoin",
+    "killed over TCP",
+    "stopped 1 s over TCP",
 )
 PLACES = ("store killed", "garbage on the port")
 SCHEMA = ("wrong numel", "wrong dtype", "wrong fingerprint")

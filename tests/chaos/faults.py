@@ -163,6 +163,27 @@ class StopShortly(Stop):
         assert not stopped(job.ranks[self.plan.victims[0]].pid)
 
 
+class OverTcp(Fault):
+    """The kernel may still have pages of the ranks when the fault comes (docs/adr/0033)."""
+
+    def __init__(self, case, plan):
+        super().__init__(case, plan)
+        self.own = {rank: {"transport": "ucx"} for rank in range(case.ranks)}
+
+    def prepare(self, job):
+        sent = job.ask(self.plan.victims[0], "papilio.stats()['bytes']")
+        assert sent["shm"]["sent"] == 0 and (self.case.small or sent["stream"]["sent"] > 0), sent
+        self.evidence["bytes sent by streams before"] = sent["stream"]["sent"]
+
+
+class KillOverTcp(OverTcp, Kill):
+    pass
+
+
+class StopShortlyOverTcp(OverTcp, StopShortly):
+    pass
+
+
 class Straggler(Fault):
     patience, told = SHORT, True
     reasons = ("slow",)

@@ -13,6 +13,8 @@ KINDS = {
     "compute straggler": faults.Straggler,
     "rank 0 killed": faults.KillRank0,
     "two at once": faults.TwoAtOnce,
+    "killed over TCP": faults.KillOverTcp,
+    "stopped 1 s over TCP": faults.StopShortlyOverTcp,
     "wrong numel": faults.WrongNumel,
     "wrong dtype": faults.WrongDtype,
     "wrong fingerprint": faults.WrongFingerprint,

@@ -22,6 +22,8 @@ CHOSEN = [
     ("compute straggler", "before", SMALL, 4),
     ("rank 0 killed", "reducing", MIDDLE, 4),
     ("two at once", "contributing", MIDDLE, 4),
+    ("killed over TCP", "returning", MIDDLE, 4),
+    ("stopped 1 s over TCP", "contributing", MIDDLE, 2),
     ("wrong numel", "before", MIDDLE, 4),
     ("wrong dtype", "before", SMALL, 2),
     ("wrong fingerprint", "before", MIDDLE, 4),
