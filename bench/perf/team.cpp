@@ -80,6 +80,7 @@ Team::Team(std::uint32_t ranks, const std::string& transport, bool checked) {
     const pid_t pid = fork();  // this process has no threads
     if (pid == 0) {
       prctl(PR_SET_PDEATHSIG, SIGKILL);
+      dup2(STDERR_FILENO, STDOUT_FILENO);  // UCX warns there, in the middle of the results
       // Not the pipes of others: each is to end with the two that it is between.
       for (const auto& member : members_) close(member.pipe);
       close(ends[0]);
