@@ -23,6 +23,7 @@ README_WORDS = 1000
 # Which room's headers a room may include: the arrows of docs/architecture.md.
 LANE_INTERFACES = {
     "engine/transport.hpp", "engine/control_plane.hpp", "engine/own_sockets.hpp",
+    "engine/descriptor.hpp",
 }  # fmt: skip
 DEVICE_INTERFACE = {"engine/device_memory.hpp"}
 VALUES = {"fault/options.hpp", "fault/report.hpp"}

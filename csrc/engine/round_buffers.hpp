@@ -16,9 +16,6 @@
 
 namespace papilio::engine {
 
-// A smaller payload is copied: that costs less than a sender that has to wait for its memory.
-inline constexpr std::size_t kWorthHolding = 64 * 1024;
-
 struct ChunkKey {
   Seq seq;
   SchemaHash schema;

@@ -22,6 +22,9 @@ inline constexpr PeerId kNoPeer{0xffffffff};  // of a slot without a process
 // Opaque to the transport; handed back when the send's memory is free again.
 using SendToken = std::uint64_t;
 
+// A smaller payload is copied: that costs less than a sender that has to wait for its memory.
+inline constexpr std::size_t kWorthHolding = 64 * 1024;
+
 // Memory that a lane can send from without a copy; the engine stages in it.
 class Arena {
  public:

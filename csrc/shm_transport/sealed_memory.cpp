@@ -10,6 +10,8 @@
 #include <stdexcept>
 #include <string>
 
+#include "engine/descriptor.hpp"
+
 namespace papilio::shm {
 
 namespace {
@@ -19,11 +21,6 @@ constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW;
 [[noreturn]] void fail(const std::string& what) {
   throw std::runtime_error(what + ": " + std::strerror(errno));
 }
-
-struct Descriptor {
-  int fd;
-  ~Descriptor() { close(fd); }
-};
 
 }  // namespace
 
@@ -58,16 +55,16 @@ void SealedMemory::drop(std::uint64_t offset, std::uint64_t bytes) const {
 
 SealedView::SealedView(std::uint32_t pid, int fd, std::uint64_t bytes) : bytes_(bytes) {
   const std::string path = "/proc/" + std::to_string(pid) + "/fd/" + std::to_string(fd);
-  const Descriptor file{open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK)};
-  if (file.fd < 0) fail("opening " + path + " (same user needed)");
+  const engine::Descriptor file{open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK)};
+  if (!file) fail("opening " + path + " (same user needed)");
   struct stat info{};
-  if (fstat(file.fd, &info) != 0) fail("looking at " + path);
-  const int seals = fcntl(file.fd, F_GET_SEALS);
+  if (fstat(file.get(), &info) != 0) fail("looking at " + path);
+  const int seals = fcntl(file.get(), F_GET_SEALS);
   if (!S_ISREG(info.st_mode) || seals < 0 || (seals & kSeals) != kSeals ||
       static_cast<std::uint64_t>(info.st_size) != bytes) {
     throw std::runtime_error(path + " is not a segment of this version");
   }
-  void* map = mmap(nullptr, bytes, PROT_READ, MAP_SHARED, file.fd, 0);
+  void* map = mmap(nullptr, bytes, PROT_READ, MAP_SHARED, file.get(), 0);
   if (map == MAP_FAILED) fail("mapping " + path);
   base_ = static_cast<std::byte*>(map);
   madvise(base_, bytes, MADV_DONTFORK);

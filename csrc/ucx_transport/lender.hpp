@@ -7,9 +7,11 @@
 #include <cstddef>
 #include <span>
 
-#include "ucx_transport/descriptor.hpp"
+#include "engine/descriptor.hpp"
 
 namespace papilio::ucx {
+
+using engine::Descriptor;
 
 class Lender {
  public:

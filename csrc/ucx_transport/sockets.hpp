@@ -12,9 +12,11 @@
 #include <string>
 #include <vector>
 
-#include "ucx_transport/descriptor.hpp"
+#include "engine/descriptor.hpp"
 
 namespace papilio::ucx {
+
+using engine::Descriptor;
 
 // As long as it exists, what this process opens is UCX's: it stays in this process.
 class Opening {

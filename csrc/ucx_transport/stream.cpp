@@ -138,7 +138,7 @@ void Stream::read() {
   in_front_ += got - of_body;
   if (body_ && of_body == lacking) {
     const StreamCommons::Buffer whole = std::move(body_);
-    commons_.reported = in_body_ >= kLargePayload ? &whole : nullptr;
+    commons_.reported = in_body_ >= kWorthHolding ? &whole : nullptr;
     deliver(std::span(coming_header_).first(coming_.header_bytes), {whole.get(), in_body_});
     commons_.reported = nullptr;
   }

@@ -13,14 +13,13 @@
 #include <vector>
 
 #include "core/wire.hpp"
+#include "engine/descriptor.hpp"
 #include "engine/transport.hpp"
-#include "ucx_transport/descriptor.hpp"
 #include "ucx_transport/lender.hpp"
 
 namespace papilio::ucx {
 
-// From this size on a payload is worth a stream, and a buffer of its own.
-inline constexpr std::size_t kLargePayload = 64 * 1024;
+using engine::kWorthHolding;  // and so a stream, and a buffer of its own
 
 // What the streams of a process share.
 struct StreamCommons {

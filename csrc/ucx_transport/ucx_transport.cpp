@@ -125,7 +125,7 @@ class UcxTransport final : public engine::Transport {
             SendToken token) override {
     if (header.size() > kMaxEncodedHeader) return false;
     if (streams_.send(peer, header, payload, token)) return true;
-    if (payload.size() >= kLargePayload) offerStream(peer);
+    if (payload.size() >= kWorthHolding) offerStream(peer);
     return postEagerly(peer, header, payload, token);
   }
 
@@ -405,7 +405,7 @@ class UcxTransport final : public engine::Transport {
     if (waits) return self.fetch(*peer, {bytes + kPreamble, header_size - kPreamble}, data, size);
     self.received_ += size;
     self.runGuarded([&] {
-      if (size >= kLargePayload) self.offerStream(*peer);
+      if (size >= kWorthHolding) self.offerStream(*peer);
       self.observer_.onMessage(*peer, {bytes + kPreamble, header_size - kPreamble}, payload);
     });
     return UCS_OK;

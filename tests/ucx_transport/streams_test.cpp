@@ -65,7 +65,7 @@ struct Two {
 
   // Each of these gives the offer, the call and its answer a turn.
   bool getStream(Lane& from, Lane& to) {
-    pass(from, to, kLargePayload);
+    pass(from, to, kWorthHolding);
     for (int i = 0; i < 20; ++i) {
       if (pass(from, to, 10) + pass(to, from, 10) == 2) return true;
     }
@@ -85,7 +85,7 @@ struct Two {
 TEST(Streams, ALargePayloadBringsOneWhoeverSendsIt) {
   for (const bool first : {true, false}) {
     Two two;
-    for (int i = 0; i < 10; ++i) EXPECT_FALSE(two.pass(two.a, two.b, kLargePayload - 1));
+    for (int i = 0; i < 10; ++i) EXPECT_FALSE(two.pass(two.a, two.b, kWorthHolding - 1));
     EXPECT_EQ(connections(), two.of_ucx);
     EXPECT_TRUE(first ? two.getStream(two.a, two.b) : two.getStream(two.b, two.a));
     EXPECT_EQ(connections().size(), two.of_ucx.size() + 2);

@@ -5,7 +5,7 @@
 
 #include <utility>
 
-namespace papilio::ucx {
+namespace papilio::engine {
 
 class Descriptor {
  public:
@@ -27,4 +27,4 @@ class Descriptor {
   int fd_ = -1;
 };
 
-}  // namespace papilio::ucx
+}  // namespace papilio::engine
