@@ -79,6 +79,9 @@ class Bare final : public c10d::Backend {
 
  private:
   static constexpr std::size_t kSmall = 16 * 1024;
+  struct alignas(64) Line {
+    std::array<std::byte, 64> bytes;
+  };
 
   static std::span<std::byte> bytesOf(const at::Tensor& tensor) {
     TORCH_CHECK_NOT_IMPLEMENTED(tensor.is_contiguous(), "bare takes contiguous tensors only");
@@ -86,8 +89,8 @@ class Bare final : public c10d::Backend {
   }
 
   std::byte* roomFor(std::span<const std::byte> part, std::span<const std::byte> all) {
-    if (saved_.size() < all.size()) saved_.resize(all.size());
-    return saved_.data() + (part.data() - all.data());
+    if (saved_.size() * sizeof(Line) < all.size()) saved_.resize(all.size() / sizeof(Line) + 1);
+    return reinterpret_cast<std::byte*>(saved_.data()) + (part.data() - all.data());
   }
 
   void save(std::span<const std::byte> part, std::span<const std::byte> all) {
@@ -130,7 +133,7 @@ class Bare final : public c10d::Backend {
   std::unique_ptr<Lane> lane_;
   bool saves_;
   std::vector<engine::ReduceInput> inputs_;
-  std::vector<std::byte> saved_;
+  std::vector<Line> saved_;
 };
 
 using Made = c10::intrusive_ptr<c10d::Backend>;

@@ -279,7 +279,8 @@ std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from
 #if defined(__x86_64__)
   if (hasInstruction()) {
     done = from.size() / kRow * kRow;
-    const bool past = saved == Store::past && reinterpret_cast<std::uintptr_t>(before) % 16 == 0;
+    // A line that two rows share goes to memory in halves, which takes several times as long.
+    const bool past = saved == Store::past && reinterpret_cast<std::uintptr_t>(before) % 64 == 0;
     const auto replace = past ? replaceRows<Store::past> : replaceRows<Store::through>;
     replace(from.data(), done, to, before, lanes);
   }

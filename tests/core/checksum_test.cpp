@@ -105,8 +105,9 @@ TEST(Checksum, ReplacesAndSavesAtAllLengthsAndOffsets) {
     const std::span<const std::byte> part(bytes.data() + size % 67, size);
     const std::size_t at = size % 61;
     for (const Store how : {Store::through, Store::past}) {
-      for (const std::size_t room : {3, 16}) {  // only the second can go past the caches
+      for (const std::size_t behind : {0, 3, 16}) {  // only whole lines go past the caches
         Bytes place = old, saved(old.size()), replaced = old, kept(old.size());
+        const std::size_t room = -reinterpret_cast<std::uintptr_t>(saved.data()) % 64 + behind;
         std::copy(part.begin(), part.end(), &replaced[at]);
         std::copy_n(&old[at], size, &kept[room]);
         ASSERT_EQ(replaceWithChecksum(&place[at], part, &saved[room], how), checksumPortable(part));
