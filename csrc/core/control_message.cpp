@@ -159,6 +159,7 @@ struct Describe {
   }
   std::string operator()(const msg::Ask& m) const { return "ASK about" + text(m.about); }
   std::string operator()(const msg::Status& m) const {
+    if (m.declines()) return "STATUS follows a lower chair";
     return "STATUS has entered" + text(m.entered) +
            (m.stuck == Seq{} ? ""
                              : ", waits in" + text(m.stuck) + " for " + milliseconds(m.waited)) +

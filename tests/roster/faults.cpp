@@ -103,6 +103,33 @@ void World::slow(Rank from, Rank to, Duration each) {
   links_[from.value * job_.size + to.value].each = each;
 }
 
+void World::congest(Rank rank, Duration chunk, Duration stall) {
+  guilty_.insert(rank);
+  say(rank, "is behind a link that is full");
+  for (std::uint32_t r = 0; r < job_.size; ++r) {
+    if (!job_.hosts.empty() && job_.hosts[r] == job_.hosts[rank.value]) {
+      guilty_.insert(Rank{r});  // it may speak for the host
+      continue;
+    }
+    for (const std::uint32_t at : {rank.value * job_.size + r, r * job_.size + rank.value}) {
+      links_[at].chunk = chunk;
+      links_[at].stall = stall;
+    }
+  }
+  giveSignsOfLife();
+}
+
+// As engines do that wait. The other faults have to be told apart without them.
+void World::giveSignsOfLife() {
+  for (std::uint32_t link = 0; link < links_.size(); ++link) {
+    const Rank from{link / job_.size}, to{link % job_.size};
+    if (from == to || !alive(from) || queue_.now() < nodes_[from.value].frozen_until) continue;
+    send(from, to, std::nullopt,
+         [this, from, to] { nodes_[to.value].machine->onAnswered(clock(to), from); });
+  }
+  queue_.after(job_.patience / 4, [this] { giveSignsOfLife(); });
+}
+
 void World::block(Rank from, Rank to, Duration length, bool data_alone) {
   if (!job_.hosts.empty() && job_.hosts[from.value] == job_.hosts[to.value]) return;
   guilty_.insert(from);

@@ -63,6 +63,34 @@ TEST(Machine, WhoWasAwayMakesNothingBeforeItWouldHaveHeard) {
   EXPECT_EQ(reductions(machine), 1) << "nobody said anything";
 }
 
+// Twice nobody answers for long enough to be silent, and in between all do.
+TEST(Machine, WhoIsAloneAgainCountsAnew) {
+  Settings settings;
+  settings.ground.size = 3;
+  settings.patience = 1s;
+  settings.returns = true;
+  Machine machine(settings);
+  Time now{1s};
+  machine.begin(now, {});
+  machine.enter(now, Seq{1}, small());
+  Status waits;
+  waits.in = waits.hears = ContributorSet::firstN(3);
+  waits.entered = waits.stuck = waits.about = Seq{1};
+  waits.shape = small();
+  const auto pass = [&](Duration time, bool answered) {
+    for (const Time end = now + time; now < end; now += 10ms) {
+      machine.tick(now);
+      for (std::uint32_t r = 1; answered && r < 3; ++r) machine.control(now, Rank{r}, waits);
+    }
+  };
+  pass(2s, false);
+  pass(500ms, true);
+  pass(3s, false);
+  EXPECT_FALSE(machine.out());
+  pass(2s, false);
+  EXPECT_TRUE(machine.out());
+}
+
 TEST(Machine, NoAnswerMakesItForgetARoundThatItIsIn) {
   Machine machine = entered(1);
   const Rank maker{(machine.roster().me().value + 2) % 3};
@@ -85,7 +113,9 @@ TEST(Machine, ADeathOnAnotherHostIsToldUntilItCounts) {
   const Time again = machine.nextDeadline();
   ASSERT_LT(again, Time{1s} + settings.patience);
   machine.tick(again);
-  machine.control(again, Rank{0}, Status{});
+  Status answer;
+  answer.in = ContributorSet::firstN(3);
+  machine.control(again, Rank{0}, answer);
   EXPECT_EQ(machine.roster().why(Rank{2}), Reason::dead);
 }
 

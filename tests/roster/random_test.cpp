@@ -55,7 +55,7 @@ struct Played {
   std::size_t faults = 0;
 };
 
-Played play(std::uint64_t seed, bool tells, bool views = false) {
+Played play(std::uint64_t seed, bool tells, bool views = false, bool congested = false) {
   Random random(seed);
   Job job;
   job.size = static_cast<std::uint32_t>(random.between(2, 6));
@@ -79,6 +79,13 @@ Played play(std::uint64_t seed, bool tells, bool views = false) {
   for (std::size_t i = 0; i < out.faults; ++i) {
     befall(*out.world, random, job.size, job, out.story);
   }
+  if (congested) {  // from any moment on: then nobody can be sure whose link it is
+    World& world = *out.world;
+    for (std::uint32_t r = 0; r < job.size; ++r) world.blame(Rank{r});
+    const Duration chunk = random.upTo(job.patience / 4), stall = random.upTo(3 * job.patience);
+    world.after(random.upTo(60ms), [=, &world] { world.congest(world.random(), chunk, stall); });
+    out.calm = false;
+  }
   try {
     out.world->run();
   } catch (const std::exception& error) {  // a broken rule may break more than promises
@@ -87,13 +94,14 @@ Played play(std::uint64_t seed, bool tells, bool views = false) {
   return out;
 }
 
-void playMany(bool views) {
+void playMany(bool views, bool congested = false) {
   const std::uint64_t only = fromEnvironment("PAPILIO_ROSTER_SEED", 0);
-  const std::uint64_t jobs = only != 0 ? 1 : fromEnvironment("PAPILIO_ROSTER_JOBS", 3000);
+  const std::uint64_t many = fromEnvironment("PAPILIO_ROSTER_JOBS", 3000) / (congested ? 5 : 1);
+  const std::uint64_t jobs = only != 0 ? 1 : many;
   std::uint64_t failed = 0, returned = 0, changed = 0;
   for (std::uint64_t i = 0; i < jobs; ++i) {
     const std::uint64_t seed = only != 0 ? only : fromEnvironment("PAPILIO_ROSTER_FIRST", 1) + i;
-    const Played played = play(seed, only != 0, views);
+    const Played played = play(seed, only != 0, views, congested);
     const World& world = *played.world;
     changed += world.changedView() ? 1 : 0;
     returned += world.returned();
@@ -112,11 +120,20 @@ void playMany(bool views) {
 
 TEST(Random, AllGetTheSameWhoeverFails) { playMany(false); }
 TEST(Random, AllEnterTheSameViewWhoeverFails) { playMany(true); }
+TEST(Random, AllGetTheSameBehindAFullLinkWhoeverFails) { playMany(false, true); }
 
 // A rank wakes that was frozen for several patiences, and whom it had held up has not moved yet.
 TEST(Random, NobodyGoesForOneThatWakes) {
   for (const std::uint64_t seed : {1000188, 1001483, 1048879, 1113762, 1147342, 1295306}) {
     const Played played = play(seed, false);
+    for (const auto& what : played.world->violations()) ADD_FAILURE() << seed << ": " << what;
+  }
+}
+
+// The chair's news of who is out are stuck in its link, or the answers from which it was made.
+TEST(Random, AChairThatIsCutOffStepByStepDoesNotGoOnAlone) {
+  for (const std::uint64_t seed : {292, 8812}) {
+    const Played played = play(seed, false, false, true);
     for (const auto& what : played.world->violations()) ADD_FAILURE() << seed << ": " << what;
   }
 }

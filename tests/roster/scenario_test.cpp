@@ -120,6 +120,60 @@ TEST(Scenario, WhoseDataTricklesIsLeftBehind) {
   for (const std::uint32_t other : {0U, 1U, 3U}) EXPECT_TRUE(world.in(Rank{other}));
 }
 
+// A chunk takes ten patiences there, and any message up to one. If that rank is the chair, the
+// answers to one question never come together, and its questions keep others from being the chair.
+TEST(Scenario, WhoseLinkIsFullGoesAlone) {
+  for (const std::uint32_t size : {4U, 8U, 16U}) {
+    for (std::uint64_t seed = 1; seed <= 40; ++seed) {
+      SCOPED_TRACE(std::to_string(size) + " ranks, seed " + std::to_string(seed));
+      Job job = four(true);
+      job.size = size;
+      job.rounds = 2;
+      job.numel = 2'000'000;
+      const Rank victim{seed % 4 == 0 ? 2U : 0U};
+      World world(job, seed);
+      world.congest(victim, 10 * job.patience, job.patience);
+      world.run();
+      expectGood(world);
+      EXPECT_FALSE(world.in(victim));
+      ASSERT_LT(toSeconds(world.longest(Rank{1})), 3.5 * toSeconds(job.patience));
+    }
+  }
+}
+
+// The next one is the chair for the others, and does not take rank 3 for silent.
+TEST(Scenario, WhomAloneTheChairReachesStays) {
+  Job job = four(true);
+  job.size = 6;
+  World world(job, 11);
+  world.after(20ms, [&] {
+    for (const std::uint32_t other : {1U, 2U, 4U, 5U}) {
+      world.block(Rank{0}, Rank{other}, 10s);
+      world.block(Rank{other}, Rank{0}, 10s);
+    }
+  });
+  world.run();
+  expectGood(world);
+  for (std::uint32_t r = 0; r < job.size; ++r) EXPECT_EQ(world.in(Rank{r}), r != 0) << r;
+}
+
+// A small round has one maker, and so one link that stands still. With each maker that went, the
+// next one would be at the end of such a link.
+TEST(Scenario, WhoseDataDoesNotComeThroughGoesAndNoMaker) {
+  for (std::uint32_t victim = 0; victim < 4; ++victim) {
+    Job job = four();
+    job.numel = 100;
+    World world(job, 12);
+    for (std::uint32_t r = 0; r < job.size; ++r) {
+      if (r != victim) world.slow(Rank{victim}, Rank{r}, 1h);
+    }
+    world.blame(Rank{victim});
+    world.run();
+    expectGood(world);
+    for (std::uint32_t r = 0; r < job.size; ++r) EXPECT_EQ(world.in(Rank{r}), r != victim) << r;
+  }
+}
+
 TEST(Scenario, OfTwoHalvesOneGoesOn) {
   World world(four(), 7);
   world.after(20ms, [&] {
@@ -133,6 +187,30 @@ TEST(Scenario, OfTwoHalvesOneGoesOn) {
   world.run();
   expectGood(world);
   for (std::uint32_t r = 0; r < 4; ++r) EXPECT_EQ(world.in(Rank{r}), r < 2);
+}
+
+// The chair loses one of three, and the other one a moment after its answer: before it has heard
+// who is out. Of the two that the chair takes for all it is the lowest, but the others are two of
+// three.
+TEST(Scenario, AChairThatIsCutOffStepByStepDoesNotGoOnAlone) {
+  for (Duration second = 20ms; second < 600ms; second += 5ms) {
+    SCOPED_TRACE(milliseconds(second));
+    Job job = four(true);
+    job.size = 3;
+    job.rounds = 400;
+    World world(job, 13);
+    world.after(20ms, [&] {
+      world.block(Rank{0}, Rank{2}, 10s);
+      world.block(Rank{2}, Rank{0}, 10s);
+      world.block(Rank{1}, Rank{2}, 450ms);
+      world.block(Rank{2}, Rank{1}, 450ms);
+    });
+    world.after(second, [&] { world.block(Rank{0}, Rank{1}, 10s); });
+    world.after(second + 150ms, [&] { world.block(Rank{1}, Rank{0}, 10s); });
+    world.run();
+    expectGood(world);
+    EXPECT_FALSE(world.in(Rank{0}) && world.in(Rank{1}));
+  }
 }
 
 // A network does not part the processes of one host.

@@ -37,8 +37,36 @@ ContributorSet set(std::initializer_list<std::uint32_t> ranks) {
   return out;
 }
 
+// Rank 1 makes the result, and all wait for it. `fill` says how it is with that one.
+template <class Fill>
+Out judgedWithAMakerThat(Fill fill) {
+  return judgedOf(4, true, [&](auto r, Status& status) {
+    if (r == 1) return fill(status);
+    status.slow = status.results = set({1});
+  });
+}
+
 TEST(Verdict, WhoWaitsItselfPassesTheBlameOn) {
-  EXPECT_EQ(judged({set({1}), set({2}), {}, set({1})}).ranks, set({2}));
+  const auto lacks_a_word = [](Status& status) { status.slow = status.words = set({2}); };
+  EXPECT_EQ(judgedWithAMakerThat(lacks_a_word).ranks, set({2}));
+}
+
+// Its link has turned slow towards the end of the round.
+TEST(Verdict, ButNotIfWhatItHasMadeIsSlowToArrive) {
+  const auto lacks_results = [](Status& status) { status.slow = status.results = set({2}); };
+  EXPECT_EQ(judgedWithAMakerThat(lacks_results).ranks, set({1}));
+}
+
+// The word that it lacked came between the answers of the others and its own.
+TEST(Verdict, AMakerThatIsJustThroughIsNotSlow) {
+  const auto through_since = [](Duration waited) {
+    return judgedWithAMakerThat([&](Status& status) {
+      status.stuck = Seq{};
+      status.waited = waited;
+    });
+  };
+  EXPECT_TRUE(through_since(1ms).ranks.empty());
+  EXPECT_EQ(through_since(500ms).ranks, set({1})) << "its results are on their way for long";
 }
 
 TEST(Verdict, WhoWaitsForTheSpeakerOfItsHostIsNotSlow) {

@@ -16,7 +16,7 @@ bool World::vote(Rank rank) {
   if (alive(rank) && ballot.look(node.finished)) {
     say(rank, "-> all " + describe(*ballot.word()));
     (ContributorSet::firstN(job_.size) - only(rank)).forEach([&](Rank to) {
-      send(rank, to, false,
+      send(rank, to, std::nullopt,
            [this, rank, to, word = *ballot.word()] { nodes_[to.value].ballot->hear(rank, word); });
     });
   }

@@ -70,6 +70,7 @@ RoundShape World::shapeOf(Rank rank, Seq seq) const {
   shape.root = static_cast<std::uint32_t>(chance / 64 % job_.size);
   if (shape.kind == OpKind::allreduce) shape.root = 0;
   shape.numel = chance % 9 == 0 ? 4'000'000 : chance % 3 == 0 ? 60'000 : 100;
+  if (job_.numel != 0) shape.numel = job_.numel;
   if (shape.kind == OpKind::allgather || shape.kind == OpKind::gather) shape.numel /= job_.size;
   if (seq >= nodes_[rank.value].wrong_from) shape.numel += 7;
   return shape;
@@ -169,14 +170,16 @@ void World::compute(Rank rank) {
 
 // The network.
 
-void World::send(Rank from, Rank to, bool data, std::function<void()> arrives) {
+void World::send(Rank from, Rank to, std::optional<std::uint64_t> data,
+                 std::function<void()> arrives) {
   Link& link = links_[from.value * job_.size + to.value];
   if (link.broken || !alive(to)) return;
   const std::size_t lane = data ? 1 : 0;
   Instant when = std::max(queue_.now(), link.blocked_until[lane]) + 50us + random_.upTo(200us);
   if (random_.chance(0.01)) when += random_.upTo(job_.patience / 20);
+  if (link.stall != Duration{} && random_.chance(0.5)) when += random_.upTo(link.stall);
   when = std::max(when, link.free[lane] + 1ns);
-  if (data) when += link.each;
+  if (data) when += link.each + link.chunk * static_cast<std::int64_t>(*data) / (256 << 10);
   link.free[lane] = when;
   queue_.at(when, [this, from, to, arrives = std::move(arrives)] {
     if (!links_[from.value * job_.size + to.value].broken) on(to, arrives);
@@ -235,7 +238,9 @@ void World::sendWord(Rank me, Rank to, Seq seq, ChunkIndex part) {
   if (word.data) value = summed(word.share, seq, part);
   say(me, "=> " + std::to_string(to.value) + " " + words(word));
   const bool damaged = random_.chance(job_.damage);
-  send(me, to, true, [this, me, to, word, value, damaged] {
+  const bool payload = word.data || word.result;
+  const std::uint64_t bytes = payload ? layoutOf(word.shape, seq).bytes(part) : 0;
+  send(me, to, bytes, [this, me, to, word, value, damaged] {
     Node& other = nodes_[to.value];
     const bool wanted = other.machine->wants(me, word);
     if (wanted && damaged) return other.machine->onDamaged(me, word.seq, word.part, word.shape);
@@ -257,7 +262,8 @@ void World::perform(Rank me, const effect::SendAnswer& e) {
   const std::int64_t value = kept(me, e.seq, e.part);
   say(me, "=> " + std::to_string(e.to.value) + " " + words(answer));
   const bool damaged = random_.chance(job_.damage);
-  send(me, e.to, true, [this, me, to = e.to, answer, value, damaged, shape] {
+  const std::uint64_t bytes = layoutOf(shape, e.seq).bytes(e.part);
+  send(me, e.to, bytes, [this, me, to = e.to, answer, value, damaged, shape] {
     Node& other = nodes_[to.value];
     const bool wanted = other.machine->wants(me, answer);
     if (wanted && damaged) return other.machine->onDamaged(me, answer.seq, answer.part, shape);
@@ -319,7 +325,7 @@ void World::perform(Rank me, const effect::Forget& e) {
 void World::perform(Rank me, const effect::SendControl& e) {
   ++controls_;
   say(me, "-> " + std::to_string(e.to.value) + " " + describe(e.body));
-  send(me, e.to, false, [this, me, to = e.to, body = e.body] {
+  send(me, e.to, std::nullopt, [this, me, to = e.to, body = e.body] {
     nodes_[to.value].machine->control(clock(to), me, body);
   });
 }
@@ -425,6 +431,12 @@ void World::check() {
     for (const auto& [seq, returned] : nodes_[r].returns) {
       const auto [it, fresh] = first.try_emplace(seq, Rank{r}, &returned);
       if (fresh || agree(it->second.second->values, returned.values)) continue;
+      // Who is put out at the very end has no call left that could fail.
+      const auto counts = [&](Rank one, Rank other) {
+        return nodes_[one.value].machine->roster().in().contains(other);
+      };
+      const bool parted = !counts(Rank{r}, it->second.first) || !counts(it->second.first, Rank{r});
+      if (parted && seq.value + job_.depth > job_.rounds) continue;
       fail("round " + std::to_string(seq.value) + ": " + name(Rank{r}) + " has other bits than " +
            name(it->second.first));
     }

@@ -29,6 +29,7 @@ struct Job {
   Duration compute = 2ms;
   std::vector<std::uint32_t> hosts;  // as Settings
   bool shares = false;               // ranks of a host have summed before
+  std::uint64_t numel = 0;           // of every round; 0: of any size
   bool mixed = false;                // any collective, not averages alone
   bool returns = false;
   bool views = false;  // a boundary follows each round; the job ends where the next view begins
@@ -49,6 +50,9 @@ class World {
   void away(Rank rank, Duration length);         // its script does something else
   void slow(Rank from, Rank to, Duration each);  // a data message takes that long
   void wrong(Rank rank);                         // another model from its next round on
+  // All its links take that long for 256 KiB, and are full: packets are lost, and what is behind
+  // one waits for it, up to `stall`. So messages come late and in bursts, on both lanes.
+  void congest(Rank rank, Duration chunk, Duration stall);
   void after(Duration delay, std::function<void()> action) {
     queue_.after(delay, std::move(action));
   }
@@ -101,7 +105,7 @@ class World {
   struct Link {
     Instant free[2]{};  // when the newest message of each lane arrives
     Instant blocked_until[2]{};
-    Duration each{};
+    Duration each{}, chunk{}, stall{};
     bool broken = false;
     std::uint64_t blocks = 0;
   };
@@ -125,7 +129,9 @@ class World {
   void checkViews();
   void arm(Rank rank);
   void compute(Rank rank);
-  void send(Rank from, Rank to, bool data, std::function<void()> arrives);
+  // With so many bytes of payload on the data lane; nothing: a control message.
+  void send(Rank from, Rank to, std::optional<std::uint64_t> data, std::function<void()> arrives);
+  void giveSignsOfLife();
   void breaks(Rank a, Rank b);
   void perform(Rank me, const effect::SendWord& e);
   void perform(Rank me, const effect::SendAnswer& e);

@@ -129,21 +129,28 @@ bool Machine::served(Time now, Rank than) const {
 void Machine::preside(Time now, const ContributorSet& told) {
   if (ask_at_ != kNever) return;
   answered_.assign(roster_.size(), now);
+  statuses_.clear();
+  alone_since_ = kNever;
   (told & roster_.in()).forEach([&](Rank rank) { answered_[rank.value] -= 3 * step() / 2; });
   ask(now);
 }
 
-// To the last question, of those that are in.
-Answers Machine::answersAt(Time now) const {
+// The newest ones of these, if they are in.
+Answers Machine::answersAt(Time now, const ContributorSet& of) const {
   Answers out{roster_, statuses_, {}, {}, settings_.patience, settings_.returns, settings_.hosts};
-  std::erase_if(out.of, [&](const auto& one) { return !roster_.in().contains(one.first); });
+  const ContributorSet ranks = of & roster_.in();
+  std::erase_if(out.of, [&](const auto& one) { return !ranks.contains(one.first); });
   out.of.emplace(roster_.me(), status(now, about_));
+  roster_.in().forEach([&](Rank rank) {
+    const ContributorSet& unknown = peers_[rank.value].unknown;
+    if (!unknown.empty()) out.unknown_to.emplace(rank, unknown);
+  });
   return out;
 }
 
 // For whom all wait.
 Ask Machine::owed(Time now) const {
-  Answers answers = answersAt(now);
+  Answers answers = answersAt(now, fresh_);
   roster_.in().forEach([&](Rank rank) {
     const bool late = now - answered_[rank.value] >= 2 * step();
     if (late && !answers.of.contains(rank)) answers.silent.insert(rank);
@@ -153,8 +160,10 @@ Ask Machine::owed(Time now) const {
 
 void Machine::ask(Time now) {
   ask_at_ = now + step();
-  statuses_.clear();
-  (roster_.in() - only(roster_.me())).forEach([&](Rank rank) {  // or when one has had its time
+  const ContributorSet others = roster_.in() - only(roster_.me());
+  if ((others - fresh_).empty()) statuses_.clear();
+  fresh_ = taken_ = {};
+  others.forEach([&](Rank rank) {  // or when one has had its time
     const Time over = answered_[rank.value] + silence();
     if (over > now) ask_at_ = std::min(ask_at_, over);
   });
@@ -164,7 +173,7 @@ void Machine::ask(Time now) {
 
 void Machine::on(Time now, Rank from, const Ask& ask) {
   if (!peers_[from.value].lost()) peers_[from.value].reach = Reach::well;
-  if (served(now, from)) return;  // one at a time, the lowest first
+  if (served(now, from)) return to(from, Status{});  // one at a time, the lowest first
   chair_ = from;
   chair_until_ = now + 2 * step();
   appeal_at_ = std::max(appeal_at_, chair_until_);
@@ -174,9 +183,10 @@ void Machine::on(Time now, Rank from, const Ask& ask) {
 }
 
 void Machine::on(Time now, Rank from, const Status& status) {
+  if (!status.declines()) peers_[from.value].unknown = peers_[from.value].unknown & status.in;
   if (status.told.contains(roster_.me())) {  // unasked
     // It listened to somebody else when it was asked, who has ended since.
-    if (ask_at_ != kNever && !statuses_.contains(from)) return to(from, Ask{about_, {}, false});
+    if (ask_at_ != kNever && !fresh_.contains(from)) return to(from, Ask{about_, {}, false});
     if (!served(now, roster_.me())) preside(now, status.told);
     return;
   }
@@ -184,15 +194,30 @@ void Machine::on(Time now, Rank from, const Status& status) {
   const ContributorSet unknown = status.in - roster_.in();
   unknown.forEach([&](Rank rank) { tellOut(from, rank); });
   answered_[from.value] = now;
-  statuses_[from] = status;
+  if (!status.declines()) {
+    statuses_[from] = status;
+    fresh_.insert(from);
+  } else if (!PAPILIO_MUTANT(who_follows_another_chair_lives)) {
+    taken_.insert(from);
+  }
   decide(now);
 }
 
+// Behind a link that is full the answers to one question never come together, while the questions
+// keep all others from being the chair. Older answers are no ground to put out anybody else.
+void Machine::judgeItself(Time now) {
+  const Answers newest = answersAt(now, roster_.in());
+  if (who(newest) != roster_.in() || PAPILIO_MUTANT(the_chair_judges_itself)) return;
+  const Out verdict = judge(newest);
+  if (verdict.ranks.contains(roster_.me())) putOut(now, verdict, newest);
+}
+
 void Machine::decide(Time now) {
-  Answers answers = answersAt(now);
+  Answers answers = answersAt(now, fresh_);
   bool all = true;
+  ContributorSet elsewhere;
   ContributorSet heard;  // by others: then it is this rank whose link is slow, or cut
-  for (const auto& [rank, status] : statuses_) heard = heard | status.hears;
+  fresh_.forEach([&](Rank rank) { heard = heard | statuses_.at(rank).hears; });
   roster_.in().forEach([&](Rank rank) {
     const Peer& peer = peers_[rank.value];
     const bool lives = heard.contains(rank) && !PAPILIO_MUTANT(whom_others_hear_lives);
@@ -204,6 +229,8 @@ void Machine::decide(Time now) {
     if (peer.reach == Reach::ended) {
       answers.silent.insert(rank);
       answers.ended.insert(rank);
+    } else if (taken_.contains(rank)) {
+      elsewhere.insert(rank);
     } else if (now - answered_[rank.value] >= most &&
                (settings_.returns || peer.lost() || stopped())) {
       answers.silent.insert(rank);
@@ -211,8 +238,13 @@ void Machine::decide(Time now) {
       all = false;
     }
   });
-  if (!all) return;
+  if (!all) return judgeItself(now);
   Out verdict = unheard(answers);
+  // While some follow another chair, this one can only put out the silent, with most behind it.
+  if (!elsewhere.empty() && (verdict.why != Reason::unreachable || !answers.ended.empty() ||
+                             !mayGoOnWithout(answers, verdict.ranks | elsewhere))) {
+    return;
+  }
   const Seq stuck = stuckAt(answers);
   if (verdict.ranks.empty() && stuck != about_) {
     about_ = stuck;
@@ -223,18 +255,27 @@ void Machine::decide(Time now) {
     const bool waits = std::ranges::any_of(
         answers.of, [&](const auto& entry) { return entry.second.stuck != Seq{}; });
     if (!waits) ask_at_ = kNever;
+    alone_since_ = kNever;
     return;
   }
   // Whoever has ended, or answers, can not go on elsewhere.
   if (verdict.why != Reason::unreachable || mayGoOnWithout(answers, verdict.ranks)) {
-    toOthers(verdict);
-    return remove(now, verdict);
+    return putOut(now, verdict, answers);
   }
   alone_since_ = std::min(alone_since_, now);
   if (now < alone_since_ + 3 * settings_.patience) return;
-  const Out apart{roster_.in() - verdict.ranks, Reason::unreachable};
-  toOthers(apart);
-  remove(now, apart);
+  putOut(now, {roster_.in() - verdict.ranks, Reason::unreachable}, answers);
+}
+
+void Machine::putOut(Time now, const Out& verdict, const Answers& answers) {
+  toOthers(verdict);
+  remove(now, verdict);
+  if (PAPILIO_MUTANT(the_dead_count_until_all_know)) return;
+  // An answer that knows of no death may be older than what its sender decided with the dead.
+  for (const auto& [rank, status] : answers.of) {
+    Peer& peer = peers_[rank.value];
+    peer.unknown = peer.unknown | (answers.ended & verdict.ranks & (status.in - status.lost));
+  }
 }
 
 }  // namespace papilio::fault::roster

@@ -252,6 +252,8 @@ void Machine::onLost(Time now, Rank rank) {
 
 void Machine::remove(Time now, const Out& news) {
   const ContributorSet ranks = news.ranks & roster_.in();
+  const bool gone = news.why == Reason::dead || news.why == Reason::left;
+  for (Peer& peer : peers_) peer.unknown = gone ? peer.unknown - news.ranks : peer.unknown | ranks;
   if (ranks.empty()) return;
   ranks.forEach([&](Rank rank) { roster_.remove(rank, news.why); });
   effects_.emplace_back(effect::Lost{ranks, news.why});
@@ -328,10 +330,11 @@ void Machine::on(Time now, Rank from, const Quit& quit) {
 void Machine::on(Time now, Rank from, const Out& news) {
   if (roster_.why(from) == Reason::left)
     return;  // said after its goodbye, as the chair that it was
-  const ContributorSet ranks = news.ranks & roster_.in();
-  if (ranks.empty()) return;
-  toOthers(news);
-  remove(now, news);
+  if (!(news.ranks & roster_.in()).empty()) {
+    toOthers(news);
+    remove(now, news);
+  }
+  peers_[from.value].unknown = peers_[from.value].unknown - news.ranks;
 }
 
 // This process did not run: it may be out, and what would tell it is still to be read.

@@ -122,6 +122,7 @@ class Machine {
     Reach reach = Reach::well;
     std::uint32_t damaged = 0;  // messages from it, one after the other
     Duration awaited{};  // for so long the oldest open round has waited for it, and few others
+    ContributorSet unknown{};  // are out and may live, and it has not said that it knows
     bool lost() const { return reach >= Reach::lost; }
   };
   using Key = std::pair<Seq, SchemaHash>;
@@ -152,10 +153,12 @@ class Machine {
   ContributorSet slow(Time now) const;
   bool served(Time now, Rank than) const;
   void preside(Time now, const ContributorSet& told);
-  Answers answersAt(Time now) const;
+  Answers answersAt(Time now, const ContributorSet& of) const;
   Ask owed(Time now) const;
   void ask(Time now);
+  void judgeItself(Time now);
   void decide(Time now);
+  void putOut(Time now, const Out& verdict, const Answers& answers);
   Duration step() const { return settings_.patience / 5; }
   // Without an answer. With the step before anybody asks, a twentieth of the patience is left to
   // tell all and to finish the round.
@@ -186,7 +189,9 @@ class Machine {
   Time ask_at_ = kNever;             // this rank presides, and asks again
   Seq about_;                        // … about that round
   std::vector<Time> answered_;       // … when each answered last …
-  std::map<Rank, Status> statuses_;  // … and what, this time
+  std::map<Rank, Status> statuses_;  // … what, since all have answered one question …
+  ContributorSet fresh_;             // … who has, this time …
+  ContributorSet taken_;             // … and who has said that it follows a lower chair
   Ask asked_;                        // by the chair, the last time
   Rank chair_;                       // who asked last …
   Time chair_until_{};               // … and for how long nobody else is listened to

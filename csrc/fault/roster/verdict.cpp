@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <set>
+#include <tuple>
 
 #include "fault/mutant.hpp"
 #include "fault/vote.hpp"
@@ -49,7 +50,21 @@ ContributorSet damaging(const Answers& answers) {
   return twice & answers.roster.in();
 }
 
+// Of those for whom that rank waits in the round: what it lacks of these has left them, or can.
+ContributorSet onTheWay(const Answers& answers, Seq seq, const Status& lacks) {
+  ContributorSet out;
+  if (lacks.stuck != seq) return out;
+  ((lacks.words | lacks.results) & who(answers)).forEach([&](Rank rank) {
+    const Status& other = answers.of.at(rank);
+    const bool gave = lacks.words.contains(rank) && other.stuck == seq;
+    const bool has_words = other.stuck != seq || other.words.empty();
+    if (gave || (lacks.results.contains(rank) && has_words)) out.insert(rank);
+  });
+  return out;
+}
+
 // Nothing comes through between two that live: the fewest that touch all such pairs have to go.
+// Of two that touch as many, not the maker: it has got through with all others.
 ContributorSet atBadLinks(const Answers& answers, Seq seq) {
   const ContributorSet there = who(answers);
   // While anybody moves, one that was stopped say, others may lack only what it is about to give.
@@ -59,6 +74,7 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
                PAPILIO_MUTANT(links_are_judged_at_a_standstill);
       });
   std::set<std::pair<Rank, Rank>> pairs;
+  ContributorSet makers;
   bool sure = false;  // of one of them. Then all count, also those that this round does not need
   for (const Rank a : there.ranks()) {
     const Status& lacks = answers.of.at(a);
@@ -66,16 +82,12 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
       pairs.emplace(std::minmax(a, b));
       sure = sure || answers.of.at(b).lost.contains(a);
     });
-    if (!standstill || lacks.stuck != seq || lacks.waited < kLinkPatience * answers.patience)
-      continue;
-    ((lacks.words | lacks.results) & lacks.quiet & there).forEach([&](Rank b) {
-      const Status& other = answers.of.at(b);
-      const bool gave = lacks.words.contains(b) && other.stuck == seq;
-      const bool has_words = other.stuck != seq || other.words.empty();
-      const bool made = lacks.results.contains(b) && has_words;
-      if (!gave && !made) return;
+    if (!standstill) continue;
+    onTheWay(answers, seq, lacks).forEach([&](Rank b) {
       pairs.emplace(std::minmax(a, b));
-      sure = true;
+      if (!PAPILIO_MUTANT(of_two_ends_the_maker_stays))
+        makers.insert(lacks.words.contains(b) ? a : b);
+      sure = sure || (lacks.waited >= kLinkPatience * answers.patience && lacks.quiet.contains(b));
     });
   }
   ContributorSet out;
@@ -85,10 +97,10 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
       ++ends[a];
       ++ends[b];
     }
-    Rank worst = ends.begin()->first;
-    for (const auto& [rank, count] : ends) {
-      if (count >= ends.at(worst)) worst = rank;
-    }
+    const auto blame = [&](const auto& end) {
+      return std::tuple{end.second, !makers.contains(end.first), end.first};
+    };
+    const Rank worst = std::ranges::max_element(ends, {}, blame)->first;
     out.insert(worst);
     std::erase_if(pairs, [&](const auto& p) { return p.first == worst || p.second == worst; });
   }
@@ -112,11 +124,16 @@ ContributorSet late(const Answers& answers, Seq seq) {
 }
 
 // Most wait for nobody but these, for most of the time that the round takes, though something comes
-// from them. Who waits itself passes the blame on, but not to one that waits for it: behind a slow
-// link all others look slow.
+// from them. Who waits itself passes the blame on. But behind a slow link all others look slow: not
+// to one that waits for it, and not if what it has sent is slow to arrive.
 ContributorSet holdingUp(const Answers& answers, Seq seq) {
   if (PAPILIO_MUTANT(trickling_is_slow) || !allHaveCome(answers, seq)) return {};
   if (answers.roster.in().count() < 3) return {};  // slower than whom?
+  ContributorSet trickling;
+  for (const auto& [rank, status] : answers.of) {
+    trickling = trickling | (status.slow & onTheWay(answers, seq, status));
+  }
+  if (PAPILIO_MUTANT(whose_data_trickles_keeps_the_blame)) trickling = {};
   std::map<Rank, std::uint32_t> votes;
   for (const auto& [rank, status] : answers.of) {
     if (status.stuck != seq) continue;
@@ -127,7 +144,7 @@ ContributorSet holdingUp(const Answers& answers, Seq seq) {
       (answers.of.at(next).slow & who(answers)).forEach([&](Rank other) {
         if (!answers.of.at(other).words.contains(next)) others.insert(other);
       });
-      blamed = blamed | (others.empty() ? only(next) : others);
+      blamed = blamed | (others.empty() || trickling.contains(next) ? only(next) : others);
     });
     blamed.forEach([&](Rank each) { ++votes[each]; });
   }
@@ -137,6 +154,9 @@ ContributorSet holdingUp(const Answers& answers, Seq seq) {
     const Status& its = answers.of.at(rank);
     const bool led = its.stuck == seq && (its.words | its.results).empty();
     if (led && !PAPILIO_MUTANT(who_waits_for_its_speaker_is_not_slow)) continue;
+    // It may have waited itself until a moment ago, when the others had answered already.
+    const bool through = its.stuck != seq && 5 * its.waited < answers.patience;
+    if (through && !PAPILIO_MUTANT(who_is_just_through_is_not_slow)) continue;
     if (2 * count >= answers.roster.in().count()) out.insert(rank);
   }
   return out & answers.roster.in();
@@ -203,10 +223,14 @@ bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks) {
   if (PAPILIO_MUTANT(the_larger_part_goes_on)) return true;
   if ((ranks - answers.ended).empty()) return true;  // nobody is left who could do the same
   const ContributorSet there = who(answers) - ranks;
-  ContributorSet apart = ranks & answers.roster.in();
-  ranks.forEach([&](Rank rank) {
-    if (hasMate(answers, rank, there)) apart.erase(rank);
-  });
+  ContributorSet apart;
+  const auto add = [&](Rank rank) {
+    if (!hasMate(answers, rank, there)) apart.insert(rank);
+  };
+  (ranks & answers.roster.in()).forEach(add);
+  for (const auto& [rank, out] : answers.unknown_to) {
+    if (apart.contains(rank) && !PAPILIO_MUTANT(who_is_out_counts_until_all_know)) out.forEach(add);
+  }
   if (there.count() != apart.count()) return there.count() > apart.count();
   return !there.empty() && there.ranks().front() < apart.ranks().front();
 }

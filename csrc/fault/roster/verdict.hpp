@@ -22,6 +22,8 @@ struct Answers {
   Duration patience{};
   bool returns = false;                     // who answers, but does not come, is left behind
   const std::vector<std::uint32_t>& hosts;  // by rank, equal numbers on one host; empty: unknown
+  // Who is out and may live, while that rank has not said that it knows: they may go on together.
+  std::map<Rank, ContributorSet> unknown_to{};
 };
 
 // The oldest round that somebody waits in; 0: nobody waits.
