@@ -42,21 +42,26 @@ class InTensor : public ::testing::TestWithParam<bool> {
       if (GetParam()) message.payload.back() ^= std::byte{1};
       return served_.insert(message.to).second ? 1 : 0;
     });
-    RoundShape shape = tolerant(numel, DType::float32, ReduceOp::sum);
-    shape.kind = OpKind::broadcast;
-    shape.root = kLost;
-    for (std::uint32_t rank = 0; rank < 3; ++rank) {
-      data_[rank] = times(numel, rank + 1);
-      const auto bytes = std::as_writable_bytes(std::span(data_[rank]));
-      const auto promise = std::make_shared<std::promise<Completion>>();
-      pending_.push_back(promise->get_future());
-      seq_ = cluster_.groups[rank]->submit(
-          pg::agreedBroadcast({rank, 3}, shape, {bytes.data(), bytes.size()}), std::nullopt,
-          [promise](const Completion& completion) { promise->set_value(completion); });
-    }
+    for (std::uint32_t rank = 0; rank < 3; ++rank) data_[rank] = times(numel, rank + 1);
+    submitBroadcast(cluster_, kLost);
     for (const std::size_t node : {0, 1}) {
       awaitChunks(node, 3);
       EXPECT_EQ(cluster_.groupStat(node, "rejected.corrupt"), GetParam() ? 1.0 : 0.0);
+    }
+  }
+
+  void submitBroadcast(Cluster& cluster, std::uint32_t root) {
+    const auto size = static_cast<std::uint32_t>(cluster.groups.size());
+    RoundShape shape = tolerant(data_[root].size(), DType::float32, ReduceOp::sum);
+    shape.kind = OpKind::broadcast;
+    shape.root = root;
+    for (std::uint32_t rank = 0; rank < size; ++rank) {
+      const auto bytes = std::as_writable_bytes(std::span(data_[rank]));
+      const auto promise = std::make_shared<std::promise<Completion>>();
+      pending_.push_back(promise->get_future());
+      seq_ = cluster.groups[rank]->submit(
+          pg::agreedBroadcast({rank, size}, shape, {bytes.data(), bytes.size()}), std::nullopt,
+          [promise](const Completion& completion) { promise->set_value(completion); });
     }
   }
 
@@ -77,8 +82,8 @@ TEST_P(InTensor, WhoStandsInForTheRootGivesWhatItHadBefore) {
   }
 }
 
-// Two chunks, as many as a host has credits, lie there at once. The root can make the third while
-// the second is copied.
+// Two chunks, all that the lane takes, lie there at once. The credit of the first one is used again
+// while the second is copied.
 TEST_P(InTensor, TheNextChunkIsAskedForBeforeThoseThatHaveComeAreTaken) {
   constexpr std::size_t kNumel = 9 * kChunk;
   const auto given = times(kNumel, 7);
@@ -89,22 +94,13 @@ TEST_P(InTensor, TheNextChunkIsAskedForBeforeThoseThatHaveComeAreTaken) {
   two.network.onData([&](FakeNetwork::Message message) {  // on the thread of its sender
     DataHeader header;
     const bool word = message.from == 1 && parse(message.header, header) == ParseError::none;
-    if (word && header.chunk.value == 2) {
+    if (word && header.chunk.value == kCredits) {
       there = static_cast<int>((kNumel - std::ranges::count(data_[1], 0.0F)) / kChunk);
     }
     return 1;
   });
   two.network.stall(0, 1);
-  RoundShape shape = tolerant(kNumel, DType::float32, ReduceOp::sum);
-  shape.kind = OpKind::broadcast;
-  for (std::uint32_t rank = 0; rank < 2; ++rank) {
-    const auto bytes = std::as_writable_bytes(std::span(data_[rank]));
-    const auto promise = std::make_shared<std::promise<Completion>>();
-    pending_.push_back(promise->get_future());
-    two.groups[rank]->submit(pg::agreedBroadcast({rank, 2}, shape, {bytes.data(), bytes.size()}),
-                             std::nullopt,
-                             [promise](const Completion& ended) { promise->set_value(ended); });
-  }
+  submitBroadcast(two, 0);
   ASSERT_TRUE(eventually([&] { return two.stat(0, "bytes.sent") >= 2 * kChunk * sizeof(float); }));
   two.network.stall(0, 1, false);
   for (Pending& each : pending_) EXPECT_FALSE(get(each).error);

@@ -120,9 +120,11 @@ Produced Sender::produceContribution(Rank to, Outgoing& out) {
     const CreditQueue::Item item = *queue.next();
     const Call* call = calls_.find(item.seq);
     if (call == nullptr || !group_.machine->wantsSend(to, item.seq, item.chunk)) continue;
-    // Through shared memory two large ones keep both sides at work, and stay in the caches.
-    if (queue.next(2) == nullptr && call->layout.payload(item.chunk) > BlockPool::kLargest / 2 &&
-        !call->onDevice() && group_.host.readsInPlace(group_.peers[to.value])) {
+    // Through shared memory two large ones keep both sides at work, and stay in the caches. Where
+    // nothing is summed, all that listen read one copy.
+    if (queue.next(2) == nullptr && sums(call->shape.kind) &&
+        call->layout.payload(item.chunk) > BlockPool::kLargest / 2 && !call->onDevice() &&
+        group_.host.readsInPlace(group_.peers[to.value])) {
       break;
     }
     DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);
