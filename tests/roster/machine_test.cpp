@@ -91,6 +91,31 @@ TEST(Machine, WhoIsAloneAgainCountsAnew) {
   EXPECT_TRUE(machine.out());
 }
 
+// The maker may have waited for the rank that has gone out.
+TEST(Machine, WhoIsWaitedForIsNotSlowBeforeAPatienceHasPassedSinceALoss) {
+  Settings settings;
+  settings.ground.size = 5;
+  settings.me = Rank{2};
+  settings.patience = 1s;
+  settings.returns = true;
+  const Rank maker = Layout::of(small(), 5, Seq{1}, {}, false).owner(ChunkIndex{0});
+  Machine machine(settings);
+  Time now{1s};
+  machine.begin(now, {});
+  machine.enter(now, Seq{1}, small());
+  const auto slowAfter = [&](Duration time) {
+    for (const Time end = now + time; now < end; now += 10ms) {
+      machine.tick(now);
+      machine.control(now, Rank{0}, Ask{});
+    }
+    return std::get<Status>(std::get<effect::SendControl>(machine.takeEffects().back()).body).slow;
+  };
+  EXPECT_TRUE(slowAfter(900ms).empty());
+  machine.onGone(now, Rank{4}, Reason::dead);
+  EXPECT_TRUE(slowAfter(900ms).empty());
+  EXPECT_EQ(slowAfter(500ms), only(maker));
+}
+
 TEST(Machine, NoAnswerMakesItForgetARoundThatItIsIn) {
   Machine machine = entered(1);
   const Rank maker{(machine.roster().me().value + 2) % 3};

@@ -140,7 +140,7 @@ TEST(Random, AChairThatIsCutOffStepByStepDoesNotGoOnAlone) {
 
 // The link of the rank that speaks for a host stands still for more than a patience.
 TEST(Random, NobodyGoesForTheSpeakerOfItsHost) {
-  for (const std::uint64_t seed : {11483, 23386}) {
+  for (const std::uint64_t seed : {11483, 23386, 52897}) {
     const Played played = play(seed, false, true);
     for (const auto& what : played.world->violations()) ADD_FAILURE() << seed << ": " << what;
   }

@@ -351,6 +351,7 @@ void World::perform(Rank me, const effect::Finish& e) {
   node.longest = std::max(node.longest, queue_.now() - node.entered.at(e.seq));
   Returned& returned = node.returns[e.seq];
   returned.good = !e.error;
+  returned.next = node.next;
   say(me, "returns " + std::to_string(e.seq.value) + " " + e.error.text);
   if (e.error) {
     node.failed = true;
@@ -418,6 +419,13 @@ void World::run() {
   checkViews();
 }
 
+// The other one has put it out, and after that round it has made no call that could fail.
+bool World::endsOut(Rank rank, Seq seq, Rank other) const {
+  const Node& node = nodes_[rank.value];
+  return !nodes_[other.value].machine->roster().in().contains(rank) &&
+         node.returns.at(seq).next == node.next;
+}
+
 void World::check() {
   for (std::uint32_t r = 0; r < job_.size; ++r) {
     if (alive(Rank{r}) && !done(Rank{r})) {
@@ -431,12 +439,8 @@ void World::check() {
     for (const auto& [seq, returned] : nodes_[r].returns) {
       const auto [it, fresh] = first.try_emplace(seq, Rank{r}, &returned);
       if (fresh || agree(it->second.second->values, returned.values)) continue;
-      // Who is put out at the very end has no call left that could fail.
-      const auto counts = [&](Rank one, Rank other) {
-        return nodes_[one.value].machine->roster().in().contains(other);
-      };
-      const bool parted = !counts(Rank{r}, it->second.first) || !counts(it->second.first, Rank{r});
-      if (parted && seq.value + job_.depth > job_.rounds) continue;
+      const Rank other = it->second.first;
+      if (endsOut(Rank{r}, seq, other) || endsOut(other, seq, Rank{r})) continue;
       fail("round " + std::to_string(seq.value) + ": " + name(Rank{r}) + " has other bits than " +
            name(it->second.first));
     }

@@ -79,6 +79,7 @@ class World {
   using Place = std::tuple<Seq, SchemaHash, ChunkIndex>;
   struct Returned {
     bool good = false;
+    std::uint64_t next = 0;  // the round that the rank had yet to enter then
     std::map<ChunkIndex, std::int64_t> values;
   };
   struct Node {
@@ -144,6 +145,7 @@ class World {
   void perform(Rank me, const effect::Waits& e);
   void perform(Rank me, const effect::Lost& e);
   bool guilty(Rank rank) const;
+  bool endsOut(Rank rank, Seq seq, Rank other) const;
   void check();
   void say(Rank rank, const std::string& what);
 

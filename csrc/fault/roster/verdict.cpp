@@ -50,6 +50,11 @@ ContributorSet damaging(const Answers& answers) {
   return twice & answers.roster.in();
 }
 
+// It lacks only what the speaker of its host hands on, and its credits come back with that.
+bool isLed(const Status& status, Seq seq) {
+  return status.stuck == seq && (status.words | status.results).empty();
+}
+
 // Of those for whom that rank waits in the round: what it lacks of these has left them, or can.
 ContributorSet onTheWay(const Answers& answers, Seq seq, const Status& lacks) {
   ContributorSet out;
@@ -73,7 +78,7 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
         return answer.second.waited >= answers.patience ||
                PAPILIO_MUTANT(links_are_judged_at_a_standstill);
       });
-  std::set<std::pair<Rank, Rank>> pairs;
+  std::set<std::pair<Rank, Rank>> pairs, with_led;
   ContributorSet makers;
   bool sure = false;  // of one of them. Then all count, also those that this round does not need
   for (const Rank a : there.ranks()) {
@@ -84,12 +89,13 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
     });
     if (!standstill) continue;
     onTheWay(answers, seq, lacks).forEach([&](Rank b) {
-      pairs.emplace(std::minmax(a, b));
+      (isLed(answers.of.at(b), seq) ? with_led : pairs).emplace(std::minmax(a, b));
       if (!PAPILIO_MUTANT(of_two_ends_the_maker_stays))
         makers.insert(lacks.words.contains(b) ? a : b);
       sure = sure || (lacks.waited >= kLinkPatience * answers.patience && lacks.quiet.contains(b));
     });
   }
+  if (pairs.empty()) pairs = with_led;  // else their words may wait for another link
   ContributorSet out;
   while (sure && !pairs.empty()) {
     std::map<Rank, int> ends;
@@ -150,10 +156,8 @@ ContributorSet holdingUp(const Answers& answers, Seq seq) {
   }
   ContributorSet out;
   for (const auto& [rank, count] : votes) {
-    // Its credits come back with the results that the speaker of its host hands on.
     const Status& its = answers.of.at(rank);
-    const bool led = its.stuck == seq && (its.words | its.results).empty();
-    if (led && !PAPILIO_MUTANT(who_waits_for_its_speaker_is_not_slow)) continue;
+    if (isLed(its, seq) && !PAPILIO_MUTANT(who_waits_for_its_speaker_is_not_slow)) continue;
     // It may have waited itself until a moment ago, when the others had answered already.
     const bool through = its.stuck != seq && 5 * its.waited < answers.patience;
     if (through && !PAPILIO_MUTANT(who_is_just_through_is_not_slow)) continue;
