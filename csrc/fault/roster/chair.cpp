@@ -204,7 +204,7 @@ void Machine::on(Time now, Rank from, const Status& status) {
 }
 
 // Behind a link that is full the answers to one question never come together, while the questions
-// keep all others from being the chair. Older answers are no ground to put out anybody else.
+// keep all others from being the chair. Older answers count only where the chair goes itself.
 void Machine::judgeItself(Time now) {
   const Answers newest = answersAt(now, roster_.in());
   if (who(newest) != roster_.in() || PAPILIO_MUTANT(the_chair_judges_itself)) return;
