@@ -23,6 +23,7 @@ void eachField(auto&& f, auto& m) {
   }
   if constexpr (std::same_as<Message, msg::Out>) f(m.ranks, m.why, m.instead, m.against);
   if constexpr (std::same_as<Message, msg::Next>) f(m.maker, m.reached, m.view);
+  if constexpr (std::same_as<Message, msg::Huddle>) f(m.handle);
 }
 
 struct FieldWriter {
@@ -175,6 +176,7 @@ struct Describe {
     return "NEXT by rank " + std::to_string(m.maker.value) + ", after step " +
            std::to_string(m.reached);
   }
+  std::string operator()(const msg::Huddle&) const { return "HUDDLE"; }
 };
 
 }  // namespace

@@ -107,11 +107,15 @@ struct Next {
   std::optional<NextView> view{};  // … or the view, if it has it
   bool operator==(const Next&) const = default;
 };
+// From rank 0 of a group on one host: where the memory for huddles is (engine/huddle.hpp).
+struct Huddle {
+  std::uint32_t handle = 0;
+};
 
 }  // namespace msg
 
 using ControlBody = std::variant<msg::Join, msg::Leave, msg::Enter, msg::Offer, msg::Want,
-                                 msg::Quit, msg::Ask, msg::Status, msg::Out, msg::Next>;
+                                 msg::Quit, msg::Ask, msg::Status, msg::Out, msg::Next, msg::Huddle>;
 
 struct ControlMessage {
   GroupId group;

@@ -38,6 +38,12 @@ class DriveLock {
     if (got) holder_.store(std::this_thread::get_id());
     return got;
   }
+  // Without being `wanted`.
+  bool tryLock() {
+    if (!mutex_.try_lock()) return false;
+    holder_.store(std::this_thread::get_id());
+    return true;
+  }
   void unlock() {
     holder_.store({});
     mutex_.unlock();

@@ -76,7 +76,7 @@ struct Completion {
   fault::RoundError error;   // kind none: success
   std::optional<Rank> peer;  // of a message: the other side
 };
-// Runs once on the thread that drives the engine, after the last access to the user's memory. Must
+// Runs once, on the thread that drives the engine or submits, after the last access to the user's memory. Must
 // not block and must not take the interpreter lock.
 using DoneFn = std::function<void(const Completion&)>;
 
@@ -144,6 +144,8 @@ struct StrictRequest {
   // `near`: all share a host, so that a phase more costs next to nothing.
   std::function<std::vector<StrictPhase>(const ContributorSet& members, bool near)> plan;
   std::function<void()> undo;  // of what `then` has written, before it ends with an error
+  // It is a barrier, or makes this tensor what reduceStrict() makes of everybody's.
+  std::optional<std::byte*> in_place;
   bool needs_all = false;
   ContributorSet needed;
   std::uint64_t nbytes = 0;  // for the report
@@ -222,7 +224,8 @@ class Group {
   // Returns the ranks that are neither up nor gone, and those that could never be met (wrong
   // secret, unreachable: known before the limit), each with the reason: empty means ready.
   virtual std::map<Rank, std::string> waitReady(Duration limit) = 0;
-  // Issue order is program order. Sequence numbers start at 1. Never blocks.
+  // Issue order is program order. Sequence numbers start at 1. Never blocks, but that a small call
+  // that is `awaited` waits a moment for the others, and may be over when this returns (huddle.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   virtual Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   // Numbered apart from the collectives, with kMessageNumbers added.

@@ -56,6 +56,20 @@ class EngineCore final : public Engine,
   // The calling thread does the progress thread's work until `done`, for `limit` at most. It comes
   // back earlier when another thread does that already, or the engine stops.
   void drive(const std::function<bool()>& done, Duration limit);
+  // Runs `action` on the calling thread, in the progress thread's place, if that takes no waiting
+  // and overtakes no command. It must not begin anything that has a deadline. False: it has not run.
+  template <class Action>
+  bool runHere(Action&& action) {
+    if (!stepIn()) return false;
+    try {
+      advanceClock(progress_due_);
+      action();
+    } catch (...) {
+      failure_ = std::current_exception();
+    }
+    stepOut();
+    return true;
+  }
   // Runs `question` there and waits for the answer; `otherwise` when the engine has stopped or does
   // not answer within kAnswerLimit.
   template <class T>
@@ -157,6 +171,8 @@ class EngineCore final : public Engine,
   bool yieldUntil(ActiveTime::RealTime end);
   bool dozeAsDriver(ActiveTime::RealTime end);
   void handBack();
+  bool stepIn();
+  void stepOut();
   bool quiet() const;
 
   // engine_groups.cpp: groups and their readiness
@@ -219,7 +235,7 @@ class EngineCore final : public Engine,
   BlockPool& pool() override { return pool_; }
   BlockRef borrow(std::span<const std::byte> payload) override;
   BlockRef refer(std::span<const std::byte> payload) override;
-  bool readsInPlace(PeerId peer) const override { return transport_->readsInPlace(peer); }
+  Transport& lane() override { return *transport_; }
   std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to.value].in_flight_bytes; }
   void sendControl(PeerId to, const ControlMessage& message) override;
   void schedule(PeerId to) override;

@@ -130,4 +130,19 @@ void EngineCore::handBack() {
   if (!attended || nextDeadline() < progress_until_) wakeProgress();
 }
 
+// The lanes stay as they are, armed for whoever sleeps.
+bool EngineCore::stepIn() {
+  if (!origin_.here() || drive_lock_.mine() || !drive_lock_.tryLock()) return false;
+  if (noCommands() && !stopping_ && !stopped_ && !failure_) return true;
+  drive_lock_.unlock();
+  return false;
+}
+
+void EngineCore::stepOut() {
+  if (trace_) trace_->flush();
+  const bool work = failure_ || !dirty_.empty() || clock_.gap() != Duration::zero();
+  drive_lock_.unlock();
+  if (work) wakeProgress();
+}
+
 }  // namespace papilio::engine

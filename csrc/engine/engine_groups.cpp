@@ -29,7 +29,7 @@ std::shared_ptr<Group> EngineCore::createGroup(GroupConfig config) {
     shared->not_ready[Rank{r}] = kNotMet;
   }
   auto handle =
-      std::make_shared<GroupHandle>(shared_from_this(), config.id, config.options.timeout, shared);
+      std::make_shared<GroupHandle>(shared_from_this(), config, shared);
   if (!post([this, config = std::move(config), shared]() mutable {
         addGroup(std::move(config), shared);
       })) {

@@ -12,9 +12,9 @@ constexpr Duration kLeaveLimit = 1500ms;  // for the progress thread to answer
 
 }  // namespace
 
-GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, GroupId id, Duration timeout,
+GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, const GroupConfig& config,
                          std::shared_ptr<GroupShared> shared)
-    : engine_(std::move(engine)), id_(id), timeout_(timeout), shared_(std::move(shared)) {}
+    : engine_(std::move(engine)), id_(config.id), timeout_(config.options.timeout), shared_(std::move(shared)), short_way_(*engine_, config, *shared_) {}
 
 GroupHandle::~GroupHandle() {
   engine_->post([engine = engine_.get(), id = id_] { engine->leave(id); });
@@ -40,8 +40,11 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
   if constexpr (!std::is_same_v<Request, AllreduceRequest>) engine_->askForEnds();
   const char* refused = nullptr;
   {
-    std::lock_guard lock(order_);
+    std::unique_lock lock(order_);
     ticket.seq = Seq{++last.value};
+    if constexpr (!std::is_same_v<Request, MessageRequest>) {
+      if (short_way_.take(ticket, request, lock)) return ticket.seq;
+    }
     auto command = [engine = engine_.get(), shared = shared_, id = id_, ticket,
                     request = std::move(request)]() mutable {
       GroupRuntime* group = engine->group(id);

@@ -5,12 +5,13 @@
 
 #include "engine/engine.hpp"
 #include "engine/engine_core.hpp"
+#include "engine/short_way.hpp"
 
 namespace papilio::engine {
 
 class GroupHandle final : public Group {
  public:
-  GroupHandle(std::shared_ptr<EngineCore> engine, GroupId id, Duration timeout,
+  GroupHandle(std::shared_ptr<EngineCore> engine, const GroupConfig& config,
               std::shared_ptr<GroupShared> shared);
   ~GroupHandle() override;
 
@@ -49,6 +50,7 @@ class GroupHandle final : public Group {
   GroupId id_;
   Duration timeout_;
   std::shared_ptr<GroupShared> shared_;
+  ShortWay short_way_;
   std::mutex order_;  // sequence numbers and commands in the same order
   Seq last_;
   Seq last_message_{kMessageNumbers};

@@ -32,6 +32,7 @@ class TestDamage {
     }
   }
 
+  bool watches(Seq seq) const { return seq == seq_; }
   bool on() const { return seq_ != Seq{0}; }
   std::uint64_t bytes() const { return bytes_; }  // damaged so far
 

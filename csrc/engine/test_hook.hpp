@@ -30,6 +30,7 @@ class TestHook {
   // Throws std::invalid_argument for a text that it does not understand; nullptr: off.
   explicit TestHook(const char* text);
 
+  bool watches(Seq seq) const { return seq == seq_; }
   void at(TestPhase phase, Seq seq) {
     if (seq == seq_ && phase == phase_) [[unlikely]] {
       hold();

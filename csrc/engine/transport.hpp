@@ -35,6 +35,16 @@ class Arena {
   virtual void giveBack(std::byte* data, std::uint32_t bytes) = 0;
 };
 
+// Memory that several processes of a host write to, zero at first. Does not need its lane.
+class CommonMemory {
+ public:
+  virtual ~CommonMemory() = default;
+  virtual std::byte* data() const = 0;
+  // Of who has made it: what others open it by, until close().
+  virtual std::uint32_t handle() const = 0;
+  virtual void close() = 0;
+};
+
 // A payload in the memory of a device; that is used again when the last of these is gone.
 using DevicePayload = std::shared_ptr<const std::span<std::byte>>;
 
@@ -116,6 +126,12 @@ class Transport {
   virtual std::shared_ptr<const void> refer(std::span<const std::byte>) { return nullptr; }
   // That peer reads payloads where they were staged; or the kernel does, on their way to it.
   virtual bool readsInPlace(PeerId) const { return false; }
+  // For peers that read in place: new memory of so many bytes, or that of one of them. Null: this
+  // lane has none. Throw std::runtime_error.
+  virtual std::unique_ptr<CommonMemory> makeCommon(std::uint64_t) { return nullptr; }
+  virtual std::unique_ptr<CommonMemory> openCommon(PeerId, std::uint32_t, std::uint64_t) {
+    return nullptr;
+  }
   // Bytes that are worth having on their way to that peer: two chunks, so that they are still in
   // the cache when the kernel copies them. It queues more on its own.
   virtual std::uint64_t window(PeerId) const { return 512ULL << 10; }

@@ -28,9 +28,10 @@ class FirstSteps {
     }
     return one;
   }
+  bool over() const { return left_ == 0; }
   // All enter the same averages in the same order, so all that have come to one say the same of it.
   bool includes(SchemaHash schema) const {
-    if (left_ == 0 || PAPILIO_MUTANT(first_steps_are_waited_for)) return false;
+    if (over() || PAPILIO_MUTANT(first_steps_are_waited_for)) return false;
     const auto found = seen_.find(schema);
     return found == seen_.end() || found->second < kTimes;
   }

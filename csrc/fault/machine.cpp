@@ -73,6 +73,20 @@ void Machine::enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duratio
   if (const RoundError error = quorumError()) fail(seq, error);
 }
 
+bool Machine::whole() const {
+  return members_.present().count() == config_.size && config_.size >= config_.options.min_peers &&
+         !core_.out() && core_.roster().muted().empty();
+}
+
+void Machine::onHuddled(Time now, Seq seq, const RoundShape& shape, const std::vector<Time>& came) {
+  now_ = now;
+  newest_ = std::max(newest_, seq);
+  core_.pass(now, seq, shape);
+  ++counters_.rounds_complete;
+  ++counters_.rounds_huddled;
+  if (came.size() == config_.size && !shape.strict) noteArrivals(members_.slots(), came);
+}
+
 void Machine::fail(Seq seq, const RoundError& error) {
   StrictRound* strict = runningStrict(seq);
   strict != nullptr ? strict->fail(error) : core_.quit(now_, seq, error);
@@ -292,15 +306,27 @@ void Machine::compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& given) 
     return;
   }
   std::array<Time, kMaxRanks> came;
+  ContributorSet ranks;
   auto end = came.begin();
-  for (const auto& [rank, one] : given) *end++ = one.came;
-  const auto median = came.begin() + (end - came.begin() - 1) / 2;
-  std::nth_element(came.begin(), median, end);
-  lag_samples_ = std::min(lag_samples_ + 1, 8U);  // the mean of the first ones
   for (const auto& [rank, one] : given) {
-    double& lag = members_.at(rank).lag;
-    lag += (toSeconds(std::max(one.came - *median, Duration{})) - lag) / lag_samples_;
+    ranks.insert(rank);
+    *end++ = one.came;
   }
+  noteArrivals(ranks, {came.begin(), end});
+}
+
+// `came`: in the order of `ranks`.
+void Machine::noteArrivals(const ContributorSet& ranks, std::span<const Time> came) {
+  std::array<Duration, kMaxRanks> sorted;
+  const auto end = std::ranges::transform(came, sorted.begin(), &Time::time_since_epoch).out;
+  const auto median = sorted.begin() + (end - sorted.begin() - 1) / 2;
+  std::nth_element(sorted.begin(), median, end);
+  lag_samples_ = std::min(lag_samples_ + 1, 8U);  // the mean of the first ones
+  auto next = came.begin();
+  ranks.forEach([&](Rank rank) {
+    double& lag = members_.at(rank).lag;
+    lag += (toSeconds(std::max(*next++ - Time{*median}, Duration{})) - lag) / lag_samples_;
+  });
 }
 
 void Machine::onDamaged(Time now, Seq seq, SchemaHash, ChunkIndex chunk,

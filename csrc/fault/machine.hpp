@@ -11,6 +11,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -53,6 +54,7 @@ enum class Admission : std::uint8_t {
 // Monotonic counters; why messages were dropped and how rounds ended.
 struct MachineCounters {
   std::uint64_t rounds_complete = 0, rounds_degraded = 0, rounds_local = 0, rounds_failed = 0;
+  std::uint64_t rounds_huddled = 0;  // of the complete ones
   std::uint64_t dropped_stale = 0, dropped_duplicate = 0;
   std::uint64_t dropped_malformed = 0, dropped_corrupt = 0, dropped_unexpected = 0;
   std::uint64_t left_behind = 0;   // ranks without which the others went on because they were slow
@@ -82,6 +84,9 @@ class Machine {
   // `host`: what the tensor is made of, if the ranks of this host have combined theirs.
   void enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout, HostShare host);
   void enterStrict(Time now, Seq seq, StrictSpec spec, Duration timeout);
+  // All have come to that round and are through with it, without a message (tally.hpp). `came`:
+  // when, by rank.
+  void onHuddled(Time now, Seq seq, const RoundShape& shape, const std::vector<Time>& came);
   // Ends a round of this rank early; unknown or ended rounds are left alone.
   void cancel(Time now, Seq seq, ErrorKind kind, const std::string& text);
   void cancelAll(Time now, ErrorKind kind, const std::string& text);
@@ -116,6 +121,7 @@ class Machine {
   // Effects that were performed: their memory serves the next ones.
   void reuse(Effects&& performed);
 
+  bool whole() const;  // every slot has a member whose data counts, and they are enough
   const Members& members() const { return members_; }
   const MachineCounters& counters() const { return counters_; }
   ViewNumber view() const { return config_.view; }
@@ -158,6 +164,7 @@ class Machine {
   void countStrangers(Rank from);
   void hearWitness(Rank from, const DataHeader& header);
   void compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& given);
+  void noteArrivals(const ContributorSet& ranks, std::span<const Time> came);
 
   void onCall(Time now, Seq seq, Duration timeout);
   void fail(Seq seq, const RoundError& error);

@@ -395,8 +395,9 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     request.awaited = awaited;
     if constexpr (requires { request.expendable; }) request.expendable = expendable;
     if (returns) done = orAlone(request, std::move(done), returns);
+    work->onIssuing(awaited);
     const Seq seq = group->submit(std::move(request), work->timeout(), std::move(done));
-    work->onIssued(group, seq);
+    work->onIssued(group, seq, awaited);
   };
   if (queued) {
     queue->add(on_device, [start = std::move(start), work, callbacks, op = on_device] {

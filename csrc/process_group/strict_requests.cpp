@@ -197,8 +197,10 @@ StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor
 }  // namespace
 
 StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {
-  return tensor.bytes <= kDirectBytes ? directAllreduce(ring, shape, tensor)
+  StrictRequest out = tensor.bytes <= kDirectBytes ? directAllreduce(ring, shape, tensor)
                                       : shardedAllreduce(ring, shape, tensor);
+  out.in_place = tensor.data;
+  return out;
 }
 
 namespace {
@@ -217,6 +219,7 @@ void answerAlone(const std::vector<StrictPhase::Piece>& pieces) {
 
 StrictRequest answeredAlone(StrictRequest request) {
   request.shape.strict = true;
+  request.in_place.reset();
   request.needs_all = false;
   request.needed = {};
   if (request.shape.kind == OpKind::broadcast && !request.phases.empty()) {
@@ -389,7 +392,9 @@ StrictRequest strictAlltoall(Ring ring, const RoundShape& shape, const std::vect
 StrictRequest strictBarrier(Ring) {
   RoundShape shape;
   shape.kind = OpKind::barrier;
-  return requestFor(shape, 0);
+  StrictRequest out = requestFor(shape, 0);
+  out.in_place = nullptr;
+  return out;
 }
 
 }  // namespace papilio::pg

@@ -51,10 +51,11 @@ WorkPapilio::~WorkPapilio() {
   if (!completed_) ledger_->close(nullptr);  // never submitted
 }
 
-void WorkPapilio::onIssued(std::shared_ptr<engine::Group> group, Seq seq) {
-  std::lock_guard lock(mutex_);
+void WorkPapilio::onIssued(std::shared_ptr<engine::Group> group, Seq seq, bool awaits) {
+  std::unique_lock lock(mutex_);
   group_ = std::move(group);
   seq_ = seq;
+  if (awaits) stopWaiting(lock);
 }
 
 std::uint64_t WorkPapilio::getSequencenumber() const {
@@ -282,14 +283,17 @@ fault::RoundError WorkPapilio::waitOnHost(std::chrono::milliseconds timeout) {
                                     : "Timed out: the device has not done yet what comes before "
                                       "it in the stream that it was issued on";
   }
+  stopWaiting(lock);
+  return error;
+}
+
+void WorkPapilio::stopWaiting(std::unique_lock<std::mutex>& lock) {
   --waiting_;
   const auto mine = std::move(unpublished_);
   lock.unlock();
-  if (mine) {
-    const auto unlocked = releaseInterpreter();  // observers may be waiting for each other
-    mine->publish();
-  }
-  return error;
+  if (!mine) return;
+  const auto unlocked = releaseInterpreter();  // observers may be waiting for each other
+  mine->publish();
 }
 
 int WorkPapilio::sourceRank() const {

@@ -32,8 +32,12 @@ class WorkPapilio final : public c10d::Work {
               std::shared_ptr<DeviceOp> device, Staged copies = {});
   ~WorkPapilio() override;
 
-  // Called once, right after submission, by the thread that submits.
-  void onIssued(std::shared_ptr<engine::Group> group, Seq seq);
+  // Called once, by the thread that submits: right before, and right after. What ends in between
+  // it publishes itself, if it `awaits` the work.
+  void onIssuing(bool awaits) {
+    if (awaits) ++waiting_;
+  }
+  void onIssued(std::shared_ptr<engine::Group> group, Seq seq, bool awaits);
   // With the extensions of the timeout that are in force.
   std::chrono::milliseconds timeout() const { return entry_.timeout; }
   // For Group::submit(): hands a completion to this work. Holds a reference until it ran.
@@ -71,6 +75,7 @@ class WorkPapilio final : public c10d::Work {
  private:
   // Who drives the engine. False: a thread in wait() publishes, and has taken `self` over.
   bool complete(const engine::Completion& completion, c10::intrusive_ptr<WorkPapilio>& self);
+  void stopWaiting(std::unique_lock<std::mutex>& lock);
   void publish();  // that thread, or a callback thread
   void settle();   // its part that nobody waits for
   void makeFutures();

@@ -19,6 +19,7 @@ constexpr std::size_t kPayloadAhead = 1024;
 
 Link::Link(PeerId peer, ProcessId self, const Address& address, OwnSegment& own, std::uint32_t slot)
     : peer_(peer),
+      pid_(address.pid),
       self_(self),
       own_(own),
       slot_(slot),

@@ -24,6 +24,7 @@ class Link : public std::enable_shared_from_this<Link> {
   Link(PeerId peer, ProcessId self, const Address& address, OwnSegment& own, std::uint32_t slot);
 
   PeerId peer() const { return peer_; }
+  std::uint32_t pid() const { return pid_; }
   std::uint32_t slot() const { return slot_; }
   // Both sides have mapped each other. Looks again when they had not.
   bool open();
@@ -90,6 +91,7 @@ class Link : public std::enable_shared_from_this<Link> {
   void sayWantsRoom(bool wants);
 
   PeerId peer_;
+  std::uint32_t pid_;
   ProcessId self_;
   OwnSegment& own_;
   std::uint32_t slot_;

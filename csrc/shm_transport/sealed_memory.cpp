@@ -9,6 +9,7 @@
 #include <cstring>
 #include <stdexcept>
 #include <string>
+#include <utility>
 
 #include "engine/descriptor.hpp"
 
@@ -20,6 +21,23 @@ constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW;
 
 [[noreturn]] void fail(const std::string& what) {
   throw std::runtime_error(what + ": " + std::strerror(errno));
+}
+
+std::byte* mapOf(std::uint32_t pid, int fd, std::uint64_t bytes, bool writes) {
+  const std::string path = "/proc/" + std::to_string(pid) + "/fd/" + std::to_string(fd);
+  const engine::Descriptor file{open(path.c_str(), (writes ? O_RDWR : O_RDONLY) | O_CLOEXEC | O_NONBLOCK)};
+  if (!file) fail("opening " + path + " (same user needed)");
+  struct stat info{};
+  if (fstat(file.get(), &info) != 0) fail("looking at " + path);
+  const int seals = fcntl(file.get(), F_GET_SEALS);
+  if (!S_ISREG(info.st_mode) || seals < 0 || (seals & kSeals) != kSeals ||
+      static_cast<std::uint64_t>(info.st_size) != bytes) {
+    throw std::runtime_error(path + " is not a segment of this version");
+  }
+  void* map = mmap(nullptr, bytes, PROT_READ | (writes ? PROT_WRITE : 0), MAP_SHARED, file.get(), 0);
+  if (map == MAP_FAILED) fail("mapping " + path);
+  madvise(map, bytes, MADV_DONTFORK);
+  return static_cast<std::byte*>(map);
 }
 
 }  // namespace
@@ -43,9 +61,16 @@ SealedMemory::SealedMemory(std::uint64_t bytes) : bytes_(bytes) {
   madvise(base_, bytes, MADV_DONTFORK);
 }
 
+SealedMemory::SealedMemory(std::uint32_t pid, int fd, std::uint64_t bytes)
+    : bytes_(bytes), base_(mapOf(pid, fd, bytes, true)) {}
+
 SealedMemory::~SealedMemory() {
   munmap(base_, bytes_);
-  close(fd_);
+  closeFile();
+}
+
+void SealedMemory::closeFile() {
+  if (fd_ >= 0) close(std::exchange(fd_, -1));
 }
 
 void SealedMemory::drop(std::uint64_t offset, std::uint64_t bytes) const {
@@ -53,22 +78,8 @@ void SealedMemory::drop(std::uint64_t offset, std::uint64_t bytes) const {
                               static_cast<off_t>(offset), static_cast<off_t>(bytes)));
 }
 
-SealedView::SealedView(std::uint32_t pid, int fd, std::uint64_t bytes) : bytes_(bytes) {
-  const std::string path = "/proc/" + std::to_string(pid) + "/fd/" + std::to_string(fd);
-  const engine::Descriptor file{open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK)};
-  if (!file) fail("opening " + path + " (same user needed)");
-  struct stat info{};
-  if (fstat(file.get(), &info) != 0) fail("looking at " + path);
-  const int seals = fcntl(file.get(), F_GET_SEALS);
-  if (!S_ISREG(info.st_mode) || seals < 0 || (seals & kSeals) != kSeals ||
-      static_cast<std::uint64_t>(info.st_size) != bytes) {
-    throw std::runtime_error(path + " is not a segment of this version");
-  }
-  void* map = mmap(nullptr, bytes, PROT_READ, MAP_SHARED, file.get(), 0);
-  if (map == MAP_FAILED) fail("mapping " + path);
-  base_ = static_cast<std::byte*>(map);
-  madvise(base_, bytes, MADV_DONTFORK);
-}
+SealedView::SealedView(std::uint32_t pid, int fd, std::uint64_t bytes)
+    : bytes_(bytes), base_(mapOf(pid, fd, bytes, false)) {}
 
 SealedView::~SealedView() { munmap(base_, bytes_); }
 

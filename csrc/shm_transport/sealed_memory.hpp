@@ -1,4 +1,4 @@
-// Memory that one process writes and others of its user read: a sealed memfd. It has no name, so
+// Memory that one process makes and others of its user map: a sealed memfd. It has no name, so
 // nothing stays behind however its owner ends, and it can not shrink under a reader. Others open it
 // through /proc/<pid>/fd, which the kernel allows to the same user only.
 #pragma once
@@ -8,10 +8,11 @@
 
 namespace papilio::shm {
 
-// The owner's side. The pages are zero at first; children of fork() do not have them.
+// A writer's side. The pages are zero at first; children of fork() do not have them.
 class SealedMemory {
  public:
   explicit SealedMemory(std::uint64_t bytes);  // throws std::runtime_error
+  SealedMemory(std::uint32_t pid, int fd, std::uint64_t bytes);  // that of another one; the same
   ~SealedMemory();
   SealedMemory(const SealedMemory&) = delete;
   SealedMemory& operator=(const SealedMemory&) = delete;
@@ -19,6 +20,7 @@ class SealedMemory {
   std::byte* data() const { return base_; }
   std::uint64_t bytes() const { return bytes_; }
   int fd() const { return fd_; }
+  void closeFile();  // nobody can open it from now on, and no page can be dropped
   // These pages go back to the system, and are zero again. Best effort.
   void drop(std::uint64_t offset, std::uint64_t bytes) const;
 

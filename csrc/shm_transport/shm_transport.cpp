@@ -10,6 +10,7 @@
 #include <unordered_set>
 #include <utility>
 
+#include "shm_transport/common_memory.hpp"
 #include "shm_transport/link.hpp"
 #include "shm_transport/no_lane.hpp"
 #include "shm_transport/wakers.hpp"
@@ -115,6 +116,15 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   bool readsInPlace(PeerId peer) const override {
     const auto it = links_.find(peer);
     return it != links_.end() && it->second->reading();
+  }
+
+  std::unique_ptr<engine::CommonMemory> makeCommon(std::uint64_t bytes) override {
+    return shm::makeCommon(bytes);
+  }
+  std::unique_ptr<engine::CommonMemory> openCommon(PeerId peer, std::uint32_t handle,
+                                                   std::uint64_t bytes) override {
+    const auto it = links_.find(peer);
+    return it == links_.end() ? nullptr : shm::openCommon(it->second->pid(), handle, bytes);
   }
 
   // The peer may hold contributions until those of others have come. Credits bound them; room for

@@ -56,7 +56,7 @@ using MachineCalls =
                     &Machine::onAccepted, &Machine::onReduced, &Machine::onDamaged,
                     &Machine::onBlocksPosted, &Machine::control, &Machine::onPeerUp,
                     &Machine::onPeerGone, &Machine::onPaused, &Machine::onHeard, &Machine::tick,
-                    &Machine::onBallot, &Machine::onExpendable>;
+                    &Machine::onBallot, &Machine::onExpendable, &Machine::onHuddled>;
 
 // What a machine answered, as a number: two builds that answer alike have the same ones. For
 // effects the upper half is how many there are; texts do not count.

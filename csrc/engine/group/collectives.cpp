@@ -44,9 +44,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::H
   call.places = request.places;
   call.layout = group_.machine->members().layoutOf(shape, seq);
   call.ranges = share.ranges;
-  if (std::exchange(expendable_, request.expendable) != request.expendable) {
-    group_.machine.tell<&Machine::onExpendable>(expendable_);
-  }
+  setExpendable(request.expendable);
   group_.hook.at(TestPhase::before, seq);
   tell<&Machine::enterAllreduce>(seq, shape, call.ticket.timeout, std::move(share));
 }
@@ -69,6 +67,10 @@ void Collectives::begin(Ticket ticket, StrictRequest request) {
   Call& call = add(std::move(ticket), request.shape);
   call.strict = std::move(request);
   tell<&Machine::enterStrict>(call.ticket.seq, std::move(spec), call.ticket.timeout);
+}
+
+void Collectives::setExpendable(bool yes) {
+  if (std::exchange(expendable_, yes) != yes) group_.machine.tell<&Machine::onExpendable>(yes);
 }
 
 void Collectives::receive(Rank from, const DataHeader& header, const Incoming& payload) {
@@ -174,6 +176,7 @@ void Collectives::addStats(StatsMap& stats) const {
   const fault::MachineCounters& c = machine.counters();
   const std::initializer_list<std::pair<const char*, std::uint64_t>> counts{
       {"rounds.complete", c.rounds_complete},
+      {"huddles", c.rounds_huddled},
       {"rounds.degraded", c.rounds_degraded},
       {"rounds.local", c.rounds_local},
       {"rounds.failed", c.rounds_failed},

@@ -17,6 +17,7 @@ class Collectives {
 
   void begin(Ticket ticket, const AllreduceRequest& request, fault::HostShare share);
   void begin(Ticket ticket, StrictRequest request);
+  void setExpendable(bool yes);  // AllreduceRequest
   void receive(Rank from, const DataHeader& header, const Incoming& payload);
   // Any other event, now: tell<&fault::Machine::unban>(rank).
   template <auto Event, class... Given>
@@ -33,6 +34,10 @@ class Collectives {
   const Sender& sender() const { return sender_; }
   DeviceWork* openDevice() { return payloads_.openDevice(); }
   const Norms& norms() const { return payloads_.norms(); }
+  void compareNorms(Seq seq, DType dtype, std::uint64_t numel,
+                    std::span<const Norms::Sample> samples) {
+    payloads_.compareNorms(seq, dtype, numel, samples);
+  }
   bool idle() const { return calls_.size() == 0; }
   void addStats(StatsMap& stats) const;
 

@@ -15,6 +15,7 @@
 #include "core/wire.hpp"
 #include "engine/block_pool.hpp"
 #include "engine/engine.hpp"
+#include "engine/huddle.hpp"
 #include "engine/report_history.hpp"
 #include "engine/test_hook.hpp"
 #include "trace/traced_machine.hpp"
@@ -27,11 +28,11 @@ class GroupHost {
   virtual ~GroupHost() = default;
   virtual Time now() const = 0;
   virtual BlockPool& pool() = 0;
+  virtual Transport& lane() = 0;
   // The payload that is being handled, where it lies; copied later if it is kept for long.
   virtual BlockRef borrow(std::span<const std::byte> payload) = 0;
   // The same, in memory that its sender keeps as long as anybody may need it; empty: it does not.
   virtual BlockRef refer(std::span<const std::byte> payload) = 0;
-  virtual bool readsInPlace(PeerId peer) const = 0;  // Transport::readsInPlace()
   virtual std::uint64_t bytesUnderWay(PeerId to) const = 0;
   virtual void sendControl(PeerId to, const ControlMessage& message) = 0;
   virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
@@ -42,7 +43,8 @@ class GroupHost {
 };
 
 // The part of a group that other threads read.
-struct GroupShared {
+class GroupShared {
+ public:
   explicit GroupShared(std::size_t report_history) : reports(report_history) {}
 
   std::mutex mutex;
@@ -54,6 +56,17 @@ struct GroupShared {
   bool left = false;
   std::atomic<std::uint64_t> boundaries{0};  // that the local rank has reached
   std::atomic<bool> asks{false};             // it must wait at each for an answer
+
+  // nullptr: there is none, or not yet.
+  Huddle* huddle() const { return huddle_.load(std::memory_order_acquire); }
+  void keep(std::unique_ptr<Huddle> huddle) {  // once
+    kept_ = std::move(huddle);
+    huddle_ = kept_.get();
+  }
+
+ private:
+  std::unique_ptr<Huddle> kept_;
+  std::atomic<Huddle*> huddle_{nullptr};
 };
 
 // A message ready for the lane.

@@ -90,7 +90,7 @@ void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Cal
     // Only the checksum tells whether it is still there: in a tensor that a later pass of a
     // broadcast writes to, or in its maker's memory.
     const bool with_maker =
-        group_.checksums() && group_.host.readsInPlace(group_.peers[header.src.value]);
+        group_.checksums() && group_.host.lane().readsInPlace(group_.peers[header.src.value]);
     if (!with_maker && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
         (group_.checksums() || applied_to->shape.kind != OpKind::broadcast) &&
         isReleasedEarly(applied_to->layout, header.chunk)) {
@@ -227,11 +227,16 @@ void Payloads::compareNorms(const Reduction& job) {
   for (std::size_t k = 0; k < job.ranks.size(); ++k) {
     samples.push_back({job.ranks[k], job.inputs[k].data});
   }
-  const auto odd = norms_.add(job.shape.dtype, job.numel, samples);
+  compareNorms(job.key.seq, job.shape.dtype, job.numel, samples);
+}
+
+void Payloads::compareNorms(Seq seq, DType dtype, std::uint64_t numel,
+                            std::span<const Norms::Sample> samples) {
+  const auto odd = norms_.add(dtype, numel, samples);
   if (!odd) return;
   std::array<char, 32> ratio{};
   std::snprintf(ratio.data(), ratio.size(), "%.3g", norms_.of(*odd));
-  group_.log(LogLevel::warn, job.key.seq,
+  group_.log(LogLevel::warn, seq,
              "gradients of rank " + std::to_string(odd->value) + " are " + ratio.data() +
                  " times as large as those of most ranks; they count: look at its "
                  "data, loss scale and learning rate");

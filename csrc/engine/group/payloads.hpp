@@ -35,6 +35,8 @@ class Payloads {
   // That call ends: nothing that is kept lies in its tensor any more.
   void letGoOf(const Call& call);
 
+  void compareNorms(Seq seq, DType dtype, std::uint64_t numel,
+                    std::span<const Norms::Sample> samples);
   const Norms& norms() const { return norms_; }
   void addStats(StatsMap& stats) const;
 

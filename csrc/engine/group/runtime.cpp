@@ -57,6 +57,7 @@ void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   if (auto* m = std::get_if<msg::Want>(&body); of_message(m)) return messages_.onControl(from, *m);
   if (auto* m = std::get_if<msg::Quit>(&body); of_message(m)) return messages_.onControl(from, *m);
   if (const auto* word = std::get_if<msg::Next>(&body)) return views_.onWord(from, *word);
+  if (const auto* m = std::get_if<msg::Huddle>(&body)) return huddles_.onMemory(from, *m);
   const auto* leave = std::get_if<msg::Leave>(&body);
   if (leave != nullptr && leave->for_next_view) views_.onAhead(from);
   collectives_.tell<&Machine::control>(from, body);

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "engine/group/call_queue.hpp"
+#include "engine/group/huddles.hpp"
 #include "engine/group/messages.hpp"
 
 namespace papilio::engine {
@@ -21,6 +22,7 @@ class GroupRuntime {
 
   CallQueue& queue() { return queue_; }
   Collectives& collectives() { return collectives_; }
+  Huddles& huddles() { return huddles_; }
   Messages& messages() { return messages_; }
   Views& views() { return views_; }
 
@@ -63,6 +65,7 @@ class GroupRuntime {
   Messages messages_{group_, copier_};
   Collectives collectives_{group_, copier_, views_, messages_};
   CallQueue queue_{collectives_, group_.config.size};
+  Huddles huddles_{group_, collectives_, queue_};
   bool attached_ = false;  // this rank reaches boundaries
 };
 

@@ -88,7 +88,7 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
     // Two of a host that exchange have work while they wait for each other, and few blocks stay in
     // the caches.
     const PeerId peer = group_.peers[to.value];
-    if (both.recv_bytes >= bytes && group_.host.readsInPlace(peer) &&
+    if (both.recv_bytes >= bytes && group_.host.lane().readsInPlace(peer) &&
         group_.host.bytesUnderWay(peer) >= BlockPool::kLargest) {
       break;
     }
@@ -124,7 +124,7 @@ Produced Sender::produceContribution(Rank to, Outgoing& out) {
     // nothing is summed, all that listen read one copy.
     if (queue.next(2) == nullptr && sums(call->shape.kind) &&
         call->layout.payload(item.chunk) > BlockPool::kLargest / 2 && !call->onDevice() &&
-        group_.host.readsInPlace(group_.peers[to.value])) {
+        group_.host.lane().readsInPlace(group_.peers[to.value])) {
       break;
     }
     DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);

@@ -36,6 +36,7 @@ class Sender {
   bool flushed(Rank rank) const {
     return outboxes_[rank.value].results.empty() && outboxes_[rank.value].pieces.empty();
   }
+  bool damages(Seq seq) const { return damage_.watches(seq); }
   void addStats(StatsMap& stats) const;
 
  private:

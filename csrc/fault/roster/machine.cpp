@@ -66,6 +66,15 @@ void Machine::enter(Time now, Seq seq, const RoundShape& shape, Round::Shares sh
   settle(now);
 }
 
+void Machine::pass(Time now, Seq seq, const RoundShape& shape) {
+  newest_ = std::max(newest_, seq);
+  all_open_ = std::max(all_open_, oldestOpen());
+  onProgress(now);
+  for (Peer& peer : peers_) peer.came = peer.heard = now;
+  if (shape.strict || first_steps_.over()) return;
+  first_steps_.enter(schemaOf(shape, settings_.group, settings_.view));
+}
+
 // Ends what is over here.
 void Machine::settle(Time now) {
   const auto over = [&](Seq seq) { return mine(seq)->over(); };

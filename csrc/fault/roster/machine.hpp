@@ -44,6 +44,8 @@ class Machine {
 
   // The local rank.
   void enter(Time now, Seq seq, const RoundShape& shape, Round::Shares shares = {});
+  // All have done that one together, in another way, and none of them had an earlier one open.
+  void pass(Time now, Seq seq, const RoundShape& shape);
   void quit(Time now, Seq seq, RoundError why);
   void mute(const ContributorSet& ranks) { roster_.mute(ranks); }
   void letReturn() { settings_.returns = true; }  // Settings

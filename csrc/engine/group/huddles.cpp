@@ -1,0 +1,69 @@
+#include "engine/group/huddles.hpp"
+
+#include "core/hash.hpp"
+#include "core/kinds.hpp"
+
+namespace papilio::engine {
+
+bool Huddles::allow(Seq seq, const RoundShape& shape) {
+  const GroupConfig& config = group_.config;
+  const bool coded = averages(shape) && !shape.strict && config.options.codec != Codec::raw;
+  if (coded || config.options.of_host || !group_.machine->whole()) return false;
+  if (!tried_ && config.rank == Rank{0} && allShareMemory()) take(std::nullopt);
+  const bool tested = group_.hook.watches(seq) || collectives_.sender().damages(seq);
+  return collectives_.idle() && queue_.idle() && !tested;
+}
+
+bool Huddles::allShareMemory() const {
+  const std::uint32_t size = group_.config.size;
+  for (std::uint32_t r = 1; r < size; ++r) {
+    if (!group_.joined.contains(Rank{r}) || !group_.host.lane().readsInPlace(group_.peers[r]))
+      return false;
+  }
+  return size > 1 && size <= Huddle::kMostRanks;
+}
+
+void Huddles::onMemory(Rank from, const msg::Huddle& memory) {
+  if (from == Rank{0} && !tried_ && group_.config.size <= Huddle::kMostRanks) take(memory.handle);
+}
+
+// No handle: new memory, of which the others are told.
+void Huddles::take(std::optional<std::uint32_t> handle) {
+  tried_ = true;
+  const GroupConfig& config = group_.config;
+  const std::uint64_t bytes = Huddle::memoryFor(config.size);
+  try {
+    auto memory = handle ? group_.host.lane().openCommon(group_.peers[0], *handle, bytes)
+                         : group_.host.lane().makeCommon(bytes);
+    if (!memory) return;
+    const msg::Huddle news{memory->handle()};
+    group_.shared->keep(std::make_unique<Huddle>(std::move(memory),
+                                                 hashCombine(config.id.value, config.view.value),
+                                                 config.rank, config.size, config.options));
+    for (std::uint32_t r = 1; !handle && r < config.size; ++r) group_.sendControl(Rank{r}, news);
+  } catch (const std::runtime_error& error) {
+    group_.log(LogLevel::info, Seq{},
+               std::string("small calls take longer without common memory: ") + error.what());
+  }
+}
+
+void Huddles::onDone(Seq seq, const RoundShape& shape, bool expendable) {
+  const Huddle& huddle = *group_.shared->huddle();
+  const std::uint32_t size = group_.config.size;
+  came_.clear();
+  samples_.clear();
+  for (std::uint32_t r = 0; r < size; ++r) {
+    const Huddle::Given given = huddle.given(Rank{r});
+    came_.push_back(given.came);
+    samples_.push_back({Rank{r}, given.data});
+  }
+  if (Norms::wanted(seq) && averages(shape) && !shape.strict) {
+    // All ranks do what one reducer would.
+    const std::uint64_t numel = std::min(shape.numel, Norms::kElements / size);
+    collectives_.compareNorms(seq, shape.dtype, numel, samples_);
+  }
+  if (!shape.strict) collectives_.setExpendable(expendable);
+  collectives_.tell<&fault::Machine::onHuddled>(seq, shape, came_);
+}
+
+}  // namespace papilio::engine

@@ -1,0 +1,34 @@
+// The engine's side of huddles (engine/huddle.hpp), which the calling thread holds by itself: it
+// brings their memory to all ranks, says whether a call may take the short way, and books one that
+// has.
+#pragma once
+
+#include <vector>
+
+#include "engine/group/call_queue.hpp"
+
+namespace papilio::engine {
+
+class Huddles {
+ public:
+  Huddles(GroupContext& group, Collectives& collectives, const CallQueue& queue)
+      : group_(group), collectives_(collectives), queue_(queue) {}
+
+  // For a call that is small enough; rank 0 makes the memory when the first one comes.
+  bool allow(Seq seq, const RoundShape& shape);
+  void onMemory(Rank from, const msg::Huddle& memory);
+  void onDone(Seq seq, const RoundShape& shape, bool expendable);
+
+ private:
+  bool allShareMemory() const;
+  void take(std::optional<std::uint32_t> handle);
+
+  GroupContext& group_;
+  Collectives& collectives_;
+  const CallQueue& queue_;
+  bool tried_ = false;  // to get the memory
+  std::vector<Time> came_;
+  std::vector<Norms::Sample> samples_;
+};
+
+}  // namespace papilio::engine

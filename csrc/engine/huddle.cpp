@@ -1,0 +1,248 @@
+#include "engine/huddle.hpp"
+
+#include <sched.h>
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <chrono>
+#include <cstring>
+#include <stdexcept>
+
+#include "core/hash.hpp"
+#include "core/kinds.hpp"
+#include "engine/kernels.hpp"
+
+namespace papilio::engine {
+
+namespace {
+
+using Clock = std::chrono::steady_clock;
+using fault::Tally;
+using Checksums = std::array<std::atomic<std::uint32_t>, Tally::kMostParts>;  // by part
+constexpr auto kRelaxed = std::memory_order_relaxed;
+
+// Beside a longer wait the long way costs little, and there a rank sleeps.
+constexpr Duration kPatience = 1ms;
+constexpr Duration kYieldEvery = 15us;  // where no rank is known to wait for this processor
+constexpr std::uint64_t kLeastPart = 32 * 1024;
+constexpr std::uint64_t kHeadBytes = 2048;
+
+// Neither data nor its checksum is valid in another round.
+std::uint32_t sealed(std::uint32_t checksum, Seq seq) {
+  return checksum ^ static_cast<std::uint32_t>(seq.value);
+}
+
+std::uint64_t strideFor(std::uint32_t ranks) { return Huddle::capacity(ranks) + 128; }
+
+}  // namespace
+
+// The memory: the head; two banks of a sign and data for each rank; the result. Nothing in it says
+// where anything is, or how long. The result needs one place only: it is written when all have
+// posted, so all are through with the one before.
+struct alignas(128) Huddle::Bank {
+  std::atomic<std::uint64_t> tally;
+  Checksums made;
+};
+struct Huddle::Head {
+  std::atomic<std::uint64_t> identity;
+  std::atomic<std::uint32_t> have_it;
+  std::array<Bank, 2> banks;
+  std::array<std::atomic<int>, kMostRanks> processors;  // that each ran on lately
+};
+struct alignas(64) Huddle::Sign {
+  std::atomic<std::uint64_t> seq;  // written last
+  std::atomic<std::uint64_t> terms;
+  std::atomic<Clock::rep> came;
+  Checksums checksums;
+};
+
+std::uint64_t Huddle::capacity(std::uint32_t ranks) {
+  return std::min<std::uint64_t>(1 << 20, (4 << 20) / std::bit_ceil(ranks));
+}
+
+std::uint64_t Huddle::memoryFor(std::uint32_t ranks) {
+  static_assert(sizeof(Head) <= kHeadBytes);
+  return kHeadBytes + (2 * ranks + 1) * strideFor(ranks);
+}
+
+Huddle::Head& Huddle::head() const { return *reinterpret_cast<Head*>(memory_->data()); }
+Huddle::Bank& Huddle::bank() const { return head().banks[bank_]; }
+Huddle::Sign& Huddle::sign(std::uint32_t bank, std::uint32_t rank) const {
+  return *reinterpret_cast<Sign*>(memory_->data() + kHeadBytes + (bank * ranks_ + rank) * stride_);
+}
+std::byte* Huddle::data(std::uint32_t bank, std::uint32_t rank) const {
+  return reinterpret_cast<std::byte*>(&sign(bank, rank) + 1);
+}
+Tally Huddle::tally() const { return Tally(bank().tally.load(std::memory_order_acquire)); }
+
+Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Rank me,
+               std::uint32_t ranks, const fault::GroupOptions& options)
+    : memory_(std::move(memory)),
+      me_(me),
+      ranks_(ranks),
+      stride_(strideFor(ranks)),
+      weight_(options.weight),
+      drops_nonfinite_(options.nonfinite == fault::NonFinite::drop),
+      inputs_(ranks),
+      unchecked_(ranks) {
+  if (me == Rank{0}) head().identity = identity;
+  if (head().identity != identity) throw std::runtime_error("it is that of another group");
+  ++head().have_it;
+}
+
+bool Huddle::allHaveIt() {
+  if (all_have_it_ || head().have_it != ranks_) return all_have_it_;
+  memory_->close();
+  return all_have_it_ = true;
+}
+
+template <class Next>
+std::optional<Tally> Huddle::change(Next next) {
+  std::uint64_t word = tally().word();
+  while (const std::optional<Tally> wanted = next(Tally(word))) {
+    if (bank().tally.compare_exchange_weak(word, wanted->word())) return Tally(word);
+  }
+  return std::nullopt;
+}
+
+void Huddle::callOff(Seq seq) {
+  change([seq](Tally now) { return now.calledOff(seq); });
+}
+
+void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor) {
+  seq_ = seq;
+  claimed_.reset();
+  if (end() != End::open) return;
+  if (terms_ == 0 || shape != shape_) {
+    shape_ = shape;
+    const std::uint64_t weight = std::bit_cast<std::uint32_t>(weight_);
+    terms_ = hashCombine(schemaOf(shape, {}, {}).value, weight << 1 | (drops_nonfinite_ ? 1 : 0));
+    bytes_ = shape.numel * elementSize(shape.dtype);
+    parts_ = std::clamp<std::uint32_t>(bytes_ / kLeastPart, 1, Tally::kMostParts);
+    constexpr std::uint64_t kStep = RunningChecksum::kStep;
+    part_bytes_ = (bytes_ + parts_ * kStep - 1) / (parts_ * kStep) * kStep;
+  }
+  tensor_ = tensor;
+  seen_ = 0;
+  const auto came = Clock::now();
+  Sign& mine = sign(bank_, me_.value);
+  for (std::uint32_t part = 0; part < parts_; ++part) {
+    const ElementRange at = bytesOf(part);
+    const auto sum = copy_.copy(data(bank_, me_.value) + at.start, {tensor + at.start, at.size()});
+    mine.checksums[part].store(sealed(sum, seq), kRelaxed);
+  }
+  mine.terms.store(terms_, kRelaxed);
+  mine.came.store(came.time_since_epoch().count(), kRelaxed);
+  mine.seq.store(seq.value, std::memory_order_release);
+}
+
+Huddle::End Huddle::await() {
+  constexpr Clock::time_point kBusy{};
+  auto idle_since = kBusy;
+  auto yielded = kBusy;
+  while (end() == End::open) {
+    if (step()) {
+      idle_since = kBusy;
+      continue;
+    }
+    const auto now = Clock::now();
+    if (idle_since == kBusy) idle_since = yielded = now;
+    if (now - idle_since >= kPatience) {
+      giveUp();
+    } else if (now - yielded >= kYieldEvery || sharesProcessor()) {
+      yielded = now;
+      sched_yield();
+    }
+  }
+  return end();
+}
+
+bool Huddle::sharesProcessor() {
+  auto& processors = head().processors;
+  const int here = sched_getcpu();
+  if (processors[me_.value].load(kRelaxed) != here) processors[me_.value].store(here, kRelaxed);
+  const auto same = [here](const auto& processor) { return processor.load(kRelaxed) == here; };
+  return std::count_if(processors.begin(), processors.begin() + ranks_, same) > 1;
+}
+
+bool Huddle::step() {
+  if (const auto part = std::exchange(claimed_, std::nullopt)) {
+    const auto checksum = make(*part, result());
+    if (checksum) bank().made[*part].store(sealed(*checksum, seq_), kRelaxed);
+    change([&](Tally now) { return checksum ? now.withMade(seq_, parts_) : now.calledOff(seq_); });
+    return true;
+  }
+  if (end() != End::open) return false;
+  if (seen_ < ranks_) return lookForOthers();
+  if (const auto before = change([&](Tally now) { return now.withClaim(seq_, parts_); })) {
+    claimed_ = before->claimed(seq_);
+    return true;
+  }
+  const std::uint64_t word = tally().word();
+  return std::exchange(last_tally_, word) != word;
+}
+
+bool Huddle::lookForOthers() {
+  const std::uint32_t before = seen_;
+  for (; seen_ < ranks_; ++seen_) {
+    const Sign& theirs = sign(bank_, seen_);
+    if (theirs.seq.load(std::memory_order_acquire) != seq_.value) break;
+    if (theirs.terms.load(kRelaxed) != terms_) giveUp();
+  }
+  return seen_ != before;
+}
+
+// The bits of the long way, which of the two a call takes being a matter of timing. Returns their
+// checksum; nothing: data is damaged, or the long way may leave some out.
+std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out) {
+  const ElementRange at = bytesOf(part);
+  const std::uint64_t numel = at.size() / elementSize(shape_.dtype);
+  out += at.start;
+  for (std::uint32_t r = 0; r < ranks_; ++r) {
+    inputs_[r] = {data(bank_, r) + at.start, weight_};
+    unchecked_[r] = {r, sealed(sign(bank_, r).checksums[part].load(kRelaxed), seq_)};
+  }
+  if (averages(shape_) && !shape_.strict) {
+    const double weights = static_cast<double>(weight_) * ranks_;
+    const Factor factor = weights > 0 ? Factor{timesMean(shape_, ranks_), weights} : Factor{0.0};
+    bool nonfinite = false;
+    const std::uint32_t sum = reduceChecked(shape_.dtype, inputs_, numel, factor, unchecked_, out,
+                                            nullptr, drops_nonfinite_ ? &nonfinite : nullptr);
+    if (nonfinite || !std::ranges::all_of(unchecked_, &Unchecked::intact)) return std::nullopt;
+    return sum;
+  }
+  std::array<const std::byte*, kMostRanks> inputs;
+  for (std::uint32_t r = 0; r < ranks_; ++r) {
+    inputs[r] = inputs_[r].data;
+    if (checksum({inputs[r], at.size()}) != unchecked_[r].expected) return std::nullopt;
+  }
+  reduceStrict(shape_.dtype, shape_.op, {inputs.data(), ranks_}, numel, shape_.premul, out);
+  return checksum({out, at.size()});
+}
+
+bool Huddle::take() {
+  std::uint32_t part = 0;
+  while (part < parts_ && takePart(part)) ++part;
+  if (part != parts_) std::copy_n(data(bank_, me_.value), bytes_, tensor_);
+  bank_ ^= 1;
+  return part == parts_;
+}
+
+// Others may have gone on with it, so a damaged result is made again; either of the result and its
+// checksum may be what is damaged.
+bool Huddle::takePart(std::uint32_t part) {
+  const ElementRange at = bytesOf(part);
+  const std::uint32_t said = sealed(bank().made[part].load(kRelaxed), seq_);
+  const std::uint32_t got = copyWithChecksum(tensor_ + at.start, {result() + at.start, at.size()});
+  if (got == said) return true;
+  const auto again = make(part, tensor_);
+  return again == said || again == got;
+}
+
+Huddle::Given Huddle::given(Rank rank) const {
+  const Clock::duration came(sign(bank_ ^ 1, rank.value).came.load(kRelaxed));
+  return {data(bank_ ^ 1, rank.value), Time{came}};
+}
+
+}  // namespace papilio::engine

@@ -1,0 +1,102 @@
+// The short way of a small sum within a host (docs/adr/0034). Every rank lays its data into memory
+// that all can write to. Who finds everybody's there claims a part, and makes its result. When all
+// parts are made the huddle is done, and all copy the one result. Until then any rank can call it
+// off, for whatever reason: no tensor has changed, and the call begins as if nothing had happened.
+// So it knows no faults, and waits for nobody longer than a moment. One thread at a time.
+#pragma once
+
+#include <atomic>
+#include <memory>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "core/layout.hpp"
+#include "engine/checked_sum.hpp"
+#include "engine/staged_copy.hpp"
+#include "engine/transport.hpp"
+#include "fault/options.hpp"
+#include "fault/tally.hpp"
+
+namespace papilio::engine {
+
+class Huddle {
+ public:
+  using End = fault::Tally::End;
+  static constexpr std::uint32_t kMostRanks = 64;
+  static std::uint64_t capacity(std::uint32_t ranks);  // bytes of a tensor
+  static std::uint64_t memoryFor(std::uint32_t ranks);
+
+  // Rank 0 writes `identity` into new memory; the others throw std::runtime_error if it has another.
+  Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Rank me, std::uint32_t ranks,
+         const fault::GroupOptions& options);
+
+  bool allHaveIt();  // the memory
+  // This rank takes no part in that round; every round is either called off or posted, in order.
+  void callOff(Seq seq);
+  // `tensor` has capacity() bytes at most. Nothing is posted to a round that is off already.
+  void post(Seq seq, const RoundShape& shape, std::byte* tensor);
+  // Steps until the end; gives up when nothing has happened for a while.
+  End await();
+  // Does what can be done now, one thing at most. False: nothing.
+  bool step();
+  void giveUp() { callOff(seq_); }
+  End end() const { return tally().endOf(seq_); }
+  // When it is done: the result goes into the tensor. False: it is damaged and so is what it was
+  // made of, and the tensor has what this rank has posted.
+  bool take();
+
+  // What a rank has posted to the last huddle that was taken here; any thread, until the next post.
+  struct Given {
+    const std::byte* data;
+    Time came;  // by the clock of the host
+  };
+  Given given(Rank rank) const;
+
+ private:
+  struct Head;
+  struct Bank;
+  struct Sign;
+  Head& head() const;
+  Bank& bank() const;
+  Sign& sign(std::uint32_t bank, std::uint32_t rank) const;
+  std::byte* data(std::uint32_t bank, std::uint32_t rank) const;
+  std::byte* result() const { return data(2, 0); }
+  ElementRange bytesOf(std::uint32_t part) const { return partOf(bytes_, part_bytes_, part); }
+  fault::Tally tally() const;
+  // Returns the one before; nothing: `next` has refused.
+  template <class Next>
+  std::optional<fault::Tally> change(Next next);
+  bool lookForOthers();
+  bool sharesProcessor();
+  std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out);
+  bool takePart(std::uint32_t part);
+
+  const std::unique_ptr<CommonMemory> memory_;
+  const Rank me_;
+  const std::uint32_t ranks_;
+  const std::uint64_t stride_;  // from sign to sign
+  const float weight_;
+  const bool drops_nonfinite_;
+  bool all_have_it_ = false;
+  // Two take turns, one for each huddle that is done: when a rank overwrites its data, all have
+  // posted since, so all have taken what was made of it.
+  std::uint32_t bank_ = 0;
+  StagedCopy copy_;
+  std::vector<CodedInput> inputs_;
+  std::vector<Unchecked> unchecked_;
+
+  // The round.
+  Seq seq_;
+  RoundShape shape_;
+  std::uint64_t terms_ = 0;  // hash of all that has to be equal
+  std::byte* tensor_ = nullptr;
+  std::uint64_t bytes_ = 0;
+  std::uint64_t part_bytes_ = 0;
+  std::uint32_t parts_ = 0;
+  std::uint32_t seen_ = 0;                // ranks before this one have posted
+  std::optional<std::uint32_t> claimed_;  // by this rank, and not made yet
+  std::uint64_t last_tally_ = 0;
+};
+
+}  // namespace papilio::engine

@@ -1,0 +1,42 @@
+// The caller's side of huddles (huddle.hpp): a call that may take the short way is tried there, by
+// the thread that makes it, and every other one is called off.
+#pragma once
+
+#include <mutex>
+
+#include "engine/engine_core.hpp"
+
+namespace papilio::engine {
+
+class ShortWay {
+ public:
+  ShortWay(EngineCore& engine, const GroupConfig& config, GroupShared& shared);
+
+  // For every collective, in order, which `lock` sees to. True: it is over, `lock` is released and
+  // its DoneFn has run. False: nothing has changed.
+  bool take(const Ticket& ticket, const AllreduceRequest& request,
+            std::unique_lock<std::mutex>& lock);
+  bool take(const Ticket& ticket, const StrictRequest& request, std::unique_lock<std::mutex>& lock);
+
+ private:
+  struct Attempt {
+    const RoundShape& shape;
+    std::byte* tensor;
+    bool fits;  // as far as its request says
+    bool expendable;
+  };
+  bool take(const Ticket& ticket, const Attempt& call, std::unique_lock<std::mutex>& lock);
+  bool allowed(Seq seq, const Attempt& call);
+  void complete(const Ticket& ticket, const RoundShape& shape, std::unique_lock<std::mutex>& lock);
+
+  EngineCore& engine_;
+  GroupShared& shared_;
+  const Origin origin_;  // a child of fork() has no common memory
+  const GroupId id_;
+  const ViewNumber view_;
+  const std::uint32_t size_;
+  const float weight_;
+  const bool near_;
+};
+
+}  // namespace papilio::engine

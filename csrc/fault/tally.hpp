@@ -1,0 +1,56 @@
+// How a huddle stands (engine/huddle.hpp): one word that all ranks of a host change by
+// compare-and-swap, so that all learn the same end, whoever stops wherever. It ends `done` when all
+// its parts have been made, or `off` when a rank has given it up before that. Pure.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+
+#include "core/ids.hpp"
+
+namespace papilio::fault {
+
+class Tally {
+ public:
+  static constexpr std::uint32_t kMostParts = 8;
+  enum class End : std::uint8_t { open, done, off };
+
+  explicit Tally(std::uint64_t word) : word_(word) {}
+  std::uint64_t word() const { return word_; }
+
+  // A later round is named only by a rank that has left this one undone.
+  End endOf(Seq round) const {
+    if (seq() < round) return End::open;
+    if (seq() > round || (word_ & kOff) != 0) return End::off;
+    return (word_ & kDone) != 0 ? End::done : End::open;
+  }
+  // Parts of that round that have a maker: the next one to be claimed has this number.
+  std::uint32_t claimed(Seq round) const { return seq() == round ? count(kClaimed) : 0; }
+
+  // What follows; nothing where the round has ended, or all `parts` have a maker.
+  std::optional<Tally> withClaim(Seq round, std::uint32_t parts) const {
+    if (endOf(round) != End::open || claimed(round) >= parts) return std::nullopt;
+    return Tally(of(round) + kClaimed);
+  }
+  std::optional<Tally> withMade(Seq round, std::uint32_t parts) const {
+    if (endOf(round) != End::open) return std::nullopt;
+    return Tally((of(round) + kMade) | (count(kMade) + 1 == parts ? kDone : 0));
+  }
+  std::optional<Tally> calledOff(Seq round) const {
+    if (endOf(round) != End::open) return std::nullopt;
+    return Tally(of(round) | kOff);
+  }
+
+ private:
+  // From the lowest bit: two flags, two counts of four bits, the round.
+  static constexpr std::uint64_t kOff = 1, kDone = 2, kMade = 4, kClaimed = 64, kRound = 1024;
+  static_assert(kMostParts < kClaimed / kMade);
+
+  Seq seq() const { return Seq{word_ / kRound}; }
+  std::uint32_t count(std::uint64_t unit) const { return word_ / unit % (kClaimed / kMade); }
+  std::uint64_t of(Seq round) const { return seq() == round ? word_ : round.value * kRound; }
+
+  std::uint64_t word_;
+};
+
+}  // namespace papilio::fault
