@@ -112,7 +112,7 @@ BENCHMARK_CAPTURE(allreduce, ucx, "ucx")
     ->Unit(benchmark::kMicrosecond);
 BENCHMARK(checksums)
     ->ArgNames({"ranks", "bytes"})
-    ->ArgsProduct({{4}, {4 << 10, 1 << 20, 64 << 20}})
+    ->ArgsProduct({{4}, {1 << 20, 64 << 20}})  // smaller ones always have them
     ->UseManualTime()
     ->Unit(benchmark::kMicrosecond);
 

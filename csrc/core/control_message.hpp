@@ -114,8 +114,9 @@ struct Huddle {
 
 }  // namespace msg
 
-using ControlBody = std::variant<msg::Join, msg::Leave, msg::Enter, msg::Offer, msg::Want,
-                                 msg::Quit, msg::Ask, msg::Status, msg::Out, msg::Next, msg::Huddle>;
+using ControlBody =
+    std::variant<msg::Join, msg::Leave, msg::Enter, msg::Offer, msg::Want, msg::Quit, msg::Ask,
+                 msg::Status, msg::Out, msg::Next, msg::Huddle>;
 
 struct ControlMessage {
   GroupId group;

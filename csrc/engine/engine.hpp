@@ -76,8 +76,8 @@ struct Completion {
   fault::RoundError error;   // kind none: success
   std::optional<Rank> peer;  // of a message: the other side
 };
-// Runs once, on the thread that drives the engine or submits, after the last access to the user's memory. Must
-// not block and must not take the interpreter lock.
+// Runs once, on the thread that drives the engine or submits, after the last access to the user's
+// memory. Must not block and must not take the interpreter lock.
 using DoneFn = std::function<void(const Completion&)>;
 
 // What an AllreduceRequest needs besides its tensor.
@@ -225,7 +225,8 @@ class Group {
   // secret, unreachable: known before the limit), each with the reason: empty means ready.
   virtual std::map<Rank, std::string> waitReady(Duration limit) = 0;
   // Issue order is program order. Sequence numbers start at 1. Never blocks, but that a small call
-  // that is `awaited` waits a moment for the others, and may be over when this returns (huddle.hpp).
+  // that is `awaited` waits a moment for the others, and may be over when this returns
+  // (huddle.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   virtual Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   // Numbered apart from the collectives, with kMessageNumbers added.

@@ -328,6 +328,7 @@ void EngineCore::teardown() {
     runGuarded([&group = *entry.runtime] { group.abort("the engine was shut down"); });
     runGuarded([&group = *entry.runtime] { group.abandon("the engine was shut down"); });
     if (!entry.leaving) runGuarded([&] { sayLeave(id); });
+    entry.shared->endHuddles();
     std::lock_guard lock(entry.shared->mutex);
     entry.shared->aborted = entry.shared->left = true;
     entry.shared->changed.notify_all();

@@ -57,7 +57,8 @@ class EngineCore final : public Engine,
   // back earlier when another thread does that already, or the engine stops.
   void drive(const std::function<bool()>& done, Duration limit);
   // Runs `action` on the calling thread, in the progress thread's place, if that takes no waiting
-  // and overtakes no command. It must not begin anything that has a deadline. False: it has not run.
+  // and overtakes no command. It must not begin anything that has a deadline. False: it has not
+  // run.
   template <class Action>
   bool runHere(Action&& action) {
     if (!stepIn()) return false;

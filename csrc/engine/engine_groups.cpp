@@ -28,8 +28,7 @@ std::shared_ptr<Group> EngineCore::createGroup(GroupConfig config) {
     if (r == config.rank.value || config.absent.contains(Rank{r})) continue;
     shared->not_ready[Rank{r}] = kNotMet;
   }
-  auto handle =
-      std::make_shared<GroupHandle>(shared_from_this(), config, shared);
+  auto handle = std::make_shared<GroupHandle>(shared_from_this(), config, shared);
   if (!post([this, config = std::move(config), shared]() mutable {
         addGroup(std::move(config), shared);
       })) {
@@ -184,6 +183,7 @@ void EngineCore::removeGroup(GroupId id) {
     std::lock_guard lock(command_mutex_);
     group_ids_.erase(id);
   }
+  it->second.shared->endHuddles();
   {
     std::lock_guard lock(it->second.shared->mutex);
     it->second.shared->left = true;

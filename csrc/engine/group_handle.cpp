@@ -14,7 +14,11 @@ constexpr Duration kLeaveLimit = 1500ms;  // for the progress thread to answer
 
 GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, const GroupConfig& config,
                          std::shared_ptr<GroupShared> shared)
-    : engine_(std::move(engine)), id_(config.id), timeout_(config.options.timeout), shared_(std::move(shared)), short_way_(*engine_, config, *shared_) {}
+    : engine_(std::move(engine)),
+      id_(config.id),
+      timeout_(config.options.timeout),
+      shared_(std::move(shared)),
+      short_way_(*engine_, config, *shared_) {}
 
 GroupHandle::~GroupHandle() {
   engine_->post([engine = engine_.get(), id = id_] { engine->leave(id); });

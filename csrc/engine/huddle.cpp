@@ -57,8 +57,9 @@ struct alignas(64) Huddle::Sign {
   Checksums checksums;
 };
 
+// Beyond that the long way is faster, which copies less; and all banks are to stay below 10 MiB.
 std::uint64_t Huddle::capacity(std::uint32_t ranks) {
-  return std::min<std::uint64_t>(1 << 20, (4 << 20) / std::bit_ceil(ranks));
+  return std::min({(128U << 10) * ranks, 512U << 10, (4U << 20) / std::bit_ceil(ranks)});
 }
 
 std::uint64_t Huddle::memoryFor(std::uint32_t ranks) {
@@ -92,18 +93,20 @@ Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Ran
 }
 
 bool Huddle::allHaveIt() {
-  if (all_have_it_ || head().have_it != ranks_) return all_have_it_;
-  memory_->close();
-  return all_have_it_ = true;
+  const bool all = head().have_it.load(kRelaxed) == ranks_;
+  if (all) memory_->close();
+  return all;
 }
 
+void Huddle::leave() { --head().have_it; }
+
 template <class Next>
-std::optional<Tally> Huddle::change(Next next) {
+bool Huddle::change(Next next) {
   std::uint64_t word = tally().word();
   while (const std::optional<Tally> wanted = next(Tally(word))) {
-    if (bank().tally.compare_exchange_weak(word, wanted->word())) return Tally(word);
+    if (bank().tally.compare_exchange_weak(word, wanted->word())) return true;
   }
-  return std::nullopt;
+  return false;
 }
 
 void Huddle::callOff(Seq seq) {
@@ -124,7 +127,7 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor) {
     part_bytes_ = (bytes_ + parts_ * kStep - 1) / (parts_ * kStep) * kStep;
   }
   tensor_ = tensor;
-  seen_ = 0;
+  seen_ = tried_ = 0;
   const auto came = Clock::now();
   Sign& mine = sign(bank_, me_.value);
   for (std::uint32_t part = 0; part < parts_; ++part) {
@@ -175,8 +178,11 @@ bool Huddle::step() {
   }
   if (end() != End::open) return false;
   if (seen_ < ranks_) return lookForOthers();
-  if (const auto before = change([&](Tally now) { return now.withClaim(seq_, parts_); })) {
-    claimed_ = before->claimed(seq_);
+  // The same ones in every round, if all are there: what nobody else reads stays in the cache.
+  while (tried_ < parts_) {
+    const std::uint32_t part = (me_.value * parts_ / ranks_ + tried_++) % parts_;
+    if (!change([&](Tally now) { return now.withClaim(seq_, part); })) continue;
+    claimed_ = part;
     return true;
   }
   const std::uint64_t word = tally().word();

@@ -27,11 +27,13 @@ class Huddle {
   static std::uint64_t capacity(std::uint32_t ranks);  // bytes of a tensor
   static std::uint64_t memoryFor(std::uint32_t ranks);
 
-  // Rank 0 writes `identity` into new memory; the others throw std::runtime_error if it has another.
+  // Rank 0 writes `identity` into new memory; the others throw std::runtime_error if it has
+  // another.
   Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Rank me, std::uint32_t ranks,
          const fault::GroupOptions& options);
 
   bool allHaveIt();  // the memory
+  void leave();      // then they have not; any thread, once
   // This rank takes no part in that round; every round is either called off or posted, in order.
   void callOff(Seq seq);
   // `tensor` has capacity() bytes at most. Nothing is posted to a round that is off already.
@@ -64,9 +66,8 @@ class Huddle {
   std::byte* result() const { return data(2, 0); }
   ElementRange bytesOf(std::uint32_t part) const { return partOf(bytes_, part_bytes_, part); }
   fault::Tally tally() const;
-  // Returns the one before; nothing: `next` has refused.
   template <class Next>
-  std::optional<fault::Tally> change(Next next);
+  bool change(Next next);  // the tally; false: `next` has refused
   bool lookForOthers();
   bool sharesProcessor();
   std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out);
@@ -78,7 +79,6 @@ class Huddle {
   const std::uint64_t stride_;  // from sign to sign
   const float weight_;
   const bool drops_nonfinite_;
-  bool all_have_it_ = false;
   // Two take turns, one for each huddle that is done: when a rank overwrites its data, all have
   // posted since, so all have taken what was made of it.
   std::uint32_t bank_ = 0;
@@ -95,6 +95,7 @@ class Huddle {
   std::uint64_t part_bytes_ = 0;
   std::uint32_t parts_ = 0;
   std::uint32_t seen_ = 0;                // ranks before this one have posted
+  std::uint32_t tried_ = 0;               // parts that this rank has tried to claim
   std::optional<std::uint32_t> claimed_;  // by this rank, and not made yet
   std::uint64_t last_tally_ = 0;
 };

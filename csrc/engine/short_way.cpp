@@ -7,7 +7,8 @@ namespace papilio::engine {
 namespace {
 
 constexpr const char* kBadMemory =
-    "a result is damaged in the memory of this host, and so is what it was made of: test that memory";
+    "a result is damaged in the memory of this host, and so is what it was made of: test that "
+    "memory";
 
 }  // namespace
 
@@ -42,16 +43,20 @@ bool ShortWay::allowed(Seq seq, const Attempt& call) {
     GroupRuntime* group = engine_.group(id_);
     yes = group != nullptr && group->huddles().allow(seq, call.shape);
   });
-  std::lock_guard guard(shared_.mutex);
-  return yes && !shared_.aborted;
+  return yes;
 }
 
 bool ShortWay::take(const Ticket& ticket, const Attempt& call, std::unique_lock<std::mutex>& lock) {
   if (!near_ || !origin_.here()) return false;
   const Seq seq = ticket.seq;
-  const bool may = allowed(seq, call);
-  Huddle* huddle = shared_.huddle();
-  if (huddle == nullptr) return false;
+  bool may = allowed(seq, call);
+  std::shared_ptr<Huddle> huddle;
+  {
+    std::lock_guard guard(shared_.mutex);
+    huddle = shared_.huddle;
+    may = may && !shared_.aborted;
+  }
+  if (!huddle) return false;
   if (!huddle->allHaveIt() || !may) {
     huddle->callOff(seq);
     return false;
@@ -64,8 +69,10 @@ bool ShortWay::take(const Ticket& ticket, const Attempt& call, std::unique_lock<
     ticket.fail(call.shape, fault::ErrorKind::aborted, kBadMemory);
     return true;
   }
-  const auto book = [engine = &engine_, id = id_, seq, shape = call.shape, spare = call.expendable] {
-    if (GroupRuntime* group = engine->group(id)) group->huddles().onDone(seq, shape, spare);
+  const auto book = [engine = &engine_, id = id_, huddle = std::move(huddle), seq,
+                     shape = call.shape, spare = call.expendable] {
+    if (GroupRuntime* group = engine->group(id))
+      group->huddles().onDone(*huddle, seq, shape, spare);
   };
   if (!engine_.runHere(book)) engine_.post(book);
   complete(ticket, call.shape, lock);

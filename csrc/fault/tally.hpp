@@ -24,17 +24,15 @@ class Tally {
     if (seq() > round || (word_ & kOff) != 0) return End::off;
     return (word_ & kDone) != 0 ? End::done : End::open;
   }
-  // Parts of that round that have a maker: the next one to be claimed has this number.
-  std::uint32_t claimed(Seq round) const { return seq() == round ? count(kClaimed) : 0; }
-
-  // What follows; nothing where the round has ended, or all `parts` have a maker.
-  std::optional<Tally> withClaim(Seq round, std::uint32_t parts) const {
-    if (endOf(round) != End::open || claimed(round) >= parts) return std::nullopt;
-    return Tally(of(round) + kClaimed);
+  // What follows; nothing where the round has ended, or that part has a maker.
+  std::optional<Tally> withClaim(Seq round, std::uint32_t part) const {
+    if (endOf(round) != End::open || (of(round) & kClaimed << part) != 0) return std::nullopt;
+    return Tally(of(round) | kClaimed << part);
   }
   std::optional<Tally> withMade(Seq round, std::uint32_t parts) const {
     if (endOf(round) != End::open) return std::nullopt;
-    return Tally((of(round) + kMade) | (count(kMade) + 1 == parts ? kDone : 0));
+    const std::uint64_t next = of(round) + kMade;
+    return Tally(next % kClaimed / kMade == parts ? next | kDone : next);
   }
   std::optional<Tally> calledOff(Seq round) const {
     if (endOf(round) != End::open) return std::nullopt;
@@ -42,12 +40,12 @@ class Tally {
   }
 
  private:
-  // From the lowest bit: two flags, two counts of four bits, the round.
-  static constexpr std::uint64_t kOff = 1, kDone = 2, kMade = 4, kClaimed = 64, kRound = 1024;
+  // From the lowest bit: two flags, how many parts are made, which have a maker, the round.
+  static constexpr std::uint64_t kOff = 1, kDone = 2, kMade = 4, kClaimed = 64;
+  static constexpr std::uint64_t kRound = kClaimed << kMostParts;
   static_assert(kMostParts < kClaimed / kMade);
 
   Seq seq() const { return Seq{word_ / kRound}; }
-  std::uint32_t count(std::uint64_t unit) const { return word_ / unit % (kClaimed / kMade); }
   std::uint64_t of(Seq round) const { return seq() == round ? word_ : round.value * kRound; }
 
   std::uint64_t word_;

@@ -198,7 +198,7 @@ StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor
 
 StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {
   StrictRequest out = tensor.bytes <= kDirectBytes ? directAllreduce(ring, shape, tensor)
-                                      : shardedAllreduce(ring, shape, tensor);
+                                                   : shardedAllreduce(ring, shape, tensor);
   out.in_place = tensor.data;
   return out;
 }

@@ -25,7 +25,8 @@ constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW;
 
 std::byte* mapOf(std::uint32_t pid, int fd, std::uint64_t bytes, bool writes) {
   const std::string path = "/proc/" + std::to_string(pid) + "/fd/" + std::to_string(fd);
-  const engine::Descriptor file{open(path.c_str(), (writes ? O_RDWR : O_RDONLY) | O_CLOEXEC | O_NONBLOCK)};
+  const engine::Descriptor file{
+      open(path.c_str(), (writes ? O_RDWR : O_RDONLY) | O_CLOEXEC | O_NONBLOCK)};
   if (!file) fail("opening " + path + " (same user needed)");
   struct stat info{};
   if (fstat(file.get(), &info) != 0) fail("looking at " + path);
@@ -34,7 +35,8 @@ std::byte* mapOf(std::uint32_t pid, int fd, std::uint64_t bytes, bool writes) {
       static_cast<std::uint64_t>(info.st_size) != bytes) {
     throw std::runtime_error(path + " is not a segment of this version");
   }
-  void* map = mmap(nullptr, bytes, PROT_READ | (writes ? PROT_WRITE : 0), MAP_SHARED, file.get(), 0);
+  void* map =
+      mmap(nullptr, bytes, PROT_READ | (writes ? PROT_WRITE : 0), MAP_SHARED, file.get(), 0);
   if (map == MAP_FAILED) fail("mapping " + path);
   madvise(map, bytes, MADV_DONTFORK);
   return static_cast<std::byte*>(map);

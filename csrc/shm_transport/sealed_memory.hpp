@@ -11,7 +11,7 @@ namespace papilio::shm {
 // A writer's side. The pages are zero at first; children of fork() do not have them.
 class SealedMemory {
  public:
-  explicit SealedMemory(std::uint64_t bytes);  // throws std::runtime_error
+  explicit SealedMemory(std::uint64_t bytes);                    // throws std::runtime_error
   SealedMemory(std::uint32_t pid, int fd, std::uint64_t bytes);  // that of another one; the same
   ~SealedMemory();
   SealedMemory(const SealedMemory&) = delete;

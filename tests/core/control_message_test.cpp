@@ -35,7 +35,8 @@ std::vector<ControlBody> samples() {
                       only(Rank{2}), only(Rank{3}), only(Rank{4}), only(Rank{5}), only(Rank{6}),
                       only(Rank{7}), only(Rank{8}), only(Rank{9})},
           msg::Out{some, Reason::schema, shape, {}},
-          msg::Next{Rank{2}, 65537, largestView()}};
+          msg::Next{Rank{2}, 65537, largestView()},
+          msg::Huddle{70000}};
 }
 
 TEST(ControlMessage, RoundTrip) {

@@ -1,4 +1,4 @@
-// Headers that come from the right rank at the right time, and do not fit.
+// What the simulator does not make: headers that do not fit, and huddles.
 #include "fault/machine.hpp"
 
 #include <gtest/gtest.h>
@@ -36,6 +36,26 @@ TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
   }
   EXPECT_EQ(machine.counters().dropped_malformed, 3u);
   EXPECT_EQ(machine.judge(Time{1s}, maker, right), fault::Admission::apply);
+}
+
+// Else a rank that is late for the first time would be waited for as one that still compiles.
+TEST(Machine, HuddlesCountAmongTheFirstAveragesOfAShape) {
+  RoundShape shape;
+  shape.numel = 10;
+  for (const std::uint64_t huddles : {1U, 2U}) {
+    Machine machine(
+        {.group = {}, .me = Rank{1}, .size = 2, .options = {}, .absent = {}, .first_rounds = 100});
+    machine.begin(Time{1s}, {});
+    for (std::uint64_t seq = 1; seq <= huddles; ++seq) {
+      machine.onHuddled(Time{1s}, Seq{seq}, shape, {Time{5ms}, Time{6ms}});
+    }
+    EXPECT_DOUBLE_EQ(machine.members().at(Rank{1}).lag, 0.001);
+    machine.enterAllreduce(Time{1s}, Seq{huddles + 1}, shape, 1h, {});
+    machine.control(Time{2s}, Rank{0}, msg::Ask{});
+    const Effects effects = machine.takeEffects();
+    const auto& status = std::get<msg::Status>(std::get<effect::SendControl>(effects.back()).body);
+    EXPECT_EQ(status.starts, huddles < 2);
+  }
 }
 
 }  // namespace

@@ -12,7 +12,10 @@ from cluster import SOAK, Cluster, RankDied, wait_until
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
-NUMEL = 100_003  # 400 KB: several chunks per shard
+# Several chunks per shard; and a huddle of several parts, with more calls to last as long.
+SIZES = pytest.mark.parametrize(
+    ("numel", "more"), [(140_003, 1), (20_003, 3)], ids=["long", "short"]
+)
 LIMIT = 2.0  # seconds of a call, whoever is killed or stopped meanwhile
 PATIENCE = 0.1
 ROUNDS = """
@@ -25,14 +28,14 @@ for salt in range({first}, {first} + {count}):
     report = papilio.last_report()
     wrong += oracle.count_wrong(tensor, report, n, rank, salt)
     partial += report.outcome != "complete"
-result = [wrong, longest, partial]
+result = [wrong, longest, partial, papilio.stats()["huddles"]]
 """
 MAPPED = "result = open('/proc/self/maps').read().count('memfd:papilio')"
 
 
-def begin(ranks, first: int, count: int) -> None:
+def begin(ranks, first: int, count: int, numel: int) -> None:
     for rank in ranks:
-        rank.send("collective", source=ROUNDS.format(first=first, count=count, numel=NUMEL))
+        rank.send("collective", source=ROUNDS.format(first=first, count=count, numel=numel))
 
 
 def result_of(rank) -> list:
@@ -41,19 +44,20 @@ def result_of(rank) -> list:
     return answer["result"]
 
 
-def kill_some(chance: random.Random) -> int:
+def kill_some(chance: random.Random, numel: int, more: int) -> int:
     """All but one of six ranks, one after the other; how many were in the middle of it."""
     with Cluster(6, mode="bounded", environment=SHARED) as ranks:
         started = time.monotonic()
-        begin(ranks, first=0, count=100)
-        assert all(result_of(rank)[::2] == [0, 0] for rank in ranks)
+        begin(ranks, first=0, count=100 * more, numel=numel)
+        for wrong, _, partial, huddles in map(result_of, ranks):
+            assert wrong == partial == 0 and (huddles > 0) == (more > 1)
         took = time.monotonic() - started
         victims = chance.sample(range(6), 5)
         timers = [
             threading.Timer(chance.uniform(0, took), ranks[victim].signal, [signal.SIGKILL])
             for victim in victims
         ]
-        begin(ranks, first=100, count=300)
+        begin(ranks, first=100 * more, count=300 * more, numel=numel)
         for timer in timers:
             timer.start()
         for timer in timers:
@@ -66,7 +70,7 @@ def kill_some(chance: random.Random) -> int:
             except RankDied:
                 proven += 1
         (survivor,) = (rank for rank in ranks if rank.rank not in victims)
-        wrong, longest, partial = result_of(survivor)
+        wrong, longest, partial, _ = result_of(survivor)
         assert wrong == 0 and longest < LIMIT, (wrong, longest, survivor.errors)
         assert partial > 0
         wait_until(lambda: survivor.run(MAPPED) == 1, what="the end of the memory of the dead")
@@ -74,11 +78,12 @@ def kill_some(chance: random.Random) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-def test_killed_at_random_instants():
+@SIZES
+def test_killed_at_random_instants(numel, more):
     before = set(os.listdir("/dev/shm"))
     chance, proven = random.Random(), 0
     while proven < TIMES:
-        proven += kill_some(chance)
+        proven += kill_some(chance, numel, more)
     assert set(os.listdir("/dev/shm")) == before
 
 
@@ -102,7 +107,8 @@ def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-def test_stopped_at_random_instants():
+@SIZES
+def test_stopped_at_random_instants(numel, more):
     chance = random.Random()
     stopped, first = 0, 0
     waiting = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun: no stopped rank is given up
@@ -115,7 +121,7 @@ def test_stopped_at_random_instants():
                     stop_some(ranks, chance, done)
                 )
             )
-            begin(ranks, first, count=200)
+            begin(ranks, first, count=200 * more, numel=numel)
             stopper.start()
             try:
                 results = [result_of(rank) for rank in ranks]
@@ -124,7 +130,9 @@ def test_stopped_at_random_instants():
                 stopper.join()
             # All wait for it.
             assert all(
-                wrong == partial == 0 and longest < LIMIT for wrong, longest, partial in results
+                wrong == partial == 0 and longest < LIMIT for wrong, longest, partial, _ in results
             ), results
-            stopped, first = stopped + counts[0], first + 200
-        assert ranks.run(MAPPED) == [4] * 4
+            stopped, first = stopped + counts[0], first + 200 * more
+        short = more > 1
+        assert (results[0][3] > 0) == short
+        assert ranks.run(MAPPED) == [4 + short] * 4

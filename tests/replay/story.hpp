@@ -29,6 +29,8 @@ struct Story {
                   const fault::HostShare& host) const;
   Line operator()(Call<&Machine::enterStrict>, Time, Seq seq, const fault::StrictSpec& spec,
                   Duration) const;
+  Line operator()(Call<&Machine::onHuddled>, Time, Seq seq, const RoundShape& shape,
+                  const std::vector<Time>&) const;
   Line operator()(Call<&Machine::cancel>, Time, Seq seq, fault::ErrorKind kind,
                   const std::string& text) const;
   Line operator()(Call<&Machine::cancelAll>, Time, fault::ErrorKind kind,

@@ -30,7 +30,7 @@ struct Member {
   bool complete = false;
 };
 
-std::vector<Member> team(fault::Mode mode) {
+std::vector<Member> team(fault::Mode mode, bool near) {
   std::vector<Member> members(kRanks);
   std::vector<std::string> records;
   for (Member& member : members) {
@@ -50,6 +50,7 @@ std::vector<Member> team(fault::Mode mode) {
     config.records = records;
     config.report_history = 4;
     config.options.mode = mode;
+    config.options.near = near;
     config.options.patience = kPatience;  // nobody is late on a loaded machine
     members[r].group = members[r].engine->createGroup(std::move(config));
   }
@@ -112,8 +113,8 @@ std::vector<std::uint64_t> measure(std::vector<Member>& members, std::size_t num
 
 // What each round allocated would show in every window. Signs of life between processes, once a
 // second, show in a few.
-void expectNoAllocation(fault::Mode mode) {
-  auto members = team(mode);
+void expectNoAllocation(fault::Mode mode, bool near = false) {
+  auto members = team(mode, near);
   for (const bool awaited : {true, false}) {
     for (const std::size_t numel : {1U << 10, 1U << 18}) {
       measure(members, numel, awaited, 1, 300);  // what is kept of rounds fills up
@@ -124,12 +125,14 @@ void expectNoAllocation(fault::Mode mode) {
                           << *std::min_element(windows.begin(), windows.end());
     }
   }
+  EXPECT_EQ(members[0].group->stats().at("huddles") > 0, near);
   for (Member& member : members) member.group->leave();
   for (Member& member : members) member.engine->shutdown();
 }
 
 TEST(SteadyRounds, AllocateNothing) { expectNoAllocation(fault::Mode::bounded); }
 TEST(SteadyRounds, NeitherWhereAllGetTheSame) { expectNoAllocation(fault::Mode::consistent); }
+TEST(SteadyRounds, NorInHuddles) { expectNoAllocation(fault::Mode::consistent, true); }
 
 }  // namespace
 }  // namespace papilio

@@ -9,6 +9,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "core/recycler.hpp"
@@ -43,8 +44,7 @@ class GroupHost {
 };
 
 // The part of a group that other threads read.
-class GroupShared {
- public:
+struct GroupShared {
   explicit GroupShared(std::size_t report_history) : reports(report_history) {}
 
   std::mutex mutex;
@@ -52,21 +52,17 @@ class GroupShared {
   std::map<Rank, std::string> not_ready;  // ranks that are neither up nor gone, and why
   std::map<Rank, std::string> refused;    // ranks that this one could never meet, and why
   ReportHistory reports;
+  std::shared_ptr<Huddle> huddle;  // may be null
   bool aborted = false;
   bool left = false;
   std::atomic<std::uint64_t> boundaries{0};  // that the local rank has reached
   std::atomic<bool> asks{false};             // it must wait at each for an answer
 
-  // nullptr: there is none, or not yet.
-  Huddle* huddle() const { return huddle_.load(std::memory_order_acquire); }
-  void keep(std::unique_ptr<Huddle> huddle) {  // once
-    kept_ = std::move(huddle);
-    huddle_ = kept_.get();
+  // When a member is gone there are no more huddles, and their memory goes back.
+  void endHuddles() {
+    std::lock_guard lock(mutex);
+    if (const auto last = std::exchange(huddle, nullptr)) last->leave();
   }
-
- private:
-  std::unique_ptr<Huddle> kept_;
-  std::atomic<Huddle*> huddle_{nullptr};
 };
 
 // A message ready for the lane.

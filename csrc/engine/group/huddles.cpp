@@ -37,9 +37,13 @@ void Huddles::take(std::optional<std::uint32_t> handle) {
                          : group_.host.lane().makeCommon(bytes);
     if (!memory) return;
     const msg::Huddle news{memory->handle()};
-    group_.shared->keep(std::make_unique<Huddle>(std::move(memory),
-                                                 hashCombine(config.id.value, config.view.value),
-                                                 config.rank, config.size, config.options));
+    auto huddle =
+        std::make_shared<Huddle>(std::move(memory), hashCombine(config.id.value, config.view.value),
+                                 config.rank, config.size, config.options);
+    {
+      std::lock_guard lock(group_.shared->mutex);
+      group_.shared->huddle = std::move(huddle);
+    }
     for (std::uint32_t r = 1; !handle && r < config.size; ++r) group_.sendControl(Rank{r}, news);
   } catch (const std::runtime_error& error) {
     group_.log(LogLevel::info, Seq{},
@@ -47,8 +51,7 @@ void Huddles::take(std::optional<std::uint32_t> handle) {
   }
 }
 
-void Huddles::onDone(Seq seq, const RoundShape& shape, bool expendable) {
-  const Huddle& huddle = *group_.shared->huddle();
+void Huddles::onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable) {
   const std::uint32_t size = group_.config.size;
   came_.clear();
   samples_.clear();

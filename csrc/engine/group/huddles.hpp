@@ -17,7 +17,7 @@ class Huddles {
   // For a call that is small enough; rank 0 makes the memory when the first one comes.
   bool allow(Seq seq, const RoundShape& shape);
   void onMemory(Rank from, const msg::Huddle& memory);
-  void onDone(Seq seq, const RoundShape& shape, bool expendable);
+  void onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable);
 
  private:
   bool allShareMemory() const;

@@ -1,0 +1,138 @@
+"""Small calls within a host take a short way. Nothing but their time and a counter tells."""
+
+import os
+
+import pytest
+from cluster import Cluster, wait_until
+
+TOOLS = """
+def huddles():
+    return papilio.stats()["huddles"]
+
+def huddled(call):
+    '''What it returns, when it has taken the short way: on a busy machine not every one does.'''
+    for _ in range(1000):
+        dist.barrier()
+        before = huddles()
+        out = call()
+        if huddles() > before:
+            return out
+    raise AssertionError("no call took the short way")
+"""
+BOTH_WAYS = """
+import contextlib, itertools
+Op = dist.ReduceOp
+floats = itertools.product(
+    (torch.float32, torch.float64, torch.float16, torch.bfloat16), (Op.SUM, Op.AVG, Op.MAX)
+)
+others = [(torch.int64, Op.SUM), (torch.int8, Op.BXOR), (torch.complex64, Op.SUM)]
+modes = (contextlib.nullcontext, papilio.strict)
+torch.manual_seed(rank)
+result = []
+for (dtype, op), numel, mode in itertools.product([*floats, *others], (1, 20_001), modes):
+    mine = (torch.randn(numel, dtype=torch.float64) * 30).to(dtype)
+    def call(async_op=False):
+        tensor = mine.clone()
+        with mode():
+            work = dist.all_reduce(tensor, op, async_op=async_op)
+        if async_op:
+            work.wait()
+        report = papilio.last_report()
+        told = (report.outcome, report.nbytes, report.chunks, report.view)
+        return tensor.view(torch.uint8).numpy().tobytes(), told
+    short = huddled(call)
+    before = huddles()
+    long = call(async_op=True)
+    if short != long or huddles() != before:
+        result.append([str(dtype), str(op), numel, mode.__name__, str(short[1]), str(long[1])])
+"""
+ONES = "t = torch.ones(100); dist.all_reduce(t); report = papilio.last_report()\n"
+WARM = TOOLS + "huddled(lambda: dist.all_reduce(torch.ones(100)))\n"
+
+
+@pytest.mark.parametrize("weight", [1.0, 0.3])
+def test_bits_and_reports_are_those_of_the_long_way(weight):
+    with Cluster(3, weight=weight) as ranks:
+        assert ranks.run(TOOLS + BOTH_WAYS) == [[]] * 3
+
+
+def test_ranks_that_wait_meet_ranks_that_do_not():
+    source = """
+import random
+chance, wrong, open_ = random.Random(rank), 0, []
+before = huddles()
+for k in range(3000):
+    tensor = torch.full((1 + k % 50,), float(k + rank))
+    work = dist.all_reduce(tensor, async_op=chance.random() < 0.1)
+    open_.append((work, tensor, 3 * k + 3))
+    while open_ and (k == 2999 or chance.random() < 0.7):
+        work, tensor, expected = open_.pop(0)
+        if work is not None:
+            work.wait()
+        wrong += int((tensor != expected).sum())
+result = [wrong, huddles() - before]
+"""
+    with Cluster(3) as ranks:
+        (wrong, short), *others = ranks.run(WARM + source)
+    assert wrong == 0 and 0 < short < 3000
+    assert others == [[wrong, short]] * 2
+
+
+def test_the_long_way_knows_of_them():
+    """It lets go of the last results, and takes a round that lies far behind its last one."""
+    source = """
+large = torch.ones(1 << 20)
+dist.all_reduce(large)
+huddled(dist.barrier)
+kept = papilio.stats()["retained_bytes"]
+for _ in range(66_000):
+    dist.barrier()
+dist.all_reduce(large)
+result = [kept, large.unique().tolist()]
+"""
+    with Cluster(2) as ranks:
+        assert ranks.run(WARM + source, timeout=110) == [[0, [4.0]]] * 2
+
+
+def test_a_wrong_model_is_banned_before_it_counts():
+    with Cluster(3) as ranks:
+        ranks.run(WARM + "result = None")
+        source = "t = torch.full((100 + rank // 2,), 1.0 + 8 * (rank // 2)); dist.all_reduce(t)\n"
+        *right, wrong = ranks.all("collective", source=source + "result = t.unique().tolist()")
+        assert [answer["result"] for answer in right] == [[3.0]] * 2
+        assert not wrong["ok"] and "SchemaMismatch" in str(wrong)
+
+
+def test_none_while_a_rank_is_banned():
+    with Cluster(3) as ranks:
+        ranks.run(WARM + "result = None")
+        ranks.run("papilio.ban(2); result = None", ranks=[0, 1])
+        source = "b = huddles()\nfor _ in range(50):\n    " + ONES
+        source += "result = [huddles() - b, report.outcome]"
+        assert ranks.run(TOOLS + source)[:2] == [[0, "degraded"]] * 2
+        ranks.run("papilio.unban(2); result = None", ranks=[0, 1])
+        assert ranks.run(WARM + "result = papilio.last_report().outcome") == ["complete"] * 3
+
+
+def _files_and_mappings(rank) -> tuple[int, int]:
+    folder = f"/proc/{rank.pid}/fd"
+    files = sum("memfd:papilio" in os.path.realpath(f"{folder}/{fd}") for fd in os.listdir(folder))
+    with open(f"/proc/{rank.pid}/maps") as maps:
+        return files, maps.read().count("memfd:papilio")
+
+
+def test_their_memory_costs_no_descriptor_and_goes_with_its_group():
+    with Cluster(2) as ranks:
+        ranks.run(WARM + "result = None")
+        files, mappings = _files_and_mappings(ranks[0])
+        source = """
+import builtins
+builtins.second = second = dist.new_group()
+while papilio.stats(second)["huddles"] == 0:
+    dist.barrier(second)
+result = None
+"""
+        ranks.run(source)
+        assert _files_and_mappings(ranks[0]) == (files, mappings + 1)
+        ranks.run("dist.destroy_process_group(second); result = None")
+        wait_until(lambda: _files_and_mappings(ranks[0]) == (files, mappings), what="its end")
