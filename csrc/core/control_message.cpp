@@ -19,7 +19,7 @@ void eachField(auto&& f, auto& m) {
   if constexpr (std::same_as<Message, msg::Ask>) f(m.about, m.owing, m.silent, m.missing);
   if constexpr (std::same_as<Message, msg::Status>) {
     f(m.in, m.entered, m.stuck, m.waited, m.starts, m.about, m.shape, m.words, m.results, m.slow,
-      m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told);
+      m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told, m.declines);
   }
   if constexpr (std::same_as<Message, msg::Out>) f(m.ranks, m.why, m.instead, m.against);
   if constexpr (std::same_as<Message, msg::Next>) f(m.maker, m.reached, m.view);
@@ -160,7 +160,7 @@ struct Describe {
   }
   std::string operator()(const msg::Ask& m) const { return "ASK about" + text(m.about); }
   std::string operator()(const msg::Status& m) const {
-    if (m.declines()) return "STATUS follows a lower chair";
+    if (m.declines) return "STATUS follows a lower chair";
     return "STATUS has entered" + text(m.entered) +
            (m.stuck == Seq{} ? ""
                              : ", waits in" + text(m.stuck) + " for " + milliseconds(m.waited)) +

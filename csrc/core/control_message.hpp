@@ -90,8 +90,7 @@ struct Status {
   ContributorSet lost;     // no connection
   ContributorSet ended;    // their processes have ended, for certain
   ContributorSet told;     // these have got it unasked, and have not asked since
-  // An empty one: the sender lives, and answers a lower chair.
-  bool declines() const { return in.empty(); }
+  bool declines = false;   // it says nothing but that its sender lives, and answers a lower chair
 };
 // These are out. Whoever hears it for the first time tells everybody. Also the answer to LEAVE.
 struct Out {

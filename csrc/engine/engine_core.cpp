@@ -364,6 +364,10 @@ StatsMap EngineCore::collectStats() const {
   StatsMap out;
   for (const auto& [name, value] : counters_) out[name] += value;
   transport_->addStats(out);
+  for (const char* name :
+       {"bytes.sent", "bytes.received", "bytes.shm.sent", "bytes.shm.received"}) {
+    out[name] += static_cast<double>(huddled_bytes_);
+  }
   const auto control = control_->counters();
   out["rejected.garbage"] = static_cast<double>(control.rejected_garbage);
   out["rejected.secret"] = static_cast<double>(control.rejected_secret);

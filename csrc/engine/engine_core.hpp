@@ -238,6 +238,7 @@ class EngineCore final : public Engine,
   BlockRef refer(std::span<const std::byte> payload) override;
   Transport& lane() override { return *transport_; }
   std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to.value].in_flight_bytes; }
+  void countHuddle(std::uint64_t bytes) override { huddled_bytes_ += bytes; }
   void sendControl(PeerId to, const ControlMessage& message) override;
   void schedule(PeerId to) override;
   void sendFirst() override { pumpDirty(); }
@@ -295,6 +296,7 @@ class EngineCore final : public Engine,
   std::multimap<Time, std::function<void()>> timers_;
   // A name is a literal, so nearly always the same pointer: found without comparing its letters.
   std::vector<std::pair<const char*, double>> counters_;
+  std::uint64_t huddled_bytes_ = 0;
   Time next_ping_{};
   Time moved_{};               // when a data lane or a device last did something
   std::uint64_t emptied_ = 0;  // how often the data lanes had nothing more to read

@@ -33,7 +33,7 @@ std::vector<ControlBody> samples() {
           msg::Ask{Seq{7}, some, true, only(Rank{1})},
           msg::Status{some, Seq{9}, Seq{8}, 1500ms, true, Seq{8}, shape, only(Rank{1}),
                       only(Rank{2}), only(Rank{3}), only(Rank{4}), only(Rank{5}), only(Rank{6}),
-                      only(Rank{7}), only(Rank{8}), only(Rank{9})},
+                      only(Rank{7}), only(Rank{8}), only(Rank{9}), true},
           msg::Out{some, Reason::schema, shape, {}},
           msg::Next{Rank{2}, 65537, largestView()},
           msg::Huddle{70000}};

@@ -138,12 +138,12 @@ def test_abort_hooks(ranks):
 
 
 PROFILED = """
-late = 0
+late, me = 0, threading.get_ident()
 for how in ("wait", "poll") * 20:
-    # Keeps the callback thread busy until the profiler is gone.
+    # Keeps the callback thread busy until the profiler is gone, unless this one gets the call.
     gone = threading.Event()
     first = dist.all_reduce(torch.ones(4), async_op=True)
-    first.get_future().then(lambda _, gone=gone: gone.wait(5))
+    first.get_future().then(lambda _, gone=gone: threading.get_ident() == me or gone.wait(5))
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
         work = dist.all_reduce(torch.ones(4), async_op=True)
         while how == "poll" and not work.is_completed(): pass

@@ -1,9 +1,12 @@
 """Small calls within a host take a short way. Nothing but their time and a counter tells."""
 
 import os
+import random
+import signal
+import time
 
 import pytest
-from cluster import Cluster, wait_until
+from cluster import SOAK, Cluster, wait_until
 
 TOOLS = """
 def huddles():
@@ -46,7 +49,6 @@ for (dtype, op), numel, mode in itertools.product([*floats, *others], (1, 20_001
     if short != long or huddles() != before:
         result.append([str(dtype), str(op), numel, mode.__name__, str(short[1]), str(long[1])])
 """
-ONES = "t = torch.ones(100); dist.all_reduce(t); report = papilio.last_report()\n"
 WARM = TOOLS + "huddled(lambda: dist.all_reduce(torch.ones(100)))\n"
 
 
@@ -107,11 +109,57 @@ def test_none_while_a_rank_is_banned():
     with Cluster(3) as ranks:
         ranks.run(WARM + "result = None")
         ranks.run("papilio.ban(2); result = None", ranks=[0, 1])
-        source = "b = huddles()\nfor _ in range(50):\n    " + ONES
-        source += "result = [huddles() - b, report.outcome]"
-        assert ranks.run(TOOLS + source)[:2] == [[0, "degraded"]] * 2
+        source = """
+before, degraded = huddles(), 0
+for _ in range(30):
+    dist.all_reduce(torch.ones(100))
+    degraded += papilio.last_report().outcome == "degraded"
+result = [huddles() - before, degraded]
+"""
+        assert ranks.run(TOOLS + source) == [[0, 20]] * 3  # rank 2 reduces every third
         ranks.run("papilio.unban(2); result = None", ranks=[0, 1])
         assert ranks.run(WARM + "result = papilio.last_report().outcome") == ["complete"] * 3
+
+
+# Next to nothing but calls, so that a signal mostly finds its rank in one. Each rank gives a bit of
+# its own, so the mean says whose data is in it. The last element counts ranks that are to go on.
+STORM = """
+import hashlib
+digest, wrong, tensor = hashlib.sha1(), 0, torch.empty(20_000, dtype=torch.float64)
+before, k = huddles(), 0
+while k == 0 or tensor[-1] > 0:
+    k += 1
+    tensor.fill_(k * 2.0**rank)[-1] = k % 16 != 0 or not os.path.exists(END)
+    dist.all_reduce(tensor, dist.ReduceOp.AVG)
+    (chunk, *_) = papilio.last_report().chunks
+    first = tensor[0].item()
+    wrong += first != k * sum(2.0**r for r in chunk.contributors) / len(chunk.contributors)
+    digest.update(repr((first, tensor[-2].item())).encode())
+result = [wrong, digest.hexdigest(), k, huddles() - before]
+"""
+
+
+@pytest.mark.parametrize("turn", range(100 if SOAK else 3))
+def test_ranks_are_stopped_and_killed_in_the_middle_of_them(turn, tmp_path):
+    chance, end = random.Random(), tmp_path / "end"
+    with Cluster(3, environment={"TORCHELASTIC_RUN_ID": "none"}) as ranks:  # none is given up
+        ranks.run(WARM + "result = None")
+        for rank in ranks:
+            rank.send("collective", source=f"import os\nEND = {str(end)!r}\n" + TOOLS + STORM)
+        for _ in range(100):
+            rank = ranks[chance.randrange(3)]
+            for number in (signal.SIGSTOP, signal.SIGCONT):
+                time.sleep(chance.uniform(0, 0.006))  # any instant; about what a huddle waits
+                rank.signal(number)
+        time.sleep(chance.uniform(0.01, 0.02))
+        ranks[turn % 3].kill()
+        end.touch()
+        one, other = (rank.receive() for rank in ranks if rank.rank != turn % 3)
+        assert one["ok"] and one["result"] == other["result"], (one, other)
+        wrong, _, calls, short = one["result"]
+        assert wrong == 0 and 0 < short < calls
+        survivor = ranks[(turn + 1) % 3]
+        wait_until(lambda: _files_and_mappings(survivor)[1] == 2, what="the end of their memory")
 
 
 def _files_and_mappings(rank) -> tuple[int, int]:

@@ -12,10 +12,7 @@ from cluster import SOAK, Cluster, RankDied, wait_until
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
-# Several chunks per shard; and a huddle of several parts, with more calls to last as long.
-SIZES = pytest.mark.parametrize(
-    ("numel", "more"), [(140_003, 1), (20_003, 3)], ids=["long", "short"]
-)
+NUMEL = 140_003  # 560 KB: no huddle, and several chunks per shard
 LIMIT = 2.0  # seconds of a call, whoever is killed or stopped meanwhile
 PATIENCE = 0.1
 ROUNDS = """
@@ -28,14 +25,14 @@ for salt in range({first}, {first} + {count}):
     report = papilio.last_report()
     wrong += oracle.count_wrong(tensor, report, n, rank, salt)
     partial += report.outcome != "complete"
-result = [wrong, longest, partial, papilio.stats()["huddles"]]
+result = [wrong, longest, partial]
 """
 MAPPED = "result = open('/proc/self/maps').read().count('memfd:papilio')"
 
 
-def begin(ranks, first: int, count: int, numel: int) -> None:
+def begin(ranks, first: int, count: int) -> None:
     for rank in ranks:
-        rank.send("collective", source=ROUNDS.format(first=first, count=count, numel=numel))
+        rank.send("collective", source=ROUNDS.format(first=first, count=count, numel=NUMEL))
 
 
 def result_of(rank) -> list:
@@ -44,20 +41,19 @@ def result_of(rank) -> list:
     return answer["result"]
 
 
-def kill_some(chance: random.Random, numel: int, more: int) -> int:
+def kill_some(chance: random.Random) -> int:
     """All but one of six ranks, one after the other; how many were in the middle of it."""
     with Cluster(6, mode="bounded", environment=SHARED) as ranks:
         started = time.monotonic()
-        begin(ranks, first=0, count=100 * more, numel=numel)
-        for wrong, _, partial, huddles in map(result_of, ranks):
-            assert wrong == partial == 0 and (huddles > 0) == (more > 1)
+        begin(ranks, first=0, count=100)
+        assert all(result_of(rank)[::2] == [0, 0] for rank in ranks)
         took = time.monotonic() - started
         victims = chance.sample(range(6), 5)
         timers = [
             threading.Timer(chance.uniform(0, took), ranks[victim].signal, [signal.SIGKILL])
             for victim in victims
         ]
-        begin(ranks, first=100 * more, count=300 * more, numel=numel)
+        begin(ranks, first=100, count=300)
         for timer in timers:
             timer.start()
         for timer in timers:
@@ -70,7 +66,7 @@ def kill_some(chance: random.Random, numel: int, more: int) -> int:
             except RankDied:
                 proven += 1
         (survivor,) = (rank for rank in ranks if rank.rank not in victims)
-        wrong, longest, partial, _ = result_of(survivor)
+        wrong, longest, partial = result_of(survivor)
         assert wrong == 0 and longest < LIMIT, (wrong, longest, survivor.errors)
         assert partial > 0
         wait_until(lambda: survivor.run(MAPPED) == 1, what="the end of the memory of the dead")
@@ -78,12 +74,11 @@ def kill_some(chance: random.Random, numel: int, more: int) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-@SIZES
-def test_killed_at_random_instants(numel, more):
+def test_killed_at_random_instants():
     before = set(os.listdir("/dev/shm"))
     chance, proven = random.Random(), 0
     while proven < TIMES:
-        proven += kill_some(chance, numel, more)
+        proven += kill_some(chance)
     assert set(os.listdir("/dev/shm")) == before
 
 
@@ -107,8 +102,7 @@ def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-@SIZES
-def test_stopped_at_random_instants(numel, more):
+def test_stopped_at_random_instants():
     chance = random.Random()
     stopped, first = 0, 0
     waiting = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun: no stopped rank is given up
@@ -121,7 +115,7 @@ def test_stopped_at_random_instants(numel, more):
                     stop_some(ranks, chance, done)
                 )
             )
-            begin(ranks, first, count=200 * more, numel=numel)
+            begin(ranks, first, count=200)
             stopper.start()
             try:
                 results = [result_of(rank) for rank in ranks]
@@ -130,9 +124,7 @@ def test_stopped_at_random_instants(numel, more):
                 stopper.join()
             # All wait for it.
             assert all(
-                wrong == partial == 0 and longest < LIMIT for wrong, longest, partial, _ in results
+                wrong == partial == 0 and longest < LIMIT for wrong, longest, partial in results
             ), results
-            stopped, first = stopped + counts[0], first + 200 * more
-        short = more > 1
-        assert (results[0][3] > 0) == short
-        assert ranks.run(MAPPED) == [4 + short] * 4
+            stopped, first = stopped + counts[0], first + 200
+        assert ranks.run(MAPPED) == [4] * 4

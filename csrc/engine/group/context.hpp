@@ -35,6 +35,7 @@ class GroupHost {
   // The same, in memory that its sender keeps as long as anybody may need it; empty: it does not.
   virtual BlockRef refer(std::span<const std::byte> payload) = 0;
   virtual std::uint64_t bytesUnderWay(PeerId to) const = 0;
+  virtual void countHuddle(std::uint64_t bytes) = 0;  // posted, and as many taken
   virtual void sendControl(PeerId to, const ControlMessage& message) = 0;
   virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
   virtual void sendFirst() = 0;          // … and what takes long comes after it

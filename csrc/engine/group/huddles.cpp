@@ -65,6 +65,7 @@ void Huddles::onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, boo
     const std::uint64_t numel = std::min(shape.numel, Norms::kElements / size);
     collectives_.compareNorms(seq, shape.dtype, numel, samples_);
   }
+  group_.host.countHuddle(shape.numel * elementSize(shape.dtype));
   if (!shape.strict) collectives_.setExpendable(expendable);
   collectives_.tell<&fault::Machine::onHuddled>(seq, shape, came_);
 }

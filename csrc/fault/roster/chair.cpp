@@ -173,7 +173,11 @@ void Machine::ask(Time now) {
 
 void Machine::on(Time now, Rank from, const Ask& ask) {
   if (!peers_[from.value].lost()) peers_[from.value].reach = Reach::well;
-  if (served(now, from)) return to(from, Status{});  // one at a time, the lowest first
+  if (served(now, from)) {  // one at a time, the lowest first
+    Status answer;
+    answer.declines = true;
+    return to(from, answer);
+  }
   chair_ = from;
   chair_until_ = now + 2 * step();
   appeal_at_ = std::max(appeal_at_, chair_until_);
@@ -183,7 +187,7 @@ void Machine::on(Time now, Rank from, const Ask& ask) {
 }
 
 void Machine::on(Time now, Rank from, const Status& status) {
-  if (!status.declines()) peers_[from.value].unknown = peers_[from.value].unknown & status.in;
+  if (!status.declines) peers_[from.value].unknown = peers_[from.value].unknown & status.in;
   if (status.told.contains(roster_.me())) {  // unasked
     // It listened to somebody else when it was asked, who has ended since.
     if (ask_at_ != kNever && !fresh_.contains(from)) return to(from, Ask{about_, {}, false});
@@ -194,7 +198,7 @@ void Machine::on(Time now, Rank from, const Status& status) {
   const ContributorSet unknown = status.in - roster_.in();
   unknown.forEach([&](Rank rank) { tellOut(from, rank); });
   answered_[from.value] = now;
-  if (!status.declines()) {
+  if (!status.declines) {
     statuses_[from] = status;
     fresh_.insert(from);
   } else if (!PAPILIO_MUTANT(who_follows_another_chair_lives)) {
