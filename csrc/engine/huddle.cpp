@@ -138,6 +138,7 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor) {
   mine.terms.store(terms_, kRelaxed);
   mine.came.store(came.time_since_epoch().count(), kRelaxed);
   mine.seq.store(seq.value, std::memory_order_release);
+  sayProcessor();
 }
 
 Huddle::End Huddle::await() {
@@ -161,10 +162,16 @@ Huddle::End Huddle::await() {
   return end();
 }
 
-bool Huddle::sharesProcessor() {
-  auto& processors = head().processors;
+int Huddle::sayProcessor() {
+  auto& said = head().processors[me_.value];
   const int here = sched_getcpu();
-  if (processors[me_.value].load(kRelaxed) != here) processors[me_.value].store(here, kRelaxed);
+  if (said.load(kRelaxed) != here) said.store(here, kRelaxed);
+  return here;
+}
+
+bool Huddle::sharesProcessor() {
+  const auto& processors = head().processors;
+  const int here = sayProcessor();
   const auto same = [here](const auto& processor) { return processor.load(kRelaxed) == here; };
   return std::count_if(processors.begin(), processors.begin() + ranks_, same) > 1;
 }

@@ -69,6 +69,7 @@ class Huddle {
   template <class Next>
   bool change(Next next);  // the tally; false: `next` has refused
   bool lookForOthers();
+  int sayProcessor();
   bool sharesProcessor();
   std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out);
   bool takePart(std::uint32_t part);

@@ -144,7 +144,10 @@ Child::~Child() {
   waitpid(pid_, nullptr, 0);
 }
 
-void Child::kill(int signal) { ::kill(pid_, signal); }
+void Child::kill(int signal) {
+  ::kill(pid_, signal);
+  if (signal == SIGSTOP) waitpid(pid_, nullptr, WUNTRACED);  // until then it goes on reading
+}
 
 void Child::runIfAsked(int argc, char** argv) {
   if (argc == 3 && std::strcmp(argv[1], kChildWord) == 0) childMain(argv[2]);
