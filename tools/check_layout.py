@@ -94,6 +94,7 @@ ALLOWED = {
     ("tests/python/test_teardown.py", "time.sleep("): "a collective is to hang for a while",
     ("tests/python/test_soak.py", "time.sleep("): "how long the stopped process stays stopped",
     ("tests/python/test_lanes.py", "time.sleep("): "when a starting rank is stopped, and how long",
+    ("tests/python/test_huddle.py", "time.sleep("): "when a rank is stopped or killed, at random",
     ("tests/engine/faults_test.cpp", "sleep_until("): "how long the frozen rank stays frozen",
     ("tests/engine/loop_test.cpp", "sleep_for("): "the time over which idle cost is measured",
     ("tests/engine/pieces_test.cpp", "sleep_for("): "the stop that the clock is to notice",

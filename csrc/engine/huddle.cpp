@@ -55,6 +55,7 @@ struct alignas(64) Huddle::Sign {
   std::atomic<std::uint64_t> terms;
   std::atomic<Clock::rep> came;
   Checksums checksums;
+  std::atomic<std::uint16_t> witness;
 };
 
 // Beyond that the long way is faster, which copies less; and all banks are to stay below 10 MiB.
@@ -113,7 +114,7 @@ void Huddle::callOff(Seq seq) {
   change([seq](Tally now) { return now.calledOff(seq); });
 }
 
-void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor) {
+void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness) {
   seq_ = seq;
   claimed_.reset();
   if (end() != End::open) return;
@@ -135,6 +136,7 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor) {
     const auto sum = copy_.copy(data(bank_, me_.value) + at.start, {tensor + at.start, at.size()});
     mine.checksums[part].store(sealed(sum, seq), kRelaxed);
   }
+  mine.witness.store(witness, kRelaxed);
   mine.terms.store(terms_, kRelaxed);
   mine.came.store(came.time_since_epoch().count(), kRelaxed);
   mine.seq.store(seq.value, std::memory_order_release);
@@ -254,8 +256,9 @@ bool Huddle::takePart(std::uint32_t part) {
 }
 
 Huddle::Given Huddle::given(Rank rank) const {
-  const Clock::duration came(sign(bank_ ^ 1, rank.value).came.load(kRelaxed));
-  return {data(bank_ ^ 1, rank.value), Time{came}};
+  const Sign& its = sign(bank_ ^ 1, rank.value);
+  const Clock::duration came(its.came.load(kRelaxed));
+  return {data(bank_ ^ 1, rank.value), {Time{came}, its.witness.load(kRelaxed)}};
 }
 
 }  // namespace papilio::engine

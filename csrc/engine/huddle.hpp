@@ -37,7 +37,7 @@ class Huddle {
   // This rank takes no part in that round; every round is either called off or posted, in order.
   void callOff(Seq seq);
   // `tensor` has capacity() bytes at most. Nothing is posted to a round that is off already.
-  void post(Seq seq, const RoundShape& shape, std::byte* tensor);
+  void post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness = 0);
   // Steps until the end; gives up when nothing has happened for a while.
   End await();
   // Does what can be done now, one thing at most. False: nothing.
@@ -51,7 +51,7 @@ class Huddle {
   // What a rank has posted to the last huddle that was taken here; any thread, until the next post.
   struct Given {
     const std::byte* data;
-    Time came;  // by the clock of the host
+    fault::Posted posted;
   };
   Given given(Rank rank) const;
 

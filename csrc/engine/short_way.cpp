@@ -35,33 +35,34 @@ bool ShortWay::take(const Ticket& ticket, const StrictRequest& request,
   return take(ticket, {request.shape, request.in_place.value_or(nullptr), fits, false}, lock);
 }
 
-bool ShortWay::allowed(Seq seq, const Attempt& call) {
+std::optional<std::uint16_t> ShortWay::admission(Seq seq, const Attempt& call) {
   const std::uint64_t bytes = call.shape.numel * elementSize(call.shape.dtype);
-  if (!call.fits || bytes > Huddle::capacity(size_)) return false;
-  bool yes = false;
+  if (!call.fits || bytes > Huddle::capacity(size_)) return std::nullopt;
+  std::optional<std::uint16_t> out;
   engine_.runHere([&] {
     GroupRuntime* group = engine_.group(id_);
-    yes = group != nullptr && group->huddles().allow(seq, call.shape);
+    if (group == nullptr || !group->huddles().allow(seq, call.shape)) return;
+    out = group->machine().witnessFor(seq);
   });
-  return yes;
+  return out;
 }
 
 bool ShortWay::take(const Ticket& ticket, const Attempt& call, std::unique_lock<std::mutex>& lock) {
   if (!near_ || !origin_.here()) return false;
   const Seq seq = ticket.seq;
-  bool may = allowed(seq, call);
+  auto witness = admission(seq, call);
   std::shared_ptr<Huddle> huddle;
   {
     std::lock_guard guard(shared_.mutex);
     huddle = shared_.huddle;
-    may = may && !shared_.aborted;
+    if (shared_.aborted) witness.reset();
   }
   if (!huddle) return false;
-  if (!huddle->allHaveIt() || !may) {
+  if (!huddle->allHaveIt() || !witness) {
     huddle->callOff(seq);
     return false;
   }
-  huddle->post(seq, call.shape, call.tensor);
+  huddle->post(seq, call.shape, call.tensor, *witness);
   if (huddle->await() == Huddle::End::off) return false;
   if (!huddle->take()) {
     engine_.post([] { throw std::runtime_error(kBadMemory); });  // others go on with that result

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <mutex>
+#include <optional>
 
 #include "engine/engine_core.hpp"
 
@@ -26,7 +27,8 @@ class ShortWay {
     bool expendable;
   };
   bool take(const Ticket& ticket, const Attempt& call, std::unique_lock<std::mutex>& lock);
-  bool allowed(Seq seq, const Attempt& call);
+  // What this rank has to say there as a witness; nothing: the call takes the long way.
+  std::optional<std::uint16_t> admission(Seq seq, const Attempt& call);
   void complete(const Ticket& ticket, const RoundShape& shape, std::unique_lock<std::mutex>& lock);
 
   EngineCore& engine_;

@@ -78,13 +78,20 @@ bool Machine::whole() const {
          !core_.out() && core_.roster().muted().empty();
 }
 
-void Machine::onHuddled(Time now, Seq seq, const RoundShape& shape, const std::vector<Time>& came) {
+void Machine::onHuddled(Time now, Seq seq, const RoundShape& shape,
+                        const std::vector<Posted>& posted) {
   now_ = now;
   newest_ = std::max(newest_, seq);
   core_.pass(now, seq, shape);
   ++counters_.rounds_complete;
   ++counters_.rounds_huddled;
-  if (came.size() == config_.size && !shape.strict) noteArrivals(members_.slots(), came);
+  if (posted.size() != config_.size) return;
+  std::array<Time, kMaxRanks> came;
+  for (std::uint32_t r = 0; r < config_.size; ++r) {
+    came[r] = posted[r].came;
+    hearWitness(Rank{r}, seq, posted[r].witness);
+  }
+  if (!shape.strict) noteArrivals(members_.slots(), {came.data(), config_.size});
 }
 
 void Machine::fail(Seq seq, const RoundError& error) {
@@ -258,7 +265,7 @@ void Machine::onAccepted(Time now, Rank from, const DataHeader& header, bool int
     return core_.take(now, from, answerOf(header));
   }
   const roster::Word word = wordOf(from, header);
-  hearWitness(from, header);
+  hearWitness(from, header.seq, header.witness);
   if (!result) {
     given_[{header.seq, header.schema, header.chunk}][from] = {word.share, header.weight, now,
                                                                header.nonfinite};
@@ -267,8 +274,8 @@ void Machine::onAccepted(Time now, Rank from, const DataHeader& header, bool int
 }
 
 // Said once per reducer: what is wrong with its memory or its program stays wrong.
-void Machine::hearWitness(Rank from, const DataHeader& header) {
-  const auto found = witness_.compare(header.seq, header.witness);
+void Machine::hearWitness(Rank from, Seq seq, std::uint16_t digest) {
+  const auto found = witness_.compare(seq, digest);
   if (!found) return;
   ++counters_.equivocations;
   if (equivocated_.contains(found->reducer)) return;

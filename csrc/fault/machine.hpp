@@ -24,6 +24,7 @@
 #include "fault/options.hpp"
 #include "fault/roster/machine.hpp"
 #include "fault/strict_round.hpp"
+#include "fault/tally.hpp"
 #include "fault/witness.hpp"
 
 namespace papilio::fault {
@@ -84,9 +85,8 @@ class Machine {
   // `host`: what the tensor is made of, if the ranks of this host have combined theirs.
   void enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout, HostShare host);
   void enterStrict(Time now, Seq seq, StrictSpec spec, Duration timeout);
-  // All have come to that round and are through with it, without a message (tally.hpp). `came`:
-  // when, by rank.
-  void onHuddled(Time now, Seq seq, const RoundShape& shape, const std::vector<Time>& came);
+  // All have come to that round and are through with it, without a message. `posted`: by rank.
+  void onHuddled(Time now, Seq seq, const RoundShape& shape, const std::vector<Posted>& posted);
   // Ends a round of this rank early; unknown or ended rounds are left alone.
   void cancel(Time now, Seq seq, ErrorKind kind, const std::string& text);
   void cancelAll(Time now, ErrorKind kind, const std::string& text);
@@ -121,6 +121,7 @@ class Machine {
   // Effects that were performed: their memory serves the next ones.
   void reuse(Effects&& performed);
 
+  std::uint16_t witnessFor(Seq seq) const { return witness_.says(seq); }
   bool whole() const;  // every slot has a member whose data counts, and they are enough
   const Members& members() const { return members_; }
   const MachineCounters& counters() const { return counters_; }
@@ -162,7 +163,7 @@ class Machine {
   const ReportChunk* rangeOf(const Local& local, ChunkIndex chunk) const;
   SchemaHash schemaOf(Seq seq) const;
   void countStrangers(Rank from);
-  void hearWitness(Rank from, const DataHeader& header);
+  void hearWitness(Rank from, Seq seq, std::uint16_t digest);
   void compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& given);
   void noteArrivals(const ContributorSet& ranks, std::span<const Time> came);
 

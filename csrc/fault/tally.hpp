@@ -7,8 +7,15 @@
 #include <optional>
 
 #include "core/ids.hpp"
+#include "core/time.hpp"
 
 namespace papilio::fault {
+
+// What the machine hears of each rank of a huddle that is done.
+struct Posted {
+  Time came;                  // by the clock of the host
+  std::uint16_t witness = 0;  // what a contribution would have said (witness.hpp)
+};
 
 class Tally {
  public:

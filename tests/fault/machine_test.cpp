@@ -47,7 +47,7 @@ TEST(Machine, HuddlesCountAmongTheFirstAveragesOfAShape) {
         {.group = {}, .me = Rank{1}, .size = 2, .options = {}, .absent = {}, .first_rounds = 100});
     machine.begin(Time{1s}, {});
     for (std::uint64_t seq = 1; seq <= huddles; ++seq) {
-      machine.onHuddled(Time{1s}, Seq{seq}, shape, {Time{5ms}, Time{6ms}});
+      machine.onHuddled(Time{1s}, Seq{seq}, shape, {{Time{5ms}}, {Time{6ms}}});
     }
     EXPECT_DOUBLE_EQ(machine.members().at(Rank{1}).lag, 0.001);
     machine.enterAllreduce(Time{1s}, Seq{huddles + 1}, shape, 1h, {});

@@ -8,7 +8,7 @@ ROUNDS = """
 import oracle
 wrong = {}
 for k in range(1, 33):
-    tensor = oracle.tensor(rank, k, 1 << 17)
+    tensor = oracle.tensor(rank, k, 1 << 18)
     dist.all_reduce(tensor)
     report = papilio.last_report()
     assert report.outcome == "complete", report
@@ -36,3 +36,23 @@ def test_the_ranks_find_out_and_name_the_reducer():
             assert (event["reason"], event["seq"]) == ("corrupt", SEQ)
             (line,) = [line for line in rank.errors if "other averages" in line]
             assert f"peer {REDUCER} " in line and f"seq {SEQ}" in line
+
+
+THEN_SMALL = """
+for k in range(1, 33):
+    dist.all_reduce(torch.full((1 << 18 if k == SEQ else 16,), 1.0 + k))
+result = papilio.stats()["equivocations"]
+"""
+
+
+def test_a_huddle_says_what_its_round_would_have():
+    """Of a small round only the reducer hears, which is the same one here. On a busy machine that
+    call may be no huddle, hence the attempts."""
+    environments = [{}, {}, {}, {}]
+    environments[REDUCER] = {"PAPILIO_TEST_DAMAGE": f"returning:{SEQ}:to={MISLED}"}
+    for _ in range(20):
+        with Cluster(4, environments=environments) as ranks:
+            found = [count > 0 for count in ranks.run(f"SEQ = {SEQ}" + THEN_SMALL)]
+        if any(found):
+            break
+    assert found == [rank != REDUCER for rank in range(4)]

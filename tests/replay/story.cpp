@@ -73,7 +73,7 @@ Line Story::operator()(Call<&Machine::enterStrict>, Time, Seq seq, const StrictS
   return {"enters" + text(seq) + " " + describe(spec.shape), seq, false};
 }
 Line Story::operator()(Call<&Machine::onHuddled>, Time, Seq seq, const RoundShape& shape,
-                       const std::vector<Time>&) const {
+                       const std::vector<fault::Posted>&) const {
   return {"has done" + text(seq) + " " + describe(shape) + " in a huddle", seq, false};
 }
 Line Story::operator()(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>&) const {

@@ -30,7 +30,7 @@ struct Story {
   Line operator()(Call<&Machine::enterStrict>, Time, Seq seq, const fault::StrictSpec& spec,
                   Duration) const;
   Line operator()(Call<&Machine::onHuddled>, Time, Seq seq, const RoundShape& shape,
-                  const std::vector<Time>&) const;
+                  const std::vector<fault::Posted>&) const;
   Line operator()(Call<&Machine::cancel>, Time, Seq seq, fault::ErrorKind kind,
                   const std::string& text) const;
   Line operator()(Call<&Machine::cancelAll>, Time, fault::ErrorKind kind,

@@ -53,11 +53,11 @@ void Huddles::take(std::optional<std::uint32_t> handle) {
 
 void Huddles::onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable) {
   const std::uint32_t size = group_.config.size;
-  came_.clear();
+  posted_.clear();
   samples_.clear();
   for (std::uint32_t r = 0; r < size; ++r) {
     const Huddle::Given given = huddle.given(Rank{r});
-    came_.push_back(given.came);
+    posted_.push_back(given.posted);
     samples_.push_back({Rank{r}, given.data});
   }
   if (Norms::wanted(seq) && averages(shape) && !shape.strict) {
@@ -67,7 +67,7 @@ void Huddles::onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, boo
   }
   group_.host.countHuddle(shape.numel * elementSize(shape.dtype));
   if (!shape.strict) collectives_.setExpendable(expendable);
-  collectives_.tell<&fault::Machine::onHuddled>(seq, shape, came_);
+  collectives_.tell<&fault::Machine::onHuddled>(seq, shape, posted_);
 }
 
 }  // namespace papilio::engine

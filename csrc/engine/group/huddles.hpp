@@ -27,7 +27,7 @@ class Huddles {
   Collectives& collectives_;
   const CallQueue& queue_;
   bool tried_ = false;  // to get the memory
-  std::vector<Time> came_;
+  std::vector<fault::Posted> posted_;
   std::vector<Norms::Sample> samples_;
 };
 
