@@ -202,15 +202,18 @@ try:
 except dist.DistBackendError as error:
     result = [type(error).__name__, error.ranks]
 """
+STAGED = "result = papilio.stats()['staging']['bytes_in_use']"
 
 
 @pytest.mark.timeout(60)
 def test_a_frozen_receiver_costs_the_timeout_and_no_staging(pair):
     assert pair.run(LARGE) == [0, 0]
     pair[1].signal(signal.SIGSTOP)
+    # A stream keeps the last blocks of the first message until the receiver says that it has them.
+    before = pair[0].run(STAGED)
+    assert before < 4 << 20
     assert pair[0].run(LATE) == ["DeadlineExceeded", [1]]
-    staged = pair[0].run("result = papilio.stats()['staging']['bytes_in_use']")
-    assert staged < 64 * 1024, "64 MiB wait for a receive in the user's tensor"
+    assert pair[0].run(STAGED) <= before, "64 MiB wait for a receive in the user's tensor"
     pair[1].signal(signal.SIGCONT)
     assert pair.run(LARGE) == [0, 0]
 
