@@ -112,8 +112,6 @@ class EngineCore final : public Engine,
   static constexpr int kEndsLimit = 1000;  // yields
   // Whoever says that a process has ended, and then has others call, takes longer.
   static constexpr Duration kEndsFresh = 100us;
-  // Where no peer is known to wait for the processor, whoever else does gets it so often.
-  static constexpr Duration kYieldEvery = 15us;
   static constexpr int kRefusalLimit = 20;
   static constexpr Duration kNap = 1ms;
   static constexpr Duration kTickEvery = 1ms;  // at least, however much comes

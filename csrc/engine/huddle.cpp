@@ -25,7 +25,6 @@ constexpr auto kRelaxed = std::memory_order_relaxed;
 
 // Beside a longer wait the long way costs little, and there a rank sleeps.
 constexpr Duration kPatience = 1ms;
-constexpr Duration kYieldEvery = 15us;  // where no rank is known to wait for this processor
 constexpr std::uint64_t kLeastPart = 32 * 1024;
 constexpr std::uint64_t kHeadBytes = 2048;
 
@@ -80,13 +79,14 @@ std::byte* Huddle::data(std::uint32_t bank, std::uint32_t rank) const {
 Tally Huddle::tally() const { return Tally(bank().tally.load(std::memory_order_acquire)); }
 
 Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Rank me,
-               std::uint32_t ranks, const fault::GroupOptions& options)
+               std::uint32_t ranks, const fault::GroupOptions& options, TestHook hook)
     : memory_(std::move(memory)),
       me_(me),
       ranks_(ranks),
       stride_(strideFor(ranks)),
       weight_(options.weight),
       drops_nonfinite_(options.nonfinite == fault::NonFinite::drop),
+      hook_(std::move(hook)),
       inputs_(ranks),
       unchecked_(ranks) {
   if (me == Rank{0}) head().identity = identity;
@@ -142,6 +142,7 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint
   mine.came.store(came.time_since_epoch().count(), kRelaxed);
   mine.seq.store(seq.value, std::memory_order_release);
   sayProcessor();
+  hook_.inHuddle(TestPhase::posted, seq);
 }
 
 Huddle::End Huddle::await() {
@@ -193,6 +194,7 @@ bool Huddle::step() {
     const std::uint32_t part = (me_.value * parts_ / ranks_ + tried_++) % parts_;
     if (!change([&](Tally now) { return now.withClaim(seq_, part); })) continue;
     claimed_ = part;
+    hook_.inHuddle(TestPhase::claimed, seq_);
     return true;
   }
   const std::uint64_t word = tally().word();
@@ -238,6 +240,7 @@ std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out) {
 }
 
 bool Huddle::take() {
+  hook_.inHuddle(TestPhase::taking, seq_);
   std::uint32_t part = 0;
   while (part < parts_ && takePart(part)) ++part;
   if (part != parts_) std::copy_n(data(bank_, me_.value), bytes_, tensor_);

@@ -14,6 +14,7 @@
 #include "core/layout.hpp"
 #include "engine/checked_sum.hpp"
 #include "engine/staged_copy.hpp"
+#include "engine/test_hook.hpp"
 #include "engine/transport.hpp"
 #include "fault/options.hpp"
 #include "fault/tally.hpp"
@@ -30,7 +31,7 @@ class Huddle {
   // Rank 0 writes `identity` into new memory; the others throw std::runtime_error if it has
   // another.
   Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Rank me, std::uint32_t ranks,
-         const fault::GroupOptions& options);
+         const fault::GroupOptions& options, TestHook hook = TestHook(nullptr));
 
   bool allHaveIt();  // the memory
   void leave();      // then they have not; any thread, once
@@ -80,6 +81,7 @@ class Huddle {
   const std::uint64_t stride_;  // from sign to sign
   const float weight_;
   const bool drops_nonfinite_;
+  TestHook hook_;
   // Two take turns, one for each huddle that is done: when a rank overwrites its data, all have
   // posted since, so all have taken what was made of it.
   std::uint32_t bank_ = 0;

@@ -25,6 +25,10 @@ using SendToken = std::uint64_t;
 // A smaller payload is copied: that costs less than a sender that has to wait for its memory.
 inline constexpr std::size_t kWorthHolding = 64 * 1024;
 
+// Who waits by looking again and again, and knows of no peer that wants its processor, leaves that
+// to whoever else does so often.
+inline constexpr Duration kYieldEvery = std::chrono::microseconds(15);
+
 // Memory that a lane can send from without a copy; the engine stages in it.
 class Arena {
  public:

@@ -39,7 +39,7 @@ void Huddles::take(std::optional<std::uint32_t> handle) {
     const msg::Huddle news{memory->handle()};
     auto huddle =
         std::make_shared<Huddle>(std::move(memory), hashCombine(config.id.value, config.view.value),
-                                 config.rank, config.size, config.options);
+                                 config.rank, config.size, config.options, group_.hook);
     {
       std::lock_guard lock(group_.shared->mutex);
       group_.shared->huddle = std::move(huddle);
