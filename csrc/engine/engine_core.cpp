@@ -79,7 +79,7 @@ void EngineCore::main(std::promise<void>& started) {
 void EngineCore::attend() {
   while (!stopping_) {
     if (failure_) std::rethrow_exception(failure_);
-    const bool busy = step();
+    const bool busy = step() || sendAhead();
     // What it waits for may have been said by a control connection or a timer.
     if (driver_ == Driver::asleep) nudge_.send();
     if (!busy || drive_lock_.wanted() || driver_ == Driver::awake) {

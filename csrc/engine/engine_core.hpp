@@ -222,9 +222,10 @@ class EngineCore final : public Engine,
   void checkWay(const PeerLink& peer);
   void tellGroups(const PeerLink& peer, Reason reason, const std::string& detail);
   void pumpDirty();
-  void pump(PeerLink& peer);
+  void pump(PeerLink& peer, bool idle = false);
   std::uint64_t windowOf(const PeerLink& peer) const;
-  bool sendOne(PeerLink& peer);
+  bool sendAhead();
+  bool sendOne(PeerLink& peer, bool idle);
   void dispatch(PeerLink& peer, Outgoing message);
   void makeRoom(Slot& slot);
   void give(SendToken token);
@@ -291,6 +292,7 @@ class EngineCore final : public Engine,
   std::vector<PeerId> pumped_;  // that were, in this step
   bool pumping_ = false;
   std::vector<PeerId> starved_;
+  std::vector<PeerId> ahead_;
   std::multimap<Time, std::function<void()>> timers_;
   // A name is a literal, so nearly always the same pointer: found without comparing its letters.
   std::vector<std::pair<const char*, double>> counters_;

@@ -60,7 +60,8 @@ bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealT
   auto idle_since = kBusy;
   auto yielded = kBusy;
   while (!stopping_ && !stopped_ && !failure_ && !done()) {
-    const bool busy = step();
+    // Not at the first look in vain: ranks that share the processor may have something to answer.
+    const bool busy = step() || (idle_since != kBusy && sendAhead());
     const auto now = clock_.real();
     if (now >= end) return true;
     if (busy) {

@@ -338,20 +338,35 @@ std::uint64_t EngineCore::windowOf(const PeerLink& peer) const {
                                  kStagingBudget / std::max<std::size_t>(peers_.size(), 1));
 }
 
-void EngineCore::pump(PeerLink& peer) {
+// One more message to each peer for which one is ready ahead of its time. False: there is none.
+bool EngineCore::sendAhead() {
+  if (ahead_.empty()) return false;
+  pumping_ = true;
+  pumped_.swap(ahead_);
+  for (const PeerId id : pumped_) {
+    peers_[id.value].ahead = false;
+    pump(peers_[id.value], true);
+  }
+  pumped_.clear();
+  pumping_ = false;
+  return true;
+}
+
+void EngineCore::pump(PeerLink& peer, bool idle) {
   const std::uint64_t window = peer.lane_open ? windowOf(peer) : 0;
   while (peer.lane_open && peer.in_flight < kWindowMessages && peer.in_flight_bytes < window) {
-    if (!sendOne(peer)) return;
+    if (!sendOne(peer, std::exchange(idle, false))) return;
   }
 }
 
-bool EngineCore::sendOne(PeerLink& peer) {
+bool EngineCore::sendOne(PeerLink& peer, bool idle) {
   bool starved = false;
   for (std::size_t tried = 0; tried < peer.groups.size(); ++tried) {
     const auto [group, rank] = peer.groups[peer.next_group % peer.groups.size()];
     ++peer.next_group;
     Outgoing message;
-    const Produced what = group->produce(rank, message);
+    const Produced what = group->produce(rank, message, idle);
+    if (what == Produced::when_idle && !std::exchange(peer.ahead, true)) ahead_.push_back(peer.id);
     starved = starved || what == Produced::no_memory;
     if (what == Produced::message) {
       dispatch(peer, std::move(message));

@@ -47,6 +47,7 @@ struct PeerLink {
   bool lane_open = false;
   bool dirty = false;    // a group may have something to send
   bool starved = false;  // waits for staging memory
+  bool ahead = false;    // a group has something to send when the engine is idle
   Reason down_reason = Reason::none;
   std::string down_detail;
   PeerHello hello;

@@ -78,7 +78,7 @@ std::uint32_t FakeTransport::progress() {
       std::unique_lock lock(network_.mutex_);
       node_->changed.wait(lock, [&] { return !node_->frozen; });
       if (std::exchange(node_->throws, false)) throw std::runtime_error("the lane blew up");
-      if (node_->data.empty()) return done;
+      if (node_->data.empty()) return done + (node_->busy ? 1 : 0);
       event = std::move(node_->data.front());
       node_->data.pop_front();
     }

@@ -242,6 +242,11 @@ void FakeNetwork::cryWolf(std::size_t node, bool on) {
   nodes_.at(node)->changed.notify_all();
 }
 
+void FakeNetwork::keepBusy(std::size_t node, bool on) {
+  std::lock_guard lock(mutex_);
+  nodes_.at(node)->busy = on;
+}
+
 void FakeNetwork::refuseArm(std::size_t node, bool on) {
   std::lock_guard lock(mutex_);
   nodes_.at(node)->refuses_arm = on;

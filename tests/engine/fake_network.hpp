@@ -65,6 +65,8 @@ class FakeNetwork {
   void throwInProgress(std::size_t node);
   // The node's descriptor says ready for ever.
   void cryWolf(std::size_t node, bool on = true);
+  // Its lane has always done something, so its engine is never idle.
+  void keepBusy(std::size_t node, bool on = true);
   // The lane refuses to arm, as UCX does while endpoints close.
   void refuseArm(std::size_t node, bool on = true);
   // The next engine cannot open its lane.

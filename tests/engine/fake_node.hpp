@@ -22,6 +22,7 @@ struct FakeNode {
   bool woken = false;
   bool wolf = false;
   bool refuses_arm = false;
+  bool busy = false;
   bool throws = false;
   bool gone = false;                                 // shut down in good order
   std::shared_ptr<std::vector<std::byte>> reported;  // the payload that is being handled

@@ -4,6 +4,7 @@
 
 #include <set>
 
+#include "core/layout.hpp"
 #include "core/wire.hpp"
 #include "engine/cluster.hpp"
 #include "process_group/agreed_requests.hpp"

@@ -78,8 +78,8 @@ struct Incoming {
   BlockRef on_device{};  // the same, when they are in the memory of the group's device
 };
 
-// What came of asking for the next message to a rank.
-enum class Produced : std::uint8_t { nothing, message, no_memory };
+// What came of asking for the next message to a rank. `when_idle`: there is one, ahead of its time.
+enum class Produced : std::uint8_t { nothing, message, no_memory, when_idle };
 
 struct GroupContext {
   // `by_rank`: the own entry is unused.

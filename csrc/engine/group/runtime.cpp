@@ -72,14 +72,14 @@ void GroupRuntime::receive(const DataHeader& header, const Incoming& payload) {
 }
 
 // Results go first, since others wait for them; contributions, which make more work, last.
-Produced GroupRuntime::produce(Rank to, Outgoing& out) {
+Produced GroupRuntime::produce(Rank to, Outgoing& out, bool idle) {
   if (!group_.joined.contains(to) || machine().members().gone(to)) return Produced::nothing;
   Sender& sender = collectives_.sender();
   if (sender.produceResult(to, out) == Produced::message) return Produced::message;
   Produced what = sender.produceBlock(to, out);
   if (what == Produced::message) collectives_.drain();
   if (what == Produced::nothing) what = messages_.produce(to, out);
-  return what == Produced::nothing ? sender.produceContribution(to, out) : what;
+  return what == Produced::nothing ? sender.produceContribution(to, out, idle) : what;
 }
 
 void GroupRuntime::tick() {

@@ -37,7 +37,7 @@ class GroupRuntime {
   void onGone(Rank rank, Reason reason, const std::string& evidence);
   void onControl(Rank from, const ControlBody& body);
   void receive(const DataHeader& header, const Incoming& payload);
-  Produced produce(Rank to, Outgoing& out);
+  Produced produce(Rank to, Outgoing& out, bool idle);  // `idle`: the engine has no other work
   void onPosted() {
     group_.hook.onPosted();
   }  // what produce() filled in has been given to the lane

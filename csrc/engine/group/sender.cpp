@@ -10,6 +10,7 @@ Sender::Sender(GroupContext& group, Calls& calls, Copier& copier, Payloads& payl
       calls_(calls),
       copier_(copier),
       payloads_(payloads),
+      busy_credits_(group.config.size == 2 ? 2 : 1),
       damage_(group.config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_DAMAGE")) {
   outboxes_.reserve(group.config.size);  // to move one would take it out of that memory
   for (std::uint32_t r = 0; r < group.config.size; ++r) outboxes_.emplace_back(&group.memory);
@@ -114,18 +115,17 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
   return Produced::nothing;
 }
 
-Produced Sender::produceContribution(Rank to, Outgoing& out) {
+Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
   for (CreditQueue& queue = outboxes_[to.value].contributions; queue.next() != nullptr;
        queue.drop()) {
     const CreditQueue::Item item = *queue.next();
     const Call* call = calls_.find(item.seq);
     if (call == nullptr || !group_.machine->wantsSend(to, item.seq, item.chunk)) continue;
-    // Through shared memory two large ones keep both sides at work, and stay in the caches. Where
+    // While there is work, more large ones would only wait, and leave the caches meanwhile. Where
     // nothing is summed, all that listen read one copy.
-    if (queue.next(2) == nullptr && sums(call->shape.kind) &&
-        call->layout.payload(item.chunk) > BlockPool::kLargest / 2 && !call->onDevice() &&
-        group_.host.lane().readsInPlace(group_.peers[to.value])) {
-      break;
+    if (!idle && queue.next(busy_credits_) == nullptr && sums(call->shape.kind) &&
+        call->layout.payload(item.chunk) > BlockPool::kLargest / 2 && !call->onDevice()) {
+      return Produced::when_idle;
     }
     DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);
     if ((header.flags & kListens) == 0) {

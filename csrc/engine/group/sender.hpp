@@ -25,7 +25,7 @@ class Sender {
 
   Produced produceResult(Rank to, Outgoing& out);
   Produced produceBlock(Rank to, Outgoing& out);  // the machine hears of the last one of a piece
-  Produced produceContribution(Rank to, Outgoing& out);
+  Produced produceContribution(Rank to, Outgoing& out, bool idle);
 
   // The chunk is settled: whoever was to reduce it has room for the next one.
   void returnCredit(Seq seq, ChunkIndex chunk);
@@ -66,7 +66,8 @@ class Sender {
   Calls& calls_;
   Copier& copier_;
   Payloads& payloads_;
-  std::vector<Outbox> outboxes_;  // by rank
+  const std::uint32_t busy_credits_;  // per reducer: two chunks in all keep a rank at work
+  std::vector<Outbox> outboxes_;      // by rank
   TestDamage damage_;
 };
 
