@@ -63,6 +63,7 @@ class HostMemory final : public DeviceMemory {
   void close(std::byte*) noexcept override {
     std::array<char, 16> name{};
     pthread_getname_np(pthread_self(), name.data(), name.size());
+    std::lock_guard lock(mutex_);  // each lane closes on a thread of its own
     closed_by = name.data();
     --opened;
   }
