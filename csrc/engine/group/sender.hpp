@@ -66,7 +66,7 @@ class Sender {
   Calls& calls_;
   Copier& copier_;
   Payloads& payloads_;
-  const std::uint32_t busy_credits_;  // per reducer: two chunks in all keep a rank at work
+  const std::uint32_t busy_credits_;  // per reducer: a rank needs two chunks in all, or more
   std::vector<Outbox> outboxes_;      // by rank
   TestDamage damage_;
 };
