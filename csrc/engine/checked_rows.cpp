@@ -1,9 +1,15 @@
 #include "engine/checked_rows.hpp"
 
+#include <array>
+#include <cstring>
+#include <memory_resource>
+#include <vector>
+
 #include "core/ask_ahead.hpp"
 #include "engine/divisor.hpp"
 
 #if defined(__x86_64__)
+#include <cpuid.h>
 #include <immintrin.h>
 #endif
 
@@ -13,104 +19,214 @@ namespace papilio::engine {
 
 namespace {
 
-#define PAPILIO_ROWS __attribute__((target("avx2,aes")))
-
 constexpr std::size_t kRow = RunningChecksum::kStep;
-constexpr std::size_t kEights = kRow / sizeof(__m256);
 // Never beyond the end: what lies there may be in use by another rank.
 constexpr std::uint64_t kRowsAhead = 2048;  // bytes
 
-// The lanes of several checksums outnumber the registers, so they stay in the first-level cache.
-PAPILIO_ROWS inline void absorb(std::byte* lanes, const __m256 (&row)[kEights]) {
-  auto* lane = reinterpret_cast<__m128i*>(lanes);
-#pragma GCC unroll 4
-  for (const __m256 eight : row) {
-    const __m256i bits = _mm256_castps_si256(eight);
-    lane[0] = _mm_aesenc_si128(lane[0], _mm256_castsi256_si128(bits));
-    lane[1] = _mm_aesenc_si128(lane[1], _mm256_extracti128_si256(bits, 1));
-    lane += 2;
-  }
-}
+// What differs with the size of the registers.
+struct HalfLines {
+  using Floats = float __attribute__((vector_size(32)));
+  using Doubles = double __attribute__((vector_size(64)));
+  using Lanes = std::array<long long __attribute__((vector_size(16))), 2>;
 
-PAPILIO_ROWS inline void load(const RowInput& input, std::uint64_t at, bool more, bool checks,
-                              __m256 (&row)[kEights]) {
-  const std::byte* from = input.data + at;
-  if (more) askToRead(from + kRowsAhead), askToRead(from + kRowsAhead + kRow / 2);
-#pragma GCC unroll 4
-  for (std::size_t k = 0; k < kEights; ++k) {
-    row[k] = _mm256_loadu_ps(reinterpret_cast<const float*>(from) + 8 * k);
+  [[gnu::target("avx2,aes")]] static void absorb(Lanes& lanes, const Floats& value) {
+    const __m256i bits = _mm256_castps_si256(value);
+    lanes[0] = _mm_aesenc_si128(lanes[0], _mm256_castsi256_si128(bits));
+    lanes[1] = _mm_aesenc_si128(lanes[1], _mm256_extracti128_si256(bits, 1));
   }
-  if (checks && input.seen != nullptr) absorb(input.seen->lanes(), row);
-}
+  [[gnu::target("avx2")]] static void storePast(std::byte* to, const Floats& value) {
+    _mm256_stream_ps(reinterpret_cast<float*>(to), value);
+  }
+};
 
-PAPILIO_ROWS inline __m256 scaled(__m256 eight, double factor) {
-  if (factor == 1) return eight;
-  const __m256d low = _mm256_cvtps_pd(_mm256_castps256_ps128(eight)) * factor;
-  const __m256d high = _mm256_cvtps_pd(_mm256_extractf128_ps(eight, 1)) * factor;
-  return _mm256_set_m128(_mm256_cvtpd_ps(high), _mm256_cvtpd_ps(low));
+struct WholeLines {
+  using Floats = float __attribute__((vector_size(64)));
+  using Doubles = double __attribute__((vector_size(128)));
+  using Lanes = long long __attribute__((vector_size(64)));
+
+  [[gnu::target("avx512f,vaes")]] static void absorb(Lanes& lanes, const Floats& value) {
+    lanes = _mm512_aesenc_epi128(lanes, _mm512_castps_si512(value));
+  }
+  [[gnu::target("avx512f")]] static void storePast(std::byte* to, const Floats& value) {
+    _mm512_stream_ps(reinterpret_cast<float*>(to), value);
+  }
+};
+
+struct Rows {
+  std::span<const RowInput> inputs;
+  std::uint64_t bytes;
+  RunningChecksum* result;
+  std::byte* out;
+  std::byte* near;
+  bool checks;
+};
+
+// Bytes that pass, and the lanes of their checksum, if one is wanted. Outside of functions for
+// AVX-512, GCC would tell an allocator that 16 bytes are enough for such lanes.
+template <class Width>
+struct alignas(64) Stream {
+  static constexpr std::size_t kParts = kRow / sizeof(typename Width::Floats);
+  typename Width::Lanes lanes[kParts];
+  const std::byte* data;
+  bool checked;
+
+  void take(RunningChecksum* sum) {
+    checked = sum != nullptr;
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kParts; ++k) {
+      typename Width::Lanes part{};
+      if (checked) std::memcpy(&part, sum->lanes() + k * sizeof part, sizeof part);
+      lanes[k] = part;
+    }
+  }
+  void give(RunningChecksum* sum) const {
+    if (!checked) return;
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kParts; ++k) {
+      const typename Width::Lanes part = lanes[k];
+      std::memcpy(sum->lanes() + k * sizeof part, &part, sizeof part);
+    }
+  }
+};
+
+template <class Width>
+void scale(typename Width::Floats& value, double factor) {
+  if (factor == 1) return;
+  value = __builtin_convertvector(__builtin_convertvector(value, typename Width::Doubles) * factor,
+                                  typename Width::Floats);
 }
 
 // The divider works beside the checksums, so here it is the faster way.
-PAPILIO_ROWS inline __m256 scaled(__m256 eight, Divisor divisor) { return eight / divisor.by; }
+template <class Width>
+void scale(typename Width::Floats& value, Divisor divisor) {
+  value /= divisor.by;
+}
+
+// `streams`: one for each input.
+template <class Width>
+bool sumStreams(const Rows job, auto by, auto& streams) {
+  using Floats = typename Width::Floats;
+  constexpr std::size_t kParts = Stream<Width>::kParts;
+  std::byte* const cached = job.near != nullptr ? job.near : job.out;
+  const std::size_t count = streams.size();
+#pragma GCC unroll 8
+  for (std::size_t i = 0; i < count; ++i) {
+    streams[i].data = job.inputs[i].data;
+    streams[i].take(job.checks ? job.inputs[i].seen : nullptr);
+  }
+  Stream<Width> result;
+  result.take(job.result);
+  Floats odd{};  // x * 0 is zero but for a NaN or an infinity
+  for (std::uint64_t at = 0; at < job.bytes; at += kRow) {
+    const std::uint64_t ahead = at + kRowsAhead < job.bytes ? at + kRowsAhead : at;
+    Floats sum[kParts];
+#pragma GCC unroll 4
+    for (Floats& each : sum) each = -Floats{};  // unlike zero, this leaves a -0 as it is
+#pragma GCC unroll 8
+    for (std::size_t i = 0; i < count; ++i) {
+      Stream<Width>& in = streams[i];
+      askToRead(in.data + ahead), askToRead(in.data + ahead + kRow / 2);
+#pragma GCC unroll 4
+      for (std::size_t k = 0; k < kParts; ++k) {
+        Floats value;
+        std::memcpy(&value, in.data + at + k * sizeof value, sizeof value);
+        if (in.checked) Width::absorb(in.lanes[k], value);
+        sum[k] += value;
+      }
+    }
+    askToWrite(cached + ahead), askToWrite(cached + ahead + kRow / 2);
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kParts; ++k) {
+      const std::uint64_t place = at + k * sizeof(Floats);
+      scale<Width>(sum[k], by);
+      odd += sum[k] * 0;
+      std::memcpy(cached + place, &sum[k], sizeof(Floats));
+      if (job.near != nullptr) Width::storePast(job.out + place, sum[k]);
+      Width::absorb(result.lanes[k], sum[k]);
+    }
+  }
+  if (job.near != nullptr) _mm_sfence();  // such stores are not in order with others
+#pragma GCC unroll 8
+  for (std::size_t i = 0; i < count; ++i) streams[i].give(job.inputs[i].seen);
+  result.give(job.result);
+  const Floats all = odd;
+  bool found = false;
+  for (std::size_t k = 0; k < sizeof all / sizeof(float); ++k) found = found || all[k] != 0;
+  return found;
+}
+
+// Any number of inputs, whose lanes stay in the first-level cache.
+template <class Width>
+bool sumMany(const Rows& job, auto by) {
+  alignas(64) std::array<std::byte, 64 * sizeof(Stream<Width>)> room;
+  std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
+  std::pmr::vector<Stream<Width>> streams(job.inputs.size(), &memory);
+  std::span all(streams);
+  return sumStreams<Width>(job, by, all);
+}
+
+// With the lanes in registers no store of theirs waits behind one that has missed the caches.
+template <std::size_t most>
+bool sumFew(const Rows& job, auto by) {
+  if (job.inputs.size() == most) {
+    std::array<Stream<WholeLines>, most> streams;
+    return sumStreams<WholeLines>(job, by, streams);
+  }
+  if constexpr (most > 2) {
+    return sumFew<most - 1>(job, by);
+  } else {
+    return sumMany<WholeLines>(job, by);
+  }
+}
 
 // Not inlined: no arithmetic may move past the look at what the processor has noted.
-template <class Scale>
-[[gnu::noinline]] PAPILIO_ROWS bool sumRows(std::span<const RowInput> inputs, bool checks,
-                                            std::uint64_t bytes, Scale scale,
-                                            RunningChecksum& result, std::byte* out,
-                                            std::byte* near) {
-  std::byte* const cached = near != nullptr ? near : out;
-  __m256 odd = _mm256_setzero_ps();  // x * 0 is zero but for a NaN or an infinity
-  for (std::uint64_t at = 0; at < bytes; at += kRow) {
-    const bool more = at + kRowsAhead < bytes;
-    __m256 sum[kEights], row[kEights];
-    load(inputs[0], at, more, checks, sum);
-    for (const RowInput& input : inputs.subspan(1)) {
-      load(input, at, more, checks, row);
-#pragma GCC unroll 4
-      for (std::size_t k = 0; k < kEights; ++k) sum[k] += row[k];
-    }
-    if (more) askToWrite(cached + at + kRowsAhead), askToWrite(cached + at + kRowsAhead + kRow / 2);
-#pragma GCC unroll 4
-    for (std::size_t k = 0; k < kEights; ++k) {
-      sum[k] = scaled(sum[k], scale);
-      odd = _mm256_or_ps(odd, sum[k] * 0);
-      _mm256_storeu_ps(reinterpret_cast<float*>(cached + at) + 8 * k, sum[k]);
-      if (near != nullptr) _mm256_stream_ps(reinterpret_cast<float*>(out + at) + 8 * k, sum[k]);
-    }
-    absorb(result.lanes(), sum);
-  }
-  if (near != nullptr) _mm_sfence();  // such stores are not in order with others
-  return _mm256_movemask_ps(_mm256_cmp_ps(odd, odd, _CMP_UNORD_Q)) != 0;
+[[gnu::noinline, gnu::flatten, gnu::target("avx2,aes")]] bool sumHalfLines(const Rows& job,
+                                                                           auto by) {
+  return sumMany<HalfLines>(job, by);
+}
+
+[[gnu::noinline, gnu::flatten, gnu::target("avx512f,vaes")]] bool sumWholeLines(const Rows& job,
+                                                                                auto by) {
+  return sumFew<8>(job, by);
 }
 
 }  // namespace
 
-bool sumsCheckedRows() {
-  static const bool has = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("aes");
-  return has;
+RowWidth widestRows() {
+  static const RowWidth widest = [] {
+    if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("aes")) return RowWidth::none;
+    unsigned a = 0, b = 0, c = 0, d = 0;
+    const bool wide = __builtin_cpu_supports("avx512f") &&
+                      __get_cpuid_count(7, 0, &a, &b, &c, &d) != 0 && (c & bit_VAES) != 0;
+    return wide ? RowWidth::whole_lines : RowWidth::half_lines;
+  }();
+  return widest;
 }
 
-bool sumCheckedRows(std::span<const RowInput> inputs, std::uint64_t bytes, Factor factor,
-                    RunningChecksum& result, std::byte* out, std::byte* near) {
-  if (factor.one()) return sumRows(inputs, true, bytes, 1.0, result, out, near);
-  const Divisor divisor = divisorOf(factor);
-  const bool divides = divisor.by != 0;
-  if (divides) {
+bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
+                    Factor factor, RunningChecksum& result, std::byte* out, std::byte* near) {
+  if (bytes == 0) return false;  // a checksum whose lanes were asked for counts them in
+  Rows job{inputs, bytes, &result, out, near, true};
+  const auto sum = [&](auto by) {
+    return width == RowWidth::whole_lines ? sumWholeLines(job, by) : sumHalfLines(job, by);
+  };
+  if (factor.one()) return sum(1.0);
+  if (const Divisor divisor = divisorOf(factor); divisor.by != 0) {
     const RunningChecksum before = result;
     const Noted noted;
-    const bool found = sumRows(inputs, true, bytes, divisor, result, out, near);
+    const bool found = sum(divisor);
     if (!noted.any()) return found;
     result = before;  // once more; the inputs have been checked
+    job.checks = false;
   }
-  return sumRows(inputs, !divides, bytes, factor.times / factor.over, result, out, near);
+  return sum(factor.times / factor.over);
 }
 
 #else
 
-bool sumsCheckedRows() { return false; }
-bool sumCheckedRows(std::span<const RowInput>, std::uint64_t, Factor, RunningChecksum&, std::byte*,
-                    std::byte*) {
+RowWidth widestRows() { return RowWidth::none; }
+bool sumCheckedRows(RowWidth, std::span<const RowInput>, std::uint64_t, Factor, RunningChecksum&,
+                    std::byte*, std::byte*) {
   return false;
 }
 

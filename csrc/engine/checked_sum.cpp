@@ -5,8 +5,6 @@
 #include <memory_resource>
 #include <vector>
 
-#include "engine/checked_rows.hpp"
-
 namespace papilio::engine {
 
 namespace {
@@ -24,7 +22,7 @@ void look(Unchecked& at, std::span<const std::byte> slice, bool last) {
 }
 
 bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const std::byte* past) {
-  return dtype == DType::float32 && !inputs.empty() && sumsCheckedRows() &&
+  return dtype == DType::float32 && !inputs.empty() &&
          reinterpret_cast<std::uintptr_t>(past) % 64 == 0 &&
          std::ranges::all_of(inputs, [](const auto& input) { return input.weight == 1; });
 }
@@ -33,19 +31,19 @@ bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const std::byte
 
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
                             Factor factor, std::span<Unchecked> unchecked, std::byte* out,
-                            std::byte* near, bool* bad) {
+                            std::byte* near, bool* bad, RowWidth width) {
   std::array<std::byte, 2048> room;
   std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
   RunningChecksum result;
   const std::uint64_t bytes = numel * elementSize(dtype);
   std::uint64_t done = 0;
-  if (goesByRows(dtype, inputs, near != nullptr ? out : nullptr)) {
+  if (width != RowWidth::none && goesByRows(dtype, inputs, near != nullptr ? out : nullptr)) {
     std::pmr::vector<RowInput> rows(&memory);
     rows.reserve(inputs.size());
     for (const auto& input : inputs) rows.push_back({input.data, nullptr});
     for (auto& each : unchecked) rows[each.input].seen = &each.seen;
     done = bytes / RunningChecksum::kStep * RunningChecksum::kStep;
-    if (sumCheckedRows(rows, done, factor, result, out, near) && bad != nullptr) *bad = true;
+    if (sumCheckedRows(width, rows, done, factor, result, out, near) && bad != nullptr) *bad = true;
     out += done;
     if (near != nullptr) near += done;
   }

@@ -8,6 +8,7 @@
 #include <span>
 
 #include "core/checksum.hpp"
+#include "engine/checked_rows.hpp"
 #include "engine/codec.hpp"
 
 namespace papilio::engine {
@@ -25,6 +26,6 @@ struct Unchecked {
 // too. Of no use if one of `unchecked` is not intact afterwards.
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
                             Factor factor, std::span<Unchecked> unchecked, std::byte* out,
-                            std::byte* near, bool* bad);
+                            std::byte* near, bool* bad, RowWidth width = widestRows());
 
 }  // namespace papilio::engine

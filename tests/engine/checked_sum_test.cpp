@@ -48,14 +48,21 @@ struct Job {
       if (k != 0) unchecked.push_back({k, checksum(data[k])});
     }
   }
-  std::uint32_t sum(Bytes& out, bool* bad = nullptr, std::byte* near = nullptr) {
+  std::uint32_t sum(RowWidth width, Bytes& out, bool* bad = nullptr, std::byte* near = nullptr) {
     out.assign(numel * elementSize(dtype), std::byte{0xee});
     const Factor factor{1.0, static_cast<double>(inputs.size())};
-    return reduceChecked(dtype, inputs, numel, factor, unchecked, out.data(), near, bad);
+    return reduceChecked(dtype, inputs, numel, factor, unchecked, out.data(), near, bad, width);
   }
 };
 
-TEST(CheckedSum, IsTheSumAndItsChecksum) {
+// With each loop that this processor can run.
+using CheckedSum = ::testing::TestWithParam<RowWidth>;
+INSTANTIATE_TEST_SUITE_P(Widths, CheckedSum,
+                         ::testing::Values(RowWidth::none,
+                                           std::min(RowWidth::half_lines, widestRows()),
+                                           widestRows()));
+
+TEST_P(CheckedSum, IsTheSumAndItsChecksum) {
   for (const DType dtype : {DType::float32, DType::bfloat16, DType::float16, DType::float64}) {
     for (const std::uint64_t numel : {1, 31, 511, 512, 513, 1024, 4097, 65536, 65537}) {
       for (const std::size_t ranks : {1, 2, 4, 8}) {
@@ -67,7 +74,7 @@ TEST(CheckedSum, IsTheSumAndItsChecksum) {
           Bytes near(expected.size());
           for (std::byte* copy : {static_cast<std::byte*>(nullptr), near.data()}) {
             for (auto& each : job.unchecked) each = {each.input, each.expected};
-            EXPECT_EQ(job.sum(out, nullptr, copy), checksum(expected));
+            EXPECT_EQ(job.sum(GetParam(), out, nullptr, copy), checksum(expected));
             ASSERT_EQ(out, expected) << numel << " elements of " << ranks << " ranks";
             for (const auto& each : job.unchecked) EXPECT_TRUE(each.intact);
           }
@@ -78,28 +85,46 @@ TEST(CheckedSum, IsTheSumAndItsChecksum) {
   }
 }
 
-TEST(CheckedSum, SaysWhichInputIsDamaged) {
+TEST_P(CheckedSum, SaysWhichInputIsDamaged) {
   constexpr std::uint64_t kNumel = 3000;  // not whole slices
-  for (const std::size_t at : {0, 2047, 2048, 7000, 11999}) {
-    Job job(DType::float32, kNumel, 4, 1.0F);
-    job.data[2][at] ^= std::byte{1};
-    Bytes out;
-    job.sum(out);
-    for (const auto& each : job.unchecked) EXPECT_EQ(each.intact, each.input != 2) << "byte " << at;
+  for (std::size_t ranks = 2; ranks <= 10; ++ranks) {
+    for (std::size_t damaged = 1; damaged < ranks; ++damaged) {
+      for (const std::size_t at : {0, 2047, 2048, 7000, 11999}) {
+        Job job(DType::float32, kNumel, ranks, 1.0F);
+        job.data[damaged][at] ^= std::byte{1};
+        Bytes out;
+        job.sum(GetParam(), out);
+        for (const auto& each : job.unchecked) {
+          EXPECT_EQ(each.intact, each.input != damaged) << "byte " << at << " of " << ranks;
+        }
+      }
+    }
   }
 }
 
-TEST(CheckedSum, SeesWhatIsNotFiniteInAnySlice) {
-  for (const std::size_t at : {0, 600, 2999}) {
+TEST_P(CheckedSum, KeepsTheSignOfZeros) {
+  const std::vector<float> zeros(256, -0.0F);
+  const auto wanted = std::as_bytes(std::span(zeros));
+  for (const std::size_t ranks : {1, 2, 9}) {
+    const std::vector<CodedInput> inputs(ranks, {wanted.data(), 1.0F, false});
+    Bytes out(wanted.size());
+    reduceChecked(DType::float32, inputs, zeros.size(), 1.0, {}, out.data(), nullptr, nullptr,
+                  GetParam());
+    EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
+  }
+}
+
+TEST_P(CheckedSum, SeesWhatIsNotFiniteInAnySlice) {
+  for (const std::size_t at : {0, 15, 31, 600, 2999}) {
     Job job(DType::float32, 3000, 3, 1.0F);
     Bytes out;
     bool bad = false;
-    job.sum(out, &bad);
+    job.sum(GetParam(), out, &bad);
     EXPECT_FALSE(bad);
     const float nan = std::numeric_limits<float>::quiet_NaN();
     std::memcpy(job.data[1].data() + at * sizeof nan, &nan, sizeof nan);
     job.unchecked = {{1, checksum(job.data[1])}};
-    job.sum(out, &bad);
+    job.sum(GetParam(), out, &bad);
     EXPECT_TRUE(bad) << "element " << at;
     EXPECT_TRUE(job.unchecked[0].intact);
   }
@@ -107,11 +132,11 @@ TEST(CheckedSum, SeesWhatIsNotFiniteInAnySlice) {
 
 // Floats of all digits, and factors that round: n / k after a death, 1 / 3. Results that go past
 // the caches begin on a line, as blocks do.
-TEST(CheckedSum, RoundsAsTheFormulaSays) {
+TEST_P(CheckedSum, RoundsAsTheFormulaSays) {
   constexpr std::size_t kNumel = 1000;
   std::mt19937 random(7);
   for (const Factor factor : {Factor{3, 3}, Factor{4, 3}, Factor{1, 3}, Factor{0.1, 7}}) {
-    for (const std::size_t ranks : {1, 3, 9}) {
+    for (const std::size_t ranks : {1, 2, 3, 4, 5, 6, 7, 8, 9, 40}) {
       std::vector<std::vector<float>> data(ranks, std::vector<float>(kNumel));
       std::vector<CodedInput> inputs;
       std::vector<float> expected(kNumel);
@@ -126,7 +151,7 @@ TEST(CheckedSum, RoundsAsTheFormulaSays) {
       for (const bool past : {false, true}) {
         alignas(64) std::array<std::byte, kNumel * sizeof(float)> out{}, near{};
         EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, {}, out.data(),
-                                past ? near.data() : nullptr, nullptr),
+                                past ? near.data() : nullptr, nullptr, GetParam()),
                   checksum(wanted));
         EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
         EXPECT_TRUE(!past || near == out);
@@ -136,7 +161,7 @@ TEST(CheckedSum, RoundsAsTheFormulaSays) {
 }
 
 // There a division in float32 rounds otherwise, or overflows on its way: the sum is made again.
-TEST(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
+TEST_P(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
   using Limits = std::numeric_limits<float>;
   constexpr std::size_t kNumel = 1024;
   for (const Factor factor :
@@ -153,7 +178,7 @@ TEST(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
       std::vector<Unchecked> unchecked{{0, checksum(bytes(values))}, {1, ~checksum(bytes(zeros))}};
       bool bad = false;
       EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, unchecked, bytes(out).data(),
-                              nullptr, &bad),
+                              nullptr, &bad, GetParam()),
                 checksum(bytes(expected)));
       EXPECT_EQ(out, expected) << end;
       EXPECT_EQ(bad, std::isinf(expected[0])) << end;
@@ -162,10 +187,10 @@ TEST(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
   }
 }
 
-TEST(CheckedSum, OfNothingIsNothing) {
+TEST_P(CheckedSum, OfNothingIsNothing) {
   Job job(DType::float32, 0, 3, 1.0F);
   Bytes out;
-  EXPECT_EQ(job.sum(out), checksum({}));
+  EXPECT_EQ(job.sum(GetParam(), out), checksum({}));
   for (const auto& each : job.unchecked) EXPECT_TRUE(each.intact);
 }
 
