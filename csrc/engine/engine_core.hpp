@@ -222,9 +222,10 @@ class EngineCore final : public Engine,
   void checkWay(const PeerLink& peer);
   void tellGroups(const PeerLink& peer, Reason reason, const std::string& detail);
   void pumpDirty();
-  void pump(PeerLink& peer, bool idle = false);
+  void pump(PeerLink& peer, bool idle);
   std::uint64_t windowOf(const PeerLink& peer) const;
   bool sendAhead();
+  bool pumpAll(std::vector<PeerId>& list, bool PeerLink::* listed, bool idle);
   bool sendOne(PeerLink& peer, bool idle);
   void dispatch(PeerLink& peer, Outgoing message);
   void makeRoom(Slot& slot);

@@ -320,36 +320,28 @@ void EngineCore::schedule(PeerId to) {
   dirty_.push_back(to);
 }
 
-void EngineCore::pumpDirty() {
-  if (dirty_.empty() || std::exchange(pumping_, true)) return;
-  // pump() may make peers dirty again; those wait for the next step, after progress.
-  pumped_.swap(dirty_);
+void EngineCore::pumpDirty() { pumpAll(dirty_, &PeerLink::dirty, false); }
+
+// One more message to each peer for which one is ready ahead of its time. False: there is none.
+bool EngineCore::sendAhead() { return pumpAll(ahead_, &PeerLink::ahead, true); }
+
+// pump() may list peers again; those wait for the next step, after progress.
+bool EngineCore::pumpAll(std::vector<PeerId>& list, bool PeerLink::* listed, bool idle) {
+  if (list.empty() || std::exchange(pumping_, true)) return false;
+  pumped_.swap(list);
   for (const PeerId id : pumped_) {
-    peers_[id.value].dirty = false;
-    pump(peers_[id.value]);
+    peers_[id.value].*listed = false;
+    pump(peers_[id.value], idle);
   }
   pumped_.clear();
   pumping_ = false;
+  return true;
 }
 
 // Peers that take nothing (frozen ones) must not hold all the staging memory.
 std::uint64_t EngineCore::windowOf(const PeerLink& peer) const {
   return std::min<std::uint64_t>(transport_->window(peer.id),
                                  kStagingBudget / std::max<std::size_t>(peers_.size(), 1));
-}
-
-// One more message to each peer for which one is ready ahead of its time. False: there is none.
-bool EngineCore::sendAhead() {
-  if (ahead_.empty()) return false;
-  pumping_ = true;
-  pumped_.swap(ahead_);
-  for (const PeerId id : pumped_) {
-    peers_[id.value].ahead = false;
-    pump(peers_[id.value], true);
-  }
-  pumped_.clear();
-  pumping_ = false;
-  return true;
 }
 
 void EngineCore::pump(PeerLink& peer, bool idle) {
