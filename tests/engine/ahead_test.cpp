@@ -62,6 +62,24 @@ TEST_P(Ahead, OneChunkWhileThereIsWorkAndAllCreditsThen) {
   end();
 }
 
+TEST_P(Ahead, TwoChunksToTheOnlyReducerThatIsLeft) {
+  cluster.network.kill(2);
+  std::array<std::vector<float>, 2> few{std::vector<float>(8), std::vector<float>(8)};
+  std::array noticed{allreduce(*cluster.groups[0], few[0], tolerant(8)),
+                     allreduce(*cluster.groups[1], few[1], tolerant(8))};
+  for (Pending& each : noticed) ASSERT_FALSE(get(each).error);
+  cluster.network.keepBusy(0);
+  begin();
+  EXPECT_TRUE(eventually([&] { return sent[1] == 2; }));
+  for (int step = 0; step < 20; ++step) cluster.stat(0, "bytes.sent");
+  EXPECT_EQ(sent[1], 2U);
+  driver.request_stop();
+  Pending other = allreduce(*cluster.groups[1], tensors[1], tolerant(kNumel));
+  EXPECT_FALSE(get(first).error);
+  EXPECT_FALSE(get(other).error);
+  for (const int r : {0, 1}) EXPECT_TRUE(tensors[r] == std::vector<float>(kNumel, 1.5F));
+}
+
 TEST_P(Ahead, ARankThatIsNeverIdleGetsThrough) {
   cluster.network.keepBusy(0);
   begin();

@@ -10,7 +10,6 @@ Sender::Sender(GroupContext& group, Calls& calls, Copier& copier, Payloads& payl
       calls_(calls),
       copier_(copier),
       payloads_(payloads),
-      busy_credits_(group.config.size == 2 ? 2 : 1),
       damage_(group.config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_DAMAGE")) {
   outboxes_.reserve(group.config.size);  // to move one would take it out of that memory
   for (std::uint32_t r = 0; r < group.config.size; ++r) outboxes_.emplace_back(&group.memory);
@@ -115,6 +114,11 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
   return Produced::nothing;
 }
 
+// Per reducer: a rank needs two chunks in all, or more.
+std::uint32_t Sender::busyCredits() const {
+  return group_.machine->members().present().count() == 2 ? 2 : 1;
+}
+
 Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
   for (CreditQueue& queue = outboxes_[to.value].contributions; queue.next() != nullptr;
        queue.drop()) {
@@ -123,7 +127,7 @@ Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
     if (call == nullptr || !group_.machine->wantsSend(to, item.seq, item.chunk)) continue;
     // While there is work, more large ones would only wait, and leave the caches meanwhile. Where
     // nothing is summed, all that listen read one copy.
-    if (!idle && queue.next(busy_credits_) == nullptr && sums(call->shape.kind) &&
+    if (!idle && queue.next(busyCredits()) == nullptr && sums(call->shape.kind) &&
         call->layout.payload(item.chunk) > BlockPool::kLargest / 2 && !call->onDevice()) {
       return Produced::when_idle;
     }

@@ -59,6 +59,7 @@ class Sender {
     CreditQueue contributions;
   };
 
+  std::uint32_t busyCredits() const;
   KeptChunk stageBlock(Call& call, std::uint16_t phase, Rank to, ElementRange block);
   Produced seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out);
 
@@ -66,8 +67,7 @@ class Sender {
   Calls& calls_;
   Copier& copier_;
   Payloads& payloads_;
-  const std::uint32_t busy_credits_;  // per reducer: a rank needs two chunks in all, or more
-  std::vector<Outbox> outboxes_;      // by rank
+  std::vector<Outbox> outboxes_;  // by rank
   TestDamage damage_;
 };
 
