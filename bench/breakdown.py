@@ -32,7 +32,7 @@ PARTS = [
         r"[rR]ows(?:Ahead|<.*\)[12]>)|copyLines|mem(?:cpy|move|set)",
     ),
     ("checks of payloads", r"[rR]ows<.*\)0>|[cC]hecksum"),
-    ("sums, with their checksums", r"(?:sum|divide)Lines|sumCheckedRows|sumFloats|reduceWeighted"),
+    ("sums, with their checksums", r"::(?:sum|divide)\w*(?:Lines|Rows|Floats)|::reduce[A-Z]\w+"),
     ("allocation", r"malloc|_int_free|cfree|operator (?:new|delete)|tcache|unlink_chunk"),
     (
         "protocol (csrc/fault)",

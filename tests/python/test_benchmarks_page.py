@@ -261,3 +261,21 @@ def test_samples_count_only_within_rounds():
         "lanes (csrc/shm_transport, csrc/control)",
         "the benchmark",
     }
+
+
+@pytest.mark.parametrize(
+    ("function", "source", "part"),
+    [
+        ("sumWholeLines", "engine/checked_rows.cpp", "sums"),
+        ("sumHalfLines", "engine/checked_rows.cpp", "sums"),
+        ("sumLines", "engine/float_sum.cpp", "sums"),
+        ("divideLines", "engine/float_sum.cpp", "sums"),
+        ("reduceChecked", "engine/checked_sum.cpp", "sums"),
+        ("copyLines", "engine/stream_copy.cpp", "copies"),
+        ("rowsAhead", "core/checksum.cpp", "copies"),
+    ],
+)
+def test_the_loops_over_payloads_do_not_count_as_the_engine(function, source, part):
+    assert function in (breakdown.ROOT / "csrc" / source).read_text(), "it has another name now"
+    symbol = f"papilio::engine::(anonymous namespace)::{function}<double>"
+    assert breakdown.part_of(symbol, "/build/papilio_perf").startswith(part)
