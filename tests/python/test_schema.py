@@ -21,7 +21,10 @@ def test_one_rank_differs(kind):
         assert set(answers[3]["ranks"]) <= {0, 1, 2} and answers[3]["ranks"]
         for answer in answers[:3]:
             assert answer["ok"] and answer["wrong"] == 0, answer
-            assert answer["report"]["blamed"] == {"3": "schema"}
+        # The result may overtake the verdict on the way to one who neither decided nor made it.
+        told = [(answer["report"]["blamed"], answer["report"]["late"]) for answer in answers[:3]]
+        knows, not_yet = ({"3": "schema"}, []), ({}, [3])
+        assert told[0] == knows and all(each in (knows, not_yet) for each in told), told
         for salt in (3, 4):
             for answer in ranks.all("allreduce", ranks=[0, 1, 2], numel=5000, salt=salt):
                 assert answer["ok"] and answer["wrong"] == 0
