@@ -9,6 +9,14 @@ namespace {
 // Parts begin on multiples of this many bytes, so that all accesses are wide.
 constexpr std::uint64_t kPartAlign = 256;
 
+// An event that keeps `flag`. The lane keeps the events of a round until they are done, and the
+// device may set the flag until then, though the round has ended.
+std::shared_ptr<Event> keeping(std::shared_ptr<unsigned> flag, std::unique_ptr<Event> event) {
+  const auto both = std::make_shared<std::pair<std::shared_ptr<unsigned>, std::unique_ptr<Event>>>(
+      std::move(flag), std::move(event));
+  return {both, both->second.get()};
+}
+
 }  // namespace
 
 Round::Round(std::shared_ptr<Lane> lane, Shape shape, const std::byte* elements, Stream stream)
@@ -16,7 +24,7 @@ Round::Round(std::shared_ptr<Lane> lane, Shape shape, const std::byte* elements,
       shape_(shape),
       use_(lane_->reserve(shape.bytes(), partElements(2) * elementSize(shape.dtype))),
       nonfinite_(lane_->memory().newFlag()),
-      staged_(lane_->memory().newEvent()),
+      staged_(keeping(nonfinite_, lane_->memory().newEvent())),
       part_(lane_->memory().newEvent()),
       last_(lane_->memory().newEvent()) {
   stream_ = stream;

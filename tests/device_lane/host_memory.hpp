@@ -1,6 +1,7 @@
 // A device whose memory is the host's and whose streams do everything at once, or when told to.
 #pragma once
 
+#include <gtest/gtest.h>
 #include <pthread.h>
 
 #include <algorithm>
@@ -12,6 +13,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <stdexcept>
 #include <string>
 #include <utility>
@@ -67,7 +69,14 @@ class HostMemory final : public DeviceMemory {
     closed_by = name.data();
     --opened;
   }
-  std::shared_ptr<unsigned> newFlag() override { return std::make_shared<unsigned>(0); }
+  // As on a device, the memory of a flag stays when it is dropped, and may be another's by then.
+  std::shared_ptr<unsigned> newFlag() override {
+    std::lock_guard lock(mutex_);
+    return {&flags_.emplace_back(0), [this](const unsigned* flag) {
+              std::lock_guard again(mutex_);
+              dropped_.insert(flag);
+            }};
+  }
   std::unique_ptr<Event> newEvent() override { return std::make_unique<HostEvent>(*this); }
 
   void average(DType dtype, std::span<const Input> inputs, double times, double over,
@@ -88,7 +97,9 @@ class HostMemory final : public DeviceMemory {
   }
   void scan(DType dtype, const std::byte* data, std::uint64_t numel, unsigned* flag,
             Stream) override {
-    enqueue([=] {
+    enqueue([=, this] {
+      std::lock_guard lock(mutex_);
+      if (dropped_.contains(flag)) ADD_FAILURE() << "a flag was dropped before its scan had run";
       *flag |= cuda::forFloating(dtype, 0u, [&](auto element) -> unsigned {
         return cuda::nonFiniteElements<decltype(element)>(data, numel, false, 0, 1) ? 1 : 0;
       });
@@ -124,6 +135,8 @@ class HostMemory final : public DeviceMemory {
 
   int current_ = 0;
   std::mutex mutex_;
+  std::deque<unsigned> flags_;
+  std::set<const unsigned*> dropped_;
   std::deque<std::function<void()>> work_;
   std::vector<std::unique_ptr<std::byte[]>> blocks_;
 };
