@@ -29,10 +29,13 @@ PARTS = [
     ("the benchmark", r"papilio::perf"),
     (
         "copies of payloads, with their checksums",
-        r"[rR]ows(?:Ahead|<.*\)[12]>)|copyLines|mem(?:cpy|move|set)",
+        r"rowsAhead|replaceRows|(?:[rR]ows|bands)<[^,>]*\)[12]|mem(?:cpy|move|set)",
     ),
-    ("checks of payloads", r"[rR]ows<.*\)0>|[cC]hecksum"),
-    ("sums, with their checksums", r"::(?:sum|divide)\w*(?:Lines|Rows|Floats)|::reduce[A-Z]\w+"),
+    ("checks of payloads", r"(?:[rR]ows|bands)<[^,>]*\)0|[cC]hecksum"),
+    (
+        "sums, with their checksums",
+        r"::(?:sum|divide)\w*(?:Lines|Rows|Bands|Floats)|::reduce[A-Z]\w+",
+    ),
     ("allocation", r"malloc|_int_free|cfree|operator (?:new|delete)|tcache|unlink_chunk"),
     (
         "protocol (csrc/fault)",

@@ -98,7 +98,8 @@ class Bare final : public c10d::Backend {
   }
 
   void deliver(std::span<std::byte> part, const std::byte* from, std::span<const std::byte> all) {
-    if (!saves_) return engine::copyIntoTensor(part.data(), {from, part.size()}, all.size());
+    const std::size_t whole = all.size() * per_processor_;
+    if (!saves_) return engine::copyIntoTensor(part.data(), {from, part.size()}, whole);
     replaceWithChecksum(part.data(), {from, part.size()}, roomFor(part, all),
                         engine::streamsBy(part.size()));
   }
@@ -132,6 +133,7 @@ class Bare final : public c10d::Backend {
 
   std::unique_ptr<Lane> lane_;
   bool saves_;
+  std::size_t per_processor_ = engine::ranksPerProcessor(size_);
   std::vector<engine::ReduceInput> inputs_;
   std::vector<Line> saved_;
 };

@@ -12,6 +12,7 @@
 #include <system_error>
 
 #include "engine/staged_copy.hpp"
+#include "engine/stream_copy.hpp"
 
 namespace papilio::bare {
 
@@ -28,7 +29,8 @@ struct alignas(4096) Slot {
 // Two banks of slots take turns: one is written while the slowest still reads the other.
 class MemoryLane final : public Lane {
  public:
-  MemoryLane(int rank, int size, int file) : rank_(rank), size_(size), came_(size) {
+  MemoryLane(int rank, int size, int file)
+      : rank_(rank), size_(size), copy_(engine::ranksPerProcessor(size)), came_(size) {
     if (ftruncate(file, static_cast<off_t>(mapped())) != 0) fail("ftruncate");
     void* memory = mmap(nullptr, mapped(), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     if (memory == MAP_FAILED) fail("mmap");

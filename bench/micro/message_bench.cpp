@@ -28,7 +28,8 @@ void sum(benchmark::State& state) {
   overBytes(state, [](Buffer&, const Buffer& from) { return checksum(from); });
 }
 void sumPortable(benchmark::State& state) {
-  overBytes(state, [](Buffer&, const Buffer& from) { return checksumPortable(from); });
+  overBytes(state,
+            [](Buffer&, const Buffer& from) { return RunningChecksum(AesWidth::none).end(from); });
 }
 void copyWithSum(benchmark::State& state) {
   overBytes(state,

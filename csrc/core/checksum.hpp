@@ -1,8 +1,9 @@
-// Checksum of payloads, as fast as memory gives them. Eight lanes of 16 bytes begin as zero. Of
-// each 128 bytes every lane takes its 16 with one round of AES (AESENC; FIPS 197, 5.1), the bytes
-// being the round's key: SubBytes, ShiftRows, MixColumns, and the bytes are added. The checksum is
-// the CRC32C of the lanes followed by the bytes that are left; below 128 bytes it is that of the
-// bytes alone.
+// Checksum of payloads, as fast as memory gives them. There are four sets of eight lanes of 16
+// bytes, which begin as zero. Bands of 16 KiB go to the sets in turn, so that a loop can work on
+// four at once. Of each 128 bytes of a band every lane of its set takes its 16 with one round of
+// AES (AESENC; FIPS 197, 5.1), the bytes being the round's key: SubBytes, ShiftRows, MixColumns,
+// and the bytes are added. The checksum is the CRC32C of the sets that have taken something,
+// followed by the bytes that are left; below 128 bytes it is that of the bytes alone.
 //
 // One changed block of 16 bytes always leaves other lanes, and so do changes of fewer than five
 // bytes in two blocks that follow each other in a lane; other lanes have the same CRC32C once in
@@ -10,17 +11,18 @@
 // checksum.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
 #include <span>
 
+#include "core/processor.hpp"
+
 namespace papilio {
 
 // Of `bytes`, continuing from the checksum `before` of what came first (0 to start).
 std::uint32_t checksum(std::span<const std::byte> bytes, std::uint32_t before = 0);
-// The twin without AES instructions, always available; equal to checksum bit for bit.
-std::uint32_t checksumPortable(std::span<const std::byte> bytes, std::uint32_t before = 0);
 
 // Where a copy goes: through the caches of this processor, or past them, straight to memory.
 enum class Store : std::uint8_t { through, past };
@@ -35,26 +37,43 @@ std::uint32_t copyWithChecksum(std::byte* to, std::span<const std::byte> from,
 std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from, std::byte* before,
                                   Store saved = Store::through);
 
+namespace detail {
+struct Pass;
+}
+
 // checksum() of bytes that come in steps, for who passes over them anyway.
 class RunningChecksum {
  public:
   static constexpr std::size_t kStep = 128;
+  static constexpr std::size_t kBand = 16 * 1024;
+  static constexpr std::size_t kSets = 4;
+
+  RunningChecksum() = default;
+  // With no instructions beyond those; the bits are the same.
+  explicit RunningChecksum(AesWidth most) : width_(std::min(most, widestAes())) {}
+
   void add(std::span<const std::byte> steps);  // whole ones
   // Copies them too; others may be told of the copy after end().
   void copy(std::byte* to, std::span<const std::byte> steps, Store how);
-  // For a loop that takes a step by itself, as said above; on a multiple of 16.
-  std::byte* lanes() {
-    any_ = true;
-    return lanes_.data();
-  }
-  // With the last bytes, however many.
-  std::uint32_t end(std::span<const std::byte> rest);
-  // The same, and copies them.
+
+  // For a loop that takes the first steps by itself, as said above: the lanes of the byte at that
+  // place, and then how many bytes it has taken.
+  std::byte* lanesAt(std::size_t place) { return &lanes_[place / kBand % kSets * kStep]; }
+  void onTaken(std::size_t bytes) { taken_ = bytes; }
+
+  // With the last bytes, however many: as checksum(), copyWithChecksum(), replaceWithChecksum().
+  std::uint32_t end(std::span<const std::byte> rest, std::uint32_t before = 0);
   std::uint32_t copyEnd(std::byte* to, std::span<const std::byte> rest, Store how);
+  std::uint32_t replaceEnd(std::byte* to, std::span<const std::byte> rest, std::byte* before,
+                           Store saved);
 
  private:
-  alignas(16) std::array<std::byte, kStep> lanes_{};
-  bool any_ = false;
+  detail::Pass take(detail::Pass pass);
+  std::uint32_t finish(const detail::Pass& pass, std::uint32_t crc);
+
+  alignas(16) std::array<std::byte, kSets * kStep> lanes_{};
+  std::size_t taken_ = 0;
+  AesWidth width_ = widestAes();
   bool past_ = false;
 };
 

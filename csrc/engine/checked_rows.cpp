@@ -1,5 +1,6 @@
 #include "engine/checked_rows.hpp"
 
+#include <algorithm>
 #include <array>
 #include <cstring>
 #include <memory_resource>
@@ -9,7 +10,6 @@
 #include "engine/divisor.hpp"
 
 #if defined(__x86_64__)
-#include <cpuid.h>
 #include <immintrin.h>
 #endif
 
@@ -20,8 +20,7 @@ namespace papilio::engine {
 namespace {
 
 constexpr std::size_t kRow = RunningChecksum::kStep;
-// Never beyond the end: what lies there may be in use by another rank.
-constexpr std::uint64_t kRowsAhead = 2048;  // bytes
+constexpr std::size_t kBand = RunningChecksum::kBand;
 
 // What differs with the size of the registers.
 struct HalfLines {
@@ -70,21 +69,21 @@ struct alignas(64) Stream {
   const std::byte* data;
   bool checked;
 
-  void take(RunningChecksum* sum) {
+  void take(RunningChecksum* sum, std::uint64_t place) {
     checked = sum != nullptr;
 #pragma GCC unroll 4
     for (std::size_t k = 0; k < kParts; ++k) {
       typename Width::Lanes part{};
-      if (checked) std::memcpy(&part, sum->lanes() + k * sizeof part, sizeof part);
+      if (checked) std::memcpy(&part, sum->lanesAt(place) + k * sizeof part, sizeof part);
       lanes[k] = part;
     }
   }
-  void give(RunningChecksum* sum) const {
+  void give(RunningChecksum* sum, std::uint64_t place) const {
     if (!checked) return;
 #pragma GCC unroll 4
     for (std::size_t k = 0; k < kParts; ++k) {
       const typename Width::Lanes part = lanes[k];
-      std::memcpy(sum->lanes() + k * sizeof part, &part, sizeof part);
+      std::memcpy(sum->lanesAt(place) + k * sizeof part, &part, sizeof part);
     }
   }
 };
@@ -102,54 +101,79 @@ void scale(typename Width::Floats& value, Divisor divisor) {
   value /= divisor.by;
 }
 
-// `streams`: one for each input.
+// One row of all inputs. x * 0, which goes to `odd`, is zero but for a NaN or an infinity.
 template <class Width>
-bool sumStreams(const Rows job, auto by, auto& streams) {
+void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std::uint64_t at,
+            std::uint64_t ahead, typename Width::Floats& odd) {
   using Floats = typename Width::Floats;
   constexpr std::size_t kParts = Stream<Width>::kParts;
   std::byte* const cached = job.near != nullptr ? job.near : job.out;
   const std::size_t count = streams.size();
+  Floats sum[kParts];
+#pragma GCC unroll 4
+  for (Floats& each : sum) each = -Floats{};  // unlike zero, this leaves a -0 as it is
 #pragma GCC unroll 8
   for (std::size_t i = 0; i < count; ++i) {
-    streams[i].data = job.inputs[i].data;
-    streams[i].take(job.checks ? job.inputs[i].seen : nullptr);
-  }
-  Stream<Width> result;
-  result.take(job.result);
-  Floats odd{};  // x * 0 is zero but for a NaN or an infinity
-  for (std::uint64_t at = 0; at < job.bytes; at += kRow) {
-    const std::uint64_t ahead = at + kRowsAhead < job.bytes ? at + kRowsAhead : at;
-    Floats sum[kParts];
-#pragma GCC unroll 4
-    for (Floats& each : sum) each = -Floats{};  // unlike zero, this leaves a -0 as it is
-#pragma GCC unroll 8
-    for (std::size_t i = 0; i < count; ++i) {
-      Stream<Width>& in = streams[i];
-      askToRead(in.data + ahead), askToRead(in.data + ahead + kRow / 2);
-#pragma GCC unroll 4
-      for (std::size_t k = 0; k < kParts; ++k) {
-        Floats value;
-        std::memcpy(&value, in.data + at + k * sizeof value, sizeof value);
-        if (in.checked) Width::absorb(in.lanes[k], value);
-        sum[k] += value;
-      }
-    }
-    askToWrite(cached + ahead), askToWrite(cached + ahead + kRow / 2);
+    Stream<Width>& in = streams[i];
+    askToRead(in.data + ahead), askToRead(in.data + ahead + kRow / 2);
 #pragma GCC unroll 4
     for (std::size_t k = 0; k < kParts; ++k) {
-      const std::uint64_t place = at + k * sizeof(Floats);
-      scale<Width>(sum[k], by);
-      odd += sum[k] * 0;
-      std::memcpy(cached + place, &sum[k], sizeof(Floats));
-      if (job.near != nullptr) Width::storePast(job.out + place, sum[k]);
-      Width::absorb(result.lanes[k], sum[k]);
+      Floats value;
+      std::memcpy(&value, in.data + at + k * sizeof value, sizeof value);
+      if (in.checked) Width::absorb(in.lanes[k], value);
+      sum[k] += value;
     }
   }
-  if (job.near != nullptr) _mm_sfence();  // such stores are not in order with others
+  askToWrite(cached + ahead), askToWrite(cached + ahead + kRow / 2);
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < kParts; ++k) {
+    const std::uint64_t place = at + k * sizeof(Floats);
+    scale<Width>(sum[k], by);
+    odd += sum[k] * 0;
+    std::memcpy(cached + place, &sum[k], sizeof(Floats));
+    if (job.near != nullptr) Width::storePast(job.out + place, sum[k]);
+    Width::absorb(result.lanes[k], sum[k]);
+  }
+}
+
+// So many bands side by side, from `start` to `stop`. `streams`: for each band one of each input.
+template <class Width, class Streams, std::size_t bands>
+bool sumBands(const Rows job, auto by, std::array<Streams, bands>& streams, std::uint64_t start,
+              std::uint64_t stop) {
+  constexpr std::uint64_t kAhead = bands == 1 ? 2048 : 768;  // bytes
+  const std::size_t count = streams[0].size();
+  typename Width::Floats odd{};
+  for (; start < stop; start += bands * kBand) {
+    std::array<Stream<Width>, bands> result;
+#pragma GCC unroll 4
+    for (std::size_t b = 0; b < bands; ++b) {
 #pragma GCC unroll 8
-  for (std::size_t i = 0; i < count; ++i) streams[i].give(job.inputs[i].seen);
-  result.give(job.result);
-  const Floats all = odd;
+      for (std::size_t i = 0; i < count; ++i) {
+        streams[b][i].data = job.inputs[i].data;
+        streams[b][i].take(job.checks ? job.inputs[i].seen : nullptr, start + b * kBand);
+      }
+      result[b].take(job.result, start + b * kBand);
+    }
+    const std::uint64_t end = std::min(start + kBand, stop);
+    for (std::uint64_t at = start; at < end; at += kRow) {
+      // Never beyond the end: what lies there may be in use by another rank.
+      std::uint64_t ahead = at + kAhead + (at + kAhead < end ? 0 : (bands - 1) * kBand);
+      if (ahead >= stop) ahead = at;
+#pragma GCC unroll 4
+      for (std::size_t b = 0; b < bands; ++b) {
+        sumRow(job, by, streams[b], result[b], at + b * kBand, ahead + b * kBand, odd);
+      }
+    }
+#pragma GCC unroll 4
+    for (std::size_t b = 0; b < bands; ++b) {
+#pragma GCC unroll 8
+      for (std::size_t i = 0; i < count; ++i) {
+        streams[b][i].give(job.inputs[i].seen, start + b * kBand);
+      }
+      result[b].give(job.result, start + b * kBand);
+    }
+  }
+  const auto all = odd;
   bool found = false;
   for (std::size_t k = 0; k < sizeof all / sizeof(float); ++k) found = found || all[k] != 0;
   return found;
@@ -161,21 +185,31 @@ bool sumMany(const Rows& job, auto by) {
   alignas(64) std::array<std::byte, 64 * sizeof(Stream<Width>)> room;
   std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
   std::pmr::vector<Stream<Width>> streams(job.inputs.size(), &memory);
-  std::span all(streams);
-  return sumStreams<Width>(job, by, all);
+  std::array all{std::span(streams)};
+  return sumBands<Width>(job, by, all, 0, job.bytes);
 }
 
 // With the lanes in registers no store of theirs waits behind one that has missed the caches.
+template <std::size_t inputs, std::size_t bands>
+bool sumInRegisters(const Rows& job, auto by, std::uint64_t start, std::uint64_t stop) {
+  std::array<std::array<Stream<WholeLines>, inputs>, bands> streams;
+  return sumBands<WholeLines>(job, by, streams, start, stop);
+}
+
 template <std::size_t most>
 bool sumFew(const Rows& job, auto by) {
-  if (job.inputs.size() == most) {
-    std::array<Stream<WholeLines>, most> streams;
-    return sumStreams<WholeLines>(job, by, streams);
-  }
-  if constexpr (most > 2) {
-    return sumFew<most - 1>(job, by);
-  } else {
+  if constexpr (most < 2) {
     return sumMany<WholeLines>(job, by);
+  } else {
+    if (job.inputs.size() != most) return sumFew<most - 1>(job, by);
+    std::uint64_t done = 0;
+    bool found = false;
+    if constexpr (most == 2) {  // too few streams to keep the memory busy
+      constexpr std::size_t kBands = RunningChecksum::kSets;
+      done = job.bytes / (kBands * kBand) * (kBands * kBand);
+      found = sumInRegisters<most, kBands>(job, by, 0, done);
+    }
+    return sumInRegisters<most, 1>(job, by, done, job.bytes) || found;
   }
 }
 
@@ -195,20 +229,23 @@ bool sumFew(const Rows& job, auto by) {
 RowWidth widestRows() {
   static const RowWidth widest = [] {
     if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("aes")) return RowWidth::none;
-    unsigned a = 0, b = 0, c = 0, d = 0;
-    const bool wide = __builtin_cpu_supports("avx512f") &&
-                      __get_cpuid_count(7, 0, &a, &b, &c, &d) != 0 && (c & bit_VAES) != 0;
-    return wide ? RowWidth::whole_lines : RowWidth::half_lines;
+    return widestAes() == AesWidth::whole_lines ? RowWidth::whole_lines : RowWidth::half_lines;
   }();
   return widest;
 }
 
 bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
                     Factor factor, RunningChecksum& result, std::byte* out, std::byte* near) {
-  if (bytes == 0) return false;  // a checksum whose lanes were asked for counts them in
+  for (const auto& input : inputs) {
+    if (input.seen != nullptr) input.seen->onTaken(bytes);
+  }
+  result.onTaken(bytes);
   Rows job{inputs, bytes, &result, out, near, true};
   const auto sum = [&](auto by) {
-    return width == RowWidth::whole_lines ? sumWholeLines(job, by) : sumHalfLines(job, by);
+    const bool found =
+        width == RowWidth::whole_lines ? sumWholeLines(job, by) : sumHalfLines(job, by);
+    if (near != nullptr) _mm_sfence();  // stores past the caches are not in order with others
+    return found;
   };
   if (factor.one()) return sum(1.0);
   if (const Divisor divisor = divisorOf(factor); divisor.by != 0) {

@@ -4,6 +4,7 @@
 #include <new>
 
 #include "engine/block_pool.hpp"
+#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 
@@ -25,7 +26,11 @@ std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from) {
   RunningChecksum sum;
   std::size_t done = 0;
   if (from.size() >= kLarge && copies_++ % kEvery == 0) done = compare(to, from, sum);
-  return sum.copyEnd(to + done, from.subspan(done), way_);
+  return sum.copyEnd(to + done, from.subspan(done), wayOf(from.size()));
+}
+
+Store StagedCopy::wayOf(std::size_t bytes) const {
+  return crowded_ && way_ == Store::through ? streamsBy(bytes) : way_;
 }
 
 std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,

@@ -18,10 +18,16 @@ namespace papilio::engine {
 
 class StagedCopy {
  public:
+  StagedCopy() = default;
+  // Where ranks take turns on a processor, others have filled the caches before a reader has its
+  // own: large copies go past them, whatever a comparison says.
+  explicit StagedCopy(std::size_t ranks_per_processor) : crowded_(ranks_per_processor > 1) {}
+
   // Copies and returns the checksum; others may be told of it then.
   std::uint32_t copy(std::byte* to, std::span<const std::byte> from);
-  // The better way of late.
+  // The better way of late, as comparisons have it.
   Store way() const { return way_; }
+  Store wayOf(std::size_t bytes) const;  // that a copy takes
   // What a comparison took, each way for as many bytes. One of them may have been interrupted.
   void learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past);
 
@@ -29,6 +35,7 @@ class StagedCopy {
   // Copies two parts, one each way; returns how many bytes that were.
   std::size_t compare(std::byte* to, std::span<const std::byte> from, RunningChecksum& sum);
 
+  bool crowded_ = false;
   Store way_ = Store::through;
   std::uint32_t copies_ = 0;  // large ones
   std::int32_t lean_ = 0;     // above zero: past the caches
@@ -45,7 +52,7 @@ class NearCopy {
 
  private:
   // In the middle of a page: blocks begin at one, large tensors just behind it, and copies between
-  // what lies like that are slow (stream_copy.cpp).
+  // what lies like that are slow (core/checksum_loops.cpp).
   static constexpr std::size_t kPage = 4096;
   std::byte* room() const { return memory_.get() + kPage / 2; }
 

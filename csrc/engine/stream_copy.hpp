@@ -23,7 +23,10 @@ Store streamsBy(std::size_t bytes);
 // The beginning of a larger tensor is out of the caches again when its end has come.
 inline constexpr std::uint64_t kStreamedTensor = 8ULL << 20;  // bytes
 
-// To its place in a tensor of `whole` bytes: streamCopy() or memcpy().
+// How many of a host's ranks fill the same caches with their tensors: one at least.
+std::size_t ranksPerProcessor(std::size_t ranks_of_host);
+
+// To its place in `whole` bytes of tensors: streamCopy() or memcpy().
 void copyIntoTensor(std::byte* to, std::span<const std::byte> from, std::uint64_t whole);
 
 }  // namespace papilio::engine

@@ -1,4 +1,5 @@
-// The payload checksum: against AES as FIPS 197 tells it, its twin, and the damage it must see.
+// The payload checksum: against AES as FIPS 197 tells it, its loops against each other, and the
+// damage it must see.
 #include "core/checksum.hpp"
 
 #include <gtest/gtest.h>
@@ -41,6 +42,11 @@ unsigned substitute(unsigned byte) {  // SubBytes, 5.1.1
 
 // One round of the cipher, byte by byte; byte r + 4 c is row r of column c.
 Bytes aesRound(const Bytes& state, const Bytes& key) {
+  static const auto substitutes = [] {
+    std::array<unsigned, 256> all{};
+    for (unsigned byte = 0; byte < all.size(); ++byte) all[byte] = substitute(byte);
+    return all;
+  }();
   constexpr unsigned kMix[4][4] = {{2, 3, 1, 1}, {1, 2, 3, 1}, {1, 1, 2, 3}, {3, 1, 1, 2}};
   Bytes out(16);
   for (unsigned column = 0; column < 4; ++column) {
@@ -48,7 +54,7 @@ Bytes aesRound(const Bytes& state, const Bytes& key) {
       unsigned sum = static_cast<unsigned>(key[row + 4 * column]);
       for (unsigned from = 0; from < 4; ++from) {
         const auto shifted = state[from + 4 * ((column + from) % 4)];
-        sum ^= times(substitute(static_cast<unsigned>(shifted)), kMix[row][from]);
+        sum ^= times(substitutes[static_cast<unsigned>(shifted)], kMix[row][from]);
       }
       out[row + 4 * column] = static_cast<std::byte>(sum);
     }
@@ -71,54 +77,101 @@ TEST(Checksum, TheTestsRoundIsThatOfTheStandard) {
       hex("a49c7ff2689f352b6b5bea43026a5049"));
 }
 
+constexpr std::size_t kBand = 16 * 1024;
+
 TEST(Checksum, IsWhatItsHeaderSays) {
-  const Bytes bytes = randomBytes(3 * 128 + 45, 1);
-  Bytes lanes(128);
-  for (std::size_t row = 0; row < 3; ++row) {
-    for (std::size_t at = 0; at < 128; at += 16) {
-      const auto lane = lanes.begin() + static_cast<std::ptrdiff_t>(at);
-      const auto data = bytes.begin() + static_cast<std::ptrdiff_t>(128 * row + at);
+  const Bytes bytes = randomBytes(5 * kBand + 300, 1);
+  Bytes sets(4 * std::size_t{128});
+  for (std::size_t at = 0; at + 128 <= bytes.size(); at += 128) {
+    for (std::size_t block = 0; block < 128; block += 16) {
+      std::byte* lane = &sets[at / kBand % 4 * 128 + block];
+      const std::byte* data = &bytes[at + block];
       std::ranges::copy(aesRound({lane, lane + 16}, {data, data + 16}), lane);
     }
+    const auto taken = std::span(sets).first(128 * std::min<std::size_t>(at / kBand + 1, 4));
+    for (const std::size_t rest : {0, 44}) {
+      ASSERT_EQ(checksum({bytes.data(), at + 128 + rest}),
+                crc32c({&bytes[at + 128], rest}, crc32c(taken)))
+          << at << " and " << rest;
+    }
   }
-  const std::span<const std::byte> rest = std::span(bytes).subspan(3 * std::size_t{128});
-  EXPECT_EQ(checksum(bytes), crc32c(rest, crc32c(lanes)));
-  EXPECT_EQ(checksum(rest), crc32c(rest));
+  EXPECT_EQ(checksum({bytes.data(), 127}), crc32c({bytes.data(), 127}));
   EXPECT_EQ(checksum({}), 0u);
 }
 
-TEST(Checksum, EqualsItsTwinAndCopiesAtAllLengthsAndOffsets) {
-  const Bytes bytes = randomBytes(6000, 3);
-  for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) {
-    const std::span<const std::byte> part(bytes.data() + size % 67, size);
-    ASSERT_EQ(checksum(part, 0x12345678), checksumPortable(part, 0x12345678)) << size;
-    Bytes copy(size + 200, std::byte{0xee});
-    ASSERT_EQ(copyWithChecksum(copy.data(), part), checksumPortable(part)) << size;
-    ASSERT_TRUE(std::equal(part.begin(), part.end(), copy.begin())) << size;
-    for (std::size_t i = size; i < copy.size(); ++i) ASSERT_EQ(copy[i], std::byte{0xee}) << size;
+// With the loops of each kind of processor that this one can run.
+using ChecksumLoops = ::testing::TestWithParam<AesWidth>;
+INSTANTIATE_TEST_SUITE_P(Widths, ChecksumLoops,
+                         ::testing::Values(AesWidth::none, AesWidth::blocks, AesWidth::half_lines,
+                                           AesWidth::whole_lines));
+
+// Short ones, and around the end of each band up to the ninth.
+std::vector<std::size_t> sizes() {
+  std::vector<std::size_t> out;
+  for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) out.push_back(size);
+  for (std::size_t end = kBand; end <= 9 * kBand; end += kBand) {
+    out.insert(out.end(), {end - 128, end - 1, end, end + 1, end + 300});
   }
+  return out;
 }
 
-TEST(Checksum, ReplacesAndSavesAtAllLengthsAndOffsets) {
-  const Bytes bytes = randomBytes(6000, 3), old = randomBytes(6000, 4);
-  for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) {
+// So many bytes behind the first line that begins in it. Only whole lines go past the caches.
+std::size_t behindALine(const Bytes& room, std::size_t behind) {
+  return -reinterpret_cast<std::uintptr_t>(room.data()) % 64 + behind;
+}
+
+TEST_P(ChecksumLoops, AgreeAndCopyAtAllLengthsAndOffsets) {
+  const Bytes bytes = randomBytes(10 * kBand, 3);
+  for (const std::size_t size : sizes()) {
     const std::span<const std::byte> part(bytes.data() + size % 67, size);
-    const std::size_t at = size % 61;
+    ASSERT_EQ(RunningChecksum(GetParam()).end(part, 0x12345678), checksum(part, 0x12345678));
     for (const Store how : {Store::through, Store::past}) {
-      for (const std::size_t behind : {0, 3, 16}) {  // only whole lines go past the caches
-        Bytes place = old, saved(old.size()), replaced = old, kept(old.size());
-        const std::size_t room = -reinterpret_cast<std::uintptr_t>(saved.data()) % 64 + behind;
-        std::copy(part.begin(), part.end(), &replaced[at]);
-        std::copy_n(&old[at], size, &kept[room]);
-        ASSERT_EQ(replaceWithChecksum(&place[at], part, &saved[room], how), checksumPortable(part));
-        ASSERT_TRUE(place == replaced && saved == kept) << size;
+      for (const std::size_t behind : {0, 3, 16, 32}) {
+        Bytes copy(size + 300, std::byte{0xee}), wanted = copy;
+        const std::size_t at = behindALine(copy, behind);
+        std::ranges::copy(part, &wanted[at]);
+        ASSERT_EQ(RunningChecksum(GetParam()).copyEnd(&copy[at], part, how), checksum(part));
+        ASSERT_TRUE(copy == wanted) << size << " bytes, " << behind;
       }
     }
   }
 }
 
+TEST_P(ChecksumLoops, ReplaceAndSaveAtAllLengthsAndOffsets) {
+  const Bytes bytes = randomBytes(10 * kBand, 3), all_old = randomBytes(10 * kBand, 4);
+  for (const std::size_t size : sizes()) {
+    const std::span<const std::byte> part(bytes.data() + size % 67, size);
+    const Bytes old(all_old.data(), &all_old[size + 300]);
+    const std::size_t at = size % 61;
+    for (const Store how : {Store::through, Store::past}) {
+      for (const std::size_t behind : {0, 3, 16}) {
+        Bytes place = old, saved(old.size()), replaced = old, kept(old.size());
+        const std::size_t room = behindALine(saved, behind);
+        std::ranges::copy(part, &replaced[at]);
+        std::copy_n(&old[at], size, &kept[room]);
+        ASSERT_EQ(RunningChecksum(GetParam()).replaceEnd(&place[at], part, &saved[room], how),
+                  checksum(part));
+        ASSERT_TRUE(place == replaced && saved == kept) << size << " bytes, " << behind;
+      }
+    }
+  }
+}
+
+// Four bands at once may begin with any set of lanes.
+TEST_P(ChecksumLoops, GoOnInAnyBand) {
+  const Bytes bytes = randomBytes(10 * kBand + 77, 8);
+  for (std::size_t first = 0; first <= 5 * kBand; first += kBand / 2) {
+    RunningChecksum sum(GetParam());
+    Bytes copy(bytes.size());
+    sum.copy(copy.data(), std::span(bytes).first(first), Store::past);
+    ASSERT_EQ(sum.copyEnd(&copy[first], std::span(bytes).subspan(first), Store::through),
+              checksum(bytes));
+    ASSERT_TRUE(copy == bytes) << first;
+  }
+}
+
 // How source and copy lie to each other decides how they are copied past the caches.
-TEST(Checksum, CopiesBetweenAllPlacesInAPage) {
+TEST_P(ChecksumLoops, CopyBetweenAllPlacesInAPage) {
   constexpr std::size_t kPage = 4096;
   const Bytes bytes = randomBytes(2 * kPage + 77, 7);
   Bytes room(4 * kPage);
@@ -128,7 +181,7 @@ TEST(Checksum, CopiesBetweenAllPlacesInAPage) {
       const auto apart = static_cast<std::size_t>(bytes.data() - room.data()) + behind;
       std::byte* to = room.data() + apart % kPage;
       const std::span<const std::byte> part(bytes.data(), size);
-      ASSERT_EQ(copyWithChecksum(to, part, Store::past), checksum(part)) << size;
+      ASSERT_EQ(RunningChecksum(GetParam()).copyEnd(to, part, Store::past), checksum(part)) << size;
       ASSERT_TRUE(std::equal(part.begin(), part.end(), to)) << size << " bytes, " << behind;
       const auto foreign = std::count(room.begin(), room.end(), std::byte{0xee});
       const auto own = std::count(part.begin(), part.end(), std::byte{0xee});
@@ -179,10 +232,10 @@ TEST(Checksum, SeesEveryFlippedBitAndAByteThatIsStuck) {
 }
 
 TEST(Checksum, SeesPartsThatChangedPlaces) {
-  const Bytes good = randomBytes(4096, 5);
+  const Bytes good = randomBytes(8 * kBand, 5);
   const std::uint32_t expected = checksum(good);
-  for (const std::size_t part : {4, 16, 64, 128, 1024}) {
-    for (std::size_t at = part; at + part <= good.size(); at += part) {
+  for (const std::size_t part : {4UL, 16UL, 64UL, 128UL, 1024UL, kBand, 4 * kBand}) {
+    for (std::size_t at = part; at + part <= good.size(); at += at < 4096 ? part : 1024) {
       Bytes bad = good;
       const auto second = bad.begin() + static_cast<std::ptrdiff_t>(at);
       std::swap_ranges(bad.begin(), bad.begin() + static_cast<std::ptrdiff_t>(part), second);

@@ -64,7 +64,8 @@ INSTANTIATE_TEST_SUITE_P(Widths, CheckedSum,
 
 TEST_P(CheckedSum, IsTheSumAndItsChecksum) {
   for (const DType dtype : {DType::float32, DType::bfloat16, DType::float16, DType::float64}) {
-    for (const std::uint64_t numel : {1, 31, 511, 512, 513, 1024, 4097, 65536, 65537}) {
+    for (const std::uint64_t numel :
+         {1, 31, 511, 512, 513, 1024, 4097, 16384, 29001, 65536, 65537}) {
       for (const std::size_t ranks : {1, 2, 4, 8}) {
         for (const float weight : {1.0F, 0.5F}) {
           Job job(dtype, numel, ranks, weight);
@@ -86,10 +87,10 @@ TEST_P(CheckedSum, IsTheSumAndItsChecksum) {
 }
 
 TEST_P(CheckedSum, SaysWhichInputIsDamaged) {
-  constexpr std::uint64_t kNumel = 3000;  // not whole slices
+  constexpr std::uint64_t kNumel = 22'000;  // five bands, and not whole slices
   for (std::size_t ranks = 2; ranks <= 10; ++ranks) {
     for (std::size_t damaged = 1; damaged < ranks; ++damaged) {
-      for (const std::size_t at : {0, 2047, 2048, 7000, 11999}) {
+      for (const std::size_t at : {0, 2047, 2048, 16'384, 40'000, 65'535, 65'536, 87'999}) {
         Job job(DType::float32, kNumel, ranks, 1.0F);
         job.data[damaged][at] ^= std::byte{1};
         Bytes out;
@@ -115,8 +116,8 @@ TEST_P(CheckedSum, KeepsTheSignOfZeros) {
 }
 
 TEST_P(CheckedSum, SeesWhatIsNotFiniteInAnySlice) {
-  for (const std::size_t at : {0, 15, 31, 600, 2999}) {
-    Job job(DType::float32, 3000, 3, 1.0F);
+  for (const std::size_t at : {0, 15, 31, 600, 4096, 4097, 16'382, 16'383, 20'000, 21'999}) {
+    Job job(DType::float32, 22'000, 2 + at % 2, 1.0F);
     Bytes out;
     bool bad = false;
     job.sum(GetParam(), out, &bad);

@@ -4,7 +4,10 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <thread>
 #include <vector>
+
+#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 namespace {
@@ -33,6 +36,16 @@ TEST(StagedCopy, CopiesAllBytesAndNoMore) {
       }
     }
   }
+}
+
+TEST(StagedCopy, TakesTheWayOfStreamsWhereRanksShareProcessors) {
+  const std::size_t processors = std::thread::hardware_concurrency();
+  for (const std::size_t ranks : {1UL, processors, 2 * processors - 1}) {
+    EXPECT_EQ(StagedCopy(ranksPerProcessor(ranks)).wayOf(1 << 20), Store::through) << ranks;
+  }
+  const StagedCopy crowded(ranksPerProcessor(2 * processors));
+  EXPECT_EQ(crowded.wayOf(1 << 20), streamsBy(1 << 20));
+  EXPECT_EQ(crowded.wayOf(4096), Store::through);
 }
 
 TEST(StagedCopy, GoesPastWhenHalfOfTheReadersAreFar) {

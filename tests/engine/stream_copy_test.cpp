@@ -17,7 +17,7 @@ TEST(StreamCopy, WritesWhatItIsGivenAndNothingElse) {
   for (int turn = 0; turn < 2000; ++turn) {
     const std::size_t bytes =
         turn % 4 == 0 ? random() % 200 : kLeastStreamed - 64 + random() % 4700;
-    // Every distance from each other within a page: some are copied downwards.
+    // Every distance from each other within a page: it decides on the loop.
     const std::size_t read_at = random() % 4096, write_at = random() % 130;
     std::vector<std::byte> to(kLeastStreamed + 5000, std::byte{0xee}), wanted = to;
     streamCopy(to.data() + write_at, from.data() + read_at, bytes);

@@ -271,11 +271,15 @@ def test_samples_count_only_within_rounds():
         ("sumLines", "engine/float_sum.cpp", "sums"),
         ("divideLines", "engine/float_sum.cpp", "sums"),
         ("reduceChecked", "engine/checked_sum.cpp", "sums"),
-        ("copyLines", "engine/stream_copy.cpp", "copies"),
-        ("rowsAhead", "core/checksum.cpp", "copies"),
+        ("rowsAhead", "core/checksum_loops.cpp", "copies"),
+        ("replaceRows<(papilio::Store)0>", "core/checksum_loops.cpp", "copies"),
+        ("wideRows<(Copy)1>", "core/checksum_loops.cpp", "copies"),
+        ("bands<(Copy)2, (Copy)0>", "core/checksum_loops.cpp", "copies"),
+        ("bands<(Copy)0, (Copy)0>", "core/checksum_loops.cpp", "checks"),
     ],
 )
 def test_the_loops_over_payloads_do_not_count_as_the_engine(function, source, part):
-    assert function in (breakdown.ROOT / "csrc" / source).read_text(), "it has another name now"
-    symbol = f"papilio::engine::(anonymous namespace)::{function}<double>"
+    name = function.partition("<")[0]
+    assert name in (breakdown.ROOT / "csrc" / source).read_text(), "it has another name now"
+    symbol = f"papilio::engine::(anonymous namespace)::{function}"
     assert breakdown.part_of(symbol, "/build/papilio_perf").startswith(part)

@@ -13,7 +13,7 @@ namespace papilio::engine {
 
 class Copier {
  public:
-  explicit Copier(GroupContext& group) : group_(group) {}
+  explicit Copier(GroupContext& group);
 
   // Into a new block for others; an empty one without staging memory.
   KeptChunk stage(std::span<const std::byte> bytes);
@@ -24,8 +24,8 @@ class Copier {
   bool goesPastCaches() const { return staged_.way() == Store::past; }
 
   // Into the user's memory, in one pass with the checksum of what that place has got.
-  static std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
-                                 std::uint64_t whole);
+  std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
+                          std::uint64_t whole) const;
   // Checked before the first byte goes in. False: it came damaged.
   bool putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
                  std::uint32_t sum) const;
@@ -35,7 +35,8 @@ class Copier {
 
  private:
   GroupContext& group_;
-  StagedCopy staged_;
+  const std::size_t per_processor_;  // ranks
+  StagedCopy staged_{per_processor_};
 };
 
 }  // namespace papilio::engine

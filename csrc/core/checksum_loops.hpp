@@ -1,0 +1,36 @@
+// The loops that take bytes into the lanes of a checksum (core/checksum.hpp) and copy them on the
+// way, for each kind of processor. All give the same bits.
+#pragma once
+
+#include <cstddef>
+
+#include "core/checksum.hpp"
+#include "core/processor.hpp"
+
+namespace papilio::detail {
+
+struct Pass {
+  const std::byte* from = nullptr;
+  std::size_t size = 0;
+  std::byte* to = nullptr;      // of a copy
+  std::byte* before = nullptr;  // where to save what `to` had
+  Store how = Store::through;   // of `before` if there is one, else of `to`
+
+  Pass after(std::size_t bytes) const {
+    const auto moved = [&](std::byte* place) { return place != nullptr ? place + bytes : place; };
+    return {from + bytes, size - bytes, moved(to), moved(before), how};
+  }
+};
+
+// The first `bytes` of a pass, whole steps of one band, into its lanes.
+void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* lanes);
+
+// A band for each set of lanes side by side, again and again; `lanes` in the order of the bands.
+// Returns how many bytes that were: none where there is no such loop.
+std::size_t takeBands(AesWidth width, const Pass& pass,
+                      const std::array<std::byte*, RunningChecksum::kSets>& lanes);
+
+// Stores past the caches are not in order with others, but for this.
+void finishStores();
+
+}  // namespace papilio::detail
