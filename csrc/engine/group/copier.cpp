@@ -34,15 +34,15 @@ KeptChunk Copier::stage(std::span<const std::byte> bytes) {
 }
 
 std::uint32_t Copier::putAndSum(std::byte* to, std::span<const std::byte> from,
-                                std::uint64_t whole) const {
-  const bool streamed = whole * per_processor_ >= kStreamedTensor;
-  return copyWithChecksum(to, from, streamed ? streamsBy(from.size()) : Store::through);
+                                std::uint64_t whole) {
+  const Store how = whole >= kStreamedTensor ? streamsBy(from.size()) : Store::through;
+  return copyWithChecksum(to, from, how);
 }
 
 bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
                        std::uint32_t sum) const {
   if (group_.checksums() && checksum(from) != sum) return false;
-  copyIntoTensor(to, from, whole * per_processor_);
+  copyIntoTensor(to, from, whole);
   return true;
 }
 

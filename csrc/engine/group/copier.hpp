@@ -22,10 +22,12 @@ class Copier {
     return staged_.copy(to, from);
   }
   bool goesPastCaches() const { return staged_.way() == Store::past; }
+  // The `whole` of a tensor that is read after the call: with those that fill the same caches.
+  std::uint64_t withNeighbours(std::uint64_t bytes) const { return bytes * per_processor_; }
 
   // Into the user's memory, in one pass with the checksum of what that place has got.
-  std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
-                          std::uint64_t whole) const;
+  static std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
+                                 std::uint64_t whole);
   // Checked before the first byte goes in. False: it came damaged.
   bool putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
                  std::uint32_t sum) const;

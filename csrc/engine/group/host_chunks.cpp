@@ -176,7 +176,8 @@ bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& res
 bool HostChunks::replace(const Call& call, const DataHeader& header,
                          std::span<const std::byte> result, const KeptChunk& own) const {
   std::byte* data = call.output(header.chunk);
-  const std::uint32_t sum = copier_.putAndSum(data, result, call.layout.totalPayload());
+  const std::uint32_t sum =
+      Copier::putAndSum(data, result, copier_.withNeighbours(call.layout.totalPayload()));
   if (sum == header.payload_checksum) return true;
   if (copyWithChecksum(data, own.block.view()) == own.checksum) return false;
   throw std::runtime_error(

@@ -153,7 +153,7 @@ bool Payloads::placeBlock(Rank from, const DataHeader& header, std::span<const s
     return copier_.putAndSave(to, payload, piece.before + block.start, header.payload_checksum);
   }
   if (piece.scratch && group_.checksums()) {
-    return copier_.putAndSum(to, payload, phase.footprint()) == header.payload_checksum;
+    return Copier::putAndSum(to, payload, phase.footprint()) == header.payload_checksum;
   }
   return copier_.putIntact(to, payload, phase.footprint(), header.payload_checksum);
 }
