@@ -10,6 +10,15 @@ namespace papilio {
 
 using detail::Pass;
 
+namespace {
+
+std::size_t setsOf(std::size_t bytes) {
+  return std::min((bytes + RunningChecksum::kBand - 1) / RunningChecksum::kBand,
+                  RunningChecksum::kSets);
+}
+
+}  // namespace
+
 std::uint32_t checksum(std::span<const std::byte> bytes, std::uint32_t before) {
   return RunningChecksum().end(bytes, before);
 }
@@ -42,9 +51,22 @@ std::uint32_t RunningChecksum::replaceEnd(std::byte* to, std::span<const std::by
   return finish({rest.data(), rest.size(), to, before, saved}, 0);
 }
 
+void RunningChecksum::beginWith(std::size_t bytes) {
+  taken_ = 0;
+  zeroSetsUpTo(bytes);
+  taken_ = bytes;
+}
+
+void RunningChecksum::zeroSetsUpTo(std::size_t bytes) {
+  for (std::size_t set = setsOf(taken_); set < setsOf(bytes); ++set) {
+    std::memset(&lanes_[set * kStep], 0, kStep);
+  }
+}
+
 // All whole steps; returns what is left.
 Pass RunningChecksum::take(Pass pass) {
   past_ = past_ || pass.how == Store::past;
+  zeroSetsUpTo(taken_ + pass.size / kStep * kStep);
   while (pass.size >= kStep) {
     std::size_t bytes = 0;
     if (taken_ % kBand == 0 && pass.size >= kSets * kBand) {
@@ -63,11 +85,9 @@ Pass RunningChecksum::take(Pass pass) {
 }
 
 std::uint32_t RunningChecksum::finish(const Pass& pass, std::uint32_t crc) {
-  const Pass last = take(pass);
+  const Pass last = pass.size < kStep ? pass : take(pass);
   if (past_) detail::finishStores();
-  if (const std::size_t sets = std::min((taken_ + kBand - 1) / kBand, kSets); sets != 0) {
-    crc = crc32c(std::span(lanes_).first(sets * kStep), crc);
-  }
+  if (taken_ != 0) crc = crc32c(std::span(lanes_).first(setsOf(taken_) * kStep), crc);
   if (last.size == 0) return crc;
   if (last.before != nullptr) std::memcpy(last.before, last.to, last.size);
   if (last.to != nullptr) std::memcpy(last.to, last.from, last.size);

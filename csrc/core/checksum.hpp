@@ -48,7 +48,7 @@ class RunningChecksum {
   static constexpr std::size_t kBand = 16 * 1024;
   static constexpr std::size_t kSets = 4;
 
-  RunningChecksum() = default;
+  RunningChecksum() : RunningChecksum(AesWidth::whole_lines) {}
   // With no instructions beyond those; the bits are the same.
   explicit RunningChecksum(AesWidth most) : width_(std::min(most, widestAes())) {}
 
@@ -56,10 +56,10 @@ class RunningChecksum {
   // Copies them too; others may be told of the copy after end().
   void copy(std::byte* to, std::span<const std::byte> steps, Store how);
 
-  // For a loop that takes the first steps by itself, as said above: the lanes of the byte at that
-  // place, and then how many bytes it has taken.
+  // For a loop that takes the first steps by itself, as said above: how many bytes it is going to
+  // take, and then the lanes of the byte at each place.
+  void beginWith(std::size_t bytes);
   std::byte* lanesAt(std::size_t place) { return &lanes_[place / kBand % kSets * kStep]; }
-  void onTaken(std::size_t bytes) { taken_ = bytes; }
 
   // With the last bytes, however many: as checksum(), copyWithChecksum(), replaceWithChecksum().
   std::uint32_t end(std::span<const std::byte> rest, std::uint32_t before = 0);
@@ -68,12 +68,14 @@ class RunningChecksum {
                            Store saved);
 
  private:
+  void zeroSetsUpTo(std::size_t bytes);
   detail::Pass take(detail::Pass pass);
   std::uint32_t finish(const detail::Pass& pass, std::uint32_t crc);
 
-  alignas(16) std::array<std::byte, kSets * kStep> lanes_{};
+  // A set is zeroed when its first band comes: all of them would be much of a small sum's time.
+  alignas(16) std::array<std::byte, kSets * kStep> lanes_;
   std::size_t taken_ = 0;
-  AesWidth width_ = widestAes();
+  AesWidth width_;
   bool past_ = false;
 };
 

@@ -236,10 +236,11 @@ RowWidth widestRows() {
 
 bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
                     Factor factor, RunningChecksum& result, std::byte* out, std::byte* near) {
+  if (bytes == 0) return false;  // the smallest sums would notice the way through the loops
   for (const auto& input : inputs) {
-    if (input.seen != nullptr) input.seen->onTaken(bytes);
+    if (input.seen != nullptr) input.seen->beginWith(bytes);
   }
-  result.onTaken(bytes);
+  result.beginWith(bytes);
   Rows job{inputs, bytes, &result, out, near, true};
   const auto sum = [&](auto by) {
     const bool found =
@@ -249,11 +250,10 @@ bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint6
   };
   if (factor.one()) return sum(1.0);
   if (const Divisor divisor = divisorOf(factor); divisor.by != 0) {
-    const RunningChecksum before = result;
     const Noted noted;
     const bool found = sum(divisor);
     if (!noted.any()) return found;
-    result = before;  // once more; the inputs have been checked
+    result.beginWith(bytes);  // once more; the inputs have been checked
     job.checks = false;
   }
   return sum(factor.times / factor.over);
