@@ -79,7 +79,7 @@ void checkAndSum(benchmark::State& state, bool at_once) {
         if (k != 0 && !at_once) benchmark::DoNotOptimize(checksum({inputs[k].data, kChunk}));
       }
       benchmark::DoNotOptimize(engine::reduceChecked(DType::float32, inputs, kChunk / 4, mean,
-                                                     unchecked, out.data() + at, nullptr, nullptr));
+                                                     unchecked, {out.data() + at}, nullptr));
     }
   }
   state.SetBytesProcessed(state.iterations() * static_cast<std::int64_t>(out.size()));

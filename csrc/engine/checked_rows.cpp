@@ -55,8 +55,7 @@ struct Rows {
   std::span<const RowInput> inputs;
   std::uint64_t bytes;
   RunningChecksum* result;
-  std::byte* out;
-  std::byte* near;
+  SumPlaces to;
   bool checks;
 };
 
@@ -107,7 +106,7 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
             std::uint64_t ahead, typename Width::Floats& odd) {
   using Floats = typename Width::Floats;
   constexpr std::size_t kParts = Stream<Width>::kParts;
-  std::byte* const cached = job.near != nullptr ? job.near : job.out;
+  std::byte* const cached = job.to.cached();
   const std::size_t count = streams.size();
   Floats sum[kParts];
 #pragma GCC unroll 4
@@ -130,8 +129,13 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
     const std::uint64_t place = at + k * sizeof(Floats);
     scale<Width>(sum[k], by);
     odd += sum[k] * 0;
+    if (job.to.before != nullptr) {
+      Floats was;
+      std::memcpy(&was, cached + place, sizeof was);
+      Width::storePast(job.to.before + place, was);
+    }
     std::memcpy(cached + place, &sum[k], sizeof(Floats));
-    if (job.near != nullptr) Width::storePast(job.out + place, sum[k]);
+    if (job.to.near != nullptr) Width::storePast(job.to.out + place, sum[k]);
     Width::absorb(result.lanes[k], sum[k]);
   }
 }
@@ -235,26 +239,30 @@ RowWidth widestRows() {
 }
 
 bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
-                    Factor factor, RunningChecksum& result, std::byte* out, std::byte* near) {
+                    Factor factor, RunningChecksum& result, const SumPlaces& to) {
   if (bytes == 0) return false;  // the smallest sums would notice the way through the loops
   for (const auto& input : inputs) {
     if (input.seen != nullptr) input.seen->beginWith(bytes);
   }
   result.beginWith(bytes);
-  Rows job{inputs, bytes, &result, out, near, true};
+  Rows job{inputs, bytes, &result, to, true};
   const auto sum = [&](auto by) {
     const bool found =
         width == RowWidth::whole_lines ? sumWholeLines(job, by) : sumHalfLines(job, by);
-    if (near != nullptr) _mm_sfence();  // stores past the caches are not in order with others
+    // Stores past the caches are not in order with others.
+    if (to.near != nullptr || to.before != nullptr) _mm_sfence();
     return found;
   };
   if (factor.one()) return sum(1.0);
-  if (const Divisor divisor = divisorOf(factor); divisor.by != 0) {
+  // What a division has left can be done again as long as all inputs are there.
+  const bool in_place = std::ranges::find(inputs, to.cached(), &RowInput::data) != inputs.end();
+  if (const Divisor divisor = divisorOf(factor); divisor.by != 0 && !in_place) {
     const Noted noted;
     const bool found = sum(divisor);
     if (!noted.any()) return found;
     result.beginWith(bytes);  // once more; the inputs have been checked
     job.checks = false;
+    job.to.before = nullptr;
   }
   return sum(factor.times / factor.over);
 }
@@ -263,7 +271,7 @@ bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint6
 
 RowWidth widestRows() { return RowWidth::none; }
 bool sumCheckedRows(RowWidth, std::span<const RowInput>, std::uint64_t, Factor, RunningChecksum&,
-                    std::byte*, std::byte*) {
+                    const SumPlaces&) {
   return false;
 }
 

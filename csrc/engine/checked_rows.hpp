@@ -21,11 +21,19 @@ struct RowInput {
 enum class RowWidth : std::uint8_t { none, half_lines, whole_lines };
 RowWidth widestRows();  // of this processor
 
-// out = factor * the sum of the inputs in their order, the bits of reduceWeighted(), and `result`
-// has seen it. `out` is none of them. `bytes`: whole steps of a checksum. With `near` it goes there
-// too, and to `out`, which begins on a line then, past the caches. Returns whether a NaN or an
-// infinity is in it.
+// Where a sum goes.
+struct SumPlaces {
+  std::byte* out = nullptr;
+  std::byte* near = nullptr;    // it goes there too, and to `out` past the caches
+  std::byte* before = nullptr;  // gets what cached() had
+
+  std::byte* cached() const { return near != nullptr ? near : out; }  // may be one of the inputs
+};
+
+// factor * the sum of the inputs in their order, the bits of reduceWeighted(), and `result` has
+// seen it. `bytes`: whole steps of a checksum. `before` is written past the caches; what is so
+// written begins on a line. Returns whether a NaN or an infinity is in the sum.
 bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
-                    Factor factor, RunningChecksum& result, std::byte* out, std::byte* near);
+                    Factor factor, RunningChecksum& result, const SumPlaces& to);
 
 }  // namespace papilio::engine

@@ -3,7 +3,10 @@
 #include <algorithm>
 #include <array>
 #include <memory_resource>
+#include <utility>
 #include <vector>
+
+#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 
@@ -21,56 +24,76 @@ void look(Unchecked& at, std::span<const std::byte> slice, bool last) {
   }
 }
 
-bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const std::byte* past) {
-  return dtype == DType::float32 && !inputs.empty() &&
-         reinterpret_cast<std::uintptr_t>(past) % 64 == 0 &&
+bool beginsLine(const std::byte* place) {
+  return reinterpret_cast<std::uintptr_t>(place) % 64 == 0;
+}
+
+bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const SumPlaces& to) {
+  return dtype == DType::float32 && !inputs.empty() && (to.near == nullptr || beginsLine(to.out)) &&
          std::ranges::all_of(inputs, [](const auto& input) { return input.weight == 1; });
 }
 
 }  // namespace
 
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
-                            Factor factor, std::span<Unchecked> unchecked, std::byte* out,
-                            std::byte* near, bool* bad, RowWidth width) {
+                            Factor factor, std::span<Unchecked> unchecked, SumPlaces to, bool* bad,
+                            RowWidth width) {
   std::array<std::byte, 2048> room;
   std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
   RunningChecksum result;
   const std::uint64_t bytes = numel * elementSize(dtype);
   std::uint64_t done = 0;
-  if (width != RowWidth::none && goesByRows(dtype, inputs, near != nullptr ? out : nullptr)) {
+  if (to.before != nullptr && (!beginsLine(to.before) || streamsBy(bytes) != Store::past)) {
+    streamCopy(std::exchange(to.before, nullptr), to.cached(), bytes);
+  }
+  if (width != RowWidth::none && goesByRows(dtype, inputs, to)) {
     std::pmr::vector<RowInput> rows(&memory);
     rows.reserve(inputs.size());
     for (const auto& input : inputs) rows.push_back({input.data, nullptr});
     for (auto& each : unchecked) rows[each.input].seen = &each.seen;
     done = bytes / RunningChecksum::kStep * RunningChecksum::kStep;
-    if (sumCheckedRows(width, rows, done, factor, result, out, near) && bad != nullptr) *bad = true;
-    out += done;
-    if (near != nullptr) near += done;
+    if (sumCheckedRows(width, rows, done, factor, result, to) && bad != nullptr) *bad = true;
   }
+  if (to.before != nullptr) streamCopy(to.before + done, to.cached() + done, bytes - done);
   std::pmr::vector<ReduceInput> slice(&memory);
   slice.reserve(inputs.size());
   for (const auto& input : inputs) slice.push_back({input.data + done, input.weight});
-  for (std::uint64_t left = bytes - done;;) {
-    const std::uint64_t size = std::min(kSlice, left);
-    left -= size;
+  while (true) {
+    const std::uint64_t size = std::min(kSlice, bytes - done);
+    const std::uint64_t left = bytes - done - size;
     for (auto& each : unchecked) look(each, {slice[each.input].data, size}, left == 0);
-    std::byte* to = near != nullptr ? near : out;
+    const std::span sum(to.cached() + done, size);
     bool found = false;
-    reduceWeighted(dtype, slice, size / elementSize(dtype), factor, to,
+    reduceWeighted(dtype, slice, size / elementSize(dtype), factor, sum.data(),
                    bad != nullptr ? &found : nullptr, left);
     if (found) *bad = true;
-    const std::span<const std::byte> sum(to, size);
-    if (near != nullptr) {
-      if (left == 0) return result.copyEnd(out, sum, Store::past);
-      result.copy(out, sum, Store::past);
-      near += size;
+    if (to.near != nullptr) {
+      if (left == 0) return result.copyEnd(to.out + done, sum, Store::past);
+      result.copy(to.out + done, sum, Store::past);
     } else {
       if (left == 0) return result.end(sum);
       result.add(sum);
     }
     for (auto& input : slice) input.data += size;
-    out += size;
+    done += size;
   }
+}
+
+std::uint32_t reduceStrictChecked(const RoundShape& shape, std::span<const CodedInput> inputs,
+                                  std::uint64_t numel, std::span<Unchecked> unchecked,
+                                  const SumPlaces& to) {
+  if (const auto factor = strictFactor(shape.dtype, shape.op, inputs.size(), shape.premul)) {
+    return reduceChecked(shape.dtype, inputs, numel, *factor, unchecked, to, nullptr);
+  }
+  const std::uint64_t bytes = numel * elementSize(shape.dtype);
+  for (auto& each : unchecked) look(each, {inputs[each.input].data, bytes}, true);
+  std::array<const std::byte*, kMaxRanks> data;
+  std::ranges::transform(inputs, data.begin(), &CodedInput::data);
+  const std::span sum(to.cached(), bytes);
+  if (to.before != nullptr) streamCopy(to.before, sum.data(), bytes);
+  reduceStrict(shape.dtype, shape.op, {data.data(), inputs.size()}, numel, shape.premul,
+               sum.data());
+  return to.near != nullptr ? copyWithChecksum(to.out, sum, Store::past) : checksum(sum);
 }
 
 }  // namespace papilio::engine

@@ -8,6 +8,7 @@
 #include <span>
 
 #include "core/checksum.hpp"
+#include "core/round_shape.hpp"
 #include "engine/checked_rows.hpp"
 #include "engine/codec.hpp"
 
@@ -21,11 +22,15 @@ struct Unchecked {
   bool intact = false;  // known after the sum
 };
 
-// out = what reduceCoded() makes of raw inputs, the same bits; returns its checksum. `out` overlaps
-// no input. With `near`, which has as much room, it goes to `out` past the caches, and is in `near`
-// too. Of no use if one of `unchecked` is not intact afterwards.
+// What reduceCoded() makes of raw inputs, the same bits; returns its checksum. Of no use if one of
+// `unchecked` is not intact afterwards.
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
-                            Factor factor, std::span<Unchecked> unchecked, std::byte* out,
-                            std::byte* near, bool* bad, RowWidth width = widestRows());
+                            Factor factor, std::span<Unchecked> unchecked, SumPlaces to, bool* bad,
+                            RowWidth width = widestRows());
+
+// The same for reduceStrict() with the dtype and operation of `shape`; all weights are 1.
+std::uint32_t reduceStrictChecked(const RoundShape& shape, std::span<const CodedInput> inputs,
+                                  std::uint64_t numel, std::span<Unchecked> unchecked,
+                                  const SumPlaces& to);
 
 }  // namespace papilio::engine

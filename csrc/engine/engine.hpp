@@ -131,8 +131,17 @@ struct StrictPhase {
     for (const Piece& piece : pieces) bytes += 2 * (piece.send_bytes + piece.recv_bytes);
     return bytes;
   }
+  // What comes is reduced with `own` and into it, as by reduceStrict(), each block when all have
+  // given it; the next phase sends that. All pieces that come have `bytes`, their `recv` is
+  // scratch.
+  struct Sum {
+    std::byte* own = nullptr;
+    std::uint64_t bytes = 0;
+    std::byte* before = nullptr;  // as above
+  };
   std::vector<Piece> pieces;                                // by rank
   std::function<void(const ContributorSet& members)> then;  // after the phase's data is complete
+  std::optional<Sum> sum{};
 };
 // A strict collective: every live member enters with the same shape, then the phases run in order.
 // A rank that is dead at entry is left out of `members`; if its data is needed (`needs_all`, or it
@@ -143,7 +152,6 @@ struct StrictRequest {
   // Or the phases as a function of the members at entry. Runs on the progress thread: no big work.
   // `near`: all share a host, so that a phase more costs next to nothing.
   std::function<std::vector<StrictPhase>(const ContributorSet& members, bool near)> plan;
-  std::function<void()> undo;  // of what `then` has written, before it ends with an error
   // It is a barrier, or makes this tensor what reduceStrict() makes of everybody's.
   std::optional<std::byte*> in_place;
   bool needs_all = false;

@@ -13,6 +13,7 @@
 #include "core/hash.hpp"
 #include "core/kinds.hpp"
 #include "engine/kernels.hpp"
+#include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
 
@@ -58,9 +59,9 @@ struct alignas(64) Huddle::Sign {
   std::atomic<std::uint16_t> witness;
 };
 
-// Beyond that the long way is faster, which copies less; and all banks are to stay below 10 MiB.
+// Beyond that the long way is faster, which copies less; and all banks are to stay below 20 MiB.
 std::uint64_t Huddle::capacity(std::uint32_t ranks) {
-  return std::min({(128U << 10) * ranks, 512U << 10, (4U << 20) / std::bit_ceil(ranks)});
+  return std::min((128U << 10) * ranks, (8U << 20) / std::bit_ceil(ranks));
 }
 
 std::uint64_t Huddle::memoryFor(std::uint32_t ranks) {
@@ -87,6 +88,7 @@ Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Ran
       weight_(options.weight),
       drops_nonfinite_(options.nonfinite == fault::NonFinite::drop),
       hook_(std::move(hook)),
+      copy_(ranksPerProcessor(ranks)),
       inputs_(ranks),
       unchecked_(ranks) {
   if (me == Rank{0}) head().identity = identity;
@@ -217,26 +219,23 @@ std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out) {
   const ElementRange at = bytesOf(part);
   const std::uint64_t numel = at.size() / elementSize(shape_.dtype);
   out += at.start;
+  const bool averaged = averages(shape_) && !shape_.strict;
   for (std::uint32_t r = 0; r < ranks_; ++r) {
-    inputs_[r] = {data(bank_, r) + at.start, weight_};
+    inputs_[r] = {data(bank_, r) + at.start, averaged ? weight_ : 1.0F};
     unchecked_[r] = {r, sealed(sign(bank_, r).checksums[part].load(kRelaxed), seq_)};
   }
-  if (averages(shape_) && !shape_.strict) {
+  bool nonfinite = false;
+  std::uint32_t sum = 0;
+  if (averaged) {
     const double weights = static_cast<double>(weight_) * ranks_;
     const Factor factor = weights > 0 ? Factor{timesMean(shape_, ranks_), weights} : Factor{0.0};
-    bool nonfinite = false;
-    const std::uint32_t sum = reduceChecked(shape_.dtype, inputs_, numel, factor, unchecked_, out,
-                                            nullptr, drops_nonfinite_ ? &nonfinite : nullptr);
-    if (nonfinite || !std::ranges::all_of(unchecked_, &Unchecked::intact)) return std::nullopt;
-    return sum;
+    sum = reduceChecked(shape_.dtype, inputs_, numel, factor, unchecked_, {out},
+                        drops_nonfinite_ ? &nonfinite : nullptr);
+  } else {
+    sum = reduceStrictChecked(shape_, inputs_, numel, unchecked_, {out});
   }
-  std::array<const std::byte*, kMostRanks> inputs;
-  for (std::uint32_t r = 0; r < ranks_; ++r) {
-    inputs[r] = inputs_[r].data;
-    if (checksum({inputs[r], at.size()}) != unchecked_[r].expected) return std::nullopt;
-  }
-  reduceStrict(shape_.dtype, shape_.op, {inputs.data(), ranks_}, numel, shape_.premul, out);
-  return checksum({out, at.size()});
+  if (nonfinite || !std::ranges::all_of(unchecked_, &Unchecked::intact)) return std::nullopt;
+  return sum;
 }
 
 bool Huddle::take() {

@@ -4,6 +4,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 
 #include "core/dtype.hpp"
@@ -36,6 +37,9 @@ void reduceWeighted(DType dtype, std::span<const ReduceInput> inputs, std::uint6
 // quotient is rounded towards zero.
 void reduceStrict(DType dtype, ReduceOp op, std::span<const std::byte* const> inputs,
                   std::uint64_t numel, double premul, std::byte* out);
+
+// Where that is reduceWeighted() with weights of 1: its factor.
+std::optional<Factor> strictFactor(DType dtype, ReduceOp op, std::size_t inputs, double premul);
 
 // data[i] *= factor, floating types; nothing happens for factor 1.
 void scale(DType dtype, std::byte* data, std::uint64_t numel, Factor factor);

@@ -165,7 +165,18 @@ void dispatch(DType dtype, ReduceOp op, Inputs inputs, std::uint64_t numel, std:
   }
 }
 
+Factor factorOf(ReduceOp op, std::size_t inputs, double premul) {
+  return {op == ReduceOp::premul_sum ? premul : 1.0,
+          op == ReduceOp::avg ? static_cast<double>(inputs) : 1.0};
+}
+
 }  // namespace
+
+std::optional<Factor> strictFactor(DType dtype, ReduceOp op, std::size_t inputs, double premul) {
+  const bool sums = op == ReduceOp::sum || op == ReduceOp::avg || op == ReduceOp::premul_sum;
+  if (!sums || !isFloating(dtype)) return std::nullopt;
+  return factorOf(op, inputs, premul);
+}
 
 void reduceStrict(DType dtype, ReduceOp op, Inputs inputs, std::uint64_t numel, double premul,
                   std::byte* out) {
@@ -173,11 +184,8 @@ void reduceStrict(DType dtype, ReduceOp op, Inputs inputs, std::uint64_t numel, 
   if (dtype == DType::complex32) {  // what is defined for it goes number by number
     return reduceStrict(DType::float16, op, inputs, 2 * numel, premul, out);
   }
-  Factor factor;
-  if (op == ReduceOp::avg) factor.over = static_cast<double>(inputs.size());
-  if (op == ReduceOp::premul_sum) factor.times = premul;
-  const bool sums = op == ReduceOp::sum || op == ReduceOp::avg || op == ReduceOp::premul_sum;
-  if (sums && isFloating(dtype)) {
+  const Factor factor = factorOf(op, inputs.size(), premul);
+  if (strictFactor(dtype, op, inputs.size(), premul)) {
     std::vector<ReduceInput> weighted;
     for (const auto* input : inputs) weighted.push_back({input, 1.0F});
     return reduceWeighted(dtype, weighted, numel, factor, out);

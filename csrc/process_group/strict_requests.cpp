@@ -104,8 +104,8 @@ StrictRequest directAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
   return out;
 }
 
-// In place, one stripe of the tensor after the other, each of which has a shard for every member:
-// what is copied and summed is still in the caches. What a result replaces is saved.
+// In place, one stripe of the tensor after the other, each of which has a shard for every member.
+// Within a host a shard is one block, which is summed where its sender has put it.
 class StripedAllreduce {
  public:
   StripedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor)
@@ -113,29 +113,27 @@ class StripedAllreduce {
 
   std::vector<StrictPhase> phases(const ContributorSet& members, bool near) {
     members_ = members.ranks();
+    StrictPhase empty{std::vector<StrictPhase::Piece>(ring_.size), {}};
+    if (members_.size() == 1) {
+      empty.then = [this](const ContributorSet& me) {
+        reduceMembers(ring_, shape_, me, nullptr, 0, shape_.numel, tensor_.data, tensor_.data);
+      };
+      return {empty};
+    }
     const std::uint64_t element = elementSize(shape_.dtype);
+    const std::uint64_t stripe_bytes = maxChunkBytes(ring_.size) * members_.size();
     const auto stripes = static_cast<std::uint32_t>(
-        near
-            ? std::clamp<std::uint64_t>(tensor_.bytes / (kShard * members_.size()), 1, kMostStripes)
-            : 1);
+        near ? std::min((tensor_.bytes + stripe_bytes - 1) / stripe_bytes, kMostStripes) : 1);
     shard_ = shardElements(shape_.numel, element, stripes * members.count()) * element;
     theirs_ = makeScratch(shard_ * members_.size());
-    std::vector<StrictPhase> out(2 * stripes, {std::vector<StrictPhase::Piece>(ring_.size), {}});
+    std::vector<StrictPhase> out(2 * stripes, empty);
     for (std::uint32_t stripe = 0; stripe < stripes; ++stripe) {
       lay(stripe, out[2 * stripe], out[2 * stripe + 1]);
     }
     return out;
   }
 
-  void undo() const {
-    for (std::uint32_t stripe = 0; stripe < reduced_; ++stripe) {
-      const Buffer mine = shardOf(stripe, own());
-      copyBytes(mine.data, before(mine), mine.bytes);
-    }
-  }
-
  private:
-  static constexpr std::uint64_t kShard = 256 * 1024;
   static constexpr std::uint64_t kMostStripes = 1024;
 
   std::size_t own() const {
@@ -161,36 +159,22 @@ class StripedAllreduce {
                               true};
       gather.pieces[rank] = {mine.data, mine.bytes, shard.data, shard.bytes, true, before(shard)};
     }
-    scatter.then = [this, stripe](const ContributorSet&) { reduce(stripe); };
-  }
-
-  // Also of a member that has died since it gave its piece.
-  void reduce(std::uint32_t stripe) {
-    const Buffer mine = shardOf(stripe, own());
-    engine::streamCopy(before(mine), mine.data, mine.bytes);
-    reduced_ = stripe + 1;
-    std::array<const std::byte*, kMaxRanks> inputs;
-    for (std::size_t k = 0; k < members_.size(); ++k) inputs[k] = theirs_.get() + k * shard_;
-    inputs[own()] = mine.data;
-    engine::reduceStrict(shape_.dtype, shape_.op, {inputs.data(), members_.size()},
-                         mine.bytes / elementSize(shape_.dtype), shape_.premul, mine.data);
+    scatter.sum = {mine.data, mine.bytes, before(mine)};
   }
 
   Ring ring_;
   RoundShape shape_;
   Buffer tensor_;
   std::vector<Rank> members_;
-  std::uint64_t shard_ = 0;    // bytes
-  Scratch theirs_;             // the members' pieces of the own shard
-  Scratch before_;             // the tensor as it was, as far as it has changed
-  std::uint32_t reduced_ = 0;  // stripes
+  std::uint64_t shard_ = 0;  // bytes
+  Scratch theirs_;           // the members' pieces of the own shard, as far as they are copied
+  Scratch before_;           // the tensor as it was, as far as it has changed
 };
 
 StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {
   StrictRequest out = requestFor(shape, tensor.bytes);
   const auto striped = std::make_shared<StripedAllreduce>(ring, shape, tensor);
   out.plan = std::bind_front(&StripedAllreduce::phases, striped);
-  out.undo = std::bind_front(&StripedAllreduce::undo, striped);
   return out;
 }
 

@@ -10,6 +10,7 @@
 #include <cstring>
 #include <limits>
 #include <random>
+#include <utility>
 #include <vector>
 
 namespace papilio::engine {
@@ -51,7 +52,7 @@ struct Job {
   std::uint32_t sum(RowWidth width, Bytes& out, bool* bad = nullptr, std::byte* near = nullptr) {
     out.assign(numel * elementSize(dtype), std::byte{0xee});
     const Factor factor{1.0, static_cast<double>(inputs.size())};
-    return reduceChecked(dtype, inputs, numel, factor, unchecked, out.data(), near, bad, width);
+    return reduceChecked(dtype, inputs, numel, factor, unchecked, {out.data(), near}, bad, width);
   }
 };
 
@@ -86,6 +87,33 @@ TEST_P(CheckedSum, IsTheSumAndItsChecksum) {
   }
 }
 
+TEST_P(CheckedSum, ReplacesAnInputAndSavesIt) {
+  const auto at = [](Bytes& room, std::size_t behind_line) {
+    return room.data() + -reinterpret_cast<std::uintptr_t>(room.data()) % 64 + behind_line;
+  };
+  for (const DType dtype : {DType::float32, DType::bfloat16}) {
+    for (const std::uint64_t numel : {33, 65'536, 65'569}) {
+      for (const std::size_t ranks : {2, 3, 9}) {
+        for (const int way : {0, 1, 2, 3}) {
+          Job job(dtype, numel, ranks, 1.0F);
+          const Bytes own = job.data[0];
+          Bytes expected(own.size()), block(own.size() + 128), saved(block.size());
+          reduceCoded(Codec::raw, dtype, job.inputs, numel, {1, 3}, expected.data());
+          SumPlaces to{.out = job.data[0].data(), .before = at(saved, way / 2 * 16)};
+          if (way % 2 != 0) to.near = std::exchange(to.out, at(block, 0));
+          EXPECT_EQ(reduceChecked(dtype, job.inputs, numel, {1, 3}, job.unchecked, to, nullptr,
+                                  GetParam()),
+                    checksum(expected));
+          ASSERT_EQ(job.data[0], expected) << numel << " elements of " << ranks << " ranks";
+          ASSERT_TRUE(std::equal(expected.begin(), expected.end(), to.out));
+          ASSERT_TRUE(std::equal(own.begin(), own.end(), to.before));
+          for (const auto& each : job.unchecked) EXPECT_TRUE(each.intact);
+        }
+      }
+    }
+  }
+}
+
 TEST_P(CheckedSum, SaysWhichInputIsDamaged) {
   constexpr std::uint64_t kNumel = 22'000;  // five bands, and not whole slices
   for (std::size_t ranks = 2; ranks <= 10; ++ranks) {
@@ -109,8 +137,7 @@ TEST_P(CheckedSum, KeepsTheSignOfZeros) {
   for (const std::size_t ranks : {1, 2, 9}) {
     const std::vector<CodedInput> inputs(ranks, {wanted.data(), 1.0F, false});
     Bytes out(wanted.size());
-    reduceChecked(DType::float32, inputs, zeros.size(), 1.0, {}, out.data(), nullptr, nullptr,
-                  GetParam());
+    reduceChecked(DType::float32, inputs, zeros.size(), 1.0, {}, {out.data()}, nullptr, GetParam());
     EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
   }
 }
@@ -151,8 +178,8 @@ TEST_P(CheckedSum, RoundsAsTheFormulaSays) {
       const auto wanted = std::as_bytes(std::span(expected));
       for (const bool past : {false, true}) {
         alignas(64) std::array<std::byte, kNumel * sizeof(float)> out{}, near{};
-        EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, {}, out.data(),
-                                past ? near.data() : nullptr, nullptr, GetParam()),
+        EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, {},
+                                {out.data(), past ? near.data() : nullptr}, nullptr, GetParam()),
                   checksum(wanted));
         EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
         EXPECT_TRUE(!past || near == out);
@@ -178,12 +205,16 @@ TEST_P(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
                                            {bytes(zeros).data(), 1.0F, false}};
       std::vector<Unchecked> unchecked{{0, checksum(bytes(values))}, {1, ~checksum(bytes(zeros))}};
       bool bad = false;
-      EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, unchecked, bytes(out).data(),
-                              nullptr, &bad, GetParam()),
+      EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, unchecked,
+                              {bytes(out).data()}, &bad, GetParam()),
                 checksum(bytes(expected)));
       EXPECT_EQ(out, expected) << end;
       EXPECT_EQ(bad, std::isinf(expected[0])) << end;
       EXPECT_TRUE(unchecked[0].intact && !unchecked[1].intact) << end;
+      // In place nothing can be made again.
+      reduceChecked(DType::float32, inputs, kNumel, factor, {}, {bytes(values).data()}, nullptr,
+                    GetParam());
+      EXPECT_EQ(values, expected) << end;
     }
   }
 }

@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include <atomic>
+#include <utility>
 
 #include "core/wire.hpp"
 #include "engine/cluster.hpp"
@@ -28,15 +29,17 @@ struct StrictSums {
     return out;
   }
 
-  std::vector<Pending> begin() {
+  Pending beginAt(std::uint32_t rank, ReduceOp op = ReduceOp::sum) {
+    const auto bytes = std::as_writable_bytes(std::span(data[rank]));
+    RoundShape shape = tolerant(data[rank].size(), DType::float32, op);
+    if (op == ReduceOp::premul_sum) shape.premul = 3;
+    return strict(*cluster.groups[rank],
+                  pg::strictAllreduce({rank, cluster.size()}, shape, {bytes.data(), bytes.size()}));
+  }
+
+  std::vector<Pending> begin(ReduceOp op = ReduceOp::sum) {
     std::vector<Pending> out;
-    for (std::uint32_t rank = 0; rank < cluster.size(); ++rank) {
-      const auto bytes = std::as_writable_bytes(std::span(data[rank]));
-      const RoundShape shape = tolerant(data[rank].size(), DType::float32, ReduceOp::sum);
-      out.push_back(
-          strict(*cluster.groups[rank],
-                 pg::strictAllreduce({rank, cluster.size()}, shape, {bytes.data(), bytes.size()})));
-    }
+    for (std::uint32_t rank = 0; rank < cluster.size(); ++rank) out.push_back(beginAt(rank, op));
     return out;
   }
 
@@ -50,6 +53,71 @@ TEST(Striped, SumsWhateverIsLeftForTheLastStripe) {
       StrictSums sums(3, numel, near);
       for (auto& call : sums.begin()) EXPECT_FALSE(get(call).error);
       for (const auto& values : sums.data) EXPECT_TRUE(values == sums.times(numel, 6)) << numel;
+    }
+  }
+}
+
+TEST(Striped, DoesTheOtherOperations) {
+  constexpr std::size_t kNumel = 400'003;
+  for (const bool near : {false, true}) {
+    for (const auto& [op, factor] :
+         {std::pair{ReduceOp::avg, 2U}, {ReduceOp::max, 3U}, {ReduceOp::premul_sum, 18U}}) {
+      StrictSums sums(3, kNumel, near);
+      for (auto& call : sums.begin(op)) EXPECT_FALSE(get(call).error);
+      for (const auto& values : sums.data) EXPECT_TRUE(values == sums.times(kNumel, factor));
+    }
+  }
+}
+
+TEST(Striped, ScalesTheTensorOfTheOnlyMember) {
+  StrictSums sums(1, 100'000, true);
+  for (auto& call : sums.begin(ReduceOp::premul_sum)) EXPECT_FALSE(get(call).error);
+  EXPECT_TRUE(sums.data[0] == sums.times(100'000, 3));
+}
+
+// Node 2 comes when the others have copied what they held of each other, and given it back: the
+// fake lane poisons it then.
+TEST(Striped, HoldsNoPieceWhileAnotherIsLate) {
+  constexpr std::size_t kNumel = 1'000'003;
+  StrictSums sums(3, kNumel, true);
+  std::vector<Pending> pending;
+  for (std::uint32_t rank = 0; rank < 2; ++rank) pending.push_back(sums.beginAt(rank));
+  for (std::size_t node = 0; node < 2; ++node) {
+    ASSERT_TRUE(eventually([&] { return sums.cluster.stat(node, "payloads_held_too_long") > 0; }));
+  }
+  pending.push_back(sums.beginAt(2));
+  for (auto& call : pending) EXPECT_FALSE(get(call).error);
+  for (const auto& values : sums.data) EXPECT_TRUE(values == sums.times(kNumel, 6));
+}
+
+// It is found in the sum, when that is in the tensor of node 0 already. The piece of node 1 has
+// been held by then; that of node 2 comes last.
+TEST(Striped, BlamesTheSenderOfADamagedPiece) {
+  constexpr std::size_t kNumel = 1'000'003;
+  for (const ReduceOp op : {ReduceOp::sum, ReduceOp::max}) {
+    for (const std::uint32_t culprit : {1U, 2U}) {
+      std::atomic<bool> sent_its_sum{false};
+      StrictSums sums(3, kNumel, true);
+      sums.cluster.network.onData([&](FakeNetwork::Message message) {
+        DataHeader header;
+        if (parse(message.header, header) != ParseError::none) return 1;
+        if (message.from == 0 && header.attempt != 0) sent_its_sum = true;
+        if (message.from == culprit && message.to == 0 && header.attempt == 0) {
+          message.payload.back() ^= std::byte{1};
+        }
+        return 1;
+      });
+      std::vector<Pending> pending;
+      for (std::uint32_t rank = 0; rank < 2; ++rank) pending.push_back(sums.beginAt(rank, op));
+      ASSERT_TRUE(eventually([&] { return sums.cluster.stat(0, "payloads_held") > 0; }));
+      pending.push_back(sums.beginAt(2, op));
+      for (std::uint32_t rank = 0; rank < 3; ++rank) {
+        const auto error = get(pending[rank]).error;
+        EXPECT_EQ(error.reason, Reason::corrupt);
+        EXPECT_TRUE(rank == culprit || error.ranks == only(Rank{culprit})) << error.text;
+        EXPECT_TRUE(sums.data[rank] == sums.times(kNumel, rank + 1));
+      }
+      EXPECT_FALSE(sent_its_sum);
     }
   }
 }

@@ -43,7 +43,6 @@ std::byte* Call::claimBefore(ChunkIndex chunk) {
 }
 
 void Call::undo() const {
-  if (strict && strict->undo) strict->undo();
   for (const auto& [place, was] : saved_) std::memcpy(place, was.data(), was.size());
 }
 

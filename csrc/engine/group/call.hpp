@@ -8,6 +8,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "core/layout.hpp"
@@ -28,8 +29,16 @@ struct Ticket {
   void fail(const RoundShape& shape, fault::ErrorKind kind, const std::string& text) const;
 };
 
+// A block that waits for those of others (StrictPhase::Sum).
+struct Summand {
+  Rank rank;
+  const std::byte* data = nullptr;  // unless it is `held`, and may move
+  BlockRef held;
+  std::optional<std::uint32_t> checksum;  // that it has yet to be checked against
+};
+
 struct Call {
-  explicit Call(std::pmr::memory_resource* memory) : saved_(memory) {}
+  explicit Call(std::pmr::memory_resource* memory) : summands(memory), saved_(memory) {}
 
   Ticket ticket;
   RoundShape shape;
@@ -41,6 +50,8 @@ struct Call {
   bool keeps_results = false;              // in its tensor (payloads.cpp)
   std::optional<StrictRequest> strict;
   SharedBlocks shared;  // of that
+  // By phase and block, in the order of the ranks.
+  std::pmr::map<std::pair<std::uint16_t, ChunkIndex>, std::pmr::vector<Summand>> summands;
 
   bool onDevice() const { return shape.codec == Codec::device; }
   std::byte* output(ChunkIndex chunk) const;       // where its result goes

@@ -13,7 +13,7 @@ Collectives::Collectives(GroupContext& group, Copier& copier, Views& views, Mess
       views_(views),
       messages_(messages),
       payloads_(group, calls_, copier, [this] { drain(); }),
-      sender_(group, calls_, copier, payloads_) {
+      sender_(group, calls_, payloads_) {
   news_.sayBeginning();
 }
 

@@ -116,8 +116,8 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
   if (group_.checksums() && shape.codec == Codec::raw) {
     const bool past = copier_.goesPastCaches();
     job.result.checksum =
-        reduceChecked(shape.dtype, job.inputs, job.numel, job.factor(), job.unchecked, out,
-                      past ? near_.of(out) : nullptr, nonfinite);
+        reduceChecked(shape.dtype, job.inputs, job.numel, job.factor(), job.unchecked,
+                      {out, past ? near_.of(out) : nullptr}, nonfinite);
     return;
   }
   if (shape.codec == Codec::reference) {

@@ -13,7 +13,8 @@ namespace papilio::engine {
 Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier, std::function<void()> told)
     : group_(group),
       calls_(calls),
-      copier_(copier),
+      host_(group, copier, buffers_),
+      strict_(group, copier),
       reduced_([this, told = std::move(told)](Reduction& job) {
         conclude(job);
         told();
@@ -33,7 +34,10 @@ bool Payloads::makeRoom(Rank from, Seq seq) {
 bool Payloads::admit(fault::Admission how, Rank from, const DataHeader& header,
                      const Incoming& payload) {
   if (how == fault::Admission::keep) return keepContribution(from, header, payload);
-  if (how == fault::Admission::place) return placeBlock(from, header, payload.bytes);
+  if (how == fault::Admission::place) {
+    Call* call = calls_.find(header.seq);
+    return call != nullptr && call->strict && strict_.place(*call, from, header, payload.bytes);
+  }
   Call* call = nullptr;
   if (how == fault::Admission::apply) {
     call = calls_.find(header.seq);
@@ -139,23 +143,6 @@ void Payloads::fetchResultsOf(Rank owner) {
     const Layout layout = group_.machine->members().layoutOf(*shape, key.seq);
     if (layout.owner(key.chunk) == owner) fetchResult(key);
   }
-}
-
-bool Payloads::placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload) {
-  Call* call = calls_.find(header.seq);
-  if (call == nullptr || !call->strict) return false;
-  const StrictPhase& phase = call->strict->phases[header.attempt];
-  const auto& piece = phase.pieces[from.value];
-  const ElementRange block = partOf(piece.recv_bytes, group_.block_bytes, header.chunk.value);
-  if (block.size() == 0 || payload.size() != block.size()) return false;
-  std::byte* to = piece.recv + block.start;
-  if (piece.before != nullptr && call->claim(to, {piece.before + block.start, block.size()})) {
-    return copier_.putAndSave(to, payload, piece.before + block.start, header.payload_checksum);
-  }
-  if (piece.scratch && group_.checksums()) {
-    return Copier::putAndSum(to, payload, phase.footprint()) == header.payload_checksum;
-  }
-  return copier_.putIntact(to, payload, phase.footprint(), header.payload_checksum);
 }
 
 // What is made here.

@@ -6,6 +6,7 @@
 
 #include "engine/group/device_chunks.hpp"
 #include "engine/group/host_chunks.hpp"
+#include "engine/group/strict_blocks.hpp"
 #include "engine/norms.hpp"
 
 namespace papilio::engine {
@@ -19,6 +20,7 @@ class Payloads {
     if (shape.codec == Codec::device) return device_;
     return host_;
   }
+  StrictBlocks& strict() { return strict_; }
   DeviceWork* openDevice() { return device_.open(); }
   RoundBuffers& buffers() { return buffers_; }
 
@@ -43,7 +45,6 @@ class Payloads {
  private:
   bool keepContribution(Rank from, const DataHeader& header, const Incoming& payload);
   void keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to);
-  bool placeBlock(Rank from, const DataHeader& header, std::span<const std::byte> payload);
   void addInputs(const ContributorSet& senders, const Call* call, Reduction& job);
   void conclude(Reduction& job);
   void reopen(Reduction& job, const ContributorSet& damaged);
@@ -51,9 +52,9 @@ class Payloads {
 
   GroupContext& group_;
   Calls& calls_;
-  Copier& copier_;
   RoundBuffers buffers_{&group_.memory};
-  HostChunks host_{group_, copier_, buffers_};
+  HostChunks host_;
+  StrictBlocks strict_;
   DeviceChunks device_{group_};
   Chunks::Reduced reduced_;
   Norms norms_{group_.config.size};

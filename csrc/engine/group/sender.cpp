@@ -5,10 +5,9 @@
 
 namespace papilio::engine {
 
-Sender::Sender(GroupContext& group, Calls& calls, Copier& copier, Payloads& payloads)
+Sender::Sender(GroupContext& group, Calls& calls, Payloads& payloads)
     : group_(group),
       calls_(calls),
-      copier_(copier),
       payloads_(payloads),
       damage_(group.config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_DAMAGE")) {
   outboxes_.reserve(group.config.size);  // to move one would take it out of that memory
@@ -62,22 +61,6 @@ Produced Sender::produceResult(Rank to, Outgoing& out) {
   return Produced::message;
 }
 
-// Once for all ranks that get the same bytes.
-KeptChunk Sender::stageBlock(Call& call, std::uint16_t phase, Rank to, ElementRange block) {
-  const StrictPhase& all = call.strict->phases[phase];
-  const auto& piece = all.pieces[to.value];
-  const std::span bytes(piece.send + block.start, block.size());
-  if (const KeptChunk* staged = call.shared.find(phase, bytes)) return *staged;
-  KeptChunk out = copier_.stage(bytes);
-  const auto same = [&](const StrictPhase::Piece& other) {
-    return other.send == piece.send && other.send_bytes == piece.send_bytes;
-  };
-  if (out.block && group_.host.pool().hasRoom() && std::ranges::count_if(all.pieces, same) > 1) {
-    call.shared.keep(phase, bytes.data(), out);
-  }
-  return out;
-}
-
 Produced Sender::produceBlock(Rank to, Outgoing& out) {
   for (auto& pieces = outboxes_[to.value].pieces; !pieces.empty(); pieces.pop_front()) {
     const Piece piece = pieces.front();
@@ -93,7 +76,7 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
       break;
     }
     const ElementRange block = partOf(bytes, group_.block_bytes, piece.next);
-    KeptChunk staged = stageBlock(*call, piece.phase, to, block);
+    KeptChunk staged = payloads_.strict().stage(*call, piece.phase, to, block);
     if (!staged.block) return Produced::no_memory;
     DataHeader header;
     header.type = MessageType::block;

@@ -14,7 +14,7 @@ namespace papilio::engine {
 
 class Sender {
  public:
-  Sender(GroupContext& group, Calls& calls, Copier& copier, Payloads& payloads);
+  Sender(GroupContext& group, Calls& calls, Payloads& payloads);
 
   void queue(const fault::effect::SendContribution& e);
   void queue(const fault::effect::SendResult& e);
@@ -60,12 +60,10 @@ class Sender {
   };
 
   std::uint32_t busyCredits() const;
-  KeptChunk stageBlock(Call& call, std::uint16_t phase, Rank to, ElementRange block);
   Produced seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out);
 
   GroupContext& group_;
   Calls& calls_;
-  Copier& copier_;
   Payloads& payloads_;
   std::vector<Outbox> outboxes_;  // by rank
   TestDamage damage_;
