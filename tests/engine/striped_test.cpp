@@ -1,6 +1,7 @@
 // A large strict all-reduce works in the tensor itself, stripe by stripe.
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <atomic>
 #include <utility>
 
@@ -67,6 +68,24 @@ TEST(Striped, DoesTheOtherOperations) {
       for (const auto& values : sums.data) EXPECT_TRUE(values == sums.times(kNumel, factor));
     }
   }
+}
+
+// What each call keeps of its results would together be more than the budget for staging.
+TEST(Striped, ManyAtOnceLeaveMemoryToSendWith) {
+  constexpr std::size_t kNumel = 3U << 20;  // 24 stripes
+  StrictSums sums(2, 0, true);
+  std::vector<Pending> pending;
+  for (std::uint32_t k = 0; k < 16; ++k) {
+    const std::uint32_t rank = k % 2;
+    const auto bytes =
+        std::as_writable_bytes(std::span(sums.data.emplace_back(kNumel, 1.0F + rank)));
+    const RoundShape shape = tolerant(kNumel, DType::float32, ReduceOp::sum);
+    pending.push_back(strict(*sums.cluster.groups[rank],
+                             pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()})));
+  }
+  for (auto& call : pending) ASSERT_FALSE(get(call).error);
+  const std::vector<float> expected(kNumel, 3.0F);
+  EXPECT_EQ(std::ranges::count(sums.data, expected), 16);
 }
 
 TEST(Striped, ScalesTheTensorOfTheOnlyMember) {

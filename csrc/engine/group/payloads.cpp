@@ -14,7 +14,7 @@ Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier, std::funct
     : group_(group),
       calls_(calls),
       host_(group, copier, buffers_),
-      strict_(group, copier),
+      strict_(group, calls, copier),
       reduced_([this, told = std::move(told)](Reduction& job) {
         conclude(job);
         told();

@@ -69,9 +69,9 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
     const StrictPhase::Piece& both = call->strict->phases[piece.phase].pieces[to.value];
     const std::uint64_t bytes = both.send_bytes;
     // Two of a host that exchange have work while they wait for each other, and few blocks stay in
-    // the caches.
+    // the caches. The first always goes: what is under way may be held for another group's sum.
     const PeerId peer = group_.peers[to.value];
-    if (both.recv_bytes >= bytes && group_.host.lane().readsInPlace(peer) &&
+    if (piece.next != 0 && both.recv_bytes >= bytes && group_.host.lane().readsInPlace(peer) &&
         group_.host.bytesUnderWay(peer) >= BlockPool::kLargest) {
       break;
     }

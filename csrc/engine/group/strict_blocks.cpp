@@ -49,8 +49,9 @@ bool StrictBlocks::place(Call& call, Rank from, const DataHeader& header,
   if (first) summands.push_back({me, phase.sum->own + block.start, {}, std::nullopt});
   const bool last = summands.size() == giversOf(phase, me);
   Summand one{from, payload.data(), {}, header.payload_checksum};
-  // Only a piece of one block: its sender has no more to give meanwhile.
-  if (!last && block.size() == piece.recv_bytes && block.size() >= kWorthHolding &&
+  // Only where its sender has no more to give meanwhile: that would queue up behind it.
+  const bool only_one = block.size() == piece.recv_bytes && calls_.size() == 1;
+  if (!last && only_one && block.size() >= kWorthHolding &&
       group_.host.lane().readsInPlace(group_.peers[from.value])) {
     one.held = group_.host.borrow(payload);
   } else if (!last) {
@@ -96,8 +97,9 @@ ContributorSet StrictBlocks::reduce(Call& call, std::uint16_t phase, ElementRang
     inputs.push_back({each.held ? each.held.data() : each.data, 1.0F});
   }
   KeptChunk result;  // staged in the same pass, if it is sent at once
-  if (block.size() == sum.bytes && streamsBy(block.size()) == Store::past) {
-    result.block = group_.host.pool().tryAllocate(static_cast<std::uint32_t>(block.size()));
+  BlockPool& pool = group_.host.pool();
+  if (block.size() == sum.bytes && streamsBy(block.size()) == Store::past && pool.hasRoom()) {
+    result.block = pool.tryAllocate(static_cast<std::uint32_t>(block.size()));
   }
   if (result.block) places.near = std::exchange(places.out, result.block.data());
   const std::uint64_t numel = block.size() / elementSize(call.shape.dtype);

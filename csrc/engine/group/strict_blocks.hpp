@@ -11,7 +11,8 @@ namespace papilio::engine {
 
 class StrictBlocks {
  public:
-  StrictBlocks(GroupContext& group, Copier& copier) : group_(group), copier_(copier) {}
+  StrictBlocks(GroupContext& group, const Calls& calls, Copier& copier)
+      : group_(group), calls_(calls), copier_(copier) {}
 
   // Those bytes of the piece for `to`; an empty block without memory.
   KeptChunk stage(Call& call, std::uint16_t phase, Rank to, ElementRange block);
@@ -26,6 +27,7 @@ class StrictBlocks {
                         std::span<const Summand> summands);
 
   GroupContext& group_;
+  const Calls& calls_;
   Copier& copier_;
 };
 
