@@ -4,6 +4,7 @@
 #include <array>
 #include <cstring>
 #include <memory_resource>
+#include <type_traits>
 #include <vector>
 
 #include "core/ask_ahead.hpp"
@@ -25,16 +26,29 @@ constexpr std::size_t kBand = RunningChecksum::kBand;
 // What differs with the size of the registers.
 struct HalfLines {
   using Floats = float __attribute__((vector_size(32)));
-  using Doubles = double __attribute__((vector_size(64)));
+  using Lanes = long long __attribute__((vector_size(32)));
+
+  [[gnu::target("avx2,vaes")]] static void absorb(Lanes& lanes, const Floats& value) {
+    lanes = _mm256_aesenc_epi128(lanes, _mm256_castps_si256(value));
+  }
+  [[gnu::target("avx2")]] static void multiply(Floats& value, double factor) {
+    const __m256d low = _mm256_cvtps_pd(_mm256_castps256_ps128(value)) * factor;
+    const __m256d high = _mm256_cvtps_pd(_mm256_extractf128_ps(value, 1)) * factor;
+    value = _mm256_set_m128(_mm256_cvtpd_ps(high), _mm256_cvtpd_ps(low));
+  }
+  [[gnu::target("avx2")]] static void storePast(std::byte* to, const Floats& value) {
+    _mm256_stream_ps(reinterpret_cast<float*>(to), value);
+  }
+};
+
+// Without VAES a round takes half a register.
+struct Blocks : HalfLines {
   using Lanes = std::array<long long __attribute__((vector_size(16))), 2>;
 
   [[gnu::target("avx2,aes")]] static void absorb(Lanes& lanes, const Floats& value) {
     const __m256i bits = _mm256_castps_si256(value);
     lanes[0] = _mm_aesenc_si128(lanes[0], _mm256_castsi256_si128(bits));
     lanes[1] = _mm_aesenc_si128(lanes[1], _mm256_extracti128_si256(bits, 1));
-  }
-  [[gnu::target("avx2")]] static void storePast(std::byte* to, const Floats& value) {
-    _mm256_stream_ps(reinterpret_cast<float*>(to), value);
   }
 };
 
@@ -45,6 +59,9 @@ struct WholeLines {
 
   [[gnu::target("avx512f,vaes")]] static void absorb(Lanes& lanes, const Floats& value) {
     lanes = _mm512_aesenc_epi128(lanes, _mm512_castps_si512(value));
+  }
+  static void multiply(Floats& value, double factor) {
+    value = __builtin_convertvector(__builtin_convertvector(value, Doubles) * factor, Floats);
   }
   [[gnu::target("avx512f")]] static void storePast(std::byte* to, const Floats& value) {
     _mm512_stream_ps(reinterpret_cast<float*>(to), value);
@@ -88,19 +105,36 @@ struct alignas(64) Stream {
 };
 
 template <class Width>
-void scale(typename Width::Floats& value, double factor) {
+using Row = typename Width::Floats[Stream<Width>::kParts];
+
+template <class Width>
+void scale(Row<Width>& row, double factor) {
   if (factor == 1) return;
-  value = __builtin_convertvector(__builtin_convertvector(value, typename Width::Doubles) * factor,
-                                  typename Width::Floats);
+#pragma GCC unroll 4
+  for (auto& value : row) Width::multiply(value, factor);
 }
 
 // The divider works beside the checksums, so here it is the faster way.
 template <class Width>
-void scale(typename Width::Floats& value, Divisor divisor) {
-  value /= divisor.by;
+void scale(Row<Width>& row, Divisor divisor) {
+#pragma GCC unroll 4
+  for (auto& value : row) value /= divisor.by;
 }
 
-// One row of all inputs. x * 0, which goes to `odd`, is zero but for a NaN or an infinity.
+template <class Width, bool checked>
+void addRow(Row<Width>& sum, Stream<Width>& in, std::uint64_t at) {
+  const std::byte* const data = in.data + at;
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < Stream<Width>::kParts; ++k) {
+    typename Width::Floats value;
+    std::memcpy(&value, data + k * sizeof value, sizeof value);
+    if constexpr (checked) Width::absorb(in.lanes[k], value);
+    sum[k] += value;
+  }
+}
+
+// One row of all inputs. x * 0, which goes to `odd`, is zero but for a NaN or an infinity. Each
+// question is asked once for the row: with AVX2 the instructions are the limit, not the memory.
 template <class Width>
 void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std::uint64_t at,
             std::uint64_t ahead, typename Width::Floats& odd) {
@@ -108,36 +142,40 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
   constexpr std::size_t kParts = Stream<Width>::kParts;
   std::byte* const cached = job.to.cached();
   const std::size_t count = streams.size();
-  Floats sum[kParts];
+  Row<Width> sum;
 #pragma GCC unroll 4
   for (Floats& each : sum) each = -Floats{};  // unlike zero, this leaves a -0 as it is
 #pragma GCC unroll 8
   for (std::size_t i = 0; i < count; ++i) {
     Stream<Width>& in = streams[i];
     askToRead(in.data + ahead), askToRead(in.data + ahead + kRow / 2);
-#pragma GCC unroll 4
-    for (std::size_t k = 0; k < kParts; ++k) {
-      Floats value;
-      std::memcpy(&value, in.data + at + k * sizeof value, sizeof value);
-      if (in.checked) Width::absorb(in.lanes[k], value);
-      sum[k] += value;
-    }
+    in.checked ? addRow<Width, true>(sum, in, at) : addRow<Width, false>(sum, in, at);
   }
   askToWrite(cached + ahead), askToWrite(cached + ahead + kRow / 2);
+  scale<Width>(sum, by);
+  if (job.to.before != nullptr) {
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kParts; ++k) {
+      Floats was;
+      std::memcpy(&was, cached + at + k * sizeof was, sizeof was);
+      Width::storePast(job.to.before + at + k * sizeof was, was);
+    }
+  }
+  if (job.to.near != nullptr) {
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kParts; ++k) {
+      Width::storePast(job.to.out + at + k * sizeof(Floats), sum[k]);
+    }
+  }
+  Floats zero = sum[0] * 0;
 #pragma GCC unroll 4
   for (std::size_t k = 0; k < kParts; ++k) {
-    const std::uint64_t place = at + k * sizeof(Floats);
-    scale<Width>(sum[k], by);
-    odd += sum[k] * 0;
-    if (job.to.before != nullptr) {
-      Floats was;
-      std::memcpy(&was, cached + place, sizeof was);
-      Width::storePast(job.to.before + place, was);
-    }
-    std::memcpy(cached + place, &sum[k], sizeof(Floats));
-    if (job.to.near != nullptr) Width::storePast(job.to.out + place, sum[k]);
-    Width::absorb(result.lanes[k], sum[k]);
+    const Floats value = sum[k];
+    std::memcpy(cached + at + k * sizeof value, &value, sizeof value);
+    Width::absorb(result.lanes[k], value);
+    if (k != 0) zero += value * 0;
   }
+  odd += zero;
 }
 
 // So many bands side by side, from `start` to `stop`. `streams`: for each band one of each input.
@@ -194,51 +232,53 @@ bool sumMany(const Rows& job, auto by) {
 }
 
 // With the lanes in registers no store of theirs waits behind one that has missed the caches.
-template <std::size_t inputs, std::size_t bands>
+template <class Width, std::size_t inputs, std::size_t bands>
 bool sumInRegisters(const Rows& job, auto by, std::uint64_t start, std::uint64_t stop) {
-  std::array<std::array<Stream<WholeLines>, inputs>, bands> streams;
-  return sumBands<WholeLines>(job, by, streams, start, stop);
+  std::array<std::array<Stream<Width>, inputs>, bands> streams;
+  return sumBands<Width>(job, by, streams, start, stop);
 }
 
-template <std::size_t most>
+template <class Width, std::size_t most>
 bool sumFew(const Rows& job, auto by) {
   if constexpr (most < 2) {
-    return sumMany<WholeLines>(job, by);
+    return sumMany<Width>(job, by);
   } else {
-    if (job.inputs.size() != most) return sumFew<most - 1>(job, by);
+    if (job.inputs.size() != most) return sumFew<Width, most - 1>(job, by);
     std::uint64_t done = 0;
     bool found = false;
-    if constexpr (most == 2) {  // too few streams to keep the memory busy
+    // Too few streams to keep the memory busy, and registers enough for more.
+    if constexpr (most == 2 && std::is_same_v<Width, WholeLines>) {
       constexpr std::size_t kBands = RunningChecksum::kSets;
       done = job.bytes / (kBands * kBand) * (kBands * kBand);
-      found = sumInRegisters<most, kBands>(job, by, 0, done);
+      found = sumInRegisters<Width, most, kBands>(job, by, 0, done);
     }
-    return sumInRegisters<most, 1>(job, by, done, job.bytes) || found;
+    return sumInRegisters<Width, most, 1>(job, by, done, job.bytes) || found;
   }
 }
 
 // Not inlined: no arithmetic may move past the look at what the processor has noted.
-[[gnu::noinline, gnu::flatten, gnu::target("avx2,aes")]] bool sumHalfLines(const Rows& job,
-                                                                           auto by) {
-  return sumMany<HalfLines>(job, by);
+[[gnu::noinline, gnu::flatten, gnu::target("avx2,aes")]] bool sumBlocks(const Rows& job, auto by) {
+  return sumMany<Blocks>(job, by);
+}
+
+[[gnu::noinline, gnu::flatten, gnu::target("avx2,vaes")]] bool sumHalfLines(const Rows& job,
+                                                                            auto by) {
+  return sumFew<HalfLines, 4>(job, by);
 }
 
 [[gnu::noinline, gnu::flatten, gnu::target("avx512f,vaes")]] bool sumWholeLines(const Rows& job,
                                                                                 auto by) {
-  return sumFew<8>(job, by);
+  return sumFew<WholeLines, 8>(job, by);
 }
 
 }  // namespace
 
-RowWidth widestRows() {
-  static const RowWidth widest = [] {
-    if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("aes")) return RowWidth::none;
-    return widestAes() == AesWidth::whole_lines ? RowWidth::whole_lines : RowWidth::half_lines;
-  }();
-  return widest;
+AesWidth widestRows() {
+  static const bool there = __builtin_cpu_supports("avx2");
+  return there ? widestAes() : AesWidth::none;
 }
 
-bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
+bool sumCheckedRows(AesWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
                     Factor factor, RunningChecksum& result, const SumPlaces& to) {
   if (bytes == 0) return false;  // the smallest sums would notice the way through the loops
   for (const auto& input : inputs) {
@@ -247,8 +287,9 @@ bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint6
   result.beginWith(bytes);
   Rows job{inputs, bytes, &result, to, true};
   const auto sum = [&](auto by) {
-    const bool found =
-        width == RowWidth::whole_lines ? sumWholeLines(job, by) : sumHalfLines(job, by);
+    const bool found = width == AesWidth::whole_lines  ? sumWholeLines(job, by)
+                       : width == AesWidth::half_lines ? sumHalfLines(job, by)
+                                                       : sumBlocks(job, by);
     // Stores past the caches are not in order with others.
     if (to.near != nullptr || to.before != nullptr) _mm_sfence();
     return found;
@@ -269,8 +310,8 @@ bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint6
 
 #else
 
-RowWidth widestRows() { return RowWidth::none; }
-bool sumCheckedRows(RowWidth, std::span<const RowInput>, std::uint64_t, Factor, RunningChecksum&,
+AesWidth widestRows() { return AesWidth::none; }
+bool sumCheckedRows(AesWidth, std::span<const RowInput>, std::uint64_t, Factor, RunningChecksum&,
                     const SumPlaces&) {
   return false;
 }

@@ -17,9 +17,8 @@ struct RowInput {
   RunningChecksum* seen;  // nullptr: it needs no check
 };
 
-// The registers of that loop: there is none, AVX2, AVX-512 with VAES.
-enum class RowWidth : std::uint8_t { none, half_lines, whole_lines };
-RowWidth widestRows();  // of this processor
+// What that loop has of this processor: none without AVX2.
+AesWidth widestRows();
 
 // Where a sum goes.
 struct SumPlaces {
@@ -33,7 +32,7 @@ struct SumPlaces {
 // factor * the sum of the inputs in their order, the bits of reduceWeighted(), and `result` has
 // seen it. `bytes`: whole steps of a checksum. `before` is written past the caches; what is so
 // written begins on a line. Returns whether a NaN or an infinity is in the sum.
-bool sumCheckedRows(RowWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
+bool sumCheckedRows(AesWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
                     Factor factor, RunningChecksum& result, const SumPlaces& to);
 
 }  // namespace papilio::engine

@@ -37,7 +37,7 @@ bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const SumPlaces
 
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
                             Factor factor, std::span<Unchecked> unchecked, SumPlaces to, bool* bad,
-                            RowWidth width) {
+                            AesWidth width) {
   std::array<std::byte, 2048> room;
   std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
   RunningChecksum result;
@@ -46,7 +46,7 @@ std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std
   if (to.before != nullptr && (!beginsLine(to.before) || streamsBy(bytes) != Store::past)) {
     streamCopy(std::exchange(to.before, nullptr), to.cached(), bytes);
   }
-  if (width != RowWidth::none && goesByRows(dtype, inputs, to)) {
+  if (width != AesWidth::none && goesByRows(dtype, inputs, to)) {
     std::pmr::vector<RowInput> rows(&memory);
     rows.reserve(inputs.size());
     for (const auto& input : inputs) rows.push_back({input.data, nullptr});

@@ -26,7 +26,7 @@ struct Unchecked {
 // `unchecked` is not intact afterwards.
 std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
                             Factor factor, std::span<Unchecked> unchecked, SumPlaces to, bool* bad,
-                            RowWidth width = widestRows());
+                            AesWidth width = widestRows());
 
 // The same for reduceStrict() with the dtype and operation of `shape`; all weights are 1.
 std::uint32_t reduceStrictChecked(const RoundShape& shape, std::span<const CodedInput> inputs,

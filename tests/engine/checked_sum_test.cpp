@@ -49,7 +49,7 @@ struct Job {
       if (k != 0) unchecked.push_back({k, checksum(data[k])});
     }
   }
-  std::uint32_t sum(RowWidth width, Bytes& out, bool* bad = nullptr, std::byte* near = nullptr) {
+  std::uint32_t sum(AesWidth width, Bytes& out, bool* bad = nullptr, std::byte* near = nullptr) {
     out.assign(numel * elementSize(dtype), std::byte{0xee});
     const Factor factor{1.0, static_cast<double>(inputs.size())};
     return reduceChecked(dtype, inputs, numel, factor, unchecked, {out.data(), near}, bad, width);
@@ -57,10 +57,10 @@ struct Job {
 };
 
 // With each loop that this processor can run.
-using CheckedSum = ::testing::TestWithParam<RowWidth>;
+using CheckedSum = ::testing::TestWithParam<AesWidth>;
 INSTANTIATE_TEST_SUITE_P(Widths, CheckedSum,
-                         ::testing::Values(RowWidth::none,
-                                           std::min(RowWidth::half_lines, widestRows()),
+                         ::testing::Values(AesWidth::none, std::min(AesWidth::blocks, widestRows()),
+                                           std::min(AesWidth::half_lines, widestRows()),
                                            widestRows()));
 
 TEST_P(CheckedSum, IsTheSumAndItsChecksum) {
