@@ -13,14 +13,21 @@ namespace {
 using Clock = std::chrono::steady_clock;
 
 constexpr std::size_t kPart = 16 * 1024;  // of a comparison
-constexpr std::size_t kLarge = 4 * kPart;
+constexpr std::size_t kLarge = 2 * kPart;
 constexpr std::uint32_t kEvery = 8;  // large copies from one comparison to the next
 constexpr std::int32_t kMostLean = 6;
-// A line that a far processor has takes four to six times as long as to write past it. One that is
-// in no cache, as many are after copies past them, takes up to three times: no reason to go on so.
-constexpr double kFar = 3.5;
 
 }  // namespace
+
+// On an EPYC a line that a far processor has takes two to six times as long as to write past it,
+// one of a near processor less than once. On Intel's, one that is in no cache, as many are after
+// copies past them, takes up to three times: no reason to go on so.
+double StagedCopy::farFrom() {
+#if defined(__x86_64__)
+  if (__builtin_cpu_is("amd")) return 2;
+#endif
+  return 3.5;
+}
 
 std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from) {
   RunningChecksum sum;
@@ -46,7 +53,7 @@ std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,
 
 void StagedCopy::learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past) {
   // A third of the readers far away is enough.
-  lean_ = std::clamp(lean_ + (through > kFar * past ? 2 : -1), -kMostLean, kMostLean);
+  lean_ = std::clamp(lean_ + (through > farFrom() * past ? 2 : -1), -kMostLean, kMostLean);
   if (lean_ == kMostLean) way_ = Store::past;
   if (lean_ == -kMostLean) way_ = Store::through;
 }

@@ -30,6 +30,8 @@ class StagedCopy {
   Store wayOf(std::size_t bytes) const;  // that a copy takes
   // What a comparison took, each way for as many bytes. One of them may have been interrupted.
   void learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past);
+  // So many times as long through the caches tells of a far reader, on this processor.
+  static double farFrom();
 
  private:
   // Copies two parts, one each way; returns how many bytes that were.

@@ -20,7 +20,7 @@ TEST(StagedCopy, CopiesAllBytesAndNoMore) {
   for (std::size_t i = 0; i < from.size(); ++i) from[i] = static_cast<std::byte>(i * 37 >> 3);
   std::vector<std::byte> to(kMost + 64 + kBehind);
   for (const bool past : {false, true}) {
-    for (const std::size_t size : {0, 1, 127, 128, 4096, 65'535, 65'536, 65'700, 200'000}) {
+    for (const std::size_t size : {0, 1, 127, 128, 4096, 32'768, 65'535, 65'536, 65'700, 200'000}) {
       for (const std::size_t offset : {0, 4, 64}) {
         StagedCopy staged;
         for (int k = 0; k < 20; ++k) {  // some of them compare
@@ -64,7 +64,8 @@ TEST(StagedCopy, TakesTheWayThatIsClearlyFaster) {
   staged.learn(10us, 5ms);  // interrupted: says nothing
   EXPECT_EQ(staged.way(), Store::past);
   // The process has moved; lines are slow only because they went past the caches.
-  for (int k = 0; k < 12; ++k) staged.learn(29us, 10us);
+  const auto cold = std::chrono::nanoseconds(static_cast<int>(9'000 * StagedCopy::farFrom()));
+  for (int k = 0; k < 12; ++k) staged.learn(cold, 10us);
   EXPECT_EQ(staged.way(), Store::through);
   staged.learn(5ms, 10us);
   EXPECT_EQ(staged.way(), Store::through);
