@@ -31,8 +31,12 @@ struct StrictSums {
   }
 
   Pending beginAt(std::uint32_t rank, ReduceOp op = ReduceOp::sum) {
-    const auto bytes = std::as_writable_bytes(std::span(data[rank]));
-    RoundShape shape = tolerant(data[rank].size(), DType::float32, op);
+    return beginAt(rank, op, data[rank]);
+  }
+
+  Pending beginAt(std::uint32_t rank, ReduceOp op, std::vector<float>& values) {
+    const auto bytes = std::as_writable_bytes(std::span(values));
+    RoundShape shape = tolerant(values.size(), DType::float32, op);
     if (op == ReduceOp::premul_sum) shape.premul = 3;
     return strict(*cluster.groups[rank],
                   pg::strictAllreduce({rank, cluster.size()}, shape, {bytes.data(), bytes.size()}));
@@ -77,11 +81,8 @@ TEST(Striped, ManyAtOnceLeaveMemoryToSendWith) {
   std::vector<Pending> pending;
   for (std::uint32_t k = 0; k < 16; ++k) {
     const std::uint32_t rank = k % 2;
-    const auto bytes =
-        std::as_writable_bytes(std::span(sums.data.emplace_back(kNumel, 1.0F + rank)));
-    const RoundShape shape = tolerant(kNumel, DType::float32, ReduceOp::sum);
-    pending.push_back(strict(*sums.cluster.groups[rank],
-                             pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()})));
+    pending.push_back(
+        sums.beginAt(rank, ReduceOp::sum, sums.data.emplace_back(kNumel, 1.0F + rank)));
   }
   for (auto& call : pending) ASSERT_FALSE(get(call).error);
   const std::vector<float> expected(kNumel, 3.0F);
@@ -107,6 +108,44 @@ TEST(Striped, HoldsNoPieceWhileAnotherIsLate) {
   pending.push_back(sums.beginAt(2));
   for (auto& call : pending) EXPECT_FALSE(get(call).error);
   for (const auto& values : sums.data) EXPECT_TRUE(values == sums.times(kNumel, 6));
+}
+
+// What the same sender has for the second call would queue up behind it.
+TEST(Striped, HoldsNoPieceWhileASecondCallIsOpen) {
+  constexpr std::size_t kNumel = 196'608;  // one stripe
+  StrictSums sums(3, kNumel, true);
+  std::vector<Pending> first;
+  first.push_back(sums.beginAt(0));
+  Pending second = sums.beginAt(0, ReduceOp::sum, sums.data.emplace_back(kNumel, 1.0F));
+  for (std::uint32_t rank = 1; rank < 3; ++rank) first.push_back(sums.beginAt(rank));
+  for (auto& call : first) ASSERT_FALSE(get(call).error);
+  EXPECT_TRUE(sums.data[0] == sums.times(kNumel, 6));
+  EXPECT_EQ(sums.cluster.stat(0, "payloads_held"), 0);
+  EXPECT_GT(sums.cluster.stat(1, "payloads_held"), 0);
+}
+
+// A piece is held for some milliseconds only, so a busy machine may need several tries to show it.
+TEST(Striped, AnotherGroupWaitsForNoHeldPiece) {
+  constexpr std::size_t kNumel = 196'608;
+  const auto passes = [&] {
+    StrictSums sums(3, kNumel, true);
+    const auto pair = sums.cluster.addGroup(2, {0, 1}, StrictSums::optionsOf(true));
+    std::vector<Pending> held, passing;
+    for (std::uint32_t rank = 0; rank < 2; ++rank) held.push_back(sums.beginAt(rank));
+    for (std::size_t node = 0; node < 2; ++node) {
+      EXPECT_TRUE(eventually([&] { return sums.cluster.stat(node, "payloads_held") > 0; }));
+    }
+    for (std::uint32_t rank = 0; rank < 2; ++rank) {
+      const auto bytes = std::as_writable_bytes(std::span(sums.data.emplace_back(16, 1.0F)));
+      const RoundShape shape = tolerant(16, DType::float32, ReduceOp::sum);
+      passing.push_back(
+          strict(*pair[rank], pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()})));
+    }
+    for (auto& call : passing) EXPECT_FALSE(get(call).error);
+    EXPECT_EQ(sums.data.back(), std::vector(16, 2.0F));
+    return sums.cluster.stat(0, "payloads_held_too_long") == 0;
+  };
+  EXPECT_TRUE(eventually(passes, 10s));
 }
 
 // It is found in the sum, when that is in the tensor of node 0 already. The piece of node 1 has
