@@ -61,7 +61,7 @@ struct alignas(64) Huddle::Sign {
 
 // Beyond that the long way is faster, which copies less; and all banks are to stay below 20 MiB.
 std::uint64_t Huddle::capacity(std::uint32_t ranks) {
-  return std::min((128U << 10) * ranks, (8U << 20) / std::bit_ceil(ranks));
+  return std::min({(64U << 10) * ranks * ranks, 1U << 20, (8U << 20) / std::bit_ceil(ranks)});
 }
 
 std::uint64_t Huddle::memoryFor(std::uint32_t ranks) {
@@ -184,7 +184,7 @@ bool Huddle::sharesProcessor() {
 
 bool Huddle::step() {
   if (const auto part = std::exchange(claimed_, std::nullopt)) {
-    const auto checksum = make(*part, result());
+    const auto checksum = make(*part, result(), tensor_);
     if (checksum) bank().made[*part].store(sealed(*checksum, seq_), kRelaxed);
     change([&](Tally now) { return checksum ? now.withMade(seq_, parts_) : now.calledOff(seq_); });
     return true;
@@ -214,15 +214,20 @@ bool Huddle::lookForOthers() {
 }
 
 // The bits of the long way, which of the two a call takes being a matter of timing. Returns their
-// checksum; nothing: data is damaged, or the long way may leave some out.
-std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out) {
+// checksum; nothing: data is damaged, or the long way may leave some out. `own`: what this rank has
+// posted, where it needs no check and is still in the caches; or null.
+std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out,
+                                          const std::byte* own) {
   const ElementRange at = bytesOf(part);
   const std::uint64_t numel = at.size() / elementSize(shape_.dtype);
   out += at.start;
   const bool averaged = averages(shape_) && !shape_.strict;
+  unchecked_.clear();
   for (std::uint32_t r = 0; r < ranks_; ++r) {
-    inputs_[r] = {data(bank_, r) + at.start, averaged ? weight_ : 1.0F};
-    unchecked_[r] = {r, sealed(sign(bank_, r).checksums[part].load(kRelaxed), seq_)};
+    const bool posted = own == nullptr || r != me_.value;
+    inputs_[r] = {(posted ? data(bank_, r) : own) + at.start, averaged ? weight_ : 1.0F};
+    if (!posted) continue;
+    unchecked_.push_back({r, sealed(sign(bank_, r).checksums[part].load(kRelaxed), seq_)});
   }
   bool nonfinite = false;
   std::uint32_t sum = 0;
@@ -254,7 +259,7 @@ bool Huddle::takePart(std::uint32_t part) {
   const std::uint32_t said = sealed(bank().made[part].load(kRelaxed), seq_);
   const std::uint32_t got = copyWithChecksum(tensor_ + at.start, {result() + at.start, at.size()});
   if (got == said) return true;
-  const auto again = make(part, tensor_);
+  const auto again = make(part, tensor_, nullptr);
   return again == said || again == got;
 }
 

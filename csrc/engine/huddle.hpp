@@ -72,7 +72,7 @@ class Huddle {
   bool lookForOthers();
   int sayProcessor();
   bool sharesProcessor();
-  std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out);
+  std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out, const std::byte* own);
   bool takePart(std::uint32_t part);
 
   const std::unique_ptr<CommonMemory> memory_;

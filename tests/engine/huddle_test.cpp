@@ -224,6 +224,21 @@ TEST(Huddle, DamagedDataCallsItOff) {
   }
 }
 
+// Rank 0 makes all parts here.
+TEST(Huddle, WhatTheMakerHasPostedIsNotInItsSum) {
+  const RoundShape shape = tolerant(20'000);
+  auto tensors = huddleInputs(2, shape, 1);
+  const Bytes mean = meanOfAll(tensors, shape);
+  Huddlers ranks(2);
+  for (std::uint32_t r = 0; r < 2; ++r) ranks[r].post(Seq{1}, shape, tensors[r].data());
+  ranks.damage(std::span(tensors[0]).last(64));
+  ASSERT_EQ(ranks.finish(), HuddleEnd::done);
+  for (std::uint32_t r = 0; r < 2; ++r) {
+    ASSERT_TRUE(ranks[r].take());
+    EXPECT_TRUE(tensors[r] == mean);
+  }
+}
+
 TEST(Huddle, ADamagedResultIsMadeAgainThoughOthersHaveGoneOn) {
   const RoundShape shape = tolerant(20'000);
   const auto inputs = huddleInputs(3, shape, 1);
