@@ -124,28 +124,25 @@ TEST(Striped, HoldsNoPieceWhileASecondCallIsOpen) {
   EXPECT_GT(sums.cluster.stat(1, "payloads_held"), 0);
 }
 
-// A piece is held for some milliseconds only, so a busy machine may need several tries to show it.
-TEST(Striped, AnotherGroupWaitsForNoHeldPiece) {
-  constexpr std::size_t kNumel = 196'608;
-  const auto passes = [&] {
-    StrictSums sums(3, kNumel, true);
-    const auto pair = sums.cluster.addGroup(2, {0, 1}, StrictSums::optionsOf(true));
-    std::vector<Pending> held, passing;
-    for (std::uint32_t rank = 0; rank < 2; ++rank) held.push_back(sums.beginAt(rank));
-    for (std::size_t node = 0; node < 2; ++node) {
-      EXPECT_TRUE(eventually([&] { return sums.cluster.stat(node, "payloads_held") > 0; }));
-    }
-    for (std::uint32_t rank = 0; rank < 2; ++rank) {
-      const auto bytes = std::as_writable_bytes(std::span(sums.data.emplace_back(16, 1.0F)));
-      const RoundShape shape = tolerant(16, DType::float32, ReduceOp::sum);
-      passing.push_back(
-          strict(*pair[rank], pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()})));
-    }
-    for (auto& call : passing) EXPECT_FALSE(get(call).error);
-    EXPECT_EQ(sums.data.back(), std::vector(16, 2.0F));
-    return sums.cluster.stat(0, "payloads_held_too_long") == 0;
-  };
-  EXPECT_TRUE(eventually(passes, 10s));
+// To its sender a piece that is held looks like one that the lane has not taken yet.
+TEST(Striped, AnotherGroupSendsWhileAPieceIsUnderWay) {
+  constexpr std::size_t kNumel = 131'072, kPiece = kNumel * sizeof(float) / 2;
+  StrictSums sums(2, kNumel, true);
+  const auto other = sums.cluster.addGroup(2, {0, 1}, StrictSums::optionsOf(true));
+  const auto sent = [&] { return sums.cluster.stat(1, "bytes.sent"); };
+  for (const std::size_t node : {0, 1}) sums.cluster.network.stall(node, 1 - node);
+  auto pending = sums.begin();
+  ASSERT_TRUE(eventually([&] { return sent() >= kPiece; }));
+  for (std::uint32_t rank = 0; rank < 2; ++rank) {
+    const auto bytes = std::as_writable_bytes(std::span(sums.data.emplace_back(kNumel, 1.0F)));
+    const RoundShape shape = tolerant(kNumel, DType::float32, ReduceOp::sum);
+    pending.push_back(
+        strict(*other[rank], pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()})));
+  }
+  EXPECT_TRUE(eventually([&] { return sent() >= 2 * kPiece; }));
+  for (const std::size_t node : {0, 1}) sums.cluster.network.stall(node, 1 - node, false);
+  for (auto& call : pending) EXPECT_FALSE(get(call).error);
+  EXPECT_TRUE(sums.data.back() == std::vector(kNumel, 2.0F));
 }
 
 // It is found in the sum, when that is in the tensor of node 0 already. The piece of node 1 has
