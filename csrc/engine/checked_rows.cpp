@@ -134,7 +134,7 @@ void addRow(Row<Width>& sum, Stream<Width>& in, std::uint64_t at) {
 }
 
 // One row of all inputs. x * 0, which goes to `odd`, is zero but for a NaN or an infinity. Each
-// question is asked once for the row: with AVX2 the instructions are the limit, not the memory.
+// question is asked once for the row: with AVX2 the instructions take longer than the caches.
 template <class Width>
 void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std::uint64_t at,
             std::uint64_t ahead, typename Width::Floats& odd) {
