@@ -23,7 +23,8 @@ namespace {
 constexpr std::size_t kRow = RunningChecksum::kStep;
 constexpr std::size_t kBand = RunningChecksum::kBand;
 
-// What differs with the size of the registers.
+// What differs with the size of the registers. Doubles go by halves: of a vector that is longer
+// than a register, GCC builds the factors in memory, anew for each row.
 struct HalfLines {
   using Floats = float __attribute__((vector_size(32)));
   using Lanes = long long __attribute__((vector_size(32)));
@@ -54,14 +55,17 @@ struct Blocks : HalfLines {
 
 struct WholeLines {
   using Floats = float __attribute__((vector_size(64)));
-  using Doubles = double __attribute__((vector_size(128)));
   using Lanes = long long __attribute__((vector_size(64)));
 
   [[gnu::target("avx512f,vaes")]] static void absorb(Lanes& lanes, const Floats& value) {
     lanes = _mm512_aesenc_epi128(lanes, _mm512_castps_si512(value));
   }
-  static void multiply(Floats& value, double factor) {
-    value = __builtin_convertvector(__builtin_convertvector(value, Doubles) * factor, Floats);
+  [[gnu::target("avx512f")]] static void multiply(Floats& value, double factor) {
+    const __m256 upper = _mm256_castpd_ps(_mm512_extractf64x4_pd(_mm512_castps_pd(value), 1));
+    const __m256 low = _mm512_cvtpd_ps(_mm512_cvtps_pd(_mm512_castps512_ps256(value)) * factor);
+    const __m256 high = _mm512_cvtpd_ps(_mm512_cvtps_pd(upper) * factor);
+    const __m512d both = _mm512_castps_pd(_mm512_castps256_ps512(low));
+    value = _mm512_castpd_ps(_mm512_insertf64x4(both, _mm256_castps_pd(high), 1));
   }
   [[gnu::target("avx512f")]] static void storePast(std::byte* to, const Floats& value) {
     _mm512_stream_ps(reinterpret_cast<float*>(to), value);
