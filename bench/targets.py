@@ -14,10 +14,19 @@ class Target(NamedTuple):
     bare: Sequence[float] = ()  # the same of the yardstick
     unit: str = ""
 
+    def _figure(self, value: float) -> str:
+        """With so many digits that a miss looks like one."""
+        digits = 2
+        while value > self.most >= round(value, digits):
+            digits += 1
+        return f"{value:.{digits}f}"
+
     def _span(self, values: Sequence[float]) -> str:
         if not values:
             return "-"
-        return " to ".join(dict.fromkeys(f"{end(values):.2f}" for end in (min, max))) + self.unit
+        return (
+            " to ".join(dict.fromkeys(self._figure(end(values)) for end in (min, max))) + self.unit
+        )
 
     def line(self) -> list[str]:
         missed = [size for size, value in enumerate(self.values) if value > self.most]

@@ -197,6 +197,8 @@ def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
         "DDP, 100 M parameters: communication not hidden / all of it; 0.90; 0.5; 0.80; "
         "missed, by the yardstick too",
     }
+    narrow = targets.Target("by a hair", [0.4496, 0.4504], 0.45)
+    assert narrow.line()[1:] == ["0.45 to 0.4504", "0.45", "-", "missed at 1 of 2 sizes"]
 
 
 @pytest.mark.parametrize("collective", ["all_reduce", "broadcast", "all_to_all"])
