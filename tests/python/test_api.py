@@ -126,11 +126,11 @@ def test_ban_and_unban():
 @pytest.mark.timeout(60)
 def test_stats_and_prometheus(ranks):
     before = ranks[0].run("result = papilio.stats()")
-    ranks.run("for _ in range(5):\n    dist.all_reduce(torch.ones(100000))")
+    ranks.run("for _ in range(5):\n    dist.all_reduce(torch.ones(300000))")  # no huddle
     after = ranks[0].run("result = papilio.stats()")
     assert after["rounds"]["complete"] == before["rounds"]["complete"] + 5
     sent = after["bytes"]["shm"]["sent"] - before["bytes"]["shm"]["sent"]
-    assert sent >= 5 * 400000 * 4 // 3, sent
+    assert sent >= 5 * 1200000 * 4 // 3, sent
     for name in ("rejected", "queue", "staging"):
         assert after[name], name
     for name in ("strikes", "bans", "fallback_bytes", "views"):

@@ -12,7 +12,7 @@ from cluster import SOAK, Cluster, RankDied, wait_until
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
-NUMEL = 140_003  # 560 KB: no huddle, and several chunks per shard
+NUMEL = 270_003  # above 1 MiB: no huddle, and several chunks per shard
 LIMIT = 2.0  # seconds of a call, whoever is killed or stopped meanwhile
 PATIENCE = 0.1
 ROUNDS = """
