@@ -137,6 +137,23 @@ void addRow(Row<Width>& sum, Stream<Width>& in, std::uint64_t at) {
   }
 }
 
+template <class Width>
+void storeRow(const SumPlaces::Extra& to, std::uint64_t at, const Row<Width>& row) {
+  constexpr std::size_t kParts = Stream<Width>::kParts;
+  if (to.how == Store::past) {
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kParts; ++k) {
+      Width::storePast(to.at + at + k * sizeof row[k], row[k]);
+    }
+    return;
+  }
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < kParts; ++k) {
+    const typename Width::Floats value = row[k];
+    std::memcpy(to.at + at + k * sizeof value, &value, sizeof value);
+  }
+}
+
 // One row of all inputs. x * 0, which goes to `odd`, is zero but for a NaN or an infinity. Each
 // question is asked once for the row: with AVX2 the instructions take longer than the caches.
 template <class Width>
@@ -144,7 +161,7 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
             std::uint64_t ahead, typename Width::Floats& odd) {
   using Floats = typename Width::Floats;
   constexpr std::size_t kParts = Stream<Width>::kParts;
-  std::byte* const cached = job.to.cached();
+  std::byte* const out = job.to.out;
   const std::size_t count = streams.size();
   Row<Width> sum;
 #pragma GCC unroll 4
@@ -155,27 +172,28 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
     askToRead(in.data + ahead), askToRead(in.data + ahead + kRow / 2);
     in.checked ? addRow<Width, true>(sum, in, at) : addRow<Width, false>(sum, in, at);
   }
-  askToWrite(cached + ahead), askToWrite(cached + ahead + kRow / 2);
+  askToWrite(out + ahead), askToWrite(out + ahead + kRow / 2);
   scale<Width>(sum, by);
-  if (job.to.before != nullptr) {
+  if (job.to.before.at != nullptr) {
+    Row<Width> was;
 #pragma GCC unroll 4
     for (std::size_t k = 0; k < kParts; ++k) {
-      Floats was;
-      std::memcpy(&was, cached + at + k * sizeof was, sizeof was);
-      Width::storePast(job.to.before + at + k * sizeof was, was);
+      Floats value;
+      std::memcpy(&value, out + at + k * sizeof value, sizeof value);
+      was[k] = value;
     }
+    storeRow<Width>(job.to.before, at, was);
   }
-  if (job.to.near != nullptr) {
-#pragma GCC unroll 4
-    for (std::size_t k = 0; k < kParts; ++k) {
-      Width::storePast(job.to.out + at + k * sizeof(Floats), sum[k]);
-    }
+  if (const SumPlaces::Extra& copy = job.to.copy; copy.at != nullptr) {
+    // Who has read it last still has its lines.
+    if (!copy.past()) askToWrite(copy.at + ahead), askToWrite(copy.at + ahead + kRow / 2);
+    storeRow<Width>(copy, at, sum);
   }
   Floats zero = sum[0] * 0;
 #pragma GCC unroll 4
   for (std::size_t k = 0; k < kParts; ++k) {
     const Floats value = sum[k];
-    std::memcpy(cached + at + k * sizeof value, &value, sizeof value);
+    std::memcpy(out + at + k * sizeof value, &value, sizeof value);
     Width::absorb(result.lanes[k], value);
     if (k != 0) zero += value * 0;
   }
@@ -282,8 +300,8 @@ AesWidth widestRows() {
   return there ? widestAes() : AesWidth::none;
 }
 
-bool sumCheckedRows(AesWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
-                    Factor factor, RunningChecksum& result, const SumPlaces& to) {
+bool sumCheckedRows(AesWidth width, std::span<RowInput> inputs, std::uint64_t bytes, Factor factor,
+                    RunningChecksum& result, const SumPlaces& to) {
   if (bytes == 0) return false;  // the smallest sums would notice the way through the loops
   for (const auto& input : inputs) {
     if (input.seen != nullptr) input.seen->beginWith(bytes);
@@ -295,19 +313,21 @@ bool sumCheckedRows(AesWidth width, std::span<const RowInput> inputs, std::uint6
                        : width == AesWidth::half_lines ? sumHalfLines(job, by)
                                                        : sumBlocks(job, by);
     // Stores past the caches are not in order with others.
-    if (to.near != nullptr || to.before != nullptr) _mm_sfence();
+    if (to.copy.past() || to.before.past()) _mm_sfence();
     return found;
   };
   if (factor.one()) return sum(1.0);
   // What a division has left can be done again as long as all inputs are there.
-  const bool in_place = std::ranges::find(inputs, to.cached(), &RowInput::data) != inputs.end();
-  if (const Divisor divisor = divisorOf(factor); divisor.by != 0 && !in_place) {
+  const auto replaced = std::ranges::find(inputs, to.out, &RowInput::data);
+  const bool all_stay = replaced == inputs.end() || to.before.at != nullptr;
+  if (const Divisor divisor = divisorOf(factor); divisor.by != 0 && all_stay) {
     const Noted noted;
     const bool found = sum(divisor);
     if (!noted.any()) return found;
     result.beginWith(bytes);  // once more; the inputs have been checked
     job.checks = false;
-    job.to.before = nullptr;
+    job.to.before = {};
+    if (replaced != inputs.end()) replaced->data = to.before.at;
   }
   return sum(factor.times / factor.over);
 }
@@ -315,7 +335,7 @@ bool sumCheckedRows(AesWidth width, std::span<const RowInput> inputs, std::uint6
 #else
 
 AesWidth widestRows() { return AesWidth::none; }
-bool sumCheckedRows(AesWidth, std::span<const RowInput>, std::uint64_t, Factor, RunningChecksum&,
+bool sumCheckedRows(AesWidth, std::span<RowInput>, std::uint64_t, Factor, RunningChecksum&,
                     const SumPlaces&) {
   return false;
 }

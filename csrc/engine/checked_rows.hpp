@@ -22,17 +22,20 @@ AesWidth widestRows();
 
 // Where a sum goes.
 struct SumPlaces {
-  std::byte* out = nullptr;
-  std::byte* near = nullptr;    // it goes there too, and to `out` past the caches
-  std::byte* before = nullptr;  // gets what cached() had
-
-  std::byte* cached() const { return near != nullptr ? near : out; }  // may be one of the inputs
+  struct Extra {
+    std::byte* at = nullptr;  // nullptr: not wanted
+    Store how = Store::through;
+    bool past() const { return at != nullptr && how == Store::past; }
+  };
+  std::byte* out = nullptr;  // through the caches; may be one of the inputs
+  Extra copy{};              // gets the sum too
+  Extra before{};            // gets what `out` had
 };
 
 // factor * the sum of the inputs in their order, the bits of reduceWeighted(), and `result` has
-// seen it. `bytes`: whole steps of a checksum. `before` is written past the caches; what is so
-// written begins on a line. Returns whether a NaN or an infinity is in the sum.
-bool sumCheckedRows(AesWidth width, std::span<const RowInput> inputs, std::uint64_t bytes,
-                    Factor factor, RunningChecksum& result, const SumPlaces& to);
+// seen it. `bytes`: whole steps of a checksum. What is written past the caches begins on a line.
+// `inputs` may be changed. Returns whether a NaN or an infinity is in the sum.
+bool sumCheckedRows(AesWidth width, std::span<RowInput> inputs, std::uint64_t bytes, Factor factor,
+                    RunningChecksum& result, const SumPlaces& to);
 
 }  // namespace papilio::engine

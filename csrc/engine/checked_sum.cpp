@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cstring>
 #include <memory_resource>
 #include <utility>
 #include <vector>
@@ -24,12 +25,13 @@ void look(Unchecked& at, std::span<const std::byte> slice, bool last) {
   }
 }
 
-bool beginsLine(const std::byte* place) {
-  return reinterpret_cast<std::uintptr_t>(place) % 64 == 0;
+// Rows go past the caches in whole lines only.
+bool takesRows(const SumPlaces::Extra& place) {
+  return !place.past() || reinterpret_cast<std::uintptr_t>(place.at) % 64 == 0;
 }
 
 bool goesByRows(DType dtype, std::span<const CodedInput> inputs, const SumPlaces& to) {
-  return dtype == DType::float32 && !inputs.empty() && (to.near == nullptr || beginsLine(to.out)) &&
+  return dtype == DType::float32 && !inputs.empty() && takesRows(to.copy) &&
          std::ranges::all_of(inputs, [](const auto& input) { return input.weight == 1; });
 }
 
@@ -43,9 +45,7 @@ std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std
   RunningChecksum result;
   const std::uint64_t bytes = numel * elementSize(dtype);
   std::uint64_t done = 0;
-  if (to.before != nullptr && (!beginsLine(to.before) || streamsBy(bytes) != Store::past)) {
-    streamCopy(std::exchange(to.before, nullptr), to.cached(), bytes);
-  }
+  if (!takesRows(to.before)) streamCopy(std::exchange(to.before, {}).at, to.out, bytes);
   if (width != AesWidth::none && goesByRows(dtype, inputs, to)) {
     std::pmr::vector<RowInput> rows(&memory);
     rows.reserve(inputs.size());
@@ -54,7 +54,9 @@ std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std
     done = bytes / RunningChecksum::kStep * RunningChecksum::kStep;
     if (sumCheckedRows(width, rows, done, factor, result, to) && bad != nullptr) *bad = true;
   }
-  if (to.before != nullptr) streamCopy(to.before + done, to.cached() + done, bytes - done);
+  if (to.before.past()) {
+    streamCopy(std::exchange(to.before, {}).at + done, to.out + done, bytes - done);
+  }
   std::pmr::vector<ReduceInput> slice(&memory);
   slice.reserve(inputs.size());
   for (const auto& input : inputs) slice.push_back({input.data + done, input.weight});
@@ -62,14 +64,15 @@ std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std
     const std::uint64_t size = std::min(kSlice, bytes - done);
     const std::uint64_t left = bytes - done - size;
     for (auto& each : unchecked) look(each, {slice[each.input].data, size}, left == 0);
-    const std::span sum(to.cached() + done, size);
+    const std::span sum(to.out + done, size);
+    if (to.before.at != nullptr) std::memcpy(to.before.at + done, sum.data(), size);
     bool found = false;
     reduceWeighted(dtype, slice, size / elementSize(dtype), factor, sum.data(),
                    bad != nullptr ? &found : nullptr, left);
     if (found) *bad = true;
-    if (to.near != nullptr) {
-      if (left == 0) return result.copyEnd(to.out + done, sum, Store::past);
-      result.copy(to.out + done, sum, Store::past);
+    if (to.copy.at != nullptr) {
+      if (left == 0) return result.copyEnd(to.copy.at + done, sum, to.copy.how);
+      result.copy(to.copy.at + done, sum, to.copy.how);
     } else {
       if (left == 0) return result.end(sum);
       result.add(sum);
@@ -89,11 +92,11 @@ std::uint32_t reduceStrictChecked(const RoundShape& shape, std::span<const Coded
   for (auto& each : unchecked) look(each, {inputs[each.input].data, bytes}, true);
   std::array<const std::byte*, kMaxRanks> data;
   std::ranges::transform(inputs, data.begin(), &CodedInput::data);
-  const std::span sum(to.cached(), bytes);
-  if (to.before != nullptr) streamCopy(to.before, sum.data(), bytes);
+  const std::span sum(to.out, bytes);
+  if (to.before.at != nullptr) streamCopy(to.before.at, sum.data(), bytes);
   reduceStrict(shape.dtype, shape.op, {data.data(), inputs.size()}, numel, shape.premul,
                sum.data());
-  return to.near != nullptr ? copyWithChecksum(to.out, sum, Store::past) : checksum(sum);
+  return to.copy.at != nullptr ? copyWithChecksum(to.copy.at, sum, to.copy.how) : checksum(sum);
 }
 
 }  // namespace papilio::engine

@@ -35,6 +35,7 @@ struct KeptContribution {
 struct KeptChunk {
   BlockRef block;
   std::uint32_t checksum = 0;
+  bool in_tensor = false;  // a result that went there as it was made
 };
 
 class RoundBuffers {

@@ -1,9 +1,7 @@
 #include "engine/staged_copy.hpp"
 
 #include <algorithm>
-#include <new>
 
-#include "engine/block_pool.hpp"
 #include "engine/stream_copy.hpp"
 
 namespace papilio::engine {
@@ -56,15 +54,6 @@ void StagedCopy::learn(std::chrono::nanoseconds through, std::chrono::nanosecond
   lean_ = std::clamp(lean_ + (through > farFrom() * past ? 2 : -1), -kMostLean, kMostLean);
   if (lean_ == kMostLean) way_ = Store::past;
   if (lean_ == -kMostLean) way_ = Store::through;
-}
-
-std::byte* NearCopy::of(const std::byte* block) {
-  if (!memory_) {
-    memory_.reset(static_cast<std::byte*>(std::aligned_alloc(kPage, BlockPool::kLargest + kPage)));
-    if (!memory_) throw std::bad_alloc();
-  }
-  of_ = block;
-  return room();
 }
 
 }  // namespace papilio::engine

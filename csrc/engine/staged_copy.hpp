@@ -8,8 +8,6 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
-#include <memory>
 #include <span>
 
 #include "core/checksum.hpp"
@@ -41,25 +39,6 @@ class StagedCopy {
   Store way_ = Store::through;
   std::uint32_t copies_ = 0;  // large ones
   std::int32_t lean_ = 0;     // above zero: past the caches
-};
-
-// A result that went past the caches, as it still is in them: the tensor here takes it from there.
-class NearCopy {
- public:
-  // Room for what goes to that block.
-  std::byte* of(const std::byte* block);
-  void forget() { of_ = nullptr; }
-  // The copy, or the block if the copy is of another one.
-  const std::byte* orElse(const std::byte* block) const { return of_ == block ? room() : block; }
-
- private:
-  // In the middle of a page: blocks begin at one, large tensors just behind it, and copies between
-  // what lies like that are slow (core/checksum_loops.cpp).
-  static constexpr std::size_t kPage = 4096;
-  std::byte* room() const { return memory_.get() + kPage / 2; }
-
-  std::unique_ptr<std::byte, decltype(&std::free)> memory_{nullptr, std::free};
-  const std::byte* of_ = nullptr;
 };
 
 }  // namespace papilio::engine

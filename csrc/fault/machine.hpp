@@ -135,6 +135,10 @@ class Machine {
   bool wantsSend(Rank to, Seq seq, ChunkIndex chunk) const;
   // Does the local tensor still hold this rank's input of the chunk? (Nothing was written to it.)
   bool holdsInput(Seq seq, ChunkIndex chunk) const;
+  // Of an average: would onReduced() lead to effect::ApplyOwn now, before the call ends?
+  bool takesResult(Seq seq, ChunkIndex chunk) const {
+    return core_.open(seq) && holdsInput(seq, chunk);
+  }
   const RoundShape* shapeOf(Seq seq, SchemaHash schema) const;
   std::uint64_t keptBytes() const { return core_.keptBytes(); }
   std::size_t roundsKept() const { return core_.rounds() + strict_.size(); }

@@ -10,7 +10,6 @@
 #include <cstring>
 #include <limits>
 #include <random>
-#include <utility>
 #include <vector>
 
 namespace papilio::engine {
@@ -49,10 +48,10 @@ struct Job {
       if (k != 0) unchecked.push_back({k, checksum(data[k])});
     }
   }
-  std::uint32_t sum(AesWidth width, Bytes& out, bool* bad = nullptr, std::byte* near = nullptr) {
+  std::uint32_t sum(AesWidth width, Bytes& out, bool* bad = nullptr, SumPlaces::Extra copy = {}) {
     out.assign(numel * elementSize(dtype), std::byte{0xee});
     const Factor factor{1.0, static_cast<double>(inputs.size())};
-    return reduceChecked(dtype, inputs, numel, factor, unchecked, {out.data(), near}, bad, width);
+    return reduceChecked(dtype, inputs, numel, factor, unchecked, {out.data(), copy}, bad, width);
   }
 };
 
@@ -76,7 +75,7 @@ TEST_P(CheckedSum, IsTheSumAndItsChecksum) {
           Bytes near(expected.size());
           for (std::byte* copy : {static_cast<std::byte*>(nullptr), near.data()}) {
             for (auto& each : job.unchecked) each = {each.input, each.expected};
-            EXPECT_EQ(job.sum(GetParam(), out, nullptr, copy), checksum(expected));
+            EXPECT_EQ(job.sum(GetParam(), out, nullptr, {copy, Store::past}), checksum(expected));
             ASSERT_EQ(out, expected) << numel << " elements of " << ranks << " ranks";
             for (const auto& each : job.unchecked) EXPECT_TRUE(each.intact);
           }
@@ -94,19 +93,20 @@ TEST_P(CheckedSum, ReplacesAnInputAndSavesIt) {
   for (const DType dtype : {DType::float32, DType::bfloat16}) {
     for (const std::uint64_t numel : {33, 65'536, 65'569}) {
       for (const std::size_t ranks : {2, 3, 9}) {
-        for (const int way : {0, 1, 2, 3}) {
+        for (int way = 0; way < 12; ++way) {
           Job job(dtype, numel, ranks, 1.0F);
           const Bytes own = job.data[0];
           Bytes expected(own.size()), block(own.size() + 128), saved(block.size());
           reduceCoded(Codec::raw, dtype, job.inputs, numel, {1, 3}, expected.data());
-          SumPlaces to{.out = job.data[0].data(), .before = at(saved, way / 2 * 16)};
-          if (way % 2 != 0) to.near = std::exchange(to.out, at(block, 0));
+          const std::array how{Store::through, Store::past};
+          SumPlaces to{job.data[0].data(), {}, {at(saved, way % 2 * 16), how[way / 2 % 2]}};
+          if (way >= 4) to.copy = {at(block, 0), how[way / 8]};
           EXPECT_EQ(reduceChecked(dtype, job.inputs, numel, {1, 3}, job.unchecked, to, nullptr,
                                   GetParam()),
                     checksum(expected));
           ASSERT_EQ(job.data[0], expected) << numel << " elements of " << ranks << " ranks";
-          ASSERT_TRUE(std::equal(expected.begin(), expected.end(), to.out));
-          ASSERT_TRUE(std::equal(own.begin(), own.end(), to.before));
+          ASSERT_TRUE(way < 4 || std::equal(expected.begin(), expected.end(), to.copy.at));
+          ASSERT_TRUE(std::equal(own.begin(), own.end(), to.before.at));
           for (const auto& each : job.unchecked) EXPECT_TRUE(each.intact);
         }
       }
@@ -179,7 +179,8 @@ TEST_P(CheckedSum, RoundsAsTheFormulaSays) {
       for (const bool past : {false, true}) {
         alignas(64) std::array<std::byte, kNumel * sizeof(float)> out{}, near{};
         EXPECT_EQ(reduceChecked(DType::float32, inputs, kNumel, factor, {},
-                                {out.data(), past ? near.data() : nullptr}, nullptr, GetParam()),
+                                {out.data(), {past ? near.data() : nullptr, Store::past}}, nullptr,
+                                GetParam()),
                   checksum(wanted));
         EXPECT_TRUE(std::ranges::equal(out, wanted)) << ranks << " ranks";
         EXPECT_TRUE(!past || near == out);
@@ -211,7 +212,14 @@ TEST_P(CheckedSum, ScalesAndChecksWhatIsAtTheEndsOfTheRange) {
       EXPECT_EQ(out, expected) << end;
       EXPECT_EQ(bad, std::isinf(expected[0])) << end;
       EXPECT_TRUE(unchecked[0].intact && !unchecked[1].intact) << end;
-      // In place nothing can be made again.
+      // In place it is made again of what was saved, and without that in one go.
+      const std::vector<float> given = values;
+      std::vector<float> saved(kNumel);
+      reduceChecked(DType::float32, inputs, kNumel, factor, {},
+                    {bytes(values).data(), {bytes(out).data()}, {bytes(saved).data()}}, nullptr,
+                    GetParam());
+      EXPECT_TRUE(values == expected && out == expected && saved == given) << end;
+      std::ranges::copy(given, values.begin());
       reduceChecked(DType::float32, inputs, kNumel, factor, {}, {bytes(values).data()}, nullptr,
                     GetParam());
       EXPECT_EQ(values, expected) << end;

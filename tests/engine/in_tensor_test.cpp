@@ -1,7 +1,10 @@
-// The tensor serves the protocol too: a broadcast goes into it before it is whole, and results that
-// others may ask for are kept in it. With checksums of payloads and without.
+// The tensor serves the protocol too: a broadcast goes into it before it is whole, a sum before it
+// is known to be right, and results that others may ask for are kept in it. With checksums of
+// payloads and without.
 #include <gtest/gtest.h>
 
+#include <limits>
+#include <numeric>
 #include <set>
 
 #include "core/layout.hpp"
@@ -144,7 +147,51 @@ TEST_P(InTensor, AResultIsPassedOnFromThere) {
   }
 }
 
+// In each shard the reducer's own part is the odd one, or that of another: it is summed twice.
+TEST_P(InTensor, ASumIsMadeAgainWithoutWhoIsNotFinite) {
+  constexpr std::size_t kNumel = 6 * kChunk;
+  for (std::uint32_t rank = 0; rank < 3; ++rank) data_[rank] = times(kNumel, 2 * (rank + 1));
+  for (std::size_t i = 77; i < kNumel; i += 1000) {  // in every chunk
+    data_[2][i] = std::numeric_limits<float>::infinity();
+  }
+  for (std::uint32_t rank = 0; rank < 3; ++rank) {
+    pending_.push_back(allreduce(*cluster_.groups[rank], data_[rank], tolerant(kNumel)));
+  }
+  for (std::size_t node = 0; node < 3; ++node) {
+    EXPECT_FALSE(get(pending_[node]).error);
+    EXPECT_TRUE(data_[node] == times(kNumel, 3)) << node;
+    EXPECT_GT(cluster_.groupStat(node, "nonfinite_dropped"), 0.0);
+  }
+}
+
 INSTANTIATE_TEST_SUITE_P(Checksums, InTensor, ::testing::Bool());
+
+// Node 1 sends each contribution once, damaged, and no result. The sums have been in the tensor of
+// node 0 when its call is ended.
+TEST(SumInTensor, OfWhatCameDamagedLeavesNoTrace) {
+  constexpr std::size_t kNumel = 4 * 64 * 1024;
+  std::vector<float> given(kNumel);
+  std::iota(given.begin(), given.end(), 1.0F);
+  std::vector<std::vector<float>> data{given, std::vector<float>(kNumel, 5.0F)};
+  std::set<std::uint32_t> seen;
+  Cluster cluster(2);
+  cluster.network.onData([&](FakeNetwork::Message message) {
+    DataHeader header;
+    if (message.from != 1 || parse(message.header, header) != ParseError::none) return 1;
+    if (header.type != MessageType::contribution || !seen.insert(header.chunk.value).second) {
+      return 0;
+    }
+    message.payload[9] ^= std::byte{1};
+    return 1;
+  });
+  auto pending = allreduce(*cluster.groups[0], data[0], tolerant(kNumel));
+  auto other = allreduce(*cluster.groups[1], data[1], tolerant(kNumel));
+  EXPECT_TRUE(eventually([&] { return cluster.groupStat(0, "rejected.corrupt") > 0; }));
+  for (const auto& group : cluster.groups) group->abort("enough");
+  EXPECT_EQ(get(pending).error.kind, fault::ErrorKind::aborted);
+  get(other);
+  EXPECT_TRUE(data[0] == given);
+}
 
 }  // namespace
 }  // namespace papilio::engine::testing

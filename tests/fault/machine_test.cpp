@@ -38,6 +38,22 @@ TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
   EXPECT_EQ(machine.judge(Time{1s}, maker, right), fault::Admission::apply);
 }
 
+// A sum that was asked for before must not go into the tensor: the report calls that chunk local.
+TEST(Machine, ACallThatIsCancelledTakesNoResult) {
+  RoundShape shape;
+  shape.numel = 10;
+  fault::MachineConfig config;
+  config.size = 2;
+  Machine machine(config);
+  machine.begin(Time{1s}, {});
+  EXPECT_FALSE(machine.takesResult(Seq{1}, ChunkIndex{0}));
+  machine.enterAllreduce(Time{1s}, Seq{1}, shape, 1h, {});
+  EXPECT_TRUE(machine.takesResult(Seq{1}, ChunkIndex{0}));
+  machine.cancel(Time{1s}, Seq{1}, ErrorKind::aborted, "enough");
+  EXPECT_TRUE(machine.holdsInput(Seq{1}, ChunkIndex{0}));
+  EXPECT_FALSE(machine.takesResult(Seq{1}, ChunkIndex{0}));
+}
+
 // Else a rank that is late for the first time would be waited for as one that still compiles.
 TEST(Machine, HuddlesCountAmongTheFirstAveragesOfAShape) {
   RoundShape shape;

@@ -132,8 +132,14 @@ void Node::perform(const effect::Reduce& e) {
     if (!actual.empty()) results_[key] = result;
     machine_->onReduced(now(), e.seq, e.schema, e.chunk, actual);
   };
-  if (plan_.reduce_takes == Duration::zero()) return done();
-  queue_.after(plan_.reduce_takes, [this, done] { run(done); });
+  if (plan_.reduce_takes != Duration::zero()) {
+    return queue_.after(plan_.reduce_takes, [this, done] { run(done); });
+  }
+  // As the engine does: the oracle sees it if the report then says otherwise.
+  if (!actual.empty() && averages(*shape) && machine_->takesResult(e.seq, e.chunk)) {
+    std::ranges::copy(out, resultAt(locals_.at(e.seq), e.chunk));
+  }
+  done();
 }
 
 std::byte* Node::resultAt(Local& local, ChunkIndex chunk) {

@@ -114,7 +114,7 @@ void Collectives::perform(const fault::effect::ApplyOwn& e) {
   Call* call = calls_.find(e.seq);
   const KeptChunk* kept = payloads_.buffers().result({e.seq, e.schema, e.chunk});
   if (call == nullptr || kept == nullptr) return;
-  payloads_.chunks(call->shape).applyKept(*call, e.chunk, kept->block);
+  if (!kept->in_tensor) payloads_.chunks(call->shape).applyKept(*call, e.chunk, kept->block);
   settle(e.seq, e.chunk);
 }
 

@@ -21,7 +21,7 @@ class Copier {
   std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from) {
     return staged_.copy(to, from);
   }
-  bool goesPastCaches() const { return staged_.way() == Store::past; }
+  Store wayOfSums() const { return staged_.way(); }  // for others
   // The `whole` of a tensor that is read after the call: with those that fill the same caches.
   std::uint64_t withNeighbours(std::uint64_t bytes) const { return bytes * per_processor_; }
 

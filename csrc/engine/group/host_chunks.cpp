@@ -2,7 +2,9 @@
 
 #include <array>
 #include <cstring>
+#include <new>
 #include <stdexcept>
+#include <utility>
 
 #include "core/kinds.hpp"
 #include "core/reference.hpp"
@@ -88,7 +90,6 @@ KeptChunk HostChunks::stage(const Call& call, ChunkIndex chunk) {
 }
 
 void HostChunks::reduce(Reduction& job, const Reduced& then) {
-  near_.forget();
   if (!job.inputs.empty()) {
     job.result.block = group_.host.pool().allocate(job.payload_bytes);
     averages(job.shape) ? averageFinite(job) : reduceExactly(job);
@@ -114,10 +115,9 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
   const RoundShape& shape = job.shape;
   std::byte* out = job.result.block.data();
   if (group_.checksums() && shape.codec == Codec::raw) {
-    const bool past = copier_.goesPastCaches();
-    job.result.checksum =
-        reduceChecked(shape.dtype, job.inputs, job.numel, job.factor(), job.unchecked,
-                      {out, past ? near_.of(out) : nullptr}, nonfinite);
+    if (job.output != nullptr) return averageInTensor(job, nonfinite);
+    job.result.checksum = reduceChecked(shape.dtype, job.inputs, job.numel, job.factor(),
+                                        job.unchecked, {out}, nonfinite);
     return;
   }
   if (shape.codec == Codec::reference) {
@@ -126,6 +126,32 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
     reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
   }
   if (group_.checksums()) job.result.checksum = checksum(job.result.block.view());
+}
+
+// The loop that reads this rank's part puts the sum in its place, and keeps the part: it is wanted
+// again if an input proves damaged or not finite, and for the norms.
+void HostChunks::averageInTensor(Reduction& job, bool* nonfinite) {
+  std::byte* const saved = roomToSave();
+  SumPlaces to{job.output, {job.result.block.data(), copier_.wayOfSums()}};
+  if (!std::exchange(job.result.in_tensor, true)) to.before = {saved};
+  job.result.checksum = reduceChecked(job.shape.dtype, job.inputs, job.numel, job.factor(),
+                                      job.unchecked, to, nonfinite);
+  for (CodedInput& input : job.inputs) {
+    if (input.data == job.output) input.data = saved;
+  }
+  if (!job.damaged().empty()) std::memcpy(job.output, saved, job.payload_bytes);
+}
+
+// One for all chunks, so it stays in the caches. In the middle of a page: blocks begin at one,
+// large tensors just behind it, and copies between what lies like that are slow
+// (core/checksum_loops.cpp).
+std::byte* HostChunks::roomToSave() {
+  constexpr std::size_t kPage = 4096;
+  if (!saved_) {
+    saved_.reset(static_cast<std::byte*>(std::aligned_alloc(kPage, BlockPool::kLargest + kPage)));
+    if (!saved_) throw std::bad_alloc();
+  }
+  return saved_.get() + kPage / 2;
 }
 
 // What is no average of floats: counts, flags, extremes, and what is moved as it is.
@@ -194,8 +220,7 @@ void HostChunks::applyKept(Call& call, ChunkIndex chunk, const BlockRef& result)
   }
   // A sum has just read that place, so it is in the caches, however large the tensor.
   const auto whole = sums(call.shape.kind) ? call.layout.bytes(chunk) : call.layout.totalPayload();
-  decodeInto(call, chunk, near_.orElse(result.data()), whole);
-  near_.forget();  // the block may come back with a result that another rank has made
+  decodeInto(call, chunk, result.data(), whole);
 }
 
 void HostChunks::fillLocal(const Call& call, ChunkIndex chunk) {

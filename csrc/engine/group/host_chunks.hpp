@@ -1,6 +1,9 @@
 // Chunks of tensors in host memory: the codec, its residuals, and the kernels.
 #pragma once
 
+#include <cstdlib>
+#include <memory>
+
 #include "engine/error_feedback.hpp"
 #include "engine/group/chunks.hpp"
 #include "engine/group/copier.hpp"
@@ -23,6 +26,8 @@ class HostChunks final : public Chunks {
  private:
   void averageFinite(Reduction& job);
   void average(Reduction& job, bool* nonfinite);
+  void averageInTensor(Reduction& job, bool* nonfinite);
+  std::byte* roomToSave();
   void reduceExactly(Reduction& job);
   bool replace(const Call& call, const DataHeader& header, std::span<const std::byte> result,
                const KeptChunk& own) const;
@@ -30,7 +35,7 @@ class HostChunks final : public Chunks {
   GroupContext& group_;
   Copier& copier_;
   RoundBuffers& buffers_;
-  NearCopy near_;
+  std::unique_ptr<std::byte, decltype(&std::free)> saved_{nullptr, std::free};  // roomToSave()
   ErrorFeedback feedback_;
 };
 

@@ -159,6 +159,9 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
   job.shape = *shape;
   job.numel = layout.range(what.chunk).size();
   job.payload_bytes = static_cast<std::uint32_t>(layout.payload(what.chunk));
+  if (call != nullptr && averages(job.shape) && group_.machine->takesResult(what.seq, what.chunk)) {
+    job.output = call->output(what.chunk);
+  }
   addInputs(what.contributors, call, job);
   chunks(job.shape).reduce(job, reduced_);
 }

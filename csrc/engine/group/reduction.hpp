@@ -36,6 +36,8 @@ struct Reduction {
   RoundShape shape;
   std::uint64_t numel = 0;
   std::uint32_t payload_bytes = 0;
+  // The chunk in the tensor, if a result that is made at once is certain to go there.
+  std::byte* output = nullptr;
   std::pmr::vector<CodedInput> inputs;
   std::pmr::vector<double> weights;  // of the data behind each
   std::pmr::vector<Rank> ranks;

@@ -86,8 +86,10 @@ bool StrictBlocks::put(Call& call, const StrictPhase& phase, Rank from, ElementR
 ContributorSet StrictBlocks::reduce(Call& call, std::uint16_t phase, ElementRange block,
                                     std::span<const Summand> summands) {
   const StrictPhase::Sum& sum = *call.strict->phases[phase].sum;
-  SumPlaces places{.out = sum.own + block.start, .before = sum.before + block.start};
-  if (!call.claim(places.out, {places.before, block.size()})) places.before = nullptr;
+  SumPlaces places{sum.own + block.start};
+  if (std::byte* room = sum.before + block.start; call.claim(places.out, {room, block.size()})) {
+    places.before = {room, streamsBy(block.size())};
+  }
   std::pmr::vector<CodedInput> inputs(&group_.memory);
   std::pmr::vector<Unchecked> unchecked(&group_.memory);
   inputs.reserve(summands.size());
@@ -101,7 +103,7 @@ ContributorSet StrictBlocks::reduce(Call& call, std::uint16_t phase, ElementRang
   if (block.size() == sum.bytes && streamsBy(block.size()) == Store::past && pool.hasRoom()) {
     result.block = pool.tryAllocate(static_cast<std::uint32_t>(block.size()));
   }
-  if (result.block) places.near = std::exchange(places.out, result.block.data());
+  if (result.block) places.copy = {result.block.data(), Store::past};
   const std::uint64_t numel = block.size() / elementSize(call.shape.dtype);
   result.checksum = reduceStrictChecked(call.shape, inputs, numel, unchecked, places);
   if (result.block) call.shared.keep(phase + 1, sum.own, std::move(result));

@@ -97,7 +97,8 @@ class Machine {
   const Round* find(Seq seq, const RoundShape& shape) const;
   // Is that still to be sent? Nobody needs what is forgotten.
   bool knows(Seq seq) const { return mine(seq) != nullptr; }
-  bool near(Rank rank) const {  // on this host
+  bool open(Seq seq) const { return open_.contains(seq); }  // entered, and not over here
+  bool near(Rank rank) const {                              // on this host
     const auto& hosts = settings_.hosts;
     return !hosts.empty() && hosts[rank.value] == hosts[settings_.me.value];
   }
