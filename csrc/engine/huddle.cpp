@@ -88,7 +88,7 @@ Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Ran
       weight_(options.weight),
       drops_nonfinite_(options.nonfinite == fault::NonFinite::drop),
       hook_(std::move(hook)),
-      copy_(ranksPerProcessor(ranks)),
+      copy_(ranksPerProcessor(ranks), StagedCopy::Use::few),
       inputs_(ranks),
       unchecked_(ranks) {
   if (me == Rank{0}) head().identity = identity;

@@ -17,12 +17,12 @@ constexpr std::int32_t kMostLean = 6;
 
 }  // namespace
 
-// On an EPYC a line that a far processor has takes two to six times as long as to write past it,
-// one of a near processor less than once. On Intel's, one that is in no cache, as many are after
-// copies past them, takes up to three times: no reason to go on so.
-double StagedCopy::farFrom() {
+// After copies past the caches a line takes up to three times as long through them with no far
+// processor at all: no reason to go on so. On an EPYC one that a far processor has takes four to
+// six times as long in a stream, but less than three times among few copies.
+double StagedCopy::farFrom([[maybe_unused]] Use use) {
 #if defined(__x86_64__)
-  if (__builtin_cpu_is("amd")) return 2;
+  if (use == Use::few && __builtin_cpu_is("amd")) return 2;
 #endif
   return 3.5;
 }
@@ -51,7 +51,7 @@ std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,
 
 void StagedCopy::learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past) {
   // A third of the readers far away is enough.
-  lean_ = std::clamp(lean_ + (through > farFrom() * past ? 2 : -1), -kMostLean, kMostLean);
+  lean_ = std::clamp(lean_ + (through > far_from_ * past ? 2 : -1), -kMostLean, kMostLean);
   if (lean_ == kMostLean) way_ = Store::past;
   if (lean_ == -kMostLean) way_ = Store::through;
 }

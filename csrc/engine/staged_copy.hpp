@@ -16,10 +16,15 @@ namespace papilio::engine {
 
 class StagedCopy {
  public:
+  // A long stream of copies past the caches is bound by the memory. The few of a call that begins
+  // cold lose little that way, and their comparisons tell near from far less clearly.
+  enum class Use : std::uint8_t { stream, few };
+
   StagedCopy() = default;
   // Where ranks take turns on a processor, others have filled the caches before a reader has its
   // own: large copies go past them, whatever a comparison says.
-  explicit StagedCopy(std::size_t ranks_per_processor) : crowded_(ranks_per_processor > 1) {}
+  explicit StagedCopy(std::size_t ranks_per_processor, Use use = Use::stream)
+      : crowded_(ranks_per_processor > 1), far_from_(farFrom(use)) {}
 
   // Copies and returns the checksum; others may be told of it then.
   std::uint32_t copy(std::byte* to, std::span<const std::byte> from);
@@ -28,14 +33,15 @@ class StagedCopy {
   Store wayOf(std::size_t bytes) const;  // that a copy takes
   // What a comparison took, each way for as many bytes. One of them may have been interrupted.
   void learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past);
-  // So many times as long through the caches tells of a far reader, on this processor.
-  static double farFrom();
 
  private:
+  // So many times as long through the caches tells of a far reader, on this processor.
+  static double farFrom(Use use);
   // Copies two parts, one each way; returns how many bytes that were.
   std::size_t compare(std::byte* to, std::span<const std::byte> from, RunningChecksum& sum);
 
   bool crowded_ = false;
+  double far_from_ = farFrom(Use::stream);
   Store way_ = Store::through;
   std::uint32_t copies_ = 0;  // large ones
   std::int32_t lean_ = 0;     // above zero: past the caches

@@ -64,8 +64,7 @@ TEST(StagedCopy, TakesTheWayThatIsClearlyFaster) {
   staged.learn(10us, 5ms);  // interrupted: says nothing
   EXPECT_EQ(staged.way(), Store::past);
   // The process has moved; lines are slow only because they went past the caches.
-  const auto cold = std::chrono::nanoseconds(static_cast<int>(9'000 * StagedCopy::farFrom()));
-  for (int k = 0; k < 12; ++k) staged.learn(cold, 10us);
+  for (int k = 0; k < 12; ++k) staged.learn(30us, 10us);
   EXPECT_EQ(staged.way(), Store::through);
   staged.learn(5ms, 10us);
   EXPECT_EQ(staged.way(), Store::through);
