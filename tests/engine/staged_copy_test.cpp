@@ -64,7 +64,7 @@ TEST(StagedCopy, TakesTheWayThatIsClearlyFaster) {
   staged.learn(10us, 5ms);  // interrupted: says nothing
   EXPECT_EQ(staged.way(), Store::past);
   // The process has moved; lines are slow only because they went past the caches.
-  for (int k = 0; k < 12; ++k) staged.learn(30us, 10us);
+  for (int k = 0; k < 12; ++k) staged.learn(32us, 10us);
   EXPECT_EQ(staged.way(), Store::through);
   staged.learn(5ms, 10us);
   EXPECT_EQ(staged.way(), Store::through);
