@@ -15,17 +15,32 @@ constexpr std::size_t kLarge = 2 * kPart;
 constexpr std::uint32_t kEvery = 8;  // large copies from one comparison to the next
 constexpr std::int32_t kMostLean = 6;
 
+bool isAmd() {
+#if defined(__x86_64__)
+  return __builtin_cpu_is("amd");
+#else
+  return false;
+#endif
+}
+
 }  // namespace
 
 // After copies past the caches a line takes up to three times as long through them with no far
 // processor at all: no reason to go on so. On an EPYC one that a far processor has takes four to
 // six times as long in a stream, but less than three times among few copies.
-double StagedCopy::farFrom([[maybe_unused]] Use use) {
-#if defined(__x86_64__)
-  if (use == Use::few && __builtin_cpu_is("amd")) return 2;
-#endif
-  return 3.5;
+//
+// Where ranks take turns on a processor, others fill its caches before a reader has its turn. An
+// EPYC's third level is fast, and may still hold the blocks of a stream, which are used again and
+// again: their lines take 1.5 times as long if it does, and 2.5 times if not.
+StagedCopy::Rule StagedCopy::ruleFor(std::size_t ranks_per_processor, Use use, bool amd) {
+  const bool crowded = ranks_per_processor > 1;
+  if (amd && use == Use::few) return {.from = 2, .large_ones = crowded};
+  if (amd && crowded) return {.from = 2.5};
+  return {.large_ones = crowded};
 }
+
+StagedCopy::StagedCopy(std::size_t ranks_per_processor, Use use)
+    : rule_(ruleFor(ranks_per_processor, use, isAmd())) {}
 
 std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from) {
   RunningChecksum sum;
@@ -35,7 +50,7 @@ std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from) {
 }
 
 Store StagedCopy::wayOf(std::size_t bytes) const {
-  return crowded_ && way_ == Store::through ? streamsBy(bytes) : way_;
+  return rule_.large_ones && way_ == Store::through ? streamsBy(bytes) : way_;
 }
 
 std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,
@@ -51,7 +66,7 @@ std::size_t StagedCopy::compare(std::byte* to, std::span<const std::byte> from,
 
 void StagedCopy::learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past) {
   // A third of the readers far away is enough.
-  lean_ = std::clamp(lean_ + (through > far_from_ * past ? 2 : -1), -kMostLean, kMostLean);
+  lean_ = std::clamp(lean_ + (through > rule_.from * past ? 2 : -1), -kMostLean, kMostLean);
   if (lean_ == kMostLean) way_ = Store::past;
   if (lean_ == -kMostLean) way_ = Store::through;
 }

@@ -20,11 +20,18 @@ class StagedCopy {
   // cold lose little that way, and their comparisons tell near from far less clearly.
   enum class Use : std::uint8_t { stream, few };
 
+  // When copies go past the caches.
+  struct Rule {
+    double from = 3.5;        // once they take so many times as long through them
+    bool large_ones = false;  // whatever a comparison says
+    bool operator==(const Rule&) const = default;
+  };
+  static Rule ruleFor(std::size_t ranks_per_processor, Use use, bool amd);
+
   StagedCopy() = default;
-  // Where ranks take turns on a processor, others have filled the caches before a reader has its
-  // own: large copies go past them, whatever a comparison says.
-  explicit StagedCopy(std::size_t ranks_per_processor, Use use = Use::stream)
-      : crowded_(ranks_per_processor > 1), far_from_(farFrom(use)) {}
+  explicit StagedCopy(Rule rule) : rule_(rule) {}
+  // By the rule for this processor.
+  explicit StagedCopy(std::size_t ranks_per_processor, Use use = Use::stream);
 
   // Copies and returns the checksum; others may be told of it then.
   std::uint32_t copy(std::byte* to, std::span<const std::byte> from);
@@ -35,13 +42,10 @@ class StagedCopy {
   void learn(std::chrono::nanoseconds through, std::chrono::nanoseconds past);
 
  private:
-  // So many times as long through the caches tells of a far reader, on this processor.
-  static double farFrom(Use use);
   // Copies two parts, one each way; returns how many bytes that were.
   std::size_t compare(std::byte* to, std::span<const std::byte> from, RunningChecksum& sum);
 
-  bool crowded_ = false;
-  double far_from_ = farFrom(Use::stream);
+  Rule rule_{};
   Store way_ = Store::through;
   std::uint32_t copies_ = 0;  // large ones
   std::int32_t lean_ = 0;     // above zero: past the caches

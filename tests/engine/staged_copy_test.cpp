@@ -38,14 +38,40 @@ TEST(StagedCopy, CopiesAllBytesAndNoMore) {
   }
 }
 
+using Use = StagedCopy::Use;
+constexpr bool kAmd = true, kOthers = false;
+
+// Of a large copy, when lines have long taken so many times as long through the caches.
+Store wayAfter(double times, std::size_t ranks_per_processor, Use use, bool amd) {
+  StagedCopy staged(StagedCopy::ruleFor(ranks_per_processor, use, amd));
+  const std::chrono::nanoseconds through(static_cast<int>(times * 1000));
+  for (int k = 0; k < 20; ++k) staged.learn(through, 1us);
+  return staged.wayOf(1 << 20);
+}
+
 TEST(StagedCopy, TakesTheWayOfStreamsWhereRanksShareProcessors) {
   const std::size_t processors = std::thread::hardware_concurrency();
   for (const std::size_t ranks : {1UL, processors, 2 * processors - 1}) {
-    EXPECT_EQ(StagedCopy(ranksPerProcessor(ranks)).wayOf(1 << 20), Store::through) << ranks;
+    EXPECT_EQ(StagedCopy(ranksPerProcessor(ranks), Use::few).wayOf(1 << 20), Store::through);
   }
-  const StagedCopy crowded(ranksPerProcessor(2 * processors));
+  const StagedCopy crowded(ranksPerProcessor(2 * processors), Use::few);
   EXPECT_EQ(crowded.wayOf(1 << 20), streamsBy(1 << 20));
   EXPECT_EQ(crowded.wayOf(4096), Store::through);
+  EXPECT_EQ(wayAfter(1, 2, Use::few, kAmd), streamsBy(1 << 20));
+  EXPECT_EQ(wayAfter(1, 2, Use::few, kOthers), streamsBy(1 << 20));
+  EXPECT_EQ(wayAfter(1, 2, Use::stream, kOthers), streamsBy(1 << 20));
+}
+
+TEST(StagedCopy, StreamsOnAmdStayInTheCachesWhileTheseHoldTheBlocksOfAll) {
+  EXPECT_EQ(wayAfter(2, 2, Use::stream, kAmd), Store::through);
+  EXPECT_EQ(wayAfter(3, 2, Use::stream, kAmd), Store::past);
+  EXPECT_EQ(wayAfter(3, 1, Use::stream, kAmd), Store::through);
+}
+
+TEST(StagedCopy, FewCopiesOnAmdTellOfAFarReaderSooner) {
+  EXPECT_EQ(wayAfter(1.8, 1, Use::few, kAmd), Store::through);
+  EXPECT_EQ(wayAfter(2.2, 1, Use::few, kAmd), Store::past);
+  EXPECT_EQ(wayAfter(3, 1, Use::few, kOthers), Store::through);
 }
 
 TEST(StagedCopy, GoesPastWhenHalfOfTheReadersAreFar) {
