@@ -24,7 +24,6 @@ class StagedCopy {
   struct Rule {
     double from = 3.5;        // once they take so many times as long through them
     bool large_ones = false;  // whatever a comparison says
-    bool operator==(const Rule&) const = default;
   };
   static Rule ruleFor(std::size_t ranks_per_processor, Use use, bool amd);
 
