@@ -117,6 +117,8 @@ TEST(Striped, HoldsNoPieceWhileASecondCallIsOpen) {
   std::vector<Pending> first;
   first.push_back(sums.beginAt(0));
   Pending second = sums.beginAt(0, ReduceOp::sum, sums.data.emplace_back(kNumel, 1.0F));
+  // The engine answers when it has begun both; before that a piece could come between them.
+  ASSERT_EQ(sums.cluster.stat(0, "payloads_held"), 0);
   for (std::uint32_t rank = 1; rank < 3; ++rank) first.push_back(sums.beginAt(rank));
   for (auto& call : first) ASSERT_FALSE(get(call).error);
   EXPECT_TRUE(sums.data[0] == sums.times(kNumel, 6));
