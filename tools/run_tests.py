@@ -39,6 +39,7 @@ SANITIZER_ENVIRONMENT = {
 class Tally:
     def __init__(self):
         self.passed = self.failed = self.skipped = 0
+        self.reasons: list[str] = []  # of the failures that add_junit() has read
 
     def add(self, other: "Tally") -> None:
         self.passed += other.passed
@@ -52,8 +53,10 @@ class Tally:
         except (OSError, ET.ParseError):
             return False
         for case in root.iter("testcase"):
-            if case.find("failure") is not None or case.find("error") is not None:
+            if faults := [*case.iter("failure"), *case.iter("error")]:
                 self.failed += 1
+                said = "\n".join(fault.get("message", "") for fault in faults)
+                self.reasons.append(f"{case.get('classname')}.{case.get('name')}: {said[:2000]}")
             elif case.find("skipped") is not None or case.get("status") == "notrun":
                 self.skipped += 1
             else:
@@ -101,7 +104,8 @@ def run_program(name, command, timeout, environment, out) -> Tally:
         f"{'ok  ' if good else 'FAIL'} {name}{why} in {time.monotonic() - start:.0f} s", flush=True
     )
     if not good:
-        print(log.read_text(errors="replace")[-20000:], flush=True)
+        # The tests that ran after a failure may have pushed it out of the end of the log.
+        print(log.read_text(errors="replace")[-20000:], *tally.reasons[:20], sep="\n", flush=True)
     return tally
 
 
