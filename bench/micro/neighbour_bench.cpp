@@ -99,5 +99,32 @@ void copyForAnother(benchmark::State& state, Store how) {
 BENCHMARK_CAPTURE(copyForAnother, through, Store::through)->Unit(benchmark::kMicrosecond);
 BENCHMARK_CAPTURE(copyForAnother, past, Store::past)->Unit(benchmark::kMicrosecond);
 
+// What else the limits of StagedCopy::ruleFor() have to tell apart: blocks that the caches still
+// hold when they are written again, and blocks that they do not. The argument is how many MiB take
+// turns; `times` is the median of what StagedCopy compares, through the caches / past them.
+void copyAgain(benchmark::State& state) {
+  constexpr std::size_t kPart = 16 << 10, kEvery = 8;
+  // An odd number, so that each is compared in turn.
+  std::vector<Block> blocks((static_cast<std::size_t>(state.range(0)) << 20) / kBytes + 1);
+  const std::vector<Block> source(1);
+  const std::span from(source[0].bytes);
+  std::vector<double> times;
+  std::size_t copies = 0;
+  const auto next = [&] { return blocks[copies++ % blocks.size()].bytes.data(); };
+  for (auto _ : state) {
+    std::byte* to = next();
+    RunningChecksum sum;
+    benchmark::DoNotOptimize(checksum(from.first(2 * kPart)));
+    const double past = microseconds([&] { sum.copy(to, from.first(kPart), Store::past); });
+    const double through =
+        microseconds([&] { sum.copy(to + kPart, from.subspan(kPart, kPart), Store::through); });
+    times.push_back(through / past);
+    benchmark::DoNotOptimize(sum.copyEnd(to + 2 * kPart, from.subspan(2 * kPart), Store::through));
+    while (copies % kEvery != 0) benchmark::DoNotOptimize(copyWithChecksum(next(), from));
+  }
+  state.counters["times"] = median(times);
+}
+BENCHMARK(copyAgain)->RangeMultiplier(4)->Range(1, 256)->Unit(benchmark::kMicrosecond);
+
 }  // namespace
 }  // namespace papilio

@@ -31,7 +31,8 @@ bool isAmd() {
 //
 // Where ranks take turns on a processor, others fill its caches before a reader has its turn. An
 // EPYC's third level is fast, and may still hold the blocks of a stream, which are used again and
-// again: their lines take 1.5 times as long if it does, and 2.5 times if not.
+// again: their lines take little longer if it does, and about 2.5 times as long if not
+// (`copyAgain` of bench/micro).
 StagedCopy::Rule StagedCopy::ruleFor(std::size_t ranks_per_processor, Use use, bool amd) {
   const bool crowded = ranks_per_processor > 1;
   if (amd && use == Use::few) return {.from = 2, .large_ones = crowded};
