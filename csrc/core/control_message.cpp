@@ -1,5 +1,6 @@
 #include "core/control_message.hpp"
 
+#include <algorithm>
 #include <concepts>
 
 #include "core/shape_wire.hpp"
@@ -88,7 +89,25 @@ struct FieldReader {
   }
 };
 
+struct RankChecker {
+  ContributorSet all;
+  bool fit = true;
+
+  void operator()(const auto&... fields) { fit = (fits(fields) && ...); }
+  static bool fits(const auto&) { return true; }
+  bool fits(Rank rank) const { return all.contains(rank); }
+  bool fits(const ContributorSet& set) const { return (set - all).empty(); }
+  bool fits(const std::optional<NextView>& view) const {
+    const auto has_slot = [&](const Joiner& joiner) { return fits(joiner.rank); };
+    return !view || (fits(view->members) && std::ranges::all_of(view->joiners, has_slot));
+  }
+};
+
+// A chair computes with multiples of it.
+constexpr Duration kLongestWait = Duration::max() / 8;
+
 bool legal(const auto&) { return true; }
+bool legal(const msg::Status& m) { return -kLongestWait <= m.waited && m.waited <= kLongestWait; }
 bool legal(const msg::Join& m) { return m.size <= kMaxRanks && m.rank.value < m.size; }
 
 template <std::size_t Index = 0>
@@ -111,6 +130,12 @@ std::optional<ControlBody> readBody(ByteReader& reader) {
 void writeBody(ByteWriter& writer, const ControlBody& body) {
   writer.write(static_cast<std::uint8_t>(body.index() + 1));
   std::visit([&](const auto& m) { eachField(FieldWriter{writer}, m); }, body);
+}
+
+bool fitsGroup(const ControlBody& body, std::uint32_t size) {
+  RankChecker checker{ContributorSet::firstN(size)};
+  std::visit([&](const auto& m) { eachField(checker, m); }, body);
+  return checker.fit;
 }
 
 std::vector<std::byte> encode(const ControlMessage& message) {

@@ -127,7 +127,10 @@ inline constexpr std::size_t kMaxControlBytes = 512;
 std::vector<std::byte> encode(const ControlMessage& message);
 // nullopt for anything that encode() can not have made.
 std::optional<ControlMessage> parseControl(std::span<const std::byte> bytes);
-// The same without the group, as a part of something else.
+// Does it name no rank beyond a group of that size? Machines count on that: ranks are indices
+// there.
+bool fitsGroup(const ControlBody& body, std::uint32_t size);
+// A message without its group, as a part of something else.
 void writeBody(ByteWriter& writer, const ControlBody& body);
 std::optional<ControlBody> readBody(ByteReader& reader);
 // "QUIT seq 7 because of {3}", for traces.

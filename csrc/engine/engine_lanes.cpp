@@ -232,6 +232,7 @@ void EngineCore::controlMessage(PeerLink& peer, std::span<const std::byte> bytes
   GroupRuntime* found = group(message->group);
   const auto rank = found != nullptr ? found->rankOf(from) : std::nullopt;
   if (!rank) return;
+  if (!fitsGroup(message->body, found->config().size)) return count("rejected.control");
   // LEAVE is also said to a rank that comes when it has been given up.
   const bool asked = groups_.at(message->group).leaving || found->machine().members().gone(*rank);
   if (asked && fault::releases(message->body, found->config().rank))

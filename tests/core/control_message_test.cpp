@@ -63,11 +63,42 @@ TEST(ControlMessage, WrongLengthsAreRejected) {
   }
 }
 
+TEST(ControlMessage, FitsAGroupThatHasAllRanksWhichItNames) {
+  const Rank last{70};
+  const ContributorSet one = only(last);
+  std::vector<ControlBody> bodies{msg::Enter{Seq{1}, {}, one},
+                                  msg::Quit{Seq{1}, Reason::slow, one},
+                                  msg::Ask{Seq{1}, one},
+                                  msg::Ask{Seq{1}, {}, false, one},
+                                  msg::Out{one},
+                                  msg::Next{last},
+                                  msg::Next{Rank{0}, 1, NextView{2, one, {}}},
+                                  msg::Next{Rank{0}, 1, NextView{2, {}, {{last, "record"}}}}};
+  using Status = msg::Status;
+  for (const auto set :
+       {&Status::in, &Status::words, &Status::results, &Status::slow, &Status::quiet,
+        &Status::damaged, &Status::hears, &Status::lost, &Status::ended, &Status::told}) {
+    Status status;
+    status.*set = one;
+    bodies.emplace_back(status);
+  }
+  for (const auto& body : bodies) {
+    EXPECT_TRUE(fitsGroup(body, 71)) << describe(body);
+    EXPECT_FALSE(fitsGroup(body, 70)) << describe(body);
+  }
+  EXPECT_TRUE(fitsGroup(msg::Huddle{70000}, 1));
+}
+
 TEST(ControlMessage, IllegalFieldsAreRejected) {
   const auto rejected = [](ControlBody body) {
     return !parseControl(encode(ControlMessage{GroupId{1}, std::move(body)}));
   };
   EXPECT_TRUE(rejected(msg::Join{Rank{4}, 4}));
+  msg::Status status;
+  for (const Duration waited : {Duration::max() / 4, Duration::min(), Duration(24h * 365)}) {
+    status.waited = waited;
+    EXPECT_EQ(rejected(status), waited != 24h * 365);
+  }
   EXPECT_TRUE(rejected(msg::Join{Rank{0}, kMaxRanks + 1}));
   const auto view = [](auto change) {
     NextView next = largestView();

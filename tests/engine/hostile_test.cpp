@@ -124,6 +124,25 @@ TEST(Hostile, AnImpostorIsNotBelieved) {
   expectHealthy(cluster);
 }
 
+// The first makes rank 0 the chair, which tells whoever counts on a rank why that one is out.
+TEST(Hostile, ControlMessagesAboutRanksBeyondTheGroupAreDropped) {
+  Cluster cluster(3);
+  expectHealthy(cluster);
+  const ContributorSet stranger = only(Rank{200});
+  msg::Status appeal, answer;
+  appeal.in = ContributorSet::firstN(3);
+  appeal.told = only(Rank{0});
+  answer.in = appeal.in | stranger;
+  for (const ControlBody& body : std::initializer_list<ControlBody>{
+           appeal, answer, msg::Out{stranger | only(Rank{2}), Reason::dead},
+           msg::Ask{Seq{1}, stranger}, msg::Quit{Seq{2}, Reason::dead, stranger},
+           msg::Next{Rank{1}, 0, NextView{1, answer.in, {}}}}) {
+    cluster.network.injectControl(1, 0, encode(ControlMessage{GroupId{1}, body}));
+  }
+  EXPECT_TRUE(eventually([&] { return cluster.stat(0, "rejected.control") == 5; }));
+  expectHealthy(cluster);
+}
+
 // Contributions for thousands of rounds that nobody has entered: no more is kept than credits
 // allow, and the group goes on.
 TEST(Hostile, ContributionsToFutureRoundsAreBounded) {

@@ -77,6 +77,7 @@ class Replay {
     bool known(const ContributorSet& ranks) const {
       return (ranks - ContributorSet::firstN(config.size)).empty();
     }
+    bool known(const ControlBody& body) const { return fitsGroup(body, config.size); }
     template <class Call, class... Given>
     bool allows(Call, const Given&...) const {
       return true;
