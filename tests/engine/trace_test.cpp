@@ -189,7 +189,7 @@ TEST(Trace, ATimeThatNoClockShowsIsRefused) {
   constexpr std::size_t kTime = 1 + sizeof(std::uint32_t);  // behind the kind and the machine
   constexpr int kKind =
       fault::kFirstCallRecord + fault::MachineCalls::placeOf<&Machine::onAccepted>();
-  for (const std::uint8_t highest : {0x4d, 0x7f, 0x80}) {
+  for (const std::uint8_t highest : {0x4d, 0x7f, 0x80, 0xfd}) {
     fault::TraceReader reader(job()[0]);
     ByteWriter changed;
     fault::beginTrace(changed);
@@ -208,6 +208,23 @@ TEST(Trace, ATimeThatNoClockShowsIsRefused) {
     replay.run();
     EXPECT_EQ(replay.end().find("event " + std::to_string(at) + " is not possible"), 0u)
         << replay.end();
+  }
+}
+
+TEST(Trace, APatienceThatNobodyHasIsRefused) {
+  for (const Duration patience : {Duration(1h), Duration(-1s), Duration::max() / 2}) {
+    fault::MachineConfig config;
+    config.options.patience = patience;
+    fault::Packer record;
+    record.put(fault::kMachineRecord);
+    record.put(std::uint32_t{0});
+    record.put(config);
+    ByteWriter trace;
+    fault::beginTrace(trace);
+    fault::addRecord(trace, record.view());
+    Replay replay(trace.view());
+    replay.run();
+    EXPECT_EQ(replay.end() == "event 1 is no configuration of a machine", patience != 1h);
   }
 }
 

@@ -18,6 +18,8 @@ const char* name(Admission admission) {
 }
 
 bool legal(const MachineConfig& config) {
+  const Duration patience = config.options.patience;  // a machine computes with multiples of it
+  if (patience < Duration::zero() || patience > std::chrono::years(1)) return false;
   return config.size >= 1 && config.size <= kMaxRanks && config.me.value < config.size &&
          (config.absent - ContributorSet::firstN(config.size)).empty();
 }

@@ -71,7 +71,7 @@ class Replay {
       return true;
     }
     bool known(Rank rank) const { return rank.value < config.size; }
-    bool known(Time time) const { return within(time.time_since_epoch(), kLongestUptime); }
+    bool known(Time time) const { return Time{} <= time && time <= Time{kLongestUptime}; }
     bool known(Duration duration) const { return within(duration, 2 * kLongestUptime); }
     bool known(const std::optional<Duration>& term) const { return !term || known(*term); }
     bool known(const ContributorSet& ranks) const {

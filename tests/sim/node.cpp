@@ -302,10 +302,7 @@ void Node::takeControl(Rank from, const Bytes& frame) {
   others_[from.value].heard = now();
   if (takePing(from, frame)) return;
   const auto message = parseControl(frame);
-  if (!message || message->group != kGroup) {
-    ++bad_headers_;
-    return;
-  }
+  if (!message || message->group != kGroup || !fitsGroup(message->body, work_.size())) return;
   say("<- " + std::to_string(from.value) + " " + describe(message->body));
   if (const auto* leave = std::get_if<msg::Leave>(&message->body)) {
     others_[from.value].leaves.add(kGroup, *leave);
@@ -337,10 +334,7 @@ void Node::take(const DataMessage& message) {
                     header.src == message.from && header.group == kGroup &&
                     header.incarnation == Incarnation{header.src.value + 1} &&
                     header.payload_bytes == message.payload->size();
-  if (!good) {
-    ++bad_headers_;
-    return;
-  }
+  if (!good) return;
   bool intact = false;
   const fault::Admission admission = machine_->judge(now(), header.src, header);
   if (observer_.tracing())

@@ -67,7 +67,6 @@ class Node final : public Endpoint {
   Seq entered() const { return Seq{next_ - 1}; }
   Time now() const;  // its own clock
   const fault::Machine& machine() const { return *machine_; }
-  std::uint64_t badHeaders() const { return bad_headers_; }
   // Bytes kept for other ranks, and what still waits to be sent.
   std::uint64_t contributionBytes() const;
   std::uint64_t mostContributionBytes() const { return most_contribution_bytes_; }
@@ -187,7 +186,6 @@ class Node final : public Endpoint {
   Time asked_left_{};
   bool draining_ = false;
   std::optional<Instant> armed_;
-  std::uint64_t bad_headers_ = 0;
   std::uint64_t most_contribution_bytes_ = 0;
 };
 
