@@ -1,6 +1,8 @@
 """One collective on one size in one rank: buffers, the call, and what must come out."""
 
 from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -80,7 +82,7 @@ class Case:
         received = self.block if self.collective == "reduce_scatter" else self.count
         self._sizes = (sends, received, spec["unalign"])
         self._buffers = [self._pair()]
-        self.of_mpi: dict[int, Callable[[], None]] = {}  # the call for each pair of buffers
+        self._bound: dict[tuple[int, int], Callable[[], object]] = {}  # by group and buffers
         self.select(0)
         self.parts = self._expected_parts() if self.count else []
 
@@ -151,30 +153,39 @@ class Case:
 
     def call(self, group) -> None:
         """Returns when the result is there; raises what the collective failed with."""
-        if isinstance(group, mpi.World):
-            return group.call(self)
-        later = self.device.type != "cpu"
-        work = self._issue(group, later)
-        if not later:
-            return
+        self.bind(group)()
+
+    def bind(self, group: dist.ProcessGroup | mpi.World) -> Callable[[], object]:
+        """That call for the selected buffers. To look up its arguments takes as long as a small
+        collective, so it is done before a clock starts, for every library alike."""
+        key = (id(group), self.which)
+        if key not in self._bound:
+            if isinstance(group, mpi.World):
+                self._bound[key] = group.bind(self)
+            elif self.device.type == "cpu":
+                self._bound[key] = self._of_torch(group)
+            else:
+                self._bound[key] = partial(self._on_device, self._of_torch(group))
+        return self._bound[key]
+
+    def _of_torch(self, group: dist.ProcessGroup) -> Callable[..., Any]:
+        calls: dict[str, tuple] = {
+            "all_reduce": (dist.all_reduce, self.input, self.op),
+            "broadcast": (dist.broadcast, self.input, self.root),
+            "all_gather": (dist.all_gather_single, self.output, self.input),
+            "reduce_scatter": (dist.reduce_scatter_single, self.output, self.input, self.op),
+            "all_to_all": (dist.all_to_all_single, self.output, self.input, None, None),
+            "barrier": (dist.barrier,),
+        }
+        function, *arguments = calls[self.collective]
+        return partial(function, *arguments, group)
+
+    def _on_device(self, issue: Callable[..., Any]) -> None:
+        work = issue(async_op=True)
         work.wait()
         self.finish()
         if (error := work.exception()) is not None:  # it failed after wait() had returned
             raise error
-
-    def _issue(self, group, later: bool):
-        how = {"group": group, "async_op": later}
-        if self.collective == "all_reduce":
-            return dist.all_reduce(self.input, self.op, **how)
-        if self.collective == "broadcast":
-            return dist.broadcast(self.input, self.root, **how)
-        if self.collective == "all_gather":
-            return dist.all_gather_single(self.output, self.input, **how)
-        if self.collective == "reduce_scatter":
-            return dist.reduce_scatter_single(self.output, self.input, self.op, **how)
-        if self.collective == "all_to_all":
-            return dist.all_to_all_single(self.output, self.input, **how)
-        return dist.barrier(**how)
 
     def finish(self) -> None:
         """Until the device has done all that was enqueued."""

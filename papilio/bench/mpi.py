@@ -118,13 +118,8 @@ class World:
         self._mpi = importlib.import_module("mpi4py.MPI")
         self._world = self._mpi.COMM_WORLD
 
-    def call(self, case: "Case") -> None:
+    def bind(self, case: "Case") -> Callable[[], None]:
         """One collective of a case; NotImplementedError for what numpy has no type for."""
-        if case.which not in case.of_mpi:  # to look up its arguments takes longer than a small one
-            case.of_mpi[case.which] = self._bind(case)
-        case.of_mpi[case.which]()
-
-    def _bind(self, case: "Case") -> Callable[[], None]:
         mpi, world = self._mpi, self._world
         if case.collective == "barrier":
             return world.Barrier

@@ -169,12 +169,13 @@ class Worker:
             if which == 0:
                 self.case.prepare(k, min(ahead, left))
             self.case.select(which)
+            call = self.case.bind(self.groups[name])
             if position % turn == 0:
                 self.meter.start()
             if isolated:
                 self._go(k)
             begin = time.monotonic_ns()
-            self.case.call(self.groups[name])
+            call()
             samples[position] = round((time.monotonic_ns() - begin) / 1e3, 1)
             if isolated:
                 self.finish.wait(self.rank, k)
