@@ -97,6 +97,8 @@ struct RankChecker {
   static bool fits(const auto&) { return true; }
   bool fits(Rank rank) const { return all.contains(rank); }
   bool fits(const ContributorSet& set) const { return (set - all).empty(); }
+  bool fits(const RoundShape& shape) const { return fits(Rank{shape.root}); }
+  bool fits(const std::optional<RoundShape>& shape) const { return !shape || fits(*shape); }
   bool fits(const std::optional<NextView>& view) const {
     const auto has_slot = [&](const Joiner& joiner) { return fits(joiner.rank); };
     return !view || (fits(view->members) && std::ranges::all_of(view->joiners, has_slot));

@@ -74,6 +74,11 @@ TEST(ControlMessage, FitsAGroupThatHasAllRanksWhichItNames) {
                                   msg::Next{last},
                                   msg::Next{Rank{0}, 1, NextView{2, one, {}}},
                                   msg::Next{Rank{0}, 1, NextView{2, {}, {{last, "record"}}}}};
+  RoundShape rooted;
+  rooted.root = last.value;
+  bodies.insert(bodies.end(), {msg::Enter{Seq{1}, rooted, {}}, msg::Want{Seq{1}, {}, rooted},
+                               msg::Out{{}, Reason::schema, rooted},
+                               msg::Out{{}, Reason::schema, RoundShape{}, rooted}});
   using Status = msg::Status;
   for (const auto set :
        {&Status::in, &Status::words, &Status::results, &Status::slow, &Status::quiet,
