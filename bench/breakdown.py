@@ -34,7 +34,7 @@ PARTS = [
     ("checks of payloads", r"(?:[rR]ows|bands)<[^,>]*\)0|[cC]hecksum"),
     (
         "sums, with their checksums",
-        r"::(?:sum|divide)\w*(?:Lines|Rows|Bands|Floats)|::reduce[A-Z]\w+",
+        r"::(?:sum|divide|trade)\w*(?:Lines|Blocks|Rows|Bands|Floats)|::reduce[A-Z]\w+",
     ),
     ("allocation", r"malloc|_int_free|cfree|operator (?:new|delete)|tcache|unlink_chunk"),
     (

@@ -11,7 +11,7 @@ namespace papilio {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x4c495050;  // "PPIL"
-constexpr std::uint8_t kVersion = 18;
+constexpr std::uint8_t kVersion = 19;
 constexpr std::uint16_t kOfResult = kPassedOn | kNonFiniteDropped;
 constexpr std::uint16_t kOfContribution = kOfHost | kListens;
 

@@ -75,6 +75,7 @@ struct Completion {
   fault::Report report;
   fault::RoundError error;   // kind none: success
   std::optional<Rank> peer;  // of a message: the other side
+  bool abandoned = false;    // by an engine that has failed: nobody knows what it has written
 };
 // Runs once, on the thread that drives the engine or submits, after the last access to the user's
 // memory. Must not block and must not take the interpreter lock.
@@ -232,7 +233,7 @@ class Group {
   // Returns the ranks that are neither up nor gone, and those that could never be met (wrong
   // secret, unreachable: known before the limit), each with the reason: empty means ready.
   virtual std::map<Rank, std::string> waitReady(Duration limit) = 0;
-  // Issue order is program order. Sequence numbers start at 1. Never blocks, but that a small call
+  // Issue order is program order. Sequence numbers start at 1. Never blocks, but that a sum
   // that is `awaited` waits a moment for the others, and may be over when this returns
   // (huddle.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;

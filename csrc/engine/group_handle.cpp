@@ -18,7 +18,7 @@ GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, const GroupConfig& 
       id_(config.id),
       timeout_(config.options.timeout),
       shared_(std::move(shared)),
-      short_way_(*engine_, config, *shared_) {}
+      short_way_(*engine_, config, shared_) {}
 
 GroupHandle::~GroupHandle() {
   engine_->post([engine = engine_.get(), id = id_] { engine->leave(id); });

@@ -36,11 +36,16 @@ std::uint32_t sealed(std::uint32_t checksum, Seq seq) {
 
 std::uint64_t strideFor(std::uint32_t ranks) { return Huddle::capacity(ranks) + 128; }
 
+std::uint64_t placeOfDuet(std::uint32_t ranks) {
+  constexpr std::uint64_t kPage = 4096;
+  return (kHeadBytes + (2 * ranks + 1) * strideFor(ranks) + kPage - 1) / kPage * kPage;
+}
+
 }  // namespace
 
-// The memory: the head; two banks of a sign and data for each rank; the result. Nothing in it says
-// where anything is, or how long. The result needs one place only: it is written when all have
-// posted, so all are through with the one before.
+// The memory: the head; two banks of a sign and data for each rank; the result; a duet's. Nothing
+// in it says where anything is, or how long. The result needs one place only: it is written when
+// all have posted, so all are through with the one before.
 struct alignas(128) Huddle::Bank {
   std::atomic<std::uint64_t> tally;
   Checksums made;
@@ -64,9 +69,14 @@ std::uint64_t Huddle::capacity(std::uint32_t ranks) {
   return std::min({(64U << 10) * ranks * ranks, 1U << 20, (8U << 20) / std::bit_ceil(ranks)});
 }
 
+bool Huddle::takes(std::uint32_t ranks, const RoundShape& shape, float weight) {
+  return shape.numel * elementSize(shape.dtype) <= capacity(ranks) ||
+         (ranks == 2 && Duet::takes(shape, weight));
+}
+
 std::uint64_t Huddle::memoryFor(std::uint32_t ranks) {
   static_assert(sizeof(Head) <= kHeadBytes);
-  return kHeadBytes + (2 * ranks + 1) * strideFor(ranks);
+  return placeOfDuet(ranks) + (ranks == 2 ? Duet::memory() : 0);
 }
 
 Huddle::Head& Huddle::head() const { return *reinterpret_cast<Head*>(memory_->data()); }
@@ -93,6 +103,7 @@ Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Ran
       unchecked_(ranks) {
   if (me == Rank{0}) head().identity = identity;
   if (head().identity != identity) throw std::runtime_error("it is that of another group");
+  if (ranks == 2) duet_.emplace(memory_->data() + placeOfDuet(ranks), me);
   ++head().have_it;
 }
 
@@ -120,6 +131,7 @@ void Huddle::callOff(Seq seq) {
 void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness) {
   seq_ = seq;
   claimed_.reset();
+  in_duet_ = false;
   if (end() != End::open) return;
   if (terms_ == 0 || shape != shape_) {
     shape_ = shape;
@@ -133,18 +145,23 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint
   tensor_ = tensor;
   seen_ = tried_ = 0;
   const auto came = Clock::now();
+  in_duet_ = duet_ && Duet::takes(shape, weight_);
+  in_duet_ ? duet_->begin(seq, shape, tensor) : postParts();
   Sign& mine = sign(bank_, me_.value);
-  for (std::uint32_t part = 0; part < parts_; ++part) {
-    const ElementRange at = bytesOf(part);
-    const auto sum = copy_.copy(data(bank_, me_.value) + at.start, {tensor + at.start, at.size()});
-    mine.checksums[part].store(sealed(sum, seq), kRelaxed);
-  }
   mine.witness.store(witness, kRelaxed);
   mine.terms.store(terms_, kRelaxed);
   mine.came.store(came.time_since_epoch().count(), kRelaxed);
   mine.seq.store(seq.value, std::memory_order_release);
   sayProcessor();
   hook_.inHuddle(TestPhase::posted, seq);
+}
+
+void Huddle::postParts() {
+  for (std::uint32_t part = 0; part < parts_; ++part) {
+    const ElementRange at = bytesOf(part);
+    const auto sum = copy_.copy(data(bank_, me_.value) + at.start, {tensor_ + at.start, at.size()});
+    sign(bank_, me_.value).checksums[part].store(sealed(sum, seq_), kRelaxed);
+  }
 }
 
 Huddle::End Huddle::await() {
@@ -191,6 +208,7 @@ bool Huddle::step() {
   }
   if (end() != End::open) return false;
   if (seen_ < ranks_) return lookForOthers();
+  if (in_duet_) return stepDuet();
   // The same ones in every round, if all are there: what nobody else reads stays in the cache.
   while (tried_ < parts_) {
     const std::uint32_t part = (me_.value * parts_ / ranks_ + tried_++) % parts_;
@@ -201,6 +219,18 @@ bool Huddle::step() {
   }
   const std::uint64_t word = tally().word();
   return std::exchange(last_tally_, word) != word;
+}
+
+bool Huddle::stepDuet() {
+  switch (duet_->step()) {
+    case Duet::Step::none: return false;
+    case Duet::Step::summed:
+      if (duet_->summed() == duet_->slices() / 2) hook_.inHuddle(TestPhase::halfway, seq_);
+      break;
+    case Duet::Step::agreed: change([&](Tally now) { return now.withMade(seq_, 1); }); break;
+    case Duet::Step::failed: giveUp(); break;
+  }
+  return true;
 }
 
 bool Huddle::lookForOthers() {
@@ -245,10 +275,15 @@ std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out,
 
 bool Huddle::take() {
   hook_.inHuddle(TestPhase::taking, seq_);
+  const bool taken = in_duet_ ? duet_->summed() == duet_->slices() : takeParts();
+  bank_ ^= 1;
+  return taken;
+}
+
+bool Huddle::takeParts() {
   std::uint32_t part = 0;
   while (part < parts_ && takePart(part)) ++part;
   if (part != parts_) std::copy_n(data(bank_, me_.value), bytes_, tensor_);
-  bank_ ^= 1;
   return part == parts_;
 }
 

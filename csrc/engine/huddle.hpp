@@ -2,7 +2,8 @@
 // that all can write to. Who finds everybody's there claims a part, and makes its result. When all
 // parts are made the huddle is done, and all copy the one result. Until then any rank can call it
 // off, for whatever reason: no tensor has changed, and the call begins as if nothing had happened.
-// So it knows no faults, and waits for nobody longer than a moment. One thread at a time.
+// So it knows no faults, and waits for nobody longer than a moment. Two ranks have another way for
+// large tensors, of which a beginning may stay (duet.hpp). One thread at a time.
 #pragma once
 
 #include <atomic>
@@ -13,6 +14,7 @@
 
 #include "core/layout.hpp"
 #include "engine/checked_sum.hpp"
+#include "engine/duet.hpp"
 #include "engine/staged_copy.hpp"
 #include "engine/test_hook.hpp"
 #include "engine/transport.hpp"
@@ -25,7 +27,8 @@ class Huddle {
  public:
   using End = fault::Tally::End;
   static constexpr std::uint32_t kMostRanks = 64;
-  static std::uint64_t capacity(std::uint32_t ranks);  // bytes of a tensor
+  static std::uint64_t capacity(std::uint32_t ranks);  // bytes of a tensor, but in a duet
+  static bool takes(std::uint32_t ranks, const RoundShape& shape, float weight);
   static std::uint64_t memoryFor(std::uint32_t ranks);
 
   // Rank 0 writes `identity` into new memory; the others throw std::runtime_error if it has
@@ -37,7 +40,7 @@ class Huddle {
   void leave();      // then they have not; any thread, once
   // This rank takes no part in that round; every round is either called off or posted, in order.
   void callOff(Seq seq);
-  // `tensor` has capacity() bytes at most. Nothing is posted to a round that is off already.
+  // Of a shape that it takes(). Nothing is posted to a round that is off already.
   void post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness = 0);
   // Steps until the end; gives up when nothing has happened for a while.
   End await();
@@ -48,10 +51,12 @@ class Huddle {
   // When it is done: the result goes into the tensor. False: it is damaged and so is what it was
   // made of, and the tensor has what this rank has posted.
   bool take();
+  // When it is off, once: as Duet::breakOff().
+  std::optional<std::uint64_t> breakOff() { return in_duet_ ? duet_->breakOff() : 0; }
 
   // What a rank has posted to the last huddle that was taken here; any thread, until the next post.
   struct Given {
-    const std::byte* data;
+    const std::byte* data;  // not of a duet
     fault::Posted posted;
   };
   Given given(Rank rank) const;
@@ -69,10 +74,13 @@ class Huddle {
   fault::Tally tally() const;
   template <class Next>
   bool change(Next next);  // the tally; false: `next` has refused
+  void postParts();
+  bool stepDuet();
   bool lookForOthers();
   int sayProcessor();
   bool sharesProcessor();
   std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out, const std::byte* own);
+  bool takeParts();
   bool takePart(std::uint32_t part);
 
   const std::unique_ptr<CommonMemory> memory_;
@@ -88,10 +96,12 @@ class Huddle {
   StagedCopy copy_;
   std::vector<CodedInput> inputs_;
   std::vector<Unchecked> unchecked_;
+  std::optional<Duet> duet_;  // of two ranks
 
   // The round.
   Seq seq_;
   RoundShape shape_;
+  bool in_duet_ = false;
   std::uint64_t terms_ = 0;  // hash of all that has to be equal
   std::byte* tensor_ = nullptr;
   std::uint64_t bytes_ = 0;

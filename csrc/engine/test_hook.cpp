@@ -12,8 +12,8 @@ namespace papilio::engine {
 
 namespace {
 
-constexpr std::array<std::string_view, 7> kNames{"before", "contributing", "reducing", "returning",
-                                                 "posted", "claimed",      "taking"};
+constexpr std::array<std::string_view, 8> kNames{"before", "contributing", "reducing", "returning",
+                                                 "posted", "claimed",      "halfway",  "taking"};
 
 std::invalid_argument unknownHook(const char* text) {
   return std::invalid_argument(std::string("PAPILIO_TEST_HOOK='") + text +

@@ -1,4 +1,3 @@
-// Huddles of several ranks on one piece of memory, stepped by one thread in any order.
 #include "engine/huddle.hpp"
 
 #include <gtest/gtest.h>
@@ -8,74 +7,10 @@
 #include <map>
 #include <random>
 
-#include "engine/cluster.hpp"
-#include "engine/oracle.hpp"
+#include "engine/huddlers.hpp"
 
 namespace papilio::engine::testing {
 namespace {
-
-using HuddleEnd = Huddle::End;
-
-class Huddlers {
- public:
-  explicit Huddlers(std::uint32_t n, const fault::GroupOptions& options = {})
-      : lines_(Huddle::memoryFor(n) / sizeof(Line) + 1) {
-    for (std::uint32_t r = 0; r < n; ++r) join(r, n, options);
-  }
-  void join(std::uint32_t r, std::uint32_t n, const fault::GroupOptions& options,
-            std::uint64_t identity = 7) {
-    auto huddle = std::make_unique<Huddle>(std::make_unique<View>(lines_[0].data()), identity,
-                                           Rank{r}, n, options);
-    ranks_[r] = std::move(huddle);
-  }
-  Huddle& operator[](std::uint32_t r) { return *ranks_.at(r); }
-
-  // One rank after the other does what it can; how it has ended for the last one.
-  HuddleEnd play(Seq seq, const RoundShape& shape, std::vector<Bytes>& tensors) {
-    for (auto& [r, huddle] : ranks_) huddle->post(seq, shape, tensors[r].data());
-    return finish();
-  }
-  HuddleEnd finish() {
-    for (auto& [r, huddle] : ranks_) {
-      while (huddle->step()) {
-      }
-    }
-    return ranks_.rbegin()->second->end();
-  }
-  // Flips a bit of these bytes, wherever in the memory they are.
-  void damage(std::span<const std::byte> bytes) {
-    const std::span memory(lines_[0].data(), lines_.size() * sizeof(Line));
-    const auto found = std::ranges::search(memory, bytes);
-    ASSERT_FALSE(found.empty());
-    found[bytes.size() / 2] ^= std::byte{4};
-  }
-
- private:
-  struct alignas(128) Line : std::array<std::byte, 128> {};
-  struct View final : CommonMemory {
-    explicit View(std::byte* memory) : memory_(memory) {}
-    std::byte* data() const override { return memory_; }
-    std::uint32_t handle() const override { return 0; }
-    void close() override {}
-    std::byte* memory_;
-  };
-  std::vector<Line> lines_;
-  std::map<std::uint32_t, std::unique_ptr<Huddle>> ranks_;
-};
-
-std::vector<Bytes> huddleInputs(std::uint32_t n, const RoundShape& shape, unsigned seed) {
-  std::vector<Bytes> out;
-  for (std::uint32_t r = 0; r < n; ++r)
-    out.push_back(randomFloating(shape.dtype, shape.numel, seed * 64 + r));
-  return out;
-}
-
-Bytes meanOfAll(const std::vector<Bytes>& inputs, const RoundShape& shape, float weight = 1) {
-  std::vector<const std::byte*> all;
-  for (const Bytes& input : inputs) all.push_back(input.data());
-  return weightedSum(shape.dtype, all, std::vector(all.size(), weight), shape.numel, 1.0,
-                     static_cast<double>(weight) * static_cast<double>(all.size()));
-}
 
 TEST(Huddle, AllGetTheMeanInEverySizeAndType) {
   fault::GroupOptions options;
@@ -162,7 +97,7 @@ TEST(Huddle, EndsAlikeForAllWhoeverStandsStillOrGivesUp) {
 }
 
 TEST(Huddle, NobodyWaitsLongForARankThatDiedAtAnyStep) {
-  const RoundShape shape = tolerant(20'000);  // two parts
+  const RoundShape shape = tolerant(10'000, DType::float64);  // two parts, and no duet
   const auto inputs = huddleInputs(2, shape, 1);
   std::map<HuddleEnd, int> seen;
   for (int steps = -1; steps < 7; ++steps) {
@@ -215,7 +150,7 @@ TEST(Huddle, LeavesANanThatMayBeDroppedToTheLongWay) {
 
 TEST(Huddle, DamagedDataCallsItOff) {
   for (const ReduceOp op : {ReduceOp::avg, ReduceOp::max}) {
-    const RoundShape shape = tolerant(20'000, DType::float32, op);
+    const RoundShape shape = tolerant(10'000, DType::float64, op);
     auto tensors = huddleInputs(2, shape, 1);
     Huddlers ranks(2);
     for (std::uint32_t r = 0; r < 2; ++r) ranks[r].post(Seq{1}, shape, tensors[r].data());
@@ -226,7 +161,7 @@ TEST(Huddle, DamagedDataCallsItOff) {
 
 // Rank 0 makes all parts here.
 TEST(Huddle, WhatTheMakerHasPostedIsNotInItsSum) {
-  const RoundShape shape = tolerant(20'000);
+  const RoundShape shape = tolerant(10'000, DType::float64);
   auto tensors = huddleInputs(2, shape, 1);
   const Bytes mean = meanOfAll(tensors, shape);
   Huddlers ranks(2);

@@ -1,4 +1,4 @@
-"""Small calls within a host take a short way. Nothing but their time and a counter tells."""
+"""Sums within a host take a short way. Nothing but their time and a counter tells."""
 
 import os
 import random
@@ -52,10 +52,36 @@ for (dtype, op), numel, mode in itertools.product([*floats, *others], (1, 20_001
 WARM = TOOLS + "huddled(lambda: dist.all_reduce(torch.ones(100)))\n"
 
 
+@pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("weight", [1.0, 0.3])
-def test_bits_and_reports_are_those_of_the_long_way(weight):
-    with Cluster(3, weight=weight) as ranks:
-        assert ranks.run(TOOLS + BOTH_WAYS) == [[]] * 3
+def test_bits_and_reports_are_those_of_the_long_way(size, weight):
+    with Cluster(size, weight=weight) as ranks:
+        assert ranks.run(TOOLS + BOTH_WAYS) == [[]] * size
+
+
+@pytest.mark.parametrize("call", ["all_reduce(tensor)", "reduce(tensor, 1)"])
+def test_two_that_round_otherwise_leave_the_rest_to_the_long_way(call):
+    """Each of them would make another sum of the tiny element; the long way has one maker."""
+    source = f"""
+ramp, result = torch.arange(300_001.0), []
+while papilio.stats()["huddles_broken_off"] < 20 and len(result) < 2000:
+    tensor = ramp * (1 + rank)
+    tensor[200_000] = 1e-40
+    dist.barrier()
+    assert torch.set_flush_denormal(rank == 0)
+    dist.{call}
+    torch.set_flush_denormal(False)
+    report = papilio.last_report()
+    told = [(chunk.start, chunk.stop, list(chunk.contributors)) for chunk in report.chunks]
+    assert (report.outcome, told) == ("complete", [(0, 300_001, [0, 1])]), report
+    times = 1 if rank == 0 and {call.startswith("reduce")} else 3
+    assert (tensor != times * ramp).nonzero().tolist() == [[200_000]]
+    result.append(tensor[200_000].item())
+"""
+    with Cluster(2) as ranks:
+        one, other = ranks.run(WARM + source)
+    assert 20 <= len(one) == len(other) < 2000
+    assert max(other) < 3e-40 and (one == other or call.startswith("reduce"))
 
 
 def test_ranks_that_wait_meet_ranks_that_do_not():
@@ -83,7 +109,7 @@ result = [wrong, huddles() - before]
 def test_the_long_way_knows_of_them():
     """It lets go of the last results, and takes a round that lies far behind its last one."""
     source = """
-large = torch.ones(1 << 20)
+large = torch.ones(1 << 19, dtype=torch.float64)  # no duet
 dist.all_reduce(large)
 huddled(dist.barrier)
 kept = papilio.stats()["retained_bytes"]

@@ -9,7 +9,8 @@
 
 namespace papilio::engine {
 
-void Ticket::fail(const RoundShape& shape, fault::ErrorKind kind, const std::string& text) const {
+void Ticket::fail(const RoundShape& shape, fault::ErrorKind kind, const std::string& text,
+                  bool abandoned) const {
   Completion completion;
   completion.seq = seq;
   completion.report.seq = seq;
@@ -17,6 +18,7 @@ void Ticket::fail(const RoundShape& shape, fault::ErrorKind kind, const std::str
   completion.report.outcome = fault::Outcome::local;
   completion.error.kind = kind;
   completion.error.text = text;
+  completion.abandoned = abandoned;
   if (done) done(completion);
 }
 
@@ -70,7 +72,7 @@ void Call::deliver(const fault::Report& report) const {
 void Calls::failAll(fault::ErrorKind kind, const std::string& text) {
   for (auto& [seq, call] : std::exchange(calls_, {})) {
     call.undo();
-    call.ticket.fail(call.shape, kind, text);
+    call.ticket.fail(call.shape, kind, text, true);
   }
 }
 

@@ -26,7 +26,8 @@ struct Ticket {
   DoneFn done;
 
   // Ends a submission of which no machine makes a report.
-  void fail(const RoundShape& shape, fault::ErrorKind kind, const std::string& text) const;
+  void fail(const RoundShape& shape, fault::ErrorKind kind, const std::string& text,
+            bool abandoned = false) const;
 };
 
 // A block that waits for those of others (StrictPhase::Sum).

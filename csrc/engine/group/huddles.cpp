@@ -70,4 +70,13 @@ void Huddles::onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, boo
   collectives_.tell<&fault::Machine::onHuddled>(seq, shape, posted_);
 }
 
+void Huddles::onBrokenOff(std::uint64_t bytes) {
+  ++broken_off_;
+  group_.host.countHuddle(bytes);
+}
+
+void Huddles::addStats(StatsMap& stats) const {
+  stats["huddles_broken_off"] = static_cast<double>(broken_off_);
+}
+
 }  // namespace papilio::engine

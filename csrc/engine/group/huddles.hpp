@@ -18,6 +18,8 @@ class Huddles {
   bool allow(Seq seq, const RoundShape& shape);
   void onMemory(Rank from, const msg::Huddle& memory);
   void onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable);
+  void onBrokenOff(std::uint64_t bytes);  // a duet, when so many had their result
+  void addStats(StatsMap& stats) const;
 
  private:
   bool allShareMemory() const;
@@ -26,6 +28,7 @@ class Huddles {
   GroupContext& group_;
   Collectives& collectives_;
   const CallQueue& queue_;
+  std::uint64_t broken_off_ = 0;
   bool tried_ = false;  // to get the memory
   std::vector<fault::Posted> posted_;
   std::vector<Norms::Sample> samples_;

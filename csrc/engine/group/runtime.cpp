@@ -129,6 +129,7 @@ StatsMap GroupRuntime::stats() const {
   StatsMap out{{"views", static_cast<double>(config().view.value)},
                {"view_change_under_way", views_.idle() ? 0.0 : 1.0}};
   collectives_.addStats(out);
+  huddles_.addStats(out);
   messages_.addStats(out);
   return out;
 }

@@ -1,0 +1,24 @@
+// What is left of an average whose first elements have their result from a duet that was broken off
+// (duet.hpp). It takes the long way as a shorter tensor; its caller hears of the whole one.
+#pragma once
+
+#include "engine/engine.hpp"
+
+namespace papilio::engine {
+
+struct Remainder {
+  std::byte* tensor;
+  RoundShape shape;          // of all of it
+  fault::ReportChunk ahead;  // what has its result
+  fault::Fallback fallback;
+  Rank me;
+  std::shared_ptr<const Places> places{};  // of the request, which may own the tensor
+
+  std::byte* data() const { return tensor + ahead.stop * elementSize(shape.dtype); }
+  std::uint64_t numel() const { return shape.numel - ahead.stop; }
+  // How the call has ended, from how the remainder has. After an error too the report explains
+  // every element, for which this may write the fallback.
+  Completion conclude(Completion rest) const;
+};
+
+}  // namespace papilio::engine

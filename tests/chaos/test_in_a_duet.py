@@ -1,0 +1,99 @@
+"""One of two ranks is killed or stopped when it has summed half of a large tensor in place."""
+
+import contextlib
+import signal
+
+import pytest
+from cluster import Cluster, wait_until
+from faults import stopped
+from hook import Hook
+
+NUMEL, HALF, SLICE = 262_147, 131_072, 4096
+# Until the test says so, or a call is not complete. Element i is (i + 1) times 1 at rank 0 and
+# times 8 at rank 1, so the factor of a run of elements says whose data it has.
+CALLS = """
+import os
+ramp = torch.arange(1.0, NUMEL + 1)
+while True:
+    tensor, error = ramp * 8**rank, None
+    before = papilio.stats()["huddles_broken_off"]
+    try:
+        dist.all_reduce(tensor)
+    except dist.DistBackendError as failure:
+        error = type(failure).__name__
+    report = papilio.last_report()
+    if report.outcome != "complete" or os.path.exists(END):
+        break
+factors, counts = (tensor.double() / ramp).unique_consecutive(return_counts=True)
+result = {
+    "error": error,
+    "runs": list(zip(counts.cumsum(0).tolist(), factors.tolist())),
+    "told": sorted((stop, list(whose)) for whose, stop in
+                   {tuple(c.contributors): c.stop for c in report.chunks}.items()),
+    "report": [report.outcome, report.numel, report.nbytes],
+    "broken off": papilio.stats()["huddles_broken_off"] - before,
+}
+"""
+
+
+@contextlib.contextmanager
+def halfway(folder, victim, **options):
+    source = f"NUMEL, END = {NUMEL}, {str(folder / 'end')!r}" + CALLS
+    with contextlib.closing(Hook(str(folder), victim, "halfway", 20)) as hook:
+        environments = [hook.environment if rank == victim else {} for rank in range(2)]
+        with Cluster(2, environments=environments, **options) as ranks:
+            for rank in ranks:
+                rank.send("collective", source=source)
+            hook.reached(60)
+            yield ranks, hook
+
+
+def half_done(rank, rest, error=None):
+    """Up to where it has the sum, about the middle; then `rest` times the ramp, as it says."""
+    got = rank.receive()["result"]
+    kept = got["runs"][0][0]
+    assert HALF - 4 * SLICE <= kept <= HALF
+    assert got == {
+        "error": error,
+        "runs": [[kept, 9], [NUMEL, rest]],
+        "told": [[kept, [0, 1]], [NUMEL, [rank.rank]]],
+        "report": ["degraded", NUMEL, 4 * NUMEL],
+        "broken off": 1,
+    }
+    return kept
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("victim", [0, 1])  # the common memory is that of rank 0
+def test_killed(victim, tmp_path):
+    with halfway(tmp_path, victim) as (ranks, _):
+        ranks[victim].kill()
+        half_done(ranks[1 - victim], 2 * 8 ** (1 - victim))
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("fallback, rest", [("local", 2), ("zero", 0)])
+def test_killed_where_one_is_too_few(fallback, rest, tmp_path):
+    with halfway(tmp_path, 1, min_peers=2, fallback=fallback) as (ranks, _):
+        ranks[1].kill()
+        half_done(ranks[0], rest, "QuorumLost")
+
+
+@pytest.mark.timeout(120)
+def test_killed_in_a_strict_call(tmp_path):
+    with halfway(tmp_path, 1, mode="strict") as (ranks, _):
+        (tmp_path / "end").touch()
+        ranks[1].kill()
+        got = ranks[0].receive()["result"]
+        assert (got["error"], got["runs"]) == ("PeerFailed", [[NUMEL, 1]])
+
+
+@pytest.mark.timeout(120)
+def test_stopped_until_the_other_has_gone_on(tmp_path):
+    with halfway(tmp_path, 1, mode="bounded", patience=2.0) as (ranks, hook):
+        ranks[1].signal(signal.SIGSTOP)
+        wait_until(lambda: stopped(ranks[1].pid), what="SIGSTOP")
+        kept = half_done(ranks[0], 2)
+        hook.release()
+        ranks[1].signal(signal.SIGCONT)
+        assert half_done(ranks[1], 16, "Evicted") == kept
