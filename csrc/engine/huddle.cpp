@@ -26,6 +26,9 @@ constexpr auto kRelaxed = std::memory_order_relaxed;
 
 // Beside a longer wait the long way costs little, and there a rank sleeps.
 constexpr Duration kPatience = 1ms;
+// For each slice of a duet, 1 GB/s. Two that never have a processor at the same time would make a
+// few slices in each turn that the kernel gives them; on the long way they make much more.
+constexpr Duration kSlicePatience = 16us;
 constexpr std::uint64_t kLeastPart = 32 * 1024;
 constexpr std::uint64_t kHeadBytes = 2048;
 
@@ -144,13 +147,13 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint
   }
   tensor_ = tensor;
   seen_ = tried_ = 0;
-  const auto came = Clock::now();
+  came_ = Clock::now();
   in_duet_ = duet_ && Duet::takes(shape, weight_);
   in_duet_ ? duet_->begin(seq, shape, tensor) : postParts();
   Sign& mine = sign(bank_, me_.value);
   mine.witness.store(witness, kRelaxed);
   mine.terms.store(terms_, kRelaxed);
-  mine.came.store(came.time_since_epoch().count(), kRelaxed);
+  mine.came.store(came_.time_since_epoch().count(), kRelaxed);
   mine.seq.store(seq.value, std::memory_order_release);
   sayProcessor();
   hook_.inHuddle(TestPhase::posted, seq);
@@ -175,7 +178,8 @@ Huddle::End Huddle::await() {
     }
     const auto now = Clock::now();
     if (idle_since == kBusy) idle_since = yielded = now;
-    if (now - idle_since >= kPatience) {
+    const bool crawls = in_duet_ && now - came_ >= kPatience + duet_->summed() * kSlicePatience;
+    if (crawls || now - idle_since >= kPatience) {
       giveUp();
     } else if (now - yielded >= kYieldEvery || sharesProcessor()) {
       yielded = now;

@@ -7,6 +7,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <memory>
 #include <optional>
 #include <span>
@@ -42,7 +43,7 @@ class Huddle {
   void callOff(Seq seq);
   // Of a shape that it takes(). Nothing is posted to a round that is off already.
   void post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness = 0);
-  // Steps until the end; gives up when nothing has happened for a while.
+  // Steps until the end; gives up when nothing, or too little, has happened for a while.
   End await();
   // Does what can be done now, one thing at most. False: nothing.
   bool step();
@@ -101,6 +102,7 @@ class Huddle {
   // The round.
   Seq seq_;
   RoundShape shape_;
+  std::chrono::steady_clock::time_point came_;
   bool in_duet_ = false;
   std::uint64_t terms_ = 0;  // hash of all that has to be equal
   std::byte* tensor_ = nullptr;

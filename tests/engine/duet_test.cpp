@@ -6,6 +6,7 @@
 #include <cstring>
 #include <random>
 #include <set>
+#include <thread>
 
 #include "engine/duet_rows.hpp"
 #include "engine/huddlers.hpp"
@@ -167,6 +168,19 @@ TEST(Duet, NobodyWaitsLongForWhoDiedInIt) {
   duo.sum(10);
   ASSERT_EQ(duo.ranks[0].await(), HuddleEnd::off);
   EXPECT_EQ(duo.expectBrokenOff(), 10U);
+}
+
+// No single wait is long.
+TEST(Duet, IsOffWhenItCrawls) {
+  Duo duo(duetShape(100 * kOfSlice));
+  std::jthread waiter([&] { duo.ranks[0].await(); });
+  while (duo.ranks[1].end() == HuddleEnd::open) {
+    const auto until = std::chrono::steady_clock::now() + 200us;
+    while (std::chrono::steady_clock::now() < until) std::this_thread::yield();
+    duo.ranks[1].step();
+  }
+  waiter.join();
+  EXPECT_LT(duo.expectBrokenOff(), 50U);
 }
 
 TEST(Duet, ADamagedSliceCostsNobodyItsData) {
