@@ -21,9 +21,10 @@ is faster. All ranks share the machine's processors, and but for `--link` no net
 is the cost of the software. Processors differ, and a virtual machine has better and worse times:
 `make benchmarks` gives the ratios of yours. `python -m papilio.bench --help` explains the options.
 
-MPICH and Open MPI do not survive a fault, and are called without torch: through mpi4py, with
-arguments that are ready. *fake* is torch's backend that does nothing: its time is in every call of
-Papilio and Gloo too, and in none of the MPIs'.
+MPICH and Open MPI do not survive a fault, and are called without torch: through mpi4py. *fake* is
+torch's backend that does nothing: its time is in every call of Papilio and Gloo too, and in none of
+the MPIs'. All have their arguments ready when the clock starts. Calls are waited for, so within a
+host they may take a [huddle](adr/0034-huddles.md) or a [duet](adr/0035-duets.md); DDP's do not.
 
 *bare* is a yardstick for what torch and the machine take (`bench/bare`): a backend that copies
 through shared memory and sums, with no protocol, and compares no checksum. *bare_tcp* does it over

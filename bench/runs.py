@@ -30,6 +30,7 @@ _SMALL = _BESIDE_GLOO + _BACK_TO_BACK + "-n 500 -b 64 -e 64K -f 4"
 _LARGE = _BESIDE_GLOO + _FEW + "-b 256K -e 64M -f 4"
 _TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 256K -e 64M -f 4 --transport ucx"
 _PEER = _BARE + "{},bare,fake "
+_STRICT = _BARE + "strict,bare,bare_strict " + _FEW + "-b 4K -e 64M -f 128"
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
 _COLLECTIVE = _FEW + "-b 64 -e 4M -f 16 --collective "
 _OTHERS = _BESIDE_GLOO + _COLLECTIVE
@@ -67,11 +68,8 @@ RUNS = [
         _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
     ),
     Run("latency", "Back to back beside the MPIs, without torch", "", program="bench/latency.py"),
-    Run(
-        "strict",
-        "Strict all-reduces",
-        _BARE + "strict,bare,bare_strict " + _FEW + "-b 4K -e 64M -f 128",
-    ),
+    Run("strict", "Strict all-reduces", _STRICT),
+    Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
     Run("ddp", "A training step under DDP", "", "ddp", "bench/ddp.py"),
     Run(
         "ddp-link",

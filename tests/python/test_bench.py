@@ -208,6 +208,20 @@ def test_case_notices_missing_stale_and_misplaced_data():
     assert case.check(1)[0] > 1500, "two chunks swapped"
 
 
+def test_a_bound_call_keeps_its_buffers_and_its_group(monkeypatch):
+    monkeypatch.setattr(cases.dist, "all_reduce", lambda tensor, op, group: tensor.fill_(group))
+    spec = {"count": 4, "type": "float", "op": "sum", "root": 0, "unalign": 0, "device": "cpu"}
+    case = cases.Case(spec | {"collective": "all_reduce"}, rank=0, ranks=2)
+    case.prepare(0, 2)
+    bound = []
+    for which, group in itertools.product((0, 1), (5, 7)):
+        case.select(which)
+        bound.append((case.bind(group), case.output, group))
+    for call, tensor, group in bound:
+        call()
+        assert tensor.tolist() == [group] * 4
+
+
 # Command line
 
 
