@@ -204,6 +204,18 @@ TEST(Duet, DamageThatGivesBothTheSameSumIsFound) {
   EXPECT_LE(duo.expectBrokenOff(), 5U);
 }
 
+TEST(Duet, TakesNothingOfAnEarlierRound) {
+  Duo duo(duetShape(8 * kOfSlice), true);
+  const auto memory = duo.ranks.memory().last(Duet::memory());
+  const Bytes earlier(memory.begin(), memory.end());
+  duo.ranks[0].giveUp();
+  duo.tensors = duo.inputs = std::vector(2, huddleInputs(1, duo.shape, 2)[0]);
+  for (std::uint32_t r = 0; r < 2; ++r) duo.ranks[r].post(Seq{2}, duo.shape, duo.tensors[r].data());
+  std::ranges::copy(earlier, memory.begin());
+  duo.ranks.finish();
+  EXPECT_EQ(duo.expectBrokenOff(), 0U);
+}
+
 TEST(Duet, SurvivesThatAllItsMemoryIsOverwritten) {
   for (const int value : {0x00, 0x01, 0xff}) {
     Duo duo(duetShape(12 * kOfSlice));

@@ -18,7 +18,7 @@ using HuddleEnd = Huddle::End;
 class Huddlers {
  public:
   explicit Huddlers(std::uint32_t n, const fault::GroupOptions& options = {})
-      : pages_(Huddle::memoryFor(n) / sizeof(Page) + 1) {
+      : bytes_(Huddle::memoryFor(n)), pages_(bytes_ / sizeof(Page) + 1) {
     for (std::uint32_t r = 0; r < n; ++r) join(r, n, options);
   }
   void join(std::uint32_t r, std::uint32_t n, const fault::GroupOptions& options,
@@ -42,7 +42,7 @@ class Huddlers {
     }
     return ranks_.rbegin()->second->end();
   }
-  std::span<std::byte> memory() { return {pages_[0].data(), pages_.size() * sizeof(Page)}; }
+  std::span<std::byte> memory() { return {pages_[0].data(), bytes_}; }
   // Flips a bit of these bytes, wherever in the memory they are.
   void damage(std::span<const std::byte> bytes) {
     const auto found = std::ranges::search(memory(), bytes);
@@ -59,6 +59,7 @@ class Huddlers {
     void close() override {}
     std::byte* memory_;
   };
+  std::size_t bytes_;
   std::vector<Page> pages_;
   std::map<std::uint32_t, std::unique_ptr<Huddle>> ranks_;
 };
