@@ -20,6 +20,12 @@ namespace {
 constexpr std::size_t kChunk = 256 * 1024;
 constexpr std::size_t kSmall = 60'000;  // for a stream
 
+std::size_t mostOf(const std::string& buffer) {
+  std::size_t least = 0, usual = 0, most = 64 << 20;  // where the kernel does not say
+  std::ifstream("/proc/sys/net/ipv4/" + buffer) >> least >> usual >> most;
+  return most;
+}
+
 // A parent with data both ways to a child.
 struct Pair {
   Lane lane{1};
@@ -35,6 +41,11 @@ struct Pair {
     for (std::size_t i = 0; i < window && lane.open() < window; ++i) {
       if (lane.send(0, Bytes(64), Bytes(kChunk), next)) ++next;
     }
+  }
+  // More than the sockets hold, however far the kernel has let them grow.
+  void clog() {
+    const std::size_t bytes = mostOf("tcp_rmem") + mostOf("tcp_wmem");
+    for (std::size_t i = 0; i < bytes / kChunk + 16; ++i) fill(lane.open() + 1);
   }
   bool flowing() {
     fill(8);
@@ -98,7 +109,7 @@ TEST(Stopped, ProgressDoesNotBlockAndTheRestIsSentLater) {
   ASSERT_TRUE(pair.flowing());
   pair.child.kill(SIGSTOP);
   // Its socket buffers fill; sends stay open, and every call still returns at once.
-  for (int i = 0; i < 64; ++i) pair.fill(pair.lane.open() + 1);
+  pair.clog();
   pump({&pair.lane}, [] { return false; }, 300ms);
   EXPECT_GT(pair.lane.open(), 0u);
   const auto begin = std::chrono::steady_clock::now();
@@ -119,7 +130,8 @@ TEST(Stopped, ShutdownIsBounded) {
     Pair pair;
     ASSERT_TRUE(pair.flowing());
     pair.child.kill(SIGSTOP);
-    for (int i = 0; i < 64; ++i) pair.fill(pair.lane.open() + 1);
+    pair.clog();
+    ASSERT_GT(pair.lane.open(), 0u);
     const auto begin = std::chrono::steady_clock::now();
     EXPECT_TRUE(pair.lane.transport->shutdown(1000));
     EXPECT_LT(std::chrono::steady_clock::now() - begin, 1500ms);
