@@ -54,6 +54,10 @@ std::uint32_t reduceChecked(DType dtype, std::span<const CodedInput> inputs, std
     done = bytes / RunningChecksum::kStep * RunningChecksum::kStep;
     if (sumCheckedRows(width, rows, done, factor, result, to) && bad != nullptr) *bad = true;
   }
+  if (done == bytes) {
+    for (auto& each : unchecked) look(each, {}, true);
+    return result.end({});
+  }
   if (to.before.past()) {
     streamCopy(std::exchange(to.before, {}).at + done, to.out + done, bytes - done);
   }

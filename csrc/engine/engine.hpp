@@ -15,6 +15,7 @@
 #include "core/round_shape.hpp"
 #include "core/time.hpp"
 #include "core/view.hpp"
+#include "engine/attempt.hpp"
 #include "engine/control_plane.hpp"
 #include "engine/transport.hpp"
 #include "fault/host_share.hpp"
@@ -111,6 +112,7 @@ struct AllreduceRequest {
   bool awaited = false;  // the caller calls Group::drive() at once: nobody need be woken for it
   std::shared_ptr<const Places> places{};  // null: `data` is all
   bool expendable = false;                 // the job can do without a rank that never comes back
+  Attempt* attempt = nullptr;              // of Group::attempt(), if that holds the turn
 };
 
 // One step of a strict collective: what goes to and comes from every rank, then a local operation.
@@ -157,8 +159,9 @@ struct StrictRequest {
   std::optional<std::byte*> in_place;
   bool needs_all = false;
   ContributorSet needed;
-  std::uint64_t nbytes = 0;  // for the report
-  bool awaited = false;      // as above
+  std::uint64_t nbytes = 0;    // for the report
+  bool awaited = false;        // as above
+  Attempt* attempt = nullptr;  // as above
 };
 
 // One point-to-point message, to or from one rank. Messages between two ranks with one tag match in
@@ -238,6 +241,9 @@ class Group {
   // (huddle.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   virtual Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
+  // That moment alone, for a caller to whom a request and a DoneFn cost more than the sum. Unless
+  // it is `done`, it is to be submitted next.
+  virtual void attempt(Attempt& sum) = 0;
   // Numbered apart from the collectives, with kMessageNumbers added.
   virtual Seq submit(MessageRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   // The calling thread does the progress thread's work until `done`, for `limit` (real time) at

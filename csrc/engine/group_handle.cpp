@@ -35,6 +35,22 @@ std::map<Rank, std::string> GroupHandle::waitReady(Duration limit) {
   return out;
 }
 
+void GroupHandle::attempt(Attempt& sum) {
+  if (!short_way_.takes(sum.shape)) return;
+  sum.turn = std::unique_lock(order_);
+  sum.issued = Ticket::Clock::now();
+  short_way_.attempt(Seq{last_.value + 1}, sum);
+  if (sum.done) ++last_.value;
+}
+
+template <class Request>
+std::unique_lock<std::mutex> GroupHandle::turnFor(const Request& request) {
+  if constexpr (requires { request.attempt; }) {
+    if (request.attempt != nullptr) return std::move(request.attempt->turn);
+  }
+  return std::unique_lock(order_);
+}
+
 template <class Request>
 Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done) {
   Ticket ticket{{}, timeout.value_or(timeout_), Ticket::Clock::now(), std::move(done)};
@@ -44,7 +60,7 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
   if constexpr (!std::is_same_v<Request, AllreduceRequest>) engine_->askForEnds();
   const char* refused = nullptr;
   {
-    std::unique_lock lock(order_);
+    auto lock = turnFor(request);
     ticket.seq = Seq{++last.value};
     if constexpr (!std::is_same_v<Request, MessageRequest>) {
       if (short_way_.take(ticket, request, lock)) return ticket.seq;

@@ -19,6 +19,7 @@ class GroupHandle final : public Group {
   Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) override;
   Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) override;
   Seq submit(MessageRequest request, std::optional<Duration> timeout, DoneFn done) override;
+  void attempt(Attempt& sum) override;
   void drive(const std::function<bool()>& done, Duration limit) override;
   void onCombined(Seq seq, fault::HostShare share) override;
   void cancel(Seq seq, fault::ErrorKind kind, const std::string& text) override;
@@ -38,6 +39,8 @@ class GroupHandle final : public Group {
   StatsMap stats() override;
 
  private:
+  template <class Request>
+  std::unique_lock<std::mutex> turnFor(const Request& request);
   template <class Request>
   Seq enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done);
   // Asks the progress thread; an empty answer when the group or the engine is gone.

@@ -4,8 +4,10 @@
 #include <algorithm>
 #include <cstddef>
 #include <optional>
+#include <utility>
 #include <vector>
 
+#include "engine/attempt.hpp"
 #include "fault/report.hpp"
 
 namespace papilio::engine {
@@ -15,32 +17,49 @@ class ReportHistory {
   explicit ReportHistory(std::size_t limit) : limit_(limit) {}
 
   void add(const fault::Report& report) {
-    if (kept_.size() < limit_) {
-      kept_.push_back(report);
-    } else if (limit_ != 0) {
-      kept_[oldest_] = report;
-      oldest_ = (oldest_ + 1) % limit_;
-    }
+    if (limit_ == 0) return;
+    Entry& entry = next();
+    entry.whole.reset();
+    entry.report = report;
+  }
+  void add(const WholeSum& sum) {
+    if (limit_ != 0) next().whole = sum;
   }
   // Oldest first.
-  std::vector<fault::Report> last(std::size_t count) const {
+  std::vector<fault::Report> last(std::size_t count) {
     std::vector<fault::Report> out;
     count = std::min(count, kept_.size());
     for (std::size_t k = kept_.size() - count; k < kept_.size(); ++k) {
-      out.push_back(kept_[(oldest_ + k) % kept_.size()]);
+      out.push_back(kept_[(oldest_ + k) % kept_.size()].written());
     }
     return out;
   }
   // nullptr: it is not kept, or not any more.
   fault::Report* find(Seq seq) {
-    const auto it = std::find_if(kept_.begin(), kept_.end(),
-                                 [&](const auto& report) { return report.seq == seq; });
-    return it == kept_.end() ? nullptr : &*it;
+    const auto it = std::ranges::find(kept_, seq, &Entry::seq);
+    return it == kept_.end() ? nullptr : &it->written();
   }
 
  private:
+  struct Entry {
+    std::optional<WholeSum> whole;  // in place of the report, until somebody asks
+    fault::Report report;
+
+    Seq seq() const { return whole ? whole->seq : report.seq; }
+    fault::Report& written() {
+      if (whole) report = whole->report(std::move(report.chunks));
+      whole.reset();
+      return report;
+    }
+  };
+
+  Entry& next() {
+    if (kept_.size() < limit_) return kept_.emplace_back();
+    return kept_[std::exchange(oldest_, (oldest_ + 1) % limit_)];
+  }
+
   std::size_t limit_;
-  std::vector<fault::Report> kept_;  // a ring, once it is full
+  std::vector<Entry> kept_;  // a ring, once it is full
   std::size_t oldest_ = 0;
 };
 

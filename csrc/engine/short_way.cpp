@@ -1,6 +1,7 @@
 #include "engine/short_way.hpp"
 
 #include <stdexcept>
+#include <utility>
 
 #include "engine/remainder.hpp"
 
@@ -28,72 +29,107 @@ ShortWay::ShortWay(EngineCore& engine, const GroupConfig& config,
       fallback_(config.options.fallback),
       near_(config.options.near) {}
 
-bool ShortWay::take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& lock) {
+bool ShortWay::takes(const RoundShape& shape) const {
+  return near_ && Huddle::takes(size_, shape, weight_);
+}
+
+bool ShortWay::take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& turn) {
   const bool plain = !request.combines && !request.by_reference && !request.on_device;
   const bool fits = request.awaited && plain && sums(request.shape.kind);
-  auto* tensor = static_cast<std::byte*>(request.data);
-  const auto kept = attempt(ticket, {request.shape, tensor, fits, request.expendable}, lock);
-  if (kept.value_or(0) != 0) shorten(ticket, request, *kept);
-  return !kept;
+  Attempt own{request.shape, static_cast<std::byte*>(request.data), request.expendable};
+  const Attempt* before = std::exchange(request.attempt, nullptr);
+  const Attempt& sum = before != nullptr ? *before : attemptIf(fits, ticket, own);
+  if (sum.kept != 0) shorten(ticket, request, sum.kept);
+  return conclude(ticket, sum, turn);
 }
 
-bool ShortWay::take(const Ticket& ticket, const StrictRequest& request,
-                    std::unique_lock<std::mutex>& lock) {
+bool ShortWay::take(Ticket& ticket, StrictRequest& request, std::unique_lock<std::mutex>& turn) {
   const bool fits = request.awaited && request.in_place;
-  return !attempt(ticket, {request.shape, request.in_place.value_or(nullptr), fits, false}, lock);
+  Attempt own{request.shape, request.in_place.value_or(nullptr)};
+  const Attempt* before = std::exchange(request.attempt, nullptr);
+  return conclude(ticket, before != nullptr ? *before : attemptIf(fits, ticket, own), turn);
 }
 
-std::optional<std::uint16_t> ShortWay::admission(Seq seq, const Attempt& call) {
-  if (!call.fits || !Huddle::takes(size_, call.shape, weight_)) return std::nullopt;
+Attempt& ShortWay::attemptIf(bool fits, const Ticket& ticket, Attempt& sum) {
+  sum.issued = ticket.issued;
+  if (fits && takes(sum.shape)) {
+    attempt(ticket.seq, sum);
+  } else if (near_) {
+    enter(ticket.seq, false);
+  }
+  return sum;
+}
+
+bool ShortWay::conclude(Ticket& ticket, const Attempt& sum, std::unique_lock<std::mutex>& turn) {
+  ticket.issued = sum.issued;
+  if (!sum.done && sum.failure == nullptr) return false;
+  turn.unlock();  // it may submit again
+  if (!sum.done) {
+    ticket.fail(sum.shape, fault::ErrorKind::aborted, sum.failure);
+  } else if (ticket.done) {
+    thread_local std::vector<fault::ReportChunk> room;
+    Completion completion{ticket.seq, sum.done->report(std::move(room)), {}, std::nullopt};
+    ticket.done(completion);
+    room = std::move(completion.report.chunks);
+  }
+  return true;
+}
+
+std::optional<std::uint16_t> ShortWay::admission(Seq seq, const RoundShape& shape) {
   std::optional<std::uint16_t> out;
   engine_.runHere([&] {
     GroupRuntime* group = engine_.group(id_);
-    if (group == nullptr || !group->huddles().allow(seq, call.shape)) return;
+    if (group == nullptr || !group->huddles().allow(seq, shape)) return;
     out = group->machine().witnessFor(seq);
   });
   return out;
 }
 
-std::optional<std::uint64_t> ShortWay::attempt(const Ticket& ticket, const Attempt& call,
-                                               std::unique_lock<std::mutex>& lock) {
-  if (!near_ || !origin_.here()) return 0;
-  const Seq seq = ticket.seq;
-  auto witness = admission(seq, call);
+std::shared_ptr<Huddle> ShortWay::enter(Seq seq, bool admitted) {
+  if (!origin_.here()) return nullptr;
   std::shared_ptr<Huddle> huddle;
   {
     std::lock_guard guard(shared_->mutex);
     huddle = shared_->huddle;
-    if (shared_->aborted) witness.reset();
+    admitted = admitted && !shared_->aborted;
   }
-  if (!huddle) return 0;
-  if (!huddle->allHaveIt() || !witness) {
-    huddle->callOff(seq);
-    return 0;
-  }
-  huddle->post(seq, call.shape, call.tensor, *witness);
+  if (!huddle || (huddle->allHaveIt() && admitted)) return huddle;
+  huddle->callOff(seq);
+  return nullptr;
+}
+
+void ShortWay::attempt(Seq seq, Attempt& sum) {
+  const auto witness = admission(seq, sum.shape);
+  auto huddle = enter(seq, witness.has_value());
+  if (!huddle) return;
+  huddle->post(seq, sum.shape, sum.tensor, witness.value_or(0));
   const bool off = huddle->await() == Huddle::End::off;
-  if (const auto kept = off ? huddle->breakOff() : std::nullopt) return kept;
+  if (const auto kept = off ? huddle->breakOff() : std::nullopt) {
+    sum.kept = *kept;
+    return;
+  }
   if (off || !huddle->take()) {
-    const char* why = off ? kBadTally : kBadMemory;
-    engine_.post([why] { throw std::runtime_error(why); });  // others go on with that result
-    lock.unlock();
-    ticket.fail(call.shape, fault::ErrorKind::aborted, why);
-    return std::nullopt;
+    sum.failure = off ? kBadTally : kBadMemory;
+    // Others go on with that result.
+    engine_.post([why = sum.failure] { throw std::runtime_error(why); });
+    return;
   }
   const auto book = [engine = &engine_, id = id_, huddle = std::move(huddle), seq,
-                     shape = call.shape, spare = call.expendable] {
+                     shape = sum.shape, spare = sum.expendable] {
     if (GroupRuntime* group = engine->group(id))
       group->huddles().onDone(*huddle, seq, shape, spare);
   };
   if (!engine_.runHere(book)) engine_.post(book);
-  complete(ticket, call.shape, lock);
-  return std::nullopt;
+  sum.done = whole(seq, sum.shape);
+  sum.done->elapsed = Ticket::Clock::now() - sum.issued;
+  std::lock_guard guard(shared_->mutex);
+  shared_->reports.add(*sum.done);
 }
 
 void ShortWay::shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t by) {
   const Remainder rest{static_cast<std::byte*>(request.data),
                        request.shape,
-                       ofAll(request.shape, by),
+                       whole(ticket.seq, request.shape).first(by),
                        fallback_,
                        me_,
                        request.places};
@@ -112,32 +148,6 @@ void ShortWay::shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t 
     }
     if (done) done(whole);
   };
-}
-
-fault::ReportChunk ShortWay::ofAll(const RoundShape& shape, std::uint64_t numel) const {
-  const double weight = (shape.strict ? 1.0 : static_cast<double>(weight_)) * size_;
-  return {0, numel, fault::Source::reduced, ContributorSet::firstN(size_), weight};
-}
-
-void ShortWay::complete(const Ticket& ticket, const RoundShape& shape,
-                        std::unique_lock<std::mutex>& lock) {
-  thread_local std::vector<fault::ReportChunk> room;
-  Completion completion;
-  fault::Report& report = completion.report;
-  completion.seq = report.seq = ticket.seq;
-  report.shape = shape;
-  report.view = view_;
-  report.nbytes = shape.numel * elementSize(shape.dtype);
-  report.chunks = std::move(room);
-  report.chunks.assign(1, ofAll(shape, shape.numel));
-  report.elapsed = Ticket::Clock::now() - ticket.issued;
-  {
-    std::lock_guard guard(shared_->mutex);
-    shared_->reports.add(report);
-  }
-  lock.unlock();  // it may submit again
-  if (ticket.done) ticket.done(completion);
-  room = std::move(report.chunks);
 }
 
 }  // namespace papilio::engine

@@ -13,26 +13,26 @@ class ShortWay {
  public:
   ShortWay(EngineCore& engine, const GroupConfig& config, std::shared_ptr<GroupShared> shared);
 
-  // For every collective, in order, which `lock` sees to. True: it is over, `lock` is released and
-  // its DoneFn has run. False: ticket and request say what is left for the long way.
-  bool take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& lock);
-  bool take(const Ticket& ticket, const StrictRequest& request, std::unique_lock<std::mutex>& lock);
+  bool takes(const RoundShape& shape) const;
+  // Of a shape that it takes(), with the turn in hand.
+  void attempt(Seq seq, Attempt& sum);
+  // For every collective that is submitted, in order, which `turn` sees to. True: it is over,
+  // `turn` is released and its DoneFn has run. False: ticket and request say what is left for the
+  // long way.
+  bool take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& turn);
+  bool take(Ticket& ticket, StrictRequest& request, std::unique_lock<std::mutex>& turn);
 
  private:
-  struct Attempt {
-    const RoundShape& shape;
-    std::byte* tensor;
-    bool fits;  // as far as its request says
-    bool expendable;
-  };
-  // How many elements have their result; nothing: the call is over.
-  std::optional<std::uint64_t> attempt(const Ticket& ticket, const Attempt& call,
-                                       std::unique_lock<std::mutex>& lock);
+  // `fits`: as far as its request says.
+  Attempt& attemptIf(bool fits, const Ticket& ticket, Attempt& sum);
+  bool conclude(Ticket& ticket, const Attempt& sum, std::unique_lock<std::mutex>& turn);
   // What this rank has to say there as a witness; nothing: the call takes the long way.
-  std::optional<std::uint16_t> admission(Seq seq, const Attempt& call);
+  std::optional<std::uint16_t> admission(Seq seq, const RoundShape& shape);
+  std::shared_ptr<Huddle> enter(Seq seq, bool admitted);  // null: it is called off
   void shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t by);
-  fault::ReportChunk ofAll(const RoundShape& shape, std::uint64_t numel) const;
-  void complete(const Ticket& ticket, const RoundShape& shape, std::unique_lock<std::mutex>& lock);
+  WholeSum whole(Seq seq, const RoundShape& shape) const {
+    return {shape, seq, view_, size_, weight_};
+  }
 
   EngineCore& engine_;
   const std::shared_ptr<GroupShared> shared_;

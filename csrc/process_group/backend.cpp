@@ -350,8 +350,9 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
                      "papilio: ", issue.op,
                      " while another thread reconfigures the group; issue it again");
     callbacks = process_->sharedCallbacks();
-    group = group_;
-    queue = device_queue_;
+    // What was tried has its place in the order of that group.
+    group = issue.tried != nullptr ? issue.tried->group : group_;
+    queue = issue.tried != nullptr ? nullptr : device_queue_;
     context.rank = Rank{static_cast<std::uint32_t>(rank_)};
     context.size = static_cast<std::uint32_t>(size_);
     context.mode = settings_.group.mode;
@@ -381,6 +382,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
   auto start = [work, group = std::move(group), parts, expendable,
                 returns = may_return ? left_behind_ : nullptr, callbacks, on_device, queue,
                 make = std::move(make), message, op = issue.op, first_results = first_results_,
+                attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
                 awaited = issue.call.awaited && !queued] {
     auto done = work->completer(callbacks);
     if (parts) done = requiringAll(std::move(done));
@@ -394,6 +396,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     auto request = make(on_device.get());
     request.awaited = awaited;
     if constexpr (requires { request.expendable; }) request.expendable = expendable;
+    if constexpr (requires { request.attempt; }) request.attempt = attempt;
     if (returns) done = orAlone(request, std::move(done), returns);
     work->onIssuing(awaited);
     const Seq seq = group->submit(std::move(request), work->timeout(), std::move(done));

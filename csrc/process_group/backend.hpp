@@ -229,6 +229,13 @@ class BackendPapilio final : public c10d::Backend {
     template <class Options>
     Call(const Options& options) : timeout(options.timeout), awaited(!options.asyncOp) {}
   };
+  // A sum that was tried before anything was made for it.
+  struct Tried {
+    std::shared_ptr<engine::Group> group;  // outlives its turn
+    engine::Attempt sum;
+  };
+  // Null: it has to be submitted.
+  WorkPtr sumAtOnce(const at::Tensor& tensor, const Call& call, Tried& tried);
   struct Issue {
     const char* op;
     c10d::OpType type;
@@ -238,7 +245,9 @@ class BackendPapilio final : public c10d::Backend {
     Staged staged;   // what the request points into, when it is neither
     std::optional<SumIssue> sum = std::nullopt;
     std::optional<LaneIssue> by_reference = std::nullopt;
+    Tried* tried = nullptr;  // if that holds the turn
   };
+  WorkPtr submitSum(Issue issue, const at::Tensor& tensor, const RoundShape& shape);
   // Called when the inputs are in host memory: here, or later on another thread.
   using MakeStrict = std::function<engine::StrictRequest(Ring ring)>;
   WorkPtr submit(Issue issue, MakeStrict make);
@@ -358,6 +367,7 @@ class BackendPapilio final : public c10d::Backend {
 
   std::mutex blocks_mutex_;
   std::map<std::thread::id, Block> blocks_;  // open coalescing blocks, by thread
+  std::atomic<bool> has_blocks_{false};      // to be read without the mutex
 };
 
 }  // namespace papilio::pg

@@ -38,6 +38,7 @@ std::uint64_t BackendPapilio::takeNumber() {
 }
 
 std::uint64_t BackendPapilio::takeNumberInBlock() {
+  if (!has_blocks_) return ++last_number_;
   std::lock_guard lock(blocks_mutex_);
   const auto block = blocks_.find(std::this_thread::get_id());
   if (block == blocks_.end()) return ++last_number_;
@@ -127,9 +128,11 @@ BackendPapilio::WorkPtr BackendPapilio::reduce_scatter_tensor_coalesced(
 void BackendPapilio::startCoalescing() {
   std::lock_guard lock(blocks_mutex_);
   blocks_[std::this_thread::get_id()] = {};
+  has_blocks_ = true;
 }
 
 void BackendPapilio::addToBlock(const WorkPtr& work) {
+  if (!has_blocks_) return;
   std::lock_guard lock(blocks_mutex_);
   const auto block = blocks_.find(std::this_thread::get_id());
   if (block == blocks_.end()) return;
@@ -150,6 +153,7 @@ BackendPapilio::WorkPtr BackendPapilio::endCoalescing() {
                       "papilio: endCoalescing() without startCoalescing() in this thread");
     parts = std::move(block->second.works);
     blocks_.erase(block);
+    has_blocks_ = !blocks_.empty();
   }
   Tensors outputs;
   for (const auto& part : parts) outputs = joined(std::move(outputs), part->result());

@@ -5,6 +5,7 @@
 #include "process_group/direct.hpp"
 #include "process_group/tensors.hpp"
 #include "process_group/tiered_group.hpp"
+#include "process_group/work_done.hpp"
 
 namespace papilio::pg {
 
@@ -71,10 +72,48 @@ BackendPapilio::WorkPtr BackendPapilio::allreduce(Tensors& tensors,
   const auto operation = operationOf(opts.reduceOp, shape.dtype);
   shape.op = operation.op;
   shape.premul = operation.premul;
-  Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, tensors, tensors, {}};
-  if (tolerant(shape) && !settings_.fingerprint.empty()) {
+  if (!settings_.fingerprint.empty() && tolerant(shape)) {
     shape.fingerprint = hashBytes(settings_.fingerprint) | 1;
   }
+  Tried tried{nullptr, {shape}};
+  if (auto work = sumAtOnce(tensor, opts, tried)) return work;
+  Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, tensors, tensors, {}};
+  if (tried.sum.turn) issue.tried = &tried;
+  return submitSum(std::move(issue), tensor, shape);
+}
+
+// What lets a call end later, and on another thread, takes as long as a huddle of 64 KiB.
+[[gnu::flatten]] BackendPapilio::WorkPtr BackendPapilio::sumAtOnce(const at::Tensor& tensor,
+                                                                   const Call& call, Tried& tried) {
+  engine::Attempt& sum = tried.sum;
+  if (!call.awaited || !tensor.is_cpu() || !isPlain(tensor) || sum.shape.numel == 0) return {};
+  if (!origin_.here() || alone() || leftBehind()) return {};
+  // The dispatcher has just asked so for profilers; at::hasCallbacks() takes a lock of the process.
+  if (at::getStepCallbacksUnlessEmpty(at::RecordScope::USER_SCOPE)) return {};
+  if (!ledger_->indifferent()) return {};
+  WorkDone::Terms terms{0, settings_.group.mode, 0, effective(call.timeout), timing_};
+  {
+    std::lock_guard lock(state_mutex_);
+    if (!process_ || !group_ || (device_queue_ && !device_queue_->idle())) return {};
+    tried.group = group_;
+    terms.rank = rank_;
+  }
+  if (ofParts()) noteOwnPart();
+  sum.shape.strict = !goesOn();
+  sum.tensor = static_cast<std::byte*>(tensor.data_ptr());
+  sum.expendable = !one_ends_all_ && !hasOwnPart();
+  tried.group->attempt(sum);
+  if (!sum.done) return {};
+  if (first_results_->wanted()) first_results_->after("all_reduce", {sum.tensor, tensor.nbytes()});
+  sum.turn.unlock();
+  terms.number = takeNumber();
+  WorkPtr work = c10::make_intrusive<WorkDone>(tensor, *sum.done, terms);
+  addToBlock(work);
+  return work;
+}
+
+BackendPapilio::WorkPtr BackendPapilio::submitSum(Issue issue, const at::Tensor& tensor,
+                                                  const RoundShape& shape) {
   issue.by_reference = laneIssue(tensor, shape);
   if (issue.by_reference) {
     issue.staged.leaveOnDevice(tensor);

@@ -26,4 +26,9 @@ std::string errorText(const ErrorContext& context, Seq seq, const fault::RoundEr
 std::exception_ptr makeException(const ErrorContext& context, Seq seq,
                                  const fault::RoundError& error);
 
+// What a work can not answer.
+inline constexpr const char* kNoSource = "papilio: only a received message has a source";
+inline constexpr const char* kNotTimed =
+    "papilio: call enableCollectivesTiming before the collective is issued";
+
 }  // namespace papilio::pg

@@ -33,10 +33,7 @@ engine::DoneFn FirstResults::around(const char* op, const std::vector<at::Tensor
   if (state_ == State::writes) {
     std::uint64_t bytes = 0;
     for (const auto& part : memory) bytes += part.bytes;
-    wanted_ = at + 1 < kMostEntries;
-    entries_.push_back({op, {}});
-    if (memory.empty() || bytes > kMostBytes - bytes_) return done;
-    bytes_ += bytes;
+    if (!append(op, bytes) || memory.empty()) return done;
     return [self = shared_from_this(), at, memory = std::move(memory),
             done = std::move(done)](const engine::Completion& completion) {
       if (!completion.error) self->write(at, memory);
@@ -56,6 +53,22 @@ engine::DoneFn FirstResults::around(const char* op, const std::vector<at::Tensor
     }
     done(completion);
   };
+}
+
+void FirstResults::after(const char* op, std::span<const std::byte> output) {
+  std::lock_guard lock(mutex_);
+  if (!wanted_ || state_ != State::writes) return;
+  ++next_;
+  if (!append(op, output.size())) return;
+  entries_.back().outputs.emplace_back(reinterpret_cast<const char*>(output.data()), output.size());
+}
+
+bool FirstResults::append(const char* op, std::uint64_t bytes) {
+  entries_.push_back({op, {}});
+  wanted_ = entries_.size() < kMostEntries;
+  if (bytes > kMostBytes - bytes_) return false;
+  bytes_ += bytes;
+  return true;
 }
 
 void FirstResults::write(std::size_t at, const std::vector<Memory>& memory) {

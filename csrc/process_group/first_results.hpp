@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <memory>
 #include <mutex>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -34,6 +35,8 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
   // in host memory; they stay valid until `done` has run. Returns what is to run in its place.
   engine::DoneFn around(const char* op, const std::vector<at::Tensor>& outputs,
                         engine::DoneFn done);
+  // In place of around(), for one of members that has ended well already.
+  void after(const char* op, std::span<const std::byte> output);
 
   std::vector<Entry> entries() const;
   void end();  // nothing more is written down or given back
@@ -52,6 +55,7 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
   };
   static std::vector<Memory> memoryOf(const std::vector<at::Tensor>& outputs);
   static bool fits(const Entry& entry, const std::vector<Memory>& memory);
+  bool append(const char* op, std::uint64_t bytes);  // true: there is room for so many
   void write(std::size_t at, const std::vector<Memory>& memory);
 
   mutable std::mutex mutex_;

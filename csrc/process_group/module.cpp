@@ -14,6 +14,7 @@
 #include "process_group/membership_python.hpp"
 #include "process_group/network.hpp"
 #include "process_group/to_python.hpp"
+#include "process_group/work_done.hpp"
 
 namespace papilio::pg {
 namespace {
@@ -275,6 +276,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
         py::arg("settings"), py::arg("timeout"), py::arg("deferred"), py::arg("rejoin"),
         py::arg("on_event"), py::arg("on_group"), py::arg("make_host_backend"));
   m.def("work_report", [](const c10::intrusive_ptr<c10d::Work>& work) -> py::object {
+    if (const auto* done = dynamic_cast<const WorkDone*>(work.get())) {
+      return toDict(done->report(), done->mode());
+    }
     const auto* ours = dynamic_cast<const WorkPapilio*>(work.get());
     if (ours == nullptr) {
       throw py::type_error("papilio.report() needs a Work that papilio returned");

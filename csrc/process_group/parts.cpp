@@ -44,6 +44,7 @@ bool hasOwnPart() { return has_own_part.load(std::memory_order_relaxed); }
 
 bool describesParts(std::string_view description) {
   using namespace std::string_view_literals;
+  if (description == "default_pg" || description == "undefined") return false;  // of most calls
   static constexpr std::array kWords{"tp"sv,       "mp"sv,     "pp"sv,       "cp"sv,
                                      "sp"sv,       "ep"sv,     "fsdp"sv,     "shard"sv,
                                      "tensor"sv,   "model"sv,  "pipeline"sv, "context"sv,

@@ -33,6 +33,7 @@ class TieredGroup final : public engine::Group {
              engine::DoneFn done) override {
     return whole_->submit(std::move(request), timeout, std::move(done));
   }
+  void attempt(engine::Attempt&) override {}  // it has more than one host
   void drive(const std::function<bool()>& done, Duration limit) override {
     whole_->drive(done, limit);
   }

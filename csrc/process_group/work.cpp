@@ -298,7 +298,7 @@ void WorkPapilio::stopWaiting(std::unique_lock<std::mutex>& lock) {
 
 int WorkPapilio::sourceRank() const {
   std::lock_guard lock(mutex_);
-  TORCH_CHECK(completion_ && completion_->peer, "papilio: only a received message has a source");
+  TORCH_CHECK(completion_ && completion_->peer, kNoSource);
   return static_cast<int>(completion_->peer->value);
 }
 
@@ -319,7 +319,7 @@ void WorkPapilio::abort() {
 
 float WorkPapilio::getDuration() const {
   std::lock_guard lock(mutex_);
-  TORCH_CHECK(timed_, "papilio: call enableCollectivesTiming before the collective is issued");
+  TORCH_CHECK(timed_, kNotTimed);
   TORCH_CHECK(completed_, "papilio: the collective has not completed");
   return static_cast<float>(toSeconds(completion_->report.elapsed) * 1000.0);
 }

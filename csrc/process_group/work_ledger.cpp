@@ -30,6 +30,7 @@ void WorkLedger::onEnded(const Entry& entry, const fault::RoundError& error) {
   if (error) error_ = errorTypeOf(error.kind);
   std::lock_guard lock(mutex_);
   std::erase_if(extensions_, [&](const auto& item) { return item.first == entry.number; });
+  has_extensions_ = !extensions_.empty();
 }
 
 void WorkLedger::close(const std::shared_ptr<c10d::WorkInfo>& info) {
@@ -127,6 +128,7 @@ void WorkLedger::seen(std::uint64_t key) {
 void WorkLedger::extend(std::chrono::milliseconds by) {
   std::lock_guard lock(mutex_);
   extensions_.push_back({by, opened_ + 1});
+  has_extensions_ = true;
 }
 
 }  // namespace papilio::pg

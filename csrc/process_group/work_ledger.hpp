@@ -39,6 +39,9 @@ class WorkLedger {
   // Callback threads: runs the hook (if the work was issued at all), then counts the work off.
   void close(const std::shared_ptr<c10d::WorkInfo>& info);
 
+  // A work that has ended well before its call returns need not be entered.
+  bool indifferent() const { return !has_hook_ && !has_observers_ && !has_extensions_; }
+
   // Called for every work that ends from now on, however it ends, one at a time.
   void setHook(std::shared_ptr<Hook> hook);
   bool hasHook() const { return has_hook_; }
@@ -91,6 +94,7 @@ class WorkLedger {
   std::map<std::int64_t, std::shared_ptr<Observer>> observers_;
   std::atomic<bool> has_observers_{false};
   std::atomic<bool> has_hook_{false};
+  std::atomic<bool> has_extensions_{false};
   std::atomic<c10d::ErrorType> error_{c10d::ErrorType::SUCCESS};
 };
 

@@ -51,12 +51,14 @@ struct Wire {
   std::deque<Bytes> payloads;  // by token
   Bytes expected;
 
-  // `room`: in the sender's socket; 0: as the kernel likes.
+  static constexpr int kFarRoom = 64 << 10;
+  // `room`: in the sender's socket, and then kFarRoom in the other; 0: as the kernel likes.
   explicit Wire(int room = 0) {
     const Descriptor listener(socket(AF_INET, SOCK_STREAM, 0));
     sockaddr_in address{AF_INET, 0, {htonl(INADDR_LOOPBACK)}, {}};
     auto* any = reinterpret_cast<sockaddr*>(&address);
     socklen_t size = sizeof address;
+    if (room != 0) setsockopt(listener.get(), SOL_SOCKET, SO_RCVBUF, &kFarRoom, sizeof kFarRoom);
     EXPECT_EQ(bind(listener.get(), any, size), 0);
     EXPECT_EQ(listen(listener.get(), 1), 0);
     EXPECT_EQ(getsockname(listener.get(), any, &size), 0);
