@@ -148,12 +148,20 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
   odd += zero;
 }
 
+// How many bytes ahead lines are asked for. On an EPYC without AVX-512 a sum of eight takes up to a
+// third longer with 2048 than with 256.
+template <class Width>
+std::uint64_t leadOf(std::size_t inputs, std::size_t bands) {
+  if (std::is_same_v<Width, HalfLines> && inputs >= 4) return 256;
+  return bands == 1 ? 2048 : 768;
+}
+
 // So many bands side by side, from `start` to `stop`. `streams`: for each band one of each input.
 template <class Width, class Streams, std::size_t bands>
 bool sumBands(const Rows job, auto by, std::array<Streams, bands>& streams, std::uint64_t start,
               std::uint64_t stop) {
-  constexpr std::uint64_t kAhead = bands == 1 ? 2048 : 768;  // bytes
   const std::size_t count = streams[0].size();
+  const std::uint64_t lead = leadOf<Width>(count, bands);
   typename Width::Floats odd{};
   for (; start < stop; start += bands * kBand) {
     std::array<Stream<Width>, bands> result;
@@ -169,7 +177,7 @@ bool sumBands(const Rows job, auto by, std::array<Streams, bands>& streams, std:
     const std::uint64_t end = std::min(start + kBand, stop);
     for (std::uint64_t at = start; at < end; at += kRow) {
       // Never beyond the end: what lies there may be in use by another rank.
-      std::uint64_t ahead = at + kAhead + (at + kAhead < end ? 0 : (bands - 1) * kBand);
+      std::uint64_t ahead = at + lead + (at + lead < end ? 0 : (bands - 1) * kBand);
       if (ahead >= stop) ahead = at;
 #pragma GCC unroll 4
       for (std::size_t b = 0; b < bands; ++b) {

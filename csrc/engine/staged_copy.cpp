@@ -12,7 +12,6 @@ using Clock = std::chrono::steady_clock;
 
 constexpr std::size_t kPart = 16 * 1024;  // of a comparison
 constexpr std::size_t kLarge = 2 * kPart;
-constexpr std::uint32_t kEvery = 8;  // large copies from one comparison to the next
 constexpr std::int32_t kMostLean = 6;
 
 bool isAmd() {
@@ -41,12 +40,13 @@ StagedCopy::Rule StagedCopy::ruleFor(std::size_t ranks_per_processor, Use use, b
 }
 
 StagedCopy::StagedCopy(std::size_t ranks_per_processor, Use use)
-    : rule_(ruleFor(ranks_per_processor, use, isAmd())) {}
+    : rule_(ruleFor(ranks_per_processor, use, isAmd())),
+      every_(use == Use::few ? 4 * kEvery : kEvery) {}
 
 std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from) {
   RunningChecksum sum;
   std::size_t done = 0;
-  if (from.size() >= kLarge && copies_++ % kEvery == 0) done = compare(to, from, sum);
+  if (from.size() >= kLarge && copies_++ % every_ == 0) done = compare(to, from, sum);
   return sum.copyEnd(to + done, from.subspan(done), wayOf(from.size()));
 }
 

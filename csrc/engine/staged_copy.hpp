@@ -44,7 +44,11 @@ class StagedCopy {
   // Copies two parts, one each way; returns how many bytes that were.
   std::size_t compare(std::byte* to, std::span<const std::byte> from, RunningChecksum& sum);
 
+  // Large copies from one comparison to the next; the few are smaller than those of a stream.
+  static constexpr std::uint32_t kEvery = 8;
+
   Rule rule_{};
+  std::uint32_t every_ = kEvery;
   Store way_ = Store::through;
   std::uint32_t copies_ = 0;  // large ones
   std::int32_t lean_ = 0;     // above zero: past the caches
