@@ -1,6 +1,6 @@
-// The c10d backend "papilio". Every collective returns at once with a WorkPapilio; which of them go
-// on without a rank: docs/collectives.md. Tensors on a device go through pinned host memory, in the
-// order of the caller's stream (device_op.hpp).
+// The c10d backend "papilio". Every collective returns a WorkPapilio, or a WorkDone; which of them
+// go on without a rank: docs/collectives.md. Tensors on a device go through pinned host memory, in
+// the order of the caller's stream (device_op.hpp).
 #pragma once
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>

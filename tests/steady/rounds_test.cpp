@@ -66,6 +66,11 @@ bool average(Member& member, std::vector<float>& data, bool awaited) {
   request.shape.numel = data.size();
   request.shape.op = ReduceOp::avg;
   request.awaited = awaited;
+  engine::Attempt sum{request.shape, reinterpret_cast<std::byte*>(data.data())};
+  const bool first = static_cast<int>(data[0]) % 2 == 0;  // some ranks of each round
+  if (awaited && first) member.group->attempt(sum);
+  if (sum.done) return true;
+  if (sum.turn) request.attempt = &sum;
   member.ended = false;
   member.group->submit(std::move(request), std::nullopt, [&member](const engine::Completion& done) {
     member.complete = !done.error && done.report.outcome == fault::Outcome::complete;
