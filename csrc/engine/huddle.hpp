@@ -50,7 +50,8 @@ class Huddle {
   void giveUp() { callOff(seq_); }
   End end() const { return tally().endOf(seq_); }
   // When it is done: the result goes into the tensor. False: it is damaged and so is what it was
-  // made of, and the tensor has what this rank has posted.
+  // made of, and the tensor has what this rank has posted. A duet has summed in place; false: the
+  // tally is damaged, as it says done before this rank is.
   bool take();
   // When it is off, once: as Duet::breakOff().
   std::optional<std::uint64_t> breakOff() { return in_duet_ ? duet_->breakOff() : 0; }

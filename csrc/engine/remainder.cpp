@@ -8,13 +8,17 @@
 
 namespace papilio::engine {
 
+bool Remainder::untouched(const Completion& rest) {
+  const auto local = [](const auto& chunk) { return chunk.source == fault::Source::local; };
+  return !rest.abandoned && std::ranges::all_of(rest.report.chunks, local);
+}
+
 Completion Remainder::conclude(Completion rest) const {
   fault::Report& report = rest.report;
   report.shape = shape;
   if (rest.abandoned) return rest;
   auto& chunks = report.chunks;
-  const auto local = [](const auto& chunk) { return chunk.source == fault::Source::local; };
-  if (std::ranges::all_of(chunks, local)) {  // without any result it was left as it was
+  if (untouched(rest)) {
     chunks.assign(1, {0, numel(), fault::Source::local, only(me), 1.0});
     if (fallback == fault::Fallback::zero) {
       std::memset(data(), 0, numel() * elementSize(shape.dtype));

@@ -16,8 +16,10 @@ struct Remainder {
 
   std::byte* data() const { return tensor + ahead.stop * elementSize(shape.dtype); }
   std::uint64_t numel() const { return shape.numel - ahead.stop; }
+  // Has it ended without any result, and was left as it was? Then conclude() writes the fallback.
+  static bool untouched(const Completion& rest);
   // How the call has ended, from how the remainder has. After an error too the report explains
-  // every element, for which this may write the fallback.
+  // every element.
   Completion conclude(Completion rest) const;
 };
 

@@ -139,7 +139,15 @@ void ShortWay::shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t 
     if (GroupRuntime* group = engine->group(id)) group->huddles().onBrokenOff(bytes);
   };
   engine_.post(book, false);
-  ticket.done = [rest, shared = shared_, done = std::move(ticket.done)](const Completion& end) {
+  ticket.done = [engine = &engine_, id = id_, rest, shared = shared_,
+                 done = std::move(ticket.done)](const Completion& end) {
+    if (Remainder::untouched(end)) {
+      engine->post(
+          [engine, id, seq = end.seq, bytes = rest.numel() * elementSize(rest.shape.dtype)] {
+            if (GroupRuntime* group = engine->group(id))
+              group->collectives().onFallback(seq, bytes);
+          });
+    }
     const Completion whole = rest.conclude(end);
     {
       std::lock_guard guard(shared->mutex);

@@ -90,8 +90,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
   }
   out.outcome = complete ? Outcome::complete : alone ? Outcome::local : Outcome::degraded;
   if (const auto bytes = counters_.kept_bytes - local_before; bytes != 0) {
-    notify(EventKind::fallback, members_.me(), Reason::none, seq,
-           std::to_string(bytes) + " bytes kept the local value");
+    effects_.emplace_back(effect::Notify{fallbackOf(members_.me(), seq, bytes)});
   }
   if (!failed) blame(out, missing, dropped);
   return out;

@@ -103,4 +103,9 @@ struct BlacklistEntry {
   Time expires = kNever;  // kNever: until it returns with the right fingerprint
 };
 
+inline Event fallbackOf(Rank rank, Seq seq, std::uint64_t bytes) {
+  return {EventKind::fallback, rank, Reason::none, seq,
+          std::to_string(bytes) + " bytes kept the local value"};
+}
+
 }  // namespace papilio::fault

@@ -12,7 +12,9 @@ NUMEL, HALF, SLICE = 262_147, 131_072, 4096
 # Until the test says so, or a call is not complete. Element i is (i + 1) times 1 at rank 0 and
 # times 8 at rank 1, so the factor of a run of elements says whose data it has.
 CALLS = """
-import os
+import builtins, os, queue
+builtins.heard = queue.Queue()
+papilio.on_event(heard.put)
 ramp = torch.arange(1.0, NUMEL + 1)
 while True:
     tensor, error = ramp * 8**rank, None
@@ -32,13 +34,14 @@ result = {
                    {tuple(c.contributors): c.stop for c in report.chunks}.items()),
     "report": [report.outcome, report.numel, report.nbytes],
     "broken off": papilio.stats()["huddles_broken_off"] - before,
+    "fallback": papilio.stats()["fallback_bytes"],
 }
 """
 
 
 @contextlib.contextmanager
-def halfway(folder, victim, **options):
-    source = f"NUMEL, END = {NUMEL}, {str(folder / 'end')!r}" + CALLS
+def halfway(folder, victim, calls=CALLS, **options):
+    source = f"NUMEL, END = {NUMEL}, {str(folder / 'end')!r}" + calls
     with contextlib.closing(Hook(str(folder), victim, "halfway", 20)) as hook:
         environments = [hook.environment if rank == victim else {} for rank in range(2)]
         with Cluster(2, environments=environments, **options) as ranks:
@@ -59,6 +62,7 @@ def half_done(rank, rest, error=None):
         "told": [[kept, [0, 1]], [NUMEL, [rank.rank]]],
         "report": ["degraded", NUMEL, 4 * NUMEL],
         "broken off": 1,
+        "fallback": 4 * (NUMEL - kept) if error else 0,
     }
     return kept
 
@@ -76,7 +80,13 @@ def test_killed(victim, tmp_path):
 def test_killed_where_one_is_too_few(fallback, rest, tmp_path):
     with halfway(tmp_path, 1, min_peers=2, fallback=fallback) as (ranks, _):
         ranks[1].kill()
-        half_done(ranks[0], rest, "QuorumLost")
+        kept = half_done(ranks[0], rest, "QuorumLost")
+        source = """
+while (event := heard.get(timeout=30)).kind != "fallback":
+    pass
+result = event.detail
+"""
+        assert ranks.run(source, ranks=[0]) == [f"{4 * (NUMEL - kept)} bytes kept the local value"]
 
 
 @pytest.mark.timeout(120)
@@ -97,3 +107,30 @@ def test_stopped_until_the_other_has_gone_on(tmp_path):
         hook.release()
         ranks[1].signal(signal.SIGCONT)
         assert half_done(ranks[1], 16, "Evicted") == kept
+
+
+@pytest.mark.timeout(120)
+def test_another_thread_does_not_overtake_the_rest(tmp_path):
+    """Rank 1 has a second thread waiting to call while its duet is held; rank 0 calls in order."""
+    source = """
+import os, threading, time
+ramp, second = torch.arange(1.0, NUMEL + 1), torch.ones(100)
+def meanwhile():
+    while not os.path.exists(END):
+        time.sleep(0.01)
+    os.mkdir(f"{END}-{rank}")
+    dist.all_reduce(second)
+thread = threading.Thread(target=meanwhile)
+if rank == 1:
+    thread.start()
+while not os.path.exists(END):
+    tensor = ramp * 8**rank
+    dist.all_reduce(tensor)
+thread.join() if rank == 1 else meanwhile()
+result = [torch.equal(tensor, 9 * ramp), second.unique().tolist()]
+"""
+    with halfway(tmp_path, 1, source) as (ranks, hook):
+        (tmp_path / "end").touch()
+        wait_until((tmp_path / "end-1").exists, what="the second thread")
+        hook.release()
+        assert [rank.receive()["result"] for rank in ranks] == [[True, [2]]] * 2

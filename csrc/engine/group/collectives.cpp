@@ -82,6 +82,11 @@ void Collectives::receive(Rank from, const DataHeader& header, const Incoming& p
   tell<&Machine::onAccepted>(from, header, intact);
 }
 
+void Collectives::onFallback(Seq seq, std::uint64_t bytes) {
+  fallback_bytes_ += bytes;
+  news_.say(fault::fallbackOf(group_.config.rank, seq, bytes));
+}
+
 // Effects.
 
 void Collectives::drain() {
@@ -191,7 +196,7 @@ void Collectives::addStats(StatsMap& stats) const {
       {"late_contributions", c.from_outside},
       {"strikes", c.left_behind},
       {"bans", c.bans},
-      {"fallback_bytes", c.kept_bytes},
+      {"fallback_bytes", c.kept_bytes + fallback_bytes_},
       {"equivocations", c.equivocations},
       {"fetches", c.passed_on},
       {"redone_chunks", c.stood_in},

@@ -19,6 +19,8 @@ class Collectives {
   void begin(Ticket ticket, StrictRequest request);
   void setExpendable(bool yes);  // AllreduceRequest
   void receive(Rank from, const DataHeader& header, const Incoming& payload);
+  void onFallback(Seq seq,
+                  std::uint64_t bytes);  // that the machine knows nothing of: remainder.hpp
   // Any other event, now: tell<&fault::Machine::unban>(rank).
   template <auto Event, class... Given>
   void tell(Given&&... given) {
@@ -67,7 +69,8 @@ class Collectives {
   Payloads payloads_;
   Sender sender_;
   News news_{group_};
-  bool expendable_ = false;  // as the machine was told last
+  std::uint64_t fallback_bytes_ = 0;  // of onFallback()
+  bool expendable_ = false;           // as the machine was told last
   bool draining_ = false;
 };
 

@@ -45,7 +45,7 @@ void Huddles::take(std::optional<std::uint32_t> handle) {
       group_.shared->huddle = std::move(huddle);
     }
     for (std::uint32_t r = 1; !handle && r < config.size; ++r) group_.sendControl(Rank{r}, news);
-  } catch (const std::runtime_error& error) {
+  } catch (const std::exception& error) {
     group_.log(LogLevel::info, Seq{},
                std::string("small calls take longer without common memory: ") + error.what());
   }
