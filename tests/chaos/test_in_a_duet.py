@@ -1,6 +1,7 @@
 """One of two ranks is killed or stopped when it has summed half of a large tensor in place."""
 
 import contextlib
+import os
 import signal
 
 import pytest
@@ -113,12 +114,11 @@ def test_stopped_until_the_other_has_gone_on(tmp_path):
 def test_another_thread_does_not_overtake_the_rest(tmp_path):
     """Rank 1 has a second thread waiting to call while its duet is held; rank 0 calls in order."""
     source = """
-import os, threading, time
+import os, threading
 ramp, second = torch.arange(1.0, NUMEL + 1), torch.ones(100)
 def meanwhile():
-    while not os.path.exists(END):
-        time.sleep(0.01)
-    os.mkdir(f"{END}-{rank}")
+    open(f"{END}-go").close()  # a FIFO: opens when the test opens the other end
+    os.mkdir(f"{END}-called")
     dist.all_reduce(second)
 thread = threading.Thread(target=meanwhile)
 if rank == 1:
@@ -126,11 +126,13 @@ if rank == 1:
 while not os.path.exists(END):
     tensor = ramp * 8**rank
     dist.all_reduce(tensor)
-thread.join() if rank == 1 else meanwhile()
+thread.join() if rank == 1 else dist.all_reduce(second)
 result = [torch.equal(tensor, 9 * ramp), second.unique().tolist()]
 """
+    os.mkfifo(tmp_path / "end-go")
     with halfway(tmp_path, 1, source) as (ranks, hook):
         (tmp_path / "end").touch()
-        wait_until((tmp_path / "end-1").exists, what="the second thread")
+        (tmp_path / "end-go").open("w").close()
+        wait_until((tmp_path / "end-called").exists, what="the second thread")
         hook.release()
         assert [rank.receive()["result"] for rank in ranks] == [[True, [2]]] * 2
