@@ -96,16 +96,18 @@ class Seats:
 
     def close(self) -> None:
         """After the ranks have ended, in good order or not."""
-        for seat, given in self._seats.values():
+        for seat, _ in self._seats.values():
             seat.close()
-            if _SOCKET in given:
-                os.close(int(given[_SOCKET]))
-        self._seats.clear()
         try:
             self._mpiexec.wait(timeout=5)
         except subprocess.TimeoutExpired:
             self._mpiexec.terminate()
             self._mpiexec.wait()
+        # No sooner: a fork says no goodbye there, so MPICH would take the end for a crash.
+        for _, given in self._seats.values():
+            if _SOCKET in given:
+                os.close(int(given[_SOCKET]))
+        self._seats.clear()
         shutil.rmtree(self._folder, ignore_errors=True)
 
 

@@ -15,7 +15,7 @@ from papilio.bench import cli, mpi
 
 # Starts its program as often as -n says; each gets a number, and a socket with a word for it.
 LAUNCHER = f"""#!{sys.executable}
-import os, socket, subprocess, sys
+import os, select, socket, subprocess, sys
 count, program = int(sys.argv[2]), sys.argv[3:]
 started = []
 for rank in reversed(range(count)):
@@ -24,7 +24,9 @@ for rank in reversed(range(count)):
     env = os.environ | {{"PMI_RANK": str(rank), "PMI_FD": str(theirs.fileno())}}
     started.append((subprocess.Popen(program, env=env, pass_fds=[theirs.fileno()]), ours))
     theirs.close()
-sys.exit(max(process.wait() for process, _ in started))
+status = max(process.wait() for process, _ in started)
+hung_up = select.select([ours for _, ours in started], [], [], 0)[0]  # a crash, to MPICH
+sys.exit(9 if hung_up else status)
 """
 
 
