@@ -48,8 +48,14 @@ _TARGETS = """## Targets
 
 What we aim at, out of the runs below; a range is over the sizes. *Yardstick* is the same figure,
 of the same run, with *bare* in Papilio's place. Where that meets a target which Papilio misses, the
-machine is not the limit. Within a host communication is work for the processors, so under DDP the
-yardstick is what would show if it had all that compute leaves idle.
+machine is not the limit. A row near its target may fall on either side of it, from run to run.
+What limits three of them:
+
+- *2 ranks, up to 256 KiB.* The way through torch alone (*fake*) is much of an MPI's whole call.
+- *Strict, 64 MiB.* To be able to leave its tensor unchanged, a call writes all of it to memory once
+  more, and memory is what takes the time at that size.
+- *DDP.* Within a host communication is work for the processors, which backward keeps busy. The
+  yardstick is what would show if communication had all that compute leaves idle.
 """
 
 
