@@ -55,6 +55,7 @@ AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& obser
   own_.host = hashBytes(config_.self.host_id);
   own_.network = static_cast<std::uint32_t>(hashBytes(networkIdentity()));
   own_.devices = config_.self.reaches_devices;
+  own_.apart = config_.apart;
   if (!config_.announce.empty()) {
     const auto announced = parseEndpoint(config_.announce);
     if (!announced) throw std::runtime_error("papilio can not announce " + config_.announce);

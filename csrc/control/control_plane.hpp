@@ -20,6 +20,7 @@ struct Config {
   std::vector<std::string> addresses;  // of this host, for the others, best first
   std::string announce;                // "address:port" by which they reach it, before those
   std::vector<std::byte> secret;       // equal for all processes of the job
+  bool apart = false;                  // for the record: keepsApart()
   Duration handshake_timeout = 5s;
   // A peer that no address leads to for so long, and that does not call either, is unreachable. One
   // whose system answers though it does not is not.
@@ -43,6 +44,8 @@ std::string hostIdentity();
 std::uint64_t hostOf(const std::string& record);
 // Can data go from a device of that process to one of another that says the same? Throws as above.
 bool reachesDevices(const std::string& record);
+// Was that process told to share no memory? Throws as above.
+bool keepsApart(const std::string& record);
 
 // The addresses in a record, for people. Throws as above.
 std::string placesIn(const std::string& record);

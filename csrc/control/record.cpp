@@ -16,7 +16,7 @@ namespace papilio::control {
 
 namespace {
 
-constexpr std::string_view kRecordWord = "papilio3 ";
+constexpr std::string_view kRecordWord = "papilio4 ";
 
 template <class Number>
 bool parseNumber(std::string_view text, int base, Number& out) {
@@ -26,7 +26,7 @@ bool parseNumber(std::string_view text, int base, Number& out) {
 
 // So much fits: records travel in control messages too, where they are limited.
 constexpr std::size_t kMostBytes = (kMaxRecordBytes - kRecordWord.size()) / 4 * 3;
-constexpr std::uint8_t kDevices = 0x80;  // in the byte that counts the endpoints
+constexpr std::uint8_t kDevices = 0x80, kApart = 0x40;  // in the byte that counts the endpoints
 
 std::vector<std::byte> bytesOf(const Endpoint& endpoint) {
   ByteWriter writer;
@@ -65,7 +65,8 @@ std::optional<Record> tryParse(const std::string& text) {
   out.network = reader.read<std::uint32_t>();
   const auto count = reader.read<std::uint8_t>();
   out.devices = (count & kDevices) != 0;
-  for (int i = 0; i < (count & ~kDevices) && i < static_cast<int>(kMostBytes); ++i) {
+  out.apart = (count & kApart) != 0;
+  for (int i = 0; i < (count & ~(kDevices | kApart)) && i < static_cast<int>(kMostBytes); ++i) {
     out.endpoints.push_back(readEndpoint(reader));
     if (out.endpoints.back().port() == 0) return std::nullopt;
   }
@@ -118,7 +119,8 @@ std::string formatRecord(const Record& record) {
   writer.write(record.process.value);
   writer.write(record.host);
   writer.write(record.network);
-  writer.write(static_cast<std::uint8_t>(count | (record.devices ? kDevices : 0)));
+  writer.write(static_cast<std::uint8_t>(count | (record.devices ? kDevices : 0) |
+                                         (record.apart ? kApart : 0)));
   auto all = writer.take();
   all.insert(all.end(), places.begin(), places.end());
   std::array<unsigned char, kMaxRecordBytes + 4> code{};
@@ -145,6 +147,7 @@ std::vector<Endpoint> waysTo(const Record& record, std::uint32_t network) {
 
 std::uint64_t hostOf(const std::string& record) { return parseRecord(record).host; }
 bool reachesDevices(const std::string& record) { return parseRecord(record).devices; }
+bool keepsApart(const std::string& record) { return parseRecord(record).apart; }
 std::string placesIn(const std::string& record) { return textOf(parseRecord(record).endpoints); }
 
 }  // namespace papilio::control

@@ -21,6 +21,7 @@ struct Record {
   std::uint64_t host = 0;     // hash of hostIdentity()
   std::uint32_t network = 0;  // hash of networkIdentity()
   bool devices = false;       // data can go from one there to one of another process that says this
+  bool apart = false;         // it shares no memory, not within its host either
 };
 
 std::string formatRecord(const Record& record);

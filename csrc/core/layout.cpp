@@ -5,6 +5,10 @@
 namespace papilio {
 namespace {
 
+// TCP goes through the kernel in packets of a little less than 64 KiB, and a small one costs nearly
+// what a full one does. With 256 KiB and a header, every message would have a fifth.
+constexpr std::uint32_t kFourPackets = 252 * 1024;
+
 std::uint64_t roundUp(std::uint64_t value, std::uint64_t step) {
   return (value + step - 1) / step * step;
 }
@@ -19,8 +23,8 @@ std::uint64_t shardElements(std::uint64_t numel, std::size_t element_size, std::
   return roundUp((numel + members - 1) / members, alignment(element_size));
 }
 
-std::uint32_t maxChunkBytes(std::uint32_t n) {
-  if (n <= 16) return 256 * 1024;
+std::uint32_t maxChunkBytes(std::uint32_t n, bool near) {
+  if (n <= 16) return near ? kMaxChunkBytes : kFourPackets;
   if (n <= 32) return 128 * 1024;
   return 64 * 1024;
 }
@@ -52,7 +56,7 @@ void Layout::cut(std::uint64_t shard, std::uint64_t align, bool near) {
   chunk_elems_ =
       std::clamp<std::uint64_t>(roundUp((shard_elems_ + per_shard - 1) / per_shard, align),
                                 elementsWithin(codec_, element_size_, 64 * 1024),
-                                elementsWithin(codec_, element_size_, maxChunkBytes(n_)));
+                                elementsWithin(codec_, element_size_, maxChunkBytes(n_, near)));
   chunks_per_shard_ = static_cast<std::uint32_t>((shard_elems_ + chunk_elems_ - 1) / chunk_elems_);
   for (std::uint32_t r = 0; r < n_; ++r) chunk_count_ += shardChunks(Rank{r}).count;
 }

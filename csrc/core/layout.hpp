@@ -38,7 +38,9 @@ std::uint64_t shardElements(std::uint64_t numel, std::size_t element_size, std::
 
 // Largest payload of one message in a group of n ranks, bytes (one message is one
 // transport segment; smaller with more peers so that memory per peer stays bounded).
-std::uint32_t maxChunkBytes(std::uint32_t n);
+// `near`: as in Layout.
+std::uint32_t maxChunkBytes(std::uint32_t n, bool near);
+inline constexpr std::uint32_t kMaxChunkBytes = 256 * 1024;  // of any group
 
 // Contributions that a rank may have unanswered at one reducer, over all rounds. A reducer that
 // keeps so many open chunks of a rank gets no more from it. They are a window as well: whoever
@@ -77,7 +79,7 @@ class Layout {
 
   Layout() = default;
   // `absent`: slots of the n without a process in this view; they own nothing. Not all of them.
-  // `near`: all members share a host. Then a message costs more than it gains by being on its way
+  // `near`: all members share memory. Then a message costs more than it gains by being on its way
   // early, and a shard has two chunks instead of four.
   Layout(std::uint64_t numel, std::size_t element_size, std::uint32_t n, Seq seq,
          const ContributorSet& absent = {}, Codec codec = Codec::raw, bool near = false);

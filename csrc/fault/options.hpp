@@ -38,7 +38,7 @@ struct GroupOptions {
   bool payload_checksum = true;
   // Default timeout of a collective (c10d's group timeout).
   Duration timeout = std::chrono::minutes(30);
-  // The members share a host (core/layout.hpp).
+  // The members share a host and its memory (core/layout.hpp).
   bool near = false;
   // … and what they average is their part in a round of a larger group
   // (host_share.hpp): sums are not divided, and one with NaN or Inf is left out while another one

@@ -65,7 +65,7 @@ std::shared_ptr<engine::Group> BackendPapilio::open(const Meeting& met, int rank
     config.absent_because = Reason::left;
     config.options.min_peers = 1;
   } else {
-    config.options.near = onOneHost(met);
+    config.options.near = areNear(met);
     config.places = hostsOf(met);
   }
   if (!settings_.fingerprint.empty()) {

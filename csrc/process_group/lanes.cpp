@@ -27,7 +27,7 @@ std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, const
                                              engine::TransportObserver& observer, ProcessId self) {
   ucx::Config network;
   network.self = self;
-  network.max_payload = maxChunkBytes(1);
+  network.max_payload = kMaxChunkBytes;
   for (const auto& name : settings.reach.interfaces) {
     network.net_devices += (network.net_devices.empty() ? "" : ",") + name;
   }
@@ -61,6 +61,7 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
   lane.port = settings.ports.listen;
   lane.announce = settings.ports.control;
   lane.secret = bytesOf(settings.secret);
+  lane.apart = settings.transport == "ucx";
   lane.log = log;
   return control::makeControlPlane(std::move(lane), observer, drive_lock);
 }

@@ -313,6 +313,13 @@ bool onOneHost(const Meeting& met) {
   return true;
 }
 
+bool areNear(const Meeting& met) {
+  for (std::uint32_t r = 0; r < met.records.size(); ++r) {
+    if (!met.absent.contains(Rank{r}) && control::keepsApart(met.records[r])) return false;
+  }
+  return onOneHost(met);
+}
+
 std::string jobSecret(c10d::Store& store) {
   const std::string given = givenSecret();
   const std::string secret = given.empty() ? drawnSecret(store) : given;

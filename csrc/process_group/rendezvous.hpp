@@ -34,6 +34,8 @@ Meeting meet(c10d::Store& store, int rank, int size, const std::string& record,
 
 // All that are there share a host. They all say the same.
 bool onOneHost(const Meeting& met);
+// And none of them has its data go over the network all the same.
+bool areNear(const Meeting& met);
 // A number per rank; equal ones share a host. Who is not there has one of its own.
 std::vector<std::uint32_t> hostsOf(const Meeting& met);
 

@@ -121,7 +121,7 @@ class StripedAllreduce {
       return {empty};
     }
     const std::uint64_t element = elementSize(shape_.dtype);
-    const std::uint64_t stripe_bytes = maxChunkBytes(ring_.size) * members_.size();
+    const std::uint64_t stripe_bytes = maxChunkBytes(ring_.size, near) * members_.size();
     const auto stripes = static_cast<std::uint32_t>(
         near ? std::min((tensor_.bytes + stripe_bytes - 1) / stripe_bytes, kMostStripes) : 1);
     shard_ = shardElements(shape_.numel, element, stripes * members.count()) * element;

@@ -120,6 +120,13 @@ void Stream::finish(Messages& list, bool delivered) {
 // What comes.
 
 void Stream::read() {
+  const bool between = !body_;
+  readOnce();
+  // What belongs to a header has mostly come with it.
+  if (between && body_ && !ended_) readOnce();
+}
+
+void Stream::readOnce() {
   const std::size_t lacking = body_ ? coming_.payload_bytes - in_body_ : 0;
   std::array parts{iovec{body_ ? body_.get() + in_body_ : nullptr, lacking},
                    iovec{front_.data() + in_front_, front_.size() - in_front_}};

@@ -61,7 +61,7 @@ class Stream {
   void send(std::span<const std::byte> header, std::span<const std::byte> payload,
             engine::SendToken token);
   void write();  // what waits, as far as there is room
-  void read();   // once
+  void read();   // one long payload at most
   // The peer has read so many messages. It says so in each of its own.
   void onTaken(std::uint64_t count);
   // What it is time to tell the peer's onTaken() another way, as nothing goes to it.
@@ -88,6 +88,7 @@ class Stream {
   ssize_t copySome(const Message& message, std::size_t upto);
   void onWritten();
   void finish(Messages& list, bool delivered);
+  void readOnce();
   void parseFront();
   bool accept(const Prefix& prefix);
   void deliver(std::span<const std::byte> header, std::span<const std::byte> payload);

@@ -24,13 +24,14 @@ TEST(Record, ComesBackAsItWas) {
                                      endpoint("127.0.0.1:1")};
   for (const bool devices : {false, true}) {
     const auto text =
-        formatRecord({places, ProcessId{0xfedcba9876543210}, 0xabcdef, 0x1234, devices});
+        formatRecord({places, ProcessId{0xfedcba9876543210}, 0xabcdef, 0x1234, devices, !devices});
     const auto record = parseRecord(text);
     EXPECT_EQ(record.process, ProcessId{0xfedcba9876543210});
     EXPECT_EQ(record.host, 0xabcdefu);
     EXPECT_EQ(hostOf(text), 0xabcdefu);
     EXPECT_EQ(record.network, 0x1234u);
     EXPECT_EQ(record.devices, devices);
+    EXPECT_EQ(keepsApart(text), !devices);
     EXPECT_EQ(record.endpoints, places);
     EXPECT_EQ(placesIn(text), "10.0.0.3:41532, [fd00::3]:65535, 127.0.0.1:1");
   }
@@ -38,7 +39,7 @@ TEST(Record, ComesBackAsItWas) {
 
 TEST(Record, RefusesEverythingElse) {
   const auto good = formatRecord({{endpoint("10.0.0.3:5")}, ProcessId{1}, 2, 3});
-  std::vector<std::string> bad{"",         " ",        "papilio3",    "papilio3 ", "papilio3 ab",
+  std::vector<std::string> bad{"",         " ",        "papilio4",    "papilio4 ", "papilio4 ab",
                                good + " ", good + "A", good + "AAAA", " " + good,  "\n" + good,
                                good + good};
   for (std::size_t size = 0; size < good.size(); ++size) bad.push_back(good.substr(0, size));

@@ -62,7 +62,7 @@ TEST(CodecSizes, ChunksAreSizedByWhatTravels) {
           const ChunkIndex chunk{c};
           if (layout.range(chunk).size() == 0)
             continue;  // of a shard that the tensor is too short for
-          ASSERT_LE(layout.payload(chunk), maxChunkBytes(n)) << name(codec);
+          ASSERT_LE(layout.payload(chunk), maxChunkBytes(n, false)) << name(codec);
           ASSERT_EQ(layout.bytes(chunk), layout.range(chunk).size() * 4);
           ASSERT_EQ(layout.range(chunk).start, next);
           next = layout.range(chunk).stop;
@@ -74,7 +74,7 @@ TEST(CodecSizes, ChunksAreSizedByWhatTravels) {
   // A quarter of the bytes, a quarter of the messages.
   const Layout raw(16 << 20, 4, 4, Seq{1});
   const Layout coded(16 << 20, 4, 4, Seq{1}, {}, Codec::int8);
-  EXPECT_EQ(raw.chunkCount(), 256u);
+  EXPECT_EQ(raw.chunkCount(), 264u);
   EXPECT_EQ(coded.chunkCount(), 68u);
 }
 

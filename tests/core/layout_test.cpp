@@ -8,6 +8,7 @@
 #include <set>
 
 #include "core/hash.hpp"
+#include "core/wire.hpp"
 
 namespace papilio {
 namespace {
@@ -31,7 +32,7 @@ void expectPartition(std::uint64_t numel, std::size_t element, std::uint32_t n, 
       const auto range = layout.range(chunk);
       ASSERT_EQ(range.start, next);
       ASSERT_GT(range.size(), 0u);
-      ASSERT_LE(layout.bytes(chunk), std::max<std::uint64_t>(maxChunkBytes(n), 64 * 1024));
+      ASSERT_LE(layout.bytes(chunk), std::max<std::uint64_t>(maxChunkBytes(n, near), 64 * 1024));
       next = range.stop;
       ++seen;
     }
@@ -58,8 +59,18 @@ TEST(Layout, AShardHasFewerChunksWithinAHost) {
   };
   EXPECT_EQ(chunks(1024, false), 16U);
   EXPECT_EQ(chunks(1024, true), 8U);
-  EXPECT_EQ(chunks(512, false), chunks(512, true));      // none below 64 KiB
-  EXPECT_EQ(chunks(65536, false), chunks(65536, true));  // none above 256 KiB
+  EXPECT_EQ(chunks(512, false), chunks(512, true));  // none below 64 KiB
+  EXPECT_EQ(chunks(65536, true), 256U);              // none above 256 KiB
+}
+
+TEST(Layout, BetweenHostsTheLargestMessageNearlyFillsFourPackets) {
+  constexpr std::uint64_t kPacket = 45 * 1448;  // the whole frames of Ethernet within 64 KiB
+  for (const Codec codec : {Codec::raw, Codec::bf16, Codec::int8}) {
+    const auto payload =
+        Layout(1 << 26, sizeof(float), 4, Seq{1}, {}, codec).payload(ChunkIndex{0});
+    EXPECT_LT(payload + kMaxEncodedHeader, 4 * kPacket) << name(codec);
+    EXPECT_GT(payload + 4096, 4 * kPacket) << name(codec);
+  }
 }
 
 TEST(Layout, WhoIsAbsentOwnsNothingAndTheOthersShareEvenly) {

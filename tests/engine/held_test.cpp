@@ -154,8 +154,9 @@ TEST(Held, BlocksForSeveralAreStagedOnce) {
 // Node 1 stands in for node 3, and one of these results does not reach node 2. Node 0 has it, in
 // its tensor at first, and has to pass it on when that has long been used for something else.
 TEST(Held, AResultOutlivesTheTensorThatHadIt) {
+  std::vector<std::vector<float>> data;  // outlives the engines, also if a call does not end
   Cluster cluster(4);
-  constexpr std::size_t kMany = 4U << 20;  // 16 chunks in a shard
+  constexpr std::size_t kMany = 4 * 16 * 63 * 1024;  // 16 chunks in a shard
   constexpr ChunkIndex kLost{3 * 16 + 10};
   cluster.network.kill(3);
   cluster.network.onData([&](FakeNetwork::Message message) {
@@ -164,7 +165,6 @@ TEST(Held, AResultOutlivesTheTensorThatHadIt) {
         parse(message.header, header) == ParseError::none && header.type == MessageType::result;
     return result && message.from == 1 && message.to == 2 && header.chunk == kLost ? 0 : 1;
   });
-  std::vector<std::vector<float>> data;
   std::vector<Pending> pending;
   for (const float value : {1.0F, 8.0F, 3.0F}) data.emplace_back(kMany, value);
   for (std::size_t node = 0; node < 3; ++node) {

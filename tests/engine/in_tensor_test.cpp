@@ -17,7 +17,7 @@ namespace {
 
 class InTensor : public ::testing::TestWithParam<bool> {
  protected:
-  static constexpr std::size_t kChunk = 64 * 1024;  // elements
+  static constexpr std::size_t kChunk = 63 * 1024;  // elements
   static constexpr std::uint32_t kLost = 2;         // the node
 
   static fault::GroupOptions options() {

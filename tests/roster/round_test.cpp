@@ -102,7 +102,7 @@ TEST(Round, OfAStandInOneWindowIsKeptAsOfAnOwner) {
     ASSERT_TRUE(round.wants(Rank{1}, answer));
     round.take(answer, effects);
   }
-  EXPECT_EQ(round.keptBytes(), kCredits * maxChunkBytes(3));
+  EXPECT_EQ(round.keptBytes(), kCredits * maxChunkBytes(3, false));
 }
 
 }  // namespace

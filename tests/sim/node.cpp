@@ -385,7 +385,8 @@ bool Node::place(Rank from, const DataHeader& header, const Bytes& payload) {
   const auto it = locals_.find(header.seq);
   if (checksum(payload) != header.payload_checksum || it == locals_.end()) return false;
   Bytes& to = it->second.strict->receivedOf(header.attempt, from);
-  const std::uint64_t start = std::uint64_t{header.chunk.value} * maxChunkBytes(work_.size());
+  const std::uint64_t start =
+      std::uint64_t{header.chunk.value} * maxChunkBytes(work_.size(), false);
   if (start + payload.size() > to.size()) return false;
   std::copy(payload.begin(), payload.end(), to.begin() + static_cast<std::ptrdiff_t>(start));
   return true;

@@ -51,7 +51,7 @@ bool Node::sendBlock(Rank to) {
       continue;
     }
     const Bytes& all = local->second.strict->sendOf(item.phase, to);
-    const std::uint64_t block = maxChunkBytes(work_.size());
+    const std::uint64_t block = maxChunkBytes(work_.size(), false);
     const std::uint64_t start = item.next * block;
     const std::uint64_t stop = std::min<std::uint64_t>(start + block, all.size());
     DataHeader header;

@@ -123,7 +123,7 @@ void prepare(StrictWork& work, std::uint32_t n, const ContributorSet& members, R
 }
 
 fault::StrictSpec specOf(const StrictWork& work, const RoundShape& shape, std::uint32_t n) {
-  const std::uint64_t block = maxChunkBytes(n);
+  const std::uint64_t block = maxChunkBytes(n, false);
   fault::StrictSpec spec;
   spec.shape = shape;
   spec.needs_all = work.needs_all;

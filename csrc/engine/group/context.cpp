@@ -32,7 +32,7 @@ GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<
       peers(std::move(by_rank)),
       incarnation(own),
       shared(std::move(with_others)),
-      block_bytes(maxChunkBytes(config.size)),
+      block_bytes(maxChunkBytes(config.size, config.options.near)),
       machine(machineConfig(config), host.trace()),
       hook(config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_HOOK")) {
   const std::vector<std::uint32_t> one_host(config.size, 0);

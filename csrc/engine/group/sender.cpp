@@ -72,7 +72,7 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
     // the caches. The first always goes: what is under way may be held for another group's sum.
     const PeerId peer = group_.peers[to.value];
     if (piece.next != 0 && both.recv_bytes >= bytes && group_.host.lane().readsInPlace(peer) &&
-        group_.host.bytesUnderWay(peer) >= BlockPool::kLargest) {
+        group_.host.bytesUnderWay(peer) >= maxChunkBytes(2, group_.config.options.near)) {
       break;
     }
     const ElementRange block = partOf(bytes, group_.block_bytes, piece.next);
