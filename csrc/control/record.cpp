@@ -27,6 +27,7 @@ bool parseNumber(std::string_view text, int base, Number& out) {
 // So much fits: records travel in control messages too, where they are limited.
 constexpr std::size_t kMostBytes = (kMaxRecordBytes - kRecordWord.size()) / 4 * 3;
 constexpr std::uint8_t kDevices = 0x80, kApart = 0x40;  // in the byte that counts the endpoints
+static_assert(kMostBytes / 6 < kApart, "each has an address and a port at least");
 
 std::vector<std::byte> bytesOf(const Endpoint& endpoint) {
   ByteWriter writer;
