@@ -10,6 +10,7 @@ SERIES = 50  # groups per command
 GROUPS = 5000 if SOAK else 1000
 WARM = 100
 ALIVE = 1000 if SOAK else 400
+ROUNDS = 4  # of those: a leak adds up, the allocator's holes (2 MiB up or down) do not
 CALLBACKS = 16  # threads for them; if each group left one there would be 64, the most there may be
 
 # Every other one is a subgroup; each is used by several collectives, then destroyed or split.
@@ -106,9 +107,11 @@ def test_created_used_once_and_destroyed():
 def test_hundreds_alive_at_once():
     with Cluster(3) as ranks:
         source = ALIVE_AT_ONCE.format(count=ALIVE)
-        assert ranks.run(source, timeout=100) == [[]] * 3
+        for _ in range(2):  # the second still touches new pages of the rings and of the allocator
+            assert ranks.run(source, timeout=100) == [[]] * 3
         before = footprint(ranks)
         begun = time.monotonic()
-        assert ranks.run(source, timeout=100) == [[]] * 3
-        print(f"{ALIVE} groups at once in {time.monotonic() - begun:.1f} s")
-        assert_flat(ranks, before, 4 * MIB)
+        for _ in range(ROUNDS):
+            assert ranks.run(source, timeout=100) == [[]] * 3
+        print(f"{ROUNDS} times {ALIVE} groups at once in {time.monotonic() - begun:.1f} s")
+        assert_flat(ranks, before, ROUNDS * ALIVE * 4 * 1024)
