@@ -132,7 +132,9 @@ std::string formatRecord(const Record& record) {
 
 Record parseRecord(const std::string& text) {
   if (auto record = tryParse(text)) return std::move(*record);
-  throw std::invalid_argument("'" + text.substr(0, 200) + "' is no address record of papilio");
+  throw std::invalid_argument(
+      "'" + text.substr(0, 200) +
+      "' is no address record of this version of papilio: install the same one for all ranks");
 }
 
 std::vector<Endpoint> waysTo(const Record& record, std::uint32_t network) {
