@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "core/layout.hpp"
 #include "core/time.hpp"
 #include "engine/transport.hpp"
 
@@ -116,7 +117,7 @@ class BlockPool {
   std::uint64_t bytesInUse() const { return in_use_; }
   std::uint64_t bytesResident() const { return resident_; }
 
-  static constexpr std::uint32_t kLargest = 256 * 1024;
+  static constexpr std::uint32_t kLargest = kMaxChunkBytes;
 
  private:
   friend class BlockRef;
