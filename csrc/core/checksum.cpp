@@ -32,6 +32,41 @@ std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from
   return RunningChecksum().replaceEnd(to, from, before, saved);
 }
 
+bool copyIfIntact(std::byte* to, std::span<const std::byte> from, const Marks& marks,
+                  std::uint32_t sum, Store how, AesWidth most) {
+  constexpr std::size_t kBand = RunningChecksum::kBand, kStep = RunningChecksum::kStep;
+  RunningChecksum running(most);
+  Marks seen{};
+  running.markInto(&seen);
+  running.zeroSetsUpTo(from.size());
+  // Only whole lines go past the caches; what is in front of the first is copied last.
+  const std::size_t head = std::min(-reinterpret_cast<std::uintptr_t>(to) % 64, from.size());
+  Pass copy = Pass{from.data(), from.size(), to, nullptr, how}.after(head);
+  bool intact = true;
+  for (std::size_t band = 0, at = 0; intact; ++band, at += kBand) {
+    const bool last = band == marks.size() || from.size() - at <= kBand;
+    const auto next = last ? from.subspan(at) : from.subspan(at, kBand);
+    const std::size_t right = next.data() > copy.from ? next.data() - copy.from : 0;
+    const std::size_t both = detail::takeBeside(
+        running.width_, next.data(), copy, std::min({right, next.size(), kBand}) / kStep * kStep,
+        running.lanesAt(at));
+    running.advance(both);
+    copy = copy.after(both);
+    if (last) {
+      intact = running.end(next.subspan(both)) == sum;
+      break;
+    }
+    running.add(next.subspan(both));
+    intact = seen[band] == marks[band];
+  }
+  if (intact) {
+    std::copy_n(from.data(), head, to);
+    copyWithChecksum(copy.to, {copy.from, copy.size}, how);
+  }
+  detail::finishStores();
+  return intact;
+}
+
 void RunningChecksum::add(std::span<const std::byte> steps) { take({steps.data(), steps.size()}); }
 
 void RunningChecksum::copy(std::byte* to, std::span<const std::byte> steps, Store how) {
@@ -63,6 +98,14 @@ void RunningChecksum::zeroSetsUpTo(std::size_t bytes) {
   }
 }
 
+void RunningChecksum::advance(std::size_t bytes) {
+  std::size_t band = taken_ / kBand;
+  taken_ += bytes;
+  for (; marks_ != nullptr && band < std::min(taken_ / kBand, marks_->size()); ++band) {
+    (*marks_)[band] = crc32c({lanesAt(band * kBand), kStep});
+  }
+}
+
 // All whole steps; returns what is left.
 Pass RunningChecksum::take(Pass pass) {
   past_ = past_ || pass.how == Store::past;
@@ -72,13 +115,15 @@ Pass RunningChecksum::take(Pass pass) {
     if (taken_ % kBand == 0 && pass.size >= kSets * kBand) {
       std::array<std::byte*, kSets> lanes{};
       for (std::size_t k = 0; k < kSets; ++k) lanes[k] = lanesAt(taken_ + k * kBand);
-      bytes = detail::takeBands(width_, pass, lanes);
+      Pass bands = pass;
+      if (marks_ != nullptr) bands.size = kSets * kBand;  // more would overwrite what they are of
+      bytes = detail::takeBands(width_, bands, lanes);
     }
     if (bytes == 0) {
       bytes = std::min(pass.size / kStep * kStep, kBand - taken_ % kBand);
       detail::takeSteps(width_, pass, bytes, lanesAt(taken_));
     }
-    taken_ += bytes;
+    advance(bytes);
     pass = pass.after(bytes);
   }
   return pass;

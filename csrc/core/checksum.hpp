@@ -37,6 +37,15 @@ std::uint32_t copyWithChecksum(std::byte* to, std::span<const std::byte> from,
 std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from, std::byte* before,
                                   Store saved = Store::through);
 
+// What lets a band count before the rest has been read: the CRC32C of its set of lanes after it.
+// For the first bands of a payload; what follows has only the checksum.
+using Marks = std::array<std::uint32_t, 15>;
+
+// Copies only what has proved right, and yet in one pass: a band while the next one is checked.
+// False: `from` is damaged; some of the bands before the damage may have been copied.
+bool copyIfIntact(std::byte* to, std::span<const std::byte> from, const Marks& marks,
+                  std::uint32_t sum, Store how, AesWidth most = AesWidth::whole_lines);
+
 namespace detail {
 struct Pass;
 }
@@ -51,6 +60,8 @@ class RunningChecksum {
   RunningChecksum() : RunningChecksum(AesWidth::whole_lines) {}
   // With no instructions beyond those; the bits are the same.
   explicit RunningChecksum(AesWidth most) : width_(std::min(most, widestAes())) {}
+
+  void markInto(Marks* marks) { marks_ = marks; }  // before the first step
 
   void add(std::span<const std::byte> steps);  // whole ones
   // Copies them too; others may be told of the copy after end().
@@ -68,6 +79,9 @@ class RunningChecksum {
                            Store saved);
 
  private:
+  friend bool copyIfIntact(std::byte*, std::span<const std::byte>, const Marks&, std::uint32_t,
+                           Store, AesWidth);
+  void advance(std::size_t bytes);
   void zeroSetsUpTo(std::size_t bytes);
   detail::Pass take(detail::Pass pass);
   std::uint32_t finish(const detail::Pass& pass, std::uint32_t crc);
@@ -75,6 +89,7 @@ class RunningChecksum {
   // A set is zeroed when its first band comes: all of them would be much of a small sum's time.
   alignas(16) std::array<std::byte, kSets * kStep> lanes_;
   std::size_t taken_ = 0;
+  Marks* marks_ = nullptr;
   AesWidth width_;
   bool past_ = false;
 };

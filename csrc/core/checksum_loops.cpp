@@ -222,6 +222,39 @@ __attribute__((target("avx2,vaes"))) void wideRows(const Pass& pass, std::size_t
   for (std::size_t k = 0; k < kPairs; ++k) _mm256_storeu_si256(kept + k, state[k]);
 }
 
+// As wideRows, but other bytes are copied than checked. To ask ahead gains nothing on an EPYC.
+template <Copy copy>
+__attribute__((target("avx2,vaes"))) void rowsBeside(const std::byte* data, const Pass& pass,
+                                                     std::size_t size, std::byte* lanes) {
+  constexpr std::size_t kPairs = kLanes / 2;
+  __m256i state[kPairs], next[kPairs];
+  const auto* in = reinterpret_cast<const __m256i*>(pass.from);
+  auto* out = reinterpret_cast<__m256i*>(pass.to);
+  auto* kept = reinterpret_cast<__m256i*>(lanes);
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < kPairs; ++k) {
+    state[k] = _mm256_loadu_si256(kept + k);
+    next[k] = _mm256_loadu_si256(in + k);
+  }
+  for (; size != 0; size -= kRow, data += kRow) {
+    if (size != kRow) in += kPairs;
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kPairs; ++k) {
+      const __m256i value = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(data) + k);
+      state[k] = _mm256_aesenc_epi128(state[k], value);
+    }
+#pragma GCC unroll 4
+    for (std::size_t k = 0; k < kPairs; ++k) {
+      const __m256i value = next[k];
+      next[k] = _mm256_loadu_si256(in + k);
+      if constexpr (copy == Copy::through) _mm256_store_si256(out++, value);
+      if constexpr (copy == Copy::past) _mm256_stream_si256(out++, value);
+    }
+  }
+#pragma GCC unroll 4
+  for (std::size_t k = 0; k < kPairs; ++k) _mm256_storeu_si256(kept + k, state[k]);
+}
+
 template <Copy copy>
 __attribute__((target("avx512f"))) void putLine(std::byte* to, const __m512i& value) {
   if constexpr (copy == Copy::through) _mm512_storeu_si512(to, value);
@@ -304,6 +337,14 @@ std::size_t takeBands(AesWidth width, const Pass& pass,
   return bytes;
 }
 
+std::size_t takeBeside(AesWidth width, const std::byte* data, const Pass& copy, std::size_t bytes,
+                       std::byte* lanes) {
+  if (width < AesWidth::half_lines || bytes == 0) return 0;
+  const auto loop = copy.how == Store::past ? rowsBeside<Copy::past> : rowsBeside<Copy::through>;
+  loop(data, copy, bytes, lanes);
+  return bytes;
+}
+
 void finishStores() { _mm_sfence(); }
 
 #else
@@ -314,6 +355,9 @@ void takeSteps(AesWidth, const Pass& pass, std::size_t bytes, std::byte* lanes) 
   portable(pass, bytes, lanes);
 }
 std::size_t takeBands(AesWidth, const Pass&, const std::array<std::byte*, kSets>&) { return 0; }
+std::size_t takeBeside(AesWidth, const std::byte*, const Pass&, std::size_t, std::byte*) {
+  return 0;
+}
 void finishStores() {}
 
 #endif

@@ -30,6 +30,11 @@ void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* l
 std::size_t takeBands(AesWidth width, const Pass& pass,
                       const std::array<std::byte*, RunningChecksum::kSets>& lanes);
 
+// Whole steps of one band at `data` into its lanes, and meanwhile as many bytes of `copy`, whose
+// place begins on a line. Returns how many: none where there is no such loop.
+std::size_t takeBeside(AesWidth width, const std::byte* data, const Pass& copy, std::size_t bytes,
+                       std::byte* lanes);
+
 // Stores past the caches are not in order with others, but for this.
 void finishStores();
 

@@ -46,7 +46,7 @@ std::size_t extensionBytes(MessageType type, std::uint16_t flags) {
              ((flags & kPassedOn) != 0 ? kShapeBytes : 0) +
              ((flags & kNonFiniteDropped) != 0 ? kSetBytes : 0);
     case MessageType::block:
-    case MessageType::piece: return 0;
+    case MessageType::piece: return (flags & kMarked) != 0 ? sizeof(Marks) : 0;
   }
   return 0;
 }
@@ -79,6 +79,9 @@ void writeExtension(const DataHeader& header, std::byte* to) {
     }
     writeSets({&header.contributors});
     if ((header.flags & kNonFiniteDropped) != 0) writeSets({&header.nonfinite});
+  } else if ((header.flags & kMarked) != 0) {
+    static_assert(kHeaderBytes + sizeof(Marks) <= kMaxEncodedHeader);
+    std::memcpy(to, header.marks.data(), sizeof(Marks));
   }
 }
 
@@ -106,6 +109,8 @@ bool readExtension(std::span<const std::byte> bytes, DataHeader& out) {
     if ((out.flags & kPassedOn) != 0 && !takeShape()) return false;
     readSets({&out.contributors});
     if ((out.flags & kNonFiniteDropped) != 0) readSets({&out.nonfinite});
+  } else if ((out.flags & kMarked) != 0) {
+    for (std::uint32_t& mark : out.marks) mark = reader.read<std::uint32_t>();
   }
   return reader.exhausted();
 }
@@ -151,7 +156,7 @@ ParseError parse(std::span<const std::byte> bytes, DataHeader& out) {
   if (crc != headerCrc(bytes)) return ParseError::crc;
   const std::uint16_t known = type == MessageType::result         ? kOfResult
                               : type == MessageType::contribution ? kOfContribution
-                                                                  : 0;
+                                                                  : kMarked;
   const bool legal = (fixed.flags & ~known) == 0 &&
                      (fixed.witness == 0 || type == MessageType::contribution) &&
                      fixed.src < kMaxRanks && fixed.seq != 0 && fixed.schema != 0;

@@ -1,6 +1,6 @@
 // Header of every message on the data lane: 64 bytes, little-endian, its last word a CRC32C of the
-// other 60 and of the extension. CONTRIB and RESULT carry an extension behind it; its size follows
-// from type and group size alone. Nothing here is trusted before parse() said yes.
+// other 60 and of the extension. The size of that follows from type and flags alone.
+// Nothing here is trusted before parse() said yes.
 #pragma once
 
 #include <array>
@@ -9,6 +9,7 @@
 #include <optional>
 #include <span>
 
+#include "core/checksum.hpp"
 #include "core/contributor_set.hpp"
 #include "core/ids.hpp"
 #include "core/round_shape.hpp"
@@ -29,6 +30,8 @@ inline constexpr std::uint16_t kNonFiniteDropped =
 // Flags of a CONTRIB.
 inline constexpr std::uint16_t kOfHost = 4;   // stands for the ranks in `contributors`
 inline constexpr std::uint16_t kListens = 8;  // no data, but the result is wanted
+// Flag of a block or a piece.
+inline constexpr std::uint16_t kMarked = 16;
 
 struct DataHeader {
   MessageType type = MessageType::contribution;
@@ -58,6 +61,7 @@ struct DataHeader {
   double weight_sum = 0.0;
   // Of both: the oldest round with which the sender, or for a result anybody, is not through.
   Seq open;
+  Marks marks{};  // the extension with kMarked
 
   bool operator==(const DataHeader&) const = default;
 };

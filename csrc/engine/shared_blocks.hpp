@@ -8,21 +8,21 @@
 #include <utility>
 #include <vector>
 
-#include "engine/round_buffers.hpp"
+#include "engine/staged_block.hpp"
 
 namespace papilio::engine {
 
 class SharedBlocks {
  public:
   // These bytes as they were staged in that phase; nullptr: they are not here, or not any more.
-  const KeptChunk* find(std::uint16_t phase, std::span<const std::byte> bytes) const {
+  const StagedBlock* find(std::uint16_t phase, std::span<const std::byte> bytes) const {
     for (const Entry& entry : entries_) {
       const bool same = entry.data == bytes.data() && entry.chunk.block.size() == bytes.size();
       if (same && entry.phase == phase) return &entry.chunk;
     }
     return nullptr;
   }
-  void keep(std::uint16_t phase, const std::byte* data, KeptChunk chunk) {
+  void keep(std::uint16_t phase, const std::byte* data, StagedBlock chunk) {
     Entry entry{phase, data, std::move(chunk)};
     if (entries_.size() < kMost) return entries_.push_back(std::move(entry));
     entries_[next_] = std::move(entry);
@@ -33,7 +33,7 @@ class SharedBlocks {
   struct Entry {
     std::uint16_t phase;
     const std::byte* data;
-    KeptChunk chunk;
+    StagedBlock chunk;
   };
   // As many as one rank may get before it is the next one's turn (Transport::window), and some
   // more: who is slow has them staged again.

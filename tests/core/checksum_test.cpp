@@ -79,14 +79,26 @@ TEST(Checksum, TheTestsRoundIsThatOfTheStandard) {
 
 constexpr std::size_t kBand = 16 * 1024;
 
+Marks marksOf(std::span<const std::byte> bytes, AesWidth width = AesWidth::whole_lines) {
+  Marks marks{};
+  RunningChecksum sum(width);
+  sum.markInto(&marks);
+  EXPECT_EQ(sum.end(bytes), checksum(bytes));
+  return marks;
+}
+
 TEST(Checksum, IsWhatItsHeaderSays) {
   const Bytes bytes = randomBytes(5 * kBand + 300, 1);
+  const Marks marks = marksOf(bytes);
   Bytes sets(4 * std::size_t{128});
   for (std::size_t at = 0; at + 128 <= bytes.size(); at += 128) {
     for (std::size_t block = 0; block < 128; block += 16) {
       std::byte* lane = &sets[at / kBand % 4 * 128 + block];
       const std::byte* data = &bytes[at + block];
       std::ranges::copy(aesRound({lane, lane + 16}, {data, data + 16}), lane);
+    }
+    if ((at + 128) % kBand == 0) {
+      EXPECT_EQ(marks[at / kBand], crc32c({&sets[at / kBand % 4 * 128], 128}));
     }
     const auto taken = std::span(sets).first(128 * std::min<std::size_t>(at / kBand + 1, 4));
     for (const std::size_t rest : {0, 44}) {
@@ -132,6 +144,46 @@ TEST_P(ChecksumLoops, AgreeAndCopyAtAllLengthsAndOffsets) {
         std::ranges::copy(part, &wanted[at]);
         ASSERT_EQ(RunningChecksum(GetParam()).copyEnd(&copy[at], part, how), checksum(part));
         ASSERT_TRUE(copy == wanted) << size << " bytes, " << behind;
+      }
+    }
+  }
+}
+
+TEST_P(ChecksumLoops, CopyWhatIsIntactAtAllLengthsAndOffsets) {
+  const Bytes bytes = randomBytes(22 * kBand, 5);
+  auto all = sizes();
+  all.insert(all.end(), {15 * kBand, 15 * kBand + 1, 16 * kBand, 21 * kBand + 5});
+  for (const std::size_t size : all) {
+    const std::span<const std::byte> part(bytes.data() + size % 67, size);
+    const Marks marks = marksOf(part);
+    ASSERT_EQ(marksOf(part, GetParam()), marks) << size;
+    for (const Store how : {Store::through, Store::past}) {
+      for (const std::size_t behind : {0, 3, 32}) {
+        Bytes copy(size + 300, std::byte{0xee}), wanted = copy;
+        const std::size_t at = behindALine(copy, behind);
+        std::ranges::copy(part, &wanted[at]);
+        ASSERT_TRUE(copyIfIntact(&copy[at], part, marks, checksum(part), how, GetParam()));
+        ASSERT_TRUE(copy == wanted) << size << " bytes, " << behind;
+      }
+    }
+  }
+}
+
+TEST_P(ChecksumLoops, CopyNothingFromADamagedBandOn) {
+  const Bytes bytes = randomBytes(17 * kBand + 77, 6);
+  const Marks marks = marksOf(bytes);
+  for (std::size_t band = 0; band < bytes.size(); band += kBand) {
+    for (const std::size_t hit : {band, std::min(band + kBand, bytes.size()) - 1}) {
+      Bytes damaged = bytes;
+      damaged[hit] ^= std::byte{4};
+      for (const std::size_t behind : {0, 3}) {
+        Bytes room(bytes.size() + 300);
+        std::byte* copy = &room[behindALine(room, behind)];
+        ASSERT_FALSE(copyIfIntact(copy, damaged, marks, checksum(bytes), Store::past, GetParam()));
+        for (std::size_t k = 0; k < bytes.size(); ++k) {
+          if (copy[k] == std::byte{0} || (k < band && copy[k] == bytes[k])) continue;
+          FAIL() << "byte " << k << " after damage to " << hit;
+        }
       }
     }
   }

@@ -41,6 +41,11 @@ DataHeader sample(MessageType type) {
     header.nonfinite.insert(Rank{252});
     header.weight_sum = 3.75;
   }
+  if (type == MessageType::piece) {
+    header.flags = kMarked;
+    header.marks.front() = 0x11223344;
+    header.marks.back() = 0x55667788;
+  }
   return header;
 }
 
@@ -121,7 +126,7 @@ TEST(Wire, AContributionOfAHostSaysWhoseDataItIs) {
   for (std::uint32_t size = 0; size < encoded.size; ++size) {
     ASSERT_NE(parse(encoded.view().first(size), out), ParseError::none) << size;
   }
-  for (const std::uint16_t flag : {kOfHost, kListens}) {
+  for (const std::uint16_t flag : {kOfHost, kListens, kMarked}) {
     DataHeader result = sample(MessageType::result);
     result.flags = flag;
     encode(result, encoded);

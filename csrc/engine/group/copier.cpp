@@ -15,16 +15,20 @@ std::size_t ranksOfHost(const GroupConfig& config) {
   return std::ranges::count(config.places, config.places[config.rank.value]);
 }
 
+Store wayInto(std::uint64_t whole, std::size_t bytes) {
+  return whole >= kStreamedTensor ? streamsBy(bytes) : Store::through;
+}
+
 }  // namespace
 
 Copier::Copier(GroupContext& group)
     : group_(group), per_processor_(ranksPerProcessor(ranksOfHost(group.config))) {}
 
-KeptChunk Copier::stage(std::span<const std::byte> bytes) {
+KeptChunk Copier::stage(std::span<const std::byte> bytes, Marks* marks) {
   KeptChunk out{group_.host.pool().tryAllocate(static_cast<std::uint32_t>(bytes.size()))};
   if (!out.block) return out;
   if (group_.checksums()) {
-    out.checksum = copyForOthers(out.block.data(), bytes);
+    out.checksum = staged_.copy(out.block.data(), bytes, marks);
   } else if (widestAes() != AesWidth::none) {  // then a checksum takes no time of its own
     copyForOthers(out.block.data(), bytes);
   } else {
@@ -33,14 +37,23 @@ KeptChunk Copier::stage(std::span<const std::byte> bytes) {
   return out;
 }
 
+StagedBlock Copier::stageBlock(std::span<const std::byte> bytes) {
+  if (!group_.checksums() || bytes.size() < kLeastStreamed) return {stage(bytes)};
+  Marks marks{};
+  return {stage(bytes, &marks), marks};
+}
+
 std::uint32_t Copier::putAndSum(std::byte* to, std::span<const std::byte> from,
                                 std::uint64_t whole) {
-  const Store how = whole >= kStreamedTensor ? streamsBy(from.size()) : Store::through;
-  return copyWithChecksum(to, from, how);
+  return copyWithChecksum(to, from, wayInto(whole, from.size()));
 }
 
 bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
-                       std::uint32_t sum) const {
+                       const DataHeader& header) const {
+  const std::uint32_t sum = header.payload_checksum;
+  if (group_.checksums() && (header.flags & kMarked) != 0 && widestAes() >= AesWidth::half_lines) {
+    return copyIfIntact(to, from, header.marks, sum, wayInto(whole, from.size()));
+  }
   if (group_.checksums() && checksum(from) != sum) return false;
   copyIntoTensor(to, from, whole);
   return true;

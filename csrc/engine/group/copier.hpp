@@ -6,7 +6,7 @@
 #include <span>
 
 #include "engine/group/context.hpp"
-#include "engine/round_buffers.hpp"
+#include "engine/staged_block.hpp"
 #include "engine/staged_copy.hpp"
 
 namespace papilio::engine {
@@ -16,7 +16,8 @@ class Copier {
   explicit Copier(GroupContext& group);
 
   // Into a new block for others; an empty one without staging memory.
-  KeptChunk stage(std::span<const std::byte> bytes);
+  KeptChunk stage(std::span<const std::byte> bytes, Marks* marks = nullptr);
+  StagedBlock stageBlock(std::span<const std::byte> bytes);  // a large one with marks
   // Into one that is there; returns the checksum.
   std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from) {
     return staged_.copy(to, from);
@@ -28,9 +29,9 @@ class Copier {
   // Into the user's memory, in one pass with the checksum of what that place has got.
   static std::uint32_t putAndSum(std::byte* to, std::span<const std::byte> from,
                                  std::uint64_t whole);
-  // Checked before the first byte goes in. False: it came damaged.
+  // No byte goes in before it is checked. False: it came damaged.
   bool putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
-                 std::uint32_t sum) const;
+                 const DataHeader& header) const;
   // In one pass with the check, and what `to` had goes to `before`. False: it has damaged bytes.
   bool putAndSave(std::byte* to, std::span<const std::byte> from, std::byte* before,
                   std::uint32_t sum) const;

@@ -86,14 +86,14 @@ Produced Messages::produce(Rank to, Outgoing& out) {
     if (it == open_.end()) continue;  // it failed meanwhile
     const MessageRequest& request = it->second.request;
     const ElementRange block = partOf(request.bytes, group_.block_bytes, item.next);
-    KeptChunk staged = copier_.stage({request.data + block.start, block.size()});
+    StagedBlock staged = copier_.stageBlock({request.data + block.start, block.size()});
     if (!staged.block) return Produced::no_memory;
     DataHeader header;
     header.type = MessageType::piece;
     header.seq = item.id;
     header.schema = SchemaHash{1};  // pieces have none; the header wants one
     header.chunk = ChunkIndex{queue.front().next++};
-    header.payload_checksum = staged.checksum;
+    staged.describeIn(header);
     out.payload = std::move(staged.block);
     group_.seal(header, out);
     if (block.stop == request.bytes) {
@@ -113,7 +113,7 @@ void Messages::receive(Rank from, const DataHeader& header, std::span<const std:
   const ElementRange block = partOf(wanted->bytes, group_.block_bytes, header.chunk.value);
   const bool fits = block.size() != 0 && payload.size() == block.size();
   std::byte* to = it->second.request.data + block.start;
-  if (fits && copier_.putIntact(to, payload, wanted->bytes, header.payload_checksum)) {
+  if (fits && copier_.putIntact(to, payload, wanted->bytes, header)) {
     machine_.onPlaced(from, header.seq, header.chunk.value);
   } else {
     machine_.onDamaged(from, header.seq);

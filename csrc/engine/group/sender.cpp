@@ -76,7 +76,7 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
       break;
     }
     const ElementRange block = partOf(bytes, group_.block_bytes, piece.next);
-    KeptChunk staged = payloads_.strict().stage(*call, piece.phase, to, block);
+    StagedBlock staged = payloads_.strict().stage(*call, piece.phase, to, block);
     if (!staged.block) return Produced::no_memory;
     DataHeader header;
     header.type = MessageType::block;
@@ -84,7 +84,7 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
     header.schema = call->schema;
     header.chunk = ChunkIndex{pieces.front().next++};
     header.attempt = piece.phase;
-    header.payload_checksum = staged.checksum;
+    staged.describeIn(header);
     out.payload = std::move(staged.block);
     group_.seal(header, out);
     if (block.stop == bytes) {

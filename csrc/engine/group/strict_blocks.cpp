@@ -20,12 +20,12 @@ std::size_t giversOf(const StrictPhase& phase, Rank me) {
 }  // namespace
 
 // Once for all ranks that get the same bytes.
-KeptChunk StrictBlocks::stage(Call& call, std::uint16_t phase, Rank to, ElementRange block) {
+StagedBlock StrictBlocks::stage(Call& call, std::uint16_t phase, Rank to, ElementRange block) {
   const StrictPhase& all = call.strict->phases[phase];
   const auto& piece = all.pieces[to.value];
   const std::span bytes(piece.send + block.start, block.size());
-  if (const KeptChunk* staged = call.shared.find(phase, bytes)) return *staged;
-  KeptChunk out = copier_.stage(bytes);
+  if (const StagedBlock* staged = call.shared.find(phase, bytes)) return *staged;
+  StagedBlock out = copier_.stageBlock(bytes);
   const auto same = [&](const StrictPhase::Piece& other) {
     return other.send == piece.send && other.send_bytes == piece.send_bytes;
   };
@@ -41,7 +41,7 @@ bool StrictBlocks::place(Call& call, Rank from, const DataHeader& header,
   const auto& piece = phase.pieces[from.value];
   const ElementRange block = partOf(piece.recv_bytes, group_.block_bytes, header.chunk.value);
   if (block.size() == 0 || payload.size() != block.size()) return false;
-  if (!phase.sum) return put(call, phase, from, block, payload, header.payload_checksum);
+  if (!phase.sum) return put(call, phase, from, block, payload, header);
 
   const Rank me = group_.config.rank;
   const auto [open, first] = call.summands.try_emplace({header.attempt, header.chunk});
@@ -55,7 +55,7 @@ bool StrictBlocks::place(Call& call, Rank from, const DataHeader& header,
       group_.host.lane().readsInPlace(group_.peers[from.value])) {
     one.held = group_.host.borrow(payload);
   } else if (!last) {
-    if (!put(call, phase, from, block, payload, header.payload_checksum)) return false;
+    if (!put(call, phase, from, block, payload, header)) return false;
     one = {from, piece.recv + block.start, {}, std::nullopt};
   }
   summands.insert(std::ranges::upper_bound(summands, from, {}, &Summand::rank), std::move(one));
@@ -69,7 +69,8 @@ bool StrictBlocks::place(Call& call, Rank from, const DataHeader& header,
 }
 
 bool StrictBlocks::put(Call& call, const StrictPhase& phase, Rank from, ElementRange block,
-                       std::span<const std::byte> payload, std::uint32_t sum) {
+                       std::span<const std::byte> payload, const DataHeader& header) {
+  const std::uint32_t sum = header.payload_checksum;
   const auto& piece = phase.pieces[from.value];
   std::byte* to = piece.recv + block.start;
   if (piece.before != nullptr && call.claim(to, {piece.before + block.start, block.size()})) {
@@ -78,7 +79,7 @@ bool StrictBlocks::put(Call& call, const StrictPhase& phase, Rank from, ElementR
   if (piece.scratch && group_.checksums()) {
     return Copier::putAndSum(to, payload, phase.footprint()) == sum;
   }
-  return copier_.putIntact(to, payload, phase.footprint(), sum);
+  return copier_.putIntact(to, payload, phase.footprint(), header);
 }
 
 // Damaged bytes may get into the tensor: the call fails then, and what was there comes back.
@@ -98,7 +99,7 @@ ContributorSet StrictBlocks::reduce(Call& call, std::uint16_t phase, ElementRang
     if (each.checksum && group_.checksums()) unchecked.push_back({inputs.size(), *each.checksum});
     inputs.push_back({each.held ? each.held.data() : each.data, 1.0F});
   }
-  KeptChunk result;  // staged in the same pass, if it is sent at once
+  StagedBlock result;  // staged in the same pass, if it is sent at once
   BlockPool& pool = group_.host.pool();
   if (block.size() == sum.bytes && streamsBy(block.size()) == Store::past && pool.hasRoom()) {
     result.block = pool.tryAllocate(static_cast<std::uint32_t>(block.size()));

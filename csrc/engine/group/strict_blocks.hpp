@@ -15,14 +15,14 @@ class StrictBlocks {
       : group_(group), calls_(calls), copier_(copier) {}
 
   // Those bytes of the piece for `to`; an empty block without memory.
-  KeptChunk stage(Call& call, std::uint16_t phase, Rank to, ElementRange block);
+  StagedBlock stage(Call& call, std::uint16_t phase, Rank to, ElementRange block);
   // One that the machine wants. False: it came damaged. Of damage to one that came earlier the
   // machine is told here.
   bool place(Call& call, Rank from, const DataHeader& header, std::span<const std::byte> payload);
 
  private:
   bool put(Call& call, const StrictPhase& phase, Rank from, ElementRange block,
-           std::span<const std::byte> payload, std::uint32_t sum);
+           std::span<const std::byte> payload, const DataHeader& header);
   ContributorSet reduce(Call& call, std::uint16_t phase, ElementRange block,
                         std::span<const Summand> summands);
 
