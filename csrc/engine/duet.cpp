@@ -41,11 +41,15 @@ struct Duet::Common {
   alignas(2048) std::array<Slice, kOpen> slots;
 };
 
+bool isPlainSum(const RoundShape& shape, float weight) {
+  const bool adds = shape.op == ReduceOp::sum || shape.op == ReduceOp::avg;
+  return shape.dtype == DType::float32 && adds && (weight == 1 || shape.strict);
+}
+
 bool Duet::takes(const RoundShape& shape, float weight) {
   const std::uint64_t bytes = shape.numel * sizeof(float);
-  const bool plain = shape.op == ReduceOp::sum || shape.op == ReduceOp::avg;
-  return shape.dtype == DType::float32 && plain && (weight == 1 || shape.strict) &&
-         bytes >= kLeastDuet && bytes <= (shape.strict ? kMostStrictDuet : kMostDuet);
+  return isPlainSum(shape, weight) && bytes >= kLeastDuet &&
+         bytes <= (shape.strict ? kMostStrictDuet : kMostDuet);
 }
 
 std::uint64_t Duet::memory() { return sizeof(Common); }

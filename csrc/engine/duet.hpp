@@ -16,6 +16,9 @@
 
 namespace papilio::engine {
 
+// One of which the memory is the limit, not the arithmetic.
+bool isPlainSum(const RoundShape& shape, float weight);
+
 class Duet {
  public:
   static constexpr std::uint64_t kSlice = RunningChecksum::kBand;  // bytes

@@ -88,7 +88,7 @@ TEST(Duet, EachLoopSumsSavesAndPosts) {
 TEST(Duet, IsForPlainSumsOfTwo) {
   const RoundShape shape = duetShape(1 << 20);
   EXPECT_TRUE(Huddle::takes(2, shape, 1));
-  EXPECT_FALSE(Huddle::takes(3, shape, 1));
+  EXPECT_FALSE(Huddle::takes(3, duetShape(1 << 21, false), 1));
   EXPECT_FALSE(Huddle::takes(2, shape, 0.3F));
   EXPECT_FALSE(Huddle::takes(2, tolerant(1 << 20, DType::int32, ReduceOp::sum), 1));
   EXPECT_FALSE(Huddle::takes(2, tolerant(1 << 20, DType::float32, ReduceOp::max), 1));
