@@ -38,12 +38,13 @@ static_assert(kLapsUpTo / (3 * kLeastPart) < kMostLaps);
 
 std::uint64_t bytesIn(const RoundShape& shape) { return shape.numel * elementSize(shape.dtype); }
 
-// A lap has one part for each rank.
+// A lap has one part for each rank. A strict call has to save all laps but the last, so it takes
+// only one if it can.
 std::uint32_t lapsOf(std::uint32_t ranks, const RoundShape& shape, float weight) {
   const std::uint64_t bytes = bytesIn(shape), most = ranks * kLeastPart;
-  const bool fits =
-      bytes > kLapsBeyond && bytes <= kLapsUpTo && ranks > 2 && ranks <= Tally::kMostParts;
-  return fits && !shape.strict && isPlainSum(shape, weight) ? (bytes + most - 1) / most : 1;
+  const std::uint64_t beyond = shape.strict ? Huddle::capacity(ranks) : kLapsBeyond;
+  const bool fits = bytes > beyond && bytes <= kLapsUpTo && ranks > 2 && ranks <= Tally::kMostParts;
+  return fits && isPlainSum(shape, weight) ? (bytes + most - 1) / most : 1;
 }
 
 Seq numberOf(Seq seq, std::uint32_t lap) { return Seq{seq.value * kMostLaps + lap}; }
@@ -90,6 +91,12 @@ struct alignas(64) Huddle::Sign {
   std::atomic<std::uint16_t> witness;
 };
 
+// This rank's own, for laps. Pages that are never written cost nothing.
+struct alignas(64) Huddle::Room {
+  std::array<std::byte, kLeastPart> sum;   // on its way past the caches
+  std::array<std::byte, kLapsUpTo> saved;  // what the tensor of a strict call had
+};
+
 // Beyond that the long way is faster, which copies less; and all banks are to stay below 20 MiB.
 std::uint64_t Huddle::capacity(std::uint32_t ranks) {
   return std::min({(64U << 10) * ranks * ranks, 1U << 20, (8U << 20) / std::bit_ceil(ranks)});
@@ -133,6 +140,8 @@ Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Ran
   ++head().have_it;
 }
 
+Huddle::~Huddle() = default;
+
 bool Huddle::allHaveIt() {
   const bool all = head().have_it.load(kRelaxed) == ranks_;
   if (all) memory_->close();
@@ -165,7 +174,11 @@ Huddle::End Huddle::end() const {
 }
 
 std::optional<std::uint64_t> Huddle::breakOff() {
-  return in_duet_ ? duet_->breakOff() : lap_ * lap_bytes_ / sizeof(float);
+  if (in_duet_) return duet_->breakOff();
+  const std::uint64_t taken = lap_ * lap_bytes_;
+  if (!shape_.strict || taken == 0) return taken / sizeof(float);
+  std::copy_n(room_->saved.data(), taken, whole_.data());
+  return 0;
 }
 
 void Huddle::plan(const RoundShape& shape) {
@@ -177,7 +190,7 @@ void Huddle::plan(const RoundShape& shape) {
   parts_ =
       laps_ > 1 ? ranks_ : std::clamp<std::uint32_t>(lap_bytes_ / kLeastPart, 1, Tally::kMostParts);
   part_bytes_ = evenShare(lap_bytes_, parts_);
-  if (laps_ > 1) sum_.resize(kLeastPart);
+  if (laps_ > 1 && !room_) room_ = std::make_unique_for_overwrite<Room>();
 }
 
 void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness) {
@@ -311,7 +324,8 @@ bool Huddle::step() {
 
 void Huddle::makeForAll(std::uint32_t part) {
   std::byte* const out = result() + bytesOf(part).start;
-  const auto to = way_ == Store::past ? SumPlaces{sum_.data(), {out, Store::past}} : SumPlaces{out};
+  const auto to =
+      way_ == Store::past ? SumPlaces{room_->sum.data(), {out, Store::past}} : SumPlaces{out};
   const auto checksum = make(part, to, tensor_);
   if (!checksum) return giveUp();
   bank().made[part].store(sealed(*checksum, number_), kRelaxed);
@@ -372,6 +386,7 @@ std::optional<std::uint32_t> Huddle::make(std::uint32_t part, const SumPlaces& t
 bool Huddle::take() {
   hook_.inHuddle(TestPhase::taking, seq_);
   const bool taken = in_duet_ ? duet_->summed() == duet_->slices() : !lost_ && takeParts();
+  if (laps_ > 1 && !taken) breakOff();
   if (laps_ > 1 && me_ == Rank{0}) judgeWay();
   bank_ ^= 1;
   return taken;
@@ -389,9 +404,14 @@ bool Huddle::takeParts() {
 bool Huddle::takePart(std::uint32_t part) {
   const ElementRange at = bytesOf(part);
   const std::uint32_t said = sealed(bank().made[part].load(kRelaxed), number_);
-  const std::uint32_t got = copyWithChecksum(tensor_ + at.start, {result() + at.start, at.size()});
+  std::byte* const to = tensor_ + at.start;
+  const std::span from(result() + at.start, at.size());
+  const std::uint32_t got = shape_.strict && lap_ + 1 < laps_
+                                ? replaceWithChecksum(to, from, &room_->saved[to - whole_.data()],
+                                                      streamsBy(whole_.size()))
+                                : copyWithChecksum(to, from);
   if (got == said) return true;
-  const auto again = make(part, {tensor_ + at.start}, nullptr);
+  const auto again = make(part, {to}, nullptr);
   return again == said || again == got;
 }
 

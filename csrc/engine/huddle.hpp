@@ -39,6 +39,7 @@ class Huddle {
   // another.
   Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Rank me, std::uint32_t ranks,
          const fault::GroupOptions& options, TestHook hook = TestHook(nullptr));
+  ~Huddle();
 
   bool allHaveIt();  // the memory
   void leave();      // then they have not; any thread, once
@@ -53,8 +54,8 @@ class Huddle {
   void giveUp();  // too late for a lap that is done: then the next one may be
   End end() const;
   // When it is done: the result goes into the tensor. False: it is damaged and so is what it was
-  // made of, and from that lap on the tensor has what it had. A duet has summed in place; false:
-  // the tally is damaged, as it says done before this rank is.
+  // made of, and the tensor is as if that lap had been called off. A duet has summed in place;
+  // false: the tally is damaged, as it says done before this rank is.
   bool take();
   // When it is off, once: as Duet::breakOff().
   std::optional<std::uint64_t> breakOff();
@@ -71,6 +72,7 @@ class Huddle {
   struct Head;
   struct Bank;
   struct Sign;
+  struct Room;
   Head& head() const;
   Bank& bank() const;
   Sign& sign(std::uint32_t bank, std::uint32_t rank) const;
@@ -110,7 +112,7 @@ class Huddle {
   std::vector<Unchecked> unchecked_;
   std::optional<Duet> duet_;             // of two ranks
   std::array<WayTrial, kSizes> trials_;  // of rank 0, for all
-  std::vector<std::byte> sum_;           // a part on its way past the caches
+  std::unique_ptr<Room> room_;
 
   // The round.
   Seq seq_;

@@ -38,6 +38,16 @@ def test_killed(victim, tmp_path):
 
 
 @pytest.mark.timeout(120)
+def test_killed_in_a_strict_call(tmp_path):
+    with halfway(tmp_path, 2, THREE, 3, mode="strict") as (ranks, _):
+        (tmp_path / "end").touch()
+        ranks[2].kill()
+        for rank in (0, 1):
+            got = ranks[rank].receive()["result"]
+            assert (got["error"], got["runs"]) == ("PeerFailed", [[NUMEL, GIVEN[rank]]])
+
+
+@pytest.mark.timeout(120)
 def test_stopped_until_the_others_have_gone_on(tmp_path):
     with halfway(tmp_path, 1, THREE, 3, mode="bounded", patience=2.0) as (ranks, hook):
         ranks[1].signal(signal.SIGSTOP)

@@ -38,20 +38,20 @@ TEST(Laps, AllGetTheMeanInEverySizeAndEitherWay) {
   }
 }
 
-TEST(Laps, AreForPlainSumsThatMayBeLeftHalfDone) {
-  RoundShape shape = tolerant(1 << 20);
+TEST(Laps, AreForPlainSumsOfAFewRanks) {
+  const RoundShape shape = tolerant(1 << 20);
   EXPECT_FALSE(Huddle::takes(9, shape, 1));
   EXPECT_FALSE(Huddle::takes(4, shape, 0.3F));
   EXPECT_FALSE(Huddle::takes(4, tolerant((1 << 20) + 1), 1));
   EXPECT_FALSE(Huddle::takes(4, tolerant(1 << 20, DType::int32, ReduceOp::sum), 1));
-  shape.strict = true;
-  EXPECT_FALSE(Huddle::takes(4, shape, 1));
 }
 
 // Who knows how a round has ended goes on to the next, while another one stands still in any lap.
 TEST(Laps, AllKeepTheSameBeginningWhoeverStandsStillOrGivesUp) {
   constexpr std::uint64_t kRounds = 600;
-  const std::array shapes{tolerant(6 * kLap), tolerant(5), tolerant(7 * kLap - 9)};
+  std::array shapes{tolerant(6 * kLap), tolerant(5), tolerant(7 * kLap - 9),
+                    tolerant(7 * kLap - 1)};
+  shapes.back().strict = true;
   std::vector<std::vector<Bytes>> inputs;
   std::vector<Bytes> means;
   for (const RoundShape& shape : shapes) {
@@ -85,6 +85,7 @@ TEST(Laps, AllKeepTheSameBeginningWhoeverStandsStillOrGivesUp) {
       const std::uint64_t kept = done ? shapes[kind].numel : ranks[r].breakOff().value();
       ASSERT_EQ(kept_in.emplace(at.seq, kept).first->second, kept) << "round " << at.seq;
       ASSERT_TRUE(at.tensor == joined(means[kind], kept, inputs[kind][r])) << "round " << at.seq;
+      ASSERT_TRUE(done || !shapes[kind].strict || kept == 0);
       if (kind == 0) ends.insert(kept);
       at.tensor.clear();
       ++at.seq;
@@ -120,7 +121,7 @@ class LapsOfThree : public ::testing::Test {
     EXPECT_TRUE(tensors[r] == joined(mean, laps * kLap, inputs[r]));
   }
 
-  const RoundShape shape = tolerant(6 * kLap);
+  RoundShape shape = tolerant(7 * kLap);
   const std::vector<Bytes> inputs = huddleInputs(3, shape, 1);
   const Bytes mean = meanOfAll(inputs, shape);
   std::vector<Bytes> tensors = inputs;
@@ -154,6 +155,18 @@ TEST_F(LapsOfThree, WhoCanNotMakeItAgainFailsAlone) {
   EXPECT_FALSE(ranks[2].take());
   EXPECT_TRUE(tensors[2] == joined(mean, 2 * kLap, inputs[2]));
   for (const std::uint32_t r : {0U, 1U}) expectKept(r, 3);
+}
+
+TEST_F(LapsOfThree, AStrictCallPutsAllBack) {
+  shape.strict = true;
+  runAhead();
+  ASSERT_TRUE(tensors[0] == joined(mean, 3 * kLap, inputs[0]));
+  damageThirdLap(mean);
+  damageThirdLap(inputs[0]);
+  ASSERT_EQ(ranks[2].await(), HuddleEnd::done);
+  EXPECT_FALSE(ranks[2].take());
+  EXPECT_TRUE(tensors[2] == inputs[2]);
+  for (const std::uint32_t r : {0U, 1U}) expectKept(r, 0);
 }
 
 TEST(WayTrial, FollowsTheFasterWayThoughCallsAreInterrupted) {
