@@ -67,7 +67,10 @@ std::string errorText(const ErrorContext& context, Seq seq, const fault::RoundEr
   std::string out = "papilio[rank " + std::to_string(context.rank.value) + "/" +
                     std::to_string(context.size) + " " + context.group + " seq " +
                     std::to_string(seq.value) + "] " + context.op + " failed";
-  if (error.kind == fault::ErrorKind::deadline_exceeded) out += ": Timed out ";
+  if (error.kind == fault::ErrorKind::deadline_exceeded) {
+    // Programs written for Gloo look for these words with a space on either side.
+    out += ranks.empty() ? ": Timed out waiting" : ": Timed out";
+  }
   if (!ranks.empty()) out += " because of rank " + ranks;
   if (error.reason != Reason::none) {
     out += std::string(" (") + name(error.reason) + ")";

@@ -87,7 +87,7 @@ except papilio.DeadlineExceeded as error:
     timeout = int(torch._C._distributed_c10d.WorkResult.TIMEOUT)
     text = str(error)
     result = [0.4 < seconds < 3, work.is_completed(), status == timeout,
-              "timed out" in text.lower() and "before timing out" in text, error.seq, text]
+              " Timed out because" in text and "before timing out" in text, error.seq, text]
 """
 
 
