@@ -52,8 +52,8 @@ machine is not the limit. A row near its target may fall on either side of it, f
 What limits three of them:
 
 - *2 ranks, up to 256 KiB.* The way through torch alone (*fake*) is much of an MPI's whole call.
-- *Strict, 64 MiB.* To be able to leave its tensor unchanged, a call writes all of it to memory once
-  more, and memory is what takes the time at that size.
+- *Strict, from 1 MiB on.* To be able to leave its tensor unchanged, a call writes all of it to
+  memory once more, and memory is what takes the time at these sizes.
 - *DDP.* Within a host communication is work for the processors, which backward keeps busy. The
   yardstick is what would show if communication had all that compute leaves idle.
 """
