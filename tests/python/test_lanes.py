@@ -9,7 +9,7 @@ import time
 import pytest
 from cluster import Cluster
 
-NUMEL = 300_000  # no huddle
+NUMEL = 300_000
 LANES = "result = [p.lane for p in papilio.peers()]"
 SENT = "result = {k: v['sent'] for k, v in papilio.stats()['bytes'].items() if isinstance(v, dict)}"
 

@@ -12,7 +12,8 @@ from cluster import SOAK, Cluster, RankDied, wait_until
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
-NUMEL = 270_003  # above 1 MiB: no huddle, and several chunks per shard
+NUMEL = 270_003  # several laps, or several chunks per shard
+WAYS = {"laps": "dist.all_reduce(tensor)", "long": "dist.all_reduce(tensor, async_op=True).wait()"}
 LIMIT = 2.0  # seconds of a call, whoever is killed or stopped meanwhile
 PATIENCE = 0.1
 ROUNDS = """
@@ -20,7 +21,7 @@ wrong, longest, partial = 0, 0.0, 0
 for salt in range({first}, {first} + {count}):
     tensor = oracle.tensor(rank, salt, {numel})
     begin = time.monotonic()
-    dist.all_reduce(tensor)
+    {call}
     longest = max(longest, time.monotonic() - begin)
     report = papilio.last_report()
     wrong += oracle.count_wrong(tensor, report, n, rank, salt)
@@ -30,9 +31,10 @@ result = [wrong, longest, partial]
 MAPPED = "result = open('/proc/self/maps').read().count('memfd:papilio')"
 
 
-def begin(ranks, first: int, count: int) -> None:
+def begin(ranks, first: int, count: int, way: str = "long") -> None:
+    source = ROUNDS.format(first=first, count=count, numel=NUMEL, call=WAYS[way])
     for rank in ranks:
-        rank.send("collective", source=ROUNDS.format(first=first, count=count, numel=NUMEL))
+        rank.send("collective", source=source)
 
 
 def result_of(rank) -> list:
@@ -41,11 +43,11 @@ def result_of(rank) -> list:
     return answer["result"]
 
 
-def kill_some(chance: random.Random) -> int:
+def kill_some(chance: random.Random, way: str) -> int:
     """All but one of six ranks, one after the other; how many were in the middle of it."""
     with Cluster(6, mode="bounded", environment=SHARED) as ranks:
         started = time.monotonic()
-        begin(ranks, first=0, count=100)
+        begin(ranks, first=0, count=100, way=way)
         assert all(result_of(rank)[::2] == [0, 0] for rank in ranks)
         took = time.monotonic() - started
         victims = chance.sample(range(6), 5)
@@ -53,7 +55,7 @@ def kill_some(chance: random.Random) -> int:
             threading.Timer(chance.uniform(0, took), ranks[victim].signal, [signal.SIGKILL])
             for victim in victims
         ]
-        begin(ranks, first=100, count=300)
+        begin(ranks, first=100, count=300, way=way)
         for timer in timers:
             timer.start()
         for timer in timers:
@@ -74,11 +76,12 @@ def kill_some(chance: random.Random) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-def test_killed_at_random_instants():
+@pytest.mark.parametrize("way", WAYS)
+def test_killed_at_random_instants(way):
     before = set(os.listdir("/dev/shm"))
     chance, proven = random.Random(), 0
     while proven < TIMES:
-        proven += kill_some(chance)
+        proven += kill_some(chance, way)
     assert set(os.listdir("/dev/shm")) == before
 
 
@@ -102,7 +105,8 @@ def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-def test_stopped_at_random_instants():
+@pytest.mark.parametrize("way", WAYS)
+def test_stopped_at_random_instants(way):
     chance = random.Random()
     stopped, first = 0, 0
     waiting = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun: no stopped rank is given up
@@ -115,7 +119,7 @@ def test_stopped_at_random_instants():
                     stop_some(ranks, chance, done)
                 )
             )
-            begin(ranks, first, count=200)
+            begin(ranks, first, count=200, way=way)
             stopper.start()
             try:
                 results = [result_of(rank) for rank in ranks]
@@ -127,4 +131,4 @@ def test_stopped_at_random_instants():
                 wrong == partial == 0 and longest < LIMIT for wrong, longest, partial in results
             ), results
             stopped, first = stopped + counts[0], first + 200
-        assert ranks.run(MAPPED) == [4] * 4
+        assert ranks.run(MAPPED) == [5 if way == "laps" else 4] * 4  # one is for huddles
