@@ -106,17 +106,18 @@ def _rows(done) -> dict:
 
 
 def test_a_crash_beside_gloo(tmp_path):
+    """So many calls that they outlast the end of the dead process, which takes a processor."""
     done = bench(
-        *(*_SMALL, "--interleave", "papilio,gloo", "-n", "40", "--fault", "crash@2:20"),
+        *(*_SMALL, "--interleave", "papilio,gloo", "-n", "400", "--fault", "crash@2:20"),
         *("--output-dir", str(tmp_path)),
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert max(map(len, done.stdout.splitlines())) <= 120 and done.stdout.isascii()
     content = json.loads((tmp_path / "bench.json").read_text())
     ours, gloo = (row["faulted"] for row in content["results"])
-    assert (ours["ok"] + ours["degraded"], ours["failed"]) == (40, 0)
-    assert ours["degraded"] >= 18, "rank 2 is missing from its death on"
-    assert 0.8 < ours["included"] < 0.9, "20 calls with three ranks, 20 with two"
+    assert (ours["ok"] + ours["degraded"], ours["failed"]) == (400, 0)
+    assert ours["degraded"] >= 378, "rank 2 is missing from its death on"
+    assert 0.68 < ours["included"] < 0.69, "20 calls with three ranks, 380 with two"
     assert 0 <= ours["detected"] <= ours["recovered"] + 1 and ours["recovered"] < 5
     assert (gloo["ok"], gloo["degraded"], gloo["failed"]) == (20, 0, 3), "its job has ended"
     assert gloo["recovered"] is None and gloo["detected"] > 0
@@ -133,7 +134,7 @@ def test_a_crash_beside_gloo(tmp_path):
     assert [line["outcome"] for line in lines if line["backend"] == "gloo"] == ["ok"] * 20 + [
         "failed"
     ] * 3
-    assert len([line for line in lines if line["backend"] == "papilio"]) == 40
+    assert len([line for line in lines if line["backend"] == "papilio"]) == 400
 
 
 def test_a_freeze_that_ends_and_a_straggler():
