@@ -53,7 +53,8 @@ What limits three of them:
 
 - *2 ranks, up to 256 KiB.* The way through torch alone (*fake*) is much of an MPI's whole call.
 - *Strict, from 1 MiB on.* To be able to leave its tensor unchanged, a call writes all of it to
-  memory once more, and memory is what takes the time at these sizes.
+  memory once more, and memory is what takes the time at these sizes. The row is of 4 ranks;
+  [with 2](#strict-all-reduces-2-ranks) large strict calls are further behind than the yardstick.
 - *DDP.* Within a host communication is work for the processors, which backward keeps busy. The
   yardstick is what would show if communication had all that compute leaves idle.
 """
