@@ -18,6 +18,11 @@ struct LocalAddress {
   bool bridge = false;  // of containers or virtual machines: often the same address on all hosts
 };
 
+// The interface without an address label: "eth0" for "eth0:1".
+inline std::string deviceOf(const LocalAddress& local) {
+  return local.interface.substr(0, local.interface.find(':'));
+}
+
 // Of all interfaces that are up and connected, in the system's order, IPv4 first. Link-local ones
 // of IPv6 are left out: they mean nothing without the interface of whoever dials.
 std::vector<LocalAddress> localAddresses();

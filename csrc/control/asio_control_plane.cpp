@@ -54,6 +54,7 @@ AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& obser
   own_.process = config_.self.process;
   own_.host = hashBytes(config_.self.host_id);
   own_.network = static_cast<std::uint32_t>(hashBytes(networkIdentity()));
+  config_.self.network = own_.network;
   own_.devices = config_.self.reaches_devices;
   own_.apart = config_.apart;
   if (!config_.announce.empty()) {
@@ -149,6 +150,7 @@ AsioControlPlane::Peer* AsioControlPlane::byProcess(ProcessId process) {
 
 // `pending` is gone afterwards, as is all else that was to become a connection to that peer.
 void AsioControlPlane::adopt(Peer& peer, Pending& pending) {
+  helloOver(pending);  // another handshake with this peer may have set another route since
   peer.state = Peer::State::up;
   peer.hello = std::move(pending.hello);
   peer.connection = std::move(pending.connection);

@@ -69,6 +69,7 @@ class AsioControlPlane final : public engine::ControlPlane {
     enum class State : std::uint8_t { connecting, up, down };
     PeerId id;
     ProcessId process;
+    std::uint32_t network = 0;
     std::vector<Endpoint> ways;         // to it, best first
     std::vector<std::string> outcomes;  // of the last call by each
     std::size_t next = 0;               // of them; at the end all have been tried
@@ -117,6 +118,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   void gotHello(Pending& pending, std::span<const std::byte> body);
   void park(Pending& pending);
   void takeParked(Peer& peer);
+  engine::PeerHello helloOver(Pending& pending);
   void sayHello(Pending& pending);
   Pending* handshakeWith(const Peer& peer);
   // Ends it; `pending` is gone afterwards.

@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "control/addresses.hpp"
 #include "core/time.hpp"
 #include "engine/control_plane.hpp"
 
@@ -18,6 +19,7 @@ struct Config {
   std::string listen_address;          // local IP address; empty: all of this host
   std::uint16_t port = 0;              // to listen on; 0: any free one
   std::vector<std::string> addresses;  // of this host, for the others, best first
+  std::vector<LocalAddress> outward;   // Reach::outward
   std::string announce;                // "address:port" by which they reach it, before those
   std::vector<std::byte> secret;       // equal for all processes of the job
   bool apart = false;                  // for the record: keepsApart()

@@ -20,6 +20,7 @@ void AsioControlPlane::connect(PeerId id, const std::string& record, Duration li
   const Record parsed = parseRecord(record);
   Peer& peer = peers_.try_emplace(id, id, io_).first->second;
   peer.process = parsed.process;
+  peer.network = parsed.network;
   peer.ways = waysTo(parsed, own_.network);
   peer.outcomes.assign(peer.ways.size(), "no answer");
   peer.limit.expires_after(limit);
@@ -153,10 +154,7 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
 std::string AsioControlPlane::addressOf(const Peer& peer, std::optional<std::size_t> way) const {
   if (way) return textOf(peer.ways[*way]);
   std::error_code error;
-  const auto remote = peer.connection->socket().remote_endpoint(error).address();
-  const bool mapped = remote.is_v6() && remote.to_v6().is_v4_mapped();
-  const asio::ip::address from =
-      mapped ? asio::ip::make_address_v4(asio::ip::v4_mapped, remote.to_v6()) : remote;
+  const auto from = unmapped(peer.connection->socket().remote_endpoint(error).address());
   for (const auto& known : peer.ways) {
     if (known.address() == from) return textOf(known);
   }

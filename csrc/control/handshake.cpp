@@ -1,8 +1,5 @@
 #include "control/handshake.hpp"
 
-#include <openssl/crypto.h>
-#include <openssl/evp.h>
-#include <openssl/hmac.h>
 #include <openssl/rand.h>
 
 #include <cstring>
@@ -18,8 +15,6 @@ constexpr std::array<char, 8> kMagic{'P', 'P', 'L', 'C', 'T', 'L', '0', '1'};
 constexpr std::size_t kMaxText = 1024;
 constexpr std::size_t kMaxDataAddress = 8 * 1024;
 
-using Mac = std::array<std::byte, kMacBytes>;
-
 Mac macOf(Role role, const Session& session, std::span<const std::byte> hello,
           std::span<const std::byte> secret) {
   std::vector<std::byte> text;
@@ -27,12 +22,7 @@ Mac macOf(Role role, const Session& session, std::span<const std::byte> hello,
   text.insert(text.end(), session.dialer.begin(), session.dialer.end());
   text.insert(text.end(), session.listener.begin(), session.listener.end());
   text.insert(text.end(), hello.begin(), hello.end());
-  Mac out{};
-  unsigned size = kMacBytes;
-  HMAC(EVP_sha256(), secret.data(), static_cast<int>(secret.size()),
-       reinterpret_cast<const unsigned char*>(text.data()), text.size(),
-       reinterpret_cast<unsigned char*>(out.data()), &size);
-  return out;
+  return hmac(secret, text);
 }
 
 std::vector<std::byte> encodeHello(const engine::PeerHello& hello) {
@@ -40,6 +30,7 @@ std::vector<std::byte> encodeHello(const engine::PeerHello& hello) {
   writer.write(hello.process.value);
   writer.write(hello.incarnation.value);
   writer.write(hello.pid);
+  writer.write(hello.network);
   writer.writeText(hello.host, kMaxText);
   writer.writeText(hello.host_id, kMaxText);
   writer.writeText(hello.address, kMaxText);
@@ -55,6 +46,7 @@ bool decodeHello(std::span<const std::byte> bytes, engine::PeerHello& out) {
   out.process = ProcessId{reader.read<std::uint64_t>()};
   out.incarnation = Incarnation{reader.read<std::uint32_t>()};
   out.pid = reader.read<std::uint32_t>();
+  out.network = reader.read<std::uint32_t>();
   out.host = reader.readText(kMaxText);
   out.host_id = reader.readText(kMaxText);
   out.address = reader.readText(kMaxText);
@@ -105,7 +97,7 @@ HelloError openHello(std::span<const std::byte> bytes, Role role, const Session&
   if (bytes.size() < kMacBytes || bytes.size() > kMaxHelloBytes) return HelloError::malformed;
   const auto body = bytes.subspan(kMacBytes);
   const Mac expected = macOf(role, session, body, secret);
-  if (CRYPTO_memcmp(expected.data(), bytes.data(), kMacBytes) != 0) return HelloError::secret;
+  if (!sameMac(expected, bytes.first(kMacBytes))) return HelloError::secret;
   return decodeHello(body, out) ? HelloError::none : HelloError::malformed;
 }
 

@@ -9,12 +9,12 @@
 #include <span>
 #include <vector>
 
+#include "control/mac.hpp"
 #include "engine/control_plane.hpp"
 
 namespace papilio::control {
 
 inline constexpr std::size_t kNonceBytes = 32;
-inline constexpr std::size_t kMacBytes = 32;
 inline constexpr std::size_t kGreetingBytes = 8 + kNonceBytes;
 inline constexpr std::size_t kMaxHelloBytes = 64 * 1024;
 

@@ -2,6 +2,7 @@
 #include <algorithm>
 
 #include "control/asio_control_plane.hpp"
+#include "control/reach.hpp"
 #include "core/control_message.hpp"
 
 namespace papilio::control {
@@ -90,8 +91,26 @@ void AsioControlPlane::gotGreeting(Pending& pending, std::span<const std::byte> 
   if (dialer) sayHello(pending);
 }
 
+// Data follows the control connection, whose addresses are known to work. Only a peer that this
+// process dialed, or one that has proved to know the secret, gets this far.
+engine::PeerHello AsioControlPlane::helloOver(Pending& pending) {
+  const Peer* dialed = pending.dialed ? &peers_.at(*pending.dialed) : nullptr;
+  LocalAddress local;
+  if ((dialed != nullptr ? dialed->network : pending.hello.network) != own_.network) {
+    std::error_code closed;
+    const auto text = [](const Endpoint& end) { return unmapped(end.address()).to_string(); };
+    const auto& socket = pending.connection->socket();
+    local = dataAddress(config_.outward, text(socket.local_endpoint(closed)),
+                        addressTowards(text(socket.remote_endpoint(closed))));
+  }
+  engine::PeerHello own = config_.self;
+  observer_.onRoute(dialed != nullptr ? dialed->process : pending.hello.process,
+                    {deviceOf(local), local.address}, own);
+  return own;
+}
+
 void AsioControlPlane::sayHello(Pending& pending) {
-  const auto hello = sealHello(config_.self, pending.role, pending.session, config_.secret);
+  const auto hello = sealHello(helloOver(pending), pending.role, pending.session, config_.secret);
   pending.connection->send(Kind::hello, hello);
 }
 

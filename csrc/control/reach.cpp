@@ -24,10 +24,11 @@ void addOnce(std::vector<std::string>& list, const std::string& text) {
 void addLoopback(Reach& reach, const std::vector<LocalAddress>& all) {
   for (const auto& local : all) {
     if (!local.loopback) continue;
-    addOnce(reach.interfaces, local.interface);
+    reach.local_interface = local.interface;
     if (reach.listen.empty()) addOnce(reach.addresses, local.address);
     return;
   }
+  if (!reach.outward.empty()) reach.local_interface = deviceOf(reach.outward.front());
 }
 
 LocalAddress chosen(const std::string& wanted, const std::vector<LocalAddress>& all) {
@@ -78,7 +79,8 @@ Reach reachOf(const std::string& interface, const Surroundings& here) {
   Reach out;
   if (!interface.empty()) {
     const auto local = chosen(interface, here.addresses);
-    out = {local.address, {local.address}, {local.interface}, "the option interface"};
+    out = {local.address, {local.address}, {}, "", "the option interface"};
+    if (!local.loopback) out.outward.push_back(local);
     addLoopback(out, here.addresses);
     return out;
   }
@@ -104,16 +106,14 @@ Reach reachOf(const std::string& interface, const Surroundings& here) {
   };
   std::stable_sort(usable.begin(), usable.end(),
                    [&](const auto& a, const auto& b) { return order(a) < order(b); });
+  if (!usable.empty() && usable.front().loopback) {
+    usable.resize(1);  // to serve both 127.0.0.1 and ::1 it would have to listen on all addresses
+  } else {
+    out.outward = usable;
+  }
   if (usable.size() > kMostAddresses) usable.resize(kMostAddresses);
   if (usable.size() == 1 && (told || usable.front().loopback)) out.listen = usable.front().address;
-  for (const auto& local : usable) {
-    addOnce(out.addresses, local.address);
-    // The way to the store is known to work. Whoever has the store itself may be called on any.
-    const auto& best = usable.front();
-    const bool joins =
-        order(best) == 0 ? local.interface == best.interface : !local.bridge || best.bridge;
-    if (joins) addOnce(out.interfaces, local.interface);
-  }
+  for (const auto& local : usable) addOnce(out.addresses, local.address);
   if (out.why.empty() && !usable.empty()) {
     const auto why = order(usable.front());
     out.why = why == 0 && !usable.front().loopback ? "the way to the store"
@@ -123,6 +123,18 @@ Reach reachOf(const std::string& interface, const Surroundings& here) {
   }
   addLoopback(out, here.addresses);
   return out;
+}
+
+LocalAddress dataAddress(const std::vector<LocalAddress>& outward, const std::string& connected,
+                         const std::string& routed) {
+  const auto used = std::ranges::find(outward, connected, &LocalAddress::address);
+  const auto route = std::ranges::find(outward, routed, &LocalAddress::address);
+  // UCX only uses an interface that has the best route to the peer.
+  if (route != outward.end() && (used == outward.end() || deviceOf(*used) != deviceOf(*route))) {
+    return *route;
+  }
+  if (used != outward.end()) return *used;
+  return outward.empty() ? LocalAddress{} : outward.front();
 }
 
 }  // namespace papilio::control

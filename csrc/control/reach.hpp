@@ -10,14 +10,15 @@
 namespace papilio::control {
 
 struct Reach {
-  std::string listen;                   // the one address to listen on; empty: on all
-  std::vector<std::string> addresses;   // best first; loopback, for processes of this host, last
-  std::vector<std::string> interfaces;  // that data may go through, best first
-  std::string why;                      // for people: what the first one was chosen by
+  std::string listen;                  // the one address to listen on; empty: on all
+  std::vector<std::string> addresses;  // best first; loopback, for processes of this host, last
+  std::vector<LocalAddress> outward;   // that data to other hosts may use, best first
+  std::string local_interface;         // for data within this host: loopback, unless that is down
+  std::string why;                     // for people: what the first one was chosen by
 };
 
 // Processes of this host only.
-inline Reach overLoopback() { return {"127.0.0.1", {"127.0.0.1"}, {"lo"}, ""}; }
+inline Reach overLoopback() { return {"127.0.0.1", {"127.0.0.1"}, {}, "lo", ""}; }
 
 struct Surroundings {
   std::vector<LocalAddress> addresses;
@@ -38,5 +39,11 @@ std::vector<LocalAddress> selected(const std::vector<LocalAddress>& all, std::st
 // `interface`: name or address that the user chose, or empty. Throws std::invalid_argument that
 // lists the interfaces that there are.
 Reach reachOf(const std::string& interface, const Surroundings& here);
+
+// Chooses the entry of `outward` that carries data to a peer; an empty one if there is none.
+// `connected` is the local address of the control connection, and `routed` is the source address of
+// the route to the peer. They can differ when the peer has dialed.
+LocalAddress dataAddress(const std::vector<LocalAddress>& outward, const std::string& connected,
+                         const std::string& routed);
 
 }  // namespace papilio::control

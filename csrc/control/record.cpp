@@ -137,6 +137,11 @@ Record parseRecord(const std::string& text) {
       "' is no address record of this version of papilio: install the same one for all ranks");
 }
 
+asio::ip::address unmapped(const asio::ip::address& address) {
+  if (!address.is_v6() || !address.to_v6().is_v4_mapped()) return address;
+  return asio::ip::make_address_v4(asio::ip::v4_mapped, address.to_v6());
+}
+
 std::vector<Endpoint> waysTo(const Record& record, std::uint32_t network) {
   auto out = record.endpoints;
   const auto loopback = [](const Endpoint& e) { return e.address().is_loopback(); };

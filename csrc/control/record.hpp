@@ -33,6 +33,9 @@ std::string textOf(const Endpoint& endpoint);
 std::optional<Endpoint> parseEndpoint(std::string_view text);
 std::string textOf(const std::vector<Endpoint>& endpoints);  // "10.0.0.3:41532, …"
 
+// A socket that serves both families shows IPv4 addresses as ::ffff:10.0.0.3.
+asio::ip::address unmapped(const asio::ip::address& address);
+
 // Where a process of `network` can try to reach another one: over loopback first, if they share
 // that; never on a loopback address of another host.
 std::vector<Endpoint> waysTo(const Record& record, std::uint32_t network);

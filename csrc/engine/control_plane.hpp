@@ -26,6 +26,7 @@ struct PeerHello {
   std::string versions;                 // "papilio 0.1.0 ucx 1.22.0"
   std::vector<std::byte> data_address;  // Transport::localAddress()
   bool reaches_devices = false;         // Transport::reachesDevices(); in the record only
+  std::uint32_t network = 0;            // equal for processes that reach each other over loopback
 };
 
 // Why a peer is gone.
@@ -47,6 +48,9 @@ struct LaneNote {
 
 struct ControlObserver {
   virtual ~ControlObserver() = default;
+  // A handshake with `process` runs over this route. The observer may change the hello to be sent.
+  // Called again right before onPeerUp(), with the route of the connection that was kept.
+  virtual void onRoute(ProcessId /*process*/, const Route& /*route*/, PeerHello& /*own*/) {}
   // Handshake finished; frames may be sent. Once per peer.
   virtual void onPeerUp(PeerId peer, const PeerHello& hello) = 0;
   // Once per peer, also when it never came up; `detail` for people ("exit seen by pidfd").

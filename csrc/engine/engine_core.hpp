@@ -209,6 +209,7 @@ class EngineCore final : public Engine,
   void onSendDone(SendToken token, bool delivered) override;
   void onPeerError(PeerId peer, const std::string& why) override;
   void onPeerEnded(PeerId peer) override { control_->onEnded(peer, "seen in its shared memory"); }
+  void onRoute(ProcessId process, const Route& route, PeerHello& own) override;
   void onPeerUp(PeerId peer, const PeerHello& hello) override;
   void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;

@@ -117,6 +117,10 @@ void EngineCore::makeRoom(Slot& slot) {
   starved_.clear();
 }
 
+void EngineCore::onRoute(ProcessId process, const Route& route, PeerHello& own) {
+  own.data_address = transport_->setRoute(process, route);
+}
+
 void EngineCore::onPeerUp(PeerId id, const PeerHello& hello) {
   PeerLink& peer = peers_[id.value];
   peer.state = PeerLink::State::up;

@@ -93,12 +93,23 @@ struct TransportObserver {
   virtual void onPeerEnded(PeerId peer) = 0;
 };
 
+// The local end of the route to a peer. Both fields are empty for a peer that loopback reaches.
+struct Route {
+  std::string interface;
+  std::string address;
+};
+
 class Transport {
  public:
   virtual ~Transport() = default;
 
   // What a peer needs to reach this process; travels over the control connection only.
   virtual std::vector<std::byte> localAddress() const = 0;
+  // Returns the address that `process` should use instead, and starts to listen on the route if
+  // necessary. connect() uses the last route that was set for the process.
+  virtual std::vector<std::byte> setRoute(ProcessId /*process*/, const Route& /*route*/) {
+    return localAddress();
+  }
   // Opens the lane to a peer process. Never blocks; errors come by onPeerError.
   virtual void connect(PeerId peer, ProcessId process, std::span<const std::byte> address) = 0;
   // Stops posting to the peer. With `process_is_dead` its pending sends are also torn down (their
@@ -140,7 +151,7 @@ class Transport {
   // the cache when the kernel copies them. It queues more on its own.
   virtual std::uint64_t window(PeerId) const { return 512ULL << 10; }
   // What is sent to the peer from now on takes another way to it than what is under way. False:
-  // there is none.
+  // there is none, or it is not connected yet and a later call may succeed.
   virtual bool detour(PeerId) { return false; }
   // Runs what is ready, bounded; returns how many events it handled.
   virtual std::uint32_t progress() = 0;

@@ -28,9 +28,7 @@ std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, const
   ucx::Config network;
   network.self = self;
   network.max_payload = kMaxChunkBytes;
-  for (const auto& name : settings.reach.interfaces) {
-    network.net_devices += (network.net_devices.empty() ? "" : ",") + name;
-  }
+  network.net_devices = settings.reach.local_interface;
   if (settings.ports.listen != 0) network.port = settings.ports.listen + 1;
   network.announce = settings.ports.data;
   network.log = log;
@@ -58,6 +56,7 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
   lane.self.pid = static_cast<std::uint32_t>(getpid());
   lane.listen_address = settings.reach.listen;
   lane.addresses = settings.reach.addresses;
+  lane.outward = settings.reach.outward;
   lane.port = settings.ports.listen;
   lane.announce = settings.ports.control;
   lane.secret = bytesOf(settings.secret);

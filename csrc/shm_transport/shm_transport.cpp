@@ -38,15 +38,10 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   }
 
   std::vector<std::byte> localAddress() const override {
-    if (!segment_) return join(std::nullopt, other_->localAddress());
-    Address own;
-    own.host_id = config_.host_id;
-    own.pid = static_cast<std::uint32_t>(getpid());
-    own.segment_fd = segment().fd();
-    own.bell_fd = wakers_->bellFd(Sleeper::progress);
-    own.waiter_bell_fd = wakers_->bellFd(Sleeper::waiter);
-    own.nonce = segment().nonce();
-    return join(own, other_->localAddress());
+    return join(ownAddress(), other_->localAddress());
+  }
+  std::vector<std::byte> setRoute(ProcessId process, const engine::Route& route) override {
+    return join(ownAddress(), stirOther().setRoute(process, route));
   }
 
   void connect(PeerId peer, ProcessId process, std::span<const std::byte> address) override {
@@ -218,6 +213,16 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     std::span<const std::byte> payload;
     SendToken token;
   };
+
+  std::optional<Address> ownAddress() const {
+    if (!segment_) return std::nullopt;
+    return Address{.host_id = config_.host_id,
+                   .pid = static_cast<std::uint32_t>(getpid()),
+                   .segment_fd = segment().fd(),
+                   .bell_fd = wakers_->bellFd(Sleeper::progress),
+                   .waiter_bell_fd = wakers_->bellFd(Sleeper::waiter),
+                   .nonce = segment().nonce()};
+  }
 
   // What the other lane reports.
   void onMessage(PeerId from, std::span<const std::byte> header,

@@ -6,14 +6,16 @@
 
 namespace papilio::ucx {
 
-void EndpointTable::open(PeerId peer, std::span<const std::byte> address) {
-  by_peer_[peer] = &create(peer, address);
+void EndpointTable::open(ucp_worker_h worker, PeerId peer, std::span<const std::byte> address) {
+  by_peer_[peer] = &create(worker, peer, address);
 }
 
-EndpointTable::Entry& EndpointTable::create(PeerId peer, std::span<const std::byte> address) {
+EndpointTable::Entry& EndpointTable::create(ucp_worker_h worker, PeerId peer,
+                                            std::span<const std::byte> address) {
   Entry& entry = entries_.emplace_back();
   entry.table = this;
   entry.peer = peer;
+  entry.worker = worker;
   entry.address.assign(address.begin(), address.end());
   ucp_ep_params_t params{};
   params.field_mask = UCP_EP_PARAM_FIELD_REMOTE_ADDRESS | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE |
@@ -22,7 +24,7 @@ EndpointTable::Entry& EndpointTable::create(PeerId peer, std::span<const std::by
   params.err_mode = UCP_ERR_HANDLING_MODE_PEER;
   params.err_handler.cb = &EndpointTable::onError;
   params.err_handler.arg = &entry;
-  check(library.ucp_ep_create(worker_, &params, &entry.ep), "opening the lane to a peer");
+  check(library.ucp_ep_create(worker, &params, &entry.ep), "opening the lane to a peer");
   connected_ = true;
   entry.state = State::open;
   return entry;
@@ -32,11 +34,23 @@ bool EndpointTable::detour(PeerId peer) {
   Entry* now = find(peer);
   if (now == nullptr || now->state != State::open) return false;
   if (now->spare == nullptr || now->spare->state != State::open) {
-    now->spare = &create(peer, now->address);
+    now->spare = &create(now->worker, peer, now->address);
+    const ucp_request_param_t none{};
+    now->spare->probe =
+        library.ucp_am_send_nbx(now->spare->ep, kMessageId, nullptr, 0, nullptr, 0, &none);
   }
+  if (!usable(now->spare)) return false;
   by_peer_[peer] = now->spare;
   now->spare->spare = now;
   return true;
+}
+
+bool EndpointTable::usable(Entry* entry) {
+  if (entry == nullptr || entry->state != State::open) return false;
+  if (UCS_PTR_IS_PTR(entry->probe) && library.ucp_request_check_status(entry->probe) == UCS_OK) {
+    library.ucp_request_free(std::exchange(entry->probe, nullptr));
+  }
+  return entry->probe == nullptr;
 }
 
 void EndpointTable::onError(void* raw, ucp_ep_h, ucs_status_t status) noexcept {
@@ -106,6 +120,7 @@ void EndpointTable::closeEntry(Entry& entry) {
   param.flags = UCP_EP_CLOSE_FLAG_FORCE;
   const ucs_status_ptr_t request = library.ucp_ep_close_nbx(entry.ep, &param);
   if (UCS_PTR_IS_PTR(request)) closing_.push_back(request);
+  if (UCS_PTR_IS_PTR(entry.probe)) library.ucp_request_free(std::exchange(entry.probe, nullptr));
 }
 
 void EndpointTable::closeAll() {
@@ -127,7 +142,7 @@ std::vector<std::pair<PeerId, std::string>> EndpointTable::takeFailures() {
     closeEntry(*entry);
     if (find(entry->peer) != entry) continue;  // nothing goes there any more
     Entry* spare = entry->spare;
-    if (spare != nullptr && spare->state == State::open) {
+    if (usable(spare)) {
       by_peer_[entry->peer] = spare;
     } else {
       out.emplace_back(entry->peer, why);

@@ -19,14 +19,13 @@ using engine::PeerId;
 
 class EndpointTable {
  public:
-  explicit EndpointTable(ucp_worker_h worker) : worker_(worker) {}
-
   // Messages of that process are its from now on.
   void know(PeerId peer, ProcessId process) { by_process_[process] = {peer}; }
   // Throws std::runtime_error when UCX refuses the address.
-  void open(PeerId peer, std::span<const std::byte> address);
+  void open(ucp_worker_h worker, PeerId peer, std::span<const std::byte> address);
   // From now on get() gives another endpoint: a second connection to the same address, or the one
-  // before this, if that is still good. False: the peer has no open one.
+  // before this, if that is still good. False: the peer has no open one, or the second
+  // connection is not established yet. It never will be if the peer is behind NAT.
   bool detour(PeerId peer);
   // nullptr when there is no lane (any more).
   ucp_ep_h get(PeerId peer) const;
@@ -57,16 +56,18 @@ class EndpointTable {
     EndpointTable* table = nullptr;
     PeerId peer;
     State state = State::none;
+    ucp_worker_h worker = nullptr;
     ucp_ep_h ep = nullptr;
+    ucs_status_ptr_t probe = nullptr;  // an empty message, which completes once it is connected
     std::vector<std::byte> address;
     Entry* spare = nullptr;  // the other way to the peer
   };
-  Entry& create(PeerId peer, std::span<const std::byte> address);
+  Entry& create(ucp_worker_h worker, PeerId peer, std::span<const std::byte> address);
   static void onError(void* entry, ucp_ep_h ep, ucs_status_t status) noexcept;
+  static bool usable(Entry* entry);
   void closeEntry(Entry& entry);
   Entry* find(PeerId peer);
 
-  ucp_worker_h worker_;
   std::deque<Entry> entries_;  // stable addresses: UCX holds pointers to them
   std::unordered_map<PeerId, Entry*> by_peer_;
   struct Sender {

@@ -160,10 +160,7 @@ Bytes announcedAs(const std::string& endpoint, const Bytes& own,
     replace(out, from, to);
     replaced = true;
   }
-  if (replaced) return out;
-  throw std::runtime_error("'" + endpoint +
-                           "' can not be announced: the data lane listens on no "
-                           "address of that kind; set PAPILIO_INTERFACE");
+  return replaced ? out : Bytes{};
 }
 
 }  // namespace papilio::ucx

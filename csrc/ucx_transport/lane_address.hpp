@@ -30,8 +30,8 @@ LaneAddress unpack(std::span<const std::byte> bytes);
 Bytes orderOf(std::span<const sockaddr_storage> listening);
 
 // `own` with `endpoint` ("192.0.2.1:5000", "[2001:db8::1]:5000") in the place of all of `listening`
-// that are no loopback addresses. Throws std::runtime_error when it is no endpoint, or when UCX
-// does not write its addresses as expected.
+// that are no loopback addresses; empty if there is none of its family. Throws std::runtime_error
+// when it is no endpoint, or when UCX does not write its addresses as expected.
 Bytes announcedAs(const std::string& endpoint, const Bytes& own,
                   std::span<const sockaddr_storage> listening);
 

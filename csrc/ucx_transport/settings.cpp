@@ -4,7 +4,9 @@
 #include <unistd.h>
 
 #include <cstddef>
+#include <cstdlib>
 #include <map>
+#include <set>
 #include <sstream>
 #include <stdexcept>
 #include <string_view>
@@ -40,6 +42,19 @@ void addDefaults(const ucs_config_field_t* field, const std::string& prefix, Val
   }
 }
 
+// A field of an inner table also has that table's prefix: IB_TRAFFIC_CLASS sets
+// RC_MLX5_TRAFFIC_CLASS, UD_VERBS_TRAFFIC_CLASS and the others at once.
+void addInheritedNames(const ucs_config_field_t* field, std::set<std::string>& out) {
+  for (; field->name != nullptr; ++field) {
+    if (!isTable(*field)) continue;
+    const auto* inner = static_cast<const ucs_config_field_t*>(field->parser.arg);
+    Values values;
+    addDefaults(inner, field->name, values);
+    for (const auto& [name, value] : values) out.insert(name);
+    addInheritedNames(inner, out);
+  }
+}
+
 const void* fileOf(const void* address) {
   Dl_info info{};
   return dladdr(address, &info) != 0 ? info.dli_fbase : nullptr;
@@ -48,6 +63,7 @@ const void* fileOf(const void* address) {
 struct Known {
   Values ours;    // of contexts and transports
   Values shared;  // of the whole process: read when the library was loaded, not ours to change
+  std::set<std::string> inherited;
 };
 
 Known defaults() {
@@ -59,8 +75,16 @@ Known defaults() {
     if (entry->table == nullptr) continue;
     addDefaults(entry->table, entry->prefix == nullptr ? "" : entry->prefix,
                 fileOf(entry->table) == shared ? out.shared : out.ours);
+    addInheritedNames(entry->table, out.inherited);
   }
   return out;
+}
+
+// Clusters set these for all hosts, including those whose UCX was built without RDMA.
+bool isOfMissingRdma(const std::string& name, const Known& known) {
+  const std::string family = name.substr(0, name.find('_'));
+  const bool rdma = family == "IB" || family == "RC" || family == "DC" || family == "UD";
+  return rdma && !known.inherited.contains("IB_TRAFFIC_CLASS");
 }
 
 bool set(ucp_config_t* settings, const std::string& name, const std::string& value) {
@@ -77,6 +101,8 @@ bool userHasSetTcp() {
   return false;
 }
 
+bool userHasSetDevices() { return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr; }
+
 SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   ucp_config_t* raw = nullptr;
   if (library.ucp_config_read(nullptr, nullptr, &raw) != UCS_OK) {
@@ -86,8 +112,8 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   // UCX has read UCX_* by now, whatever prefix it is given, and reads those of transports later.
   const Known known = defaults();
   for (const auto& [name, value] : known.ours) set(raw, name, value);
-  for (const auto& [name, value] : chosen) {
-    if (set(raw, name, value)) continue;
+  for (const auto& [name, value, optional] : chosen) {
+    if (set(raw, name, value) || optional) continue;
     throw std::runtime_error("UCX " + library.version + " does not take " + name + "=" + value);
   }
   for (char** variable = environ; *variable != nullptr; ++variable) {
@@ -96,8 +122,9 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
     if (!text.starts_with(kPrefix) || sign == std::string_view::npos) continue;
     const std::string name(text.substr(kPrefix.size(), sign - kPrefix.size()));
     const std::string value(text.substr(sign + 1));
-    if (known.shared.contains(name)) continue;
-    if (known.ours.contains(name) && set(raw, name, value)) continue;
+    if (known.shared.contains(name) || isOfMissingRdma(name, known)) continue;
+    const bool exists = known.ours.contains(name) || known.inherited.contains(name);
+    if (exists && set(raw, name, value)) continue;
     throw std::runtime_error("UCX " + library.version + " does not take " + std::string(text));
   }
   return settings;

@@ -13,6 +13,7 @@ namespace papilio::ucx {
 struct Setting {
   std::string name;  // without the UCX_ prefix
   std::string value;
+  bool optional = false;  // some supported versions of UCX do not have it
 };
 
 struct SettingsDeleter {
@@ -25,5 +26,7 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen);
 
 // Has the user chosen UCX's transports, or anything of its TCP? A stream would go past that.
 bool userHasSetTcp();
+// Has the user chosen UCX's devices? Then one worker serves all routes.
+bool userHasSetDevices();
 
 }  // namespace papilio::ucx

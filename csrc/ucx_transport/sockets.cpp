@@ -1,7 +1,9 @@
 #include "ucx_transport/sockets.hpp"
 
 #include <ifaddrs.h>
+#include <netdb.h>
 
+#include <array>
 #include <charconv>
 #include <cstring>
 #include <filesystem>
@@ -116,7 +118,8 @@ std::optional<sockaddr_storage> addressOf(const std::string& interface,
   if (getifaddrs(&first) != 0) return std::nullopt;
   const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> all(first, freeifaddrs);
   for (const ifaddrs* one = first; one != nullptr; one = one->ifa_next) {
-    if (one->ifa_addr == nullptr || interface != one->ifa_name) continue;
+    const std::string_view device(one->ifa_name, std::strcspn(one->ifa_name, ":"));
+    if (one->ifa_addr == nullptr || interface != device) continue;
     const sockaddr_storage host = hostOf(*one->ifa_addr);
     for (const sockaddr_storage& socket : listening) {
       const sockaddr_storage other = hostOf(reinterpret_cast<const sockaddr&>(socket));
@@ -124,6 +127,14 @@ std::optional<sockaddr_storage> addressOf(const std::string& interface,
     }
   }
   return std::nullopt;
+}
+
+std::string textOf(const sockaddr& socket) {
+  std::array<char, NI_MAXHOST> text{};
+  const sockaddr_storage host = hostOf(socket);
+  const int error = getnameinfo(reinterpret_cast<const sockaddr*>(&host), sizeof host, text.data(),
+                                text.size(), nullptr, 0, NI_NUMERICHOST);
+  return error == 0 ? text.data() : "";
 }
 
 }  // namespace papilio::ucx

@@ -46,4 +46,11 @@ Descriptor openSocket(sa_family_t family);
 std::optional<sockaddr_storage> addressOf(const std::string& interface,
                                           std::span<const sockaddr_storage> listening);
 
+// The IP address without the port; empty for other families.
+std::string textOf(const sockaddr& socket);
+
+inline sa_family_t familyOf(const std::string& address) {
+  return address.find(':') == std::string::npos ? AF_INET : AF_INET6;
+}
+
 }  // namespace papilio::ucx

@@ -42,7 +42,7 @@ std::string transportsFor(const Config& config) {
 // fragments; connecting must not block the progress thread; a stopped peer is ours to judge, so
 // UCX has no timer for what it does not take (TCP_USER_TIMEOUT would count a full buffer as
 // silence).
-std::vector<Setting> settingsFor(const Config& config) {
+std::vector<Setting> settingsFor(const Config& config, const engine::Route& route) {
   const std::string segment = std::to_string(config.max_payload + 16 * 1024);
   std::vector<Setting> out{
       {"TLS", transportsFor(config)},
@@ -59,7 +59,11 @@ std::vector<Setting> settingsFor(const Config& config) {
       {"RNDV_THRESH", "inf"},
       {"KEEPALIVE_INTERVAL", "inf"},
   };
-  if (!config.net_devices.empty()) out.push_back({"NET_DEVICES", config.net_devices});
+  if (!route.interface.empty()) out.push_back({"NET_DEVICES", route.interface});
+  if (!route.address.empty()) {
+    out.push_back({"TCP_AF_PRIO", familyOf(route.address) == AF_INET ? "inet" : "inet6"});
+    out.push_back({"TCP_BRIDGE_ENABLE", "y", /*optional=*/true});
+  }
   if (config.port != 0) {
     const std::string port = std::to_string(config.port);
     out.push_back({"TCP_PORT_RANGE", port + "-" + port});
@@ -67,7 +71,7 @@ std::vector<Setting> settingsFor(const Config& config) {
   // Within a host the kernel would let a connection queue 4 MiB and more, for every pair of ranks.
   // Less kernel time was seen with 1 MiB on a busy machine; not yet compared on a quiet one.
   // Between hosts the kernel's own tuning knows the path better.
-  if (config.net_devices == "lo") {
+  if (route.interface == "lo") {
     out.push_back({"TCP_SNDBUF", "1m"});
     out.push_back({"TCP_RCVBUF", "1m"});
   }
@@ -133,9 +137,9 @@ std::string version() {
   return library.version;
 }
 
-ContextPtr openContext(const Config& config) {
+ContextPtr openContext(const Config& config, const engine::Route& route) {
   requireDescriptors();
-  return contextWith(settingsFor(config));
+  return contextWith(settingsFor(config, route));
 }
 
 std::string obstacleToDevices() {
@@ -165,17 +169,17 @@ Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {
   params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   ucp_worker_h worker = nullptr;
   const Opening opening;
+  check(library.ucp_worker_create(context, &params, &worker),
+        port == 0 ? "opening a worker (no usable network interface, or too few file "
+                    "descriptors: ulimit -n)"
+                  : "listening on port " + std::to_string(port) +
+                        " (is it taken? PAPILIO_LISTEN chooses another one)");
+  return {WorkerPtr(worker), opening.listening()};
+}
+
+void awaitPort(std::uint16_t port) {
   const auto end = std::chrono::steady_clock::now() + kPortFreeWithin;
-  while (true) {
-    const ucs_status_t status = library.ucp_worker_create(context, &params, &worker);
-    if (status == UCS_OK) return {WorkerPtr(worker), opening.listening()};
-    const bool wait = port != 0 && std::chrono::steady_clock::now() < end;
-    if (!wait || !lingers(port)) {
-      check(status, port == 0 ? "opening a worker (no usable network interface, or too few file "
-                                "descriptors: ulimit -n)"
-                              : "listening on port " + std::to_string(port) +
-                                    " (is it taken? PAPILIO_LISTEN chooses another one)");
-    }
+  while (lingers(port) && std::chrono::steady_clock::now() < end) {
     std::this_thread::sleep_for(std::chrono::milliseconds(100));
   }
 }

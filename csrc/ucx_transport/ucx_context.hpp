@@ -30,7 +30,12 @@ struct WorkerDeleter {
 using ContextPtr = std::unique_ptr<ucp_context, ContextDeleter>;
 using WorkerPtr = std::unique_ptr<ucp_worker, WorkerDeleter>;
 
-ContextPtr openContext(const Config& config);
+inline constexpr unsigned kMessageId = 1;  // of all active messages
+
+// Waits, for about a minute at most, until the kernel has forgotten the connections that an earlier
+// process had on this port.
+void awaitPort(std::uint16_t port);
+ContextPtr openContext(const Config& config, const engine::Route& route);
 struct Listening {
   WorkerPtr worker;
   std::vector<sockaddr_storage> sockets;

@@ -17,7 +17,7 @@
 #include "ucx_transport/settings.hpp"
 #include "ucx_transport/sockets.hpp"
 #include "ucx_transport/streams.hpp"
-#include "ucx_transport/ucx_context.hpp"
+#include "ucx_transport/worker.hpp"
 
 namespace papilio::ucx {
 
@@ -25,7 +25,6 @@ namespace {
 
 using engine::SendToken;
 
-constexpr unsigned kMessageId = 1;
 // In front of every header: who sends. Endpoints of the receiving side do not tell.
 constexpr std::size_t kPreamble = sizeof(std::uint64_t);
 constexpr std::size_t kMaxHeader = kPreamble + kMaxEncodedHeader;
@@ -41,60 +40,42 @@ class UcxTransport final : public engine::Transport {
   UcxTransport(Config config, engine::TransportObserver& observer)
       : config_(std::move(config)),
         observer_(observer),
-        context_(openContext(config_)),
         streams_(observer, config_.max_payload,
                  [this](PeerId peer, std::span<const std::byte> told) {
                    postEagerly(peer, {}, told, kOwn);
-                 }),
-        listening_(openWorker(context_.get(), config_.port, streams_.eventFd())),
-        worker_(std::move(listening_.worker)),
-        order_(orderOf(listening_.sockets)),
-        endpoints_(worker_.get()),
-        devices_(std::make_unique<DevicePayloads>(
-            context_.get(), worker_.get(),
-            [this](PeerId from, std::span<const std::byte> header, const DevicePayload& payload) {
-              received_ += payload->size();
-              runGuarded([&] { observer_.onDeviceMessage(from, header, payload); });
-            })) {
-    ucp_am_handler_param_t handler{};
-    handler.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_CB |
-                         UCP_AM_HANDLER_PARAM_FIELD_ARG;
-    handler.id = kMessageId;
-    handler.cb = &UcxTransport::onReceive;
-    handler.arg = this;
-    check(library.ucp_worker_set_am_recv_handler(worker_.get(), &handler),
-          "setting the receive handler");
+                 }) {
+    // Here, because later workers open during a handshake, which cannot wait.
+    if (config_.port != 0) awaitPort(config_.port);
+    addWorker({config_.net_devices, ""});
   }
 
   ~UcxTransport() override {
     if (busy() == 0) return;
     // UCX still uses memory of what did not drain: destroying the worker under it could crash.
     // Shutdown comes at the end of the process's use of the lane, so keep it instead.
-    static_cast<void>(devices_.release());
-    static_cast<void>(worker_.release());
-    static_cast<void>(context_.release());
+    for (auto& worker : workers_) static_cast<void>(worker.release());
     static_cast<void>(new std::deque<Slot>(std::move(slots_)));
   }
 
-  std::vector<std::byte> localAddress() const override {
-    ucp_address_t* address = nullptr;
-    std::size_t size = 0;
-    check(library.ucp_worker_get_address(worker_.get(), &address, &size),
-          "getting the worker's address");
-    const auto* bytes = reinterpret_cast<const std::byte*>(address);
-    LaneAddress out{order_, {bytes, bytes + size}, {}};
-    library.ucp_worker_release_address(worker_.get(), address);
-    if (!config_.announce.empty()) {
-      out.announced = announcedAs(config_.announce, out.own, listening_.sockets);
+  std::vector<std::byte> localAddress() const override { return pack(workers_.front()->address()); }
+
+  std::vector<std::byte> setRoute(ProcessId process, const engine::Route& route) override {
+    routes_[process] = route;
+    try {
+      return pack(workerOn(route).address());
+    } catch (const std::runtime_error&) {
+      return {};  // connect() fails in the same way, and reports why
     }
-    return pack(out);
   }
 
   void connect(PeerId peer, ProcessId process, std::span<const std::byte> address) override {
     endpoints_.know(peer, process);
     try {
+      Worker& worker = workerOn(routes_[process]);
+      worker_of_[peer] = &worker;
       LaneAddress to = unpack(address);
-      const bool calls = std::pair(order_, config_.self) > std::pair(to.socket, process);
+      const bool calls =
+          std::tie(worker.address().socket, config_.self) > std::tie(to.socket, process);
       if (calls) {
         open(peer, to.announced.empty() ? to.own : to.announced);
       } else {
@@ -144,7 +125,9 @@ class UcxTransport final : public engine::Transport {
                       SendToken token) override {
     ucp_request_param_t param{};
     param.flags = UCP_AM_SEND_FLAG_RNDV;
-    if (devices_->describe(memory, payload.data(), param)) {
+    const auto worker = worker_of_.find(peer);
+    if (worker == worker_of_.end()) return false;
+    if (worker->second->devices().describe(memory, payload.data(), param)) {
       return post(peer, header, payload, token, param);
     }
     broken_.emplace_back(peer, "UCX can not use the memory of the device here; gpu_direct='off'");
@@ -165,8 +148,7 @@ class UcxTransport final : public engine::Transport {
 
   std::uint32_t progress() override {
     std::uint32_t events = 0;
-    for (int i = 0; i < kProgressBatch && library.ucp_worker_progress(worker_.get()) != 0; ++i)
-      ++events;
+    for (int i = 0; i < kProgressBatch && progressWorkers(); ++i) ++events;
     rethrow();
     if (endpoints_.takeConnected()) adoptConnections();
     if (!expected_.empty()) answerCalls();
@@ -195,7 +177,9 @@ class UcxTransport final : public engine::Transport {
     if (!endpoints_.reap() || (busy() != 0 && Clock::now() < drain_until_)) return false;
     if (failed_ || !broken_.empty() || endpoints_.hasFailures()) return false;
     if (!expected_.empty()) return false;  // not for long
-    return library.ucp_worker_arm(worker_.get()) == UCS_OK;
+    return std::ranges::all_of(workers_, [](const auto& worker) {
+      return library.ucp_worker_arm(worker->get()) == UCS_OK;
+    });
   }
 
   std::string laneName(PeerId peer) const override {
@@ -220,7 +204,7 @@ class UcxTransport final : public engine::Transport {
     for (const Early& message : std::exchange(early_, {})) report(message.token, false);
     bool drained = false;
     while (!drained && std::chrono::steady_clock::now() < end) {
-      const bool idle = library.ucp_worker_progress(worker_.get()) == 0;
+      const bool idle = !progressWorkers();
       drained = endpoints_.reap() && busy() == 0;
       // Closing goes on without events; waits of a millisecond leave the core to the others.
       pollfd event{eventFd(), POLLIN, 0};
@@ -250,6 +234,29 @@ class UcxTransport final : public engine::Transport {
     SendToken token;
     ucp_request_param_t param;
   };
+
+  Worker& workerOn(const engine::Route& route) {
+    if (route.address.empty() || userHasSetDevices()) return *workers_.front();
+    for (const auto& worker : workers_) {
+      if (worker->route().address == route.address) return *worker;
+    }
+    return addWorker(route);
+  }
+
+  Worker& addWorker(const engine::Route& route) {
+    return *workers_.emplace_back(std::make_unique<Worker>(
+        config_, route, streams_.eventFd(), std::bind_front(&UcxTransport::onReceive, this),
+        [this](PeerId from, std::span<const std::byte> header, const DevicePayload& payload) {
+          received_ += payload->size();
+          runGuarded([&] { observer_.onDeviceMessage(from, header, payload); });
+        }));
+  }
+
+  bool progressWorkers() {
+    unsigned events = 0;
+    for (const auto& worker : workers_) events += library.ucp_worker_progress(worker->get());
+    return events != 0;
+  }
 
   // `param` says of what kind the payload is.
   bool post(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
@@ -307,7 +314,7 @@ class UcxTransport final : public engine::Transport {
   }
 
   void open(PeerId peer, const Bytes& address) {
-    endpoints_.open(peer, address);
+    endpoints_.open(worker_of_.at(peer)->get(), peer, address);
     postEagerly(peer, {}, {}, kOwn);  // it learns of a connection that its UCX has accepted
     sendEarly(peer);
   }
@@ -327,7 +334,7 @@ class UcxTransport final : public engine::Transport {
     if (endpoints_.get(peer) == nullptr || unoffered_.erase(peer) == 0) return;
     const auto way = endpoints_.wayTo(peer);
     if (!way || way->transport != "tcp") return;
-    const auto address = addressOf(way->device, listening_.sockets);
+    const auto address = addressOf(way->device, worker_of_.at(peer)->sockets());
     if (address) streams_.offer(peer, *address);
   }
 
@@ -345,7 +352,11 @@ class UcxTransport final : public engine::Transport {
   }
 
   // Sends and payloads under way.
-  std::uint64_t busy() const { return pending_ + devices_->open(); }
+  std::uint64_t busy() const {
+    std::uint64_t out = pending_;
+    for (const auto& worker : workers_) out += worker->devices().open();
+    return out;
+  }
 
   void noteClose() { drain_until_ = Clock::now() + kDrainTime; }
 
@@ -385,40 +396,38 @@ class UcxTransport final : public engine::Transport {
     if (failed_) std::rethrow_exception(std::exchange(failed_, nullptr));
   }
 
-  static ucs_status_t onReceive(void* arg, const void* header, std::size_t header_size, void* data,
-                                std::size_t size, const ucp_am_recv_param_t* param) noexcept {
-    auto& self = *static_cast<UcxTransport*>(arg);
-    const bool waits = (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0;
+  ucs_status_t onReceive(Worker& worker, std::span<const std::byte> message, void* data,
+                         std::size_t size, bool waits) noexcept {
     const ucs_status_t dropped = waits ? UCS_ERR_REJECTED : UCS_OK;
-    if (header_size < kPreamble) return dropped;
+    if (message.size() < kPreamble) return dropped;
     std::uint64_t process;
-    std::memcpy(&process, header, kPreamble);
-    const PeerId* peer = self.endpoints_.peerOf(ProcessId{process});
+    std::memcpy(&process, message.data(), kPreamble);
+    const PeerId* peer = endpoints_.peerOf(ProcessId{process});
     if (peer == nullptr) return dropped;
+    const auto header = message.subspan(kPreamble);
     const std::span payload(static_cast<const std::byte*>(data), size);
-    if (header_size == kPreamble) {
-      if (waits || size == 0 || !self.uses_streams_) return dropped;
-      self.runGuarded([&] { self.streams_.hear(*peer, payload); });
+    if (header.empty()) {
+      if (waits || size == 0 || !uses_streams_) return dropped;
+      runGuarded([&] { streams_.hear(*peer, payload); });
       return UCS_OK;
     }
-    const auto* bytes = static_cast<const std::byte*>(header);
-    if (waits) return self.fetch(*peer, {bytes + kPreamble, header_size - kPreamble}, data, size);
-    self.received_ += size;
-    self.runGuarded([&] {
-      if (size >= kWorthHolding) self.offerStream(*peer);
-      self.observer_.onMessage(*peer, {bytes + kPreamble, header_size - kPreamble}, payload);
+    if (waits) return fetch(worker.devices(), *peer, header, data, size);
+    received_ += size;
+    runGuarded([&] {
+      if (size >= kWorthHolding) offerStream(*peer);
+      observer_.onMessage(*peer, header, payload);
     });
     return UCS_OK;
   }
 
   // The payload is in the memory of the sender's device. Nothing but devices sends like that.
-  ucs_status_t fetch(PeerId from, std::span<const std::byte> header, void* descriptor,
-                     std::size_t size) noexcept {
+  ucs_status_t fetch(DevicePayloads& devices, PeerId from, std::span<const std::byte> header,
+                     void* descriptor, std::size_t size) noexcept {
     ucs_status_t answer = UCS_ERR_REJECTED;
     if (size == 0 || size > config_.max_payload) return answer;
     runGuarded([&] {
       DeviceArena* memory = observer_.arenaFor(from, header);
-      if (memory != nullptr) answer = devices_->fetch(from, header, descriptor, size, *memory);
+      if (memory != nullptr) answer = devices.fetch(from, header, descriptor, size, *memory);
     });
     return answer;
   }
@@ -427,13 +436,11 @@ class UcxTransport final : public engine::Transport {
   engine::TransportObserver& observer_;
   // Payloads of devices go by UCX, so there its endpoint is what counts.
   const bool uses_streams_ = !config_.devices && !userHasSetTcp();
-  ContextPtr context_;
-  Streams streams_;  // before the worker, which uses its epoll
-  Listening listening_;
-  WorkerPtr worker_;
-  const Bytes order_;
+  Streams streams_;  // before the workers, which use its epoll
+  std::vector<std::unique_ptr<Worker>> workers_;
+  std::unordered_map<ProcessId, engine::Route> routes_;
+  std::unordered_map<PeerId, Worker*> worker_of_;
   EndpointTable endpoints_;
-  std::unique_ptr<DevicePayloads> devices_;
   Clock::time_point drain_until_{};
   std::exception_ptr failed_;
   std::uint64_t pending_ = 0;

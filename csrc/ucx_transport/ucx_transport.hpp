@@ -1,5 +1,5 @@
-// Data lane over UCX: active messages, eager, one worker, one endpoint per peer process. A pair
-// that moves large payloads over TCP gets a stream beside it (streams.hpp).
+// Data lane over UCX: active messages, eager, one worker per route, one endpoint per peer process.
+// A pair that moves large payloads over TCP gets a stream beside it (streams.hpp).
 #pragma once
 
 #include <cstdint>
@@ -15,7 +15,7 @@ namespace papilio::ucx {
 struct Config {
   ProcessId self;
   std::uint32_t max_payload = 256 * 1024;  // bytes of the largest message
-  std::string net_devices;                 // interface name; empty: all
+  std::string net_devices;                 // for peers without a route; empty: all
   std::uint16_t port = 0;                  // to listen on; 0: any free one
   std::string announce;                    // "address:port" by which others reach it, if elsewhere
   // Of such devices payloads may stay in their memory (engine::Transport::sendFromDevice).

@@ -2,6 +2,7 @@
 #include "control/handshake.hpp"
 
 #include <gtest/gtest.h>
+#include <openssl/evp.h>
 
 #include <random>
 
@@ -30,6 +31,15 @@ struct HandshakeTest : ::testing::Test {
   std::vector<std::byte> secret = bytesOf("secret");
   engine::PeerHello out;
 };
+
+// A MAC that OpenSSL has not computed is all zeros, which a stranger could send.
+TEST_F(HandshakeTest, NobodyIsAcceptedWhenOpenSslFails) {
+  auto forged = sealHello(sample(), Role::dialer, session, secret);
+  std::fill_n(forged.begin(), kMacBytes, std::byte{0});
+  ASSERT_EQ(EVP_set_default_properties(nullptr, "provider=missing"), 1);
+  EXPECT_THROW(openHello(forged, Role::dialer, session, secret, out), std::runtime_error);
+  ASSERT_EQ(EVP_set_default_properties(nullptr, ""), 1);
+}
 
 TEST_F(HandshakeTest, OpensWhatWasSealed) {
   const auto sealed = sealHello(sample(), Role::dialer, session, secret);

@@ -35,7 +35,7 @@ TEST(Reach, TheWayToTheStoreComesFirst) {
   const auto reach = reachOf("", here);
   EXPECT_EQ(reach.listen, "");
   EXPECT_EQ(reach.addresses, (List{"10.1.0.3", "10.0.0.3", "fd00::3", "172.17.0.1", "127.0.0.1"}));
-  EXPECT_EQ(reach.interfaces, (List{"eth1", "lo"})) << "known to work";
+  EXPECT_EQ(reach.local_interface, "lo");
   EXPECT_EQ(reach.why, "the way to the store");
 }
 
@@ -48,7 +48,7 @@ TEST(Reach, WithoutAWayToTheStoreAllAreTold) {
     auto reach = reachOf("", here);
     EXPECT_EQ(reach.addresses,
               (List{"10.1.0.3", "10.0.0.3", "fd00::3", "172.17.0.1", "127.0.0.1"}));
-    EXPECT_EQ(reach.interfaces, (List{"eth1", "eth0", "lo"}));
+    EXPECT_EQ(names(reach.outward), (List{"eth1", "eth0", "eth0", "docker0"}));
     here.default_interface = "";
     reach = reachOf("", here);
     EXPECT_EQ(reach.addresses.front(), "10.0.0.3") << "a bridge comes last";
@@ -62,7 +62,7 @@ TEST(Reach, AHostWithoutNetwork) {
   const auto reach = reachOf("", here);
   EXPECT_EQ(reach.listen, "127.0.0.1");
   EXPECT_EQ(reach.addresses, List{"127.0.0.1"});
-  EXPECT_EQ(reach.interfaces, List{"lo"});
+  EXPECT_EQ(names(reach.outward), List{});
   EXPECT_EQ(reach.why, "there is no network");
 }
 
@@ -74,10 +74,10 @@ TEST(Reach, WhatTheUserChose) {
     const auto reach = reachOf(wanted, here);
     EXPECT_EQ(reach.listen, "10.1.0.3");
     EXPECT_EQ(reach.addresses, List{"10.1.0.3"});
-    EXPECT_EQ(reach.interfaces, (List{"eth1", "lo"}));
+    EXPECT_EQ(names(reach.outward), List{"eth1"});
   }
   EXPECT_EQ(reachOf("lo", host()).addresses, List{"127.0.0.1"});
-  EXPECT_EQ(reachOf("lo", host()).interfaces, List{"lo"});
+  EXPECT_EQ(names(reachOf("lo", host()).outward), List{});
 }
 
 TEST(Reach, AnUnknownInterfaceIsAnErrorThatListsTheKnownOnes) {
@@ -100,15 +100,27 @@ TEST(Reach, VariablesOfOtherLibraries) {
   here.for_gloo = "eth1";
   auto reach = reachOf("", here);
   EXPECT_EQ(reach.addresses, List{"10.1.0.3"});
-  EXPECT_EQ(reach.interfaces, (List{"eth1", "lo"}));
+  EXPECT_EQ(names(reach.outward), List{"eth1"});
   EXPECT_EQ(reach.why, "GLOO_SOCKET_IFNAME");
   here.for_gloo = "ib0";  // of other hosts
   here.for_nccl = "^docker,lo";
   reach = reachOf("", here);
   EXPECT_EQ(reach.addresses, (List{"10.0.0.3", "10.1.0.3", "fd00::3", "127.0.0.1"}));
-  EXPECT_EQ(reach.interfaces, (List{"eth0", "lo"}));
+  EXPECT_EQ(names(reach.outward), (List{"eth0", "eth1", "eth0"}));
   here.for_nccl = "lo";
+  here.addresses.push_back({"lo", "::1", true, false});
+  EXPECT_EQ(reachOf("", here).listen, "127.0.0.1");
   EXPECT_EQ(reachOf("", here).addresses, List{"127.0.0.1"});
+}
+
+TEST(Reach, DataFollowsTheControlConnection) {
+  const std::vector<LocalAddress> outward{kEth0, {"eth0:1", "10.0.0.4"}, kEth1, kEth0Six};
+  EXPECT_EQ(dataAddress(outward, "fd00::3", "fd00::3").address, "fd00::3");
+  EXPECT_EQ(dataAddress(outward, "10.0.0.4", "10.0.0.3").address, "10.0.0.4");
+  EXPECT_EQ(dataAddress(outward, "10.0.0.3", "10.1.0.3").address, "10.1.0.3") << "the route back";
+  EXPECT_EQ(dataAddress({kEth1}, "10.0.0.3", "10.0.0.3").address, "10.1.0.3")
+      << "the user's choice";
+  EXPECT_EQ(dataAddress({}, "10.0.0.3", "10.0.0.3").address, "");
 }
 
 TEST(Reach, ListsOfInterfaces) {

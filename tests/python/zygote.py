@@ -70,6 +70,7 @@ class Host:
             private_and_recursive = 0x40000 | 0x4000
             self._call("mount", None, b"/", None, private_and_recursive, None)
             self._call("mount", b"proc", b"/proc", b"proc", 0, None)
+            self._call("mount", b"sysfs", b"/sys", b"sysfs", 0, None)  # UCX lists devices there
             self._call("prctl", 1, signal.SIGKILL)  # PR_SET_PDEATHSIG: not longer than the zygote
             os.write(ready, b".")
             while True:

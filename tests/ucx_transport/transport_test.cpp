@@ -109,13 +109,32 @@ int repeatsAfterUs(int fd) {
   return getsockopt(fd, IPPROTO_TCP, 45, &value, &size) == 0 ? value : -1;
 }
 
+// A detour is refused until its connection is established.
+bool takeDetour(Lane& from, Lane& to) {
+  bool taken = false;
+  return pump({&from, &to}, [&] { return taken = taken || from.transport->detour(PeerId{0}); });
+}
+
+TEST(Transport, NoDetourIsTakenBeforeThePeerAcceptsIt) {
+  Lane a(1), b(2);
+  a.connect(0, b);
+  b.connect(0, a);
+  a.send(0, Bytes(64), Bytes(kSmall), 1);
+  ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1; }));
+  for (int i = 0; i < 1000; ++i) {
+    ASSERT_FALSE(a.transport->detour(PeerId{0}));
+    a.transport->progress();
+  }
+  EXPECT_TRUE(takeDetour(a, b));
+}
+
 TEST(Transport, LostPacketsAreSentAgainSoon) {
   Lane a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   a.send(0, Bytes(64), Bytes(kSmall), 1);
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1; }));
-  ASSERT_TRUE(a.transport->detour(PeerId{0}));
+  ASSERT_TRUE(takeDetour(a, b));
   a.send(0, Bytes(64), Bytes(kSmall), 2);
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 2; }));
   const int ours = socket(AF_INET, SOCK_STREAM, 0);
@@ -145,7 +164,7 @@ TEST(Transport, ADetourIsASecondConnectionAndTheNextOneLeadsBack) {
     const auto all = [&] { return b.seen.received == token && a.seen.received == token; };
     ASSERT_TRUE(pump({&a, &b}, all));
     open.push_back(openDescriptors());
-    EXPECT_TRUE(a.transport->detour(PeerId{0}));
+    EXPECT_TRUE(takeDetour(a, b));
   }
   EXPECT_GT(open[1], open[0]);
   EXPECT_EQ(open[2], open[1]);

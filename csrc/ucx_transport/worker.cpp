@@ -1,0 +1,49 @@
+#include "ucx_transport/worker.hpp"
+
+#include "ucx_transport/address_choice.hpp"
+#include "ucx_transport/sockets.hpp"
+
+namespace papilio::ucx {
+
+namespace {
+
+Bytes addressOfWorker(ucp_worker_h worker) {
+  ucp_address_t* address = nullptr;
+  std::size_t size = 0;
+  check(library.ucp_worker_get_address(worker, &address, &size), "getting the worker's address");
+  const auto* bytes = reinterpret_cast<const std::byte*>(address);
+  Bytes out(bytes, bytes + size);
+  library.ucp_worker_release_address(worker, address);
+  return out;
+}
+
+}  // namespace
+
+Worker::Worker(const Config& config, const engine::Route& route, int events, Receive receive,
+               DevicePayloads::Deliver deliver)
+    : route_(route), receive_(std::move(receive)) {
+  const AddressChoice choice(route_);
+  context_ = openContext(config, route_);
+  listening_ = openWorker(context_.get(), config.port, events);
+  devices_.emplace(context_.get(), get(), std::move(deliver));
+  address_ = {orderOf(sockets()), addressOfWorker(get()), {}};
+  if (!config.announce.empty()) {
+    address_.announced = announcedAs(config.announce, address_.own, sockets());
+  }
+  ucp_am_handler_param_t handler{};
+  handler.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_CB |
+                       UCP_AM_HANDLER_PARAM_FIELD_ARG;
+  handler.id = kMessageId;
+  handler.cb = &Worker::onReceive;
+  handler.arg = this;
+  check(library.ucp_worker_set_am_recv_handler(get(), &handler), "setting the receive handler");
+}
+
+ucs_status_t Worker::onReceive(void* self, const void* header, std::size_t header_size, void* data,
+                               std::size_t size, const ucp_am_recv_param_t* param) noexcept {
+  auto& worker = *static_cast<Worker*>(self);
+  return worker.receive_(worker, {static_cast<const std::byte*>(header), header_size}, data, size,
+                         (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0);
+}
+
+}  // namespace papilio::ucx

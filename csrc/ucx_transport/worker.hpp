@@ -1,0 +1,44 @@
+// A UCX context with its one worker, which listens on one route. UCX's TCP ports accept anybody, so
+// a process starts with a worker on loopback and opens others only for peers on other hosts.
+#pragma once
+
+#include <functional>
+
+#include "ucx_transport/device_payloads.hpp"
+#include "ucx_transport/lane_address.hpp"
+#include "ucx_transport/ucx_context.hpp"
+
+namespace papilio::ucx {
+
+class Worker {
+ public:
+  // Handles an active message, and must not throw. If `waits` is set, the payload is still at the
+  // sender and `data` describes it.
+  using Receive = std::function<ucs_status_t(Worker&, std::span<const std::byte> header, void* data,
+                                             std::size_t size, bool waits)>;
+
+  // The route's address may be empty. Events show at the epoll `events`. Throws std::runtime_error.
+  Worker(const Config& config, const engine::Route& route, int events, Receive receive,
+         DevicePayloads::Deliver deliver);
+  Worker(const Worker&) = delete;
+  Worker& operator=(const Worker&) = delete;
+
+  ucp_worker_h get() const { return listening_.worker.get(); }
+  const engine::Route& route() const { return route_; }
+  const LaneAddress& address() const { return address_; }
+  std::span<const sockaddr_storage> sockets() const { return listening_.sockets; }
+  DevicePayloads& devices() { return *devices_; }
+
+ private:
+  static ucs_status_t onReceive(void* self, const void* header, std::size_t header_size, void* data,
+                                std::size_t size, const ucp_am_recv_param_t* param) noexcept;
+
+  const engine::Route route_;
+  const Receive receive_;
+  ContextPtr context_;
+  Listening listening_;
+  LaneAddress address_;
+  std::optional<DevicePayloads> devices_;
+};
+
+}  // namespace papilio::ucx
