@@ -67,17 +67,17 @@ def blacklist(group=None) -> list[BlacklistEntry]:
 
 
 def _checked_rank(backend, rank: int) -> int:
-    if not 0 <= rank < backend.size() or rank == backend.rank():
-        raise ValueError(
-            f"papilio: rank {rank} is not another member of this group of {backend.size()}"
-        )
+    if not 0 <= rank < backend.size():
+        raise ValueError(f"papilio: rank {rank} is not a member of this group of {backend.size()}")
     return rank
 
 
 def ban(rank: int, reason: str = "manual", seconds: float | None = None, group=None) -> None:
-    """Leaves the rank's data out of what this one reduces, for ``seconds`` (None: until ``unban``).
+    """Leaves the rank's data out of reductions for ``seconds`` (None: until ``unban``).
 
-    It still gets all results, and is waited for.
+    Call it on all ranks; the banned rank may call it too. A ban by only some of the other ranks
+    holds only in the shards that they reduce. The banned rank still gets all results, and the
+    others still wait for it.
     """
     if seconds is not None and seconds <= 0:
         raise ValueError(f"papilio: seconds={seconds} must be positive")

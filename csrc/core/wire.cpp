@@ -11,9 +11,9 @@ namespace papilio {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x4c495050;  // "PPIL"
-constexpr std::uint8_t kVersion = 19;
+constexpr std::uint8_t kVersion = 20;
 constexpr std::uint16_t kOfResult = kPassedOn | kNonFiniteDropped;
-constexpr std::uint16_t kOfContribution = kOfHost | kListens;
+constexpr std::uint16_t kOfContribution = kOfHost | kListens | kBansReducer;
 
 // The first 60 bytes as they lie on the wire; the CRC word follows, then the extension.
 struct Fixed {

@@ -28,8 +28,9 @@ inline constexpr std::uint16_t kPassedOn = 1;  // instead of data: its sender ha
 inline constexpr std::uint16_t kNonFiniteDropped =
     2;  // contributions with NaN or Inf are not in it
 // Flags of a CONTRIB.
-inline constexpr std::uint16_t kOfHost = 4;   // stands for the ranks in `contributors`
-inline constexpr std::uint16_t kListens = 8;  // no data, but the result is wanted
+inline constexpr std::uint16_t kOfHost = 4;        // stands for the ranks in `contributors`
+inline constexpr std::uint16_t kListens = 8;       // no data, but the result is wanted
+inline constexpr std::uint16_t kBansReducer = 32;  // the sender has banned the receiver
 // Flag of a block or a piece.
 inline constexpr std::uint16_t kMarked = 16;
 

@@ -167,6 +167,7 @@ roster::Word Machine::wordOf(Rank from, const DataHeader& header) {
     out.result = answerOf(header).made;
   } else {
     out.data = (header.flags & kListens) == 0;
+    out.bans_reducer = (header.flags & kBansReducer) != 0;
     out.share = (header.flags & kOfHost) != 0 ? header.contributors
                 : out.data                    ? only(from)
                                               : ContributorSet{};
@@ -376,6 +377,7 @@ DataHeader Machine::contributionHeader(Seq seq, ChunkIndex chunk) const {
   out.open = word.open;
   out.witness = witness_.says(seq);
   if (!word.data) out.flags |= kListens;
+  if (word.bans_reducer) out.flags |= kBansReducer;
   if (local->second.host.combined() && !word.share.empty()) {
     out.flags |= kOfHost;
     out.contributors = word.share;

@@ -118,7 +118,7 @@ def test_ban_and_unban():
             return all(a["report"]["outcome"] == "complete" for a in answers)
 
         wait_until(complete_again, what="complete rounds after unban")
-        for bad in ("ban(0)", "ban(9)", "ban(-1)", "unban(9)", "ban(1, seconds=-1)"):
+        for bad in ("ban(9)", "ban(-1)", "unban(9)", "ban(1, seconds=-1)"):
             answer = ranks[0].call("collective", source=f"papilio.{bad}")
             assert answer["error"] == "ValueError", (bad, answer)
 

@@ -165,7 +165,7 @@ for _ in range(30):
     degraded += papilio.last_report().outcome == "degraded"
 result = [huddles() - before, degraded]
 """
-        assert ranks.run(TOOLS + source) == [[0, 20]] * 3  # rank 2 reduces every third
+        assert ranks.run(TOOLS + source) == [[0, 30]] * 3
         ranks.run("papilio.unban(2); result = None", ranks=[0, 1])
         assert ranks.run(WARM + "result = papilio.last_report().outcome") == ["complete"] * 3
 

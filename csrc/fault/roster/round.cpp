@@ -78,7 +78,7 @@ void Round::say(ChunkIndex index, Effects& out) {
 Word Round::word(ChunkIndex index) const {
   const Part& part = parts_[index.value];
   const Rank me = roster_.me();
-  Word out{seq_, index, shape_, false, {}, {}, {}};
+  Word out{seq_, index, shape_, false, {}, {}, {}, roster_.muted().contains(part.maker)};
   if (part.state == State::kept && !PAPILIO_MUTANT(who_has_a_result_says_so)) {
     out.result = part.made;
   } else if (!gave_up_ && (sums() || makerOf(index) == roster_.me())) {
@@ -129,14 +129,24 @@ ContributorSet Round::led(const Part& part) const {
   return out;
 }
 
+// A reducer that all other contributors have banned leaves its own data out, so a ban holds in the
+// banned rank's shard even if that rank's program never calls ban().
+ContributorSet Round::banned(const Part& part) const {
+  if (part.banning.empty()) return roster_.muted();
+  const ContributorSet with_me = roster_.muted() | only(roster_.me());
+  const ContributorSet others = (part.said & roster_.in()) - with_me;
+  return !others.empty() && (others - part.banning).empty() ? with_me : roster_.muted();
+}
+
 // Whose data goes in. While they do not know alike who is out, two may give the same of one host.
 ContributorSet Round::givers(const Part& part) const {
   ContributorSet out;
   ContributorSet given;
   const ContributorSet data = part.data & roster_.in();
-  ContributorSet count = data - roster_.muted();
+  const ContributorSet muted = banned(part);
+  ContributorSet count = data - muted;
   for (const auto& [rank, share] : part.shares) {  // it brings the data of others too
-    if (data.contains(rank) && !(share - roster_.muted()).empty()) count.insert(rank);
+    if (data.contains(rank) && !(share - muted).empty()) count.insert(rank);
   }
   const ContributorSet chosen = count.empty() ? data : count;
   const auto add = [&](Rank rank, const ContributorSet& share) {
@@ -278,6 +288,7 @@ void Round::hear(Rank from, const Word& word, Effects& out) {
     return serve(word.part, only(from), out);
   }
   if (word.data) part.data.insert(from);
+  if (word.bans_reducer) part.banning.insert(from);
   if (!word.share.empty() && word.share != only(from)) part.shares[from] = word.share;
   close(word.part, out);
 }

@@ -99,9 +99,10 @@ class Round {
     bool speaks = false;    // for its host, whoever else could
     Rank maker;             // whom this rank has given its word
     ContributorSet said;
-    ContributorSet data;    // who has given some
-    ContributorSet served;  // who is sent the result …
-    ContributorSet has;     // … and who said that it has it
+    ContributorSet data;     // who has given some
+    ContributorSet served;   // who is sent the result …
+    ContributorSet has;      // … and who said that it has it
+    ContributorSet banning;  // the contributors that have banned this rank
     std::map<Rank, ContributorSet> shares;
     Made made;
   };
@@ -116,6 +117,7 @@ class Round {
   }
   ContributorSet speakers(ChunkIndex part) const;
   ContributorSet missing(ChunkIndex index) const;
+  ContributorSet banned(const Part& part) const;
   ContributorSet givers(const Part& part) const;
   ContributorSet led(const Part& part) const;
   Rank leader(const ContributorSet& share, Rank otherwise) const;

@@ -28,6 +28,7 @@ struct Word {
   ContributorSet share;  // whose data it is, or will be in that of the first of them that is in
   std::optional<Made> result;
   Seq open;  // the oldest round that the sender is not through with
+  bool bans_reducer = false;
 };
 // From its maker, or from who speaks for the receiver's host.
 struct Answer {
