@@ -36,12 +36,12 @@ class Failed(Exception):
 
 def _places(options, net: hosts.Hosts | None) -> tuple:
     """Where the ranks are to be, and the store that has to live as long as they do."""
-    from torch.distributed import TCPStore
+    from papilio import _local_job
 
     address = net.gateway if net else "127.0.0.1"
 
     def open_store():
-        return TCPStore(address, 0, is_master=True, wait_for_workers=False)
+        return _local_job.open_store(address)
 
     store = net.inside(open_store) if net else open_store()
     names = net.names if net else [None] * options.ranks

@@ -17,9 +17,11 @@ from papilio import (
     _events,
     _glance,
     _host_backend,
+    _kernels,
     _native,
     _record,
     _start,
+    _torch_compat,
     _training,
 )
 from papilio._errors import (
@@ -143,6 +145,7 @@ def _create(dist_options, pg_options):
     recorder = _record.recorder(dist_options.group_rank)
     native = _native.load()
     settings = _settings_of(pg_options, native)
+    _kernels.check(settings.as_dict())
     name = dist_options.group_id or "world"
     backend = native.create(
         _meeting_place(dist_options),
@@ -151,7 +154,7 @@ def _create(dist_options, pg_options):
         "world" if name == "0" else name,
         settings,
         dist_options.timeout,
-        getattr(dist_options, "enable_reconfigure", False),
+        _torch_compat.reconfigures(dist_options),
         _environment.switch("PAPILIO_REJOIN"),
         publish,
         recorder.add if recorder is not None else None,

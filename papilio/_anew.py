@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 
+from papilio import _signed
 from papilio._membership import own_connection
 
 _LOOK = 0.5  # seconds between looks at the store
@@ -45,7 +46,9 @@ class _Watch:
     def _look(self) -> None:
         try:
             while not self._over.wait(_LOOK):
-                if self._store.add("papilio/calls", 0) > self._call:
+                call = self._store.add("papilio/calls", 0)
+                key = f"papilio/{call}/rank/0"
+                if call > self._call and _signed.is_authentic(self.backend, self._store, key):
                     self.left_behind = True
                     break
         except RuntimeError:  # the store is gone: so are the agents

@@ -2,3 +2,4 @@
 
 TORCH: str
 CUDA: str
+CUDA_ARCHITECTURES: str

@@ -8,7 +8,7 @@ import tempfile
 import torch
 import torch.distributed as dist
 
-from papilio import _native
+from papilio import _native, _torch_compat
 
 
 def _meeting_folder() -> str:
@@ -47,9 +47,7 @@ def maker(settings: dict):
         _require_kernels()
     if name in ("", "papilio"):
         return None
-    dist.Backend._ensure_backend_registered(name)
-    known = dist.Backend._plugins
-    if name.upper() not in known:
+    if _torch_compat.backend_creator(name) is None:
         raise ValueError(
             f"papilio: Options.host_backend={name!r} is not a backend that torch.distributed knows;"
             " with NCCL it is 'nccl'"
@@ -58,17 +56,9 @@ def maker(settings: dict):
     timeout = datetime.timedelta(seconds=max(30.0, 2 * settings["patience"]))
 
     def make(name: str, key: str, rank: int, size: int):
-        plugin = known[name.upper()]
         store = dist.FileStore(os.path.join(_meeting_folder(), key), size)
-        if not plugin.extended_api:
-            return plugin.creator_fn(store, rank, size, timeout)
-        options = dist.distributed_c10d._DistributedBackendOptions()
-        options.store = store
-        options.group_rank = rank
-        options.group_size = size
-        options.timeout = timeout
-        options.group_id = f"papilio-host-{key}"
-        options.global_ranks_in_group = []
-        return plugin.creator_fn(options, None)
+        creator = _torch_compat.backend_creator(name)  # a split group may name another one
+        assert creator is not None, f"papilio: torch.distributed has no backend {name!r}"
+        return creator(store, rank, size, timeout, f"papilio-host-{key}")
 
     return make

@@ -2,18 +2,18 @@
 
 The store is the address book of those that want to join, nothing else: members go on without it.
 Keys, below the group's place: ``joins`` (a counter), ``join/N`` (who asked), ``view`` (the newest
-view), ``admit/RANK/RECORD`` (the view that lets that process in), ``over`` (how many members have
-ended well).
+view), ``admit/RANK/RECORD`` (the view that lets that process in), ``over/RANK`` (that member has
+ended well). All but the counter are signed; the counter only says which requests to read.
 """
 
 import contextlib
-import json
 import sys
 import threading
 import time
 from datetime import timedelta
 from typing import NoReturn
 
+from papilio import _bans, _signed
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
 from papilio._groups import _backend
 from papilio._options import log_level
@@ -27,9 +27,9 @@ _MEET = 20.0  # seconds in which a member must be met, if there is one
 _STORE_TIMEOUT = timedelta(seconds=10)
 
 
-def newest_view(store, place: str) -> dict | None:
+def newest_view(backend, store, place: str) -> dict | None:
     """As the members left it at the store; None in the first view, which has all ranks."""
-    return json.loads(store.get(f"{place}/view")) if store.check([f"{place}/view"]) else None
+    return _signed.read(backend, store, f"{place}/view")
 
 
 def _admission(place: str, rank: int, record: str) -> str:
@@ -50,7 +50,7 @@ def leader(group=None) -> int:
     ranks = set(range(backend.size()))
     if backend._alone:
         ranks.discard(backend.rank())
-        view = newest_view(backend._store, view["place"]) or {"absent": []}
+        view = newest_view(backend, backend._store, view["place"]) or {"absent": []}
     else:
         gone = ("dead", "left", "suspect")
         ranks -= {peer["rank"] for peer in backend._peers() if peer["state"] in gone}
@@ -121,13 +121,17 @@ class _Watch(threading.Thread):
             if time.monotonic() >= until:
                 return  # … or died right then, and nothing will come
             self._end.wait(_LOOK_MISSING)
-        asked = json.loads(self._store.get(key))
-        self._asked[asked["rank"]] = asked["record"]
+        try:
+            if asked := _signed.read(self._membership.backend, self._store, key):
+                self._asked[asked["rank"]] = asked["record"]
+        except _signed.Forged as error:
+            self._membership.say(str(error).removeprefix("papilio: "))
 
     def _tell(self) -> None:
         """A request counts once: who is left behind a second time may not be ready to come back."""
         for rank, record in list(self._asked.items()):
-            if self._store.check([_admission(self._place, rank, record)]):
+            admission = _admission(self._place, rank, record)
+            if _signed.is_authentic(self._membership.backend, self._store, admission):
                 del self._asked[rank]
             elif 0 <= rank < self._membership.backend.size():
                 self._membership.backend._want(rank, record)
@@ -145,8 +149,8 @@ class Membership:
     """What one group of this process knows of its views. One training thread calls it."""
 
     def __init__(self, backend, on_install):
-        """``on_install(joining)`` brings the replicas together in a new view; ``joining`` says
-        whether this rank is new in it."""
+        """``on_install(joining, bans)`` brings the replicas together in a new view; ``joining``
+        says whether this rank is new in it, and ``bans`` are those it had in the view before."""
         self.backend = backend
         self.store = own_connection(backend._store)  # also when the group has ended
         self._place = backend._membership()["place"]
@@ -179,15 +183,19 @@ class Membership:
 
     def _is_over(self) -> bool:
         """Have all that the newest view has ended well?"""
-        view = newest_view(self.store, self._place) or {"absent": [self.backend.rank()]}
-        members = self.backend.size() - len(view["absent"])
-        return self.store.add(f"{self._place}/over", 0) >= members
+        backend, store = self.backend, self.store
+        view = newest_view(backend, store, self._place) or {"absent": [backend.rank()]}
+        members = set(range(backend.size())) - set(view["absent"])
+        return all(_signed.is_authentic(backend, store, self._over(rank)) for rank in members)
+
+    def _over(self, rank: int) -> str:
+        return f"{self._place}/over/{rank}"
 
     def finish(self) -> None:
         """The script of this rank has ended well."""
         self.stop()
         with contextlib.suppress(RuntimeError):  # a store that is gone has no questions either
-            self.store.add(f"{self._place}/over", 1)
+            _signed.write(self.backend, self.store, self._over(self.backend.rank()), True)
 
     def boundary(self) -> bool:
         """Between two steps of a member; True when a new view began here."""
@@ -203,19 +211,20 @@ class Membership:
         # Before the wait for the new member, which learns from here that it is let in.
         self.returned |= set(view["fresh"])
         self._publish(view | {"returned": sorted(self.returned)})
+        bans = _bans.current(self.backend)
         self.backend._install(view)
-        self._on_install(False)
+        self._on_install(False, bans)
         if self._watch is not None:
             self._watch.view_changed()
 
     def _publish(self, view: dict) -> None:
-        text = json.dumps(view)
         place = view["place"]
         try:
             store = self.backend._store
-            store.set(f"{place}/view", text)
+            _signed.write(self.backend, store, f"{place}/view", view)
             for rank in view["fresh"]:
-                store.set(_admission(place, rank, view["records"][rank]), text)
+                key = _admission(place, rank, view["records"][rank])
+                _signed.write(self.backend, store, key, view)
         except RuntimeError as error:
             self.say(f"the store does not take the new view: {str(error).splitlines()[0]}")
 
@@ -232,9 +241,9 @@ class Membership:
         admit = _admission(place, rank, record)
         store.delete_key(admit)  # of an earlier time, when this process comes back once more
         number = store.add(f"{place}/joins", 1)
-        store.set(f"{place}/join/{number}", json.dumps({"rank": rank, "record": record}))
+        _signed.write(backend, store, f"{place}/join/{number}", {"rank": rank, "record": record})
         begin = said = met = time.monotonic()
-        while not store.check([admit]):
+        while (view := _signed.read(backend, store, admit)) is None:
             if self._is_over():
                 self.end("the others have finished the job")
             connected, possible = self._members_left(store, place, rank)
@@ -254,10 +263,9 @@ class Membership:
                 said = now
                 self.say(f"waits {now - begin:.0f} s to be let in at the end of a step")
             time.sleep(_LOOK / 10)
-        view = json.loads(store.get(admit))
         self.returned = set(view.pop("returned"))
         backend._install(view)
-        self._on_install(True)
+        self._on_install(True, {})
         self._start_watch()
         return view["step"]
 
@@ -267,7 +275,7 @@ class Membership:
         Returns how many are connected, and how many are that or may still be.
         """
         view = self.backend._membership()
-        view = newest_view(store, place) or view
+        view = newest_view(self.backend, store, place) or view
         records = [
             record
             for other, record in enumerate(view["records"])

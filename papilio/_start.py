@@ -5,7 +5,8 @@ Each member leaves that at the store, below the group's place: ``start/RANK``.
 """
 
 import base64
-import json
+
+from papilio import _signed
 
 
 def _key(backend) -> str:
@@ -18,15 +19,14 @@ def leave(backend, store) -> None:
         [op, [base64.b64encode(output).decode() for output in outputs]]
         for op, outputs in backend._first_results()
     ]
-    store.set(_key(backend), json.dumps(results))
+    _signed.write(backend, store, _key(backend), results)
 
 
 def recall(backend) -> None:
     """Before the first collective of a restarted rank."""
-    key = _key(backend)
-    if not backend._store.check([key]):
+    results = _signed.read(backend, backend._store, _key(backend))
+    if results is None:
         return  # its predecessor ended before anybody could come back
-    results = json.loads(backend._store.get(key))
     backend._recall(
         [(op, [base64.b64decode(output) for output in outputs]) for op, outputs in results]
     )

@@ -11,6 +11,8 @@ import dataclasses
 import io
 import math
 import sys
+import zipfile
+from collections.abc import Iterator
 
 import torch
 
@@ -31,6 +33,10 @@ class Slot:
     def view(self, flat: torch.Tensor) -> torch.Tensor:
         part = flat[self.start : self.start + self.nbytes]
         return part.view(self.dtype).view(self.shape)
+
+
+def _aligned(offset: int) -> int:
+    return offset + -offset % _ALIGNMENT
 
 
 def _is_sharded(tensor) -> bool:
@@ -74,7 +80,7 @@ class Snapshot:
         nbytes = tensor.numel() * tensor.element_size()
         self.tensors.append(tensor.detach())
         self.slots.append(Slot(self.nbytes, nbytes, tensor.dtype, tuple(tensor.shape)))
-        self.nbytes = math.ceil((self.nbytes + nbytes) / _ALIGNMENT) * _ALIGNMENT
+        self.nbytes = _aligned(self.nbytes + nbytes)
         return len(self.slots) - 1
 
     def skeleton(self) -> torch.Tensor:
@@ -102,13 +108,56 @@ class Snapshot:
         return (checksum(names) & 0x7FFFFFFF) << 32 | crc
 
 
+def _unpack(skeleton: bytes) -> dict:
+    # torch.load allocates whatever the archive's directory announces.
+    with zipfile.ZipFile(io.BytesIO(skeleton)) as archive:
+        unpacked = sum(member.file_size for member in archive.infolist())
+    if unpacked > len(skeleton) or not skeleton.startswith(b"PK\x03\x04"):
+        raise ValueError(f"its description has {len(skeleton)} bytes but unpacks to {unpacked}")
+    return torch.load(io.BytesIO(skeleton), weights_only=True)
+
+
+def _tensors_in(node: tuple) -> Iterator[int]:
+    kind, content = node
+    if kind == "tensor":
+        yield content
+    elif kind != "value":
+        for item in content:
+            yield from _tensors_in(item[1] if kind == "dict" else item)
+
+
+def _check_layout(tree: tuple, slots: list[Slot], nbytes: int) -> None:
+    """Raises ValueError unless the tensors fill the buffer as in a Snapshot, each of them once."""
+    end = 0
+    for slot in slots:
+        fits = all(type(size) is int and size >= 0 for size in slot.shape)
+        fits = fits and slot.nbytes == math.prod(slot.shape) * slot.dtype.itemsize
+        if not fits or slot.start != end:
+            raise ValueError(f"its size or position does not fit the shape in {slot}")
+        end = _aligned(end + slot.nbytes)
+    if nbytes != end:
+        raise ValueError(f"it announces {nbytes} bytes, but its tensors have {end}")
+    if list(_tensors_in(tree)) != list(range(len(slots))):
+        raise ValueError("it does not use each of its tensors exactly once")
+
+
 class Received:
     """A state that comes from others: allocate it from the skeleton, fill ``flat``, rebuild."""
 
-    def __init__(self, skeleton: torch.Tensor):
-        loaded = torch.load(io.BytesIO(skeleton.numpy().tobytes()), weights_only=True)
+    def __init__(self, skeleton: torch.Tensor, most_bytes: int):
+        """Raises ValueError, before the buffer is allocated, for a skeleton that is inconsistent or
+        that announces more than ``most_bytes``."""
+        try:
+            loaded = _unpack(skeleton.numpy().tobytes())
+            self.slots = [Slot(*fields) for fields in loaded["slots"]]
+            _check_layout(loaded["tree"], self.slots, loaded["nbytes"])
+        except (zipfile.BadZipFile, LookupError, TypeError, AttributeError) as error:
+            raise ValueError(f"its description is malformed ({error!r})") from error
+        if loaded["nbytes"] > most_bytes:
+            raise ValueError(
+                f"it has {loaded['nbytes']} bytes, but this host has {most_bytes} bytes available"
+            )
         self._tree = loaded["tree"]
-        self.slots = [Slot(*fields) for fields in loaded["slots"]]
         self.flat = torch.zeros(loaded["nbytes"], dtype=torch.uint8)
 
     def tree(self):

@@ -6,7 +6,7 @@ import sys
 import torch
 import torch.distributed as dist
 
-from papilio import _start
+from papilio import _bans, _start
 from papilio._companions import forgotten, innermost
 from papilio._errors import Evicted, PeerFailed
 from papilio._exile import Exile
@@ -197,12 +197,14 @@ class Attachment:
 
     # A new view.
 
-    def _bring_together(self, joining: bool) -> None:
+    def _bring_together(self, joining: bool, bans: _bans.Bans) -> None:
         """All members of a view at once: who has no state, or another than most, gets one."""
         rank = self._backend.rank()
         self._donors = [donor for donor in self._donors if donor.thread.is_alive()]
         mine = _LACKS if joining else self._replica().digest()
-        digests = self._compare(mine)
+        digests, bans_of_members = self._compare(mine, bans)
+        # Not before the comparison, which would then leave out the digests of banned ranks.
+        _bans.restore(self._backend, bans_of_members if joining else bans)
         states = {r: d for r, d in enumerate(digests) if d not in (_NOBODY, _LACKS)}
         if not states:
             raise PeerFailed("papilio: no member of the new view holds a state")
@@ -229,16 +231,20 @@ class Attachment:
             skeleton, flat = state.skeleton(), state.flat()
             self._donors += [Donor(self._backend, r, skeleton, flat) for r in receivers]
 
-    def _compare(self, mine: int) -> list:
+    def _compare(self, mine: int, bans: _bans.Bans) -> tuple[list[int], _bans.Bans]:
+        """Returns the digests of all ranks, and the longest ban that a member has on each."""
         error = None
         for _ in range(_TRIES):
-            table = torch.full((self._backend.size(),), _NOBODY, dtype=torch.int64)
-            table[self._backend.rank()] = mine
+            table = torch.full((2, self._backend.size()), _NOBODY, dtype=torch.int64)
+            table[0, self._backend.rank()] = mine
+            for rank, left in bans.items():
+                table[1, rank] = -left  # the reduction takes the minimum
             options = dist.AllreduceOptions()
             options.reduceOp = dist.ReduceOp.MIN
             try:
                 self._backend.allreduce([table], options).wait()
-                return table.tolist()
+                digests, terms = table.tolist()
+                return digests, {rank: -term for rank, term in enumerate(terms) if term < 0}
             except PeerFailed as failure:  # on all members alike
                 error = failure
         raise error  # type: ignore[misc]  # it was tried

@@ -5,7 +5,9 @@ thread per donor, so a faster donor gives more, and what a dying donor owed is a
 """
 
 import contextlib
+import pathlib
 import queue
+import re
 import sys
 import threading
 
@@ -16,6 +18,7 @@ from papilio._state import Received
 
 MOST_DONORS = 3
 _PIECE = 16 << 20  # bytes
+_LARGEST_SKELETON = 256 << 20  # bytes; a model with 100,000 tensors needs about 20 MiB
 _REQUEST, _ANSWER = 0, 1  # channels
 _SKELETON, _RANGE, _DONE = 0, 1, 2
 
@@ -59,10 +62,24 @@ def _ask(backend, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
     backend._send_state(torch.tensor([kind, start, stop]), donor, _REQUEST).wait()
 
 
+def _available_memory() -> int:
+    """The bytes that this host can still provide, or its container's limit if that is lower."""
+    text = pathlib.Path("/proc/meminfo").read_text()
+    available = 1024 * sum(map(int, re.findall(r"(?:MemAvailable|SwapFree): +(\d+)", text)))
+    for limit in ("memory.max", "memory/memory.limit_in_bytes"):  # cgroup v2 and v1
+        with contextlib.suppress(OSError, ValueError):
+            available = min(available, int(pathlib.Path("/sys/fs/cgroup", limit).read_text()))
+    return available
+
+
 def _skeleton_of(backend, donor: int) -> torch.Tensor:
     _ask(backend, donor, _SKELETON)
     size = torch.zeros(1, dtype=torch.int64)
     backend._recv_state(size, donor, _ANSWER).wait()
+    if not 0 < int(size) <= _LARGEST_SKELETON:
+        raise ValueError(
+            f"it announces {int(size)} bytes outside tensors, and the limit is {_LARGEST_SKELETON}"
+        )
     skeleton = torch.zeros(int(size), dtype=torch.uint8)
     backend._recv_state(skeleton, donor, _ANSWER).wait()
     return skeleton
@@ -121,9 +138,16 @@ def receive(backend, donors: list) -> Received:
     error = None
     for number, donor in enumerate(donors):
         try:
-            received = Received(_skeleton_of(backend, donor))
+            received = Received(_skeleton_of(backend, donor), _available_memory())
         except PeerFailed as failure:
             error = failure
+            continue
+        except ValueError as why:
+            error = PeerFailed(
+                f"papilio: the state of rank {donor} was refused: {why}; check that both ranks run "
+                "the same program and that this host has enough memory"
+            )
+            error.ranks, error.reason = (donor,), "corrupt"
             continue
         _Fetch(backend, received.flat).run(donors[number:])
         return received

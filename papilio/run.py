@@ -16,6 +16,8 @@ import sys
 import time
 import typing
 
+from papilio import _local_job
+
 _GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 _PR_SET_PDEATHSIG = 1
 _CHUNK = 1 << 16  # bytes of output read at once
@@ -31,6 +33,8 @@ Everything after the script belongs to the script. Every rank gets RANK, LOCAL_R
 LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as under torchrun; stdin is empty. Its output lines
 are passed on with "[rank R] " in front. A rank that ends does not stop the others. A rank that is
 restarted (--restarts) comes back into the running job if the script calls papilio.attach().
+The store and the ranks listen on loopback only. The ranks get a random PAPILIO_SECRET unless a
+secret is set already.
 
 signals:
   SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
@@ -174,13 +178,12 @@ class Launcher:
         self._selector = selectors.DefaultSelector()
         self._libc = ctypes.CDLL(None)  # loaded before any fork
         self._store = self._start_store()
+        self._private = _local_job.secret_environment() | _local_job.loopback_environment()
 
     def _start_store(self):
-        from torch.distributed import TCPStore
-
         try:
-            return TCPStore("127.0.0.1", self.options.port, is_master=True, wait_for_workers=False)
-        except RuntimeError as error:
+            return _local_job.open_store(port=self.options.port)
+        except (OSError, RuntimeError) as error:
             where = f"port {self.options.port}" if self.options.port else "any port"
             raise CannotStart(
                 f"the store cannot listen on {where} of 127.0.0.1 "
@@ -189,6 +192,7 @@ class Launcher:
 
     def _environment(self, rank: int, restarts: int) -> dict:
         return os.environ | {
+            **self._private,
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(self._store.port),
             # Makes env:// rendezvous a client of our store even on rank 0.

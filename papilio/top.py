@@ -50,7 +50,7 @@ def find(job: str | None = None) -> list:
     """(job, rank, pid, socket name) of every process of this user, whether or not it answers."""
     pattern = re.compile(rf"@({re.escape(_glance.PREFIX)}{os.getuid()}:(.*):(\d+):(\d+))$")
     found = set()
-    with open("/proc/net/unix") as file:
+    with open("/proc/net/unix", encoding="utf-8", errors="replace") as file:
         for line in file:
             match = pattern.search(line.rstrip("\n"))
             if match and job in (None, match[2]):
@@ -92,7 +92,7 @@ def look(job: str | None = None) -> list:
 
 def _kernel_state(pid: int) -> str:
     try:
-        with open(f"/proc/{pid}/stat") as file:
+        with open(f"/proc/{pid}/stat", errors="replace") as file:
             letter = file.read().rpartition(")")[2].split()[0]
     except OSError:
         return "gone"
@@ -154,7 +154,8 @@ class View:
         for job in sorted({process.job for process in processes}):
             mine = [process for process in processes if process.job == job]
             out += self._job(job, mine)
-        return out
+        # Any local program can name a socket, and could send escape sequences to the terminal.
+        return ["".join(c if c.isprintable() else "?" for c in line) for line in out]
 
     def _job(self, job: str, processes: list) -> list:
         out = [f"job {job}, {len(processes)} processes on this host"]

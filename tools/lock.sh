@@ -4,14 +4,14 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 uv=$(command -v uv || echo build/tools/uv/bin/uv)
-for torch in 2.14.1 2.15.0; do
+for torch in 2.11.0 2.12.1 2.13.0 2.14.1 2.15.0 2.16.0; do
   lock=requirements-torch${torch%.*}.lock
   { echo "torch==$torch" && cat requirements.in; } |
     "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python - -o "$lock"
   echo "lock: wrote $lock" >&2
 done
 # What `make frameworks` installs beside those.
-torch=requirements-torch2.14.lock
+torch=requirements-torch2.16.lock
 "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python -c $torch \
   tests/frameworks/requirements.in | grep -vxFf $torch >tests/frameworks/requirements.lock
 echo "lock: wrote tests/frameworks/requirements.lock" >&2

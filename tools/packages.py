@@ -13,6 +13,7 @@ import argparse
 import dataclasses
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -31,6 +32,7 @@ BUILD_NEEDS = "'setuptools>=77' cmake ninja libucx-cu13"
 
 # What is typed, and works.
 INSTALLS = {
+    "unpinned": "pip install torch && pip install git+{url}",
     "pip-git": "pip install git+{url}",
     "pip-folder": "cd {clone} && pip install .",
     "pip-editable": "cd {clone} && pip install -e .",
@@ -39,9 +41,14 @@ INSTALLS = {
     "uv-git": "uv pip install git+{url}",
     "uv-folder": "cd {clone} && uv pip install .",
     "uv-elsewhere": "deactivate && uv pip install --python {environment} {clone}",
+    "unusable-nvcc": "CUDACXX=/bin/false pip install git+{url}",
     "wheel": "pip install build && python -m build --wheel -o {dist} {root} && "
     "pip install {dist}/papilio-*torch{torch}-*.whl",
 }
+# These run with every supported torch, and the others with the newest one.
+FOR_EVERY_TORCH = ("pip-git",)
+# These also run the README's training, in which a rank is killed and comes back.
+WITH_TRAINING = ("unpinned", "pip-git")
 # What can not work, and the sentence that says what to do. `torch` is what is there, if any.
 REFUSALS = {
     "without-torch": (None, "pip install {clone}", "install torch {supported} there"),
@@ -81,7 +88,7 @@ class Place:
             "dist": str(DIST),
             "environment": str(self.environment),
             "root": str(ROOT),
-            "supported": " or ".join(supported()),
+            "supported": f"{supported()[0]} or newer",
             "torch": self.torch,
             "url": clone.as_uri(),
         }
@@ -142,18 +149,38 @@ def _works(done: subprocess.CompletedProcess) -> str:
 
 def install(part: str, place: Place) -> str:
     """Types the line and runs the program; what the program says."""
-    place.install_torch()
+    if part != "unpinned":
+        place.install_torch()
     if part == "wheel":
         for old in DIST.glob(f"papilio-*torch{place.torch}-*.whl"):
             old.unlink()
-    _works(place.type(INSTALLS[part]))
+    log = _works(place.type(INSTALLS[part]))
+    wanted = "without CUDA kernels" if part == "unusable-nvcc" else "papilio: compiling for torch"
+    if wanted not in log:
+        raise Failed(f"the installer did not show {wanted!r}:\n{log[-3000:]}")
     shutil.copy(ROOT / "tests" / "wheel" / "program.py", place.folder / "here")
     said = _works(place.type("torchrun --nproc-per-node=2 program.py", seconds=300))
     line = next(line for line in said.splitlines() if line.startswith("papilio "))
-    if f"torch {place.torch}." not in line:
+    if part != "unpinned" and f"torch {place.torch}." not in line:
         raise Failed(f"the wrong torch: {line}")
     _works(place.type("papilio run -n 2 program.py", seconds=300))
-    return line
+    return f"{line}; {train(place)}" if part in WITH_TRAINING else line
+
+
+def train(place: Place) -> str:
+    """Runs the README's training, which must end with equal parameters on all four ranks."""
+    shutil.copy(ROOT / "examples" / "train_restarts.py", place.folder / "here")
+    log = _works(place.type("papilio run -n 4 --restarts 2 train_restarts.py", seconds=300))
+    back = re.search(r"is back at step \d+", log)
+    checksums = re.findall(r"step 1500: parameters (\w+)", log)
+    if (
+        "killed by SIGKILL" not in log
+        or not back
+        or not checksums
+        or checksums != checksums[:1] * 4
+    ):
+        raise Failed(f"no kill, no return, or unequal parameters:\n{log[-3000:]}")
+    return f"the killed rank {back[0]}, parameters are equal"
 
 
 def refuse(part: str, place: Place) -> str:
@@ -225,15 +252,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     every = [*INSTALLS, *REFUSALS]
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(every)}")
-    parser.add_argument("--torch", nargs="+", choices=supported(), default=supported())
+    parser.add_argument("--torch", nargs="+", choices=[*supported(), "all"])
     options = parser.parse_args()
     if unknown := set(options.parts) - set(every):
         parser.error(f"there is no part {', '.join(sorted(unknown))}; there are {', '.join(every)}")
     DIST.mkdir(exist_ok=True)
     good = True
     for part in options.parts or every:
+        chosen = options.torch or (["all"] if part in FOR_EVERY_TORCH else supported()[-1:])
+        chosen = supported() if "all" in chosen else chosen
         # A refusal needs no torch but the one it names.
-        for torch in options.torch if part in INSTALLS else options.torch[-1:]:
+        for torch in chosen if part in INSTALLS else chosen[-1:]:
             good = attempt(part, torch) and good
     return 0 if good else 1
 

@@ -104,7 +104,7 @@ PYTHON=${PYTHON:-python3}
 [[ -w . ]] && mkdir -p build 2>/dev/null && [[ -w build ]] ||
   stop "no write access to $PWD; make a copy that you own"
 need "$PYTHON" python3
-torch=${TORCH:-$(cat .venv/.papilio-torch 2>/dev/null || echo 2.14)}
+torch=${TORCH:-$(cat .venv/.papilio-torch 2>/dev/null || echo 2.16)}
 lock=requirements-torch$torch.lock
 [[ -e $lock ]] || stop "no $lock here; supported: $(echo requirements-torch*.lock)"
 stamp=$(sha256sum "$lock" packages.debian.txt pyproject.toml setup.py tools/setup.sh)

@@ -11,11 +11,13 @@
 #include <memory>
 #include <thread>
 
+#include "process_group/torch_compat.hpp"
+
 namespace papilio::pg {
 
 class AbortHooksRun {
  public:
-  using Hooks = std::map<std::int64_t, std::shared_ptr<c10d::AbortHook>>;
+  using Hooks = std::map<std::int64_t, std::shared_ptr<compat::AbortHook>>;
 
   explicit AbortHooksRun(Hooks hooks);
   // Leaves behind a hook that does not end.

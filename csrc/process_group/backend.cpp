@@ -65,6 +65,7 @@ BackendPapilio::BackendPapilio(std::shared_ptr<Process> process, int rank, int s
     : Backend(rank, size),
       name_(std::move(name)),
       settings_(std::move(settings)),
+      secret_(process->secret()),
       listeners_(std::move(listeners)),
       timeout_(sane(timeout)),
       identity_(Process::nextGroupNumber()),
@@ -77,10 +78,10 @@ BackendPapilio::BackendPapilio(std::shared_ptr<Process> process, int rank, int s
 c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, int rank, int size,
                                                            std::string name, Settings settings,
                                                            Millis timeout, Listeners listeners,
-                                                           bool deferred, bool rejoin) {
+                                                           bool deferred, bool rejoin) try {
   auto process = Process::acquire(settings.transport, [&] {
     return ProcessSettings{settings.interface, settings.listen,    settings.announce,
-                           hostOf(store),      jobSecret(store),   settings.log_level,
+                           hostOf(store),      JobSecret(store),   settings.log_level,
                            settings.transport, settings.gpu_direct};
   });
   auto backend =
@@ -88,7 +89,7 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
                                           std::move(settings), timeout, std::move(listeners));
   if (deferred) return backend;
   auto met =
-      meet(store, rank, size, backend->process_->engine().localRecord(),
+      meet(store, backend->secret_, rank, size, backend->process_->engine().localRecord(),
            hierarchyFor(backend->settings_), backend->identity_, backend->timeout_.load(), rejoin);
   if (met.view == ViewNumber{0}) {
     backend->beAlone(std::move(met));
@@ -99,12 +100,18 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
     return backend;
   }
   auto group = backend->open(met, rank, backend->timeout_.load());
-  Readiness(store, met, group, Rank{static_cast<std::uint32_t>(rank)}, backend->timeout_.load())
+  Readiness(store, backend->secret_, met, group, Rank{static_cast<std::uint32_t>(rank)},
+            backend->timeout_.load())
       .await("[rank " + std::to_string(rank) + "/" + std::to_string(size) + " " + backend->name_ +
              "]");
   backend->process_->onBegan(met.records);
   backend->join(std::move(group), std::move(met), rank);
   return backend;
+} catch (const c10::DistNetworkError& error) {
+  C10_THROW_ERROR(DistBackendError,
+                  c10::str("papilio: rank ", rank, " lost the store while the group was starting (",
+                           error.what_without_backtrace(),
+                           "); look at the log of the process that hosts it, usually rank 0"));
 }
 
 BackendPapilio::~BackendPapilio() {
@@ -134,7 +141,7 @@ constexpr std::chrono::seconds kHookLimit{60};
 void BackendPapilio::abort() {
   const auto unlocked = releaseInterpreter();
   if (!origin_.here()) return;
-  std::map<std::int64_t, std::shared_ptr<c10d::AbortHook>> hooks;
+  std::map<std::int64_t, std::shared_ptr<compat::AbortHook>> hooks;
   {
     std::lock_guard lock(hooks_mutex_);
     hooks = abort_hooks_;
@@ -155,14 +162,14 @@ void BackendPapilio::abort() {
   }
 }
 
-void BackendPapilio::registerAbortHook(int64_t id, c10d::AbortHook hook) {
-  auto owned = std::make_shared<c10d::AbortHook>(std::move(hook));
+void BackendPapilio::registerAbortHook(int64_t id, compat::AbortHook hook) {
+  auto owned = std::make_shared<compat::AbortHook>(std::move(hook));
   std::lock_guard lock(hooks_mutex_);
   abort_hooks_[id].swap(owned);
 }
 
 void BackendPapilio::unregisterAbortHook(int64_t id) {
-  std::shared_ptr<c10d::AbortHook> owned;  // dropped without the lock
+  std::shared_ptr<compat::AbortHook> owned;  // dropped without the lock
   std::lock_guard lock(hooks_mutex_);
   if (const auto found = abort_hooks_.find(id); found != abort_hooks_.end()) {
     owned.swap(found->second);
@@ -177,13 +184,11 @@ void BackendPapilio::registerOnCompletionHook(WorkLedger::Hook&& hook) {
   onCompletionHook_ = [owned](std::shared_ptr<c10d::WorkInfo> info) { (*owned)(std::move(info)); };
 }
 
-#ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
-void BackendPapilio::registerCompletionHook(int64_t id, c10d::CompletionHook hook) {
+void BackendPapilio::registerCompletionHook(int64_t id, compat::CompletionHook hook) {
   ledger_->addObserver(id, [hook = std::move(hook)](std::uint64_t key, float duration) {
     hook({.completionKey = key, .duration_ms = duration});
   });
 }
-#endif
 
 void BackendPapilio::waitForPendingWorks() {
   const auto unlocked = releaseInterpreter();

@@ -24,6 +24,7 @@
 #include "process_group/process.hpp"
 #include "process_group/rendezvous.hpp"
 #include "process_group/strict_requests.hpp"
+#include "process_group/torch_compat.hpp"
 #include "process_group/work.hpp"
 #include "process_group/work_ledger.hpp"
 
@@ -48,7 +49,7 @@ struct Listeners {
       make_host_backend;
 };
 
-class BackendPapilio final : public c10d::Backend {
+class BackendPapilio final : public compat::Backend {
  public:
   using WorkPtr = c10::intrusive_ptr<c10d::Work>;
   using Tensors = std::vector<at::Tensor>;
@@ -74,6 +75,7 @@ class BackendPapilio final : public c10d::Backend {
   // Collectives issued here; a coalesced call or block counts once, messages do not.
   std::uint64_t getSequenceNumberForGroup() override { return last_number_; }
   void enableCollectivesTiming() override { timing_ = true; }
+  bool collectivesTimingEnabled() const override { return timing_; }
   // Of the latest work that failed, or of abort(); SUCCESS again after reconfigure().
   c10d::ErrorType getError() override { return ledger_->error(); }
   void abort() override;
@@ -85,16 +87,16 @@ class BackendPapilio final : public c10d::Backend {
   // begin at once when a member is dead: it is dead in the new group too. Members list the same
   // ranks of this group in the same order.
   bool supportsSplitting() const override { return true; }
-  c10::intrusive_ptr<Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
-                                    const std::vector<int>& ranks,
-                                    const c10::intrusive_ptr<Options>& opts) override;
+  c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
+                                          const std::vector<int>& ranks,
+                                          const c10::intrusive_ptr<Options>& opts) override;
   bool supportsShrinking() const override { return true; }
-  c10::intrusive_ptr<Backend> shrink(const std::vector<int64_t>& excluded, int flags,
-                                     const c10::intrusive_ptr<Options>& opts) override;
+  c10::intrusive_ptr<c10d::Backend> shrink(const std::vector<int64_t>& excluded, int flags,
+                                           const c10::intrusive_ptr<Options>& opts) override;
   // The members of several groups meet at a store.
-  c10::intrusive_ptr<Backend> merge(const c10::intrusive_ptr<c10d::Store>& store,
-                                    const c10::intrusive_ptr<Options>& opts, const int& rank,
-                                    const int& size) override;
+  c10::intrusive_ptr<c10d::Backend> merge(const c10::intrusive_ptr<c10d::Store>& store,
+                                          const c10::intrusive_ptr<Options>& opts, const int& rank,
+                                          const int& size) override;
 
 #ifdef C10D_BACKEND_HAS_RECONFIGURE
   bool supportsReconfigure() const override { return true; }
@@ -107,15 +109,11 @@ class BackendPapilio final : public c10d::Backend {
 #endif
 
   // Run by abort() before it ends anything, in its thread.
-  void registerAbortHook(int64_t id, c10d::AbortHook hook) override;
+  void registerAbortHook(int64_t id, compat::AbortHook hook) override;
   void unregisterAbortHook(int64_t id) override;
   void registerOnCompletionHook(WorkLedger::Hook&& hook) override;
-#ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
-  bool supportsAbortHooks() const override { return true; }
-  bool supportsCompletionHooks() const override { return true; }
-  void registerCompletionHook(int64_t id, c10d::CompletionHook hook) override;
+  void registerCompletionHook(int64_t id, compat::CompletionHook hook) override;
   void unregisterCompletionHook(int64_t id) override { ledger_->removeObserver(id); }
-#endif
   void waitForPendingWorks() override;
   void addEphemeralTimeout(const Millis& by) override { ledger_->extend(by); }
 
@@ -167,6 +165,7 @@ class BackendPapilio final : public c10d::Backend {
   // Throws DistBackendError in a forked child and when there are no members.
   std::shared_ptr<engine::Group> group();
   const std::string& name() const { return name_; }
+  const JobSecret& secret() const { return secret_; }
   const Settings& settings() const { return settings_; }
   std::uint64_t number() const { return identity_; }  // among the backends of this process
   // How often reconfigure() has installed members; rounds are numbered from 1 after each.
@@ -329,6 +328,7 @@ class BackendPapilio final : public c10d::Backend {
 
   const std::string name_;
   const Settings settings_;
+  const JobSecret secret_;  // outlives the process object, for the store entries at exit
   const Listeners listeners_;
   std::atomic<Millis> timeout_;
   const engine::Origin origin_;
@@ -363,7 +363,7 @@ class BackendPapilio final : public c10d::Backend {
   std::mutex hooks_mutex_;
   // By pointer: to copy or drop one may take the interpreter lock, which the mutex must not wait
   // for.
-  std::map<std::int64_t, std::shared_ptr<c10d::AbortHook>> abort_hooks_;
+  std::map<std::int64_t, std::shared_ptr<compat::AbortHook>> abort_hooks_;
 
   std::mutex blocks_mutex_;
   std::map<std::thread::id, Block> blocks_;  // open coalescing blocks, by thread

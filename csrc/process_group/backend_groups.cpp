@@ -101,8 +101,7 @@ std::string BackendPapilio::describe(const Meeting& met,
 
 void BackendPapilio::join(std::shared_ptr<engine::Group> group, Meeting met, int rank) {
   std::lock_guard lock(state_mutex_);
-  rank_ = rank;
-  size_ = static_cast<int>(met.records.size());
+  setRankAndSize(rank, static_cast<int>(met.records.size()));
   group_ = std::move(group);
   if (lanes_) lanes_->leave();
   lanes_ = lanesFor(met, rank);

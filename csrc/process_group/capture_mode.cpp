@@ -37,4 +37,11 @@ RelaxedCapture::~RelaxedCapture() {
   if (exchange_ != nullptr) exchange_(&before_);
 }
 
+bool isCudaStreamCapturing(void* stream) {
+  static const auto query =
+      reinterpret_cast<int (*)(void*, int*)>(runtimeSymbol("cudaStreamIsCapturing"));
+  int status = 0;  // cudaStreamCaptureStatusNone
+  return query != nullptr && query(stream, &status) == 0 && status != 0;
+}
+
 }  // namespace papilio::pg

@@ -20,4 +20,7 @@ class RelaxedCapture {
   int before_ = 0;
 };
 
+// Asks the CUDA runtime whether a cudaStream_t is being captured into a graph.
+bool isCudaStreamCapturing(void* stream);
+
 }  // namespace papilio::pg

@@ -8,6 +8,8 @@
 #include <array>
 #include <optional>
 
+#include "process_group/torch_compat.hpp"
+
 namespace papilio::pg {
 
 namespace {
@@ -39,7 +41,7 @@ DType dtypeOf(const at::Tensor& tensor) {
 namespace {
 
 double premulFactor(const c10d::ReduceOp& op) {
-  const auto* supplement = dynamic_cast<const c10d::PreMulSumSupplement*>(op.supplement_.get());
+  const auto* supplement = dynamic_cast<const compat::PreMulSumSupplement*>(op.supplement_.get());
   TORCH_CHECK_VALUE(supplement != nullptr, "papilio: PREMUL_SUM without a factor");
   return supplement->tensor_factor.defined() ? supplement->tensor_factor.item<double>()
                                              : supplement->double_factor;

@@ -24,12 +24,12 @@ void registerDeviceMemory(c10::DeviceType type, device::DeviceMemory* memory) {
 }
 
 device::DeviceMemory* deviceMemory(c10::DeviceType type) {
+  std::lock_guard lock(registry_mutex);
+  if (const auto found = registry().find(type); found != registry().end()) return found->second;
 #ifdef PAPILIO_CUDA
   if (type == c10::kCUDA) return &cuda::cudaMemory();
 #endif
-  std::lock_guard lock(registry_mutex);
-  const auto found = registry().find(type);
-  return found == registry().end() ? nullptr : found->second;
+  return nullptr;
 }
 
 std::shared_ptr<device::Lane> DeviceLanes::on(c10::Device device) {

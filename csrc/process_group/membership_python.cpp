@@ -118,6 +118,10 @@ void bindMembership(
       .def_property_readonly("_is_shut_down", &Backend::isShutDown)
       .def_property_readonly("_store", &Backend::store)
       .def_property_readonly("_record", &Backend::record)
+      .def("_sign", [](const Backend& b, const std::string& key,
+                       const std::string& content) { return b.secret().sign(key, content); })
+      .def("_verify", [](const Backend& b, const std::string& key,
+                         const std::string& entry) { return b.secret().verify(key, entry); })
       .def("_membership", [](Backend& b) { return meetingDict(b.membership()); })
       .def(
           "_want",

@@ -290,6 +290,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   m.def("register_device_memory", [](const std::string& device, const py::capsule& memory) {
     registerDeviceMemory(c10::Device(device).type(), memory.get_pointer<device::DeviceMemory>());
   });
+  m.def("disable_cuda_kernels", [] { registerDeviceMemory(c10::kCUDA, nullptr); });
   m.def("obstacle_to_gpu_direct", &obstacleToDirect, py::call_guard<py::gil_scoped_release>());
   m.def("deadlines",
         [](const Settings& settings) { return engine::describeDeadlines(settings.group); });

@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "fault/options.hpp"
+#include "process_group/torch_compat.hpp"
 
 namespace papilio::pg {
 
@@ -28,11 +29,11 @@ struct Settings {
   std::size_t report_history = 256;
 };
 
-struct OptionsPapilio final : c10d::Backend::Options {
+struct OptionsPapilio final : compat::Options {
   explicit OptionsPapilio(Settings values, std::chrono::milliseconds limit = kBackendDefaultTimeout)
       : Options("papilio", limit), settings(std::move(values)) {}
 
-  c10::intrusive_ptr<Options> clone() const override {
+  c10::intrusive_ptr<c10d::Backend::Options> clone() const override {
     return c10::make_intrusive<OptionsPapilio>(*this);
   }
 

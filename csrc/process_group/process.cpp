@@ -37,7 +37,9 @@ std::string versions() {
 }
 
 Process::Process(const ProcessSettings& settings)
-    : transport_(settings.transport), callbacks_(std::make_shared<CallbackThreads>()) {
+    : transport_(settings.transport),
+      secret_(settings.secret),
+      callbacks_(std::make_shared<CallbackThreads>()) {
   const auto callbacks = callbacks_;
   const auto threshold = parseLevel(settings.log_level);
   engine::EngineConfig config;
@@ -57,7 +59,7 @@ Process::Process(const ProcessSettings& settings)
   };
   const auto devices = directKind(settings.gpu_direct, log_line);
   config.lanes = lanes(
-      {settings.transport, std::move(reach), std::move(ports), settings.secret, devices}, log_line);
+      {settings.transport, std::move(reach), std::move(ports), secret_.value(), devices}, log_line);
   if (devices) config.lanes = onDevice(*ownDevice(), std::move(config.lanes));
   engine_ = engine::Engine::start(std::move(config));
 }

@@ -13,6 +13,7 @@
 
 #include "engine/engine.hpp"
 #include "process_group/callback_threads.hpp"
+#include "process_group/job_secret.hpp"
 
 namespace papilio::pg {
 
@@ -20,8 +21,8 @@ struct ProcessSettings {
   std::string interface;  // name or address; empty: all, the way to the store first
   std::string listen;     // see papilio.Options
   std::string announce;
-  std::string store;               // host that the ranks meet at; empty: there is none
-  std::string secret;              // job secret for the control handshake
+  std::string store;  // host that the ranks meet at; empty: there is none
+  JobSecret secret;
   std::string log_level = "warn";  // debug, info, warn, error, off
   std::string transport = "auto";  // auto, ucx, shm
   std::string gpu_direct = "off";  // off, auto, on
@@ -41,6 +42,7 @@ class Process {
   static std::shared_ptr<Process> current();  // nullptr when no group exists
 
   const std::string& transport() const { return transport_; }
+  const JobSecret& secret() const { return secret_; }
   engine::Engine& engine() { return *engine_; }
   CallbackThreads& callbacks() { return *callbacks_; }
   // Groups that began on all of their ranks: those of their members can talk to each other, and
@@ -57,6 +59,7 @@ class Process {
 
  private:
   std::string transport_;
+  JobSecret secret_;
   std::shared_ptr<CallbackThreads> callbacks_;
   std::shared_ptr<engine::Engine> engine_;
   std::mutex begun_mutex_;

@@ -3,11 +3,13 @@
 #include <c10/util/Exception.h>
 
 #include <algorithm>
+#include <thread>
 #include <utility>
 #include <vector>
 
 #include "control/control_plane.hpp"
 #include "process_group/byte_messages.hpp"
+#include "process_group/failed_start.hpp"
 
 namespace papilio::pg {
 
@@ -22,19 +24,23 @@ constexpr const char* kWell = "well";
 
 }  // namespace
 
-Readiness::Readiness(c10d::Store& store, const Meeting& met, std::shared_ptr<engine::Group> group,
-                     Rank me, Millis limit)
-    : store_(store), met_(met), group_(std::move(group)), me_(me), until_(Clock::now() + limit) {}
+Readiness::Readiness(c10d::Store& store, const JobSecret& secret, const Meeting& met,
+                     std::shared_ptr<engine::Group> group, Rank me, Millis limit)
+    : store_(store),
+      secret_(secret),
+      met_(met),
+      group_(std::move(group)),
+      me_(me),
+      until_(Clock::now() + limit) {}
 
 void Readiness::await(const std::string& who) {
   if (met_.records.size() == 1) return;
   auto troubles = meetAll();
   if (troubles.empty() && !elsewhere_) troubles = exchangeData();
-  const auto mine = told(troubles);
-  put(key("verdict", me_), mine.empty() ? std::string(kWell) : mine);
-  if (!mine.empty()) put(met_.place + "/trouble", kWell);
-  const auto wrong = hearAll(mine);
-  if (wrong.empty()) return;
+  auto mine = told(troubles);
+  if (mine.empty() && !elsewhere_) mine = confirm();
+  if (mine.empty() && !elsewhere_) return;
+  const auto wrong = shareCauses(mine);
   const auto is_about = [&](const char* what) { return wrong.find(what) != std::string::npos; };
   const bool of_network = !is_about("job secret") && !is_about("transport=");
   C10_THROW_ERROR(
@@ -133,57 +139,74 @@ std::string Readiness::told(const Troubles& troubles) const {
   return text;
 }
 
-// What is wrong with anybody; empty: nothing.
-std::string Readiness::hearAll(const std::string& mine) {
-  // When it is known that something is, the others have little time to add theirs.
-  const bool troubled = !mine.empty() || elsewhere_;
-  const auto until = troubled ? std::min(until_, Clock::now() + kTellTime) : until_;
-  auto heard = ContributorSet::firstN(static_cast<std::uint32_t>(met_.records.size()));
-  while (!store_gone_) {
-    std::vector<std::string> keys;
-    heard.forEach([&](Rank rank) { keys.push_back(key("verdict", rank)); });
-    try {
-      store_.wait(keys, troubled ? kLook : Millis(5 * kLook));
-      return readAll(keys);
-    } catch (const std::exception&) {
-      // Not all are there yet, or the store is gone: has() tells.
+// Returns why this rank cannot start; empty if it can, or if another rank has reported a cause.
+std::string Readiness::confirm() {
+  const auto size = static_cast<std::uint32_t>(met_.records.size());
+  const auto left = std::max(std::chrono::duration_cast<Millis>(until_ - Clock::now()), kLook);
+  const auto others = ContributorSet::firstN(size) - only(me_);
+  ByteMessages messages(group_, std::size_t{2} * size);
+  others.forEach([&](Rank rank) {
+    messages.receive(rank.value, rank, kTag, left);
+    messages.send(size + rank.value, rank, kTag, std::byte{1}, left);
+  });
+  const auto outcome = [&](std::size_t i) {
+    fault::RoundError error;
+    do error = messages.wait(i, Clock::now() + kLook);
+    while (error.kind == fault::ErrorKind::deadline_exceeded && Clock::now() < until_ &&
+           !pollElsewhere());
+    return error;
+  };
+  ContributorSet dead;
+  for (const Rank rank : others.ranks()) {
+    const auto error = outcome(rank.value);
+    if (!error) {
+      outcome(size + rank.value);  // leaving earlier would cancel this rank's own confirmation
+    } else if (pollElsewhere()) {
+      return {};
+    } else if (error.reason == Reason::dead) {
+      dead.insert(rank);
+    } else {
+      return "rank " + std::to_string(rank.value) + " did not confirm to rank " +
+             std::to_string(me_.value) + " that it reaches the others; look at its log";
     }
-    const auto dead = gone();
-    ContributorSet silent;
-    heard.forEach([&](Rank rank) {
-      if (!has(key("verdict", rank))) silent.insert(rank);
-    });
-    heard = heard - (silent & dead);
-    if (Clock::now() < until) continue;
-    heard = heard - silent;
-    if (troubled) continue;
-    std::string out;
-    silent.forEach([&](Rank rank) {
-      out += (out.empty() ? "rank " : ", rank ") + std::to_string(rank.value);
-    });
-    if (!out.empty()) return out + " did not say whether it reaches the others; does it still run?";
   }
-  return mine;
+  // Without the store, ranks that ended because their start failed look like ranks that crashed.
+  if (!store_gone_ || 2 * dead.count() < size) return {};
+  return "the store and rank " + fault::listed(dead) +
+         " ended during the start; look at their logs";
 }
 
-std::string Readiness::readAll(const std::vector<std::string>& keys) {
-  std::vector<std::vector<std::uint8_t>> texts;
-  if (store_.hasExtendedApi()) {
-    texts = store_.multiGet(keys);
-  } else {
-    for (const auto& each : keys) texts.push_back(store_.get(each));
+// Publishes this rank's cause, if it has one, and returns those of all ranks.
+std::string Readiness::shareCauses(const std::string& mine) {
+  put(key("verdict", me_), mine);
+  if (!mine.empty()) put(met_.place + "/trouble", kWell);
+  const auto all = ContributorSet::firstN(static_cast<std::uint32_t>(met_.records.size()));
+  const auto until = Clock::now() + kTellTime;
+  std::string causes;
+  for (const Rank rank : all.ranks()) {
+    while (!has(key("verdict", rank)) && !store_gone_ && Clock::now() < until &&
+           !gone().contains(rank)) {
+      std::this_thread::sleep_for(kLook / 10);
+    }
+    const std::string cause = rank == me_ ? mine : get(key("verdict", rank));
+    if (!cause.empty()) causes += (causes.empty() ? "" : "; ") + cause;
   }
-  std::string out;
-  for (const auto& text : texts) {
-    const std::string said(text.begin(), text.end());
-    if (said != kWell) out += (out.empty() ? "" : "; ") + said;
+  awaitReaders(store_, met_.place, me_, all - gone());
+  return causes.empty() ? "another rank has reported a failure; look at the others' logs" : causes;
+}
+
+std::string Readiness::get(const std::string& key) {
+  try {
+    return has(key) ? secret_.verify(key, store_.get_to_str(key)).value_or("") : "";
+  } catch (const std::exception&) {
+    store_gone_ = true;
+    return {};
   }
-  return out;
 }
 
 void Readiness::put(const std::string& key, const std::string& value) {
   try {
-    store_.set(key, value);
+    store_.set(key, secret_.sign(key, value));
   } catch (const std::exception&) {
     store_gone_ = true;
   }
@@ -208,7 +231,7 @@ ContributorSet Readiness::gone() {
 }
 
 bool Readiness::pollElsewhere() {
-  elsewhere_ = elsewhere_ || has(met_.place + "/trouble");
+  elsewhere_ = elsewhere_ || !get(met_.place + "/trouble").empty();
   return elsewhere_;
 }
 

@@ -14,15 +14,16 @@
 
 namespace papilio::pg {
 
-// Every rank looks whether it can talk to all others, to those on other hosts on both lanes, says
-// so at the store, and reads what they say. Members that die meanwhile do not count: the group goes
-// on without them.
+// Every rank checks that it can exchange control messages and data with all others, and then sends
+// each of them a confirmation. A rank starts when it has the confirmations of all that live. This
+// does not depend on the store, which may end with the first rank that starts or fails; the store
+// only carries the causes of a failure.
 class Readiness {
  public:
   using Millis = std::chrono::milliseconds;
 
-  Readiness(c10d::Store& store, const Meeting& met, std::shared_ptr<engine::Group> group, Rank me,
-            Millis limit);
+  Readiness(c10d::Store& store, const JobSecret& secret, const Meeting& met,
+            std::shared_ptr<engine::Group> group, Rank me, Millis limit);
 
   // Throws c10::DistBackendError that names every pair of ranks that can not talk, the same on all
   // ranks: within 10 s where no way leads from one to the other, and after `limit` where a rank
@@ -37,18 +38,19 @@ class Readiness {
   Troubles exchangeData();
   Troubles blocked(const ContributorSet& open, std::map<Rank, Clock::time_point>& waiting);
   std::string told(const Troubles& troubles) const;
-  std::string hearAll(const std::string& mine);
-  std::string readAll(const std::vector<std::string>& keys);
+  std::string confirm();
+  std::string shareCauses(const std::string& mine);
   ContributorSet gone();
   bool pollElsewhere();  // another rank has said that something is wrong
-  // Of the store. It may end with rank 0, as soon as that has heard all: then nobody else can say
-  // anything, and this rank goes by what it knows itself.
+  // These three tolerate a store that has ended. get() is empty for a missing or forged entry.
+  std::string get(const std::string& key);
   void put(const std::string& key, const std::string& value);
   bool has(const std::string& key);
   std::string key(const char* what, Rank rank) const;
   std::string placesOf(Rank rank) const;
 
   c10d::Store& store_;
+  const JobSecret& secret_;
   const Meeting& met_;
   std::shared_ptr<engine::Group> group_;
   Rank me_;

@@ -1,20 +1,16 @@
 #include "process_group/rendezvous.hpp"
 
 #include <c10/util/Exception.h>
-#include <torch/csrc/utils/pybind.h>
-#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 
-#include <array>
 #include <cstdlib>
 #include <limits>
 #include <map>
-#include <mutex>
 #include <optional>
-#include <random>
 #include <sstream>
 
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
+#include "process_group/failed_start.hpp"
 
 // Rank 0 calls, the others answer, rank 0 writes down who has come. Every call has a number, so
 // that a group that is created again, in the same processes or in new ones, finds nobody of the
@@ -27,8 +23,9 @@ using Clock = std::chrono::steady_clock;
 using Millis = std::chrono::milliseconds;
 
 constexpr const char* kCalls = "papilio/calls";
-constexpr const char* kOver = "over";  // in the place of the list: there is a newer call
-constexpr Millis kSilence{10'000};     // of a wait, before it says who is missing
+constexpr const char* kOver = "over";             // in the place of the list: there is a newer call
+constexpr std::string_view kFailed = "failed: ";  // likewise, followed by rank 0's signed error
+constexpr Millis kSilence{10'000};                // of a wait, before it says who is missing
 
 std::string placeOf(std::int64_t call) { return "papilio/" + std::to_string(call); }
 std::string listOf(std::int64_t call) { return placeOf(call) + "/all"; }
@@ -36,59 +33,60 @@ std::string keyOf(std::int64_t call, int rank) {
   return placeOf(call) + "/rank/" + std::to_string(rank);
 }
 
-// Tells different secrets apart and says next to nothing about them.
-struct SecretMark {
-  std::string origin;
-  std::string value;
-};
-
-std::mutex mark_mutex;
-SecretMark mark;  // of the secret that the engine of this process was started with
-
 struct Published {
   std::string version;
   int size = 0;
   std::uint64_t number = 0;  // of the group, in its process
   std::string hierarchy;
-  SecretMark secret;
+  std::string secret_origin;
   std::string record;
+  bool authentic = true;  // it was signed with this process's secret
 };
 
+// One line of tab-separated fields. A list is the signed lines of all ranks.
 std::string encodePublished(const Published& value) {
-  return value.version + "\n" + std::to_string(value.size) + "\n" + std::to_string(value.number) +
-         "\n" + value.hierarchy + "\n" + value.secret.origin + "\n" + value.secret.value + "\n" +
-         value.record + "\n";
+  return value.version + "\t" + std::to_string(value.size) + "\t" + std::to_string(value.number) +
+         "\t" + value.hierarchy + "\t" + value.secret_origin + "\t" + value.record;
 }
 
-Published readPublished(std::istream& in, int rank) {
+Published readPublished(const JobSecret& secret, std::int64_t call, int rank,
+                        const std::string& entry) {
   Published out;
+  out.authentic = secret.verify(keyOf(call, rank), entry).has_value();
+  std::istringstream in(JobSecret::unverified(entry));
   std::string size, number;
-  for (auto* line : {&out.version, &size, &number, &out.hierarchy, &out.secret.origin,
-                     &out.secret.value, &out.record}) {
-    std::getline(in, *line);
+  for (auto* field :
+       {&out.version, &size, &number, &out.hierarchy, &out.secret_origin, &out.record}) {
+    std::getline(in, *field, '\t');
   }
   char* end_of_size = nullptr;
   char* end_of_number = nullptr;
   out.size = static_cast<int>(std::strtol(size.c_str(), &end_of_size, 10));
   out.number = std::strtoull(number.c_str(), &end_of_number, 10);
-  TORCH_CHECK_WITH(DistBackendError,
-                   !out.record.empty() && *end_of_size == '\0' && *end_of_number == '\0',
-                   "papilio: the store entry of rank ", rank,
-                   " is damaged; is another program using the same store?");
+  TORCH_CHECK_WITH(
+      DistBackendError, !out.record.empty() && *end_of_size == '\0' && *end_of_number == '\0',
+      "papilio: the store entry of rank ", rank,
+      " is damaged; is another program, or another version of papilio, using the same store?");
   return out;
 }
 
-std::vector<Published> readList(const std::string& text) {
+std::vector<Published> readList(const JobSecret& secret, std::int64_t call,
+                                const std::string& text) {
   std::istringstream in(text);
   std::vector<Published> out;
-  while (in.peek() != std::istringstream::traits_type::eof()) {
-    out.push_back(readPublished(in, static_cast<int>(out.size())));
+  for (std::string entry; std::getline(in, entry);) {
+    out.push_back(readPublished(secret, call, static_cast<int>(out.size()), entry));
   }
   return out;
 }
 
 // Throws when the two can not be in one group.
 void requireAgreement(const Published& mine, int rank, const Published& theirs, int r) {
+  TORCH_CHECK_WITH(DistBackendError, theirs.authentic, "papilio: rank ", r,
+                   " has another job secret (from ", theirs.secret_origin, ") than this rank ",
+                   rank, " (from ", mine.secret_origin,
+                   "), or its entry in the store was changed; set the same PAPILIO_SECRET, or a "
+                   "PAPILIO_SECRET_FILE with the same content, on all ranks, or on none");
   TORCH_CHECK_WITH(DistBackendError, theirs.version == mine.version, "papilio: rank ", r, " runs ",
                    theirs.version, ", this rank ", rank, " runs ", mine.version,
                    "; install the same version everywhere");
@@ -100,37 +98,84 @@ void requireAgreement(const Published& mine, int rank, const Published& theirs, 
       " was started with hierarchy='", theirs.hierarchy, "', this rank ", rank, " with '",
       mine.hierarchy,
       "'; set PAPILIO_HIERARCHY, and what else is named here, to the same on all ranks");
-  TORCH_CHECK_WITH(DistBackendError, theirs.secret.value == mine.secret.value, "papilio: rank ", r,
-                   " has another job secret (from ", theirs.secret.origin, ") than this rank ",
-                   rank, " (from ", mine.secret.origin,
-                   "); set the same PAPILIO_SECRET, or a PAPILIO_SECRET_FILE with the same "
-                   "content, on all ranks, or on none");
 }
 
 // One process at the store: what it says there, and until when it waits.
 class Visit {
  public:
-  Visit(c10d::Store& store, int rank, Published mine, Millis limit)
-      : store_(store), rank_(rank), mine_(std::move(mine)), limit_(limit) {}
+  Visit(c10d::Store& store, const JobSecret& secret, int rank, Published mine, Millis limit)
+      : store_(store), secret_(secret), rank_(rank), mine_(std::move(mine)), limit_(limit) {}
 
-  // Takes part in the next call; returns its number. `last`: the newest one so far, `ended`: it
-  // has its list.
-  std::int64_t meet(std::int64_t last, bool ended) {
-    return rank_ == 0 ? call() : answer(ended ? last + 1 : std::max<std::int64_t>(last, 1));
+  // Takes part in the next call. `last`: the newest one so far, `ended`: it has its list.
+  Meeting meet(std::int64_t last, bool ended) {
+    const std::int64_t number =
+        rank_ == 0 ? call() : answer(ended ? last + 1 : std::max<std::int64_t>(last, 1));
+    try {
+      return outcome(number);
+    } catch (const c10::DistBackendError&) {
+      awaitReaders(store_, placeOf(number), Rank{static_cast<std::uint32_t>(rank_)},
+                   arrived(number));
+      throw;
+    }
+  }
+
+  // Reads and authenticates the list of a call that has ended.
+  Meeting outcome(std::int64_t number) {
+    const std::string list = store_.get_to_str(listOf(number));
+    if (list.starts_with(kFailed)) {
+      const auto why = secret_.verify(listOf(number), list.substr(kFailed.size()));
+      if (rank_ != 0) missing(number);  // names a disagreement from this rank's point of view
+      C10_THROW_ERROR(DistBackendError, why.value_or("papilio: the start of rank 0 has failed") +
+                                            (rank_ == 0 ? "" : " (reported by rank 0)"));
+    }
+    Meeting out;
+    for (const Published& member : readList(secret_, number, list)) {
+      requireAgreement(mine_, rank_, member, static_cast<int>(out.records.size()));
+      out.records.push_back(member.record);
+    }
+    TORCH_CHECK_WITH(DistBackendError, std::ssize(out.records) == mine_.size, "papilio: rank ",
+                     rank_, " found a list of ", out.records.size(), " members in the store, not ",
+                     mine_.size, "; is another program using the same store?");
+    const auto hash = hashBytes(list);
+    out.id = GroupId{static_cast<std::uint32_t>(hash ^ (hash >> 32))};
+    // Signatures cover the key, so the hash keeps entries of other groups and jobs from verifying.
+    out.place = "papilio/group-" + std::to_string(hash) + "/" + std::to_string(number);
+    return out;
   }
 
  private:
+  void publish(std::int64_t number) {
+    const std::string key = keyOf(number, rank_);
+    store_.set(key, secret_.sign(key, encodePublished(mine_)));
+  }
+
+  ContributorSet arrived(std::int64_t number) {
+    ContributorSet out;
+    try {
+      for (int r = 0; r < std::min<int>(mine_.size, kMaxRanks); ++r) {
+        if (store_.check({keyOf(number, r)})) out.insert(Rank{static_cast<std::uint32_t>(r)});
+      }
+    } catch (const std::exception&) {
+      // The end of the store must not replace the error that is being reported.
+    }
+    return out;
+  }
+
   std::int64_t call() {
     const std::int64_t number = store_.add(kCalls, 1);
     if (number > 1 && store_.compareSet(listOf(number - 1), "", kOver) == kOver) {
       store_.set(keyOf(number - 1, 0), kOver);  // for who waits for it
     }
-    store_.set(keyOf(number, 0), encodePublished(mine_));
+    publish(number);
     std::vector<std::string> keys;
     for (int r = 0; r < mine_.size; ++r) keys.push_back(keyOf(number, r));
-    await(keys, number);
     std::string list;
-    for (const auto& key : keys) list += store_.get_to_str(key);
+    try {
+      await(keys, number);
+      for (const auto& key : keys) list += store_.get_to_str(key) + "\n";
+    } catch (const c10::DistBackendError& error) {
+      list = std::string(kFailed) + secret_.sign(listOf(number), error.what_without_backtrace());
+    }
     requireOnlyOne(store_.compareSet(listOf(number), "", list) == list);
     return number;
   }
@@ -140,7 +185,7 @@ class Visit {
     const std::int64_t turn = store_.add(comers, 1);
     while (true) {
       await({keyOf(number, 0)}, number);
-      store_.set(keyOf(number, rank_), encodePublished(mine_));
+      publish(number);
       await({listOf(number)}, number);
       if (store_.get_to_str(listOf(number)) != kOver) return number;
       // A process of an earlier attempt that has not ended yet must not answer for its successor.
@@ -202,13 +247,13 @@ class Visit {
       }
       const auto text = store_.get_to_str(keyOf(number, r));
       if (text == kOver) continue;
-      std::istringstream in(text);
-      requireAgreement(mine_, rank_, readPublished(in, r), r);
+      requireAgreement(mine_, rank_, readPublished(secret_, number, r, text), r);
     }
     return out.empty() ? "rank 0 (it was there, and has gone silent)" : out;
   }
 
   c10d::Store& store_;
+  const JobSecret& secret_;
   int rank_;
   Published mine_;
   Millis limit_;
@@ -218,51 +263,27 @@ class Visit {
 
 // Has another process met the others as this rank, for this very group? A process that creates
 // groups one after the other has given the earlier ones a lower number.
-bool hasPredecessor(const std::string& list, std::size_t rank, const Published& mine) {
-  if (list == kOver) return false;
-  const auto members = readList(list);
+bool hasPredecessor(const JobSecret& secret, std::int64_t call, const std::string& list,
+                    std::size_t rank, const Published& mine) {
+  if (list == kOver || list.starts_with(kFailed)) return false;
+  const auto members = readList(secret, call, list);
   return rank < members.size() && members[rank].record != mine.record &&
          members[rank].number >= mine.number;
-}
-
-std::string randomHex() {
-  std::random_device device;
-  std::string out;
-  for (int i = 0; i < 8; ++i) {
-    std::array<char, 9> text{};
-    std::snprintf(text.data(), text.size(), "%08x", device());
-    out += text.data();
-  }
-  return out;
-}
-
-// From the user's variables; empty: there is none. Throws Python's ValueError.
-std::string givenSecret() {
-  const pybind11::gil_scoped_acquire gil;
-  return pybind11::module_::import("papilio._secret").attr("given")().cast<std::string>();
-}
-
-std::string drawnSecret(c10d::Store& store) {
-  // Groups have a store of their own inside the job's, and processes meet in several of them.
-  auto* inner = dynamic_cast<c10d::PrefixStore*>(&store);
-  const auto whole = inner != nullptr ? inner->getUnderlyingNonPrefixStore() : nullptr;
-  return (whole ? *whole : store).compareSet("papilio/secret", std::string(), randomHex());
 }
 
 }  // namespace
 
 bool allStartAnew() { return std::getenv("TORCHELASTIC_RUN_ID") != nullptr; }
 
-Meeting meet(c10d::Store& store, int rank, int size, const std::string& record,
-             const std::string& hierarchy, std::uint64_t group_number, Millis limit, bool rejoin) {
-  Published mine{"papilio " PAPILIO_VERSION, size, group_number, hierarchy, {}, record};
-  {
-    std::lock_guard lock(mark_mutex);
-    mine.secret = mark;
-  }
-  std::int64_t call = store.add(kCalls, 0);
+Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
+             const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
+             Millis limit, bool rejoin) {
+  const Published mine{
+      "papilio " PAPILIO_VERSION, size, group_number, hierarchy, secret.origin(), record};
+  const std::int64_t call = store.add(kCalls, 0);
   const bool ended = call > 0 && store.check({listOf(call)});
-  const bool late = ended && hasPredecessor(store.get_to_str(listOf(call)), rank, mine);
+  const bool late =
+      ended && hasPredecessor(secret, call, store.get_to_str(listOf(call)), rank, mine);
   TORCH_CHECK_WITH(DistBackendError, !late || rejoin || allStartAnew(), "papilio: rank ", rank,
                    " is in this group already, as another process. If that process has died and "
                    "this one is to take its place, start it with PAPILIO_REJOIN=1 and call "
@@ -270,23 +291,13 @@ Meeting meet(c10d::Store& store, int rank, int size, const std::string& record,
                    "ranks start anew, give them a new store; otherwise two processes have the "
                    "same RANK");
   const bool joins = late && rejoin;
-  if (!joins) call = Visit(store, rank, mine, limit).meet(call, ended);
-
-  const std::string list = store.get_to_str(listOf(call));
-  Meeting out;
-  out.place = placeOf(call);
+  Visit visit(store, secret, rank, mine, limit);
+  Meeting out = joins ? visit.outcome(call) : visit.meet(call, ended);
   if (joins) out.view = ViewNumber{0};
-  const auto members = readList(list);
-  for (std::size_t r = 0; r < members.size(); ++r) {
-    requireAgreement(mine, rank, members[r], static_cast<int>(r));
-    out.records.push_back(members[r].record);
-  }
   TORCH_CHECK_WITH(DistBackendError, joins || out.records[rank] == record,
                    "papilio: two processes came as rank ", rank,
                    "; start each with a RANK of "
                    "its own");
-  const auto hash = hashBytes(list);
-  out.id = GroupId{static_cast<std::uint32_t>(hash ^ (hash >> 32))};
   return out;
 }
 
@@ -318,15 +329,6 @@ bool areNear(const Meeting& met) {
     if (!met.absent.contains(Rank{r}) && control::keepsApart(met.records[r])) return false;
   }
   return onOneHost(met);
-}
-
-std::string jobSecret(c10d::Store& store) {
-  const std::string given = givenSecret();
-  const std::string secret = given.empty() ? drawnSecret(store) : given;
-  std::lock_guard lock(mark_mutex);
-  mark = {given.empty() ? "the store" : "PAPILIO_SECRET or its file",
-          std::to_string(hashBytes(secret) % 65521)};
-  return secret;
 }
 
 }  // namespace papilio::pg

@@ -9,6 +9,7 @@
 
 #include "core/contributor_set.hpp"
 #include "core/ids.hpp"
+#include "process_group/job_secret.hpp"
 
 namespace papilio::pg {
 
@@ -28,8 +29,8 @@ struct Meeting {
 // Throws c10::DistBackendError that names the ranks that are missing or differ (Options.hierarchy
 // too). `rejoin`: if
 // another process has met the others as this rank already, take its place: view 0.
-Meeting meet(c10d::Store& store, int rank, int size, const std::string& record,
-             const std::string& hierarchy, std::uint64_t group_number,
+Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
+             const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
              std::chrono::milliseconds limit, bool rejoin);
 
 // All that are there share a host. They all say the same.
@@ -38,9 +39,6 @@ bool onOneHost(const Meeting& met);
 bool areNear(const Meeting& met);
 // A number per rank; equal ones share a host. Who is not there has one of its own.
 std::vector<std::uint32_t> hostsOf(const Meeting& met);
-
-// Equal on all members of the first group: from the store, unless the user set one.
-std::string jobSecret(c10d::Store& store);
 
 // torch's agents restart all ranks or none, and keep the store.
 bool allStartAnew();

@@ -8,6 +8,7 @@
 #include <torch/csrc/distributed/c10d/cuda/StreamBlock.hpp>
 
 #include <cstring>
+#include "process_group/torch_compat.hpp"
 
 namespace papilio::pg {
 
@@ -18,7 +19,7 @@ namespace {
 void requireNoCapture(c10::Device device) {
   const c10::impl::VirtualGuardImpl guard(device.type());
   TORCH_CHECK_NOT_IMPLEMENTED(
-      !guard.isStreamCapturing(guard.getStream(device)),
+      !compat::isCapturing(guard, guard.getStream(device)),
       "papilio: a collective can not be captured in a graph (the current stream of ", device,
       " is being captured): its data goes through the host; issue it outside of the graph");
 }

@@ -38,6 +38,7 @@ py::dict toDict(const Settings& settings) {
   out["codec"] = std::string(name(group.codec));
   out["integrity"] = group.payload_checksum ? "payload" : "header";
   out["transport"] = settings.transport;
+  out["gpu_direct"] = settings.gpu_direct;
   out["interface"] = settings.interface;
   out["listen"] = settings.listen;
   out["announce"] = settings.announce;

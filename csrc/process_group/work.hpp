@@ -15,11 +15,12 @@
 #include "process_group/callback_threads.hpp"
 #include "process_group/device_op.hpp"
 #include "process_group/errors.hpp"
+#include "process_group/torch_compat.hpp"
 #include "process_group/work_ledger.hpp"
 
 namespace papilio::pg {
 
-class WorkPapilio final : public c10d::Work {
+class WorkPapilio final : public compat::Work {
  public:
   // `inputs`, and `outputs`, which result() returns: the engine uses their memory until the end.
   // `title`: of the event that a profiler shows, with the inputs' shapes; null: none.
@@ -64,9 +65,7 @@ class WorkPapilio final : public c10d::Work {
   // One for all parts of a coalesced call; the number in reports and errors is the round's.
   std::uint64_t getSequencenumber() const override;
   std::chrono::milliseconds getTimeout() const override { return entry_.timeout; }
-#ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
   std::uint64_t getCompletionKey() const override { return key_; }
-#endif
 
   // Report of the finished collective; nullopt while it runs.
   std::optional<fault::Report> report() const;

@@ -6,11 +6,12 @@
 
 #include "engine/attempt.hpp"
 #include "fault/options.hpp"
+#include "process_group/torch_compat.hpp"
 #include "process_group/work_ledger.hpp"
 
 namespace papilio::pg {
 
-class WorkDone final : public c10d::Work {
+class WorkDone final : public compat::Work {
  public:
   // As a WorkPapilio has them.
   struct Terms {
@@ -40,9 +41,7 @@ class WorkDone final : public c10d::Work {
   float getDuration() const override;
   std::uint64_t getSequencenumber() const override { return terms_.number; }
   std::chrono::milliseconds getTimeout() const override { return terms_.timeout; }
-#ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
   std::uint64_t getCompletionKey() const override { return key_; }
-#endif
 
   fault::Report report() const { return sum_.report(); }
   fault::Mode mode() const { return terms_.mode; }
@@ -51,9 +50,7 @@ class WorkDone final : public c10d::Work {
   const at::Tensor tensor_;
   const engine::WholeSum sum_;
   const Terms terms_;
-#ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
   const std::uint64_t key_ = WorkLedger::newKey();
-#endif
 };
 
 }  // namespace papilio::pg

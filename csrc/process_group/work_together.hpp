@@ -8,11 +8,12 @@
 #include <memory>
 #include <vector>
 
+#include "process_group/torch_compat.hpp"
 #include "process_group/work_ledger.hpp"
 
 namespace papilio::pg {
 
-class WorkTogether final : public c10d::Work {
+class WorkTogether final : public compat::Work {
  public:
   using Part = c10::intrusive_ptr<c10d::Work>;
 
@@ -37,9 +38,7 @@ class WorkTogether final : public c10d::Work {
   c10::intrusive_ptr<c10::ivalue::Future> getFutureResult() override { return result_future_; }
   float getDuration() const override;  // of the longest part
   std::uint64_t getSequencenumber() const override;
-#ifdef PAPILIO_TORCH_HAS_COMPLETION_HOOKS
   std::uint64_t getCompletionKey() const override { return key_; }
-#endif
 
  private:
   // Ended before anybody knows of the end: the profiler may be gone then.

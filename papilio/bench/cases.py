@@ -8,6 +8,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from papilio._torch_compat import all_gather_single, reduce_scatter_single
 from papilio.bench import mpi, patterns
 
 DTYPES = {
@@ -172,8 +173,8 @@ class Case:
         calls: dict[str, tuple] = {
             "all_reduce": (dist.all_reduce, self.input, self.op),
             "broadcast": (dist.broadcast, self.input, self.root),
-            "all_gather": (dist.all_gather_single, self.output, self.input),
-            "reduce_scatter": (dist.reduce_scatter_single, self.output, self.input, self.op),
+            "all_gather": (all_gather_single, self.output, self.input),
+            "reduce_scatter": (reduce_scatter_single, self.output, self.input, self.op),
             "all_to_all": (dist.all_to_all_single, self.output, self.input, None, None),
             "barrier": (dist.barrier,),
         }

@@ -6,6 +6,7 @@ the library under test.
 
 import dataclasses
 import multiprocessing
+import os
 import random
 import selectors
 import socket
@@ -15,6 +16,7 @@ import time
 
 import numpy as np
 
+from papilio import _local_job
 from papilio.bench import cases, mpi, stats, worker
 from papilio.bench.channel import Channel, Closed, Finish
 from papilio.bench.flags import FEWEST_CALLS, MOST_CALLS, UsageError
@@ -49,14 +51,13 @@ class Ranks:
     """``with Ranks(options) as ranks``: the worker processes, killed and reaped on the way out."""
 
     def __init__(self, options):
-        from torch.distributed import TCPStore
-
         self.options = options
         self.selector = selectors.DefaultSelector()
         self.ranks: list = []
         self.seats = self._seats()
         self.hosts = self._hosts()
         self.finish = Finish(options.ranks)
+        os.environ.update(_local_job.secret_environment())
         # Forked while this process has no threads of its own: torch is imported once, not n times.
         sys.stdout.flush()
         for number in range(options.ranks):
@@ -65,7 +66,7 @@ class Ranks:
         self.store_address = self.hosts.gateway if self.hosts else "127.0.0.1"
 
         def open_store():
-            return TCPStore(self.store_address, 0, is_master=True, wait_for_workers=False)
+            return _local_job.open_store(self.store_address)
 
         self.store = self.hosts.inside(open_store) if self.hosts else open_store()
 

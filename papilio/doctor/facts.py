@@ -63,7 +63,8 @@ def versions() -> list:
         _ok(
             "versions",
             f"{native.versions()} (built with), torch {torch.__version__} (here); {system}",
-        )
+        ),
+        _ok("versions", f"CUDA kernels: {_native.cuda_kernels() or 'none in this build'}"),
     ]
 
 

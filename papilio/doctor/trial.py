@@ -7,6 +7,8 @@ import subprocess
 import sys
 import time
 
+from papilio import _local_job
+
 _LIMIT = 60.0  # seconds for one lane: importing torch is most of it
 _SIZES = {"4 KiB": 1 << 10, "4 MiB": 1 << 20}  # float32 elements
 _CALLS = 21
@@ -54,10 +56,10 @@ def rank_main() -> None:
 
 def run(lane: str) -> tuple[dict, str]:
     """What the worse of two ranks saw on this lane, and what went wrong ("" if nothing did)."""
-    from torch.distributed import TCPStore
-
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store = _local_job.open_store()
     environment = os.environ | {
+        **_local_job.secret_environment(),
+        **_local_job.loopback_environment(),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(store.port),
         "WORLD_SIZE": "2",

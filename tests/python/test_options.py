@@ -3,6 +3,7 @@
 import dataclasses
 
 import pytest
+from cluster import Cluster
 
 import papilio
 from papilio import _environment, _metrics, _options, _secret
@@ -188,3 +189,9 @@ def test_prometheus_text_keeps_all_digits_and_names_each_family_once():
         "# TYPE papilio_rounds_local counter",
         r'papilio_rounds_local{group="a \"b\"\n"} 0',
     ]
+
+
+def test_a_group_reports_every_option():
+    with Cluster(1, gpu_direct="auto") as ranks:
+        options = ranks[0].run("result = vars(papilio.options())")
+    assert options["gpu_direct"] == "auto" and None not in options.values(), options

@@ -111,7 +111,7 @@ def test_a_build_for_an_environment_without_torch_says_so(bare):
     start = f"import subprocess; subprocess.run([{str(bare)!r}, '-c', {ask!r}])"
     text = output(bare, "-c", start)
     assert text.startswith(f"papilio: there is no torch in the environment of {bare}")
-    assert "install torch 2.14 or 2.15 there" in text and text.count("\n") == 1
+    assert "install torch 2.11 or newer there" in text and text.count("\n") == 1
 
 
 def test_a_build_without_a_compiler_says_so():

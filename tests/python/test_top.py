@@ -177,3 +177,12 @@ def test_a_rank_that_is_not_let_in_yet_is_no_witness():
 
     alone, member = process(0.0, "left"), process(2.0, "live")
     assert top._opinions("world", [alone, member]) == {0: [{"rank": 0, "state": "live"}]}
+
+
+def test_names_of_other_programs_do_not_reach_the_terminal():
+    name = f"\0{top._glance.PREFIX}{os.getuid()}:".encode() + b"odd\x1b[2J\xff:0:1"
+    with socket.socket(socket.AF_UNIX) as stranger:
+        stranger.bind(name)
+        lines = top.View().lines(top.look())
+    assert any(line.startswith("job odd?[2J") for line in lines), lines
+    assert all(line.isprintable() for line in lines)

@@ -1,14 +1,16 @@
 """The state of a new member: taken apart, fetched from donors of which some die, rebuilt."""
 
 import collections
+import io
 import threading
+import zipfile
 
 import pytest
 import torch
 
 from papilio import _transfer
 from papilio._errors import PeerFailed
-from papilio._state import Snapshot
+from papilio._state import Slot, Snapshot
 
 TREE = {
     "weights": torch.arange(3000, dtype=torch.float64).reshape(30, 100),
@@ -125,3 +127,55 @@ def test_a_donor_that_dies_after_its_last_piece_has_given_all():
     counted = Donors(TREE, {0: 999})
     assert rebuilt(counted, [0])
     assert rebuilt(Donors(TREE, {0: counted.given[0]}), [0])
+
+
+def announce_more(snapshot):
+    snapshot.nbytes = 1 << 33
+
+
+def announce_a_huge_tensor(snapshot):
+    snapshot._tree, snapshot.nbytes = ("tensor", 0), 1 << 50
+    snapshot.slots = [Slot(0, 1 << 50, torch.uint8, (1 << 50,))]
+
+
+def announce_another_shape(snapshot):
+    snapshot.slots[0] = Slot(0, 0, torch.uint8, (1 << 33,))
+
+
+def use_a_tensor_again(snapshot):
+    snapshot._tree = ("list", [snapshot._tree] * 1000)
+
+
+def announce_a_huge_skeleton(snapshot):
+    snapshot.skeleton = lambda: torch.empty(1, dtype=torch.uint8).expand(1 << 40)
+
+
+def compress_the_skeleton(snapshot):
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("archive/data.pkl", bytes(1 << 24))
+    snapshot.skeleton = lambda: torch.frombuffer(bytearray(packed.getvalue()), dtype=torch.uint8)
+
+
+@pytest.mark.parametrize(
+    ("lie", "why"),
+    [
+        (announce_more, "announces 8589934592 bytes"),
+        (announce_a_huge_tensor, "bytes available"),
+        (announce_another_shape, "does not fit the shape"),
+        (use_a_tensor_again, "exactly once"),
+        (announce_a_huge_skeleton, "outside tensors"),
+        (compress_the_skeleton, "unpacks to 16777216"),
+    ],
+)
+def test_announced_sizes_are_checked_before_the_allocation(lie, why, monkeypatch):
+    donors = Donors(TREE, {3: 99})
+    lie(donors.snapshot)
+
+    def small_zeros(size, zeros=torch.zeros, **options):
+        assert size < 1 << 20
+        return zeros(size, **options)
+
+    monkeypatch.setattr(torch, "zeros", small_zeros)
+    with pytest.raises(PeerFailed, match=f"state of rank 3 was refused: .*{why}"):
+        _transfer.receive(donors, [3])

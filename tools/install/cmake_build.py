@@ -4,19 +4,20 @@ import os
 import pathlib
 import shlex
 import shutil
-import subprocess
 import sys
 
 import machine
+import progress
 from setuptools import Extension
 from setuptools.command.build_ext import build_ext
-from target_torch import Torch
+from target_torch import Torch, untested
 
 
 def nvcc() -> str | None:
     """The compiler for the CUDA kernels, or None for a wheel without them.
 
-    PAPILIO_CUDA=1 wants them, PAPILIO_CUDA=0 does not; otherwise they are in where nvcc is found.
+    PAPILIO_CUDA=1 wants them, PAPILIO_CUDA=0 does not; otherwise they are in where nvcc can
+    build them.
     """
     wanted = os.environ.get("PAPILIO_CUDA", "")
     if wanted == "0":
@@ -39,7 +40,33 @@ class CMakeBuild(build_ext):
         machine.check()
         if lacking := machine.from_pypi():
             sys.exit(f"papilio: its build needs more: pip install {' '.join(lacking)}")
+        progress.say(f"compiling for torch {self.torch.version}; this takes several minutes")
+        if warning := untested(self.torch):
+            progress.say(warning)
+        compiler = nvcc()
+        built = self._compile(compiler)
+        if not built and compiler and not os.environ.get("PAPILIO_CUDA"):
+            progress.say(
+                f"warning: the build with {compiler} failed, so papilio is built without CUDA "
+                "kernels. CUDA tensors still work; only host_backend='papilio' and gpu_direct need "
+                "the kernels. Name an nvcc of CUDA 12 or newer in CUDACXX to get them, or set "
+                "PAPILIO_CUDA=1 to see the error"
+            )
+            built = self._compile(None)
+        if not built:
+            sys.exit(
+                f"papilio: the build failed; the first error above says why. {warning}".strip()
+            )
+        target = pathlib.Path(self.get_ext_fullpath(ext.name)).resolve()
+        target.parent.mkdir(parents=True, exist_ok=True)
+        for name in ("_C.so", "_built.py"):
+            self.copy_file(str(self.folder / "out" / name), str(target.parent / name))
+
+    def _compile(self, compiler: str | None) -> bool:
+        """Configures and builds, with the CUDA kernels if there is a ``compiler`` for them."""
         tree, out = str(self.folder), self.folder / "out"
+        # An earlier build's cache would keep its nvcc and the architectures chosen for that.
+        (self.folder / "CMakeCache.txt").unlink(missing_ok=True)
         settings = {
             "CMAKE_BUILD_TYPE": "Release",
             "CMAKE_MAKE_PROGRAM": str(shutil.which("ninja")),  # that of the last build may be gone
@@ -47,7 +74,7 @@ class CMakeBuild(build_ext):
             "PAPILIO_BENCH": "OFF",
             "PAPILIO_WERROR": "OFF",  # users have compilers that warn of other things
             "PAPILIO_WHEEL": "ON",
-            "PAPILIO_CUDA": "ON" if (compiler := nvcc()) else "OFF",
+            "PAPILIO_CUDA": "ON" if compiler else "OFF",
             "PAPILIO_PREFIX": machine.prefix(),
             "PAPILIO_PYTHON_EXECUTABLE": sys.executable,
             "PAPILIO_PYTHON_OUTPUT": str(out),
@@ -58,13 +85,7 @@ class CMakeBuild(build_ext):
         defines = [f"-D{name}={value}" for name, value in settings.items()]
         defines += shlex.split(os.environ.get("CMAKE_ARGS", ""))  # as conda's compilers set it
         configure = ["cmake", "-S", str(self.root), "-B", tree, "-G", "Ninja", *defines]
-        for command in (configure, ["cmake", "--build", tree]):
-            if subprocess.call(command) != 0:
-                sys.exit("papilio: the build failed; the first error above says why")
-        target = pathlib.Path(self.get_ext_fullpath(ext.name)).resolve()
-        target.parent.mkdir(parents=True, exist_ok=True)
-        for name in ("_C.so", "_built.py"):
-            self.copy_file(str(out / name), str(target.parent / name))
+        return progress.run(configure) and progress.run(["cmake", "--build", tree])
 
     def copy_extensions_to_source(self) -> None:
         """For an editable install: beside the extension, what says for which torch it is."""

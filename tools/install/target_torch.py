@@ -89,7 +89,22 @@ def supported() -> list[str]:
     """Torch minors, oldest first: those whose packages are pinned."""
     names = [path.stem for path in ROOT.glob("requirements-torch*.lock")]
     minors = [name.removeprefix("requirements-torch") for name in names]
-    return sorted(minors, key=lambda minor: [int(number) for number in minor.split(".")])
+    return sorted(minors, key=_numbers)
+
+
+def _numbers(minor: str) -> list[int]:
+    return [int(number) for number in minor.split(".")]
+
+
+def untested(torch: Torch) -> str:
+    """The warning for a torch that is newer than all supported ones; otherwise empty."""
+    newest = supported()[-1]
+    if _numbers(torch.minor) <= _numbers(newest):
+        return ""
+    return (
+        f"warning: torch {torch.version} is newer than {newest}, the newest tested version. If the "
+        f"build or `papilio doctor` fails, install 'torch=={newest}.*'"
+    )
 
 
 def _at(folder: str) -> Torch:
@@ -101,9 +116,9 @@ def _at(folder: str) -> Torch:
 
 
 def find() -> Torch:
-    """That torch; without a supported one the program ends with a line that says what to do."""
+    """That torch; if there is none, or it is too old, the program ends with one line."""
     minors = supported()
-    wanted = f"torch {' or '.join(minors)}"
+    wanted = f"torch {minors[0]} or newer"
     # Here, when the build is not isolated or was given a torch.
     folder, python = _output([sys.executable, "-c", _WHERE], "/"), sys.executable
     if not folder:
@@ -121,6 +136,6 @@ def find() -> Torch:
             "with --no-build-isolation)"
         )
     torch = _at(folder)
-    if torch.minor not in minors:
+    if _numbers(torch.minor) < _numbers(minors[0]):
         sys.exit(f"papilio: {python} has torch {torch.version}, papilio needs {wanted}")
     return torch

@@ -80,7 +80,8 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void* getStreamNativeHandle(const c10::Stream stream) const override {
     return reinterpret_cast<void*>(static_cast<std::intptr_t>(stream.id()));
   }
-  bool isStreamCapturing(const c10::Stream&) const override { return Device::instance().capturing; }
+  // NOLINTNEXTLINE(modernize-use-override): the oldest supported torch does not have it.
+  virtual bool isStreamCapturing(const c10::Stream&) const { return Device::instance().capturing; }
 };
 C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard)
 

@@ -1,0 +1,90 @@
+// The differences between the C++ interfaces of the supported versions of torch. Each is detected
+// as a feature, because releases remove interfaces as well as add them.
+#pragma once
+
+#include <c10/core/impl/VirtualGuardImpl.h>
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/csrc/distributed/c10d/Work.hpp>
+
+#include <chrono>
+#include <cstdint>
+#include <functional>
+
+#include "process_group/capture_mode.hpp"
+
+namespace papilio::pg::compat {
+
+using AbortHook = std::function<void()>;
+// The versions that renamed this type keep the former name as an alias.
+using PreMulSumSupplement = c10d::NCCLPreMulSumSupplement;
+
+template <class Base>
+struct CompletionHookOf {
+  struct Arguments {
+    std::uint64_t completionKey;
+    float duration_ms;
+  };
+  using Type = std::function<void(const Arguments&)>;
+};
+template <class Base>
+  requires requires { &Base::registerCompletionHook; }
+struct CompletionHookOf<Base> {
+  template <class Hook>
+  static Hook parameterOf(void (Base::*)(std::int64_t, Hook));
+  using Type = decltype(parameterOf(&Base::registerCompletionHook));
+};
+using CompletionHook = CompletionHookOf<c10d::Backend>::Type;
+
+template <class Guard>
+bool isCapturing(const Guard& guard, const c10::Stream& stream) {
+  if constexpr (requires { guard.isStreamCapturing(stream); }) {
+    return guard.isStreamCapturing(stream);
+  } else {
+    return stream.device().is_cuda() && isCudaStreamCapturing(stream.native_handle());
+  }
+}
+
+// The following classes declare the virtual functions that only some versions have. Each overrides
+// torch's function where that exists, and is never called by torch otherwise.
+// NOLINTBEGIN(modernize-use-override)
+
+struct Options : c10d::Backend::Options {
+  using c10d::Backend::Options::Options;
+  virtual c10::intrusive_ptr<c10d::Backend::Options> clone() const = 0;
+};
+
+class Work : public c10d::Work {
+ public:
+  using c10d::Work::Work;
+  virtual std::chrono::milliseconds getTimeout() const { return c10d::kUnsetTimeout; }
+  virtual std::uint64_t getCompletionKey() const = 0;
+  virtual bool hasFutureResult() const { return true; }
+};
+
+class Backend : public c10d::Backend {
+ public:
+  using c10d::Backend::Backend;
+  virtual bool supportsAbortHooks() const { return true; }
+  virtual void registerAbortHook(std::int64_t id, AbortHook hook) = 0;
+  virtual void unregisterAbortHook(std::int64_t id) = 0;
+  virtual bool supportsCompletionHooks() const { return true; }
+  virtual void registerCompletionHook(std::int64_t id, CompletionHook hook) = 0;
+  virtual void unregisterCompletionHook(std::int64_t id) = 0;
+  virtual bool collectivesTimingEnabled() const = 0;
+  virtual void addEphemeralTimeout(const std::chrono::milliseconds& by) = 0;
+  virtual c10::intrusive_ptr<c10d::Work> gather_into_tensor(at::Tensor& output, at::Tensor& input,
+                                                            const c10d::GatherOptions& opts) = 0;
+
+ protected:
+  // Only reconfigure() changes rank and size. They are constants in the versions without it.
+  void setRankAndSize([[maybe_unused]] int rank, [[maybe_unused]] int size) {
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+    rank_ = rank;
+    size_ = size;
+#endif
+  }
+};
+
+// NOLINTEND(modernize-use-override)
+
+}  // namespace papilio::pg::compat
