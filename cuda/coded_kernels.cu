@@ -19,7 +19,15 @@ __device__ std::uint64_t firstBlock() {
 __device__ std::uint64_t blockStride() { return static_cast<std::uint64_t>(gridDim.x) * kWarps; }
 __device__ unsigned lane() { return threadIdx.x % kLanes; }
 __device__ std::uint32_t largestOfWarp(const LaneValues& in) {
-  return __reduce_max_sync(0xffffffffu, largestBits(in));
+  std::uint32_t largest = largestBits(in);
+#if __CUDA_ARCH__ >= 800
+  return __reduce_max_sync(0xffffffffu, largest);
+#else  // Older GPUs have no instruction for a warp reduction.
+  for (unsigned apart = kLanes / 2; apart > 0; apart /= 2) {
+    largest = max(largest, __shfl_xor_sync(0xffffffffu, largest, apart));
+  }
+  return largest;
+#endif
 }
 
 // At least four blocks at once: 64 registers a thread, which ptxas does not offer unasked.
