@@ -100,6 +100,7 @@ if(PAPILIO_TESTS)
     target_include_directories(steady_cases PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endif()
   papilio_cuda_tests()
+  include(Fuzz)
 endif()
 
 if(PAPILIO_BENCH)

@@ -2,10 +2,10 @@
 SHELL := /bin/bash
 PY := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup build extension demo test conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint format asan tsan cuda gpu-check wheel wheels clean
+.PHONY: help setup build extension demo test conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
 
 help:
-	@echo "make demo | test | conformance | chaos | bounds | trainings | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | frameworks | lint | format | asan | tsan | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
+	@echo "make demo | test | conformance | chaos | bounds | trainings | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | frameworks | lint | lint-new | format | asan | tsan | fuzz | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
 
 setup:
 	@tools/setup.sh
@@ -136,6 +136,10 @@ frameworks: extension
 lint: setup
 	@tools/lint.sh
 
+# clang-format and clang-tidy on the C++ that is new since the last release, tests included.
+lint-new: setup
+	@$(PY) tools/lint_new.py
+
 format: setup
 	@tools/lint.sh --fix
 
@@ -146,6 +150,10 @@ asan: setup
 tsan: setup
 	@tools/build.sh tsan
 	@$(PY) tools/run_tests.py --preset tsan --only cpp
+
+# libFuzzer on the parsers of network input, for FUZZ_SECONDS each (ten minutes).
+fuzz: setup
+	@tools/fuzz.sh $(FUZZ_SECONDS)
 
 cuda: setup
 	@tools/build_cuda.sh
@@ -163,7 +171,7 @@ wheel: setup
 
 # One for every supported torch minor, each built and tried in environments of its own.
 wheels: setup
-	@$(PY) tools/packages.py wheel
+	@$(PY) tools/packages.py wheel --torch all
 
 # Every way to install, in fresh environments (an hour from scratch). PACKAGES_ARGS takes e.g.
 # pip-git uv-git --torch 2.14

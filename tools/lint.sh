@@ -41,7 +41,7 @@ out=build/lint/findings.txt
     sed -nE 's/^(.*:[0-9]+):[0-9]+: (warning|error): .*/\1: not formatted; run `make format`/p' |
     sort -u -t: -k1,1
   check_python
-  for tool in check_layout run_tidy; do
+  for tool in check_layout run_tidy lint_new; do
     $bin/python tools/$tool.py 2>build/lint/$tool.err || (($? == 1)) || echo "tools/$tool.py was ended"
     # A tool that broke has found nothing, and that is a finding.
     grep -H "^[A-Za-z]*\(Error\|Exception\): " build/lint/$tool.err || true

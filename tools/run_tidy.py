@@ -27,7 +27,7 @@ FINDING = re.compile(r"^(?P<file>/[^:]+):(?P<line>\d+):\d+: (?:warning|error): (
 
 def configure() -> list:
     """The compile commands of build/lint, after configuring it."""
-    command = ["cmake", "-S", str(ROOT), "-B", str(BUILD), "-G", "Ninja", "-DPAPILIO_TESTS=OFF"]
+    command = ["cmake", "-S", str(ROOT), "-B", str(BUILD), "-G", "Ninja", "-DPAPILIO_TESTS=ON"]
     command += ["-DPAPILIO_UNITY=OFF", "-DPAPILIO_LTO=OFF"]  # a command for each file, for clang
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode != 0:
@@ -55,7 +55,9 @@ def fingerprint_of_headers() -> bytes:
     digest = hashlib.sha256((ROOT / ".clang-tidy").read_bytes())
     for lock in sorted(ROOT.glob("requirements-torch*.lock")):
         digest.update(lock.read_bytes())
-    for header in sorted((ROOT / "csrc").rglob("*.hpp")):
+    for header in sorted(
+        h for f in ("csrc", "cuda", "tests", "bench") for h in (ROOT / f).rglob("*.hpp")
+    ):
         digest.update(header.read_bytes())
     return digest.digest()
 
@@ -93,7 +95,7 @@ def main() -> int:
         if path.parts[: len(ROOT.parts) + 1] != (*ROOT.parts, "csrc"):
             continue
         if not options.rooms or path.parts[len(ROOT.parts) + 1] in options.rooms:
-            jobs[path] = flags_of(entry)
+            jobs.setdefault(path, flags_of(entry))
     if not jobs:
         sys.exit("lint: no files to look at")
     shared = fingerprint_of_headers()
