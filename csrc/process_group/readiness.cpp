@@ -22,6 +22,11 @@ constexpr double kAwake = 3;                     // seconds since a peer's last 
 constexpr std::int32_t kTag = -1;
 constexpr const char* kWell = "well";
 
+std::map<Rank, std::string> refusedIn(std::map<Rank, std::string> missing) {
+  std::erase_if(missing, [](const auto& entry) { return entry.second == engine::kNotMet; });
+  return missing;
+}
+
 }  // namespace
 
 Readiness::Readiness(c10d::Store& store, const JobSecret& secret, const Meeting& met,
@@ -40,6 +45,11 @@ void Readiness::await(const std::string& who) {
   auto mine = told(troubles);
   if (mine.empty() && !elsewhere_) mine = confirm();
   if (mine.empty() && !elsewhere_) return;
+  // A connection may have broken after the steps above looked at it, and that is the real cause.
+  if (const auto broken = refusedIn(group_->waitReady(Millis(1)));
+      troubles.empty() && !broken.empty()) {
+    mine = told(broken);
+  }
   const auto wrong = shareCauses(mine);
   const auto is_about = [&](const char* what) { return wrong.find(what) != std::string::npos; };
   const bool of_network = !is_about("job secret") && !is_about("transport=");
@@ -58,8 +68,7 @@ Readiness::Troubles Readiness::meetAll() {
     const auto slice = std::min(until_, Clock::now() + kLook);
     auto missing = group_->waitReady(std::max<Clock::duration>(slice - Clock::now(), Millis(1)));
     if (missing.empty()) return {};
-    auto refused = missing;
-    std::erase_if(refused, [](const auto& entry) { return entry.second == engine::kNotMet; });
+    auto refused = refusedIn(missing);
     if (!refused.empty()) return refused;
     if (Clock::now() >= until_ || group_->aborted()) return missing;
     if (pollElsewhere()) return {};
