@@ -5,7 +5,7 @@ PY := .venv/bin/python
 .PHONY: help setup build extension demo test conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
 
 help:
-	@echo "make demo | test | conformance | chaos | bounds | trainings | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | frameworks | lint | lint-new | format | asan | tsan | fuzz | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
+	@echo "make demo | test | conformance | chaos | bounds | trainings | programs | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | bench-attach | frameworks | finetune | lint | lint-new | format | asan | tsan | fuzz | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
 
 setup:
 	@tools/setup.sh
@@ -31,7 +31,12 @@ conformance: extension
 
 # The long versions of the fault tests.
 soak: build
-	@PAPILIO_TEST_SOAK=1 $(PY) tools/run_tests.py --only python --timeout 3600
+	@PAPILIO_TEST_SOAK=1 $(PY) tools/run_tests.py --only python --timeout 14400
+
+# 300 generated training programs through faults, each compared with a single-process replay.
+.PHONY: programs
+programs: extension
+	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/python/test_generated_programs.py
 
 # Every fault in every phase, size and number of ranks; CHAOS_ARGS takes e.g. --only SIGKILL "8 ranks"
 chaos: extension
@@ -132,6 +137,19 @@ train-faults: extension
 frameworks: extension
 	@tests/frameworks/environment.sh
 	@build/frameworks/bin/python tests/frameworks/run.py $(FRAMEWORKS_ARGS)
+	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/frameworks/test_callbacks.py)
+
+# distilgpt2 through a kill of rank 0 and a restart of the whole job, beside undisturbed runs.
+.PHONY: finetune
+finetune: extension
+	@tests/frameworks/environment.sh
+	@build/frameworks/bin/python tests/frameworks/finetune.py
+
+# What the continuous check costs, and what a slow rank costs.
+.PHONY: bench-attach
+bench-attach: extension
+	@$(PY) -m papilio.run -n 2 bench/attached.py check
+	@$(PY) -m papilio.run -n 4 bench/attached.py slow
 
 lint: setup
 	@tools/lint.sh

@@ -38,19 +38,20 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     job = papilio.attach(model, optimizer)
     restarted = os.environ.get("PAPILIO_REJOIN") == "1"
-    while job.step < STEPS:
-        if DIES.get(job.step) == rank and not restarted:
+    away = restarted
+    for step in job.steps(STEPS):
+        if DIES.get(step) == rank and not restarted:
             os.kill(os.getpid(), signal.SIGKILL)
-        data = batch(job.step, rank)
+        if away and job.joined:
+            print(f"is back at step {step}", flush=True)
+        away = not job.joined
+        data = batch(step, rank)
         loss = (model(data) - data.flip(1)).square().mean()
         loss.backward()
         time.sleep(0.01)  # stands for a bigger model
-        alone = not job.joined
         optimizer.step()
         optimizer.zero_grad()
-        if alone and job.joined:
-            print(f"is back at step {job.step}", flush=True)
-        if rank == 0 and job.step % 250 == 0:
+        if job.step % 250 == 0 and rank == papilio.leader():
             print(f"step {job.step} loss {loss.item():.4f}", flush=True)
     checksum = 0
     for parameter in model.parameters():

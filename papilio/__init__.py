@@ -20,13 +20,17 @@ from papilio import (
     _kernels,
     _native,
     _record,
-    _start,
     _torch_compat,
-    _training,
 )
+from papilio._elastic import attachment as _attachment
+from papilio._elastic import start as _start
+from papilio._elastic.attachment import Attachment, attach, rejoin, step_boundary
+from papilio._elastic.live import leader, live_group
 from papilio._errors import (
     Aborted,
+    CheckpointError,
     DeadlineExceeded,
+    Diverged,
     Evicted,
     PapilioError,
     PeerFailed,
@@ -49,10 +53,8 @@ from papilio._groups import (
     tolerant,
     unban,
 )
-from papilio._membership import leader
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
-from papilio._training import Attachment, attach, rejoin, step_boundary
 
 _native.check_build()
 
@@ -61,8 +63,10 @@ __all__ = [
     "Aborted",
     "Attachment",
     "BlacklistEntry",
+    "CheckpointError",
     "Chunk",
     "DeadlineExceeded",
+    "Diverged",
     "Event",
     "Evicted",
     "Options",
@@ -78,6 +82,7 @@ __all__ = [
     "fingerprint",
     "last_report",
     "leader",
+    "live_group",
     "on_event",
     "options",
     "peers",
@@ -181,7 +186,7 @@ def _register() -> None:
 def _shutdown_all() -> None:
     # Interpreter exit without destroy_process_group: end the threads while Python still works.
     _glance.stop()
-    _training.stop()
+    _attachment.stop()
     if _native.load.cache_info().currsize:
         _deliver.finish()
         _native.load().shutdown_all()

@@ -14,7 +14,7 @@ import threading
 import time
 
 from papilio import _signed
-from papilio._membership import own_connection
+from papilio._elastic.discovery import own_connection
 
 _LOOK = 0.5  # seconds between looks at the store
 _RESTART = 60.0  # seconds after a death in which its agent has started its ranks again

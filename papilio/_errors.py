@@ -42,3 +42,11 @@ class DeadlineExceeded(PapilioError):
 
 class Aborted(PapilioError):
     """``abort()``, ``shutdown()`` or interpreter exit ended the collective."""
+
+
+class Diverged(PapilioError):
+    """This rank's program keeps producing another model, or other data, than the others'."""
+
+
+class CheckpointError(PapilioError):
+    """A checkpoint could not be written or read. Earlier checkpoints are untouched."""

@@ -10,6 +10,8 @@ from papilio import _metrics, _native
 from papilio._options import Options
 from papilio._reports import BlacklistEntry, Peer, Report, blacklist_entry_from, report_from
 
+_banning: set[int] = set()  # the numbers of the backends on which ban() was called
+
 
 def _backend(group=None):
     """The papilio backend behind a process group (None: the default group)."""
@@ -41,7 +43,7 @@ def reports(group=None, last: int = 100) -> list[Report]:
     """Reports of the last collectives of this rank, oldest first."""
     if last < 0:
         raise ValueError(f"papilio: last={last} must not be negative")
-    return [report_from(raw) for raw in _backend(group)._reports(last)]
+    return [report_from(raw) for raw in _backend(group)._reports(last, internal=False)]
 
 
 def last_report(group=None) -> Report | typing.Any:
@@ -82,6 +84,7 @@ def ban(rank: int, reason: str = "manual", seconds: float | None = None, group=N
     if seconds is not None and seconds <= 0:
         raise ValueError(f"papilio: seconds={seconds} must be positive")
     backend = _backend(group)
+    _banning.add(backend._number)
     backend._ban(_checked_rank(backend, rank), reason, seconds)
 
 

@@ -57,6 +57,7 @@ _RULES = {
     "quorum": _Rule(choices=("live", "majority")),
     "weight": _Rule(low=0, high=1e9),
     "nonfinite": _Rule(choices=("drop", "propagate")),
+    "substitute": _Rule(choices=("warn", "raise")),
     "codec": _Rule(choices=("raw", "bf16", "fp16", "int8")),
     "integrity": _Rule(choices=("payload", "header")),
     "transport": _Rule(choices=("auto", "ucx", "shm")),
@@ -75,7 +76,7 @@ class Options:
 
     Attributes:
         mode: ``"consistent"`` (all ranks that return have the same bits, whoever fails; who
-            answers is waited for, with ``papilio.attach()`` for one ``patience``), ``"bounded"``
+            answers is waited for, with ``papilio.attach()`` up to a limit), ``"bounded"``
             (for one ``patience`` in any script; then its next call raises ``Evicted``) or
             ``"strict"`` (no partial result). The same on all ranks.
         patience: seconds after which a rank that waits says for whom, and after which the others
@@ -107,6 +108,8 @@ class Options:
             ``"papilio"`` in device memory that its ranks share (needs a build with CUDA kernels),
             or a torch.distributed backend, ``"nccl"`` say; empty: host memory, as for CPU tensors.
         report_history: rounds whose reports are kept per group.
+        substitute: whether a gather of more than four elements per rank logs a warning
+            (``"warn"``) or raises ``PeerFailed`` (``"raise"``) when a rank is absent.
     """
 
     mode: typing.Literal["consistent", "bounded", "strict"] | None = None
@@ -129,6 +132,7 @@ class Options:
     report_history: int | None = None
     listen: str | None = None
     announce: str | None = None
+    substitute: typing.Literal["warn", "raise"] | None = None
 
     def validate(self) -> "Options":
         """Returns these options with every field filled in; raises ValueError for a bad one."""
@@ -158,6 +162,7 @@ _DEFAULTS = {
     "weight": 1.0,
     "fingerprint": "",
     "nonfinite": "propagate",
+    "substitute": "warn",
     "codec": "raw",
     "integrity": "payload",
     "transport": "auto",
@@ -273,6 +278,7 @@ def to_settings(options: Options, native):
     settings.transport = options.transport
     settings.gpu_direct = options.gpu_direct
     settings.log_level = log_level()
+    settings.substitute = options.substitute
     settings.hierarchy = options.hierarchy
     settings.host_backend = options.host_backend
     settings.report_history = options.report_history

@@ -27,6 +27,7 @@ LANE_INTERFACES = {
 }  # fmt: skip
 DEVICE_INTERFACE = {"engine/device_memory.hpp"}
 VALUES = {"fault/options.hpp", "fault/report.hpp"}
+MEMBERSHIP = {f"fault/membership/{name}.hpp" for name in ("admission", "rules", "stragglers")}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},
@@ -38,7 +39,8 @@ ARROWS = {
     "device_lane": {"core", "device_lane", "shm_transport/sealed_memory.hpp"} | DEVICE_INTERFACE,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport", "device_lane"}
     | {"process_group", "cuda/cuda_memory.hpp"}
-    | VALUES,
+    | VALUES
+    | MEMBERSHIP,
     "cuda": {"core", "cuda"} | DEVICE_INTERFACE,
 }
 # Libraries that belong to one room.

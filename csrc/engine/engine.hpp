@@ -60,6 +60,7 @@ struct GroupConfig {
   ContributorSet absent;         // slots without a process; their records are not looked at
   Reason absent_because = Reason::dead;
   ContributorSet fresh;               // members that were not in the view before
+  ContributorSet returned;            // members that have missed steps of the job
   std::vector<std::uint32_t> places;  // by rank; members with equal numbers share a host
   // Members with equal numbers share a host, by rank, and combine their data before the round
   // (Group::combined); empty: nobody does.
@@ -268,6 +269,8 @@ class Group {
   virtual Boundary boundary() = 0;
   // The process behind the record asks for a slot. It is let in when it is connected.
   virtual void want(const Joiner& joiner) = 0;
+  // Evicted ranks can return. Later collectives wait `limit` for a member that is only busy.
+  virtual void setBusyLimit(Duration limit) = 0;
 
   // Blocking queries answered by the progress thread.
   virtual std::vector<PeerInfo> peers() = 0;

@@ -187,6 +187,12 @@ Boundary GroupHandle::boundary() {
   }
 }
 
+void GroupHandle::setBusyLimit(Duration limit) {
+  withGroup([limit](GroupRuntime& group) {
+    group.collectives().tell<&fault::Machine::onBusyLimit>(limit);
+  });
+}
+
 void GroupHandle::want(const Joiner& joiner) {
   engine_->post([engine = engine_.get(), id = id_, joiner] { engine->want(id, joiner); });
 }

@@ -19,6 +19,7 @@ roster::Settings settingsOf(const MachineConfig& config) {
   out.patience = config.options.patience;
   out.returns = config.options.mode == Mode::bounded;
   out.first_rounds = config.first_rounds;
+  out.returned = config.returned;
   return out;
 }
 
@@ -29,6 +30,7 @@ Machine::Machine(const MachineConfig& config)
       members_(config.size, config.me, config.options),
       core_(settingsOf(config), &memory_) {
   members_.leaveOut(config.absent, config.absent_because);
+  members_.setReturned(config.returned);
 }
 
 void Machine::begin(Time now, const std::vector<std::uint32_t>& places) {
@@ -39,6 +41,12 @@ void Machine::begin(Time now, const std::vector<std::uint32_t>& places) {
 void Machine::onAttached() {
   attached_ = true;
   core_.letReturn();
+}
+
+void Machine::onBusyLimit(Time now, Duration limit) {
+  now_ = now;
+  onAttached();
+  core_.setBusyLimit(limit > config_.options.patience ? limit : Duration{});
 }
 
 // The local rank.

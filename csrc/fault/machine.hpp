@@ -40,6 +40,7 @@ struct MachineConfig {
   // So many averages at the beginning of the group may take a rank much longer, the first times
   // that it comes to one of their kind (first_steps.hpp).
   std::uint32_t first_rounds = 0;
+  ContributorSet returned{};  // see outvoted()
 };
 
 // What to do with the payload of a data message.
@@ -59,6 +60,7 @@ struct MachineCounters {
   std::uint64_t dropped_stale = 0, dropped_duplicate = 0;
   std::uint64_t dropped_malformed = 0, dropped_corrupt = 0, dropped_unexpected = 0;
   std::uint64_t left_behind = 0;   // ranks without which the others went on because they were slow
+  std::uint64_t stalls = 0;        // waits without progress for a patience
   std::uint64_t from_outside = 0;  // messages of ranks that are out …
   std::uint64_t of_wrong_model = 0;  // … for their model
   std::uint64_t of_banned = 0;       // of ranks whose data does not count here
@@ -78,6 +80,8 @@ class Machine {
   void begin(Time now, const std::vector<std::uint32_t>& places);
   // Who is left behind can take the state of another rank, at the end of a step.
   void onAttached();
+  // The same, but this rank waits at least `limit` for a member that responds.
+  void onBusyLimit(Time now, Duration limit);
   // Whether the job can do without a rank that never comes back.
   void onExpendable(bool yes) { core_.setExpendable(yes); }
 

@@ -78,12 +78,13 @@ void Machine::translate(const roster::effect::SendControl& e) {
 }
 
 void Machine::translate(const roster::effect::Waits& e) {
+  ++counters_.stalls;
   const roster::Round* round = core_.mine(e.seq);
   const std::string who = (e.ranks.count() == 1 ? "rank " : "ranks ") + listed(e.ranks);
   const std::string why = e.silent ? "nothing comes from there: is it stopped, or its host?"
                                    : "it answers: is it busy, or its link slow?";
   const std::string otherwise =
-      attached_ ? "" : " (with papilio.attach() the others go on, and give it their state later)";
+      attached_ ? "" : " (with papilio.attach() and a job-driven loop the others go on without it)";
   std::array<char, 32> seconds{};
   std::snprintf(seconds.data(), seconds.size(), "%.3g", toSeconds(config_.options.patience));
   effects_.emplace_back(effect::Warn{e.seq, "waits for " + who + " since " + seconds.data() +

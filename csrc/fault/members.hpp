@@ -24,6 +24,9 @@ class Members {
   }
   // Slots that have no process in this view, and why; before anything else.
   void leaveOut(const ContributorSet& absent, Reason why);
+  // The members that have missed steps of the job; see outvoted().
+  void setReturned(const ContributorSet& ranks) { returned_ = ranks; }
+  const ContributorSet& returned() const { return returned_; }
   void onGone(Rank rank, Reason why) {
     present_.erase(rank);
     at(rank).gone = why;
@@ -55,6 +58,7 @@ class Members {
   bool near_;
   ContributorSet absent_;
   ContributorSet present_;
+  ContributorSet returned_;
   std::array<Member, kMaxRanks> members_;
   Blacklist blacklist_;
 };

@@ -23,7 +23,7 @@ struct GroupOptions {
   Duration patience = 5s;
   Fallback fallback = Fallback::local;  // of a call that fails when parts of it have come
   // How often a rank may be left out for slowness within ten steps before it has to stay away, and
-  // for how long at first (papilio/_exile.py).
+  // for how long at first (membership/admission.hpp).
   std::uint32_t slow_strikes = 3;
   Duration blacklist_base = 30s;
   // Fewer live members than this (self included): QuorumLost.

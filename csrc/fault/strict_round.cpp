@@ -25,6 +25,11 @@ void StrictRound::enter(StrictSpec spec, SchemaHash schema, RoundError error) {
   }
   const auto missing = (spec_.needs_all ? members_.slots() : spec_.needed) - counted_on_;
   if (!missing.empty()) {
+    if (shape().kind == OpKind::scatter) {
+      return failWithout(missing,
+                         "its part of the scatter would be lost; use the group that "
+                         "papilio.live_group() returns, also as process_group of dcp.save()");
+    }
     return failWithout(missing, "its data is needed; this collective can not finish without it");
   }
   awaited_.forEach([&](Rank to) {
@@ -73,7 +78,7 @@ void StrictRound::look() {
       calls.emplace(rank, theirs.shape);
       voters.insert(rank);
     }
-    const ContributorSet wrong = outvoted(calls, voters)->ranks;
+    const ContributorSet wrong = outvoted(calls, voters, members_.returned())->ranks;
     if (!wrong.empty()) failAsOutvoted(wrong);
   }
   for (const auto& [from, quit] : quits_) {

@@ -6,8 +6,10 @@
 
 namespace papilio::fault {
 
-std::optional<msg::Out> outvoted(const std::map<Rank, RoundShape>& calls,
-                                 const ContributorSet& voters) {
+namespace {
+
+std::optional<msg::Out> countVotes(const std::map<Rank, RoundShape>& calls,
+                                   const ContributorSet& voters) {
   std::vector<std::pair<RoundShape, ContributorSet>> votes;  // the lowest rank votes first
   ContributorSet voted;
   for (const auto& [rank, shape] : calls) {
@@ -27,6 +29,27 @@ std::optional<msg::Out> outvoted(const std::map<Rank, RoundShape>& calls,
     }
   }
   return msg::Out{voted - ranks, Reason::schema, shape, {}};
+}
+
+}  // namespace
+
+std::optional<msg::Out> outvoted(const std::map<Rank, RoundShape>& calls,
+                                 const ContributorSet& voters, const ContributorSet& returned) {
+  const auto by_all = countVotes(calls, voters);
+  const ContributorSet seniors = voters - returned;
+  if (!by_all || seniors.empty() || seniors == voters) return by_all;
+  ContributorSet voted;
+  for (const auto& [rank, shape] : calls) voted.insert(rank);
+  if (2 * (voted & seniors).count() <= seniors.count()) return msg::Out{};
+  const auto by_seniors = countVotes(calls, seniors);
+  if (by_seniors && by_seniors->against) return by_all;
+  msg::Out out{{}, Reason::schema};
+  out.instead = by_seniors ? by_seniors->instead : calls.at(lowest(voted & seniors, {}));
+  if (!out.instead) return msg::Out{};
+  for (const auto& [rank, shape] : calls) {
+    if (voters.contains(rank) && shape != out.instead) out.ranks.insert(rank);
+  }
+  return out;
 }
 
 const char* usualCause(const RoundShape& mine, const RoundShape& theirs) {

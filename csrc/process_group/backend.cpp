@@ -373,6 +373,8 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     issue.staged = {};
   }
   issue.staged.copyIn();
+  const bool internal = modeOverride() == ModeOverride::internal;
+  auto watched = issue.substitutes ? std::optional(context) : std::nullopt;
   const bool recorded = at::hasCallbacks() && !inOneCall();
   const std::string title = recorded ? titleOf(issue.op, issue.type) : "";
   auto work = c10::make_intrusive<WorkPapilio>(
@@ -380,18 +382,19 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
       message ? 0 : takeNumber(), std::move(issue.outputs), std::move(issue.inputs), ledger_,
       effective(issue.call.timeout), timing_.load(), on_device, std::move(issue.staged));
   const bool queued = on_device || (queue && !queue->idle());
-  const bool may_return = !message && trains_alone_;
+  const bool may_return = !message && trains_alone_ && !issue.exact;
   const bool parts = !message && issue.type != c10d::OpType::BARRIER && ofParts();
   if (parts) noteOwnPart();
   const bool expendable = !one_ends_all_ && !hasOwnPart();
-  auto start = [work, group = std::move(group), parts, expendable,
+  auto start = [work, group = std::move(group), parts, expendable, internal,
+                watched = std::move(watched), substitutions = substitutions_,
                 returns = may_return ? left_behind_ : nullptr, callbacks, on_device, queue,
                 make = std::move(make), message, op = issue.op, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
                 awaited = issue.call.awaited && !queued] {
     auto done = work->completer(callbacks);
     if (parts) done = requiringAll(std::move(done));
-    if (!message && first_results->wanted()) {
+    if (!message && !internal && first_results->wanted()) {
       done = first_results->around(op, work->result(), std::move(done));
     }
     if (on_device && on_device->lane() != nullptr) {
@@ -403,6 +406,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     if constexpr (requires { request.expendable; }) request.expendable = expendable;
     if constexpr (requires { request.attempt; }) request.attempt = attempt;
     if (returns) done = orAlone(request, std::move(done), returns);
+    if (watched) done = substitutions->around(*watched, std::move(done));
     work->onIssuing(awaited);
     const Seq seq = group->submit(std::move(request), work->timeout(), std::move(done));
     work->onIssued(group, seq, awaited);
@@ -438,9 +442,12 @@ BackendPapilio::WorkPtr BackendPapilio::submit(Issue issue, MakeStrict make) {
 
 BackendPapilio::WorkPtr BackendPapilio::submit(Issue issue, const RoundShape& shape,
                                                MakeAgreed agreed, MakeStrict make) {
-  const bool parts = parts_seen_.note(shape, static_cast<std::uint32_t>(size_));
-  if (parts || !agrees(shape)) return submit(std::move(issue), std::move(make));
+  const bool internal = modeOverride() == ModeOverride::internal;
+  const bool parts = !internal && parts_seen_.note(shape, static_cast<std::uint32_t>(size_));
+  issue.exact = scattered_.note(internal ? OpKind::barrier : shape.kind);
+  if (parts || issue.exact || !agrees(shape)) return submit(std::move(issue), std::move(make));
   const auto made_for = ring();
+  issue.substitutes = !internal && Substitutions::concerns(shape, Rank{made_for.rank});
   return submitAny(
       std::move(issue), false, [=](const DeviceOp*) { return agreed(made_for); },
       [=](std::uint32_t size) { return made_for.size == size; });

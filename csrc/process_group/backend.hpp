@@ -24,6 +24,7 @@
 #include "process_group/process.hpp"
 #include "process_group/rendezvous.hpp"
 #include "process_group/strict_requests.hpp"
+#include "process_group/substitution.hpp"
 #include "process_group/torch_compat.hpp"
 #include "process_group/work.hpp"
 #include "process_group/work_ledger.hpp"
@@ -31,7 +32,10 @@
 namespace papilio::pg {
 
 // Overrides the group's mode for collectives issued by this thread (papilio.strict(), .tolerant()).
-enum class ModeOverride : std::uint8_t { none, strict, tolerant };
+// `internal` marks the gathers of attach() itself: they are tolerant, and no part of the program.
+enum class ModeOverride : std::uint8_t { none, strict, tolerant, internal };
+// Internal gathers carry this fingerprint, so they never match a call of the program.
+inline constexpr std::uint64_t kInternalFingerprint = 2;
 ModeOverride& modeOverride();
 
 // How often a wait for members asks who has ended.
@@ -172,7 +176,7 @@ class BackendPapilio final : public compat::Backend {
   std::uint64_t generation() const { return generation_; }
   engine::StatsMap engineStats();
 
-  // Membership that changes between training steps (backend_views.cpp; papilio/_membership.py).
+  // Membership that changes between training steps (backend_views.cpp; papilio/_elastic).
   // Nobody else is in the group: its collectives complete with the own values.
   bool alone() const { return alone_; }
   // The others went on without this rank, which is to take over their state at the end of its step
@@ -180,8 +184,12 @@ class BackendPapilio final : public compat::Backend {
   bool leftBehind() const { return *left_behind_; }
   // Until this is said, an averaging all-reduce alone is an error: a script that was restarted and
   // does not know how to come back would train on for ever by itself.
-  void trainAlone() { trains_alone_ = true; }
-  // What the first collectives gave; papilio/_start.py.
+  // `replicas`: the group is the attached one, and not one that only follows its membership.
+  void trainAlone(bool replicas) {
+    trains_alone_ = true;
+    if (replicas) holds_replicas_ = true;
+  }
+  // What the first collectives gave; papilio/_elastic/start.py.
   FirstResults& firstResults() { return *first_results_; }
   Meeting membership() const;
   std::string record() const;  // of this process, as a joiner
@@ -199,6 +207,8 @@ class BackendPapilio final : public compat::Backend {
   // Leaves the present view for that one. Goes on without members that have not come a patience
   // after most. Not at the same time as a collective of another thread.
   void install(Meeting next);
+  // A new group of some members, which starts like a view. `rank` is this rank's place in it.
+  c10::intrusive_ptr<BackendPapilio> subgroup(const std::string& name, Meeting met, int rank);
   // Point to point, for what a new member is told; `channel` 0, 1, … keeps streams apart.
   WorkPtr sendState(const at::Tensor& tensor, int to, int channel);
   WorkPtr recvState(const at::Tensor& tensor, int from, int channel);
@@ -244,7 +254,9 @@ class BackendPapilio final : public compat::Backend {
     Staged staged;   // what the request points into, when it is neither
     std::optional<SumIssue> sum = std::nullopt;
     std::optional<LaneIssue> by_reference = std::nullopt;
-    Tried* tried = nullptr;  // if that holds the turn
+    Tried* tried = nullptr;    // if that holds the turn
+    bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
+    bool substitutes = false;  // Substitutions::concerns() it
   };
   WorkPtr submitSum(Issue issue, const at::Tensor& tensor, const RoundShape& shape);
   // Called when the inputs are in host memory: here, or later on another thread.
@@ -340,7 +352,10 @@ class BackendPapilio final : public compat::Backend {
   std::atomic<bool> timing_{false};
   std::atomic<bool> alone_{false};
   std::atomic<bool> trains_alone_{false};
+  std::atomic<bool> holds_replicas_{false};
   PartsSeen parts_seen_;
+  ScatteredWork scattered_;
+  const std::shared_ptr<Substitutions> substitutions_ = std::make_shared<Substitutions>(settings_);
   const bool one_ends_all_ = allStartAnew();  // by its exception
   const std::shared_ptr<std::atomic<bool>> left_behind_ = std::make_shared<std::atomic<bool>>();
   std::atomic<std::uint32_t> monitored_barriers_{0};

@@ -18,6 +18,7 @@ RoundShape BackendPapilio::shapeFor(OpKind kind, const at::Tensor& tensor) const
   shape.kind = kind;
   shape.dtype = dtypeOf(tensor);
   shape.numel = static_cast<std::uint64_t>(tensor.numel());
+  if (modeOverride() == ModeOverride::internal) shape.fingerprint = kInternalFingerprint;
   return shape;
 }
 
@@ -40,6 +41,7 @@ bool BackendPapilio::agrees(const RoundShape& shape) const {
 bool BackendPapilio::goesOn() const {
   switch (modeOverride()) {
     case ModeOverride::strict: return false;
+    case ModeOverride::internal:
     case ModeOverride::tolerant: return true;
     case ModeOverride::none: break;
   }
@@ -48,7 +50,7 @@ bool BackendPapilio::goesOn() const {
 
 // A program that has said attach(), tolerant() or "bounded" has said that it holds replicas.
 bool BackendPapilio::ofParts() const {
-  const bool replicas = trains_alone_ || modeOverride() == ModeOverride::tolerant ||
+  const bool replicas = holds_replicas_ || modeOverride() >= ModeOverride::tolerant ||
                         settings_.group.mode == fault::Mode::bounded;
   return !replicas && (inFunctionalCollective() || describesParts(getGroupDesc()));
 }
@@ -75,6 +77,7 @@ BackendPapilio::WorkPtr BackendPapilio::allreduce(Tensors& tensors,
   if (!settings_.fingerprint.empty() && tolerant(shape)) {
     shape.fingerprint = hashBytes(settings_.fingerprint) | 1;
   }
+  scattered_.note(shape.kind);
   Tried tried{nullptr, {shape}};
   if (auto work = sumAtOnce(tensor, opts, tried)) return work;
   Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, tensors, tensors, {}};
@@ -233,6 +236,8 @@ BackendPapilio::WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Te
     TORCH_CHECK_VALUE(inputs.empty(), "papilio: scatter takes inputs at the root only");
   }
   Issue issue{"scatter", c10d::OpType::SCATTER, opts, outputs, list, {}};
+  scattered_.note(shape.kind);
+  issue.exact = true;
   const Buffer mine = bufferOf(issue.staged.out(output));
   const auto all = buffersOf(issue.staged.in(list));
   return submit(std::move(issue), [=](Ring ring) { return strictScatter(ring, shape, mine, all); });

@@ -61,6 +61,7 @@ std::shared_ptr<engine::Group> BackendPapilio::open(const Meeting& met, int rank
   config.boundaries = met.boundaries;
   config.absent = met.absent;
   config.fresh = met.fresh;
+  config.returned = met.returned;
   if (met.view == ViewNumber{0}) {  // nobody is known yet
     config.absent_because = Reason::left;
     config.options.min_peers = 1;

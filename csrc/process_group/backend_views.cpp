@@ -5,6 +5,7 @@
 #include <thread>
 
 #include "core/hash.hpp"
+#include "fault/membership/rules.hpp"
 #include "process_group/agreed_requests.hpp"
 #include "process_group/backend.hpp"
 
@@ -30,8 +31,7 @@ bool mostHaveCome(engine::Group& group, engine::Group* present, const Meeting& n
   for (const auto& peer : group.peers()) {
     if (peer.state == joining) came.erase(peer.rank);
   }
-  const std::uint32_t casting_vote = came.contains(lowest(all, {})) ? 1 : 0;
-  return all.empty() || 2 * came.count() + casting_vote > all.count();
+  return fault::membership::viewCanStart(all, came);
 }
 
 // Ends when all have come or the chair has put them out. Who has not come looks stopped to it, so a
@@ -109,6 +109,7 @@ Meeting BackendPapilio::following(const NextView& next) const {
     out.records[joiner.rank.value] = joiner.record;
     out.fresh.insert(joiner.rank);
   }
+  out.returned = fault::membership::returnedAfter(met_.returned, next.members, out.fresh);
   auto identity = hashCombine(met_.id.value, out.view.value);
   for (const auto& record : out.records) identity = hashCombine(identity, hashBytes(record));
   for (const auto word : next.members.words()) identity = hashCombine(identity, word);
@@ -142,9 +143,29 @@ void BackendPapilio::install(Meeting next) {
   if (before) before->retire();
 }
 
+c10::intrusive_ptr<BackendPapilio> BackendPapilio::subgroup(const std::string& name, Meeting met,
+                                                            int rank) {
+  std::shared_ptr<Process> process;
+  {
+    std::lock_guard lock(state_mutex_);
+    process = process_;
+  }
+  TORCH_CHECK_WITH(DistBackendError, process != nullptr, "papilio: group ", name_,
+                   " was shut down");
+  const auto size = static_cast<int>(met.records.size());
+  Settings settings = settings_;
+  settings.group.min_peers = 1;  // the parent group enforces it
+  auto backend = c10::make_intrusive<BackendPapilio>(process, rank, size, name, settings,
+                                                     timeout_.load(), listeners_);
+  backend->alone_ = true;
+  backend->install(std::move(met));
+  if (listeners_.on_group) listeners_.on_group(backend);
+  return backend;
+}
+
 void BackendPapilio::beAlone(Meeting met) {
   met.view = ViewNumber{0};
-  met.fresh = {};
+  met.fresh = met.returned = {};
   met.absent = ContributorSet::firstN(static_cast<std::uint32_t>(size_));
   met.absent.erase(Rank{static_cast<std::uint32_t>(rank_)});
   // Nobody else ever has this identity.

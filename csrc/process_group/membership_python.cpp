@@ -3,6 +3,8 @@
 #include <pybind11/stl.h>
 
 #include "core/checksum.hpp"
+#include "fault/membership/admission.hpp"
+#include "fault/membership/rules.hpp"
 #include "process_group/torch_headers.hpp"
 
 namespace papilio::pg {
@@ -35,6 +37,7 @@ py::dict meetingDict(const Meeting& met) {
   out["records"] = met.records;
   out["absent"] = numbers(met.absent);
   out["fresh"] = numbers(met.fresh);
+  out["returned"] = numbers(met.returned);
   out["place"] = met.place;
   return out;
 }
@@ -48,6 +51,7 @@ Meeting meetingOf(const py::dict& view, std::size_t size) {
   out.boundaries = view["step"].cast<std::uint64_t>();
   out.absent = ranksOf(view["absent"], size);
   out.fresh = ranksOf(view["fresh"], size);
+  out.returned = ranksOf(view["returned"], size);
   out.place = view["place"].cast<std::string>();
   if (out.view == ViewNumber{0}) throw py::value_error("papilio: view 0 cannot be installed");
   return out;
@@ -80,6 +84,13 @@ void install(BackendPapilio& backend, const py::dict& view) {
   backend.install(std::move(next));
 }
 
+c10::intrusive_ptr<BackendPapilio> subgroup(BackendPapilio& backend, const std::string& name,
+                                            const py::dict& view, int rank) {
+  Meeting met = meetingOf(view, py::len(view["records"]));
+  py::gil_scoped_release unlocked;
+  return backend.subgroup(name, std::move(met), rank);
+}
+
 // (name of the collective, bytes of each output) by collective.
 py::list firstResults(BackendPapilio& backend) {
   py::list out;
@@ -107,7 +118,76 @@ std::uint32_t checksum(const at::Tensor& tensor, std::uint32_t before) {
   return papilio::checksum({bytes, tensor.nbytes()}, before);
 }
 
+Time momentAt(double seconds) { return Time{fromSeconds(seconds)}; }
+
+void bindAdmission(py::module_& m) {
+  using fault::membership::Applicant;
+  using fault::membership::Latecomers;
+  py::class_<Applicant>(m, "Applicant")
+      .def(py::init([](const Settings& settings, double wait, double meet) {
+        return Applicant(settings.group, fromSeconds(wait), fromSeconds(meet));
+      }))
+      .def("on_evicted",
+           [](Applicant& a, double now, std::uint64_t step) {
+             return toSeconds(a.onEvicted(momentAt(now), step));
+           })
+      .def("back_off", [](Applicant& a, double now) { return toSeconds(a.backOff(momentAt(now))); })
+      .def("look", [](Applicant& a, double now, bool admitted, bool finishing, bool over,
+                      std::size_t connected, std::size_t possible) {
+        static constexpr std::array kNames{"wait",     "ask",        "report",   "enter",
+                                           "job_over", "no_members", "timed_out"};
+        const auto action = a.look(momentAt(now), {admitted, finishing, over, connected, possible});
+        return kNames.at(static_cast<std::size_t>(action));
+      });
+  py::class_<Latecomers>(m, "Latecomers")
+      .def(py::init([](const Settings& settings) { return Latecomers(settings.group); }))
+      .def("on_heartbeat",
+           [](Latecomers& l, double now, std::uint32_t rank, std::int64_t count) {
+             l.onHeartbeat(momentAt(now), Rank{rank}, count);
+           })
+      .def("awaited", [](const Latecomers& l, double now, const py::list& members) {
+        return numbers(l.awaited(momentAt(now), ranksOf(members, kMaxRanks)));
+      });
+}
+
+void bindStragglers(py::module_& m) {
+  using fault::membership::BusyLimit;
+  using fault::membership::Pace;
+  py::class_<BusyLimit>(m, "BusyLimit")
+      .def(py::init([](const Settings& settings, double longest) {
+        return BusyLimit(settings.group, fromSeconds(longest));
+      }))
+      .def("on_stall", &BusyLimit::onStall)
+      .def("at", [](const BusyLimit& b, std::uint64_t step, bool follows) {
+        return toSeconds(b.at(step, follows));
+      });
+  py::class_<Pace>(m, "Pace")
+      .def(py::init([](const Settings& settings) { return Pace(settings.group); }))
+      .def("on_step", [](Pace& p, double period, double own, const std::vector<double>& others) {
+        std::vector<Duration> times(others.size());
+        std::ranges::transform(others, times.begin(), fromSeconds);
+        return p.onStep(fromSeconds(period), fromSeconds(own), std::move(times));
+      });
+}
+
 }  // namespace
+
+void bindMembershipRules(py::module_& m) {
+  bindAdmission(m);
+  bindStragglers(m);
+  m.def("job_is_over", [](const py::dict& finished) {
+    std::map<Rank, ContributorSet> sets;
+    for (const auto& [rank, members] : finished) {
+      sets.emplace(Rank{rank.cast<std::uint32_t>()}, ranksOf(members, kMaxRanks));
+    }
+    return fault::membership::jobIsOver(sets);
+  });
+  m.def("has_outlived_job",
+        [](const py::list& present, const py::list& returned, const py::list& left) {
+          return fault::membership::hasOutlivedJob(
+              ranksOf(present, kMaxRanks), ranksOf(returned, kMaxRanks), ranksOf(left, kMaxRanks));
+        });
+}
 
 void bindMembership(
     py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> backend) {
@@ -136,7 +216,14 @@ void bindMembership(
            Unlocked())
       .def("_recv_state", &Backend::recvState, py::arg("tensor"), py::arg("source"),
            py::arg("channel"), Unlocked())
-      .def("_train_alone", &Backend::trainAlone)
+      .def("_train_alone", &Backend::trainAlone, py::arg("replicas"))
+      .def(
+          "_set_busy_limit",
+          [](Backend& b, double seconds) { b.group()->setBusyLimit(fromSeconds(seconds)); },
+          Unlocked())
+      .def("_subgroup", &subgroup, py::arg("name"), py::arg("view"), py::arg("rank"))
+      .def_property_readonly("_of_parts",
+                             [](Backend& b) { return describesParts(b.getGroupDesc()); })
       .def("_first_results", &firstResults)
       .def("_end_first_results", [](Backend& b) { b.firstResults().end(); })
       .def("_recall", &recall, py::arg("results"))

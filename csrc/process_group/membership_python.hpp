@@ -9,5 +9,7 @@ namespace papilio::pg {
 
 void bindMembership(
     pybind11::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> backend);
+// The machines of fault/membership, with times in seconds.
+void bindMembershipRules(pybind11::module_& m);
 
 }  // namespace papilio::pg

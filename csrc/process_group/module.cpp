@@ -38,6 +38,7 @@ void bindSettings(py::module_& m) {
       .def_readwrite("transport", &Settings::transport)
       .def_readwrite("gpu_direct", &Settings::gpu_direct)
       .def_readwrite("log_level", &Settings::log_level)
+      .def_readwrite("substitute", &Settings::substitute)
       .def_readwrite("hierarchy", &Settings::hierarchy)
       .def_readwrite("host_backend", &Settings::host_backend)
       .def_readwrite("report_history", &Settings::report_history)
@@ -153,11 +154,21 @@ py::list reportList(const std::vector<fault::Report>& reports, fault::Mode mode)
   return out;
 }
 
-py::list lastReports(BackendPapilio& backend, std::size_t last) {
+py::list lastReports(BackendPapilio& backend, std::size_t last, bool internal) {
   std::vector<fault::Report> reports;
   {
     py::gil_scoped_release unlocked;
     reports = backend.group()->reports(last);
+    const auto hidden = [&](const fault::Report& report) {
+      return !internal && report.shape.fingerprint == kInternalFingerprint;
+    };
+    for (std::size_t asked = last;;) {
+      const bool all = reports.size() < asked;
+      std::erase_if(reports, hidden);
+      if (all || reports.size() >= last) break;
+      asked += last - reports.size();
+      reports = backend.group()->reports(asked);
+    }
   }
   return reportList(reports, backend.settings().group.mode);
 }
@@ -213,7 +224,7 @@ py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> bi
     py::module_& m) {
   using Backend = BackendPapilio;
   return py::class_<Backend, c10::intrusive_ptr<Backend>, c10d::Backend>(m, "Backend")
-      .def("_reports", &lastReports, py::arg("last"))
+      .def("_reports", &lastReports, py::arg("last"), py::arg("internal") = true)
       .def("_peers",
            [](Backend& b) {
              std::vector<engine::PeerInfo> peers;
@@ -272,6 +283,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   bindSettings(m);
   bindOptions(m);
   bindMembership(bindBackend(m));
+  bindMembershipRules(m);
+  m.def("seconds_waited", [] { return toSeconds(timeWaitedByThread()); });
   m.def("create", &create, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("name"),
         py::arg("settings"), py::arg("timeout"), py::arg("deferred"), py::arg("rejoin"),
         py::arg("on_event"), py::arg("on_group"), py::arg("make_host_backend"));

@@ -23,6 +23,7 @@ struct Meeting {
   std::uint64_t boundaries = 0;
   ContributorSet absent{};
   ContributorSet fresh{};
+  ContributorSet returned{};
 };
 
 // Publishes this rank's record, waits for all others, checks that they agree on size and version.

@@ -284,7 +284,7 @@ StrictRequest strictGather(Ring ring, const RoundShape& shape, Buffer input,
 StrictRequest strictScatter(Ring ring, const RoundShape& shape, Buffer output,
                             std::vector<Buffer> inputs) {
   StrictRequest out = requestFor(shape, output.bytes);
-  out.needed.insert(Rank{shape.root});
+  out.needs_all = true;
   StrictPhase phase;
   phase.pieces.resize(ring.size);
   if (ring.rank == shape.root) {

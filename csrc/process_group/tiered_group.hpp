@@ -46,6 +46,7 @@ class TieredGroup final : public engine::Group {
   void leave() override;
   void retire() override;
   bool aborted() const override { return whole_->aborted(); }
+  void setBusyLimit(Duration limit) override { whole_->setBusyLimit(limit); }
   Boundary boundary() override { return whole_->boundary(); }
   void want(const Joiner& joiner) override { whole_->want(joiner); }
   std::vector<engine::PeerInfo> peers() override { return whole_->peers(); }

@@ -42,6 +42,7 @@ py::dict toDict(const Settings& settings) {
   out["interface"] = settings.interface;
   out["listen"] = settings.listen;
   out["announce"] = settings.announce;
+  out["substitute"] = settings.substitute;
   out["hierarchy"] = settings.hierarchy;
   out["host_backend"] = settings.host_backend;
   out["report_history"] = settings.report_history;

@@ -218,6 +218,11 @@ void WorkPapilio::cancelAndWait(const std::string& why) {
   cv_.wait_for(lock, kCancelLimit, [&] { return completed_; });
 }
 
+Duration& timeWaitedByThread() {
+  thread_local Duration total{};
+  return total;
+}
+
 bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
   // Who calls these two asks for something that only the host can know.
   const auto type = retrieveOpType();
@@ -228,7 +233,9 @@ bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
     synchronize();
     return true;
   }
+  const auto began = std::chrono::steady_clock::now();
   const auto error = waitOnHost(timeout);
+  timeWaitedByThread() += std::chrono::steady_clock::now() - began;
   endRecording();
   if (device_) device_->follow();
   synchronize();

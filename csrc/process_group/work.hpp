@@ -20,6 +20,9 @@
 
 namespace papilio::pg {
 
+// How long the calling thread has been blocked in WorkPapilio::wait(), in total.
+Duration& timeWaitedByThread();
+
 class WorkPapilio final : public compat::Work {
  public:
   // `inputs`, and `outputs`, which result() returns: the engine uses their memory until the end.

@@ -35,8 +35,8 @@ auto fieldsOf(T& value) {
     return std::tie(mode, patience, fallback, strikes, blacklist, min_peers, quorum, weight,
                     fingerprint, nonfinite, codec, crc, timeout, near, of_host);
   } else if constexpr (std::is_same_v<Plain, MachineConfig>) {
-    auto& [group, view, me, size, options, absent, because, first] = value;
-    return std::tie(group, view, me, size, options, absent, because, first);
+    auto& [group, view, me, size, options, absent, because, first, returned] = value;
+    return std::tie(group, view, me, size, options, absent, because, first, returned);
   } else if constexpr (std::is_same_v<Plain, Report>) {
     auto& [shape, seq, view, outcome, bytes, elapsed, chunks, blamed, late, self] = value;
     return std::tie(shape, seq, view, outcome, bytes, elapsed, chunks, blamed, late, self);

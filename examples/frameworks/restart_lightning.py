@@ -17,6 +17,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader, TensorDataset
 
 import papilio
+from papilio.integrations.lightning import PapilioCallback
 
 
 class Classifier(lightning.LightningModule):
@@ -36,11 +37,6 @@ class Classifier(lightning.LightningModule):
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.AdamW(self.parameters(), lr=1e-2)
-
-
-class ComeBack(lightning.Callback):
-    def on_train_start(self, trainer: lightning.Trainer, module: lightning.LightningModule) -> None:
-        self.job = papilio.attach(module, trainer.optimizers)
 
 
 class Story(lightning.Callback):
@@ -63,13 +59,13 @@ class Story(lightning.Callback):
 def main() -> None:
     lightning.seed_everything(0)
     inputs = torch.randn(1 << 19, 8)
-    come_back, model = ComeBack(), Classifier()
+    callback, model = PapilioCallback(), Classifier()
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=3,
         strategy=DDPStrategy(process_group_backend="papilio"),
         max_epochs=1,
-        callbacks=[come_back, Story()],
+        callbacks=[callback, Story()],
         enable_checkpointing=False,
         enable_progress_bar=False,
         logger=False,
@@ -78,7 +74,7 @@ def main() -> None:
     checksum = 0
     for parameter in model.parameters():
         checksum = zlib.crc32(parameter.detach().numpy().tobytes(), checksum)
-    print(f"END step {come_back.job.step} parameters {checksum:08x}", flush=True)
+    print(f"END step {callback.job.step} parameters {checksum:08x}", flush=True)
 
 
 if __name__ == "__main__":

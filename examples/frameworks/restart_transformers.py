@@ -24,6 +24,7 @@ from transformers import (
 )
 
 import papilio
+from papilio.integrations.transformers import PapilioCallback
 
 
 class Sequences(torch.utils.data.Dataset):
@@ -35,16 +36,6 @@ class Sequences(torch.utils.data.Dataset):
     def __getitem__(self, index: int) -> dict:
         tokens = (torch.arange(32) * (index % 7 + 1)) % 100
         return {"input_ids": tokens, "labels": tokens}
-
-
-class ComeBack(TrainerCallback):
-    """Members may change at the end of a step; a restarted rank goes on at the step of the job."""
-
-    def on_train_begin(self, args, state, control, **trainer) -> None:
-        self.job = papilio.attach(trainer["model"], trainer["optimizer"], trainer["lr_scheduler"])
-
-    def on_step_end(self, args, state, control, **trainer) -> None:
-        state.global_step = self.job.step
 
 
 class Story(TrainerCallback):
@@ -72,9 +63,6 @@ def main() -> None:
         use_cpu=True,
         per_device_train_batch_size=4,
         max_steps=1_000_000,
-        # Fewer collectives beside DDP's averages; it works with them too.
-        ddp_find_unused_parameters=False,
-        average_tokens_across_devices=False,
         logging_strategy="no",
         save_strategy="no",
         report_to=[],
@@ -86,7 +74,7 @@ def main() -> None:
         ),
         args=arguments,
         train_dataset=Sequences(),
-        callbacks=[ComeBack(), Story()],
+        callbacks=[PapilioCallback(), Story()],
     )
     trainer.train()
     checksum = 0

@@ -16,3 +16,11 @@ def lane(request, monkeypatch):
     """Ranks of this test reach each other over this lane only."""
     monkeypatch.setenv("PAPILIO_TRANSPORT", request.param)
     return request.param
+
+
+@pytest.fixture
+def scripts():
+    """Ranks find scripts.py imported."""
+    from cluster import Zygote
+
+    Zygote.get().load("scripts")

@@ -97,7 +97,7 @@ def test_a_schedule_that_nobody_handed_over_is_named_and_comes_along():
         assert {summary["epoch"] for summary in summaries} == {summaries[0]["step"]}
         for rank in ranks:
             (line,) = said(rank, "attach() was not given")
-            assert "papilio.attach(model, optimizer, ConstantLR)" in line
+            assert "the ConstantLR of this training" in line
 
 
 def finish(ranks, chosen) -> None:
@@ -163,21 +163,6 @@ def test_who_leads_is_the_lowest_rank_that_lives():
         assert summaries[0]["alone"] == 2
         assert [who for _, who in back] == [2, 1]
         assert {tuple(leaders[-1]) for leaders in others} == {tuple(back[-1])}
-
-
-def test_who_is_left_behind_again_and_again_stays_away_for_longer_and_longer(monkeypatch):
-    from papilio import _exile
-
-    now = [1000.0]
-    monkeypatch.setattr(_exile.time, "monotonic", lambda: now[0])
-    exile = _exile.Exile(strikes=3, seconds=30.0)
-    assert [exile.term(step) for step in (1, 2, 3)] == [0, 0, 30]
-    assert [exile.term(step) for step in (4, 5, 40, 41, 42)] == [0, 0, 0, 0, 60]
-    now[0] += 60 + 1300  # two clean terms of ten minutes
-    assert [exile.term(step) for step in (50, 51, 52)] == [0, 0, 30]
-    for _ in range(12):
-        last = [exile.term(60), exile.term(60), exile.term(60)][-1]
-    assert last == 3600
 
 
 def test_the_others_train_on_while_it_stays_away():

@@ -179,7 +179,7 @@ def test_who_can_come_back_costs_one_patience_and_has_equal_weights_again(how):
     """With attach(): nobody waits for longer, and it takes over the state of the others."""
     Zygote.get().load("trainer")
     with Cluster(3, **OPTIONS) as ranks:
-        job = Job(ranks, "wrapped=True")
+        job = Job(ranks, "wrapped=True" + ", busy_timeout=0" * (how == "busy"))
         job.start()
         job.await_step(20)
         if how == "stopped":

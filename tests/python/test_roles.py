@@ -28,8 +28,8 @@ ROOM = 2.0  # seconds beyond that timeout
 REPEAT = 10 if SOAK else 1
 
 # Whose part everybody needs, whatever the victim's role, and what needs it only as the root.
-NEED_ALL = {"all_gather", "reduce_scatter", "all_to_all", "gather"}
-NEED_ROOT = {"broadcast", "scatter", "reduce"}
+NEED_ALL = {"all_gather", "reduce_scatter", "all_to_all", "gather", "scatter"}
+NEED_ROOT = {"broadcast", "reduce"}
 POINT_TO_POINT = {"send", "recv"}
 
 

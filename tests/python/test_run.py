@@ -306,4 +306,4 @@ def test_a_restarted_rank_comes_back_into_the_run(launch):
     assert status == 0, err
     for rank, restarted in ((0, False), (1, True), (2, False)):
         assert f"[rank {rank}] finished {restarted}" in out
-    assert "begins after step" in err and "new: 1" in err
+    assert "begins with ranks" in err and "new: 1" in err

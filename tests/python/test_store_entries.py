@@ -14,7 +14,7 @@ text = torch.tensor(list(b"honest" if rank == 0 else b"......"), dtype=torch.uin
 dist.broadcast(text, 0)
 result = bytes(text.tolist()).decode()
 """
-JOIN = ATTACH + "torch.job._wait = 1.0; torch.job.rejoin()"
+JOIN = ATTACH.replace("hook=False", "hook=False, wait=1.0") + "torch.job.rejoin()"
 
 
 @pytest.fixture

@@ -1,16 +1,16 @@
 """The state of a new member: taken apart, fetched from donors of which some die, rebuilt."""
 
 import collections
-import io
+import json
 import threading
-import zipfile
 
 import pytest
 import torch
 
-from papilio import _transfer
+from papilio._elastic import transfer as _transfer
+from papilio._elastic.snapshot import Snapshot
+from papilio._elastic.tree import as_tensor
 from papilio._errors import PeerFailed
-from papilio._state import Slot, Snapshot
 
 TREE = {
     "weights": torch.arange(3000, dtype=torch.float64).reshape(30, 100),
@@ -36,8 +36,9 @@ class Donors:
         """``last`` gives no piece before the others are dead."""
         self.last = last
         self.deaths = threading.Semaphore(0)
-        self.snapshot = Snapshot(tree)
-        self.flat = self.snapshot.flat()
+        self.snapshot = Snapshot({"tree": tree})
+        self.flat = self.snapshot.read(0, self.snapshot.nbytes)
+        self.skeleton = as_tensor(self.snapshot.description())
         self.gives = dict(gives)  # donor -> pieces until it dies
         self.given: dict = dict.fromkeys(gives, 0)
         self.asked: dict = {}  # donor -> answers it owes, oldest first
@@ -45,7 +46,7 @@ class Donors:
     def _send_state(self, request, donor, _channel):
         kind, start, stop = request.tolist()
         if kind == _transfer._SKELETON:
-            skeleton = self.snapshot.skeleton()
+            skeleton = self.skeleton
             self.asked[donor] = [torch.tensor([skeleton.numel()]), skeleton]
         elif kind == _transfer._RANGE:
             if donor == self.last:
@@ -59,7 +60,7 @@ class Donors:
 
     def _recv_state(self, tensor, donor, _channel):
         answer = self.asked[donor].pop(0)
-        if answer.dtype == torch.uint8 and answer.numel() <= _transfer._PIECE:
+        if answer.dtype == torch.uint8 and answer is not self.skeleton:
             if self.gives[donor] <= 0:
                 tensor.fill_(0xAA)  # torn
                 self.deaths.release()
@@ -90,7 +91,7 @@ def small_pieces(monkeypatch):
 
 
 def rebuilt(donors, ranks) -> bool:
-    return equal(_transfer.receive(donors, ranks).tree(), TREE)
+    return equal(_transfer.receive(donors, ranks, Snapshot(None)).get("tree"), TREE)
 
 
 def test_several_donors_give_one_state():
@@ -117,7 +118,7 @@ def test_without_donors_there_is_an_error_and_no_torn_state():
 def test_equal_replicas_have_equal_digests_whatever_the_order_of_keys():
     backwards = dict(reversed(TREE.items()))
     assert Snapshot(TREE).digest() == Snapshot(backwards).digest()
-    assert torch.equal(Snapshot(TREE).flat(), Snapshot(backwards).flat())
+    assert Snapshot(TREE).pack() == Snapshot(backwards).pack()
     changed = TREE | {"half": TREE["half"] + 1}
     assert Snapshot(TREE).digest() != Snapshot(changed).digest()
     assert Snapshot(TREE).digest() != Snapshot(TREE | {3: False}).digest()
@@ -129,53 +130,38 @@ def test_a_donor_that_dies_after_its_last_piece_has_given_all():
     assert rebuilt(Donors(TREE, {0: counted.given[0]}), [0])
 
 
-def announce_more(snapshot):
-    snapshot.nbytes = 1 << 33
+def test_the_receiver_writes_into_its_own_tensors():
+    own = {"weights": torch.zeros_like(TREE["weights"]), "half": torch.zeros(3)}
+    received = _transfer.receive(Donors(TREE, {0: 99}), [0], Snapshot({"tree": own}))
+    assert torch.equal(own["weights"], TREE["weights"])
+    assert equal(received.get("tree", own), TREE)
 
 
-def announce_a_huge_tensor(snapshot):
-    snapshot._tree, snapshot.nbytes = ("tensor", 0), 1 << 50
-    snapshot.slots = [Slot(0, 1 << 50, torch.uint8, (1 << 50,))]
-
-
-def announce_another_shape(snapshot):
-    snapshot.slots[0] = Slot(0, 0, torch.uint8, (1 << 33,))
-
-
-def use_a_tensor_again(snapshot):
-    snapshot._tree = ("list", [snapshot._tree] * 1000)
-
-
-def announce_a_huge_skeleton(snapshot):
-    snapshot.skeleton = lambda: torch.empty(1, dtype=torch.uint8).expand(1 << 40)
-
-
-def compress_the_skeleton(snapshot):
-    packed = io.BytesIO()
-    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
-        archive.writestr("archive/data.pkl", bytes(1 << 24))
-    snapshot.skeleton = lambda: torch.frombuffer(bytearray(packed.getvalue()), dtype=torch.uint8)
+def announcing(*shapes, dtype="torch.uint8"):
+    tensors = [[dtype, shape, ["x"]] for shape in shapes]
+    return as_tensor(json.dumps({"nodes": None, "tensors": tensors}).encode())
 
 
 @pytest.mark.parametrize(
-    ("lie", "why"),
+    ("skeleton", "why"),
     [
-        (announce_more, "announces 8589934592 bytes"),
-        (announce_a_huge_tensor, "bytes available"),
-        (announce_another_shape, "does not fit the shape"),
-        (use_a_tensor_again, "exactly once"),
-        (announce_a_huge_skeleton, "outside tensors"),
-        (compress_the_skeleton, "unpacks to 16777216"),
+        (announcing([1 << 50]), "bytes available"),
+        (announcing(*[[1 << 30]] * 10_000), "bytes available"),
+        (announcing([1 << 50], [-(1 << 50)]), "invalid shape"),
+        (announcing([1], dtype="torch.load"), "not a dtype"),
+        (as_tensor(b"[" * 100_000), "malformed"),
+        (torch.empty(1, dtype=torch.uint8).expand(1 << 40), "outside tensors"),
     ],
 )
-def test_announced_sizes_are_checked_before_the_allocation(lie, why, monkeypatch):
+def test_announced_sizes_are_checked_before_the_allocation(skeleton, why, monkeypatch):
     donors = Donors(TREE, {3: 99})
-    lie(donors.snapshot)
+    donors.skeleton = skeleton
 
     def small_zeros(size, zeros=torch.zeros, **options):
         assert size < 1 << 20
         return zeros(size, **options)
 
     monkeypatch.setattr(torch, "zeros", small_zeros)
+    monkeypatch.setattr(torch, "empty", None)
     with pytest.raises(PeerFailed, match=f"state of rank 3 was refused: .*{why}"):
-        _transfer.receive(donors, [3])
+        _transfer.receive(donors, [3], Snapshot(None))

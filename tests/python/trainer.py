@@ -38,7 +38,7 @@ FREEZES = None  # a rank and a step: it stops itself there, before the optimizer
 
 
 class Trainer:
-    def __init__(self, wrapped=False, handed=True):
+    def __init__(self, wrapped=False, handed=True, **options):
         """``handed``: does the script hand its schedule to attach()?"""
         self.rank, self.n = dist.get_rank(), dist.get_world_size()
         self.store = dist.distributed_c10d._get_default_store()._underlying_non_prefix_store
@@ -48,7 +48,7 @@ class Trainer:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0, momentum=0.0)
         self.schedule = torch.optim.lr_scheduler.ConstantLR(self.optimizer, factor=1.0)
         others = [self.schedule] if handed else []
-        self.job = papilio.attach(self.model, self.optimizer, *others)
+        self.job = papilio.attach(self.model, self.optimizer, *others, **options)
         self.account = np.zeros(NUMEL)  # what the weights must be
         self.wrong = 0
         self.longest = 0.0

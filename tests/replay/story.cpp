@@ -82,6 +82,9 @@ Line Story::operator()(Call<&Machine::begin>, Time, const std::vector<std::uint3
 Line Story::operator()(Call<&Machine::onAttached>) const {
   return {"can come back with the state of others", std::nullopt, true};
 }
+Line Story::operator()(Call<&Machine::onBusyLimit>, Time, Duration limit) const {
+  return {"waits up to " + milliseconds(limit) + " for a busy rank", std::nullopt, true};
+}
 Line Story::operator()(Call<&Machine::onExpendable>, bool yes) const {
   return {yes ? "can do without a stopped rank" : "needs all ranks", std::nullopt, true};
 }

@@ -238,5 +238,58 @@ TEST(Scenario, TheWrongModelIsOutWithoutAPatience) {
   EXPECT_LT(world.longest(Rank{0}), four().patience / 2);
 }
 
+TEST(Scenario, ABusyRankIsWaitedForUpToTheBusyLimit) {
+  for (const Duration busy : {8s, 30s}) {
+    Job job = four(true);
+    job.busy_limit = 10s;
+    World world(job, 6);
+    world.after(20ms, [&] { world.away(Rank{0}, busy); });
+    world.run();
+    expectGood(world);
+    EXPECT_EQ(world.in(Rank{0}), busy < job.busy_limit);
+    EXPECT_NEAR(toSeconds(world.longest(Rank{1})), toSeconds(std::min(busy, job.busy_limit)), 0.5);
+  }
+}
+
+TEST(Scenario, TheWaitForABusyRankIsNotTakenForASlowLink) {
+  for (std::uint32_t seed = 0; seed < 40; ++seed) {
+    Job job = four(true);
+    job.busy_limit = 10s;
+    job.numel = seed % 2 == 0 ? 100 : 400'000;
+    World world(job, seed);
+    const Rank busy{seed / 2 % 4};
+    world.after(20ms, [&] {
+      world.away(busy, 2s + seed * 7ms);
+      for (std::uint32_t r = 0; r < 4; ++r) world.slow(busy, Rank{r}, 40ms);
+    });
+    world.run();
+    expectGood(world);
+    EXPECT_EQ(world.returned(), 4 * job.rounds) << "seed " << seed;
+  }
+}
+
+TEST(Scenario, TheBusyLimitDoesNotProtectAFrozenRank) {
+  Job job = four(true);
+  job.busy_limit = 10s;
+  World world(job, 3);
+  world.after(20ms, [&] { world.freeze(Rank{2}, 5s); });
+  world.run();
+  expectGood(world);
+  EXPECT_FALSE(world.in(Rank{2}));
+  EXPECT_LT(world.longest(Rank{0}), 2 * job.patience);
+}
+
+TEST(Scenario, ReturnedRanksLoseEvenIfTheyAreHalfOrMost) {
+  for (std::uint32_t size = 2; size <= 4; ++size) {
+    Job job = four(true);
+    job.size = size;
+    job.returned = ContributorSet::firstN(size - 1);
+    World world(job, 9);
+    world.after(20ms, [&] { job.returned.forEach([&](Rank rank) { world.wrong(rank); }); });
+    world.run();
+    for (std::uint32_t r = 0; r < size; ++r) EXPECT_EQ(world.in(Rank{r}), r == size - 1);
+  }
+}
+
 }  // namespace
 }  // namespace papilio::fault::roster

@@ -45,6 +45,8 @@ World::World(Job job, std::uint64_t seed, bool tells)
     settings.ground = {job_.size};
     settings.patience = job_.patience;
     settings.returns = job_.returns;
+    settings.busy_limit = job_.busy_limit;
+    settings.returned = job_.returned;
     settings.expendable = seed % 2 == 0;
     nodes_[r].machine = std::make_unique<Machine>(settings);
     nodes_[r].machine->begin(Time{1h}, job_.hosts);

@@ -32,6 +32,8 @@ struct Job {
   std::uint64_t numel = 0;           // of every round; 0: of any size
   bool mixed = false;                // any collective, not averages alone
   bool returns = false;
+  Duration busy_limit{};
+  ContributorSet returned{};
   bool views = false;  // a boundary follows each round; the job ends where the next view begins
   double damage = 0;   // of data messages
 };

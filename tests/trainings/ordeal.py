@@ -98,7 +98,6 @@ class Ordeal:
         self.recover(f"a stop of {seconds} s")
 
     def busy(self, rank):
-        self.struck.add(rank)
         path = self.folder / f"busy.{rank}"
         write(path, self.plan.busy)
         threading.Event().wait(self.plan.busy)

@@ -194,6 +194,7 @@ void Collectives::addStats(StatsMap& stats) const {
       {"rejected.schema", c.of_wrong_model},
       {"rejected.blacklisted", c.of_banned},
       {"late_contributions", c.from_outside},
+      {"stalls", c.stalls},
       {"strikes", c.left_behind},
       {"bans", c.bans},
       {"fallback_bytes", c.kept_bytes + fallback_bytes_},

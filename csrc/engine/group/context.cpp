@@ -17,6 +17,7 @@ fault::MachineConfig machineConfig(const GroupConfig& config) {
   out.options = config.options;
   out.view = config.view;
   out.absent = config.absent;
+  out.returned = config.returned;
   out.absent_because = config.absent_because;
   // Who does not come to its host's part of a round is waited for in the round, if at all.
   out.first_rounds = config.options.of_host ? 0 : kFirstRounds;

@@ -24,8 +24,7 @@ void News::sayView() const {
   fault::Event event;
   event.kind = EventKind::view;
   event.rank = config.rank;
-  event.detail = "view " + std::to_string(config.view.value) + " begins after step " +
-                 std::to_string(config.boundaries) + " with ranks " +
+  event.detail = "view " + std::to_string(config.view.value) + " begins with ranks " +
                  list(ContributorSet::firstN(config.size) - config.absent);
   if (!config.absent.empty()) event.detail += ", without " + list(config.absent);
   if (!config.fresh.empty()) event.detail += "; new: " + list(config.fresh);

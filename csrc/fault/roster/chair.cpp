@@ -16,6 +16,7 @@ Status Machine::status(Time now, Seq about) const {
     const Round& round = *mine(*open_.begin());
     out.stuck = *open_.begin();
     out.starts = starting_.contains(out.stuck);
+    out.patient = out.waited < settings_.busy_limit;
     out.words = round.lacksWords();
     out.results = round.lacksResults(true);
     out.slow = slow(now);
@@ -75,7 +76,10 @@ void Machine::sayWaits(Time now) {
 void Machine::look(Time now) {
   const Duration passed = now - std::exchange(looked_at_, now);
   const Seq seq = *open_.begin();
-  if (std::exchange(looked_in_, seq) != seq) {
+  // The wait for a rank that may be busy says nothing about its link.
+  const bool excused =
+      settings_.busy_limit > Duration{} && asked_.about == seq && !asked_.missing.empty();
+  if (std::exchange(looked_in_, seq) != seq || excused) {
     looks_since_ = now;
     for (Peer& peer : peers_) peer.awaited = {};
     return;
@@ -138,6 +142,7 @@ void Machine::preside(Time now, const ContributorSet& told) {
 // The newest ones of these, if they are in.
 Answers Machine::answersAt(Time now, const ContributorSet& of) const {
   Answers out{roster_, statuses_, {}, {}, settings_.patience, settings_.returns, settings_.hosts};
+  out.returned = settings_.returned;
   const ContributorSet ranks = of & roster_.in();
   std::erase_if(out.of, [&](const auto& one) { return !ranks.contains(one.first); });
   out.of.emplace(roster_.me(), status(now, about_));

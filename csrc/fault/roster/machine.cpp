@@ -299,7 +299,9 @@ RoundError Machine::whyOut(const RoundShape* shape) const {
     out.mine = describe(mine);
     out.theirs = describe(theirs);
     out.text = (halves ? "half of the members have " : "most members have ") + out.theirs +
-               ", this rank has " + out.mine + "; " + usualCause(mine, theirs);
+               ", this rank has " + out.mine + "; " +
+               (settings_.returned.contains(settings_.me) ? kAfterReturn : "") +
+               usualCause(mine, theirs);
   } else if (news.why == Reason::slow) {
     out.text = "the others did not wait for this rank any longer, and went on without it";
   } else if (news.why == Reason::corrupt) {

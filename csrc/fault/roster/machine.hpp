@@ -31,6 +31,8 @@ struct Settings {
   bool expendable = false;         // … but for a stopped process, where the job can do without it
   std::uint32_t first_rounds = 0;  // fault/first_steps.hpp: there nobody is late
   std::vector<std::uint32_t> hosts{};  // by rank, equal numbers on one host; empty: unknown
+  Duration busy_limit{};      // this rank waits at least so long for a member that responds
+  ContributorSet returned{};  // see outvoted()
 };
 
 class Machine {
@@ -49,6 +51,7 @@ class Machine {
   void quit(Time now, Seq seq, RoundError why);
   void mute(const ContributorSet& ranks) { roster_.mute(ranks); }
   void letReturn() { settings_.returns = true; }  // Settings
+  void setBusyLimit(Duration limit) { settings_.busy_limit = limit; }
   void setExpendable(bool yes) { settings_.expendable = yes; }
   // Where else it waits for others: the chair has to know.
   void enterStrict(Seq seq, const RoundShape& shape) {

@@ -117,7 +117,7 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
 ContributorSet late(const Answers& answers, Seq seq) {
   ContributorSet waiting, out;
   for (const auto& [rank, status] : answers.of) {
-    if (status.stuck == seq && status.starts) return {};
+    if (status.stuck == seq && (status.starts || status.patient)) return {};
     if (status.stuck == seq && status.waited >= answers.patience) waiting.insert(rank);
     const bool elsewhere = status.stuck == Seq{} && status.waited >= answers.patience;
     if (elsewhere && status.entered < seq) out.insert(rank);
@@ -216,7 +216,7 @@ Out judge(const Answers& answers) {
       std::ranges::all_of(answers.of, [&](const auto& answer) { return answer.second.in == in; });
   if (!alike) return {};  // who has yet to hear who is out holds others up
   if (seq == Seq{}) return {atBadLinks(answers, seq), Reason::unreachable};  // in a ballot
-  if (const auto wrong = outvoted(callsAt(answers, seq), in)) return *wrong;
+  if (const auto wrong = outvoted(callsAt(answers, seq), in, answers.returned)) return *wrong;
   if (const auto bad = damaging(answers); !bad.empty()) return {bad, Reason::corrupt};
   if (const auto cut = atBadLinks(answers, seq); !cut.empty()) return {cut, Reason::unreachable};
   if (answers.returns) return {late(answers, seq) | holdingUp(answers, seq), Reason::slow};

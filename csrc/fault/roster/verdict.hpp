@@ -24,6 +24,7 @@ struct Answers {
   const std::vector<std::uint32_t>& hosts;  // by rank, equal numbers on one host; empty: unknown
   // Who is out and may live, while that rank has not said that it knows: they may go on together.
   std::map<Rank, ContributorSet> unknown_to{};
+  ContributorSet returned{};  // see outvoted()
 };
 
 // The oldest round that somebody waits in; 0: nobody waits.

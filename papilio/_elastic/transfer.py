@@ -1,7 +1,7 @@
-"""Moves a training state from donors to a member that lacks it, beside the training.
+"""Moves a training state from donors to a member that lacks it.
 
-The receiver asks (REQUEST), each donor answers from a copy. Pieces are taken from one list by one
-thread per donor, so a faster donor gives more, and what a dying donor owed is asked of the others.
+The receiver asks (REQUEST), each donor answers from its live tensors. One thread per donor takes
+pieces from a common list, so a faster donor gives more, and the others give what a dying one owed.
 """
 
 import contextlib
@@ -10,27 +10,29 @@ import queue
 import re
 import sys
 import threading
+from typing import Any
 
 import torch
 
+from papilio._elastic.snapshot import Received, Snapshot
+from papilio._elastic.tree import as_tensor
 from papilio._errors import PapilioError, PeerFailed
-from papilio._state import Received
 
 MOST_DONORS = 3
-_PIECE = 16 << 20  # bytes
+_PIECE = 8 << 20  # bytes
 _LARGEST_SKELETON = 256 << 20  # bytes; a model with 100,000 tensors needs about 20 MiB
 _REQUEST, _ANSWER = 0, 1  # channels
 _SKELETON, _RANGE, _DONE = 0, 1, 2
 
 
 class Donor:
-    """Serves one receiver from a copy of the state, on a thread of its own."""
+    """Serves one receiver on a thread of its own. The state must not change meanwhile."""
 
-    def __init__(self, backend, receiver: int, skeleton: torch.Tensor, flat: torch.Tensor):
+    def __init__(self, backend, receiver: int, state: Snapshot):
         self._backend = backend
         self._receiver = receiver
-        self._skeleton = skeleton
-        self._flat = flat
+        self._skeleton = as_tensor(state.description())
+        self._state = state
         self.thread = threading.Thread(
             target=self._serve, name=f"papilio-donor-{receiver}", daemon=True
         )
@@ -53,8 +55,8 @@ class Donor:
             size = torch.tensor([self._skeleton.numel()])
             self._backend._send_state(size, self._receiver, _ANSWER).wait()
             self._backend._send_state(self._skeleton, self._receiver, _ANSWER).wait()
-        elif kind == _RANGE and 0 <= start < stop <= self._flat.numel():
-            self._backend._send_state(self._flat[start:stop], self._receiver, _ANSWER).wait()
+        elif kind == _RANGE and 0 <= start < stop <= min(self._state.nbytes, start + _PIECE):
+            self._backend._send_state(self._state.read(start, stop), self._receiver, _ANSWER).wait()
         return kind in (_SKELETON, _RANGE)
 
 
@@ -72,7 +74,7 @@ def _available_memory() -> int:
     return available
 
 
-def _skeleton_of(backend, donor: int) -> torch.Tensor:
+def _skeleton_of(backend, donor: int) -> bytes:
     _ask(backend, donor, _SKELETON)
     size = torch.zeros(1, dtype=torch.int64)
     backend._recv_state(size, donor, _ANSWER).wait()
@@ -82,21 +84,21 @@ def _skeleton_of(backend, donor: int) -> torch.Tensor:
         )
     skeleton = torch.zeros(int(size), dtype=torch.uint8)
     backend._recv_state(skeleton, donor, _ANSWER).wait()
-    return skeleton
+    return skeleton.numpy().tobytes()
 
 
 class _Fetch:
     """The pieces that are missing, and the donors that still give some."""
 
-    def __init__(self, backend, flat: torch.Tensor):
+    def __init__(self, backend, state: Received):
         self.backend = backend
-        self.flat = flat
+        self.state = state
         self.pieces: queue.SimpleQueue = queue.SimpleQueue()
         self.lost: dict = {}  # donor -> error
-        self.missing = flat.numel()  # bytes
+        self.missing = state.nbytes  # bytes
         self._lock = threading.Lock()
-        for start in range(0, flat.numel(), _PIECE):
-            self.pieces.put((start, min(start + _PIECE, flat.numel())))
+        for start in range(0, state.nbytes, _PIECE):
+            self.pieces.put((start, min(start + _PIECE, state.nbytes)))
 
     def take_from(self, donor: int) -> None:
         piece = None
@@ -107,8 +109,9 @@ class _Fetch:
                 except queue.Empty:
                     break
                 _ask(self.backend, donor, _RANGE, *piece)
-                part = self.flat[piece[0] : piece[1]]
+                part = torch.empty(piece[1] - piece[0], dtype=torch.uint8)
                 self.backend._recv_state(part, donor, _ANSWER).wait()
+                self.state.write(piece[0], part)
                 piece = None
                 with self._lock:
                     self.missing -= part.numel()
@@ -127,28 +130,39 @@ class _Fetch:
                 thread.start()
             for thread in threads:
                 thread.join()
-        for donor in donors:
-            if donor not in self.lost:
-                with contextlib.suppress(PapilioError):  # it has given all that was asked of it
-                    _ask(self.backend, donor, _DONE)
 
 
-def receive(backend, donors: list) -> Received:
-    """The state that ``donors`` (ranks with equal replicas) hold; PeerFailed when all are lost."""
-    error = None
-    for number, donor in enumerate(donors):
+def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, list[int]]:
+    """Returns room for the first acceptable state, and the donors whose state has its layout."""
+    error = PeerFailed("papilio: no member holds a state")
+    skeletons, received = {}, None
+    for donor in donors:
         try:
-            received = Received(_skeleton_of(backend, donor), _available_memory())
+            skeleton = _skeleton_of(backend, donor)
+            received = received or Received(skeleton, own, _available_memory())
+            skeletons[donor] = skeleton
         except PeerFailed as failure:
             error = failure
-            continue
         except ValueError as why:
             error = PeerFailed(
                 f"papilio: the state of rank {donor} was refused: {why}; check that both ranks run "
                 "the same program and that this host has enough memory"
             )
             error.ranks, error.reason = (donor,), "corrupt"
-            continue
-        _Fetch(backend, received.flat).run(donors[number:])
+    if received is None:
+        raise error
+    first = next(iter(skeletons.values()))
+    return received, [donor for donor, skeleton in skeletons.items() if skeleton == first]
+
+
+def receive(backend: Any, donors: list[int], own: Snapshot) -> Received:
+    """Overwrites ``own`` with the donors' state. After PeerFailed it is partly overwritten."""
+    try:
+        with torch.device("cpu"):
+            received, alike = _offers(backend, donors, own)
+        _Fetch(backend, received).run(alike)
         return received
-    raise error  # type: ignore[misc]  # there is a donor
+    finally:
+        for donor in donors:
+            with contextlib.suppress(PapilioError), torch.device("cpu"):
+                _ask(backend, donor, _DONE)

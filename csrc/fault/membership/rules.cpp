@@ -1,0 +1,31 @@
+#include "fault/membership/rules.hpp"
+
+#include <algorithm>
+
+namespace papilio::fault::membership {
+
+bool viewCanStart(const ContributorSet& expected, const ContributorSet& arrived) {
+  const ContributorSet there = arrived & expected;
+  const std::uint32_t casting_vote = there.contains(lowest(expected, {})) ? 1 : 0;
+  return expected.empty() || 2 * there.count() + casting_vote > expected.count();
+}
+
+ContributorSet returnedAfter(const ContributorSet& before, const ContributorSet& members,
+                             const ContributorSet& fresh) {
+  const ContributorSet all = (before | fresh) & members;
+  return all == members ? fresh : all;
+}
+
+bool jobIsOver(const std::map<Rank, ContributorSet>& finished) {
+  ContributorSet ranks;
+  for (const auto& [rank, members] : finished) ranks.insert(rank);
+  return std::ranges::any_of(finished,
+                             [&](const auto& entry) { return (entry.second - ranks).empty(); });
+}
+
+bool hasOutlivedJob(const ContributorSet& present, const ContributorSet& returned,
+                    const ContributorSet& left) {
+  return (present - returned).empty() && left.count() >= present.count();
+}
+
+}  // namespace papilio::fault::membership

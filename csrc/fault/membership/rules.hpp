@@ -1,0 +1,28 @@
+// The rules of membership that need no state: when a view can start, which members count as
+// returned, and when the job is over.
+#pragma once
+
+#include <map>
+
+#include "core/contributor_set.hpp"
+
+namespace papilio::fault::membership {
+
+// A member that has not arrived looks frozen to the coordinator, so an early rank must not start
+// the view before most of the `expected` members are there. The lowest rank breaks a tie.
+bool viewCanStart(const ContributorSet& expected, const ContributorSet& arrived);
+
+// The members of the next view that have missed steps, and that therefore lose when their calls
+// disagree with the others'. Once all members have returned, only the newest ones count.
+ContributorSet returnedAfter(const ContributorSet& before, const ContributorSet& members,
+                             const ContributorSet& fresh);
+
+// `finished` holds, for each rank whose script ended well, the members at its last step.
+bool jobIsOver(const std::map<Rank, ContributorSet>& finished);
+
+// A returned rank whose loop counts for itself has steps left when the others finish. A few ranks
+// may leave a job that continues, so at least as many must have `left` as are still `present`.
+bool hasOutlivedJob(const ContributorSet& present, const ContributorSet& returned,
+                    const ContributorSet& left);
+
+}  // namespace papilio::fault::membership

@@ -1,0 +1,1 @@
+"""Training whose members leave and return: everything behind ``papilio.attach()``."""

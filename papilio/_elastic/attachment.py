@@ -1,0 +1,233 @@
+"""The public interface of a training whose ranks may leave and return."""
+
+import math
+import numbers
+import os
+import pathlib
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from papilio._elastic.companions import innermost
+from papilio._elastic.job import Job, Settings
+from papilio._elastic.loop import Loop
+from papilio._groups import _backend
+
+_YEAR = 365 * 24 * 3600.0  # longer waits mean "for ever"
+_attached: dict[int, "Attachment"] = {}  # by the number of the group's backend in this process
+
+
+def _integer(name: str, value: Any, least: int) -> int:
+    if isinstance(value, bool) or not hasattr(value, "__index__") or value < least:
+        raise ValueError(f"papilio: {name}={value!r} must be an integer of at least {least}")
+    return int(value)
+
+
+def _number(name: str, value: Any, least: float) -> float:
+    if not isinstance(value, numbers.Real) or not float(value) >= least:
+        raise ValueError(f"papilio: {name}={value!r} must be a number of at least {least:g}")
+    return float(value)
+
+
+class Attachment:
+    """The job that ``attach()`` returns. It owns the step, the epoch and the data position."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._loop = Loop(job)
+        self._closed = False
+
+    @property
+    def step(self) -> int:
+        """The number of finished steps, equal on all members. Set it on all ranks to resume from
+        a checkpoint of your own. A restarted rank has 1 until it has joined."""
+        return self._job.position.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._loop.set_step(_integer("job.step", step, 0))
+
+    @property
+    def epoch(self) -> int:
+        """The number of finished epochs. It can be set before the loop, on all ranks."""
+        return self._job.position.epoch
+
+    @epoch.setter
+    def epoch(self, epoch: int) -> None:
+        self._job.position.begin_epoch(_integer("job.epoch", epoch, 0))
+
+    @property
+    def joined(self) -> bool:
+        """False while this rank is outside the job, after a restart or an eviction."""
+        return self._job.membership.joined
+
+    @property
+    def counts(self) -> bool:
+        """False if the current batch is only a placeholder, whose gradient is not used."""
+        return self._loop.counts and self.joined
+
+    @property
+    def states_received(self) -> int:
+        """How often this rank took over the others' state, to rejoin or to be repaired."""
+        return self._job.states_received
+
+    def steps(self, total: int) -> Iterator[int]:
+        """Yields the job's step numbers, from ``step`` to ``total - 1``."""
+        return self._loop.steps(_integer("total", total, 0))
+
+    def epochs(self, total: int) -> Iterator[int]:
+        """Yields the job's epoch numbers, from ``epoch`` to ``total - 1``."""
+        return self._loop.epochs(_integer("total", total, 0))
+
+    def batches(self, loader: Iterable, accumulate: int = 1) -> Iterator[Any]:
+        """Yields this rank's share of the rest of the epoch.
+
+        Args:
+            loader: a DataLoader over the whole dataset, the same on all ranks.
+            accumulate: the number of batches per optimizer step. Placeholders fill the last step
+                of the epoch, so that no gradient is left over.
+        """
+        return self._loop.batches(loader, _integer("accumulate", accumulate, 1))
+
+    def save(self) -> pathlib.Path | None:
+        """Writes a checkpoint. Call it on all ranks, best at the end of an iteration or an epoch.
+
+        Returns its folder, or None on a rank that is outside the job. Raises CheckpointError on
+        all members if none of them could write it.
+        """
+        return self._loop.save()
+
+    def step_boundary(self) -> int:
+        """Between two steps: members may change here. Returns ``step``.
+
+        If the others went on without this rank, it takes over their state. Raises QuorumLost when
+        no majority can be reached.
+        """
+        if self._job.backend._is_shut_down:
+            return self.step  # the optimizer may well be used after the group
+        if self._closed:
+            self._job.position.step += 1
+        else:
+            self._loop.on_step()
+        return self.step
+
+    def rejoin(self) -> int:
+        """After ``Evicted``: comes back with the others' state. Returns ``step``."""
+        self._loop.rejoin()
+        return self.step
+
+    def close(self, well: bool = False) -> None:
+        """Ends what this started; members do not change any more. ``well``: as does the script."""
+        self._closed = True
+        self._job.close(well)
+
+
+def attach(
+    model: Any,
+    optimizer: Any,
+    *others: Any,
+    group: Any = None,
+    hook: bool = True,
+    wait: float = 1800.0,
+    local: Sequence = (),
+    checkpoint: str | os.PathLike | None = None,
+    save_every: int | None = None,
+    keep: int = 2,
+    check: bool | None = None,
+    norm_limit: float | None = 1000.0,
+    busy_timeout: float = 600.0,
+) -> Attachment:
+    """Lets ranks of this training leave and return, and keeps their replicas equal.
+
+    Call it on every rank once the model and the optimizer exist, and loop with ``job.steps()``, or
+    with ``job.epochs()`` and ``job.batches()``. A restarted rank runs two steps alone, which do not
+    count, and then takes over the others' state and position.
+
+    Args:
+        model: the module, wrapped in DDP or not. Each rank must hold all of it.
+        optimizer: an optimizer, or a list of them; the last one's step ends a training step.
+        others: generators, and objects with ``state_dict()`` and ``load_state_dict()``.
+        group: the process group (None: the default one).
+        hook: False if you call ``step_boundary()`` yourself, once per step on every rank.
+        wait: seconds that a restarted rank waits to be let in.
+        local: like ``others``, but each rank keeps its own state of these.
+        checkpoint: a folder for checkpoints. The job resumes from the newest one there.
+        save_every: the number of steps between checkpoints in a job-driven loop.
+        keep: the number of checkpoints to keep.
+        check: whether to compare weights, hyperparameters and gradient norms at each step. By
+            default, DDP models and job-driven loops are checked.
+        norm_limit: a rank is excluded if its gradient norm exceeds the largest one so far by this
+            factor. With None, the check only warns.
+        busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
+
+    Raises ValueError for sharded models and for a group that is attached already, and
+    CheckpointError if the newest checkpoint cannot be loaded.
+    """
+    if save_every is not None and checkpoint is None:
+        raise ValueError("papilio: save_every needs checkpoint=FOLDER")
+    if checkpoint is not None and (not os.fspath(checkpoint) or "://" in os.fspath(checkpoint)):
+        raise ValueError(f"papilio: checkpoint={checkpoint!r} must be a folder of a file system")
+    settings = Settings(
+        wait=min(_number("wait", wait, 0), _YEAR),
+        local=local if isinstance(local, list | tuple) else [local],
+        check=check,
+        norm_limit=math.inf if norm_limit is None else _number("norm_limit", norm_limit, 2),
+        busy_timeout=min(_number("busy_timeout", busy_timeout, 0), _YEAR),
+        checkpoint=checkpoint,
+        save_every=None if save_every is None else _integer("save_every", save_every, 1),
+        keep=_integer("keep", keep, 1),
+    )
+    given = list(optimizer) if isinstance(optimizer, list | tuple) else [optimizer]
+    optimizers = [innermost(one) for one in given]
+    if not (
+        hasattr(model, "parameters")
+        and given
+        and all(hasattr(o, "param_groups") for o in optimizers)
+    ):
+        raise TypeError(
+            "papilio: attach() takes a module and then an optimizer, or a list of them, but got "
+            f"{type(model).__name__} and {type(optimizer).__name__}"
+        )
+    backend = _backend(group)
+    if backend._number in _attached and not _attached[backend._number]._closed:
+        raise ValueError("papilio: this group is attached already; close() that job first")
+    if backend._store is None:
+        raise ValueError(
+            "papilio: attach() is for a group made by init_process_group or new_group; one "
+            "that was split, shrunk or merged has no store to meet at"
+        )
+    job = Job(model, optimizers, others, group, settings)
+    try:
+        job.begin()
+    except BaseException:
+        job.close(well=False)
+        raise
+    attachment = _attached[backend._number] = Attachment(job)
+    if hook:
+        optimizers[-1].register_step_post_hook(lambda *_: attachment.step_boundary())
+    return attachment
+
+
+def _attachment(group) -> Attachment:
+    attachment = _attached.get(_backend(group)._number)
+    if attachment is None:
+        raise ValueError("papilio: call papilio.attach(model, optimizer) first")
+    return attachment
+
+
+def step_boundary(group=None) -> int:
+    """Between two training steps, on every rank: members may change. The group's step."""
+    return _attachment(group).step_boundary()
+
+
+def rejoin(group=None) -> int:
+    """After ``Evicted``: this rank comes back with the others' state. The group's step."""
+    return _attachment(group).rejoin()
+
+
+def stop() -> None:
+    """At the interpreter's exit."""
+    failed = hasattr(sys, "last_value")  # the exception that ended the script
+    for attachment in _attached.values():
+        attachment.close(well=not failed)
+    _attached.clear()

@@ -1,0 +1,173 @@
+"""Which member saves and which loads. Hosts need no shared file system."""
+
+import dataclasses
+import pathlib
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from papilio._elastic import checkpoint_files, exchange
+from papilio._elastic.membership import Membership
+from papilio._elastic.parts import Position
+from papilio._elastic.replica import Replica
+from papilio._elastic.snapshot import unpack
+from papilio._elastic.sync import synchronize
+from papilio._errors import CheckpointError
+
+
+class Checkpoints:
+    def __init__(self, membership: Membership, replica: Replica, folder: Any, keep: int) -> None:
+        self._membership = membership
+        self._replica = replica
+        self._position = replica.position
+        self._folder = None if folder is None else pathlib.Path(folder).expanduser().absolute()
+        self._keep = keep
+        self._resumed = False
+        self._unclaimed: set[str] = set()  # in the checkpoint, but not in the program
+        self._schedule: bytes | None = None
+
+    @property
+    def outdated(self) -> bool:
+        return self._position.saved != [self._position.step, self._position.epoch]
+
+    def _share(self, outcome: str) -> dict[int, str]:
+        texts = exchange.gather_bytes(self._membership.backend, outcome.encode(errors="replace"))
+        return {rank: text.decode() for rank, text in texts.items()}
+
+    def save(self, resume_at: Position) -> pathlib.Path | None:
+        """A collective. The lowest member writes; if it dies or fails, the next one does."""
+        membership, position = self._membership, self._position
+        if self._folder is None:
+            raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
+        own_states = exchange.gather_bytes(membership.backend, self._replica.own_state())
+        position.saved_step = position.step
+        failures = {}
+        for writer in own_states:
+            if not membership.joined:
+                return None
+            position.checkpoints += 1  # a writer may die right after its rename
+            path = self._folder / f"{position.checkpoints:06d}-step-{position.step}"
+            saved = dataclasses.replace(resume_at, own_states=own_states, saved_step=position.step)
+            saved.saved = [saved.step, saved.epoch]
+            outcome = self._share(
+                self._write(path, saved) if writer == membership.rank else ""
+            ).get(writer)
+            if not membership.joined:
+                return None
+            if outcome == "":
+                position.saved = saved.saved
+                return path
+            if outcome is not None:
+                failures[writer] = outcome
+        rank, why = next(iter(failures.items()))
+        error = CheckpointError(
+            f"papilio: no member could write the checkpoint of step {position.step} to "
+            f"{self._folder} (rank {rank}: {why}). Earlier checkpoints are intact; free some space "
+            "or check the folder's permissions"
+        )
+        error.ranks = tuple(failures)
+        raise error
+
+    def _write(self, path: pathlib.Path, position: Position) -> str:
+        facts = {
+            "step": position.step,
+            "epoch": position.epoch,
+            "ranks": self._membership.backend.size(),
+        }
+        try:
+            state = self._replica.snapshot(
+                self._replica.parts(runtime=False) | {"position": position}
+            )
+            checkpoint_files.write(path, state, facts, self._keep)
+        except Exception as error:
+            return f"{type(error).__name__}: {error}"
+        return ""
+
+    def resume(self) -> None:
+        """A collective. One rank reads the newest checkpoint, and the others get it from there."""
+        membership, replica = self._membership, self._replica
+        if self._folder is None:
+            return
+        found, failure = {}, ""
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            found = checkpoint_files.numbered(self._folder)
+            if (self._folder / "papilio.json").exists():
+                failure = f"was given a single checkpoint; pass the folder {self._folder.parent}"
+        except OSError as error:
+            failure = f"cannot use the checkpoint folder ({error}); choose another one"
+        newest = {rank: int(n) for rank, (n,) in membership.gather([max(found, default=0)]).items()}
+        reader = max(newest, key=newest.__getitem__)
+        if reader == membership.rank and found:
+            failure = self._read(found[newest[reader]])
+        for rank, why in self._share(failure).items():
+            if why:
+                raise CheckpointError(f"papilio: rank {rank} {why}")
+        if not newest[reader]:
+            return
+        self._resumed = True
+        synchronize(membership, replica, lacks=reader != membership.rank)
+        own_states, self._position.own_states = self._position.own_states, {}
+        if membership.rank in own_states:
+            replica.load_own_state(own_states[membership.rank])
+        if replica.per_rank and list(own_states) != list(range(membership.backend.size())):
+            membership.say(
+                f"the checkpoint has {', '.join(sorted(replica.per_rank))} for the ranks "
+                f"{list(own_states)}, which are not this job's ranks, so data may be repeated or "
+                "skipped; job.batches() resumes with any number of ranks"
+            )
+
+    def _note_per_rank(self, own_states: dict[int, bytes]) -> None:
+        for packed in list(own_states.values())[:1]:
+            self._replica.per_rank |= self._replica.things.keys() & unpack(packed).keys()
+
+    def _read(self, path: pathlib.Path) -> str:
+        replica = self._replica
+        try:
+            received = checkpoint_files.read(path, replica.snapshot(replica.parts(runtime=False)))
+            self._note_per_rank(received.get("position")["own_states"])
+            replica.load(received, replica.parts(runtime=False), "the checkpoint")
+        except Exception as error:
+            return (
+                f"cannot resume from {path} ({type(error).__name__}: {error}). If it is damaged, "
+                "move it away to resume from the previous one; if it belongs to another training, "
+                "choose another folder"
+            )
+        self._position.checkpoints = int(path.name.partition("-")[0])
+        self._unclaimed = set(received.keys()) - replica.parts().keys()
+        replica.say_once(f"resumes at step {self._position.step} from {path}")
+        return ""
+
+    def complete_resume(self, late: list[str], before_step: bool) -> None:
+        """``late`` names the state that the script has created after ``attach()``."""
+        if self._folder is not None and late and not before_step:
+            raise CheckpointError(
+                f"papilio: {', '.join(late)} could not be resumed; create it before attach()"
+            )
+        table = self._membership.gather([len(late)]) if self._resumed and before_step else {}
+        if self._membership.joined and any(count for (count,) in table.values()):
+            self.resume()  # a new scheduler has also reset the learning rate
+        for name in sorted(self._unclaimed):
+            self._membership.say(f"the checkpoint has {name}, which was not passed to attach()")
+
+    # The code at the top of an epoch runs again when a job resumes in the middle of that epoch. If
+    # it steps a scheduler, that step is undone.
+
+    def _schedulers(self) -> dict[str, Any]:
+        return {n: one for n, one in self._replica.things.items() if isinstance(one, LRScheduler)}
+
+    def _groups(self) -> list[dict]:
+        return [group for one in self._replica.optimizers for group in one.param_groups]
+
+    def hold_schedule(self, mid_epoch: bool) -> None:
+        if mid_epoch:
+            rates = [group.get("lr") for group in self._groups()]
+            self._schedule = self._replica.snapshot(self._schedulers(), rates=rates).pack()
+
+    def restore_schedule(self) -> None:
+        if self._schedule is not None:
+            held, self._schedule = unpack(self._schedule), None
+            self._replica.load(held, self._schedulers(), "the checkpoint")
+            rates = held.get("rates", [group.get("lr") for group in self._groups()])
+            for group, rate in zip(self._groups(), rates, strict=False):
+                group["lr"] = rate

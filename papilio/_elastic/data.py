@@ -1,0 +1,253 @@
+"""Deals the samples of an ordinary DataLoader to the current members.
+
+All ranks derive the same order for an epoch. In each round, the members take the next batches in
+rank order, so the job's position in the data is one number, whatever the number of members.
+"""
+
+import copy
+import itertools
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch.utils import data
+
+from papilio._elastic import rng
+from papilio._elastic.membership import Membership
+from papilio._elastic.parts import Position
+from papilio._elastic.snapshot import Snapshot
+from papilio._errors import Diverged
+
+_FINGERPRINTED = 64  # indices
+_DRAWN_AT_ONCE = 4096  # indices
+
+
+def _set_epoch(epoch: int, *things: Any) -> None:
+    for thing in things:
+        if hasattr(thing, "set_epoch"):
+            thing.set_epoch(epoch)
+
+
+def _for_whole_dataset(sampler: Any, epoch: int) -> Any:
+    """A copy that covers all ranks' samples and draws from the global generator."""
+    if not hasattr(sampler, "__dict__"):
+        return sampler
+    shards = isinstance(sampler, data.DistributedSampler)
+    if shards or getattr(sampler, "generator", None) is not None or hasattr(sampler, "sampler"):
+        sampler = copy.copy(sampler)
+        if shards:
+            sampler.num_replicas, sampler.rank = 1, 0
+            sampler.num_samples = sampler.total_size = len(sampler.dataset)
+        if isinstance(getattr(sampler, "generator", None), torch.Generator):
+            sampler.generator = torch.default_generator
+        if hasattr(sampler, "sampler"):
+            sampler.sampler = _for_whole_dataset(sampler.sampler, epoch)
+    _set_epoch(epoch, sampler)
+    return sampler
+
+
+def _variant(loader: data.DataLoader, **attributes: Any) -> data.DataLoader:
+    """A copy keeps the subclass and all options; DataLoader forbids setting these directly."""
+    variant = copy.copy(loader)
+    vars(variant).update(attributes, _iterator=None, in_order=True, generator=torch.Generator())
+    return variant
+
+
+class _Feed:
+    """A sampler whose indices can be replaced, so that persistent workers stay alive."""
+
+    indices: Iterator
+
+    def __iter__(self) -> Iterator:
+        return self.indices
+
+
+class _Indexed:
+    """A map-style dataset. Each rank loads only its own batches."""
+
+    def __init__(self, loader: data.DataLoader) -> None:
+        self._batches = loader.batch_sampler
+        self._by_sample = type(self._batches) is data.BatchSampler
+        self.unit: int = self._batches.batch_size if self._by_sample else 1
+        self._least = self.unit if self._by_sample and self._batches.drop_last else 1
+        role = "sampler" if self._batches is None else "batch_sampler"
+        self._sampler = self._batches.sampler if self._by_sample else getattr(loader, role)
+        self._feed = _Feed()
+        self._loader = _variant(loader, **{role: self._feed})
+
+    def open(self, epoch: int, seed: int) -> int:
+        """Begins an epoch, and returns the fingerprint of its order."""
+        _set_epoch(epoch, self._loader.dataset)
+        self._seed, self._sandbox = seed, rng.Sandbox(seed)
+        with self._sandbox.active():
+            self._source = iter(_for_whole_dataset(self._sampler, epoch))
+        self._order: list = []
+        self._expected: tuple = ()
+        self.has(0)
+        size = len(self._loader.dataset) if hasattr(self._loader.dataset, "__len__") else None
+        dataset = self._loader.dataset
+        split = list(dataset.indices[:_FINGERPRINTED]) if isinstance(dataset, data.Subset) else None
+        return Snapshot([size, self._order[:_FINGERPRINTED], split]).digest()
+
+    def digest_of_first_batch(self) -> int:
+        with rng.Sandbox(self._seed).active():
+            digest = Snapshot(self.load(0, 0)).digest()
+        self._loader._iterator = None  # these workers have the same seed on all ranks
+        self.close()
+        return digest
+
+    def has(self, item: int) -> bool:
+        """Draws lazily, because a sampler may be endless."""
+        if (missing := item + self.unit - len(self._order)) > 0:
+            with self._sandbox.active():
+                self._order += itertools.islice(self._source, max(missing, _DRAWN_AT_ONCE))
+        return item + self._least <= len(self._order)
+
+    def _indices(self, item: int) -> Any:
+        item = item if self.has(item) else 0
+        return self._order[item : item + self.unit] if self._by_sample else self._order[item]
+
+    def load(self, item: int, stride: int) -> Any:
+        """The batch that begins at ``item``, or the first batch if there is none."""
+        if (item, stride) != self._expected:
+            self._feed.indices = map(self._indices, itertools.count(item, stride))
+            self._loader.generator.manual_seed(self._seed + item)
+            self._iterator = iter(self._loader)
+        self._expected = (item + stride, stride)
+        return next(self._iterator)
+
+    def close(self) -> None:
+        self._iterator, self._expected = iter(()), ()
+
+
+class _Streamed:
+    """An iterable dataset. It has no index, so each rank reads all batches and keeps its own."""
+
+    unit = 1
+
+    def __init__(self, loader: Any) -> None:
+        # Persistent workers would carry random states that a restarted rank does not have.
+        is_loader = isinstance(loader, data.DataLoader)
+        self._loader = _variant(loader, persistent_workers=False) if is_loader else loader
+
+    def open(self, epoch: int, seed: int) -> int:
+        _set_epoch(epoch, getattr(self._loader, "dataset", self._loader))
+        self._opened, self._sandbox = (epoch, seed), rng.Sandbox(seed)
+        if isinstance(self._loader, data.DataLoader):
+            self._loader.generator.manual_seed(seed)
+        with self._sandbox.active():
+            self._source: Iterator = enumerate(self._loader)
+        self._index, self._batch = -1, None
+        self.has(0)
+        self._first = copy.deepcopy(self._batch)
+        return Snapshot(self._first).digest()
+
+    def has(self, item: int) -> bool:
+        if item > self._index:
+            with self._sandbox.active():
+                for self._index, self._batch in itertools.islice(self._source, item - self._index):  # noqa: B020
+                    pass
+        return item <= self._index
+
+    def load(self, item: int, stride: int) -> Any:
+        if stride == 0 or not self.has(item):
+            return copy.deepcopy(self._first)
+        if item < self._index:
+            self.open(*self._opened)
+            self.has(item)
+        return self._batch
+
+    def close(self) -> None:
+        self._source = iter(())
+
+
+class Dealer:
+    def __init__(self, loader: Any, membership: Membership, position: Position) -> None:
+        if isinstance(loader, Iterator) or not hasattr(loader, "__iter__"):
+            raise TypeError(
+                "papilio: job.batches() needs a DataLoader, or another object that can be iterated "
+                f"once per epoch, but got a {type(loader).__name__}"
+            )
+        indexed = isinstance(loader, data.DataLoader) and not isinstance(
+            loader.dataset, data.IterableDataset
+        )
+        self.loader = loader
+        self._source = _Indexed(loader) if indexed else _Streamed(loader)
+        self._membership = membership
+        self._position = position
+        self._opened: tuple = ()
+        self._order = 0
+
+    def close(self) -> None:
+        self._opened = ()
+        self._source.close()
+
+    def _open(self) -> None:
+        wanted = (self._position.epoch, self._position.seed)
+        if wanted != self._opened:
+            self._opened = wanted
+            self._order = self._source.open(wanted[0], zlib.crc32(repr(wanted).encode()))
+            if not self._source.has(0):
+                raise ValueError("papilio: the loader of job.batches() has no batch")
+
+    def _agree_on_order(self) -> None:
+        position, gather = self._position, self._membership.gather
+        if first := position.seed is None:
+            own = getattr(getattr(self.loader, "sampler", None), "generator", None)
+            generator = own if isinstance(own, torch.Generator) else torch.default_generator
+            position.seed = int(next(iter(gather([generator.initial_seed() % 2**52]).values()))[0])
+        self._open()
+        table = gather([self._order, self._source.unit])
+        returned = self._membership.returned
+        seniors = {rank: row for rank, row in table.items() if rank not in returned} or table
+        if others := [rank for rank, row in seniors.items() if row != table[self._membership.rank]]:
+            self._refuse(f"rank {others[0]}")
+        position.order = self._order
+        if first and isinstance(self._source, _Indexed):
+            self._compare_samples(self._source)
+
+    def _compare_samples(self, source: _Indexed) -> None:
+        """Only warns, because an augmentation may have a generator of its own."""
+        table = self._membership.gather([source.digest_of_first_batch()])
+        if len({digest for (digest,) in table.values()}) > 1:
+            self._membership.say(
+                "the same indices give different samples on different ranks. If each rank holds "
+                "only its part of the dataset, most of the data is NOT trained on: job.batches() "
+                "needs the whole dataset on every rank"
+            )
+
+    def _refuse(self, whom: str) -> None:
+        raise Diverged(
+            f"papilio: in epoch {self._position.epoch}, the loader of rank {self._membership.rank} "
+            f"has other data, another order or another batch size than {whom}. job.batches() "
+            "splits the data: give all ranks the same loader over the whole dataset, and let its "
+            "order depend only on set_epoch() and the global random number generators"
+        )
+
+    def exhausted(self) -> bool:
+        if self._position.order is None:
+            return False
+        self._open()
+        return not self._source.has(self._position.cursor)
+
+    def next(self, excluded: Any, accumulate: int) -> tuple[Any, bool] | None:
+        """Returns a batch and whether it counts, or None at the end of the epoch."""
+        membership, position, source = self._membership, self._position, self._source
+        if membership.joined and position.order is None:
+            self._agree_on_order()
+        self._open()
+        if not membership.joined:
+            return source.load(0, 0), False
+        if position.order != self._order:
+            self._refuse("the job had when this epoch began")
+        if position.rounds % accumulate == 0 and not source.has(position.cursor):
+            return None
+        takers = [rank for rank in membership.members if rank not in excluded] or membership.members
+        first, stride = position.cursor, len(takers) * source.unit
+        position.cursor += stride
+        position.rounds += 1
+        if membership.rank not in takers:  # it needs changing data to show that it has recovered
+            return source.load(first, stride), False
+        item = first + takers.index(membership.rank) * source.unit
+        return source.load(item, stride), source.has(item)

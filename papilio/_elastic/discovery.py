@@ -1,0 +1,146 @@
+"""How ranks outside the view and the members find each other. Training itself does not need it.
+
+The store's keys below the group's place are ``joins`` (a counter), ``join/N`` (a request), ``view``
+(the newest view), ``admit/RANK/RECORD`` (the view that admits a process), ``progress``,
+``own/RANK`` (per-rank state), ``beat/RANK`` (a counter) and ``over/RANK`` (a script has ended
+well). All entries but the counters are signed.
+"""
+
+import base64
+import contextlib
+import time
+from datetime import timedelta
+from typing import Any, Protocol
+
+import torch.distributed as dist
+
+from papilio import _signed
+from papilio._elastic.exchange import say
+
+_STORE_TIMEOUT = timedelta(seconds=10)
+_UNWRITTEN = 60.0  # seconds after which a numbered request without an entry is given up
+
+
+class Discovery(Protocol):
+    """One thread uses an instance. Any call raises RuntimeError if the service is unreachable."""
+
+    def ask(self) -> None:
+        """Requests admission for this process."""
+
+    def requests(self) -> dict[int, str]:
+        """The records of the processes whose request has no answer yet, by rank."""
+
+    def publish_view(self, view: dict) -> None:
+        """Also answers the requests of the view's new members."""
+
+    def admission(self) -> dict | None:
+        """The view that answers the latest request of this process."""
+
+    def newest_view(self) -> dict | None:
+        """None while the job is in its first view."""
+
+    def publish_progress(self, epoch: int, finishing: bool) -> None: ...
+    def progress(self) -> tuple[int, bool]: ...
+    def beat(self) -> None: ...
+    def beats_of(self, rank: int) -> int: ...
+    def back_up(self, state: bytes) -> None: ...
+    def backup(self) -> bytes | None: ...
+    def publish_finished(self, members: list[int]) -> None: ...
+    def finished(self) -> dict[int, list[int]]: ...
+
+
+def own_connection(store: dist.Store) -> dist.Store:
+    """A store client for this thread: a call of another one must not block it, nor be blocked."""
+    clone = getattr(store, "clone", None)
+    own = clone() if clone is not None else store
+    own.set_timeout(_STORE_TIMEOUT)
+    return own
+
+
+class StoreDiscovery:
+    """Discovery through the store at which the group met."""
+
+    def __init__(self, backend: Any, store: dist.Store) -> None:
+        self._backend = backend
+        self._store = store
+        self._rank = backend.rank()
+        self._place = backend._membership()["place"]
+        self._seen = 0
+        self._unread: dict[int, float] = {}  # request numbers, and when each appeared
+        self._asked: dict[int, str] = {}
+
+    def _read(self, key: str) -> Any:
+        return _signed.read(self._backend, self._store, f"{self._place}/{key}")
+
+    def _write(self, key: str, value: Any) -> None:
+        _signed.write(self._backend, self._store, f"{self._place}/{key}", value)
+
+    def _count(self, key: str, by: int) -> int:
+        return self._store.add(f"{self._place}/{key}", by)
+
+    def ask(self) -> None:
+        record = self._backend._record
+        self._store.delete_key(f"{self._place}/admit/{self._rank}/{record}")  # an earlier answer
+        self._write(f"join/{self._count('joins', 1)}", {"rank": self._rank, "record": record})
+
+    def requests(self) -> dict[int, str]:
+        count, now = min(self._count("joins", 0), self._seen + 1000), time.monotonic()
+        self._unread |= dict.fromkeys(range(self._seen + 1, count + 1), now)
+        self._seen = count
+        for number, since in list(self._unread.items()):
+            try:
+                if asked := self._read(f"join/{number}"):
+                    self._asked[asked["rank"]] = asked["record"]
+                elif now - since < _UNWRITTEN:
+                    continue
+            except _signed.Forged as error:
+                say(self._backend, str(error).removeprefix("papilio: "))
+            del self._unread[number]
+        # A request counts once, because a rank that is evicted again may not be ready to return.
+        for rank, record in list(self._asked.items()):
+            key = f"{self._place}/admit/{rank}/{record}"
+            if _signed.is_authentic(self._backend, self._store, key):
+                del self._asked[rank]
+        return dict(self._asked)
+
+    def publish_view(self, view: dict) -> None:
+        self._write("view", view)
+        for rank in view["fresh"]:
+            self._write(f"admit/{rank}/{view['records'][rank]}", view)
+
+    def admission(self) -> dict | None:
+        return self._read(f"admit/{self._rank}/{self._backend._record}")
+
+    def newest_view(self) -> dict | None:
+        return self._read("view")
+
+    def publish_progress(self, epoch: int, finishing: bool) -> None:
+        self._write("progress", [epoch, finishing])
+
+    def progress(self) -> tuple[int, bool]:
+        epoch, finishing = self._read("progress") or (0, False)
+        return epoch, finishing
+
+    def beat(self) -> None:
+        self._count(f"beat/{self._rank}", 1)
+
+    def beats_of(self, rank: int) -> int:
+        return self._count(f"beat/{rank}", 0)
+
+    def back_up(self, state: bytes) -> None:
+        self._write(f"own/{self._rank}", base64.b64encode(state).decode())
+
+    def backup(self) -> bytes | None:
+        text = self._read(f"own/{self._rank}")
+        return text and base64.b64decode(text)
+
+    def publish_finished(self, members: list[int]) -> None:
+        self._write(f"over/{self._rank}", members)
+
+    def finished(self) -> dict[int, list[int]]:
+        found = {}
+        for rank in range(self._backend.size()):
+            with contextlib.suppress(_signed.Forged):
+                if members := self._read(f"over/{rank}"):
+                    found[rank] = members
+        return found

@@ -1,0 +1,53 @@
+"""The collectives and log lines of ``attach()`` itself."""
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch.distributed.distributed_c10d import AllgatherOptions
+
+from papilio._groups import _override
+from papilio._options import log_level
+
+Table = dict[int, list[float]]  # a row for each rank that took part, in rank order
+_INTERNAL = 3  # ModeOverride::internal
+
+
+def say(backend: Any, text: str) -> None:
+    if log_level() not in ("error", "off"):
+        where = f"papilio[rank {backend.rank()}/{backend.size()} {backend._group_name}]"
+        sys.stderr.write(f"{where} {text}\n")
+        sys.stderr.flush()
+
+
+def is_member(backend: Any) -> bool:
+    return not (backend._alone or backend._left_behind)
+
+
+def _gather(backend: Any, row: np.ndarray) -> dict[int, np.ndarray]:
+    """The first element of ``row`` is the rank, which tells real rows from substitutes."""
+    rows = np.empty((backend.size(), row.size), row.dtype)
+    if is_member(backend):
+        options = AllgatherOptions()
+        options.asyncOp = False
+        with _override(_INTERNAL):
+            whole = torch.from_numpy(rows.reshape(-1))
+            backend._allgather_base(whole, torch.from_numpy(row), options).wait()
+    if not is_member(backend):
+        return {backend.rank(): row[1:]}
+    return {rank: theirs[1:] for rank, theirs in enumerate(rows) if theirs[0] == rank}
+
+
+def gather(backend: Any, row: Sequence[float] = ()) -> Table:
+    """Gives all members the same table. A rank that is not a member gets only its own row."""
+    rows = _gather(backend, np.array([backend.rank(), *row], np.float64))
+    return {rank: theirs.tolist() for rank, theirs in rows.items()}
+
+
+def gather_bytes(backend: Any, data: bytes) -> dict[int, bytes]:
+    sizes = {rank: int(size) for rank, (size,) in gather(backend, [len(data)]).items()}
+    row = bytearray([backend.rank()]) + data.ljust(max(sizes.values()))
+    rows = _gather(backend, np.frombuffer(row, np.uint8))
+    return {rank: theirs[: sizes[rank]].tobytes() for rank, theirs in rows.items()}

@@ -1,0 +1,77 @@
+"""Hooks that see this rank's own gradients before they are accumulated and averaged."""
+
+import math
+import time
+from collections.abc import Callable, Iterable
+
+import torch
+from torch.autograd.graph import get_gradient_edge
+
+_after_backward = torch.autograd.Variable._execution_engine.queue_callback
+
+
+def _squared_norm(gradient: torch.Tensor) -> torch.Tensor | float:
+    """Stays a tensor on a GPU, where reading it would stall the backward pass."""
+    values = gradient._values() if gradient.is_sparse else gradient.detach()
+    if values.is_cpu and values.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
+        flat = values.reshape(-1)
+        return flat.dot(flat).item()  # several times faster than vector_norm
+    wide = torch.promote_types(values.dtype, torch.float32)
+    return torch.linalg.vector_norm(values, dtype=wide).square()
+
+
+def _norm(squares: list) -> float:
+    tensors = [square for square in squares if not isinstance(square, float)]
+    total = sum(square for square in squares if isinstance(square, float))
+    if tensors:
+        total += torch.stack([square.to(tensors[0].device) for square in tensors]).sum().item()
+    return math.inf if math.isnan(total) else math.sqrt(total)
+
+
+def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
+    return _norm([_squared_norm(p.grad) for p in parameters if p.grad is not None])
+
+
+class Gradients:
+    def __init__(self, on_backward: Callable[[], None]) -> None:
+        self.measures = False
+        self.zeroes = False  # backward passes contribute nothing
+        self.waited = 0.0  # seconds that backward passes have waited for DDP's averages
+        self._on_backward = on_backward
+        self._hooks: dict[int, tuple] = {}  # also keeps the autograd nodes alive
+        self._squares: list = []
+        self._latest: float | None = None  # when the running backward pass last gave a gradient
+
+    def watch(self, parameters: Iterable[torch.Tensor]) -> None:
+        for parameter in parameters:
+            if not parameter.requires_grad:
+                continue
+            node = get_gradient_edge(parameter).node  # a change of dtype or device replaces it
+            if id(node) not in self._hooks:
+                self._hooks[id(node)] = (node, node.register_prehook(self._on_gradient))
+
+    def close(self) -> None:
+        for _, hook in self._hooks.values():
+            hook.remove()
+        self._hooks.clear()
+
+    def _on_gradient(self, gradients: tuple) -> tuple | None:
+        if gradients[0] is None:
+            return None
+        if self._latest is None:
+            self._on_backward()
+            _after_backward(lambda: _after_backward(self._on_end))  # behind DDP's own callback
+        if self.measures:
+            self._squares.append(_squared_norm(gradients[0]))
+        self._latest = time.perf_counter()
+        return (torch.zeros_like(gradients[0]),) if self.zeroes else None
+
+    def _on_end(self) -> None:
+        if self._latest is not None:
+            self.waited += time.perf_counter() - self._latest
+        self._latest = None
+
+    def take_norm(self) -> float:
+        """The norm of all gradients since the last call: inf if not finite, -1 without any."""
+        squares, self._squares, self._latest = self._squares, [], None
+        return _norm(squares) if squares else -1.0

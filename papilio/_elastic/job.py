@@ -1,0 +1,296 @@
+"""What happens around each optimizer step of an attached training."""
+
+import dataclasses
+import functools
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from papilio._elastic import companions, exchange, live, start
+from papilio._elastic.check import Check, why_replicas_may_differ
+from papilio._elastic.checkpoints import Checkpoints
+from papilio._elastic.discovery import StoreDiscovery, own_connection
+from papilio._elastic.followers import Followers
+from papilio._elastic.gradients import Gradients
+from papilio._elastic.membership import POLL, Membership
+from papilio._elastic.replica import Replica
+from papilio._elastic.step_hooks import StepHooks
+from papilio._elastic.stragglers import Stragglers
+from papilio._elastic.sync import synchronize
+from papilio._errors import Evicted, PeerFailed
+from papilio._groups import _backend
+
+# The step number of a restarted rank until it has the state. Unlike 0, it is no multiple of a save
+# interval, so the script does not save its untrained weights.
+WARM_UP_STEP = 1
+_TRIES = 8  # of joining
+_BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
+_LARGEST_BACKUP = 4 << 20  # bytes; the store refuses values of 8 MiB
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """The keyword arguments of ``attach()``."""
+
+    wait: float
+    local: Sequence
+    check: bool | None
+    norm_limit: float
+    busy_timeout: float
+    checkpoint: Any
+    save_every: int | None
+    keep: int
+
+
+class Job:
+    def __init__(
+        self, model: Any, optimizers: list, others: Sequence, group: Any, settings: Settings
+    ) -> None:
+        self.backend = backend = _backend(group)
+        self.settings = settings
+        self.replica = Replica(
+            model, optimizers, others, settings.local, functools.partial(exchange.say, backend)
+        )
+        self.replica.discover()  # refuses what cannot be transferred, before it matters
+        self.position = self.replica.position
+        self.states_received = 0
+        self.joins = 0
+        self.work = 0  # backward passes and optimizer steps of this process
+        self.driven = False  # a job-driven loop runs
+        self.attempted = False  # an optimizer step, since the last boundary
+        self._steps = 0  # of this process
+        self._prepared = self._skips = False
+        self._next_backup = 0.0
+        options = backend._settings.as_dict()
+        busy_limit = options["patience"] if options["mode"] == "bounded" else settings.busy_timeout
+        self._first_attachment = backend._number not in live.busy_limits
+        live.busy_limits[backend._number] = busy_limit
+        backend._train_alone(replicas=True)
+        self.membership = Membership(
+            backend,
+            lambda: StoreDiscovery(backend, own_connection(backend._store)),
+            settings.wait,
+            Followers(group, busy_limit, live.busy_limits),
+        )
+        self.membership.followers.discover()
+        live.memberships[backend._number] = self.membership
+        self.gradients = Gradients(self._on_backward)
+        self.stragglers = Stragglers(self.membership, self.gradients, settings.busy_timeout)
+        self.check = Check(self.membership, self.replica, settings.norm_limit)
+        self.checkpoints = Checkpoints(
+            self.membership, self.replica, settings.checkpoint, settings.keep
+        )
+        self._hooks = StepHooks(optimizers, self._before_update)
+
+    def begin(self) -> None:
+        self.stragglers.be_patient()
+        self.update_hooks()
+        if not self.membership.was_member:
+            self.position.step = WARM_UP_STEP
+            if backup := self.membership.discovery.backup():
+                self.replica.load_own_state(backup)
+            return
+        self._publish_start()
+        if trainer := companions.running_trainer(self.replica.optimizers):
+            self.position.step = trainer.state.global_step  # it may have resumed
+        self.checkpoints.resume()
+
+    def close(self, well: bool) -> None:
+        self._hooks.close()
+        self.gradients.close()
+        self.membership.close(well)
+
+    def _publish_start(self) -> None:
+        try:
+            if self._first_attachment:
+                start.leave(self.backend, self.backend._store)
+        except RuntimeError as error:
+            self.membership.say(
+                f"the store does not take how the job began ({str(error).splitlines()[0]}); the "
+                "first collectives of a restarted rank will have its own values"
+            )
+
+    # Before the first step.
+
+    def prepare(self, before_step: bool = False) -> None:
+        """Takes in what the script has created since ``attach()``."""
+        if self._prepared:
+            return
+        self._prepared = True
+        self.checkpoints.complete_resume(self.replica.discover(), before_step)
+        self.membership.followers.discover()
+        self.update_hooks()
+        if self.membership.was_member:
+            self.replica.restore_random()
+
+    def update_hooks(self) -> None:
+        checks = self.settings.check
+        if checks is None:
+            checks = bool(self.replica.wrappers) or self.driven
+            if checks and (why := why_replicas_may_differ(self.replica)):
+                self.replica.say_once(f"the continuous check is off, because {why}")
+                checks = False
+        self.gradients.measures = checks
+        if checks or self.driven:
+            self.gradients.watch(self.replica.parameters())
+            self._hooks.add_scalers(companions.scalers_in(self.replica.things.values()))
+
+    @property
+    def warmed_up(self) -> bool:
+        """DDP regroups its buckets once, with a collective, so new ranks must do that alone."""
+        return self._steps >= 2 + any(ddp.static_graph for ddp in self.replica.wrappers)
+
+    # Within a step.
+
+    def _on_backward(self) -> None:
+        self.work += 1
+        if not self.backend._is_shut_down:
+            self.prepare()
+            self.stragglers.begin_step()
+
+    def _before_update(self, optimizer: Any, scaler: Any) -> bool:
+        """Returns True if the update must be skipped."""
+        if self.backend._is_shut_down:
+            return False
+        self.prepare()
+        last = optimizer is self.replica.optimizers[-1]
+        self.attempted |= last
+        self.work += 1
+        norm = self.gradients.take_norm()
+        if any(ddp._join_config.enable for ddp in self.replica.wrappers):
+            self.replica.say_once("the continuous check is off, because ranks in join() skip steps")
+        elif self.membership.joined and (self.gradients.measures or self.driven):
+            self._skips |= self._compare(norm, scaler, last and self.driven)
+        skips, self._skips = self._skips, self._skips and not last
+        # The loop body continues on an evicted rank, and must not see an unaveraged update.
+        return skips or (self.driven and self.membership.was_member and not self.membership.joined)
+
+    def _compare(self, norm: float, scaler: Any, timed: bool) -> bool:
+        membership, stragglers, checks = self.membership, self.stragglers, self.gradients.measures
+        row = [
+            stragglers.take_busy_time() if timed else 0,
+            *(self.check.row(norm, scaler) if checks else ()),
+        ]
+        table = membership.gather(row, stays=not (timed and stragglers.too_slow))
+        stragglers.be_patient()
+        if timed and membership.joined:
+            stragglers.compare({rank: theirs[0] for rank, theirs in table.items()})
+            for rank in table.keys() - {membership.rank, *membership.members}:
+                membership.say(f"rank {rank} is left out for now; the job is faster without it")
+        return checks and self.check.decide({r: theirs[1:] for r, theirs in table.items()}, scaler)
+
+    # Between two steps.
+
+    def end_step(self, place: str) -> bool:
+        """Returns what ``boundary()`` returns."""
+        self.prepare()
+        self.attempted = False
+        was_warm = self.warmed_up
+        self._steps += 1
+        if self._steps == 1:
+            self.replica.snapshot(self.replica.parts())  # names optimizer state that cannot travel
+            if self.replica.undecided:
+                self.replica.classify(self.membership.gather(self.replica.fingerprints()).values())
+        self.membership.followers.discover(late=was_warm)
+        if self.warmed_up and not was_warm:
+            if self.membership.joined:
+                self._publish_start()
+            self.backend._end_first_results()
+            self.membership.watch.admits = True
+        if not self.driven:
+            self.stragglers.count_stalls()
+        self._back_up()
+        return self.boundary(place)
+
+    def _back_up(self) -> None:
+        began = time.monotonic()
+        if began < self._next_backup or not self.membership.joined:
+            return
+        cpu = time.thread_time()
+        if len(state := self.replica.own_state()) <= _LARGEST_BACKUP:
+            self.membership.watch.backups[:] = [state]
+        else:
+            names = ", ".join(sorted(self.replica.per_rank))
+            self.replica.say_once(f"a restarted rank starts {names} anew, because it exceeds 4 MiB")
+        if self.replica.per_rank and len(state) <= _LARGEST_BACKUP:
+            self.membership.watch.wake()  # an older data position would repeat samples
+        else:
+            self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
+
+    def boundary(self, place: str) -> bool:
+        """Members may change here, and a rank outside the job joins once it has warmed up.
+
+        ``place`` names the loop that the script is in. Returns False if the members turn out to be
+        at another place; this rank then has their state, but stays outside.
+        """
+        membership = self.membership
+        self.stragglers.be_patient()
+        if membership.joined and membership.rank not in membership.members:
+            membership.on_too_slow()
+        self.position.place = place
+        self.states_received += self.check.repair()
+        evicted = False
+        try:
+            if membership.joined and membership.boundary():
+                self._enter_view(place, joining=False)
+        except Evicted:  # after its last collective, for example in the optimizer
+            evicted = True
+        if evicted or self.backend._left_behind:
+            membership.on_evicted(self._steps)
+        return membership.joined or not self.warmed_up or self.join(place)
+
+    def join(self, place: str) -> bool:
+        """A rank may be evicted again before it has the state, or its donors may die."""
+        error = PeerFailed(f"papilio: rank {self.membership.rank} was evicted each time it joined")
+        for _ in range(_TRIES):
+            self.membership.withdraw()
+            self.membership.join()
+            try:
+                self._enter_view(place, joining=True)
+            except PeerFailed as failure:
+                error = failure
+                self.membership.say(f"it was let in, but got no state ({error}); it asks again")
+                continue
+            if self.membership.joined:
+                self.membership.was_member = True
+                self.joins += 1
+                self.replica.restore_random()
+                if self.position.place != place:
+                    self.membership.withdraw()
+                else:
+                    self.membership.say(f"has rejoined at step {self.position.step}")
+                return self.membership.joined
+        raise error
+
+    def _enter_view(self, place: str, joining: bool) -> None:
+        self.stragglers.be_patient()
+        self.states_received += synchronize(self.membership, self.replica, lacks=joining)
+        self.membership.gather(stays=self.position.place == place)
+        self.stragglers.too_slow = False
+        self.stragglers.restart_clock()
+
+    def equalize(self) -> None:
+        """A collective that compares everything, before the state is saved or handed back."""
+        self.stragglers.be_patient()
+        self.states_received += self.check.repair()
+        if self.gradients.measures and self.membership.joined:
+            self.states_received += synchronize(self.membership, self.replica)
+
+    def finish(self, loop: str) -> None:
+        """At the end of a loop, the members wait for live ranks that need the final state."""
+        membership, place = self.membership, f"the end of {loop}"
+        membership.publish_progress(self.position.epoch, finishing=True)
+        deadline = time.monotonic() + live.busy_limits[self.backend._number]
+        membership.gather()
+        self.equalize()
+        while self.boundary(place) and self.warmed_up:
+            late = membership.latecomers() if time.monotonic() < deadline else []
+            table = membership.gather([len(late)])
+            if membership.joined and not any(count for (count,) in table.values()):
+                break
+            for rank in late:
+                self.replica.say_once(
+                    f"waits for rank {rank} to fetch the final state (busy_timeout)"
+                )
+            time.sleep(POLL)
+        membership.publish_progress(self.position.epoch)

@@ -1,0 +1,213 @@
+"""Carries out the decisions of csrc/fault/ballot.hpp and csrc/fault/membership for one group."""
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+from papilio import _native
+from papilio._elastic import bans, exchange, live
+from papilio._elastic.discovery import Discovery
+from papilio._elastic.followers import Followers
+from papilio._elastic.watch import Watch
+from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
+
+POLL = 0.02  # seconds between an applicant's looks
+_MEET = 20.0  # seconds in which a member must be met, if there is one
+
+
+class Membership:
+    """One training thread calls it. ``connect`` opens a connection to the discovery service."""
+
+    def __init__(
+        self, backend: Any, connect: Callable[[], Discovery], wait: float, followers: Followers
+    ) -> None:
+        self.backend = backend
+        self.rank: int = backend.rank()
+        self.discovery = connect()
+        self.followers = followers
+        self.members = list(range(backend.size()))  # as of the latest gather()
+        self.banned: set[int] = set()  # by any of them
+        self.returned: list[int] = []  # the members that have missed steps
+        self.was_member: bool = not backend._alone
+        self.watch = Watch(
+            backend, connect(), lambda: set(range(backend.size())) - set(self.members)
+        )
+        self._wait = wait
+        self._applicant = _native.load().Applicant(backend._settings, wait, _MEET)
+        self._view = 0  # the newest one that this process has installed
+        self.watch.start()
+
+    @property
+    def joined(self) -> bool:
+        """A rank that another group has evicted got wrong results there, so it leaves the job."""
+        if (
+            self.followers.evicted
+            and exchange.is_member(self.backend)
+            and not self.backend._is_shut_down
+        ):
+            self.say("the others went on without it in another group; it takes over their state")
+            self.withdraw()
+        return exchange.is_member(self.backend)
+
+    def say(self, text: str) -> None:
+        exchange.say(self.backend, text)
+
+    def gather(self, row: Sequence[float] = (), stays: bool = True) -> exchange.Table:
+        """Also agrees on ``members`` and ``banned``. The last ranks of a job cannot leave."""
+        words = bans.as_words(self.backend)
+        mine = [stays, *words, *row]
+        table = exchange.gather(self.backend, mine) if self.joined else {self.rank: mine}
+        self.banned = bans.from_words(theirs[1 : 1 + len(words)] for theirs in table.values())
+        self.members = [rank for rank, theirs in table.items() if theirs[0]] or list(table)
+        return {rank: theirs[1 + len(words) :] for rank, theirs in table.items()}
+
+    # As a member.
+
+    def boundary(self) -> bool:
+        """Call it between two steps. Returns True if a new view began, or raises Evicted."""
+        what, view, ranks = self.backend._boundary()
+        if what == "pass":
+            return False
+        if what != "install":
+            raise _refusal(what, ranks, self.backend)
+        try:  # before the wait for the new members, which learn from it that they are admitted
+            self.discovery.publish_view(view)
+        except RuntimeError as error:
+            self.say(f"the store does not take the new view: {str(error).splitlines()[0]}")
+        self._install(view)
+        return True
+
+    def _install(self, view: dict) -> None:
+        joining = self.rank in view["fresh"]
+        if joining:
+            live.discard(self.backend)
+        mine = {} if joining else bans.current(self.backend)
+        with self.watch.view_lock:
+            self.backend._install(view)
+        self._view, self.returned = view["view"], view["returned"]
+        terms = self.gather([mine.get(rank, 0) for rank in range(self.backend.size())]).values()
+        longest = {rank: int(max(column)) for rank, column in enumerate(zip(*terms, strict=True))}
+        bans.restore(self.backend, longest if joining else mine)
+        if self.joined:
+            self.followers.install(view, self.members)
+        self.watch.wake()
+
+    def publish_progress(self, epoch: int, finishing: bool = False) -> None:
+        if self.joined and self.watch.reachable:
+            with contextlib.suppress(RuntimeError):  # the watch reports a store that is gone
+                self.discovery.publish_progress(epoch, finishing)
+
+    def latecomers(self) -> list[int]:
+        """The ranks outside the job whose processes still run."""
+        if self.watch.reachable:
+            with contextlib.suppress(RuntimeError):
+                self.watch.read_heartbeats(self.discovery)
+        return self.watch.latecomers.awaited(time.monotonic(), self.members)
+
+    def has_outlived_job(self) -> bool:
+        if self.rank not in self.returned:
+            return False
+        states = {peer["rank"]: peer["state"] for peer in self.backend._peers()}
+        present = [r for r, state in states.items() if state in ("self", "live", "blacklisted")]
+        left = [r for r, state in states.items() if state == "left"]
+        return _native.load().has_outlived_job(present, self.returned, left)
+
+    def close(self, well: bool) -> None:
+        self.watch.stop()
+        if well and self.joined:
+            with contextlib.suppress(RuntimeError):  # without a store, no rank can ask either
+                self.discovery.publish_finished(self.members)
+
+    # Outside the view.
+
+    def withdraw(self) -> None:
+        self.followers.withdraw()
+        if not self.backend._alone:
+            with self.watch.view_lock:
+                self.backend._withdraw()
+
+    def on_evicted(self, step: int) -> None:
+        self.say("the others went on without it; it takes over their state")
+        self.withdraw()
+        if term := self._applicant.on_evicted(time.monotonic(), step):
+            self._say_backoff("was evicted slow_strikes times in ten steps", term)
+
+    def on_too_slow(self) -> None:
+        self.withdraw()
+        self._say_backoff("slows the job down", self._applicant.back_off(time.monotonic()))
+
+    def _say_backoff(self, why: str, term: float) -> None:
+        self.say(
+            f"rank {self.rank} {why}, so it stays away for {term:g} s (blacklist_seconds). Check "
+            "the processors, the data loader and the link of its host"
+        )
+
+    def join(self) -> None:
+        """Blocks until this rank is in a new view. It does not have the state yet."""
+        began = time.monotonic()
+        while True:
+            view = self.discovery.admission()
+            admitted = view is not None and view["view"] > self._view
+            reachable = self._meet_members()  # first: a member publishes its end before it exits
+            over = _native.load().job_is_over(self.discovery.finished())
+            _, finishing = self.discovery.progress()
+            match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
+                case "enter" if view is not None:
+                    return self._install(view)
+                case "ask":
+                    self.discovery.ask()
+                case "report":
+                    waited = time.monotonic() - began
+                    self.say(f"waits {waited:.0f} s to be let in at the end of a step")
+                case "job_over":
+                    self.end("the others have finished the job")
+                case "no_members":
+                    raise QuorumLost(
+                        f"papilio: rank {self.rank} cannot rejoin, because no member of the group "
+                        "is left to let it in; start the whole job again"
+                    )
+                case "timed_out":
+                    raise DeadlineExceeded(
+                        f"papilio: rank {self.rank} timed out after {self._wait:g} s of waiting to "
+                        "be let in; do the others call papilio.attach(), and train?"
+                    )
+            time.sleep(POLL)
+
+    def _meet_members(self) -> tuple[int, int]:
+        """Connects to the members, so that they can see this process end.
+
+        Returns how many are connected, and how many are connected or may still connect.
+        """
+        view = self.discovery.newest_view() or self.backend._membership() | {"absent": []}
+        skipped = {self.rank, *view["absent"]}
+        return self.backend._meet([r for i, r in enumerate(view["records"]) if i not in skipped])
+
+    def end(self, why: str) -> NoReturn:
+        """Ends this process. Scripts save the final model on rank 0, so there it is an error."""
+        if self.rank == 0:
+            error = Evicted(
+                f"papilio: {why}, so rank 0 cannot finish its loop, and the code after it has "
+                "not run on it. Save on papilio.leader(), or loop to the end of job.steps() or "
+                "job.epochs() without `break`, which waits for running ranks"
+            )
+            error.ranks, error.reason = (0,), "left"
+            raise error
+        self.say(f"{why}; this rank, which came back later, ends too")
+        raise SystemExit(0)
+
+
+def _refusal(what: str, ranks: list, backend) -> Exception:
+    rank = backend.rank()
+    if what == "expelled":
+        error = Evicted(f"papilio: the others (ranks {ranks}) went on without rank {rank}")
+        error.ranks, error.reason = tuple(ranks), "slow"
+    elif what == "undecided":
+        error = QuorumLost(
+            f"papilio: rank {rank} could not agree with a majority on who is in the group: no word "
+            f"from ranks {ranks}; end and be restarted, or start the job again"
+        )
+        error.ranks, error.reason = tuple(ranks), "unreachable"
+    else:
+        error = Aborted(f"papilio: the group of rank {rank} was ended during a change of members")
+    return error

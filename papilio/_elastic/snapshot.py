@@ -1,0 +1,160 @@
+"""A training state as a description and a list of tensors, for transfers and checkpoints.
+
+The order of the tensors depends only on the keys, so several donors can serve pieces of one state.
+Tensors are referenced and never copied as a whole, and a receiver writes into its own tensors.
+"""
+
+import json
+import math
+import sys
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from papilio import _native
+from papilio._elastic import tree
+
+
+def _is_sharded(tensor: torch.Tensor) -> bool:
+    # Its import takes seconds: where it was not imported, there is none.
+    module = sys.modules.get("torch.distributed.tensor")
+    return module is not None and isinstance(tensor, module.DTensor)
+
+
+def checksum(tensors: list[torch.Tensor]) -> int:
+    crc, add = 0, _native.load().Backend._checksum
+    for tensor in tensors:
+        crc = add(tensor.cpu().contiguous(), crc)
+    return crc
+
+
+def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    """A view if the tensor is contiguous, and otherwise a copy."""
+    return tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
+
+
+def _overlaps(
+    tensors: list[torch.Tensor], start: int, stop: int
+) -> Iterator[tuple[torch.Tensor, slice]]:
+    """Yields the bytes of each tensor within that range of all bytes, and their place in it."""
+    offset = 0
+    for tensor in tensors:
+        low, high = max(start, offset), min(stop, offset + tensor.nbytes)
+        if low < high:
+            yield bytes_of(tensor)[low - offset : high - offset], slice(low - start, high - start)
+        offset += tensor.nbytes
+
+
+class Snapshot:
+    """This rank's state. It is valid until the tensors change."""
+
+    def __init__(self, state: Any) -> None:
+        self.tensors: list[torch.Tensor] = []
+        self.paths: list[list[str]] = []  # of each tensor; tied weights have several
+        self._numbers: dict[tuple, int] = {}
+        self._taken: set[str] = set()
+        encoder = tree.Encoder(self._add)
+        self.nodes = encoder.encode(state)
+        self.skipped = encoder.skipped
+        self.nbytes = sum(tensor.nbytes for tensor in self.tensors)
+
+    def _add(self, tensor: torch.Tensor, path: str) -> int:
+        if _is_sharded(tensor):
+            raise ValueError(
+                "papilio: the state holds sharded tensors (FSDP or tensor parallel); a rank that "
+                "was restarted cannot get its shards from others, which do not have them. Restart "
+                "the job from a checkpoint"
+            )
+        while path in self._taken:  # the keys 1 and "1", for example
+            path += "'"
+        self._taken.add(path)
+        memory = (
+            tensor.device,
+            tensor.data_ptr() or path,
+            tensor.dtype,
+            tensor.shape,
+            tensor.stride(),
+        )
+        number = self._numbers.setdefault(memory, len(self.tensors))
+        if number == len(self.tensors):
+            self.tensors.append(tensor.detach())
+            self.paths.append([])
+        self.paths[number].append(path)
+        return number
+
+    def description(self) -> bytes:
+        slots = [[str(t.dtype), t.shape, p] for t, p in zip(self.tensors, self.paths, strict=True)]
+        return json.dumps({"nodes": self.nodes, "tensors": slots}).encode()
+
+    def read(self, start: int, stop: int) -> torch.Tensor:
+        piece = torch.empty(stop - start, dtype=torch.uint8, device="cpu")
+        for data, place in _overlaps(self.tensors, start, stop):
+            piece[place].copy_(data)
+        return piece
+
+    def digest(self) -> int:
+        """52 bits, exact in a float64, that differ when a tensor, a name or a value does."""
+        return (zlib.crc32(self.description()) & 0xFFFFF) << 32 | checksum(self.tensors)
+
+    def digest_of_integers(self) -> int:
+        """Covers positions and generator states, but no running averages."""
+        values = json.loads(json.dumps(self.nodes), parse_float=bool, parse_constant=bool)
+        exact = [tensor for tensor in self.tensors if not tensor.is_floating_point()]
+        return zlib.crc32(repr(values).encode(), checksum(exact))
+
+    def pack(self) -> bytes:
+        return self.description() + b"\n" + self.read(0, self.nbytes).numpy().tobytes()
+
+
+class Received:
+    """Another state, whose bytes go into the tensors of ``own`` wherever these fit."""
+
+    def __init__(self, description: bytes, own: Snapshot, most_bytes: float = math.inf) -> None:
+        """Raises ValueError, before anything is allocated, for a description that is malformed or
+        that needs more than ``most_bytes`` of new memory."""
+        mine = {
+            (tensor.dtype, tuple(tensor.shape), tuple(paths)): tensor
+            for tensor, paths in zip(own.tensors, own.paths, strict=True)
+            if tensor.is_contiguous() and not tensor.is_inference()
+        }
+        try:
+            loaded = json.loads(description)
+            self._nodes = loaded["nodes"]
+            slots = [(tree.dtype_named(d), tuple(s), tuple(p)) for d, s, p in loaded["tensors"]]
+            new = [slot for slot in slots if slot not in mine]
+        except (LookupError, TypeError, AttributeError, RecursionError) as error:
+            raise ValueError(f"its description is malformed ({error!r})") from error
+        if not all(type(size) is int and size >= 0 for _, shape, _ in new for size in shape):
+            raise ValueError("its description has an invalid shape")
+        needed = sum(math.prod(shape) * dtype.itemsize for dtype, shape, _ in new)
+        if needed > most_bytes:
+            raise ValueError(
+                f"it needs {needed} bytes, but this host has {most_bytes} bytes available"
+            )
+        self.paths = [paths for _, _, paths in slots]
+        self.tensors = [
+            mine[slot] if slot in mine else torch.empty(slot[1], dtype=slot[0], device="cpu")
+            for slot in slots
+        ]
+        self.nbytes = sum(tensor.nbytes for tensor in self.tensors)
+
+    def write(self, start: int, piece: torch.Tensor) -> None:
+        for data, place in _overlaps(self.tensors, start, start + piece.numel()):
+            data.copy_(piece[place])
+
+    def keys(self) -> list[str]:
+        """The keys of a state that is a dict."""
+        return [key for key, _ in self._nodes[1]]
+
+    def get(self, key: str, own: Any = None) -> Any:
+        return tree.decode(dict(self._nodes[1])[key], own, self.tensors)
+
+
+def unpack(packed: bytes) -> Received:
+    """The reverse of ``Snapshot.pack()``."""
+    description, _, data = packed.partition(b"\n")
+    received = Received(description, Snapshot(None), len(data))
+    received.write(0, tree.as_tensor(data))
+    return received

@@ -1,0 +1,91 @@
+"""Measures steps for the rules of csrc/fault/membership/stragglers.hpp, and applies the result."""
+
+import time
+import weakref
+from typing import Any
+
+import torch
+
+from papilio import _native
+from papilio._elastic.gradients import Gradients
+from papilio._elastic.membership import Membership
+
+_COMPILING_STEPS = 2  # delays in the first steps are no sign of a slow rank
+# The hook is a plain function, so that a module that has it can still be copied and pickled.
+_watched: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
+
+
+def _before_forward(module: torch.nn.Module, _: Any) -> None:
+    if torch.compiler.is_compiling() or not torch.is_grad_enabled() or module not in _watched:
+        return
+    if stragglers := _watched[module]():
+        stragglers.begin_step()
+
+
+class Stragglers:
+    def __init__(self, membership: Membership, gradients: Gradients, busy_timeout: float) -> None:
+        self.too_slow = False  # this rank should leave
+        self._follows = False
+        self._membership = membership
+        self._backend = membership.backend
+        self._gradients = gradients
+        self._patience = self._backend._settings.as_dict()["patience"]
+        self._limit = _native.load().BusyLimit(self._backend._settings, busy_timeout)
+        self._pace = _native.load().Pace(self._backend._settings)
+        self._applied: tuple = ()
+        self._stalls = (0, 0.0)  # a view, and its count
+        self._step = 0
+        self._period = 0.0
+        self.restart_clock()
+
+    def follow(self, wrappers: list | None) -> None:
+        """A job-driven loop begins with these DDP modules, or it ends (None)."""
+        self._follows = wrappers is not None
+        for ddp in wrappers or []:
+            if ddp not in _watched:
+                ddp.register_forward_pre_hook(_before_forward)
+            _watched[ddp] = weakref.ref(self)
+        self.be_patient()
+
+    def begin_step(self) -> None:
+        # An evicted rank needs the store to come back.
+        if self._follows and self._membership.watch.reachable:
+            self._apply(self._limit.at(self._step, True))
+
+    def be_patient(self) -> None:
+        self._apply(self._limit.at(self._step, False))
+
+    def _apply(self, limit: float) -> None:
+        wanted = (self._backend._generation, limit)
+        if wanted != self._applied and not self._backend._is_shut_down:
+            self._applied = wanted
+            self._backend._set_busy_limit(limit)
+
+    def _waited(self) -> float:
+        return _native.load().seconds_waited() + self._gradients.waited
+
+    def restart_clock(self) -> None:
+        self._began, self._waited_before = time.perf_counter(), self._waited()
+
+    def take_busy_time(self) -> float:
+        """The seconds since the last call in which this rank did not wait for the others."""
+        self._period = time.perf_counter() - self._began
+        busy = self._period - (self._waited() - self._waited_before)
+        self.restart_clock()
+        return max(busy, 0.0)
+
+    def compare(self, busy: dict[int, float]) -> None:
+        own = busy.pop(self._membership.rank)
+        slow = self._pace.on_step(self._period, own, list(busy.values()))
+        self.too_slow = slow and self._membership.watch.reachable
+
+    def count_stalls(self) -> None:
+        """Call it after each step of a loop that counts for itself."""
+        self._step += 1
+        if time.perf_counter() - self._began > self._patience:
+            stalls = (self._backend._generation, self._backend._stats().get("stalls", 0))
+            if stalls[1] and stalls != self._stalls and self._step > _COMPILING_STEPS:
+                self._limit.on_stall(self._step)
+            self._stalls = stalls
+        self.restart_clock()
+        self.be_patient()

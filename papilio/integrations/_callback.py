@@ -1,0 +1,44 @@
+"""What the callbacks of all frameworks have in common."""
+
+from typing import Any
+
+from papilio._elastic import attachment
+from papilio._groups import _backend
+
+_trainings = 0  # of this process; a restarted rank can only join the training that it is in
+
+
+class AttachingCallback:
+    """``others`` and ``options`` go to ``papilio.attach()``; ``job`` is its result."""
+
+    job: attachment.Attachment
+
+    def __init__(self, *others: Any, **options: Any) -> None:
+        if refused := options.keys() & {"checkpoint", "save_every", "keep", "hook", "group"}:
+            raise ValueError(
+                f"papilio: PapilioCallback does not take {', '.join(sorted(refused))}; the "
+                "framework owns the loop and the checkpoints"
+            )
+        self._others = others
+        self._options = options
+
+    def _attach(
+        self, model: Any, optimizers: list, schedulers: list, progress: Any, step: int
+    ) -> None:
+        """``progress`` holds the framework's position, which a returning rank takes over."""
+        global _trainings
+        _trainings += 1
+        self._place = f"training run {_trainings} of the script"
+        if previous := attachment._attached.get(_backend()._number):
+            previous.close()
+        self.job = attachment.attach(model, optimizers, *schedulers, *self._others, **self._options)
+        self.job._loop.external = True
+        self.job._job.replica.runtime["framework"] = progress
+        if self.job.joined:
+            self.job.step = step
+
+    def _has_moved(self) -> bool:
+        return self.job._loop.before_batch(self._place)
+
+    def _finish(self) -> None:
+        self.job._job.finish(self._place)

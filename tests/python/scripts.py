@@ -1,0 +1,72 @@
+"""Parts of the short training scripts in the tests of ``attach()``."""
+
+import os
+import signal
+import threading
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp  # noqa: F401 - the scripts use it
+from cluster import wait_until
+
+import papilio
+
+PREAMBLE = "from scripts import *\nmodel, optimizer = usual()\n"
+
+
+def usual(width=8):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(8, width), torch.nn.Tanh(), torch.nn.Linear(width, 8))
+    return torch.nn.parallel.DistributedDataParallel(net), torch.optim.AdamW(net.parameters(), 0.01)
+
+
+def loss_at(model, step):
+    inputs = torch.randn(4, 8, generator=torch.Generator().manual_seed(step * 9 + dist.get_rank()))
+    return (model(inputs) - inputs).square().mean()
+
+
+def train(model, optimizer, step, factor=1.0):
+    optimizer.zero_grad()
+    (loss_at(model, step) * factor).backward()
+    optimizer.step()
+
+
+def weights(model):
+    return torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+def updates(optimizer):
+    return int(next(iter(optimizer.state.values()))["step"])
+
+
+def compute(seconds):
+    threading.Event().wait(seconds)
+
+
+def die_once(condition):
+    if condition and "PAPILIO_REJOIN" not in os.environ:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def pace():
+    """Lets a short job outlast the restart of a rank."""
+    compute(0.1 * (papilio.last_report().view == 2))
+
+
+def with_restart(ranks, victim, source):
+    """Runs a script in which the victim dies once, and returns the answers of all ranks."""
+    for rank in ranks:
+        rank.send("collective", source=PREAMBLE + source)
+    assert ranks[victim].wait(60) == -signal.SIGKILL
+    ranks.restart(victim)
+    ranks[victim].send("collective", source=PREAMBLE + source)
+    return [rank.receive() for rank in ranks]
+
+
+def results_of(answers):
+    assert all(answer.get("ok") for answer in answers), "".join(a.get("trace", "") for a in answers)
+    return [answer["result"] for answer in answers]
+
+
+def await_line(rank, text):
+    wait_until(lambda: text in "".join(rank.errors), 10, f"{text!r} in the log")
