@@ -23,6 +23,24 @@ from concurrent.futures import ThreadPoolExecutor
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 # In simulated time, each in one thread: so many parts of them run beside each other.
 SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2, "trace_test": 1}
+# These Python tests mostly wait and tolerate load, so a second process runs them beside the rest.
+BESIDE = [
+    f"tests/python/test_{name}.py"
+    for name in (
+        "start",
+        "start_networks",
+        "meeting",
+        "generated_programs",
+        "checkpoints",
+        "returning_programs",
+        "check",
+        "live_group",
+        "rejoin",
+        "store_entries",
+    )
+]
+# These compare paces, so they run after all other Python tests.
+ALONE = ["tests/python/test_bench_faults.py"]
 # Gives way to whatever else wants to run.
 IDLE = ["chrt", "--idle", "0"] if shutil.which("chrt") else ["nice", "-n", "19"]
 # Leak reports of code that is not ours: UCX keeps its tables until the process ends.
@@ -155,13 +173,18 @@ class Programs:
 
 def run_python(timeout: float, out: pathlib.Path) -> Tally:
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=300", "--durations=15"]
-    return run_program(
-        "pytest",
-        lambda xml: [*command, f"--junitxml={xml}", "tests/python", "tests/chaos"],
-        timeout,
-        os.environ,
-        out,
-    )
+    rest = ["tests/python", "tests/chaos", *(f"--ignore={path}" for path in BESIDE + ALONE)]
+
+    def run_part(name: str, paths: list[str]) -> Tally:
+        return run_program(
+            name, lambda xml: [*command, f"--junitxml={xml}", *paths], timeout, os.environ, out
+        )
+
+    with ThreadPoolExecutor(2) as pool:
+        tally, other = pool.map(run_part, ("pytest", "pytest-beside"), (rest, BESIDE))
+    tally.add(other)
+    tally.add(run_part("pytest-alone", ALONE))
+    return tally
 
 
 def main():
