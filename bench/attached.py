@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import papilio
 
-PAIRS = 150
-COMPUTE, CALM_STEPS, SLOW_STEPS = 0.1, 100, 1200
+PAIRS = 80
+COMPUTE, SLOW_STEPS = 0.1, 1200
 
 
 def training(width: int, tokens: int) -> tuple[torch.nn.Module, torch.optim.Optimizer, Callable]:
@@ -57,21 +57,31 @@ def check(width: int, tokens: int) -> str:
 
 
 def slow() -> str:
-    model, optimizer, train = training(8, 8)
-    times = []
-    for step in papilio.attach(model, optimizer).steps(CALM_STEPS + SLOW_STEPS + 1):
+    """The others' own pace is that of the steps without the slow rank, in the same run."""
+    model = DistributedDataParallel(torch.nn.Linear(64, 64))
+    optimizer = torch.optim.SGD(model.parameters())
+    times, without = [], []
+    for step in papilio.attach(model, optimizer).steps(SLOW_STEPS + 1):
         times.append(time.perf_counter())
-        time.sleep(COMPUTE * (3 if dist.get_rank() == 3 and step >= CALM_STEPS else 1))
-        train()
-    calm = (times[CALM_STEPS] - times[10]) / (CALM_STEPS - 10)
-    took = times[-1] - times[CALM_STEPS]
-    return f"the others keep {calm * SLOW_STEPS / took:.0%} of their pace over {took:.0f} s"
+        time.sleep(COMPUTE * (3 if dist.get_rank() == 3 else 1))
+        model(torch.ones(64)).sum().backward()
+        if step < SLOW_STEPS and 3 not in papilio.last_report().chunks[0].contributors:
+            without.append(step)
+        optimizer.step()
+    if dist.get_rank() != 0:
+        return ""
+    own = statistics.mean([times[step + 1] - times[step] for step in without] or [COMPUTE])
+    took = times[-1] - times[0]
+    return (
+        f"the others keep {own * SLOW_STEPS / took:.0%} of their own pace "
+        f"({own * 1e3:.0f} ms per step) over {took:.0f} s"
+    )
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
     dist.init_process_group("papilio")
-    lines = [slow()] if sys.argv[1] == "slow" else [check(128, 512), check(256, 1024)]
+    line = slow() if sys.argv[1] == "slow" else check(256, 512)
     if dist.get_rank() == 0:
-        print(*lines, sep="\n")
+        print(line)
     dist.destroy_process_group()

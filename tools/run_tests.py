@@ -57,12 +57,13 @@ SANITIZER_ENVIRONMENT = {
 class Tally:
     def __init__(self):
         self.passed = self.failed = self.skipped = 0
-        self.reasons: list[str] = []  # of the failures that add_junit() has read
+        self.reasons: list[str] = []  # one per failure
 
     def add(self, other: "Tally") -> None:
         self.passed += other.passed
         self.failed += other.failed
         self.skipped += other.skipped
+        self.reasons += other.reasons
 
     def add_junit(self, path: pathlib.Path) -> bool:
         """Adds the results of one XML file; False when it is missing or damaged."""
@@ -116,6 +117,7 @@ def run_program(name, command, timeout, environment, out) -> Tally:
     complete = tally.add_junit(xml)
     if code != 0 and not tally.failed or not complete:
         tally.failed += 1
+        tally.reasons.append(f"{name}: exit status {code}")
     good = not tally.failed
     why = "" if good else (" (timed out)" if code == 124 else f" (exit status {code})")
     print(
@@ -141,7 +143,9 @@ class Programs:
         for tool in (["tools/build.sh", self.preset], ["tools/build_cuda.sh", "--if-there"]):
             good = run([*IDLE, *tool], self.timeout, os.environ, log) == 0
             print(log.read_text(errors="replace"), end="", flush=True)
-            tally.failed += not good
+            if not good:
+                tally.failed += 1
+                tally.reasons.append(f"{tool[0]} failed")
         return tally
 
     def run(self, simulated: bool = False, prefix: tuple = ()) -> Tally:
@@ -218,6 +222,8 @@ def main():
         if not programs.ran:
             print(f"no test programs of {arguments.preset}: build them first", flush=True)
             tally.failed += 1
+    for reason in tally.reasons[:20]:
+        print(f"FAILED {reason[:500]}")
     print(f"{tally.passed} passed, {tally.failed} failed, {tally.skipped} skipped")
     return 1 if tally.failed or not tally.passed else 0
 

@@ -217,6 +217,8 @@ def test_inside(story, number):
                     continue
                 if killed:
                     assert not any(o["ok"] for o in outcomes.values()), (kind, outcomes)
+                elif kind == "scatter" and not story.is_root:
+                    continue  # The victim has entered and only receives, so the call may succeed.
                 elif kind != "gather" and kind != "reduce":
                     assert not outcomes[story.late]["ok"], (kind, outcomes)
             if killed:
