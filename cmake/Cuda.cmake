@@ -13,8 +13,7 @@ target_link_libraries(papilio_cuda_twins INTERFACE papilio_core)
 # Call after the kernels have their target and the rooms theirs.
 function(papilio_cuda_tests)
   papilio_tests(cuda ROOMS cuda_twins engine)
-  set(oracles "${CMAKE_SOURCE_DIR}/tests/engine/oracle.cpp"
-              "${CMAKE_SOURCE_DIR}/tests/engine/codec_oracle.cpp")
+  set(oracles "${CMAKE_SOURCE_DIR}/tests/engine/oracle.cpp")
   target_sources(cuda_test PRIVATE ${oracles})
   if(TARGET papilio_cuda)
     file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/cuda/device/*_test.cpp")
@@ -52,6 +51,5 @@ if(PAPILIO_CUDA)
     file(MAKE_DIRECTORY "${CMAKE_BINARY_DIR}/ptx")
     target_compile_options(papilio_cuda PRIVATE --keep --keep-dir=${CMAKE_BINARY_DIR}/ptx)
   endif()
-  target_link_libraries(papilio_cuda PUBLIC papilio_cuda_twins CUDA::cudart_static
-                        papilio_device_lane)
+  target_link_libraries(papilio_cuda PUBLIC papilio_cuda_twins CUDA::cudart_static papilio_lanes)
 endif()

@@ -40,16 +40,15 @@ target_include_directories(papilio_C SYSTEM PRIVATE
   "${PAPILIO_TORCH_FOLDER}/include" "${PAPILIO_TORCH_FOLDER}/include/torch/csrc/api/include"
   "${PAPILIO_PYTHON_INCLUDE}")
 target_link_libraries(papilio_C PRIVATE papilio_engine papilio_control papilio_ucx_transport
-  papilio_shm_transport papilio_device_lane
-  papilio_fault papilio_core Threads::Threads
+  papilio_shm_transport papilio_fault papilio_core Threads::Threads
   "${PAPILIO_TORCH_FOLDER}/lib/libtorch_python.so" "${PAPILIO_TORCH_FOLDER}/lib/libtorch_cpu.so"
   "${PAPILIO_TORCH_FOLDER}/lib/libc10.so")
 # Of the libraries within, as those of CUDA and OpenSSL in a wheel, nobody else sees a name.
 target_link_options(papilio_C PRIVATE -Wl,--allow-shlib-undefined -Wl,--exclude-libs,ALL)
 if(PAPILIO_CUDA)
-  # All kernels, called or not, and the runtime within: no library of CUDA is needed to load this, no
+  # The kernels and the runtime within: no library of CUDA is needed to load this, no
   # driver either, and none of the runtime's names meets those of the one that torch brings along.
-  target_link_libraries(papilio_C PRIVATE "$<LINK_LIBRARY:WHOLE_ARCHIVE,papilio_cuda>")
+  target_link_libraries(papilio_C PRIVATE papilio_cuda)
   target_compile_definitions(papilio_C PRIVATE PAPILIO_CUDA)
 endif()
 if(PAPILIO_WHEEL)  # errors name their file, which installers have unpacked to another folder each time

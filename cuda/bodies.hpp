@@ -81,37 +81,4 @@ PAPILIO_HOST_DEVICE bool nonFiniteElements(const void* data, std::uint64_t numel
   return found;
 }
 
-// A range of a tensor on its way into a staging slab, or back. The two do not overlap, or are the
-// same.
-struct Segment {
-  const void* from;
-  void* to;
-  std::uint64_t numel;
-};
-
-template <class T, unsigned N>
-PAPILIO_HOST_DEVICE void movePack(const Segment& segment, const Scale& scale, std::uint64_t at) {
-  using E = Element<T>;
-  auto pack = static_cast<const Pack<T, N>*>(segment.from)[at];
-  if (!scale.one) {
-    for (unsigned j = 0; j < N; ++j) pack.v[j] = E::store(scaled(E::load(pack.v[j]), scale));
-  }
-  static_cast<Pack<T, N>*>(segment.to)[at] = pack;
-}
-
-// to[i] = scale * from[i]: engine::scale with a destination; scale 1 copies bits.
-template <class T>
-PAPILIO_HOST_DEVICE void moveElements(const Segment& segment, const Scale& scale,
-                                      std::uint64_t first, std::uint64_t stride) {
-  constexpr unsigned kWide = kPackBytes / sizeof(T);
-  const bool wide = aligned(segment.from) && aligned(segment.to);
-  const std::uint64_t packs = wide ? segment.numel / kWide : 0;
-  for (std::uint64_t at = first; at < packs; at += stride) {
-    movePack<T, kWide>(segment, scale, at);
-  }
-  for (std::uint64_t at = packs * kWide + first; at < segment.numel; at += stride) {
-    movePack<T, 1>(segment, scale, at);
-  }
-}
-
 }  // namespace papilio::cuda

@@ -1,9 +1,8 @@
-// device::DeviceMemory for CUDA: memory by cudaIpc handles, and the kernels.
+// device::DeviceMemory for CUDA.
 #include "cuda/cuda_memory.hpp"
 
 #include <cuda_runtime.h>
 
-#include <cstring>
 #include <mutex>
 #include <stdexcept>
 #include <string>
@@ -77,28 +76,11 @@ class CudaMemory final : public device::DeviceMemory {
     return stream;
   }
 
-  Allocation allocate(std::uint64_t bytes) override {
+  std::byte* allocate(std::uint64_t bytes) override {
     void* data = nullptr;
     require(cudaMalloc(&data, bytes), "cudaMalloc");
-    cudaIpcMemHandle_t handle;
-    require(cudaIpcGetMemHandle(&handle, data), "cudaIpcGetMemHandle");
-    Allocation out;
-    static_assert(sizeof(handle) == sizeof(out.handle));
-    out.data = static_cast<std::byte*>(data);
-    std::memcpy(out.handle.data(), &handle, sizeof(handle));
-    return out;
-  }
-
-  std::byte* open(const device::Handle& handle, std::uint64_t) override {
-    cudaIpcMemHandle_t theirs;
-    std::memcpy(&theirs, handle.data(), sizeof(theirs));
-    void* data = nullptr;
-    require(cudaIpcOpenMemHandle(&data, theirs, cudaIpcMemLazyEnablePeerAccess),
-            "cudaIpcOpenMemHandle (the GPUs must reach each other, see nvidia-smi topo -p2p r)");
     return static_cast<std::byte*>(data);
   }
-
-  void close(std::byte* data) noexcept override { static_cast<void>(cudaIpcCloseMemHandle(data)); }
 
   std::shared_ptr<unsigned> newFlag() override {
     std::lock_guard lock(mutex_);

@@ -10,7 +10,6 @@ namespace {
 
 // Arguments live in constant memory, of which a kernel has 4 KiB on every device.
 static_assert(sizeof(Members) + sizeof(Scale) + 3 * sizeof(std::uint64_t) <= 4096);
-static_assert(sizeof(Batch) + sizeof(Scale) <= 4096);
 
 template <class T>
 __global__ void __launch_bounds__(kThreads)
@@ -24,13 +23,6 @@ __global__ void __launch_bounds__(kThreads)
     scanKernel(const void* data, std::uint64_t numel, bool wide, unsigned* found) {
   const bool mine = nonFiniteElements<T>(data, numel, wide, threadIndex(), threadCount());
   if (__syncthreads_or(mine ? 1 : 0) != 0 && threadIdx.x == 0) atomicOr(found, 1u);
-}
-
-// One row of blocks per segment.
-template <class T>
-__global__ void __launch_bounds__(kThreads)
-    moveKernel(const __grid_constant__ Batch batch, const __grid_constant__ Scale scale) {
-  moveElements<T>(batch.segments[blockIdx.y], scale, threadIndex(), threadCount());
 }
 
 // Threads that have a pack, or an element when access is narrow.
@@ -49,8 +41,8 @@ cudaError_t average(DType dtype, const Members& members, const Scale& scale, std
   return forFloating(dtype, cudaErrorInvalidValue, [&](auto element) {
     using T = decltype(element);
     if (numel == 0) return cudaSuccess;
-    return launch(averageKernel<T>, threadsFor<T>(numel, wide), 1, stream, members, scale, numel,
-                  wide, out);
+    return launch(averageKernel<T>, threadsFor<T>(numel, wide), stream, members, scale, numel, wide,
+                  out);
   });
 }
 
@@ -60,17 +52,7 @@ cudaError_t scanNonFinite(DType dtype, const void* data, std::uint64_t numel, un
   return forFloating(dtype, cudaErrorInvalidValue, [&](auto element) {
     using T = decltype(element);
     if (numel == 0) return cudaSuccess;
-    return launch(scanKernel<T>, threadsFor<T>(numel, wide), 1, stream, data, numel, wide, found);
-  });
-}
-
-cudaError_t move(DType dtype, std::span<const Segment> segments, const Scale& scale,
-                 cudaStream_t stream) {
-  return forFloating(dtype, cudaErrorInvalidValue, [&](auto element) {
-    using T = decltype(element);
-    return eachBatch(segments, [&](const Batch& batch, unsigned rows, std::uint64_t longest) {
-      return launch(moveKernel<T>, threadsFor<T>(longest, true), rows, stream, batch, scale);
-    });
+    return launch(scanKernel<T>, threadsFor<T>(numel, wide), stream, data, numel, wide, found);
   });
 }
 

@@ -8,7 +8,6 @@
 #include <cuda_runtime_api.h>
 
 #include <cstdint>
-#include <span>
 
 #include "core/dtype.hpp"
 #include "cuda/bodies.hpp"
@@ -24,10 +23,5 @@ cudaError_t average(DType dtype, const Members& members, const Scale& scale, std
 // otherwise, so that several scans may share it; the caller clears it.
 cudaError_t scanNonFinite(DType dtype, const void* data, std::uint64_t numel, unsigned* found,
                           cudaStream_t stream);
-
-// Copies every segment, times `scale`: tensors into a slab (pack), or a slab into tensors (unpack).
-// One launch per 128 segments.
-cudaError_t move(DType dtype, std::span<const Segment> segments, const Scale& scale,
-                 cudaStream_t stream);
 
 }  // namespace papilio::cuda

@@ -5,10 +5,9 @@ import os
 import stat
 import tempfile
 
-import torch
 import torch.distributed as dist
 
-from papilio import _native, _torch_compat
+from papilio import _torch_compat
 
 
 def _meeting_folder() -> str:
@@ -24,27 +23,16 @@ def _meeting_folder() -> str:
     return path
 
 
-def _require_kernels() -> None:
-    """ValueError where there are GPUs, but no kernels for them in this build."""
-    if torch.cuda.is_available() and not _native.cuda_kernels():
-        raise ValueError(
-            "papilio: Options.host_backend='papilio' averages on the GPUs with CUDA kernels, which"
-            " this build does not have; install the wheel with CUDA, or leave it empty on all ranks"
-        )
-
-
 def maker(settings: dict):
     """``make(name, key, rank, size)`` for the extension; None when the settings name no backend.
 
     The timeout that the backend gets is short, because its ranks meet in a thread that issues a
     collective, but longer than papilio waits for a sum: NCCL's own ends the process.
-    None also for ``"papilio"``, which is no backend of torch's: the extension does it itself.
+    None also for ``"papilio"``, which combines tensors in host memory.
 
-    Raises ValueError for a name that torch does not know, and for kernels that are not built in.
+    Raises ValueError for a name that torch does not know.
     """
     name = settings["host_backend"]
-    if name == "papilio":
-        _require_kernels()
     if name in ("", "papilio"):
         return None
     if _torch_compat.backend_creator(name) is None:

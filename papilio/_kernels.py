@@ -23,10 +23,8 @@ def runs_on(architectures: str, major: int, minor: int) -> bool:
 
 
 def check(settings: dict[str, Any]) -> None:
-    """Raises ValueError if an option needs kernels that cannot run. ``gpu_direct`` falls back to
-    host memory with a warning, as it does in a build without kernels."""
-    required = settings["host_backend"] == "papilio"
-    if (not required and settings["gpu_direct"] == "off") or not _native.cuda_kernels():
+    """Warns if ``gpu_direct`` needs kernels that cannot run, and falls back to host memory."""
+    if settings["gpu_direct"] == "off" or not _native.cuda_kernels():
         return
     from papilio import _built
 
@@ -39,8 +37,6 @@ def check(settings: dict[str, Any]) -> None:
             f"GPU {index} (sm_{major}{minor}); reinstall papilio with an nvcc that supports it, or "
             "hide that GPU with CUDA_VISIBLE_DEVICES"
         )
-        if required:
-            raise ValueError(f"{problem}, or leave host_backend empty on all ranks")
         warnings.warn(f"{problem}. Tensors go through host memory instead", stacklevel=2)
         _native.load().disable_cuda_kernels()
         return

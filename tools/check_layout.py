@@ -36,8 +36,7 @@ ARROWS = {
     "ucx_transport": {"core", "ucx_transport"} | LANE_INTERFACES,
     "control": {"core", "control"} | LANE_INTERFACES,
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
-    "device_lane": {"core", "device_lane", "shm_transport/sealed_memory.hpp"} | DEVICE_INTERFACE,
-    "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport", "device_lane"}
+    "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
     | {"process_group", "cuda/cuda_memory.hpp"}
     | VALUES
     | MEMBERSHIP,

@@ -18,9 +18,6 @@ USED = re.compile(r"Used (?P<registers>\d+) registers")
 HEAD = ("kernel", "arch", "registers", "spill bytes", "stack bytes")
 # Namespaces, argument lists and the return type say nothing here.
 NOISE = re.compile(r"\(anonymous namespace\)::|papilio::cuda::|^void |\(.*\)$")
-# A constant of core/codec.hpp, as c++filt prints it.
-CODEC = re.compile(r"\(papilio::Codec\)(\d)")
-CODECS = ("raw", "bf16", "fp16", "int8")
 
 
 def kernels(log: str) -> list:
@@ -44,8 +41,7 @@ def readable(names: list) -> list:
     done = subprocess.run(
         ["c++filt"], input="\n".join(names), capture_output=True, text=True, check=True
     )
-    names = [CODEC.sub(lambda m: CODECS[int(m[1])], name) for name in done.stdout.splitlines()]
-    return [NOISE.sub("", name) for name in names]
+    return [NOISE.sub("", name) for name in done.stdout.splitlines()]
 
 
 def table(rows: list) -> str:

@@ -1,7 +1,5 @@
 #include "core/codec.hpp"
 
-#include "core/reference.hpp"
-
 namespace papilio {
 namespace {
 
@@ -13,7 +11,6 @@ std::uint64_t valueBytes(Codec codec, std::size_t element_size) {
     case Codec::bf16:
     case Codec::fp16: return 2;
     case Codec::int8: return 1;
-    case Codec::reference:
     case Codec::device: break;
   }
   return element_size;
@@ -27,21 +24,19 @@ std::string_view name(Codec codec) {
     case Codec::bf16: return "bf16";
     case Codec::fp16: return "fp16";
     case Codec::int8: return "int8";
-    case Codec::reference: return "reference";
     case Codec::device: return "device";
   }
   return "unknown codec";
 }
 
 Codec codecFor(Codec wanted, std::size_t element_size, std::uint64_t numel) {
-  if (wanted == Codec::reference || wanted == Codec::device) return wanted;
+  if (wanted == Codec::device) return wanted;
   const bool shorter = valueBytes(wanted, element_size) < element_size;
   return shorter && element_size <= 4 && numel >= kCodecBlock ? wanted : Codec::raw;
 }
 
 std::uint64_t payloadBytes(Codec wanted, std::size_t element_size, std::uint64_t numel) {
   const Codec codec = codecFor(wanted, element_size, numel);
-  if (codec == Codec::reference) return sizeof(ReferenceTable);
   return numel * valueBytes(codec, element_size) + (hasScales(codec) ? scaleBytes(numel) : 0);
 }
 

@@ -92,7 +92,7 @@ void copyBytes(std::byte* out, const std::byte* in, std::uint64_t bytes) {
 
 void encode(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel, std::byte* out) {
   const Codec form = codecFor(codec, elementSize(dtype), numel);
-  if (form == Codec::raw || form == Codec::reference) {
+  if (form == Codec::raw) {
     return copyBytes(out, in, payloadBytes(form, elementSize(dtype), numel));
   }
   forElement(dtype, [&](auto element) {
@@ -108,7 +108,7 @@ void encode(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel, 
 
 void decode(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel, std::byte* out) {
   const Codec form = codecFor(codec, elementSize(dtype), numel);
-  if (form == Codec::raw || form == Codec::reference) {
+  if (form == Codec::raw) {
     return copyBytes(out, in, payloadBytes(form, elementSize(dtype), numel));
   }
   forElement(dtype, [&](auto element) {

@@ -1,11 +1,10 @@
-// What averages need of a device: memory, that other processes of the host can read too, and work
+// What averages need of a device: memory, and work
 // on streams. One object per kind of device; implemented for CUDA in cuda/cuda_memory.cu, for tests
 // on host memory. Everything is about the current device of the calling thread; nothing waits for a
-// device, but for close(). Thread-safe. What fails throws std::runtime_error with the device's own
+// device. Thread-safe. What fails throws std::runtime_error with the device's own
 // words.
 #pragma once
 
-#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -17,7 +16,6 @@ namespace papilio::device {
 
 enum class Kind : std::uint8_t { cuda, host };  // host: a device of tests
 using Stream = void*;                           // the device's own handle
-using Handle = std::array<std::byte, 64>;
 
 struct Input {
   const std::byte* data = nullptr;
@@ -34,22 +32,12 @@ class Event {
 
 class DeviceMemory {
  public:
-  struct Allocation {
-    std::byte* data = nullptr;
-    Handle handle{};
-  };
-
   virtual ~DeviceMemory() = default;
   virtual Kind kind() const = 0;
   // Makes that device the calling thread's; returns the one before, -1 when it has used none yet.
   virtual int exchangeCurrent(int index) = 0;
-  virtual Stream newStream() = 0;  // for the life of the process
-  // Lives as long as the process: other processes may read it whenever.
-  virtual Allocation allocate(std::uint64_t bytes) = 0;
-  // Memory of another process. It stays readable when that process has ended.
-  virtual std::byte* open(const Handle& handle, std::uint64_t bytes) = 0;
-  // May wait until the device has done all there is, what others have enqueued included.
-  virtual void close(std::byte* data) noexcept = 0;
+  virtual Stream newStream() = 0;                        // for the life of the process
+  virtual std::byte* allocate(std::uint64_t bytes) = 0;  // for the life of the process
   // A zero that scan() may set and the host reads. Dropped when nothing on the device uses it.
   virtual std::shared_ptr<unsigned> newFlag() = 0;
   virtual std::unique_ptr<Event> newEvent() = 0;

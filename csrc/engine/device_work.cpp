@@ -47,7 +47,7 @@ DeviceWork::DeviceWork(device::DeviceMemory& memory, int index)
 void DeviceWork::grow(std::uint64_t bytes) {
   const std::uint64_t size = (bytes + kPiece - 1) / kPiece * kPiece;
   const Current current(*this);
-  std::byte* data = memory_.allocate(size).data;
+  std::byte* data = memory_.allocate(size);
   std::lock_guard lock(mutex_);
   pieces_.emplace_back(data, size);
   for (std::uint64_t at = 0; at < size; at += BlockPool::kLargest) free_.push_back(data + at);

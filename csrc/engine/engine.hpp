@@ -102,10 +102,6 @@ struct AllreduceRequest {
   RoundShape shape;  // strict false
   // The round begins when onCombined() has been called. Until then the memory is the caller's.
   bool combines = false;
-  // `data` is a ReferenceTable with this rank's row; afterwards it has those of the contributors
-  // that the report names. Of a range that is local it is untouched: the values are the caller's
-  // affair.
-  bool by_reference = false;
   // `data` is in the memory of GroupConfig::device, and done there is what it comes from.
   bool on_device = false;
   // Says that it is called right away: the data was combined before, as this says.
@@ -279,8 +275,6 @@ class Group {
   virtual void unban(Rank rank) = 0;
   virtual std::vector<fault::Report> reports(std::size_t last) = 0;  // oldest first
   virtual std::optional<fault::Report> report(Seq seq) = 0;
-  // What became of a collective after its round: replaces its report. Any thread, never blocks.
-  virtual void correct(const fault::Report& report) = 0;
   virtual StatsMap stats() = 0;
 };
 

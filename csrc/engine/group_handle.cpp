@@ -243,12 +243,6 @@ std::optional<fault::Report> GroupHandle::report(Seq seq) {
   return found == nullptr ? std::nullopt : std::optional(*found);
 }
 
-void GroupHandle::correct(const fault::Report& report) {
-  std::lock_guard lock(shared_->mutex);
-  fault::Report* kept = shared_->reports.find(report.seq);
-  if (kept != nullptr) *kept = report;
-}
-
 StatsMap GroupHandle::stats() {
   return ask<StatsMap>([](EngineCore&, GroupRuntime& group) { return group.stats(); });
 }

@@ -81,7 +81,6 @@ void weighted(std::span<const ReduceInput> inputs, std::uint64_t numel, Factor f
   }
 }
 
-// Lanes and the elements of a slice: cuda/norm_bodies.hpp.
 constexpr std::uint64_t kNormLanes = 256;
 constexpr std::uint64_t kNormSlice = 2048;
 

@@ -3,7 +3,7 @@
 #include "process_group/abort_hooks_run.hpp"
 #include "process_group/agreed_requests.hpp"
 #include "process_group/convert.hpp"
-#include "process_group/device_lanes.hpp"
+#include "process_group/device_registry.hpp"
 #include "process_group/interpreter.hpp"
 #include "process_group/readiness.hpp"
 #include "process_group/rendezvous.hpp"
@@ -154,7 +154,6 @@ void BackendPapilio::abort() {
     for (const auto& group : {group_, forming_}) {
       if (group) group->abort("abort() was called");
     }
-    if (lanes_) lanes_->leave();
   }
   if (!run.wait(kHookLimit)) {
     TORCH_WARN("papilio: an abort hook still runs after ", kHookLimit.count(),
@@ -246,7 +245,6 @@ void BackendPapilio::shutdown() {
   if (group) group->leave();
   {
     std::lock_guard lock(state_mutex_);
-    if (lanes_) lanes_->leave();
     store = std::move(store_);
     queue = std::exchange(device_queue_, nullptr);
     process = std::move(process_);
@@ -285,9 +283,9 @@ std::shared_ptr<DeviceQueue> BackendPapilio::deviceQueue(c10::DeviceType type) {
                    " was shut down");
   if (!device_queue_) {
     if (deviceMemory(type) == nullptr) {
-      TORCH_WARN_ONCE("papilio was built without kernels for ", type,
-                      ": tensors there are averaged on the CPU; for Options.host_backend='papilio' "
-                      "and gpu_direct install the wheel with CUDA");
+      TORCH_WARN_ONCE(
+          "papilio was built without kernels for ", type,
+          ": tensors there are averaged on the CPU; for gpu_direct install the wheel with CUDA");
     }
     device_queue_ = std::make_shared<DeviceQueue>(type);
   }
@@ -368,8 +366,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
       std::rethrow_exception(makeException(unseen->context, unseen->seq, unseen->error));
     }
     if (!queue) queue = deviceQueue(device->type());
-    on_device = queue->begin(std::move(issue.staged), issue.inputs, issue.sum,
-                             std::move(issue.by_reference));
+    on_device = queue->begin(std::move(issue.staged), issue.inputs, issue.sum);
     issue.staged = {};
   }
   issue.staged.copyIn();
@@ -388,7 +385,7 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
   const bool expendable = !one_ends_all_ && !hasOwnPart();
   auto start = [work, group = std::move(group), parts, expendable, internal,
                 watched = std::move(watched), substitutions = substitutions_,
-                returns = may_return ? left_behind_ : nullptr, callbacks, on_device, queue,
+                returns = may_return ? left_behind_ : nullptr, callbacks, on_device,
                 make = std::move(make), message, op = issue.op, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
                 awaited = issue.call.awaited && !queued] {
@@ -396,10 +393,6 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     if (parts) done = requiringAll(std::move(done));
     if (!message && !internal && first_results->wanted()) {
       done = first_results->around(op, work->result(), std::move(done));
-    }
-    if (on_device && on_device->lane() != nullptr) {
-      done = on_device->lane()->completer(group, std::move(done),
-                                          [on_device, queue] { queue->wake(); });
     }
     auto request = make(on_device.get());
     request.awaited = awaited;
@@ -412,14 +405,13 @@ BackendPapilio::WorkPtr BackendPapilio::submitAny(Issue issue, bool message, Mak
     work->onIssued(group, seq, awaited);
   };
   if (queued) {
-    queue->add(on_device, [start = std::move(start), work, callbacks, op = on_device] {
+    queue->add(on_device, [start = std::move(start), work, callbacks] {
       try {
         start();
       } catch (const std::exception& error) {  // there is no caller to throw to
         engine::Completion completion;
         completion.error.kind = fault::ErrorKind::aborted;
         completion.error.text = std::string("it could not be submitted: ") + error.what();
-        if (op && op->lane() != nullptr) op->lane()->giveUp();
         work->completer(callbacks)(completion);
       }
     });
@@ -460,7 +452,6 @@ BackendPapilio::WorkPtr BackendPapilio::submit(Issue issue, engine::AllreduceReq
                    " would average its own gradients only; call papilio.attach(model, optimizer) "
                    "before training, so that it can come back, or start the whole job again");
   const auto withShare = [request](DeviceOp* on_device) {
-    if (on_device != nullptr && on_device->lane() != nullptr) return on_device->lane()->request();
     auto out = request;
     if (on_device != nullptr) out.share = on_device->share();
     return out;

@@ -15,8 +15,8 @@
 
 #include "engine/engine.hpp"
 #include "engine/origin.hpp"
-#include "process_group/device_lanes.hpp"
 #include "process_group/device_queue.hpp"
+#include "process_group/device_registry.hpp"
 #include "process_group/first_results.hpp"
 #include "process_group/host_combiner.hpp"
 #include "process_group/options.hpp"
@@ -253,7 +253,6 @@ class BackendPapilio final : public compat::Backend {
     Tensors inputs;  // also what a profiler shows
     Staged staged;   // what the request points into, when it is neither
     std::optional<SumIssue> sum = std::nullopt;
-    std::optional<LaneIssue> by_reference = std::nullopt;
     Tried* tried = nullptr;    // if that holds the turn
     bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
     bool substitutes = false;  // Substitutions::concerns() it
@@ -289,10 +288,6 @@ class BackendPapilio final : public compat::Backend {
   Tiers tiersFor(Process& process, const Meeting& met, engine::GroupConfig& whole) const;
   std::shared_ptr<HostSums> hostBackendFor(const engine::GroupConfig& host,
                                            const std::vector<Rank>& members) const;
-  // Of a group whose members share one host, if they are to average tensors on devices there.
-  std::shared_ptr<DeviceLanes> lanesFor(const Meeting& met, int rank) const;
-  std::shared_ptr<DeviceLanes> lanesOf(Rank me) const;
-  std::optional<LaneIssue> laneIssue(const at::Tensor& tensor, const RoundShape& shape) const;
   // Where tensors on devices are averaged, if their data goes from device to device (direct.hpp).
   std::optional<c10::Device> directDevice(const Meeting& met) const;
   std::optional<c10::Device> directFor(const at::Tensor& tensor, const RoundShape& shape) const;
@@ -364,7 +359,6 @@ class BackendPapilio final : public compat::Backend {
   std::shared_ptr<Process> process_;
   c10::intrusive_ptr<c10d::Store> store_;
   std::shared_ptr<engine::Group> group_;
-  std::shared_ptr<DeviceLanes> lanes_;         // may be null
   std::optional<c10::Device> direct_;          // of directDevice()
   std::shared_ptr<DeviceQueue> device_queue_;  // from the first collective on a device on
   std::shared_ptr<engine::Group> forming_;     // of a reconfigure() under way

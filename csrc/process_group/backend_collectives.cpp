@@ -117,11 +117,6 @@ BackendPapilio::WorkPtr BackendPapilio::allreduce(Tensors& tensors,
 
 BackendPapilio::WorkPtr BackendPapilio::submitSum(Issue issue, const at::Tensor& tensor,
                                                   const RoundShape& shape) {
-  issue.by_reference = laneIssue(tensor, shape);
-  if (issue.by_reference) {
-    issue.staged.leaveOnDevice(tensor);
-    return submit(std::move(issue), engine::AllreduceRequest{});
-  }
   if (const auto place = directFor(tensor, shape)) {
     workOn(*place).prepare(shape.dtype, tensor.nbytes() / static_cast<std::size_t>(size_));
     const at::Tensor copy = issue.staged.inOutOn(*place, tensor);

@@ -104,8 +104,6 @@ void BackendPapilio::join(std::shared_ptr<engine::Group> group, Meeting met, int
   std::lock_guard lock(state_mutex_);
   setRankAndSize(rank, static_cast<int>(met.records.size()));
   group_ = std::move(group);
-  if (lanes_) lanes_->leave();
-  lanes_ = lanesFor(met, rank);
   direct_ = directDevice(met);
   met_ = std::move(met);
   alone_ = met_.view == ViewNumber{0};

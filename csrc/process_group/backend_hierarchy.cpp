@@ -8,7 +8,6 @@
 #include "process_group/backend.hpp"
 #include "process_group/engine_combiner.hpp"
 #include "process_group/host_backend.hpp"
-#include "process_group/lane_sums.hpp"
 #include "process_group/tiered_group.hpp"
 
 namespace papilio::pg {
@@ -53,17 +52,6 @@ std::shared_ptr<HostSums> BackendPapilio::hostBackendFor(const engine::GroupConf
        size = static_cast<int>(host.size)] { return make(kind, key, rank, size); });
 }
 
-std::shared_ptr<DeviceLanes> BackendPapilio::lanesFor(const Meeting& met, int rank) const {
-  if (settings_.host_backend != kOwnLane || met.view == ViewNumber{0}) return nullptr;
-  if (!onOneHost(met) || met.records.size() > kMaxReferences) return nullptr;
-  return lanesOf(Rank{static_cast<std::uint32_t>(rank)});
-}
-
-std::shared_ptr<DeviceLanes> BackendPapilio::lanesOf(Rank me) const {
-  return std::make_shared<DeviceLanes>(
-      me, settings_.group.weight, std::chrono::duration_cast<Millis>(settings_.group.patience));
-}
-
 namespace {
 
 // Others read its memory as it is.
@@ -76,39 +64,12 @@ void requirePlain(const at::Tensor& tensor) {
 
 }  // namespace
 
-// By what all ranks know alike: they have to decide alike.
-std::optional<LaneIssue> BackendPapilio::laneIssue(const at::Tensor& tensor,
-                                                   const RoundShape& shape) const {
-  const auto bytes = shape.numel * elementSize(shape.dtype);
-  if (tensor.device().is_cpu() || !tolerant(shape) || !TieredGroup::worthwhile(shape) ||
-      bytes > LaneIssue::kMostBytes) {
-    return std::nullopt;
-  }
-  LaneIssue out;
-  std::shared_ptr<DeviceLanes> lanes;
-  {
-    std::lock_guard lock(state_mutex_);
-    lanes = lanes_;
-    out.me = Rank{static_cast<std::uint32_t>(rank_)};
-    out.size = static_cast<std::uint32_t>(size_);
-  }
-  if (!lanes) return std::nullopt;
-  requirePlain(tensor);
-  out.lane = lanes->on(tensor.device());
-  out.tensor = tensor.detach();
-  out.shape = shape;
-  out.zero = settings_.group.fallback == fault::Fallback::zero;
-  return out;
-}
-
 std::optional<SumIssue> BackendPapilio::sumIssue(const Staged& staged,
                                                  const RoundShape& shape) const {
-  const auto bytes = shape.numel * elementSize(shape.dtype);
   if (!staged.device() || !TieredGroup::worthwhile(shape)) return std::nullopt;
   std::lock_guard lock(state_mutex_);
   const auto* tiers = dynamic_cast<const TieredGroup*>(group_.get());
   if (tiers == nullptr || !tiers->onDevice()) return std::nullopt;
-  if (settings_.host_backend == kOwnLane && bytes > LaneIssue::kMostBytes) return std::nullopt;
   requirePlain(staged.onDevice());
   return SumIssue{tiers->onDevice(), shape};
 }
@@ -141,11 +102,7 @@ BackendPapilio::Tiers BackendPapilio::tiersFor(Process& process, const Meeting& 
   config.options = hostOptions(whole.options);
   config.report_history = 1;
   auto device = hostBackendFor(config, members);
-  const auto me = config.rank;
   auto group = process.engine().createGroup(std::move(config));
-  if (settings_.host_backend == kOwnLane && members.size() <= kMaxReferences) {
-    device = std::make_shared<LaneSums>(group, members, lanesOf(me));
-  }
   return {std::make_unique<EngineCombiner>(std::move(group), std::move(members)),
           std::move(device)};
 }

@@ -57,19 +57,6 @@ DeviceOp::DeviceOp(Staged staged, std::vector<at::Tensor> keep, c10::Stream stre
   if (!sum_) takeOwn();
 }
 
-DeviceOp::DeviceOp(Staged staged, std::vector<at::Tensor> keep, c10::Stream stream,
-                   c10::Stream lane_stream, LaneIssue by_reference)
-    : staged_(std::move(staged)),
-      keep_(std::move(keep)),
-      stream_(stream),
-      sum_stream_(lane_stream),
-      ready_(stream.device_type()),
-      done_(stream.device_type()) {
-  beginAfterCaller({sum_stream_, stream_});
-  const c10::StreamGuard guard(sum_stream_);
-  lane_ = std::make_unique<LaneOp>(std::move(by_reference), sum_stream_);
-}
-
 DeviceOp::~DeviceOp() = default;
 
 std::vector<c10::Stream> DeviceOp::streams() const {
@@ -101,14 +88,10 @@ bool DeviceOp::takeSum() {
 }
 
 bool DeviceOp::pollReady() {
-  if (lane_) return lane_->pollReady();
   if (!in_host_ && !takeSum()) return false;
   if (!ready_.query()) return false;
   if (!sum_) return true;
-  {
-    const c10::StreamGuard guard(sum_stream_);
-    if (!sum_->pollArrival()) return false;
-  }
+  sum_->onArrival();
   if (sum_->share().combined()) return true;
   sum_.reset();
   takeOwn();
@@ -132,10 +115,8 @@ void DeviceOp::enqueueSecondPart(bool gated) {
     }
   }
   // Behind the gate it comes after ready anyway: who opens it has seen that. Nothing is in host
-  // memory when a group ends before the sum is there: tensors keep their values. By reference, what
-  // wrote to the tensor is on the other stream, and after an error it may not be through.
-  if (!gated && lane_) ready_.record(sum_stream_);
-  if (!gated && (in_host_ || lane_)) ready_.block(stream_);
+  // memory when a group ends before the sum is there: tensors keep their values.
+  if (!gated && in_host_) ready_.block(stream_);
   if (gated || in_host_) staged_.copyOut();
   done_.record(stream_);
   second_part_ = true;

@@ -21,7 +21,6 @@
 #include <vector>
 
 #include "process_group/host_sum.hpp"
-#include "process_group/lane_op.hpp"
 #include "process_group/staged.hpp"
 
 namespace c10d::cuda {
@@ -41,9 +40,6 @@ struct SumIssue {
 // may be behind its gate by then:
 //
 //   caller's stream --event--> sum | when it is there --> copies to the host --ready-->
-//
-// By reference (lane_op.hpp) everything is on that second stream, and nothing but the gate and the
-// end on the other.
 class DeviceOp {
  public:
   // Enqueues the first part behind the caller's current stream. `keep`: lives as long as this.
@@ -51,9 +47,6 @@ class DeviceOp {
   // With a sum of its one tensor first, on `sum_stream`.
   DeviceOp(Staged staged, std::vector<at::Tensor> keep, c10::Stream stream, c10::Stream sum_stream,
            const SumIssue& sum);
-  // By reference: `staged` holds no tensor, nothing goes to the host.
-  DeviceOp(Staged staged, std::vector<at::Tensor> keep, c10::Stream stream, c10::Stream lane_stream,
-           LaneIssue by_reference);
   ~DeviceOp();
   DeviceOp(const DeviceOp&) = delete;
   DeviceOp& operator=(const DeviceOp&) = delete;
@@ -63,14 +56,12 @@ class DeviceOp {
   std::vector<c10::Stream> streams() const;
   std::uint64_t bytes() const { return staged_.bytes(); }
 
-  // Null: it goes through host memory.
-  LaneOp* lane() const { return lane_.get(); }
-  // The inputs are in host memory, or where others can read them. For one thread.
+  // The inputs are in host memory. For one thread.
   bool pollReady();
   // Then: whose data they are, if not the own ones. Nullopt: there was to be no sum.
   std::optional<fault::HostShare> share() const;
   // The outputs are in the memory of the device; nothing uses tensors or host memory any more.
-  bool done() const { return second_part_ && done_.query() && (!lane_ || lane_->over()); }
+  bool done() const { return second_part_ && done_.query(); }
   // What the current stream of the calling thread gets from now on begins after that.
   void follow();
   // The engine's thread: it ended well, host memory holds the result. Never waits.
@@ -86,8 +77,7 @@ class DeviceOp {
   const Staged staged_;
   const std::vector<at::Tensor> keep_;
   const c10::Stream stream_;
-  const c10::Stream sum_stream_;  // the same, if there is no sum and it is not by reference
-  std::unique_ptr<LaneOp> lane_;
+  const c10::Stream sum_stream_;      // the same, if there is no sum
   std::shared_ptr<HostSum> sum_;      // while it may be of use
   bool summed_ = false;               // there was to be one
   std::atomic<bool> in_host_{false};  // copies to host memory are enqueued

@@ -30,13 +30,9 @@ class DeviceQueue {
   ~DeviceQueue() = default;
 
   // Enqueues the collective on the device, behind the caller's current stream. Blocks while more
-  // than kPinnedBudget of host memory is in use by others. Its one tensor may be added up first, or
-  // go by reference.
+  // than kPinnedBudget of host memory is in use by others. Its one tensor may be added up first.
   std::shared_ptr<DeviceOp> begin(Staged staged, std::vector<at::Tensor> keep,
-                                  const std::optional<SumIssue>& sum = std::nullopt,
-                                  std::optional<LaneIssue> by_reference = std::nullopt);
-  // Worth a look; any thread, never blocks.
-  void wake() { added_.notify_one(); }
+                                  const std::optional<SumIssue>& sum = std::nullopt);
   // Calls `submit` on the queue's thread, after those that were added before, when `op` (may be
   // null) is ready.
   void add(std::shared_ptr<DeviceOp> op, Submit submit);
@@ -59,7 +55,6 @@ class DeviceQueue {
 
   void main();
   bool submitReady(std::unique_lock<std::mutex>& lock);
-  bool advance(std::unique_lock<std::mutex>& lock);
   bool dropDone(std::unique_lock<std::mutex>& lock);
   bool forced() const;
   c10::Stream takeStream(c10::Device device);
@@ -70,7 +65,6 @@ class DeviceQueue {
   std::condition_variable changed_;
   std::deque<Waiting> waiting_;  // the first stays until it has been submitted
   std::vector<std::shared_ptr<DeviceOp>> flying_;
-  std::vector<std::shared_ptr<DeviceOp>> by_reference_;  // of advance(), kept for its memory
   std::map<c10::DeviceIndex, std::vector<c10::Stream>> idle_streams_;
   std::uint64_t pinned_ = 0;
   bool stopping_ = false;

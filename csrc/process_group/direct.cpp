@@ -8,7 +8,7 @@
 #include <mutex>
 #include <utility>
 
-#include "process_group/device_lanes.hpp"
+#include "process_group/device_registry.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 
 namespace papilio::pg {

@@ -168,12 +168,11 @@ bool BackendSum::copyTo(const at::Tensor& host) {
   }
 }
 
-bool BackendSum::pollArrival() {
-  if (!mean_of_.defined() || !share().combined()) return true;
+void BackendSum::onArrival() {
+  if (!mean_of_.defined() || !share().combined()) return;
   const at::NoGradGuard no_grad;
   const double weight = tail_.narrow(0, 0, tail_.numel() / 2).clamp_min(0.0).sum().item<double>();
   mean_of_.copy_(values_.div_(std::max(weight, kLeastWeight)));
-  return true;
 }
 
 fault::HostShare BackendSum::share() const {

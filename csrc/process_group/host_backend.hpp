@@ -65,7 +65,7 @@ class BackendSum final : public HostSum {
   State look() override;
   bool copyTo(const at::Tensor& host) override;
   // Makes the mean of 16-bit tensors, on the host.
-  bool pollArrival() override;
+  void onArrival() override;
   // Empty: no rank of this host has finite numbers, or one of them trains another model: the round
   // with the own data finds out which.
   fault::HostShare share() const override;

@@ -1,6 +1,5 @@
 // Level 0 on a device (docs/adr/0012): the tensors of the ranks of this host are added up before
-// the sum goes to host memory. By another backend (host_backend.hpp), or in memory that they share
-// (lane_sums.hpp).
+// the sum goes to host memory. By another backend (host_backend.hpp).
 #pragma once
 
 #include <ATen/ATen.h>
@@ -22,9 +21,9 @@ class HostSum {
   // After `there`: enqueues what brings the sum to `host` (pinned) on the current stream. False:
   // that could not be done, the sum has failed.
   virtual bool copyTo(const at::Tensor& host) = 0;
-  // When what was enqueued is done. False: there is more to come. True: `host` holds sums of the
+  // When what was enqueued is done. `host` holds sums of the
   // weighted tensors, or weighted means (fault::combinedIsSum).
-  virtual bool pollArrival() = 0;
+  virtual void onArrival() = 0;
   // Then. Empty: `host` is of no use, the own data is wanted.
   virtual fault::HostShare share() const = 0;
 };

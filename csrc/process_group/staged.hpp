@@ -34,9 +34,6 @@ class Staged {
   // No tensor, but it begins after what is in the current stream of that device.
   void follow(c10::Device device) { device_ = device; }
 
-  // A tensor that stays where it is. NotImplementedError as above.
-  void leaveOnDevice(const at::Tensor& tensor);
-
   // Does it hold anything that has to be copied?
   bool empty() const { return pairs_.empty(); }
   // Nullopt: all of it is on the CPU.

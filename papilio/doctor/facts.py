@@ -247,19 +247,13 @@ def _lanes_of_gpus(cuda) -> list:
     if pairs[True] or pairs[False]:
         out.append(
             "between GPUs of this host: pinned host memory; with hierarchy='host' and "
-            "host_backend='nccl' NCCL adds up on the devices, with host_backend='papilio' "
-            + (
-                "papilio, in memory that they share"
-                if _native.cuda_kernels()
-                else "papilio would, but this build has no CUDA kernels"
-            )
+            "host_backend='nccl' NCCL adds up on the devices"
         )
     if pairs[True]:
         out.append(f"GPUs that reach each other's memory: {', '.join(pairs[True])}")
     if pairs[False]:
         out.append(
-            f"GPUs without peer access: {', '.join(pairs[False])}; NCCL goes through the host "
-            "there, host_backend='papilio' does not work"
+            f"GPUs without peer access: {', '.join(pairs[False])}; NCCL goes through the host"
         )
     obstacle = _native.load().obstacle_to_gpu_direct()
     if obstacle:

@@ -47,7 +47,7 @@ def complaints(rank: Rank) -> list:
     return [line for line in rank.errors if "between the ranks of this host failed" in line]
 
 
-# The strict one, and papilio's own: what holds for both.
+# "papilio" combines tensors in host memory.
 BACKENDS = ["dev.HOST_BACKEND", "'papilio'"]
 
 

@@ -28,13 +28,4 @@ inline bool twinNonFinite(DType dtype, const void* data, std::uint64_t numel, bo
   });
 }
 
-inline void twinMove(DType dtype, const Segment& segment, const Scale& scale, unsigned threads) {
-  forFloating(dtype, false, [&](auto element) {
-    for (unsigned t = 0; t < threads; ++t) {
-      moveElements<decltype(element)>(segment, scale, t, threads);
-    }
-    return true;
-  });
-}
-
 }  // namespace papilio::cuda::testing

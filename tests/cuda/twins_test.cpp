@@ -136,27 +136,5 @@ TEST(Twins, ScanIsTheEngines) {
   }
 }
 
-TEST(Twins, MoveIsTheEnginesScale) {
-  std::mt19937 random(10);
-  for (const auto dtype : kFloating) {
-    for (int round = 0; round < 60; ++round) {
-      const auto made = randomCase(dtype, random() % 300, 1, random);
-      auto expected = made.inputs[0];
-      // engine::scale takes one number, a Scale two steps: the same where the second is by 1.
-      const double factor = made.times / made.over;
-      engine::scale(dtype, expected.data(), made.numel, factor);
-      const bool narrow = round % 2 != 0;
-      Placed from(made.inputs[0], narrow ? elementSize(dtype) : 0);
-      Placed to(Bytes(expected.size()));
-      const Segment segment{from.data(), to.data(), made.numel};
-      twinMove(dtype, segment, Scale(factor), random() % 16 + 1);
-      ASSERT_EQ(firstDifference(dtype, to.data(), expected.data(), made.numel), made.numel);
-      if (factor == 1.0 && !expected.empty()) {
-        ASSERT_EQ(std::memcmp(to.data(), expected.data(), expected.size()), 0);
-      }
-    }
-  }
-}
-
 }  // namespace
 }  // namespace papilio::cuda::testing

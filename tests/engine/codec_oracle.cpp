@@ -102,7 +102,6 @@ double halfStep(Codec codec, double value, double largest) {
   const double size = std::abs(value);
   switch (codec) {
     case Codec::raw:
-    case Codec::reference:
     case Codec::device: return 0;
     case Codec::bf16: return std::max(std::ldexp(size, -8), std::ldexp(1.0, -134));
     case Codec::fp16:

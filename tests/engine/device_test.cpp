@@ -6,9 +6,9 @@
 #include <cmath>
 #include <thread>
 
-#include "device_lane/host_memory.hpp"
 #include "engine/cluster.hpp"
 #include "engine/device_work.hpp"
+#include "engine/host_memory.hpp"
 #include "engine/oracle.hpp"
 
 namespace papilio::engine::testing {

@@ -64,9 +64,6 @@ def idle() -> bool:
     return torch.cuda.current_stream().query()
 
 
-signal_at_average = None  # not there: tests that need it are for the device without hardware
-
-
 def averages() -> int:
     """Of the device lane; not counted here."""
     return 1

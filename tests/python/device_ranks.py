@@ -58,7 +58,7 @@ class OnDevice:
         return answers
 
     def averages(self) -> list:
-        """By rank, what the device lane has launched."""
+        """By rank, the number of averaging kernels launched."""
         return self.run("import device_under_test as dev; result = dev.averages()")
 
     def require_order(self, ranks=None):

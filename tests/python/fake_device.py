@@ -22,7 +22,7 @@ _module.is_initialized = lambda: True
 _module.synchronize = papilio_fake_device.synchronize
 torch._register_device_module("fake", _module)
 
-# What Options.host_backend="papilio" needs of a device.
+# What Options.gpu_direct needs of a device.
 from papilio import _native  # noqa: E402
 
 if "TEST_WITHOUT_KERNELS" not in os.environ:  # as in a build that has none for this device
@@ -49,7 +49,6 @@ dist.Backend.register_backend("stand-in", _stand_in, extended_api=True, devices=
 HOST_BACKEND = "stand-in"
 sums = papilio_fake_device.sums
 averages = papilio_fake_device.averages
-signal_at_average = papilio_fake_device.signal_at_average
 
 
 class Stream:

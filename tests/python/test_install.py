@@ -2,6 +2,7 @@
 
 import os
 import sys
+import warnings
 
 import pytest
 import torch
@@ -89,11 +90,11 @@ def test_a_gpu_without_code_is_named_at_the_start(monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
     gpus = [(7, 5), (8, 9), (12, 0)]
     monkeypatch.setattr(torch.cuda, "get_device_capability", gpus.__getitem__)
-    _kernels.check({"host_backend": "papilio", "gpu_direct": "off"})
-    for gpu in ((7, 0), (9, 0)):
-        gpus[1] = gpu
-        _kernels.check({"host_backend": "", "gpu_direct": "off"})
-        with pytest.raises(ValueError, match=rf"do not run on GPU 1 \(sm_{gpu[0]}0\)"):
-            _kernels.check({"host_backend": "papilio", "gpu_direct": "off"})
-        with pytest.warns(UserWarning, match="through host memory"):
-            _kernels.check({"host_backend": "", "gpu_direct": "auto"})
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        _kernels.check({"gpu_direct": "auto"})
+        for gpu in ((7, 0), (9, 0)):
+            gpus[1] = gpu
+            _kernels.check({"gpu_direct": "off"})
+            with pytest.warns(UserWarning, match=rf"GPU 1 \(sm_{gpu[0]}0\).*through host memory"):
+                _kernels.check({"gpu_direct": "auto"})

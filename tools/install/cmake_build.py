@@ -48,7 +48,7 @@ class CMakeBuild(build_ext):
         if not built and compiler and not os.environ.get("PAPILIO_CUDA"):
             progress.say(
                 f"warning: the build with {compiler} failed, so papilio is built without CUDA "
-                "kernels. CUDA tensors still work; only host_backend='papilio' and gpu_direct need "
+                "kernels. CUDA tensors still work; only gpu_direct needs "
                 "the kernels. Name an nvcc of CUDA 12 or newer in CUDACXX to get them, or set "
                 "PAPILIO_CUDA=1 to see the error"
             )

@@ -36,7 +36,6 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::H
   // Within a host nothing is rounded: shared memory is faster than any codec.
   const fault::GroupOptions& options = group_.config.options;
   shape.codec = averages(shape) && !options.of_host ? options.codec : Codec::raw;
-  if (request.by_reference) shape.codec = Codec::reference;
   if (request.on_device) shape.codec = Codec::device;
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;

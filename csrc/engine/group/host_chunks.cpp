@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "core/kinds.hpp"
-#include "core/reference.hpp"
 #include "engine/kernels.hpp"
 #include "engine/stream_copy.hpp"
 
@@ -35,33 +34,11 @@ void decodeInto(const Call& call, ChunkIndex chunk, const std::byte* payload, st
          call.output(chunk));
 }
 
-// Every rank can speak for itself only: of its table one row counts.
-Reference referenceOf(const Reduction& job, std::size_t input) {
-  Reference out;
-  if (const std::uint32_t row = job.ranks[input].value; row < kMaxReferences) {
-    std::memcpy(&out, job.inputs[input].data + row * sizeof(Reference), sizeof(Reference));
-  }
-  return out;
-}
-
 bool isNonFinite(const Reduction& job, std::size_t input) {
   const RoundShape& shape = job.shape;
-  if (shape.codec == Codec::reference) {
-    return (referenceOf(job, input).flags & Reference::nonfinite) != 0;
-  }
   const CodedInput& one = job.inputs[input];
   return one.coded ? codedNonFinite(shape.codec, shape.dtype, one.data, job.numel)
                    : hasNonFinite(shape.dtype, one.data, job.numel);
-}
-
-void joinReferences(Reduction& job, bool* nonfinite) {
-  ReferenceTable rows{};
-  for (std::size_t k = 0; k < job.ranks.size(); ++k) {
-    if (job.ranks[k].value >= kMaxReferences) continue;
-    rows[job.ranks[k].value] = referenceOf(job, k);
-    if (nonfinite != nullptr) *nonfinite = *nonfinite || isNonFinite(job, k);
-  }
-  std::memcpy(job.result.block.data(), rows.data(), sizeof(rows));
 }
 
 }  // namespace
@@ -120,11 +97,7 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
                                         job.unchecked, {out}, nonfinite);
     return;
   }
-  if (shape.codec == Codec::reference) {
-    joinReferences(job, nonfinite);
-  } else {
-    reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
-  }
+  reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
   if (group_.checksums()) job.result.checksum = checksum(job.result.block.view());
 }
 
@@ -226,7 +199,6 @@ void HostChunks::applyKept(Call& call, ChunkIndex chunk, const BlockRef& result)
 void HostChunks::fillLocal(const Call& call, ChunkIndex chunk) {
   const RoundShape& shape = call.shape;
   const fault::GroupOptions& options = group_.config.options;
-  if (shape.codec == Codec::reference) return;  // the caller sees to it
   std::byte* data = call.output(chunk);
   const ElementRange within = call.layout.range(chunk);
   if (options.fallback == fault::Fallback::zero) {

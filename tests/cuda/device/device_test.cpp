@@ -63,31 +63,6 @@ TEST(Device, ScanFindsTheLastElement) {
   }
 }
 
-TEST(Device, PackAndUnpackOfMoreThanOneBatch) {
-  for (const auto dtype : kFloating) {
-    const std::uint64_t numel = 131;
-    const std::size_t bytes = numel * elementSize(dtype);
-    const std::size_t parts = 300;
-    const auto data = engine::testing::randomFloating(dtype, numel * parts, 4);
-    const OnDevice tensors(data);
-    const OnDevice slab(Bytes(data.size()));
-    std::vector<Segment> segments;
-    for (std::size_t i = 0; i < parts; ++i) {  // in reverse order
-      segments.push_back(
-          {tensors.data() + i * bytes, slab.data() + (parts - 1 - i) * bytes, numel});
-    }
-    ASSERT_CUDA(move(dtype, segments, Scale(), nullptr));
-    for (auto& segment : segments) {
-      segment = {segment.to, const_cast<void*>(segment.from), numel};
-    }
-    ASSERT_CUDA(move(dtype, segments, Scale(0.3), nullptr));
-    auto expected = data;
-    engine::scale(dtype, expected.data(), numel * parts, 0.3);
-    ASSERT_EQ(firstDifference(dtype, tensors.read().data(), expected.data(), numel * parts),
-              numel * parts);
-  }
-}
-
 TEST(Device, RefusesWhatTheKernelsDoNotTake) {
   Members members{};
   EXPECT_EQ(cudaErrorInvalidValue, average(DType::float32, members, Scale(), 1, nullptr, nullptr));

@@ -9,7 +9,6 @@
 #include <string>
 #include <vector>
 
-#include "cuda/coded_kernels.hpp"
 #include "cuda/kernels.hpp"
 #include "engine/oracle.hpp"
 
@@ -31,7 +30,7 @@ struct Memory {
   Memory() {
     for (auto& input : inputs) allocate(input, kBytes);
     allocate(out, kBytes);
-    allocate(small, normSlices(kBytes / 2) * sizeof(double) + 16);
+    allocate(small, 16);
     check(cudaMemset(small, 0, 16), "memset");
   }
   // Random numbers of that type in all inputs: zeros can be faster than data.
@@ -56,8 +55,6 @@ struct Memory {
     check(cudaMalloc(&to, bytes), "cudaMalloc");
   }
   unsigned* found() const { return static_cast<unsigned*>(small); }
-  double* sum() const { return static_cast<double*>(small) + 1; }
-  double* slices() const { return static_cast<double*>(small) + 2; }
 
   void* inputs[kMembers] = {};
   void* out = nullptr;
@@ -121,48 +118,6 @@ void rawKernels(const Memory& memory, Rows& rows) {
     rows.add("scanNonFinite " + type, kBytes, [&] {
       check(scanNonFinite(dtype, memory.inputs[0], numel, memory.found(), nullptr), "scan");
     });
-    rows.add("sumSquares " + type, kBytes, [&] {
-      check(sumSquares(dtype, memory.inputs[0], numel, memory.slices(), memory.sum(),
-                       memory.found(), nullptr),
-            "sumSquares");
-    });
-    const Segment segment{memory.inputs[0], memory.out, numel};
-    rows.add("move " + type, 2 * kBytes,
-             [&] { check(move(dtype, {&segment, 1}, Scale(), nullptr), "move"); });
-  }
-}
-
-void codedKernels(const Memory& memory, Rows& rows) {
-  constexpr std::pair<Codec, DType> kForms[] = {{Codec::bf16, DType::float32},
-                                                {Codec::fp16, DType::float32},
-                                                {Codec::int8, DType::float32},
-                                                {Codec::int8, DType::bfloat16}};
-  for (const auto& [codec, dtype] : kForms) {
-    const std::uint64_t numel = kBytes / elementSize(dtype);
-    const std::uint64_t coded = payloadBytes(codec, elementSize(dtype), numel);
-    const std::string form = std::string(name(codec)) + " of " + std::string(name(dtype));
-    memory.fill(dtype);
-    for (unsigned k = 2; k < kMembers; ++k) {
-      const Segment chunk{memory.inputs[0], memory.inputs[k], numel};
-      check(encodeSegments(codec, dtype, {&chunk, 1}, nullptr), "encode");
-    }
-    const Segment there{memory.inputs[0], memory.inputs[1], numel};
-    rows.add("encode " + form, kBytes + coded,
-             [&] { check(encodeSegments(codec, dtype, {&there, 1}, nullptr), "encode"); });
-    const Segment back{memory.inputs[1], memory.out, numel};
-    rows.add("decode " + form, kBytes + coded,
-             [&] { check(decodeSegments(codec, dtype, {&back, 1}, nullptr), "decode"); });
-    Members members{};
-    members.count = kMembers;
-    for (unsigned k = 0; k < kMembers; ++k) {
-      members.data[k] = memory.inputs[k];
-      members.weight[k] = 1.0F;
-    }
-    rows.add("averageCoded of 4 " + form, kBytes + kMembers * coded, [&] {
-      check(averageCoded(codec, dtype, members, 0, Scale(1, kMembers), numel, memory.out,
-                         memory.found(), nullptr),
-            "averageCoded");
-    });
   }
 }
 
@@ -187,7 +142,6 @@ void measure(int device) {
       device, properties.name, properties.major * 10 + properties.minor, limit, copy);
   Rows rows(copy);
   rawKernels(memory, rows);
-  codedKernels(memory, rows);
   std::printf("]}");
 }
 

@@ -1,15 +1,11 @@
 #include "process_group/fake_device/slabs.hpp"
 
-#include <fcntl.h>
 #include <pthread.h>
-#include <signal.h>
 #include <sys/mman.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
 #include <cstring>
-#include <map>
 #include <mutex>
 #include <set>
 #include <stdexcept>
@@ -28,17 +24,6 @@ using namespace papilio;
 
 std::int64_t streamOf(device::Stream stream) { return reinterpret_cast<std::intptr_t>(stream); }
 
-std::byte* mapped(int fd, std::uint64_t bytes, int protection) {
-  void* data = mmap(nullptr, bytes, protection, MAP_SHARED, fd, 0);
-  if (data == MAP_FAILED) throw std::runtime_error("mapping memory of the fake device failed");
-  return static_cast<std::byte*>(data);
-}
-
-struct Name {
-  pid_t pid;
-  int fd;
-};
-
 class FakeEvent final : public device::Event {
  public:
   void record(device::Stream stream) override {
@@ -51,8 +36,6 @@ class FakeEvent final : public device::Event {
 };
 
 std::atomic<int> averages_launched{0};
-std::atomic<int> averages_left{0};
-std::atomic<int> signal_number{0};
 
 bool papiliosThread() {
   char name[16] = {};
@@ -81,37 +64,11 @@ class Slabs final : public device::DeviceMemory {
   device::Stream newStream() override {
     return reinterpret_cast<void*>(static_cast<std::intptr_t>(Device::instance().newStream()));
   }
-  Allocation allocate(std::uint64_t bytes) override {
-    const int fd = memfd_create("fake device", MFD_CLOEXEC);
-    if (fd < 0 || ftruncate(fd, static_cast<off_t>(bytes)) != 0) {
-      throw std::runtime_error("the fake device has no memory left");
-    }
-    Allocation out;
-    out.data = mapped(fd, bytes, PROT_READ | PROT_WRITE);
-    Device::instance().adopt(out.data, bytes);
-    const Name name{getpid(), fd};
-    std::memcpy(out.handle.data(), &name, sizeof(name));
-    return out;
-  }
-
-  std::byte* open(const device::Handle& handle, std::uint64_t bytes) override {
-    Name name{};
-    std::memcpy(&name, handle.data(), sizeof(name));
-    const auto path = "/proc/" + std::to_string(name.pid) + "/fd/" + std::to_string(name.fd);
-    const int fd = ::open(path.c_str(), O_RDONLY | O_CLOEXEC);
-    if (fd < 0) throw std::runtime_error("no such memory: " + path);
-    auto* data = mapped(fd, bytes, PROT_READ);
-    ::close(fd);
-    std::lock_guard lock(mutex_);
-    foreign_[data] = bytes;
-    return data;
-  }
-
-  void close(std::byte* data) noexcept override {
-    if (papiliosThread()) Device::instance().complain("papilio's thread waits for the device");
-    std::lock_guard lock(mutex_);
-    munmap(data, foreign_[data]);
-    foreign_.erase(data);
+  std::byte* allocate(std::uint64_t bytes) override {
+    void* data = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (data == MAP_FAILED) throw std::runtime_error("the fake device has no memory left");
+    Device::instance().adopt(static_cast<std::byte*>(data), bytes);
+    return static_cast<std::byte*>(data);
   }
 
   std::shared_ptr<unsigned> newFlag() override { return std::make_shared<unsigned>(0); }
@@ -121,7 +78,6 @@ class Slabs final : public device::DeviceMemory {
                std::uint64_t numel, std::byte* out, device::Stream stream) override {
     requireLoaded("average of " + std::string(name(dtype)));
     ++averages_launched;
-    if (papiliosThread() && --averages_left == 0) kill(getpid(), signal_number);
     const auto bytes = numel * elementSize(dtype);
     cuda::Members members{};
     std::vector<Device::Touch> uses{{out, bytes, true}};
@@ -157,20 +113,11 @@ class Slabs final : public device::DeviceMemory {
     Device::instance().enqueue(streamOf(stream), "zeros of the lane", {{to, bytes, true}},
                                [=] { std::memset(to, 0, bytes); });
   }
-
- private:
-  std::mutex mutex_;
-  std::map<std::byte*, std::uint64_t> foreign_;
 };
 
 }  // namespace
 
 int averages() { return averages_launched; }
-
-void signalAtAverage(int count, int number) {
-  signal_number = number;
-  averages_left = count;
-}
 
 device::DeviceMemory& deviceMemory() {
   static auto* memory = new Slabs;

@@ -2,10 +2,8 @@
 #pragma once
 
 #include <gtest/gtest.h>
-#include <pthread.h>
 
 #include <algorithm>
-#include <array>
 #include <atomic>
 #include <cstring>
 #include <deque>
@@ -14,7 +12,6 @@
 #include <memory>
 #include <mutex>
 #include <set>
-#include <stdexcept>
 #include <string>
 #include <utility>
 #include <vector>
@@ -40,34 +37,15 @@ class HostMemory final : public DeviceMemory {
       lock.lock();
     }
   }
-  std::atomic<int> opened{0};
-  std::string closed_by;  // the name of that thread; settled once nothing is open
   std::atomic<int> averages{0};
 
   Kind kind() const override { return Kind::host; }
   int exchangeCurrent(int index) override { return std::exchange(current_, index); }
   Stream newStream() override { return this; }
-  Allocation allocate(std::uint64_t bytes) override {
-    Allocation out;
+  std::byte* allocate(std::uint64_t bytes) override {
     blocks_.push_back(std::make_unique<std::byte[]>(bytes));
-    out.data = blocks_.back().get();
-    std::memset(out.data, 0xee, bytes);
-    std::memcpy(out.handle.data(), &out.data, sizeof(out.data));
-    return out;
-  }
-  std::byte* open(const Handle& handle, std::uint64_t) override {
-    std::byte* data = nullptr;
-    std::memcpy(&data, handle.data(), sizeof(data));
-    if (data == nullptr) throw std::runtime_error("no such memory");
-    ++opened;
-    return data;
-  }
-  void close(std::byte*) noexcept override {
-    std::array<char, 16> name{};
-    pthread_getname_np(pthread_self(), name.data(), name.size());
-    std::lock_guard lock(mutex_);  // each lane closes on a thread of its own
-    closed_by = name.data();
-    --opened;
+    std::memset(blocks_.back().get(), 0xee, bytes);
+    return blocks_.back().get();
   }
   // As on a device, the memory of a flag stays when it is dropped, and may be another's by then.
   std::shared_ptr<unsigned> newFlag() override {
