@@ -7,6 +7,7 @@
 #include <stdexcept>
 
 #include "engine/device_work.hpp"
+#include "engine/group_handle.hpp"
 
 namespace papilio::engine {
 
@@ -26,7 +27,7 @@ std::shared_ptr<Engine> Engine::start(EngineConfig config) {
 EngineCore::EngineCore(EngineConfig config)
     : config_(std::move(config)),
       self_(randomBits()),
-      incarnation_(static_cast<std::uint32_t>(randomBits() | 1)) {}
+      context_(Incarnation{static_cast<std::uint32_t>(randomBits() | 1)}) {}
 
 EngineCore::~EngineCore() { shutdown(); }
 
@@ -43,17 +44,17 @@ void EngineCore::launch() {
 }
 
 void EngineCore::openLanes() {
-  transport_ = config_.lanes.transport(*this, self_);
-  pool_.useArena(transport_->arena());
+  context_.transport = config_.lanes.transport(receiver_, self_);
+  context_.pool.useArena(context_.transport->arena());
   PeerHello hello;
   hello.process = self_;
-  hello.incarnation = incarnation_;
+  hello.incarnation = context_.incarnation;
   hello.versions = config_.versions;
-  hello.data_address = transport_->localAddress();
-  hello.reaches_devices = transport_->reachesDevices();
-  control_ = config_.lanes.control(*this, std::move(hello), drive_lock_);
-  record_ = control_->localRecord();
-  control_->watch(transport_->eventFd());
+  hello.data_address = context_.transport->localAddress();
+  hello.reaches_devices = context_.transport->reachesDevices();
+  context_.control = config_.lanes.control(receiver_, std::move(hello), drive_lock_);
+  context_.record = context_.control->localRecord();
+  context_.control->watch(context_.transport->eventFd());
 }
 
 void EngineCore::main(std::promise<void>& started) {
@@ -62,8 +63,8 @@ void EngineCore::main(std::promise<void>& started) {
   try {
     openLanes();
   } catch (...) {
-    control_.reset();
-    transport_.reset();
+    context_.control.reset();
+    context_.transport.reset();
     started.set_exception(std::current_exception());
     return;
   }
@@ -79,7 +80,7 @@ void EngineCore::main(std::promise<void>& started) {
 void EngineCore::attend() {
   while (!stopping_) {
     if (failure_) std::rethrow_exception(failure_);
-    const bool busy = step() || sendAhead();
+    const bool busy = step() || sends_.sendAhead();
     // What it waits for may have been said by a control connection or a timer.
     if (driver_ == Driver::asleep) nudge_.send();
     if (!busy || drive_lock_.wanted() || driver_ == Driver::awake) {
@@ -107,45 +108,45 @@ bool EngineCore::step() {
   advanceClock();
   bool busy = runCommands();
   // What others wait for goes out before anything else is done.
-  pumpDirty();
+  sends_.pumpDirty();
   for (int round = 0; round < 8; ++round) {
-    if (transport_->progress() == 0) {
-      ++emptied_;
+    if (context_.transport->progress() == 0) {
+      ++context_.emptied;
       break;
     }
     busy = true;
-    pumpDirty();
+    sends_.pumpDirty();
   }
   if (!devices_.empty()) busy = lookAtDevices() || busy;
   if (busy) refusals_ = idle_wakeups_ = 0;
   // Only events move deadlines: who looks again and again for one need not ask everybody. Deadlines
   // can wait until no event comes, but not for long.
   if (busy) due_ = {};
-  if (clock_.now() >= due_ && (!busy || clock_.now() >= ticked_ + kTickEvery)) {
-    ticked_ = clock_.now();
+  if (context_.clock.now() >= due_ && (!busy || context_.clock.now() >= ticked_ + kTickEvery)) {
+    ticked_ = context_.clock.now();
     tickDue();
-    const auto late = pool_.bringHome(clock_.now() - kBorrowLimit);
-    if (late != 0) count("payloads_held_too_long", late);
-    due_ = std::min(nextDeadline(), next_ping_);
+    const auto late = context_.pool.bringHome(context_.clock.now() - kBorrowLimit);
+    if (late != 0) context_.count("payloads_held_too_long", late);
+    due_ = std::min(nextDeadline(), receiver_.nextPing());
   }
-  pumpDirty();
-  return busy || !dirty_.empty();
+  sends_.pumpDirty();
+  return busy || sends_.hasWork();
 }
 
 // Waits for the control connections, and performs what has come.
 void EngineCore::hear(Duration limit) {
   steps_unheard_ = 0;
-  control_->wait(limit);
+  context_.control->wait(limit);
   due_ = {};
 }
 
 // A gap is told at once, before any deadline is looked at.
 void EngineCore::advanceClock(ActiveTime::RealTime due) {
-  clock_.advance(due);
-  if (clock_.gap() == Duration::zero()) return;
-  count("pauses");
+  context_.clock.advance(due);
+  if (context_.clock.gap() == Duration::zero()) return;
+  context_.count("pauses");
   for (auto& [id, entry] : groups_) {
-    entry.runtime->collectives().tell<&fault::Machine::onPaused>(clock_.gap());
+    entry.runtime->collectives().tell<&fault::Machine::onPaused>(context_.clock.gap());
   }
 }
 
@@ -156,13 +157,13 @@ bool EngineCore::post(Command command, bool urgent) {
   commands_.push_back(std::move(command));
   has_commands_.store(true);
   // Under the lock: teardown() takes it before it destroys the control plane.
-  if (urgent && awake_.load() == 0) control_->wake();
+  if (urgent && awake_.load() == 0) context_.control->wake();
   return true;
 }
 
 void EngineCore::wakeProgress() {
   std::lock_guard lock(command_mutex_);
-  if (accepting_) control_->wake();
+  if (accepting_) context_.control->wake();
 }
 
 bool EngineCore::runCommands() {
@@ -182,9 +183,10 @@ bool EngineCore::runCommands() {
 }
 
 void EngineCore::sleep() {
-  Time until = std::min({nextDeadline(), next_ping_, clock_.now() + kPingEvery});
+  Time until =
+      std::min({nextDeadline(), receiver_.nextPing(), context_.clock.now() + Receiver::kPingEvery});
   if (driver_ == Driver::none) until = std::min(until, looksAgain());
-  const Duration planned = until - clock_.now();
+  const Duration planned = until - context_.clock.now();
   if (planned <= Duration::zero()) return drive_lock_.giveWay();
   --awake_;
   if (noCommands()) doze(planned);
@@ -193,10 +195,10 @@ void EngineCore::sleep() {
 
 void EngineCore::doze(Duration planned) {
   if (trace_) trace_->flush();
-  const Time before = clock_.now();
+  const Time before = context_.clock.now();
   // Whoever drives, or is about to, looks after the data lanes.
   const bool armed = drive_lock_.wanted() ||
-                     (driver_ == Driver::none ? armProgress() : transport_->armWaiter()) ||
+                     (driver_ == Driver::none ? armProgress() : context_.transport->armWaiter()) ||
                      driver_ == Driver::awake;
   // Usually something just arrived. A lane that refuses again and again (it is closing endpoints)
   // must not cost a whole core.
@@ -205,9 +207,9 @@ void EngineCore::doze(Duration planned) {
   if (!naps) refusals_ = 0;
   if (naps) planned = std::min(planned, kNap);
   progress_until_ = before + planned;
-  progress_due_ = clock_.dueIn(planned);
+  progress_due_ = context_.clock.dueIn(planned);
   if (naps) {
-    control_->nap(planned);
+    context_.control->nap(planned);
     due_ = {};
   } else {
     hear(planned);
@@ -219,13 +221,13 @@ void EngineCore::doze(Duration planned) {
 // The descriptor says ready, the lane has nothing: seen with UCX after a peer's death.
 bool EngineCore::criesWolf() {
   if (idle_wakeups_ < kSpinLimit) return false;
-  count("spins");
+  context_.count("spins");
   idle_wakeups_ = kSpinLimit - 10;
   return true;
 }
 
 void EngineCore::countWakeUp(Time asleep_since) {
-  if (clock_.now() - asleep_since >= kNap) {
+  if (context_.clock.now() - asleep_since >= kNap) {
     if (idle_wakeups_ < kSpinLimit - 10) idle_wakeups_ = 0;
   } else {
     ++idle_wakeups_;
@@ -234,18 +236,20 @@ void EngineCore::countWakeUp(Time asleep_since) {
 
 // What others send for a collective that the local rank has not begun can wait for it: whoever
 // drives then reads it without a change of threads.
-bool EngineCore::armProgress() { return quiet() ? transport_->armIdle() : transport_->arm(); }
+bool EngineCore::armProgress() {
+  return quiet() ? context_.transport->armIdle() : context_.transport->arm();
+}
 
 // What the lanes show only to those who look matters while something is waited for.
 Time EngineCore::looksAgain() const {
-  const Duration longest = transport_->longestSleep();
-  return longest == Duration::max() || quiet() ? kNever : clock_.now() + longest;
+  const Duration longest = context_.transport->longestSleep();
+  return longest == Duration::max() || quiet() ? kNever : context_.clock.now() + longest;
 }
 
 bool EngineCore::lookAtDevices() {
   bool any = false;
   for (DeviceWork* device : devices_) any = device->look() || any;
-  if (any) moved_ = clock_.now();
+  if (any) context_.moved = context_.clock.now();
   return any;
 }
 
@@ -258,47 +262,29 @@ bool EngineCore::devicesIdle() const {
 // microseconds.
 Time EngineCore::nextLook() const {
   if (devicesIdle()) return kNever;
-  return clock_.now() - moved_ < kSpin ? clock_.now() : clock_.now() + kLook;
+  return context_.clock.now() - context_.moved < kSpin ? context_.clock.now()
+                                                       : context_.clock.now() + kLook;
 }
 
 Time EngineCore::nextDeadline() const {
-  Time next = timers_.empty() ? kNever : timers_.begin()->first;
+  Time next = context_.timers.empty() ? kNever : context_.timers.begin()->first;
   next = std::min(next, nextLook());
   for (const auto& [id, entry] : groups_) next = std::min(next, entry.runtime->nextDeadline());
-  const Time oldest = pool_.oldestBorrowed();
+  const Time oldest = context_.pool.oldestBorrowed();
   return oldest == kNever ? next : std::min(next, oldest + kBorrowLimit);
 }
 
-void EngineCore::after(Duration delay, std::function<void()> action) {
-  timers_.emplace(clock_.now() + delay, std::move(action));
-}
-
 void EngineCore::tickDue() {
-  const Time now = clock_.now();
-  while (!timers_.empty() && timers_.begin()->first <= now) {
-    auto action = std::move(timers_.begin()->second);
-    timers_.erase(timers_.begin());
+  const Time now = context_.clock.now();
+  while (!context_.timers.empty() && context_.timers.begin()->first <= now) {
+    auto action = std::move(context_.timers.begin()->second);
+    context_.timers.erase(context_.timers.begin());
     action();
   }
   for (auto& [id, entry] : groups_) {
     if (entry.runtime->nextDeadline() <= now) entry.runtime->tick();
   }
-  if (now >= next_ping_) pingPeers(now);
-}
-
-// Each of them every second; at once when something is waited for and nothing comes: it may lie in
-// a connection that stands still, and the ping tells its sender (lane_log.hpp).
-void EngineCore::pingPeers(Time now) {
-  const bool misses = !quiet() && now - moved_ >= LaneLog::kStall;
-  next_ping_ = (quiet() || misses ? now : moved_) + LaneLog::kStall;
-  for (PeerLink& peer : peers_) {
-    if (peer.state != PeerLink::State::up) continue;
-    // One that leaves goes by what this rank says that it has got.
-    if (!misses && peer.leaves.empty() && now < peer.pinged + kPingEvery) continue;
-    peer.pinged = now;
-    ping(peer.id);
-    if (now - peer.last_seen > 2 * kPingEvery) checkWay(peer);
-  }
+  if (now >= receiver_.nextPing()) receiver_.pingPeers(now, quiet());
 }
 
 void EngineCore::shutdown() {
@@ -306,8 +292,8 @@ void EngineCore::shutdown() {
     // A child of fork() has no such thread, and must not touch descriptors that it shares with its
     // parent: what they belong to is left alone.
     static_cast<void>(new std::thread(std::move(thread_)));
-    static_cast<void>(control_.release());
-    static_cast<void>(transport_.release());
+    static_cast<void>(context_.control.release());
+    static_cast<void>(context_.transport.release());
     return;
   }
   std::lock_guard lock(join_mutex_);
@@ -327,25 +313,77 @@ void EngineCore::teardown() {
   for (auto& [id, entry] : groups_) {
     runGuarded([&group = *entry.runtime] { group.abort("the engine was shut down"); });
     runGuarded([&group = *entry.runtime] { group.abandon("the engine was shut down"); });
-    if (!entry.leaving) runGuarded([&] { sayLeave(id); });
+    if (!entry.leaving) runGuarded([&] { groups_.sayLeave(id); });
     entry.shared->endHuddles();
     std::lock_guard lock(entry.shared->mutex);
     entry.shared->aborted = entry.shared->left = true;
     entry.shared->changed.notify_all();
   }
   for (DeviceWork* device : devices_) runGuarded([device] { device->finish(kDeviceLimit); });
-  runGuarded([this] { control_->shutdown(300); });
-  runGuarded([this] { transport_->shutdown(1000); });
-  for (auto& slot : slots_) slot.message.payload = {};
-  passing_ = {};  // of a message whose handling has thrown
+  runGuarded([this] { context_.control->shutdown(300); });
+  runGuarded([this] { context_.transport->shutdown(1000); });
+  sends_.releasePayloads();
+  receiver_.releasePayload();
   groups_.clear();
   if (trace_) trace_->close();
   peers_.clear();
-  pool_.releaseIdle();
-  control_.reset();
-  transport_.reset();
+  context_.pool.releaseIdle();
+  context_.control.reset();
+  context_.transport.reset();
   stopped_ = true;
   nudge_.send();
+}
+
+std::shared_ptr<Group> EngineCore::createGroup(GroupConfig config) {
+  if (config.size == 0 || config.size > kMaxRanks || config.rank.value >= config.size ||
+      config.records.size() != config.size) {
+    throw std::invalid_argument(
+        "group of " + std::to_string(config.size) + " ranks, rank " +
+        std::to_string(config.rank.value) + ", " + std::to_string(config.records.size()) +
+        " address records: sizes must agree and be at most " + std::to_string(kMaxRanks));
+  }
+  openTrace(config.rank);
+  if (!groups_.reserve(config.id)) {
+    throw std::invalid_argument("a group with the identity of '" + config.name +
+                                "' exists in this process already; destroy it first");
+  }
+  auto shared = std::make_shared<GroupShared>(config.report_history);
+  for (std::uint32_t r = 0; r < config.size; ++r) {
+    if (r == config.rank.value || config.absent.contains(Rank{r})) continue;
+    shared->not_ready[Rank{r}] = kNotMet;
+  }
+  auto handle = std::make_shared<GroupHandle>(shared_from_this(), config, shared);
+  if (!post([this, config = std::move(config), shared]() mutable {
+        groups_.addGroup(*this, std::move(config), shared);
+      })) {
+    throw std::runtime_error("the engine of this process has been shut down");
+  }
+  return handle;
+}
+
+// On the caller's thread: it learns what is wrong, and the progress thread waits for no file.
+void EngineCore::openTrace(Rank rank) {
+  std::lock_guard lock(trace_mutex_);
+  if (trace_opened_) return;
+  std::shared_ptr<TraceFile> trace = TraceFile::wanted(rank, config_.log);
+  trace_opened_ = true;
+  if (trace) post([this, trace = std::move(trace)] { trace_ = trace; });
+}
+
+void EngineCore::meet(const std::string& record) {
+  post([this, record] {
+    if (record != context_.record) peers_.peerFor(record);
+  });
+}
+
+std::pair<std::size_t, std::size_t> EngineCore::reachable(const std::vector<std::string>& records) {
+  using Counts = std::pair<std::size_t, std::size_t>;
+  return ask<Counts>([this, records] { return peers_.reachable(records); }, {});
+}
+
+BlockRef EngineCore::refer(std::span<const std::byte> payload) {
+  auto memory = context_.transport->refer(payload);
+  return memory ? context_.pool.refer(payload, std::move(memory)) : BlockRef();
 }
 
 StatsMap EngineCore::stats() const {
@@ -353,29 +391,22 @@ StatsMap EngineCore::stats() const {
   return self->ask<StatsMap>([self] { return self->collectStats(); }, {});
 }
 
-void EngineCore::count(const char* name, double by) {
-  const auto same = [name](const auto& counter) { return counter.first == name; };
-  auto found = std::find_if(counters_.begin(), counters_.end(), same);
-  if (found == counters_.end()) found = counters_.insert(found, {name, 0.0});
-  found->second += by;
-}
-
-StatsMap EngineCore::collectStats() const {
+StatsMap EngineCore::collectStats() {
   StatsMap out;
-  for (const auto& [name, value] : counters_) out[name] += value;
-  transport_->addStats(out);
+  for (const auto& [name, value] : context_.counters) out[name] += value;
+  context_.transport->addStats(out);
   for (const char* name :
        {"bytes.sent", "bytes.received", "bytes.shm.sent", "bytes.shm.received"}) {
     out[name] += static_cast<double>(huddled_bytes_);
   }
-  const auto control = control_->counters();
+  const auto control = context_.control->counters();
   out["rejected.garbage"] = static_cast<double>(control.rejected_garbage);
   out["rejected.secret"] = static_cast<double>(control.rejected_secret);
   out["rejected.handshake_timeout"] = static_cast<double>(control.rejected_timeout);
   out["rejected.duplicate_connection"] = static_cast<double>(control.rejected_duplicate);
   out["control.frames_dropped"] = static_cast<double>(control.frames_dropped);
-  out["staging.bytes_in_use"] = static_cast<double>(pool_.bytesInUse());
-  out["staging.bytes_held"] = static_cast<double>(pool_.bytesResident());
+  out["staging.bytes_in_use"] = static_cast<double>(context_.pool.bytesInUse());
+  out["staging.bytes_held"] = static_cast<double>(context_.pool.bytesResident());
   double in_flight = 0;
   for (const auto& peer : peers_) in_flight += static_cast<double>(peer.in_flight_bytes);
   out["queue.bytes_in_flight"] = in_flight;

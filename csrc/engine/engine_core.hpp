@@ -1,14 +1,11 @@
-// The one engine of a process: progress thread, lanes, peers, groups. Other threads post commands,
-// or drive it while they wait for a collective; everything below "progress thread" belongs to the
-// thread that holds the drive lock.
+// The engine's progress loop. Other threads post commands to it, or drive it while they wait for a
+// collective. Members marked "progress thread" belong to the thread that holds the drive lock.
 #pragma once
 
 #include <atomic>
-#include <deque>
 #include <exception>
 #include <functional>
 #include <future>
-#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -17,23 +14,19 @@
 #include <thread>
 #include <vector>
 
-#include "engine/active_clock.hpp"
-#include "engine/block_pool.hpp"
 #include "engine/command.hpp"
 #include "engine/drive_lock.hpp"
 #include "engine/engine.hpp"
 #include "engine/group/runtime.hpp"
 #include "engine/nudge.hpp"
 #include "engine/origin.hpp"
-#include "engine/peer_link.hpp"
+#include "engine/peers/receiver.hpp"
 #include "engine/trace_file.hpp"
 
 namespace papilio::engine {
 
 class EngineCore final : public Engine,
                          public std::enable_shared_from_this<EngineCore>,
-                         private TransportObserver,
-                         private ControlObserver,
                          private GroupHost {
  public:
   explicit EngineCore(EngineConfig config);
@@ -41,7 +34,7 @@ class EngineCore final : public Engine,
 
   void launch();  // throws std::runtime_error when a lane can not be opened
 
-  std::string localRecord() const override { return record_; }
+  std::string localRecord() const override { return context_.record; }
   std::shared_ptr<Group> createGroup(GroupConfig config) override;
   void meet(const std::string& record) override;
   std::pair<std::size_t, std::size_t> reachable(const std::vector<std::string>& records) override;
@@ -90,22 +83,12 @@ class EngineCore final : public Engine,
   }
 
   // Progress thread, for GroupHandle.
-  GroupRuntime* group(GroupId id);
-  void leave(GroupId id, bool for_next_view = false);
-  void hurryLeaving(GroupId id);  // whoever else waits for what this rank has sent
-  void want(GroupId id, const Joiner& joiner);
-  std::vector<PeerInfo> peersOf(const GroupRuntime& group) const;
+  GroupRuntime* group(GroupId id) { return groups_.group(id); }
+  GroupTable& groups() { return groups_; }
+  const PeerTable& peers() const { return peers_; }
 
  private:
   static constexpr auto kAnswerLimit = std::chrono::seconds(5);
-  static constexpr Duration kLinger = 100ms;  // for the reason of an end to come here as well
-  static constexpr Duration kLastData = 1s;   // of a process that has gone without waiting for this
-  static constexpr Duration kPingEvery = 1s;
-  static constexpr std::chrono::seconds kHostSilence{15};  // then no way leads there, for now
-  static constexpr Duration kConnectLimit = std::chrono::minutes(10);
-  static constexpr std::uint64_t kStagingBudget = 24ULL << 20;
-  static constexpr std::uint32_t kWindowMessages = 64;
-  static constexpr std::uint32_t kMaxEarlyJoins = 1024;  // per peer
   // Fruitless wake-ups in a row after which the transport's descriptor is not trusted for a moment.
   static constexpr int kSpinLimit = 1000;
   static constexpr int kHearEvery = 4;     // steps
@@ -124,20 +107,10 @@ class EngineCore final : public Engine,
   static constexpr Duration kLook = 50us;                         // at devices that take their time
   static constexpr std::chrono::milliseconds kDeviceLimit{1000};  // at the end
 
-  struct Slot {
-    Outgoing message;
-    PeerId peer;
-  };
-  struct GroupEntry {
-    std::unique_ptr<GroupRuntime> runtime;
-    std::shared_ptr<GroupShared> shared;
-    std::optional<fault::Departure> leaving{};
-    bool for_next_view = false;
-  };
-
   // engine_core.cpp: the loop
   void main(std::promise<void>& started);
   void openLanes();
+  void openTrace(Rank rank);
   void attend();
   bool step();
   bool runCommands();
@@ -155,10 +128,7 @@ class EngineCore final : public Engine,
   bool devicesIdle() const;
   Time nextLook() const;
   Time looksAgain() const;
-  void pingPeers(Time now);
-  void ping(PeerId to);
   Time nextDeadline() const;
-  void after(Duration delay, std::function<void()> action);
   void teardown();
   // Runs `action`; an exception is logged instead of ending the process.
   template <class Action>
@@ -174,86 +144,27 @@ class EngineCore final : public Engine,
   void stepOut();
   bool quiet() const;
 
-  // engine_groups.cpp: groups and their readiness
-  void addGroup(GroupConfig config, std::shared_ptr<GroupShared> shared);
-  PeerId peerFor(const std::string& record);
-  void announce(GroupRuntime& group, PeerLink& peer);
-  void onJoin(PeerLink& peer, GroupId id, const msg::Join& join);
-  void onConnection(const PeerLink& peer, bool up);  // for those that want to join a group
-  void removeGroup(GroupId id);
-  void openTrace(Rank rank);
-
-  // engine_leave.cpp: who leaves, and who is left
-  void goOnLeaving(GroupId id);
-  bool advanceLeaving(GroupId id);
-  void sayLeave(PeerLink& peer, GroupId id, bool for_next_view);
-  void sayLeave(GroupId id);  // to all
-  void onLeave(PeerLink& peer, GroupId id, const msg::Leave& leave);
-  void hearLeave(PeerLink& peer, GroupId id, const msg::Leave& leave);
-  void hearLeaves(PeerLink& peer);
-  void onLeftEarly(PeerLink& peer, GroupId id, const msg::Leave& leave);
-  void onReleased(GroupId id, PeerId by);
-  void onBye(PeerLink& peer);
-  void endInGoodOrder(PeerId id);
-
-  // engine_lanes.cpp: what the lanes report, and sending
-  void onMessage(PeerId from, std::span<const std::byte> header,
-                 std::span<const std::byte> payload) override;
-  DeviceArena* arenaFor(PeerId from, std::span<const std::byte> header) override;
-  void onDeviceMessage(PeerId from, std::span<const std::byte> header,
-                       const DevicePayload& payload) override;
-  GroupRuntime* addressee(PeerLink& peer, std::span<const std::byte> bytes,
-                          std::size_t payload_bytes, DataHeader& header);
-  void onLaneFrame(PeerId from, std::span<const std::byte> frame) override;
-  void onSendQueued(SendToken token) override;
-  void onSendDone(SendToken token, bool delivered) override;
-  void onPeerError(PeerId peer, const std::string& why) override;
-  void onPeerEnded(PeerId peer) override { control_->onEnded(peer, "seen in its shared memory"); }
-  void onRoute(ProcessId process, const Route& route, PeerHello& own) override;
-  void onPeerUp(PeerId peer, const PeerHello& hello) override;
-  void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
-  void onFrame(PeerId peer, std::span<const std::byte> frame) override;
-  void onPing(PeerId peer, const LaneNote& theirs) override;
-  void onPong(PeerId peer, Duration rtt) override;
-  void onLaneBroke(PeerId id, const std::string& why);
-  void takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way);
-  void controlMessage(PeerLink& peer, std::span<const std::byte> bytes);
-  // certain: its process has ended, or it will not be heard again.
-  void onLost(PeerLink& peer, Reason reason, const std::string& detail, bool certain = true);
-  void checkWay(const PeerLink& peer);
-  void tellGroups(const PeerLink& peer, Reason reason, const std::string& detail);
-  void pumpDirty();
-  void pump(PeerLink& peer, bool idle);
-  std::uint64_t windowOf(const PeerLink& peer) const;
-  bool sendAhead();
-  bool pumpAll(std::vector<PeerId>& list, bool PeerLink::* listed, bool idle);
-  bool sendOne(PeerLink& peer, bool idle);
-  void dispatch(PeerLink& peer, Outgoing message);
-  void makeRoom(Slot& slot);
-  void give(SendToken token);
-
   // GroupHost
-  Time now() const override { return clock_.now(); }
-  BlockPool& pool() override { return pool_; }
-  BlockRef borrow(std::span<const std::byte> payload) override;
+  Time now() const override { return context_.clock.now(); }
+  BlockPool& pool() override { return context_.pool; }
+  BlockRef borrow(std::span<const std::byte> payload) override { return receiver_.borrow(payload); }
   BlockRef refer(std::span<const std::byte> payload) override;
-  Transport& lane() override { return *transport_; }
-  std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to.value].in_flight_bytes; }
+  Transport& lane() override { return *context_.transport; }
+  std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to].in_flight_bytes; }
   void countHuddle(std::uint64_t bytes) override { huddled_bytes_ += bytes; }
-  void sendControl(PeerId to, const ControlMessage& message) override;
-  void schedule(PeerId to) override;
-  void sendFirst() override { pumpDirty(); }
+  void sendControl(PeerId to, const ControlMessage& message) override {
+    peers_.sendControl(to, message);
+  }
+  void schedule(PeerId to) override { sends_.schedule(to); }
+  void sendFirst() override { sends_.pumpDirty(); }
   void log(LogLevel level, const std::string& line) override;
   fault::Trace* trace() override { return trace_.get(); }
   void watch(DeviceWork& device) override { devices_.insert(&device); }
 
-  void count(const char* name, double by = 1);
-  StatsMap collectStats() const;
+  StatsMap collectStats();
 
   EngineConfig config_;
   ProcessId self_;
-  Incarnation incarnation_;
-  std::string record_;
   std::thread thread_;
   std::mutex join_mutex_;
   const Origin origin_;  // a forked child has this object but not its thread
@@ -263,7 +174,6 @@ class EngineCore final : public Engine,
   std::vector<Command> commands_;
   std::atomic<bool> has_commands_{false};  // to be read without the mutex
   bool accepting_ = false;
-  std::set<GroupId> group_ids_;  // in use
   std::mutex trace_mutex_;
   bool trace_opened_ = false;
   // Threads that look at the commands before they sleep.
@@ -276,34 +186,16 @@ class EngineCore final : public Engine,
   // Progress thread.
   std::vector<Command> running_;  // commands taken over …
   std::size_t ran_ = 0;           // … and how many of them have run
-  ActiveTime clock_;
-  BlockPool pool_{kStagingBudget};
-  BlockRef passing_;  // the payload that is being handled, in the lane's own buffer
-  std::unique_ptr<Transport> transport_;
-  std::unique_ptr<ControlPlane> control_;
-  std::deque<PeerLink> peers_;  // by PeerId
-  std::map<std::string, PeerId> peer_by_record_;
+  EngineContext context_;
   std::shared_ptr<TraceFile> trace_;  // nullptr: no trace is wanted
-  std::map<GroupId, GroupEntry> groups_;
-  std::map<GroupId, std::map<PeerId, msg::Join>> pending_joins_;
-  std::vector<std::pair<GroupId, Joiner>> wanted_;
+  PeerTable peers_{context_};
+  GroupTable groups_{context_, peers_};
+  SendScheduler sends_{context_, peers_};
+  Receiver receiver_{context_, peers_, groups_, sends_, std::bind_front(&EngineCore::log, this)};
   std::set<DeviceWork*> devices_;  // that any group has used
-  std::deque<Slot> slots_;
-  std::vector<SendToken> free_slots_;
-  std::vector<PeerId> dirty_;
-  std::vector<PeerId> pumped_;  // that were, in this step
-  bool pumping_ = false;
-  std::vector<PeerId> starved_;
-  std::vector<PeerId> ahead_;
-  std::multimap<Time, std::function<void()>> timers_;
-  // A name is a literal, so nearly always the same pointer: found without comparing its letters.
-  std::vector<std::pair<const char*, double>> counters_;
   std::uint64_t huddled_bytes_ = 0;
-  Time next_ping_{};
-  Time moved_{};               // when a data lane or a device last did something
-  std::uint64_t emptied_ = 0;  // how often the data lanes had nothing more to read
-  Time due_{};                 // nothing is to be done before, unless something happens
-  Time ticked_{};              // when deadlines were last looked at
+  Time due_{};     // nothing is to be done before, unless something happens
+  Time ticked_{};  // when deadlines were last looked at
   bool stopping_ = false;
   bool stopped_ = false;        // the lanes are gone
   std::exception_ptr failure_;  // of a driver: the progress thread ends with it

@@ -33,11 +33,11 @@ void EngineCore::drive(const std::function<bool()>& done, Duration limit) {
 // the progress thread begins with it: it would fail because of them instead of going on over the
 // rest. The progress thread is awake by now, and says so. False: the drive lock is lost.
 bool EngineCore::hearOfEnds(ActiveTime::RealTime end) {
-  if (clock_.now() < ends_heard_ + kEndsFresh) return true;  // to ask is a system call
-  for (int i = 0; i < kEndsLimit && !stopped_ && control_->endsUnheard(); ++i) {
+  if (context_.clock.now() < ends_heard_ + kEndsFresh) return true;  // to ask is a system call
+  for (int i = 0; i < kEndsLimit && !stopped_ && context_.control->endsUnheard(); ++i) {
     if (!yieldUntil(end)) return false;
   }
-  ends_heard_ = clock_.now();
+  ends_heard_ = context_.clock.now();
   return true;
 }
 
@@ -53,7 +53,7 @@ bool EngineCore::yieldUntil(ActiveTime::RealTime end) {
 bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealTime end) {
   driver_ = Driver::awake;
   if (stopped_) return true;
-  transport_->takeOver();
+  context_.transport->takeOver();
   advanceClock(progress_due_);  // it may have slept since
   if (asks_for_ends_.exchange(false) && !hearOfEnds(end)) return false;
   constexpr ActiveTime::RealTime kBusy{};
@@ -61,8 +61,8 @@ bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealT
   auto yielded = kBusy;
   while (!stopping_ && !stopped_ && !failure_ && !done()) {
     // Not at the first look in vain: ranks that share the processor may have something to answer.
-    const bool busy = step() || (idle_since != kBusy && sendAhead());
-    const auto now = clock_.real();
+    const bool busy = step() || (idle_since != kBusy && sends_.sendAhead());
+    const auto now = context_.clock.real();
     if (now >= end) return true;
     if (busy) {
       idle_since = kBusy;
@@ -72,7 +72,8 @@ bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealT
     if (done()) return true;
     if (idle_since == kBusy) idle_since = yielded = now;
     if (now - idle_since < kSpin) {
-      if (now - yielded < kYieldEvery && !drive_lock_.wanted() && !transport_->sharesProcessor()) {
+      if (now - yielded < kYieldEvery && !drive_lock_.wanted() &&
+          !context_.transport->sharesProcessor()) {
         continue;
       }
       yielded = now;
@@ -86,24 +87,25 @@ bool EngineCore::driveUntil(const std::function<bool()>& done, ActiveTime::RealT
 
 // False: as above.
 bool EngineCore::dozeAsDriver(ActiveTime::RealTime end) {
-  Duration planned = std::min<Duration>(std::min(nextDeadline(), looksAgain()) - clock_.now(),
-                                        end - ActiveTime::RealClock::now());
+  Duration planned =
+      std::min<Duration>(std::min(nextDeadline(), looksAgain()) - context_.clock.now(),
+                         end - ActiveTime::RealClock::now());
   if (planned <= Duration::zero()) return true;
-  if (!transport_->armWaiter()) {
+  if (!context_.transport->armWaiter()) {
     if (++refusals_ < kRefusalLimit) return true;
     planned = std::min(planned, kNap);
   } else {
     refusals_ = 0;
   }
-  const int fd = criesWolf() ? -1 : transport_->waiterFd();
-  if (fd != transport_->waiterFd()) planned = std::min(planned, kNap);
+  const int fd = criesWolf() ? -1 : context_.transport->waiterFd();
+  if (fd != context_.transport->waiterFd()) planned = std::min(planned, kNap);
   --awake_;
   bool locked = true;
   if (noCommands()) {
     driver_ = Driver::asleep;
-    driver_due_ = clock_.dueIn(planned);
+    driver_due_ = context_.clock.dueIn(planned);
     if (trace_) trace_->flush();
-    const Time before = clock_.now();
+    const Time before = context_.clock.now();
     drive_lock_.unlock();
     nudge_.await(fd, planned);
     locked = drive_lock_.lockUntil(std::max(end, driver_due_ + kNap));
@@ -119,7 +121,7 @@ bool EngineCore::dozeAsDriver(ActiveTime::RealTime end) {
 
 // Nothing is open here that others or the local rank wait for.
 bool EngineCore::quiet() const {
-  return dirty_.empty() && starved_.empty() && devicesIdle() &&
+  return !sends_.hasWork() && !sends_.waitsForMemory() && devicesIdle() &&
          std::all_of(groups_.begin(), groups_.end(),
                      [](const auto& entry) { return entry.second.runtime->quiet(); });
 }
@@ -127,7 +129,7 @@ bool EngineCore::quiet() const {
 // The progress thread sleeps, and goes on to, unless there is work, or it would wake too late.
 void EngineCore::handBack() {
   if (trace_) trace_->flush();
-  const bool attended = noCommands() && !failure_ && dirty_.empty() && armProgress();
+  const bool attended = noCommands() && !failure_ && !sends_.hasWork() && armProgress();
   if (!attended || nextDeadline() < progress_until_) wakeProgress();
 }
 
@@ -141,7 +143,7 @@ bool EngineCore::stepIn() {
 
 void EngineCore::stepOut() {
   if (trace_) trace_->flush();
-  const bool work = failure_ || !dirty_.empty() || clock_.gap() != Duration::zero();
+  const bool work = failure_ || sends_.hasWork() || context_.clock.gap() != Duration::zero();
   drive_lock_.unlock();
   if (work) wakeProgress();
 }

@@ -21,7 +21,7 @@ GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, const GroupConfig& 
       short_way_(*engine_, config, shared_) {}
 
 GroupHandle::~GroupHandle() {
-  engine_->post([engine = engine_.get(), id = id_] { engine->leave(id); });
+  engine_->post([engine = engine_.get(), id = id_] { engine->groups().leave(id); });
 }
 
 std::map<Rank, std::string> GroupHandle::waitReady(Duration limit) {
@@ -132,7 +132,7 @@ void GroupHandle::abort(const std::string& why) {
   }
   engine_->post([engine = engine_.get(), id = id_, why] {
     if (GroupRuntime* group = engine->group(id)) group->abort(why);
-    engine->hurryLeaving(id);
+    engine->groups().hurryLeaving(id);
   });
 }
 
@@ -142,13 +142,13 @@ void GroupHandle::leave() {
     if (shared_->left) return;
     shared_->aborted = true;
   }
-  if (!engine_->post([engine = engine_.get(), id = id_] { engine->leave(id); })) return;
+  if (!engine_->post([engine = engine_.get(), id = id_] { engine->groups().leave(id); })) return;
   const auto left = [&] { return shared_->left; };
   std::unique_lock lock(shared_->mutex);
   // The others say when they have all that they need of this rank (fault/departure.hpp).
   if (shared_->changed.wait_for(lock, std::max<Duration>(timeout_, kLeaveLimit), left)) return;
   lock.unlock();
-  engine_->post([engine = engine_.get(), id = id_] { engine->hurryLeaving(id); });
+  engine_->post([engine = engine_.get(), id = id_] { engine->groups().hurryLeaving(id); });
   lock.lock();
   shared_->changed.wait_for(lock, kLeaveLimit, left);
 }
@@ -158,7 +158,7 @@ void GroupHandle::retire() {
     std::lock_guard lock(shared_->mutex);
     if (std::exchange(shared_->aborted, true)) return;
   }
-  engine_->post([engine = engine_.get(), id = id_] { engine->leave(id, true); });
+  engine_->post([engine = engine_.get(), id = id_] { engine->groups().leave(id, true); });
 }
 
 bool GroupHandle::aborted() const {
@@ -194,7 +194,7 @@ void GroupHandle::setBusyLimit(Duration limit) {
 }
 
 void GroupHandle::want(const Joiner& joiner) {
-  engine_->post([engine = engine_.get(), id = id_, joiner] { engine->want(id, joiner); });
+  engine_->post([engine = engine_.get(), id = id_, joiner] { engine->groups().want(id, joiner); });
 }
 
 template <class Answer>
@@ -209,7 +209,7 @@ Answer GroupHandle::ask(std::function<Answer(EngineCore&, GroupRuntime&)> questi
 
 std::vector<PeerInfo> GroupHandle::peers() {
   return ask<std::vector<PeerInfo>>(
-      [](EngineCore& engine, GroupRuntime& group) { return engine.peersOf(group); });
+      [](EngineCore& engine, GroupRuntime& group) { return engine.peers().peersOf(group); });
 }
 
 std::vector<BlacklistInfo> GroupHandle::blacklist() {

@@ -40,6 +40,14 @@ class RoundTrip {
 struct PeerLink {
   enum class State : std::uint8_t { connecting, up, down };
 
+  void markDown(Reason reason, const std::string& detail) {
+    state = State::down;
+    lane_open = false;
+    down_reason = reason;
+    down_detail = detail;
+    leaves.clear();
+  }
+
   PeerId id;
   std::string record;
   State state = State::connecting;

@@ -1,0 +1,98 @@
+#include "engine/peers/peer_table.hpp"
+
+namespace papilio::engine {
+
+namespace {
+
+// Says no more than that a rank has come: the other side can read it when its own rank comes.
+bool saysWhoCame(const ControlBody& body) {
+  return std::holds_alternative<msg::Enter>(body) || std::holds_alternative<msg::Offer>(body);
+}
+
+}  // namespace
+
+PeerId PeerTable::peerFor(const std::string& record) {
+  const auto [it, fresh] =
+      peer_by_record_.try_emplace(record, PeerId{static_cast<std::uint32_t>(peers_.size())});
+  if (!fresh) return it->second;
+  PeerLink& peer = peers_.emplace_back();
+  peer.id = it->second;
+  peer.record = record;
+  try {
+    context_.control->connect(peer.id, record, kConnectLimit);
+  } catch (const std::exception& error) {
+    peer.markDown(Reason::unreachable, error.what());
+  }
+  return peer.id;
+}
+
+std::pair<std::size_t, std::size_t> PeerTable::reachable(
+    const std::vector<std::string>& records) const {
+  std::pair<std::size_t, std::size_t> out;
+  for (const auto& record : records) {
+    const auto known = peer_by_record_.find(record);
+    if (known == peer_by_record_.end()) continue;
+    const auto state = peers_[known->second.value].state;
+    out.first += state == PeerLink::State::up ? 1 : 0;
+    out.second += state != PeerLink::State::down ? 1 : 0;
+  }
+  return out;
+}
+
+void PeerTable::sendControl(PeerId to, const ControlMessage& message) {
+  if (to == kNoPeer) return;
+  PeerLink& peer = peers_[to.value];
+  const auto bytes = encode(message);
+  const bool urgent = !saysWhoCame(message.body);
+  if (peer.lane_open &&
+      context_.transport->sendFrame(to, peer.frames.frame(bytes, Way::lane), urgent)) {
+    context_.count("control.frames_by_lane");
+    peer.frames.onSent(Way::lane);
+  } else if (context_.control->send(to, peer.frames.frame(bytes, Way::connection))) {
+    context_.count("control.frames_by_connection");
+    peer.frames.onSent(Way::connection);
+  }
+}
+
+void PeerTable::ping(PeerId to) {
+  if (to == kNoPeer) return;
+  context_.control->ping(to,
+                         {peers_[to.value].lane.messages(), context_.clock.now() - context_.moved});
+}
+
+std::vector<PeerInfo> PeerTable::peersOf(const GroupRuntime& group) const {
+  std::vector<PeerInfo> out;
+  const auto& members = group.machine().members();
+  for (std::uint32_t r = 0; r < group.config().size; ++r) {
+    PeerInfo info;
+    info.rank = Rank{r};
+    info.state = members.state(Rank{r});
+    info.norm = group.norms().of(Rank{r});
+    if (Rank{r} == group.config().rank) {
+      info.incarnation = context_.incarnation;
+      info.lane = "self";
+      info.lag = members.at(Rank{r}).lag;
+      out.push_back(std::move(info));
+      continue;
+    }
+    if (group.peerOf(Rank{r}) == kNoPeer) {
+      info.lane = "none";
+      info.last_seen = -1.0;
+      out.push_back(std::move(info));
+      continue;
+    }
+    const PeerLink& peer = peers_[group.peerOf(Rank{r}).value];
+    info.incarnation = peer.hello.incarnation;
+    info.lane = peer.lane_open ? context_.transport->laneName(peer.id) : "none";
+    info.address = peer.hello.address;
+    info.rtt = toSeconds(peer.rtt.least());
+    info.goodput = peer.goodput.bytesPerSecond();
+    info.lag = members.at(Rank{r}).lag;
+    info.last_seen =
+        peer.last_seen == Time{} ? -1.0 : toSeconds(context_.clock.now() - peer.last_seen);
+    out.push_back(std::move(info));
+  }
+  return out;
+}
+
+}  // namespace papilio::engine

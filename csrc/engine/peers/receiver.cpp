@@ -1,0 +1,216 @@
+#include "engine/peers/receiver.hpp"
+
+#include "engine/device_work.hpp"
+
+namespace papilio::engine {
+
+const char* name(DownCause cause) {
+  switch (cause) {
+    case DownCause::bye: return "said goodbye";
+    case DownCause::process_exit: return "process ended";
+    case DownCause::connection_closed: return "connection closed";
+    case DownCause::connection_reset: return "connection reset";
+    case DownCause::unreachable: return "unreachable";
+    case DownCause::rejected: return "rejected";
+  }
+  return "unknown";
+}
+
+void Receiver::onMessage(PeerId from, std::span<const std::byte> bytes,
+                         std::span<const std::byte> payload) {
+  DataHeader header;
+  PeerLink& peer = peers_[from];
+  GroupRuntime* found = addressee(peer, bytes, payload.size(), header);
+  if (found != nullptr) found->receive(header, {payload});
+  if (passing_) context_.pool.bringHome(std::move(passing_));
+  sends_.pumpDirty();  // now: its sender would stand idle while the messages behind it are handled
+  if (!peer.leaves.empty()) groups_.hearLeaves(peer);
+}
+
+void Receiver::onDeviceMessage(PeerId from, std::span<const std::byte> bytes,
+                               const DevicePayload& payload) {
+  DataHeader header;
+  PeerLink& peer = peers_[from];
+  GroupRuntime* found = addressee(peer, bytes, payload->size(), header);
+  if (found != nullptr && found->collectives().openDevice() != nullptr) {
+    const BlockRef block = context_.pool.adopt(payload, *found->collectives().openDevice());
+    found->receive(header, {block.view(), block});
+  }
+  if (!peer.leaves.empty()) groups_.hearLeaves(peer);
+}
+
+DeviceArena* Receiver::arenaFor(PeerId, std::span<const std::byte> bytes) {
+  DataHeader header;
+  if (parse(bytes, header) != ParseError::none) return nullptr;
+  GroupRuntime* found = groups_.group(header.group);
+  return found != nullptr ? found->collectives().openDevice() : nullptr;
+}
+
+// nullptr: it is for nobody, or not from whom it says.
+GroupRuntime* Receiver::addressee(PeerLink& peer, std::span<const std::byte> bytes,
+                                  std::size_t payload_bytes, DataHeader& header) {
+  peer.last_seen = context_.clock.now();
+  peer.lane.onReceived();
+  context_.moved = context_.clock.now();
+  context_.count("bytes.received", static_cast<double>(payload_bytes));
+  const auto reject = [this](const char* why) -> GroupRuntime* {
+    context_.count(why);
+    return nullptr;
+  };
+  const ParseError error = parse(bytes, header);
+  if (error != ParseError::none || header.payload_bytes != payload_bytes) {
+    return reject("rejected.header");
+  }
+  peer.goodput.onReceived(context_.clock.now(), header.seq, payload_bytes, context_.emptied);
+  GroupRuntime* found = groups_.group(header.group);
+  if (found == nullptr) return reject("rejected.unknown_group");
+  const auto& config = found->config();
+  const bool genuine = header.src.value < config.size && header.src != config.rank &&
+                       found->peerOf(header.src) == peer.id &&
+                       header.incarnation == peer.hello.incarnation;
+  return genuine ? found : reject("rejected.identity");
+}
+
+void Receiver::onRoute(ProcessId process, const Route& route, PeerHello& own) {
+  own.data_address = context_.transport->setRoute(process, route);
+}
+
+void Receiver::onPeerUp(PeerId id, const PeerHello& hello) {
+  PeerLink& peer = peers_[id];
+  peer.state = PeerLink::State::up;
+  peer.hello = hello;
+  peer.last_seen = context_.clock.now();
+  peer.lane_open = true;
+  context_.transport->connect(id, hello.process, hello.data_address);
+  groups_.onPeerUp(peer);
+}
+
+void Receiver::onPeerDown(PeerId id, DownCause cause, const std::string& detail) {
+  PeerLink& peer = peers_[id];
+  const std::string evidence = std::string(name(cause)) + (detail.empty() ? "" : ", " + detail);
+  if (cause == DownCause::bye) return groups_.onBye(peer);
+  const bool unreachable = cause == DownCause::unreachable || cause == DownCause::rejected;
+  context_.transport->disconnect(id, cause == DownCause::process_exit);
+  groups_.onLost(peer, unreachable ? Reason::unreachable : Reason::dead, evidence,
+                 cause != DownCause::connection_reset);
+}
+
+// Its groups go on as if the connections had broken. But these stay, for a later view.
+void Receiver::checkWay(const PeerLink& peer) {
+  const bool news = std::ranges::any_of(peer.groups, [](const auto& entry) {
+    return !entry.first->machine().members().gone(entry.second);
+  });
+  if (!news || context_.control->hostSilence(peer.id) < kHostSilence) return;
+  groups_.tellGroups(
+      peer, Reason::unreachable,
+      "its host has acknowledged nothing for " + std::to_string(kHostSilence.count()) + " s");
+}
+
+void Receiver::onPeerError(PeerId id, const std::string& why) {
+  PeerLink& peer = peers_[id];
+  peer.lane_open = false;
+  if (peer.state != PeerLink::State::up) return;
+  onLaneBroke(id, why);
+}
+
+// The control lane usually knows the reason a moment later. On a busy machine the end of the
+// process may be there to be seen for longer than that before anybody looks. After a goodbye a
+// lane that has ended brings nothing more.
+void Receiver::onLaneBroke(PeerId id, const std::string& why) {
+  context_.after(GroupTable::kLinger, [this, id, why] {
+    PeerLink& peer = peers_[id];
+    if (peer.state != PeerLink::State::up) return;
+    if (peer.said_goodbye) return groups_.endInGoodOrder(id);
+    if (context_.control->endUnheard(id)) return onLaneBroke(id, why);
+    groups_.onLost(peer, Reason::unreachable, "its data lane broke: " + why);
+  });
+}
+
+void Receiver::onFrame(PeerId from, std::span<const std::byte> frame) {
+  // The lane holds what those that wait already are waiting for.
+  const auto& frames = peers_[from].frames;
+  for (int i = 0; i < 8 && frames.full(Way::connection) && context_.transport->progress() > 0;
+       ++i) {
+  }
+  takeFrame(peers_[from], frame, Way::connection);
+}
+
+void Receiver::onLaneFrame(PeerId from, std::span<const std::byte> frame) {
+  takeFrame(peers_[from], frame, Way::lane);
+}
+
+void Receiver::takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way) {
+  peer.last_seen = context_.clock.now();
+  const auto taken = peer.frames.take(frame, way, [&](std::span<const std::byte> message) {
+    groups_.controlMessage(peer, message);
+  });
+  if (taken == FrameOrder::Taken::yes) return;
+  context_.count("rejected.control");
+  if (taken == FrameOrder::Taken::malformed) return;
+  context_.after(Duration::zero(), [this, id = peer.id] {
+    groups_.onLost(peers_[id], Reason::unreachable,
+                   "control messages that it counts have not come");
+  });
+}
+
+// The peer may be about to call this rank late, while its data lies in a connection that stands
+// still. It goes another way. Not as long as either of the two moves anything else: then its link
+// is a slow one that others use as well, and repeats would only make it slower.
+void Receiver::onPing(PeerId id, const LaneNote& theirs) {
+  PeerLink& peer = peers_[id];
+  peer.last_seen = context_.clock.now();
+  peer.got = theirs.messages;
+  if (!peer.lane_open || context_.clock.now() - context_.moved < LaneLog::kStall) return;
+  const auto lacking = peer.lane.lacking(context_.clock.now(), theirs);
+  if (lacking.empty() || !context_.transport->detour(id)) return;
+  peer.lane.onDetoured(theirs);
+  context_.count("lane_detours");
+  const std::string who =
+      peer.groups.empty() ? "" : "rank " + std::to_string(peer.groups.front().second.value) + ", ";
+  log_(LogLevel::info, "papilio: the data connection to " + who + peer.hello.host + " at " +
+                           peer.hello.address + " stands still though it answers; " +
+                           std::to_string(lacking.size()) +
+                           " messages go over another one: look for lost packets on the way");
+  sends_.resetWindow(peer);
+  for (const EncodedHeader& bytes : lacking) {
+    DataHeader header;
+    if (parse(bytes.view(), header) != ParseError::none) continue;
+    GroupRuntime* found = groups_.group(header.group);
+    const auto rank = found != nullptr ? found->rankOf(id) : std::nullopt;
+    if (rank) found->collectives().sender().queueAgain(*rank, header);
+  }
+}
+
+void Receiver::onPong(PeerId id, Duration rtt) {
+  PeerLink& peer = peers_[id];
+  peer.last_seen = context_.clock.now();
+  peer.rtt.add(rtt);
+  for (const auto& [group, rank] : peer.groups)
+    group->collectives().tell<&fault::Machine::onHeard>(rank);
+}
+
+// What a lane can not hold is there until onMessage() returns: enough for the last contribution to
+// a chunk, which is summed at once.
+BlockRef Receiver::borrow(std::span<const std::byte> payload) {
+  auto hold = context_.transport->hold(payload);
+  if (!hold) return passing_ = context_.pool.refer(payload, nullptr);
+  context_.count("payloads_held");
+  return context_.pool.borrow(payload, std::move(hold), context_.clock.now());
+}
+
+// Each of them every second; at once when something is waited for and nothing comes: it may lie in
+// a connection that stands still, and the ping tells its sender (lane_log.hpp).
+void Receiver::pingPeers(Time now, bool quiet) {
+  const bool misses = !quiet && now - context_.moved >= LaneLog::kStall;
+  next_ping_ = (quiet || misses ? now : context_.moved) + LaneLog::kStall;
+  for (PeerLink& peer : peers_) {
+    if (peer.state != PeerLink::State::up) continue;
+    // One that leaves goes by what this rank says that it has got.
+    if (!misses && peer.leaves.empty() && now < peer.pinged + kPingEvery) continue;
+    peer.pinged = now;
+    peers_.ping(peer.id);
+    if (now - peer.last_seen > 2 * kPingEvery) checkWay(peer);
+  }
+}
+
+}  // namespace papilio::engine
