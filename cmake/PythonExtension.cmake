@@ -22,7 +22,7 @@ file(CONFIGURE OUTPUT "${PAPILIO_PYTHON_OUTPUT}/_built.py" CONTENT
      "\"\"\"Made by CMake: what this build is for, and with which CUDA kernels (none: empty).\"\"\"\n\nTORCH = \"${PAPILIO_TORCH_MINOR}\"\nCUDA = \"${PAPILIO_CUDA_VERSION}\"\nCUDA_ARCHITECTURES = \"${CMAKE_CUDA_ARCHITECTURES}\"\n")
 
 papilio_publish(process_group)
-file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/process_group/*.cpp")
+file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/process_group/*.cpp")
 if(NOT sources)
   return()
 endif()

@@ -18,6 +18,7 @@ struct WholeSum {
   ViewNumber view;
   std::uint32_t ranks = 0;
   float weight = 1;  // of each
+  Algorithm algorithm = Algorithm::none;
   Duration elapsed{};
 
   fault::ReportChunk first(std::uint64_t numel) const {
@@ -31,6 +32,7 @@ struct WholeSum {
     out.seq = seq;
     out.view = view;
     out.nbytes = shape.numel * elementSize(shape.dtype);
+    out.algorithm = algorithm;
     out.elapsed = elapsed;
     out.chunks = std::move(room);
     out.chunks.assign(1, first(shape.numel));

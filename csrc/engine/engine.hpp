@@ -100,6 +100,7 @@ struct Places {
 struct AllreduceRequest {
   void* data = nullptr;
   RoundShape shape;  // strict false
+  Algorithm algorithm = Algorithm::butterfly;
   // The round begins when onCombined() has been called. Until then the memory is the caller's.
   bool combines = false;
   // `data` is in the memory of GroupConfig::device, and done there is what it comes from.
@@ -154,6 +155,7 @@ struct StrictRequest {
   std::function<std::vector<StrictPhase>(const ContributorSet& members, bool near)> plan;
   // It is a barrier, or makes this tensor what reduceStrict() makes of everybody's.
   std::optional<std::byte*> in_place;
+  Algorithm algorithm = Algorithm::strict_direct;
   bool needs_all = false;
   ContributorSet needed;
   std::uint64_t nbytes = 0;    // for the report

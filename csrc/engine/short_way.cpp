@@ -24,13 +24,14 @@ ShortWay::ShortWay(EngineCore& engine, const GroupConfig& config,
       id_(config.id),
       view_(config.view),
       me_(config.rank),
-      size_(config.size),
-      weight_(config.options.weight),
-      fallback_(config.options.fallback),
-      near_(config.options.near) {}
+      topology_{.ranks = config.size,
+                .shared_memory = config.options.near,
+                .codec = config.options.codec,
+                .weight = config.options.weight},
+      fallback_(config.options.fallback) {}
 
 bool ShortWay::takes(const RoundShape& shape) const {
-  return near_ && Huddle::takes(size_, shape, weight_);
+  return selectFastPath(shape, topology_) != Algorithm::none;
 }
 
 bool ShortWay::take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& turn) {
@@ -54,7 +55,7 @@ Attempt& ShortWay::attemptIf(bool fits, const Ticket& ticket, Attempt& sum) {
   sum.issued = ticket.issued;
   if (fits && takes(sum.shape)) {
     attempt(ticket.seq, sum);
-  } else if (near_) {
+  } else if (topology_.shared_memory) {
     enter(ticket.seq, false);
   }
   return sum;
@@ -75,11 +76,11 @@ bool ShortWay::conclude(Ticket& ticket, const Attempt& sum, std::unique_lock<std
   return true;
 }
 
-std::optional<std::uint16_t> ShortWay::admission(Seq seq, const RoundShape& shape) {
+std::optional<std::uint16_t> ShortWay::admission(Seq seq) {
   std::optional<std::uint16_t> out;
   engine_.runHere([&] {
     GroupRuntime* group = engine_.group(id_);
-    if (group == nullptr || !group->huddles().allow(seq, shape)) return;
+    if (group == nullptr || !group->huddles().allow(seq)) return;
     out = group->machine().witnessFor(seq);
   });
   return out;
@@ -99,7 +100,7 @@ std::shared_ptr<Huddle> ShortWay::enter(Seq seq, bool admitted) {
 }
 
 void ShortWay::attempt(Seq seq, Attempt& sum) {
-  const auto witness = admission(seq, sum.shape);
+  const auto witness = admission(seq);
   auto huddle = enter(seq, witness.has_value());
   if (!huddle) return;
   huddle->post(seq, sum.shape, sum.tensor, witness.value_or(0));

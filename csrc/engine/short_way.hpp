@@ -27,11 +27,11 @@ class ShortWay {
   Attempt& attemptIf(bool fits, const Ticket& ticket, Attempt& sum);
   bool conclude(Ticket& ticket, const Attempt& sum, std::unique_lock<std::mutex>& turn);
   // What this rank has to say there as a witness; nothing: the call takes the long way.
-  std::optional<std::uint16_t> admission(Seq seq, const RoundShape& shape);
+  std::optional<std::uint16_t> admission(Seq seq);
   std::shared_ptr<Huddle> enter(Seq seq, bool admitted);  // null: it is called off
   void shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t by);
   WholeSum whole(Seq seq, const RoundShape& shape) const {
-    return {shape, seq, view_, size_, weight_};
+    return {shape, seq, view_, topology_.ranks, topology_.weight, selectFastPath(shape, topology_)};
   }
 
   EngineCore& engine_;
@@ -40,10 +40,8 @@ class ShortWay {
   const GroupId id_;
   const ViewNumber view_;
   const Rank me_;
-  const std::uint32_t size_;
-  const float weight_;
+  const Topology topology_;
   const fault::Fallback fallback_;
-  const bool near_;
 };
 
 }  // namespace papilio::engine

@@ -10,6 +10,7 @@
 #include "core/ids.hpp"
 #include "core/reason.hpp"
 #include "core/round_shape.hpp"
+#include "core/selector.hpp"
 #include "core/time.hpp"
 
 namespace papilio::fault {
@@ -44,6 +45,7 @@ struct Report {
   std::map<Rank, Reason> blamed;
   ContributorSet late;
   bool self_suspect = false;
+  Algorithm algorithm = Algorithm::none;  // filled by the engine
 };
 
 // How a collective can fail.

@@ -36,4 +36,24 @@ bool AbortHooksRun::wait(std::chrono::seconds limit) {
   return true;
 }
 
+void AbortHooks::add(int64_t id, compat::AbortHook hook) {
+  auto owned = std::make_shared<compat::AbortHook>(std::move(hook));
+  std::lock_guard lock(hooks_mutex_);
+  abort_hooks_[id].swap(owned);
+}
+
+void AbortHooks::remove(int64_t id) {
+  std::shared_ptr<compat::AbortHook> owned;  // dropped without the lock
+  std::lock_guard lock(hooks_mutex_);
+  if (const auto found = abort_hooks_.find(id); found != abort_hooks_.end()) {
+    owned.swap(found->second);
+    abort_hooks_.erase(found);
+  }
+}
+
+AbortHooksRun AbortHooks::run() {
+  std::lock_guard lock(hooks_mutex_);
+  return AbortHooksRun(abort_hooks_);
+}
+
 }  // namespace papilio::pg

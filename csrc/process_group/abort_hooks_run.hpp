@@ -9,6 +9,7 @@
 #include <future>
 #include <map>
 #include <memory>
+#include <mutex>
 #include <thread>
 
 #include "process_group/torch_compat.hpp"
@@ -28,6 +29,20 @@ class AbortHooksRun {
  private:
   std::future<void> done_;
   std::thread thread_;
+};
+
+// The registered hooks of one backend. Thread-safe.
+class AbortHooks {
+ public:
+  void add(std::int64_t id, compat::AbortHook hook);
+  void remove(std::int64_t id);
+  AbortHooksRun run();
+
+ private:
+  std::mutex hooks_mutex_;
+  // By pointer: to copy or drop one may take the interpreter lock, which the mutex must not wait
+  // for.
+  AbortHooksRun::Hooks abort_hooks_;
 };
 
 }  // namespace papilio::pg

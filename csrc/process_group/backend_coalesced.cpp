@@ -7,13 +7,6 @@ namespace papilio::pg {
 
 namespace {
 
-// What OneCall needs: of which backend, and the number once it was taken.
-thread_local const BackendPapilio* numbering = nullptr;
-thread_local std::uint64_t taken_number = 0;
-
-// Beyond as many, a block forgets what has succeeded already.
-constexpr std::size_t kMostInBlock = 4096;
-
 void requirePairs(std::size_t outputs, std::size_t inputs, const char* what) {
   TORCH_CHECK_VALUE(outputs == inputs && inputs > 0, "papilio: ", what,
                     " needs as many outputs as inputs, at least one; got ", outputs, " and ",
@@ -22,47 +15,22 @@ void requirePairs(std::size_t outputs, std::size_t inputs, const char* what) {
 
 }  // namespace
 
-BackendPapilio::OneCall::OneCall(const BackendPapilio& backend) {
-  numbering = &backend;
-  taken_number = 0;
-}
-
-BackendPapilio::OneCall::~OneCall() { numbering = nullptr; }
-
-bool BackendPapilio::inOneCall() const { return numbering == this; }
-
-std::uint64_t BackendPapilio::takeNumber() {
-  if (!inOneCall()) return takeNumberInBlock();
-  if (taken_number == 0) taken_number = takeNumberInBlock();
-  return taken_number;
-}
-
-std::uint64_t BackendPapilio::takeNumberInBlock() {
-  if (!has_blocks_) return ++last_number_;
-  std::lock_guard lock(blocks_mutex_);
-  const auto block = blocks_.find(std::this_thread::get_id());
-  if (block == blocks_.end()) return ++last_number_;
-  if (block->second.number == 0) block->second.number = ++last_number_;
-  return block->second.number;
-}
-
-BackendPapilio::WorkPtr BackendPapilio::together(c10d::OpType type, const char* title,
-                                                 const Tensors& inputs, Tensors outputs,
-                                                 const std::function<WorkPtr(std::size_t)>& part) {
+WorkPtr BackendPapilio::together(c10d::OpType type, const char* title, const Tensors& inputs,
+                                 Tensors outputs, const std::function<WorkPtr(std::size_t)>& part) {
   const auto issue = [&] {
-    const OneCall one_call(*this);
+    const Coalescing::OneCall one_call(submitter_.coalescing());
     std::vector<WorkPtr> parts;
     for (std::size_t i = 0; i < inputs.size(); ++i) parts.push_back(part(i));
     return parts;
   };
   return c10::make_intrusive<WorkTogether>(rank_, type, title, inputs, issue, std::move(outputs),
-                                           ledger_);
+                                           submitter_.ledger());
 }
 
 // Everything is checked before the first one is issued: a call that throws has sent nothing.
 
-BackendPapilio::WorkPtr BackendPapilio::allreduce_coalesced(
-    Tensors& tensors, const c10d::AllreduceCoalescedOptions& opts) {
+WorkPtr BackendPapilio::allreduce_coalesced(Tensors& tensors,
+                                            const c10d::AllreduceCoalescedOptions& opts) {
   TORCH_CHECK_VALUE(!tensors.empty(), "papilio: all_reduce_coalesced needs at least one tensor");
   for (const auto& tensor : tensors) {
     requireUsable(tensor, "all_reduce_coalesced");
@@ -76,9 +44,8 @@ BackendPapilio::WorkPtr BackendPapilio::allreduce_coalesced(
                   });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::allgather_coalesced(std::vector<Tensors>& outputs,
-                                                            Tensors& inputs,
-                                                            const c10d::AllgatherOptions& opts) {
+WorkPtr BackendPapilio::allgather_coalesced(std::vector<Tensors>& outputs, Tensors& inputs,
+                                            const c10d::AllgatherOptions& opts) {
   TORCH_CHECK_VALUE(outputs.size() == static_cast<std::size_t>(size_) && !inputs.empty(),
                     "papilio: all_gather_coalesced needs inputs and one output list per rank, got ",
                     inputs.size(), " inputs and ", outputs.size(), " lists for ", size_, " ranks");
@@ -102,8 +69,8 @@ BackendPapilio::WorkPtr BackendPapilio::allgather_coalesced(std::vector<Tensors>
                   });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::allgather_into_tensor_coalesced(
-    Tensors& outputs, Tensors& inputs, const c10d::AllgatherOptions& opts) {
+WorkPtr BackendPapilio::allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+                                                        const c10d::AllgatherOptions& opts) {
   requirePairs(outputs.size(), inputs.size(), "all_gather_single_coalesced");
   for (std::size_t i = 0; i < inputs.size(); ++i) {
     requireWhole(outputs[i], inputs[i], size_, "all_gather_single_coalesced");
@@ -113,8 +80,8 @@ BackendPapilio::WorkPtr BackendPapilio::allgather_into_tensor_coalesced(
                   [&](std::size_t i) { return _allgather_base(outputs[i], inputs[i], opts); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::reduce_scatter_tensor_coalesced(
-    Tensors& outputs, Tensors& inputs, const c10d::ReduceScatterOptions& opts) {
+WorkPtr BackendPapilio::reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+                                                        const c10d::ReduceScatterOptions& opts) {
   requirePairs(outputs.size(), inputs.size(), "reduce_scatter_single_coalesced");
   for (std::size_t i = 0; i < inputs.size(); ++i) {
     requireWhole(inputs[i], outputs[i], size_, "reduce_scatter_single_coalesced");
@@ -125,41 +92,13 @@ BackendPapilio::WorkPtr BackendPapilio::reduce_scatter_tensor_coalesced(
                   [&](std::size_t i) { return _reduce_scatter_base(outputs[i], inputs[i], opts); });
 }
 
-void BackendPapilio::startCoalescing() {
-  std::lock_guard lock(blocks_mutex_);
-  blocks_[std::this_thread::get_id()] = {};
-  has_blocks_ = true;
-}
-
-void BackendPapilio::addToBlock(const WorkPtr& work) {
-  if (!has_blocks_) return;
-  std::lock_guard lock(blocks_mutex_);
-  const auto block = blocks_.find(std::this_thread::get_id());
-  if (block == blocks_.end()) return;
-  auto& parts = block->second.works;
-  parts.push_back(work);
-  // A block that nobody ends must not hold on to everything.
-  if (parts.size() % kMostInBlock == 0) {
-    std::erase_if(parts, [](const WorkPtr& part) { return part->isSuccess(); });
-  }
-}
-
-BackendPapilio::WorkPtr BackendPapilio::endCoalescing() {
-  std::vector<WorkPtr> parts;
-  {
-    std::lock_guard lock(blocks_mutex_);
-    const auto block = blocks_.find(std::this_thread::get_id());
-    TORCH_CHECK_VALUE(block != blocks_.end(),
-                      "papilio: endCoalescing() without startCoalescing() in this thread");
-    parts = std::move(block->second.works);
-    blocks_.erase(block);
-    has_blocks_ = !blocks_.empty();
-  }
+WorkPtr BackendPapilio::endCoalescing() {
+  auto parts = submitter_.coalescing().endBlock();
   Tensors outputs;
   for (const auto& part : parts) outputs = joined(std::move(outputs), part->result());
   return c10::make_intrusive<WorkTogether>(
       rank_, c10d::OpType::COALESCED, nullptr, Tensors{}, [&] { return std::move(parts); },
-      std::move(outputs), ledger_);
+      std::move(outputs), submitter_.ledger());
 }
 
 }  // namespace papilio::pg

@@ -1,157 +1,37 @@
 // The collectives: arguments checked, then one request each.
-#include "core/hash.hpp"
 #include "process_group/agreed_requests.hpp"
 #include "process_group/backend.hpp"
-#include "process_group/direct.hpp"
+#include "process_group/collectives/sparse.hpp"
+#include "process_group/monitored_barrier.hpp"
 #include "process_group/tensors.hpp"
-#include "process_group/tiered_group.hpp"
-#include "process_group/work_done.hpp"
 
 namespace papilio::pg {
 
-namespace {
-constexpr std::uint64_t kLeastTolerant = 16;  // elements
-}  // namespace
-
-RoundShape BackendPapilio::shapeFor(OpKind kind, const at::Tensor& tensor) const {
-  RoundShape shape;
-  shape.kind = kind;
-  shape.dtype = dtypeOf(tensor);
-  shape.numel = static_cast<std::uint64_t>(tensor.numel());
-  if (modeOverride() == ModeOverride::internal) shape.fingerprint = kInternalFingerprint;
-  return shape;
-}
-
-// A rank that is alone answers counts, flags and metrics, which are tiny, but averages no gradients
-// before it may (trainAlone()).
-bool BackendPapilio::tolerant(const RoundShape& shape) const {
-  const bool possible =
-      isFloating(shape.dtype) &&
-      (shape.op == ReduceOp::sum || shape.op == ReduceOp::avg || shape.op == ReduceOp::premul_sum);
-  if (!possible || shape.numel == 0 || !goesOn()) return false;
-  return modeOverride() == ModeOverride::tolerant || shape.numel >= kLeastTolerant || agrees(shape);
-}
-
-// `numel` is 0 where the parts of a gather differ in size: nobody's can stand in for another one.
-bool BackendPapilio::agrees(const RoundShape& shape) const {
-  return goesOn() && !alone() && !leftBehind() &&
-         (shape.numel != 0 || shape.kind == OpKind::barrier);
-}
-
-bool BackendPapilio::goesOn() const {
-  switch (modeOverride()) {
-    case ModeOverride::strict: return false;
-    case ModeOverride::internal:
-    case ModeOverride::tolerant: return true;
-    case ModeOverride::none: break;
-  }
-  return settings_.group.mode != fault::Mode::strict;
-}
-
-// A program that has said attach(), tolerant() or "bounded" has said that it holds replicas.
-bool BackendPapilio::ofParts() const {
-  const bool replicas = holds_replicas_ || modeOverride() >= ModeOverride::tolerant ||
-                        settings_.group.mode == fault::Mode::bounded;
-  return !replicas && (inFunctionalCollective() || describesParts(getGroupDesc()));
-}
-
-// By what all ranks know alike: they have to decide alike.
-std::optional<c10::Device> BackendPapilio::directFor(const at::Tensor& tensor,
-                                                     const RoundShape& shape) const {
-  if (tensor.device().is_cpu() || !tolerant(shape) || !TieredGroup::worthwhile(shape)) {
-    return std::nullopt;
-  }
-  std::lock_guard lock(state_mutex_);
-  return direct_;
-}
-
-BackendPapilio::WorkPtr BackendPapilio::allreduce(Tensors& tensors,
-                                                  const c10d::AllreduceOptions& opts) {
+WorkPtr BackendPapilio::allreduce(Tensors& tensors, const c10d::AllreduceOptions& opts) {
   const at::Tensor& tensor = single(tensors, "all_reduce");
   if (tensor.defined() && tensor.layout() == at::kSparse) return allreduce_sparse(tensors, opts);
   requireUsable(tensor, "all_reduce");
-  RoundShape shape = shapeFor(OpKind::allreduce, tensor);
-  const auto operation = operationOf(opts.reduceOp, shape.dtype);
-  shape.op = operation.op;
-  shape.premul = operation.premul;
-  if (!settings_.fingerprint.empty() && tolerant(shape)) {
-    shape.fingerprint = hashBytes(settings_.fingerprint) | 1;
-  }
-  scattered_.note(shape.kind);
-  Tried tried{nullptr, {shape}};
-  if (auto work = sumAtOnce(tensor, opts, tried)) return work;
-  Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, tensors, tensors, {}};
-  if (tried.sum.turn) issue.tried = &tried;
-  return submitSum(std::move(issue), tensor, shape);
+  return allreduce_.run(tensor, opts);
 }
 
-// What lets a call end later, and on another thread, takes as long as a huddle of 64 KiB.
-[[gnu::flatten]] BackendPapilio::WorkPtr BackendPapilio::sumAtOnce(const at::Tensor& tensor,
-                                                                   const Call& call, Tried& tried) {
-  engine::Attempt& sum = tried.sum;
-  if (!call.awaited || !tensor.is_cpu() || !isPlain(tensor) || sum.shape.numel == 0) return {};
-  if (!origin_.here() || alone() || leftBehind()) return {};
-  // The dispatcher has just asked so for profilers; at::hasCallbacks() takes a lock of the process.
-  if (at::getStepCallbacksUnlessEmpty(at::RecordScope::USER_SCOPE)) return {};
-  if (!ledger_->indifferent()) return {};
-  WorkDone::Terms terms{0, settings_.group.mode, 0, effective(call.timeout), timing_};
-  {
-    std::lock_guard lock(state_mutex_);
-    if (!process_ || !group_ || (device_queue_ && !device_queue_->idle())) return {};
-    tried.group = group_;
-    terms.rank = rank_;
-  }
-  if (ofParts()) noteOwnPart();
-  sum.shape.strict = !goesOn();
-  sum.tensor = static_cast<std::byte*>(tensor.data_ptr());
-  sum.expendable = !one_ends_all_ && !hasOwnPart();
-  tried.group->attempt(sum);
-  if (!sum.done) return {};
-  if (first_results_->wanted()) first_results_->after("all_reduce", {sum.tensor, tensor.nbytes()});
-  sum.turn.unlock();
-  terms.number = takeNumber();
-  WorkPtr work = c10::make_intrusive<WorkDone>(tensor, *sum.done, terms);
-  addToBlock(work);
-  return work;
+WorkPtr BackendPapilio::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& opts) {
+  return sparseAllreduce(*this, submitter_, tensors, opts);
 }
 
-BackendPapilio::WorkPtr BackendPapilio::submitSum(Issue issue, const at::Tensor& tensor,
-                                                  const RoundShape& shape) {
-  if (const auto place = directFor(tensor, shape)) {
-    workOn(*place).prepare(shape.dtype, tensor.nbytes() / static_cast<std::size_t>(size_));
-    const at::Tensor copy = issue.staged.inOutOn(*place, tensor);
-    engine::AllreduceRequest request{copy.data_ptr(), shape};
-    request.on_device = true;
-    return submit(std::move(issue), request);
-  }
-  const at::Tensor host = issue.staged.inOut(tensor);
-  if (!tolerant(shape)) {
-    return submit(
-        std::move(issue), shape,
-        [shape, data = host.data_ptr()](Ring) { return engine::AllreduceRequest{data, shape}; },
-        [shape, buffer = bufferOf(host)](Ring ring) {
-          return strictAllreduce(ring, shape, buffer);
-        });
-  }
-  issue.sum = sumIssue(issue.staged, shape);
-  return submit(std::move(issue), engine::AllreduceRequest{host.data_ptr(), shape});
-}
-
-BackendPapilio::WorkPtr BackendPapilio::broadcast(Tensors& tensors,
-                                                  const c10d::BroadcastOptions& opts) {
+WorkPtr BackendPapilio::broadcast(Tensors& tensors, const c10d::BroadcastOptions& opts) {
   const at::Tensor& tensor = single(tensors, "broadcast");
   requireUsable(tensor, "broadcast");
   RoundShape shape = shapeFor(OpKind::broadcast, tensor);
   shape.root = static_cast<std::uint32_t>(requireRoot(opts.rootRank, size_, "broadcast"));
   Issue issue{"broadcast", c10d::OpType::BROADCAST, opts, tensors, tensors, {}};
   const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
-  return submit(
+  return submitter_.submit(
       std::move(issue), shape, [=](Ring ring) { return agreedBroadcast(ring, shape, buffer); },
       [=](Ring ring) { return strictBroadcast(ring, shape, buffer); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::allgather(std::vector<Tensors>& outputs, Tensors& inputs,
-                                                  const c10d::AllgatherOptions& opts) {
+WorkPtr BackendPapilio::allgather(std::vector<Tensors>& outputs, Tensors& inputs,
+                                  const c10d::AllgatherOptions& opts) {
   const at::Tensor& input = single(inputs, "all_gather");
   requireUsable(input, "all_gather input");
   TORCH_CHECK_VALUE(outputs.size() == 1, "papilio: all_gather takes one output list, got ",
@@ -161,25 +41,25 @@ BackendPapilio::WorkPtr BackendPapilio::allgather(std::vector<Tensors>& outputs,
   Issue issue{"all_gather", c10d::OpType::ALLGATHER, opts, outputs[0], inputs, {}};
   const Buffer mine = bufferOf(issue.staged.in(input));
   const auto all = buffersOf(issue.staged.out(outputs[0]));
-  return submit(
+  return submitter_.submit(
       std::move(issue), shape, [=](Ring ring) { return agreedGather(ring, shape, mine, all); },
       [=](Ring ring) { return strictAllgather(ring, shape, mine, all); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::_allgather_base(at::Tensor& output, at::Tensor& input,
-                                                        const c10d::AllgatherOptions& opts) {
+WorkPtr BackendPapilio::_allgather_base(at::Tensor& output, at::Tensor& input,
+                                        const c10d::AllgatherOptions& opts) {
   requireWhole(output, input, size_, "all_gather");
   Issue issue{"all_gather", c10d::OpType::_ALLGATHER_BASE, opts, {output}, {input}, {}};
   const RoundShape shape = shapeFor(OpKind::allgather, input);
   const Buffer mine = bufferOf(issue.staged.in(input));
   const auto all = partsOf(issue.staged.out(output), size_);
-  return submit(
+  return submitter_.submit(
       std::move(issue), shape, [=](Ring ring) { return agreedGather(ring, shape, mine, all); },
       [=](Ring ring) { return strictAllgather(ring, shape, mine, all); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::gather(std::vector<Tensors>& outputs, Tensors& inputs,
-                                               const c10d::GatherOptions& opts) {
+WorkPtr BackendPapilio::gather(std::vector<Tensors>& outputs, Tensors& inputs,
+                               const c10d::GatherOptions& opts) {
   const at::Tensor& input = single(inputs, "gather");
   requireUsable(input, "gather input");
   RoundShape shape = shapeFor(OpKind::gather, input);
@@ -195,13 +75,13 @@ BackendPapilio::WorkPtr BackendPapilio::gather(std::vector<Tensors>& outputs, Te
   Issue issue{"gather", c10d::OpType::GATHER, opts, list, inputs, {}};
   const Buffer mine = bufferOf(issue.staged.in(input));
   const auto all = buffersOf(issue.staged.out(list));
-  return submit(
+  return submitter_.submit(
       std::move(issue), shape, [=](Ring ring) { return agreedGather(ring, shape, mine, all); },
       [=](Ring ring) { return strictGather(ring, shape, mine, all); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::gather_into_tensor(at::Tensor& output, at::Tensor& input,
-                                                           const c10d::GatherOptions& opts) {
+WorkPtr BackendPapilio::gather_into_tensor(at::Tensor& output, at::Tensor& input,
+                                           const c10d::GatherOptions& opts) {
   requireUsable(input, "gather input");
   RoundShape shape = shapeFor(OpKind::gather, input);
   shape.root = static_cast<std::uint32_t>(requireRoot(opts.rootRank, size_, "gather"));
@@ -211,13 +91,13 @@ BackendPapilio::WorkPtr BackendPapilio::gather_into_tensor(at::Tensor& output, a
   Issue issue{"gather", c10d::OpType::GATHER, opts, outputs, {input}, {}};
   const Buffer mine = bufferOf(issue.staged.in(input));
   const auto all = root ? partsOf(issue.staged.out(output), size_) : std::vector<Buffer>{};
-  return submit(
+  return submitter_.submit(
       std::move(issue), shape, [=](Ring ring) { return agreedGather(ring, shape, mine, all); },
       [=](Ring ring) { return strictGather(ring, shape, mine, all); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
-                                                const c10d::ScatterOptions& opts) {
+WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
+                                const c10d::ScatterOptions& opts) {
   const at::Tensor& output = single(outputs, "scatter");
   requireUsable(output, "scatter output");
   RoundShape shape = shapeFor(OpKind::scatter, output);
@@ -231,14 +111,15 @@ BackendPapilio::WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Te
     TORCH_CHECK_VALUE(inputs.empty(), "papilio: scatter takes inputs at the root only");
   }
   Issue issue{"scatter", c10d::OpType::SCATTER, opts, outputs, list, {}};
-  scattered_.note(shape.kind);
+  policy_.scattered().note(shape.kind);
   issue.exact = true;
   const Buffer mine = bufferOf(issue.staged.out(output));
   const auto all = buffersOf(issue.staged.in(list));
-  return submit(std::move(issue), [=](Ring ring) { return strictScatter(ring, shape, mine, all); });
+  return submitter_.submit(std::move(issue),
+                           [=](Ring ring) { return strictScatter(ring, shape, mine, all); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::ReduceOptions& opts) {
+WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::ReduceOptions& opts) {
   const at::Tensor& tensor = single(tensors, "reduce");
   requireUsable(tensor, "reduce");
   RoundShape shape = shapeFor(OpKind::reduce, tensor);
@@ -249,29 +130,32 @@ BackendPapilio::WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::Red
   Issue issue{"reduce", c10d::OpType::REDUCE, opts, tensors, tensors, {}};
   const bool root = rank_ == static_cast<int>(shape.root);  // elsewhere the tensor does not change
   const Buffer buffer = bufferOf(root ? issue.staged.inOut(tensor) : issue.staged.in(tensor));
-  return submit(
-      std::move(issue), shape, [=](Ring ring) { return agreedReduce(ring, shape, buffer); },
-      [=](Ring ring) { return strictReduce(ring, shape, buffer); });
+  // A fault-tolerant reduce is an all-reduce in host memory whose result only the root keeps.
+  const auto plan = selectAllreduce(shape, false, members_.active("reduce")->topology);
+  const auto agreed = [=](Ring ring) {
+    auto request = agreedReduce(ring, shape, buffer);
+    request.algorithm = plan.algorithm;
+    return request;
+  };
+  return submitter_.submit(std::move(issue), shape, agreed,
+                           [=](Ring ring) { return strictReduce(ring, shape, buffer); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Tensor& output,
-                                                      std::uint64_t numel,
-                                                      const std::vector<Buffer>& inputs,
-                                                      const c10d::ReduceOp& op) {
+WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Tensor& output, std::uint64_t numel,
+                                      const std::vector<Buffer>& inputs, const c10d::ReduceOp& op) {
   RoundShape shape = shapeFor(OpKind::reduce_scatter, output);
-  parts_seen_.note(shape, static_cast<std::uint32_t>(size_));
+  policy_.partsSeen().note(shape, static_cast<std::uint32_t>(size_));
   shape.numel = numel;
   const auto operation = operationOf(op, shape.dtype);
   shape.op = operation.op;
   shape.premul = operation.premul;
   const Buffer mine = bufferOf(issue.staged.out(output));
-  return submit(std::move(issue),
-                [=](Ring ring) { return strictReduceScatter(ring, shape, mine, inputs); });
+  return submitter_.submit(
+      std::move(issue), [=](Ring ring) { return strictReduceScatter(ring, shape, mine, inputs); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::reduce_scatter(Tensors& outputs,
-                                                       std::vector<Tensors>& inputs,
-                                                       const c10d::ReduceScatterOptions& opts) {
+WorkPtr BackendPapilio::reduce_scatter(Tensors& outputs, std::vector<Tensors>& inputs,
+                                       const c10d::ReduceScatterOptions& opts) {
   const at::Tensor& output = single(outputs, "reduce_scatter");
   requireUsable(output, "reduce_scatter output");
   TORCH_CHECK_VALUE(inputs.size() == 1, "papilio: reduce_scatter takes one input list, got ",
@@ -282,8 +166,8 @@ BackendPapilio::WorkPtr BackendPapilio::reduce_scatter(Tensors& outputs,
   return reduceScatter(std::move(issue), output, numel, theirs, opts.reduceOp);
 }
 
-BackendPapilio::WorkPtr BackendPapilio::_reduce_scatter_base(
-    at::Tensor& output, at::Tensor& input, const c10d::ReduceScatterOptions& opts) {
+WorkPtr BackendPapilio::_reduce_scatter_base(at::Tensor& output, at::Tensor& input,
+                                             const c10d::ReduceScatterOptions& opts) {
   requireWhole(input, output, size_, "reduce_scatter");
   Issue issue{"reduce_scatter", c10d::OpType::_REDUCE_SCATTER_BASE, opts, {output}, {input}, {}};
   const auto theirs = partsOf(issue.staged.in(input), size_);
@@ -291,8 +175,8 @@ BackendPapilio::WorkPtr BackendPapilio::_reduce_scatter_base(
   return reduceScatter(std::move(issue), output, numel, theirs, opts.reduceOp);
 }
 
-BackendPapilio::WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inputs,
-                                                 const c10d::AllToAllOptions& opts) {
+WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inputs,
+                                 const c10d::AllToAllOptions& opts) {
   TORCH_CHECK_VALUE(outputs.size() == static_cast<std::size_t>(size_) &&
                         inputs.size() == static_cast<std::size_t>(size_),
                     "papilio: all_to_all needs ", size_, " inputs and outputs, got ", inputs.size(),
@@ -307,13 +191,14 @@ BackendPapilio::WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inpu
   Issue issue{"all_to_all", c10d::OpType::ALLTOALL, opts, outputs, inputs, {}};
   const auto to = buffersOf(issue.staged.out(outputs));
   const auto from = buffersOf(issue.staged.in(inputs));
-  return submit(std::move(issue), [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
+  return submitter_.submit(std::move(issue),
+                           [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::alltoall_base(at::Tensor& output, at::Tensor& input,
-                                                      std::vector<int64_t>& out_splits,
-                                                      std::vector<int64_t>& in_splits,
-                                                      const c10d::AllToAllOptions& opts) {
+WorkPtr BackendPapilio::alltoall_base(at::Tensor& output, at::Tensor& input,
+                                      std::vector<int64_t>& out_splits,
+                                      std::vector<int64_t>& in_splits,
+                                      const c10d::AllToAllOptions& opts) {
   requireUsable(output, "all_to_all_single output");
   requireUsable(input, "all_to_all_single input");
   TORCH_CHECK_TYPE(output.scalar_type() == input.scalar_type(),
@@ -324,15 +209,85 @@ BackendPapilio::WorkPtr BackendPapilio::alltoall_base(at::Tensor& output, at::Te
   Issue issue{"all_to_all", c10d::OpType::ALLTOALL_BASE, opts, {output}, {input}, {}};
   const auto to = splitRows(issue.staged.out(output), out_splits, size_, "output");
   const auto from = splitRows(issue.staged.in(input), in_splits, size_, "input");
-  return submit(std::move(issue), [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
+  return submitter_.submit(std::move(issue),
+                           [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
 }
 
-BackendPapilio::WorkPtr BackendPapilio::barrier(const c10d::BarrierOptions& opts) {
+WorkPtr BackendPapilio::barrier(const c10d::BarrierOptions& opts) {
   Issue issue{"barrier", c10d::OpType::BARRIER, opts, {}, {}, {}};
   if (opts.device && canHoldStreams(opts.device->type())) issue.staged.follow(*opts.device);
-  return submit(
+  return submitter_.submit(
       std::move(issue), strictBarrier(ring()).shape, [](Ring) { return agreedBarrier(); },
       &strictBarrier);
+}
+
+WorkPtr BackendPapilio::exchange(Issue issue, bool sends, std::optional<int> peer, int tag) {
+  const at::Tensor& tensor = single(issue.inputs, issue.op);
+  requireUsable(tensor, issue.op);
+  engine::MessageRequest request;
+  if (peer) {
+    requireRoot(*peer, size_, issue.op);
+    TORCH_CHECK_VALUE(*peer != rank_, "papilio: ", issue.op, " with itself (rank ", rank_, ")");
+    request.peer = Rank{static_cast<std::uint32_t>(*peer)};
+  }
+  request.sends = sends;
+  request.tag = tag;
+  // A shorter message leaves the rest of the tensor as it is. On a device that would take another
+  // copy of all of it, so there it has to fit.
+  request.exact = !tensor.device().is_cpu();
+  const Buffer buffer = bufferOf(sends           ? issue.staged.in(tensor)
+                                 : request.exact ? issue.staged.out(tensor)
+                                                 : issue.staged.inOut(tensor));
+  request.data = buffer.data;
+  request.bytes = buffer.bytes;
+  request.shape = shapeFor(OpKind::message, tensor);
+  return submitter_.submit(std::move(issue), std::move(request));
+}
+
+namespace {
+
+// Negative tags belong to the backend itself.
+int usersTag(int tag, const char* op) {
+  TORCH_CHECK_VALUE(tag >= 0, "papilio: ", op, " tag ", tag, " must not be negative");
+  return tag;
+}
+
+// Of what a new member is told; below those of monitored_barrier.
+constexpr int kStateTags = -1000;
+
+}  // namespace
+
+WorkPtr BackendPapilio::sendState(const at::Tensor& tensor, int to, int channel) {
+  return exchange({"send of state", c10d::OpType::SEND, c10d::kUnsetTimeout, {}, {tensor}, {}},
+                  true, to, kStateTags - channel);
+}
+
+WorkPtr BackendPapilio::recvState(const at::Tensor& tensor, int from, int channel) {
+  return exchange(
+      {"recv of state", c10d::OpType::RECV, c10d::kUnsetTimeout, {tensor}, {tensor}, {}}, false,
+      from, kStateTags - channel);
+}
+
+WorkPtr BackendPapilio::send(Tensors& tensors, int to, int tag) {
+  return exchange({"send", c10d::OpType::SEND, c10d::kUnsetTimeout, {}, tensors, {}}, true, to,
+                  usersTag(tag, "send"));
+}
+
+WorkPtr BackendPapilio::recv(Tensors& tensors, int from, int tag) {
+  return exchange({"recv", c10d::OpType::RECV, c10d::kUnsetTimeout, tensors, tensors, {}}, false,
+                  from, usersTag(tag, "recv"));
+}
+
+WorkPtr BackendPapilio::recvAnysource(Tensors& tensors, int tag) {
+  return exchange({"recv", c10d::OpType::RECVANYSOURCE, c10d::kUnsetTimeout, tensors, tensors, {}},
+                  false, std::nullopt, usersTag(tag, "recv"));
+}
+
+void BackendPapilio::monitoredBarrier(const c10d::BarrierOptions& opts, bool wait_all_ranks) {
+  const bool unset = opts.timeout == c10d::kUnsetTimeout;
+  MonitoredBarrier{group(), submitter_.contextFor("monitored_barrier", ring()),
+                   ++monitored_barriers_, unset ? members_.timeout() : opts.timeout, wait_all_ranks}
+      .run();
 }
 
 }  // namespace papilio::pg

@@ -64,7 +64,7 @@ py::tuple boundary(BackendPapilio& backend) {
   {
     py::gil_scoped_release unlocked;
     answer = backend.boundary();
-    if (answer.kind == Boundary::Kind::install) next = backend.following(answer.next);
+    if (answer.kind == Boundary::Kind::install) next = backend.members().following(answer.next);
   }
   using Kind = Boundary::Kind;
   switch (answer.kind) {
@@ -81,14 +81,14 @@ py::tuple boundary(BackendPapilio& backend) {
 void install(BackendPapilio& backend, const py::dict& view) {
   Meeting next = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
   py::gil_scoped_release unlocked;
-  backend.install(std::move(next));
+  backend.members().install(next);
 }
 
 c10::intrusive_ptr<BackendPapilio> subgroup(BackendPapilio& backend, const std::string& name,
                                             const py::dict& view, int rank) {
   Meeting met = meetingOf(view, py::len(view["records"]));
   py::gil_scoped_release unlocked;
-  return backend.subgroup(name, std::move(met), rank);
+  return backend.subgroup(name, met, rank);
 }
 
 // (name of the collective, bytes of each output) by collective.
@@ -192,31 +192,46 @@ void bindMembershipRules(py::module_& m) {
 void bindMembership(
     py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> backend) {
   using Backend = BackendPapilio;
-  backend.def_property_readonly("_alone", &Backend::alone)
-      .def_property_readonly("_left_behind", &Backend::leftBehind)
-      .def_property_readonly("_number", &Backend::number)
-      .def_property_readonly("_is_shut_down", &Backend::isShutDown)
-      .def_property_readonly("_store", &Backend::store)
-      .def_property_readonly("_record", &Backend::record)
-      .def("_sign", [](const Backend& b, const std::string& key,
-                       const std::string& content) { return b.secret().sign(key, content); })
-      .def("_verify", [](const Backend& b, const std::string& key,
-                         const std::string& entry) { return b.secret().verify(key, entry); })
-      .def("_membership", [](Backend& b) { return meetingDict(b.membership()); })
+  backend
+      .def_property_readonly("_alone",
+                             [](Backend& b) { return b.members().standing() == Standing::alone; })
+      .def_property_readonly("_left_behind",
+                             [](Backend& b) { return b.members().standing() == Standing::evicted; })
+      .def_property_readonly("_number", [](Backend& b) { return b.members().number(); })
+      .def_property_readonly("_is_shut_down", [](Backend& b) { return b.members().isShutDown(); })
+      .def_property_readonly("_store", [](Backend& b) { return b.members().store(); })
+      .def_property_readonly(
+          "_record", [](Backend& b) { return b.members().process()->engine().localRecord(); })
+      .def("_sign",
+           [](Backend& b, const std::string& key, const std::string& content) {
+             return b.members().secret().sign(key, content);
+           })
+      .def("_verify",
+           [](Backend& b, const std::string& key, const std::string& entry) {
+             return b.members().secret().verify(key, entry);
+           })
+      .def("_membership", [](Backend& b) { return meetingDict(b.members().meeting()); })
       .def(
           "_want",
           [](Backend& b, std::uint32_t rank, const std::string& record) {
-            b.want(Joiner{Rank{rank}, record});
+            b.group()->want(Joiner{Rank{rank}, record});
           },
           py::arg("rank"), py::arg("record"), Unlocked())
-      .def("_meet", &Backend::meetMembers, py::arg("records"), Unlocked())
+      .def(
+          "_meet",
+          [](Backend& b, const std::vector<std::string>& records) {
+            return b.members().meetMembers(records);
+          },
+          py::arg("records"), Unlocked())
       .def("_boundary", &boundary)
       .def("_install", &install, py::arg("view"))
       .def("_send_state", &Backend::sendState, py::arg("tensor"), py::arg("to"), py::arg("channel"),
            Unlocked())
       .def("_recv_state", &Backend::recvState, py::arg("tensor"), py::arg("source"),
            py::arg("channel"), Unlocked())
-      .def("_train_alone", &Backend::trainAlone, py::arg("replicas"))
+      .def(
+          "_train_alone", [](Backend& b, bool replicas) { b.policy().trainAlone(replicas); },
+          py::arg("replicas"))
       .def(
           "_set_busy_limit",
           [](Backend& b, double seconds) { b.group()->setBusyLimit(fromSeconds(seconds)); },

@@ -1,4 +1,4 @@
-// The part of papilio._C that papilio/_membership.py uses.
+// The part of papilio._C that papilio/_elastic uses.
 #pragma once
 
 #include <torch/csrc/utils/pybind.h>

@@ -10,6 +10,7 @@
 #include "control/reach.hpp"
 #include "engine/deadlines.hpp"
 #include "process_group/backend.hpp"
+#include "process_group/device_registry.hpp"
 #include "process_group/direct.hpp"
 #include "process_group/membership_python.hpp"
 #include "process_group/network.hpp"
@@ -142,9 +143,9 @@ c10::intrusive_ptr<BackendPapilio> create(
     const py::object& on_event, const py::object& on_group, const py::object& make_host_backend) {
   auto listeners = listenersOf(on_event, on_group, make_host_backend);
   py::gil_scoped_release unlocked;
-  auto backend = BackendPapilio::atStore(*store, rank, size, name, settings, timeout,
-                                         std::move(listeners), deferred, rejoin);
-  backend->keepStore(store);
+  auto backend = BackendPapilio::atStore(*store, rank, size, {name, settings, std::move(listeners)},
+                                         timeout, deferred, rejoin);
+  backend->members().keepStore(store);
   return backend;
 }
 
@@ -183,7 +184,7 @@ py::list dictList(const List& items) {
 // What python -m papilio.top shows of this process.
 py::list openGroups() {
   struct Seen {
-    BackendPapilio::Glance glance;
+    GroupMembership::Glance glance;
     std::vector<engine::PeerInfo> peers;
     std::vector<engine::BlacklistInfo> blacklist;
     engine::StatsMap stats;
@@ -262,7 +263,7 @@ py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> bi
       // torch calls it on ranks outside a new group, for backends whose split needs everybody.
       .def("perform_nocolor_split", [](Backend&, const py::object& /*device*/) {})
       .def_property_readonly("_settings", &Backend::settings)
-      .def_property_readonly("_generation", &Backend::generation)
+      .def_property_readonly("_generation", [](Backend& b) { return b.members().generation(); })
       .def_property_readonly("_group_name", &Backend::name);
 }
 

@@ -180,9 +180,11 @@ StrictRequest shardedAllreduce(Ring ring, const RoundShape& shape, Buffer tensor
 
 }  // namespace
 
-StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor) {
-  StrictRequest out = tensor.bytes <= kDirectBytes ? directAllreduce(ring, shape, tensor)
-                                                   : shardedAllreduce(ring, shape, tensor);
+StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor,
+                              Algorithm algorithm) {
+  StrictRequest out = algorithm == Algorithm::strict_direct ? directAllreduce(ring, shape, tensor)
+                                                            : shardedAllreduce(ring, shape, tensor);
+  out.algorithm = algorithm;
   out.in_place = tensor.data;
   return out;
 }

@@ -28,11 +28,11 @@ struct Ring {
 // `own`: a copy, which `input` is then. Null: none is needed.
 Scratch sparedFrom(const std::vector<Buffer>& outputs, Buffer own, Buffer& input);
 
-// In place, over the m members that are left. Up to kDirectBytes: one step, (m-1) S sent. Above:
-// reduce-scatter and all-gather over as many shards as members, two steps (within a host for each
-// stripe), 2 (m-1)/m S sent. After an error the tensor is as it was.
-engine::StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor);
-inline constexpr std::uint64_t kDirectBytes = 256 * 1024;
+// In place, over the m members that are left. strict_direct: one step, (m-1) S sent.
+// strict_striped: reduce-scatter and all-gather over as many shards as members, two steps (within a
+// host for each stripe), 2 (m-1)/m S sent. After an error the tensor is as it was.
+engine::StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor,
+                                      Algorithm algorithm);
 
 // One step; the root sends (n-1) S.
 engine::StrictRequest strictBroadcast(Ring ring, const RoundShape& shape, Buffer tensor);

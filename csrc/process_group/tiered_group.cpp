@@ -2,9 +2,6 @@
 
 #include <utility>
 
-#include "core/dtype.hpp"
-#include "core/kinds.hpp"
-
 namespace papilio::pg {
 
 Seq TieredGroup::submit(engine::AllreduceRequest request, std::optional<Duration> timeout,
@@ -16,7 +13,7 @@ Seq TieredGroup::submit(engine::AllreduceRequest request, std::optional<Duration
     whole_->onCombined(seq, std::move(*share));
     return seq;
   }
-  request.combines = worthwhile(request.shape);
+  request.combines = request.algorithm == Algorithm::hierarchical;
   const Seq seq = whole_->submit(request, timeout, std::move(done));
   if (!request.combines) return seq;
   // Not a reference that keeps the group: its handle must not end on the progress thread.
@@ -31,10 +28,6 @@ Seq TieredGroup::submit(engine::StrictRequest request, std::optional<Duration> t
                         engine::DoneFn done) {
   std::lock_guard lock(order_);
   return whole_->submit(std::move(request), timeout, std::move(done));
-}
-
-bool TieredGroup::worthwhile(const RoundShape& shape) {
-  return averages(shape) && shape.numel * elementSize(shape.dtype) >= kLeastBytes;
 }
 
 void TieredGroup::cancel(Seq seq, fault::ErrorKind kind, const std::string& text) {

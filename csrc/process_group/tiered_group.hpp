@@ -5,7 +5,6 @@
 #include <memory>
 #include <mutex>
 
-#include "core/layout.hpp"
 #include "engine/engine.hpp"
 #include "process_group/host_combiner.hpp"
 #include "process_group/host_sum.hpp"
@@ -18,9 +17,6 @@ class TieredGroup final : public engine::Group {
   TieredGroup(std::shared_ptr<engine::Group> whole, std::unique_ptr<HostCombiner> host,
               std::shared_ptr<HostSums> device)
       : whole_(std::move(whole)), host_(std::move(host)), device_(std::move(device)) {}
-
-  const std::shared_ptr<HostSums>& onDevice() const { return device_; }
-  static bool worthwhile(const RoundShape& shape);
 
   std::map<Rank, std::string> waitReady(Duration limit) override {
     return whole_->waitReady(limit);
@@ -58,9 +54,6 @@ class TieredGroup final : public engine::Group {
   engine::StatsMap stats() override;
 
  private:
-  // Up to one chunk the second level costs more time than it saves bytes.
-  static constexpr std::uint64_t kLeastBytes = Layout::kSmallBytes + 1;
-
   const std::shared_ptr<engine::Group> whole_;
   const std::unique_ptr<HostCombiner> host_;
   const std::shared_ptr<HostSums> device_;

@@ -64,6 +64,7 @@ py::dict toDict(const fault::Report& report, fault::Mode mode) {
   out["view"] = report.view.value;
   const bool asked_for = mode == fault::Mode::strict;  // papilio.tolerant()
   out["mode"] = report.shape.strict ? "strict" : nameOf(asked_for ? fault::Mode::bounded : mode);
+  out["algorithm"] = report.shape.kind == OpKind::allreduce ? name(report.algorithm) : "";
   out["outcome"] = name(report.outcome);
   out["numel"] = report.shape.numel;
   out["nbytes"] = report.nbytes;

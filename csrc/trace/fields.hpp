@@ -38,7 +38,9 @@ auto fieldsOf(T& value) {
     auto& [group, view, me, size, options, absent, because, first, returned] = value;
     return std::tie(group, view, me, size, options, absent, because, first, returned);
   } else if constexpr (std::is_same_v<Plain, Report>) {
-    auto& [shape, seq, view, outcome, bytes, elapsed, chunks, blamed, late, self] = value;
+    // The machines do not know the algorithm.
+    auto& [shape, seq, view, outcome, bytes, elapsed, chunks, blamed, late, self, algorithm] =
+        value;
     return std::tie(shape, seq, view, outcome, bytes, elapsed, chunks, blamed, late, self);
   } else if constexpr (count == 1) {
     auto& [a] = value;

@@ -39,7 +39,8 @@ struct StrictSums {
     RoundShape shape = tolerant(values.size(), DType::float32, op);
     if (op == ReduceOp::premul_sum) shape.premul = 3;
     return strict(*cluster.groups[rank],
-                  pg::strictAllreduce({rank, cluster.size()}, shape, {bytes.data(), bytes.size()}));
+                  pg::strictAllreduce({rank, cluster.size()}, shape, {bytes.data(), bytes.size()},
+                                      selectAllreduce(shape, false, {}).algorithm));
   }
 
   std::vector<Pending> begin(ReduceOp op = ReduceOp::sum) {
@@ -139,7 +140,8 @@ TEST(Striped, AnotherGroupSendsWhileAPieceIsUnderWay) {
     const auto bytes = std::as_writable_bytes(std::span(sums.data.emplace_back(kNumel, 1.0F)));
     const RoundShape shape = tolerant(kNumel, DType::float32, ReduceOp::sum);
     pending.push_back(
-        strict(*other[rank], pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()})));
+        strict(*other[rank], pg::strictAllreduce({rank, 2}, shape, {bytes.data(), bytes.size()},
+                                                 selectAllreduce(shape, false, {}).algorithm)));
   }
   EXPECT_TRUE(eventually([&] { return sent() >= 2 * kPiece; }));
   for (const std::size_t node : {0, 1}) sums.cluster.network.stall(node, 1 - node, false);

@@ -44,6 +44,7 @@ struct Call {
   Ticket ticket;
   RoundShape shape;
   SchemaHash schema;
+  Algorithm algorithm = Algorithm::none;
   std::byte* data = nullptr;             // AllreduceRequest
   std::shared_ptr<const Places> places;  // the same
   Layout layout;

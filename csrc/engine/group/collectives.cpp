@@ -40,6 +40,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::H
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;
   call.data = static_cast<std::byte*>(request.data);
+  call.algorithm = request.algorithm;
   call.places = request.places;
   call.layout = group_.machine->members().layoutOf(shape, seq);
   call.ranges = share.ranges;
@@ -64,6 +65,7 @@ void Collectives::begin(Ticket ticket, StrictRequest request) {
     }
   }
   Call& call = add(std::move(ticket), request.shape);
+  call.algorithm = request.algorithm;
   call.strict = std::move(request);
   tell<&Machine::enterStrict>(call.ticket.seq, std::move(spec), call.ticket.timeout);
 }
@@ -148,6 +150,7 @@ void Collectives::perform(fault::effect::Finish& e) {
     group_.host.sendFirst();  // others wait for the last results
     call.deliver(e.report);
   }
+  e.report.algorithm = call.algorithm;
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
   if (e.report.outcome != fault::Outcome::complete) news_.sayWhoIsLeftOut(e.report);
   {

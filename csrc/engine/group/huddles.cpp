@@ -5,10 +5,9 @@
 
 namespace papilio::engine {
 
-bool Huddles::allow(Seq seq, const RoundShape& shape) {
+bool Huddles::allow(Seq seq) {
   const GroupConfig& config = group_.config;
-  const bool coded = averages(shape) && !shape.strict && config.options.codec != Codec::raw;
-  if (coded || config.options.of_host || !group_.machine->whole()) return false;
+  if (config.options.of_host || !group_.machine->whole()) return false;
   if (!tried_ && config.rank == Rank{0} && allShareMemory()) take(std::nullopt);
   const bool tested = group_.hook.watches(seq) || collectives_.sender().damages(seq);
   return collectives_.idle() && queue_.idle() && !tested;

@@ -15,7 +15,7 @@ class Huddles {
       : group_(group), collectives_(collectives), queue_(queue) {}
 
   // For a call that is small enough; rank 0 makes the memory when the first one comes.
-  bool allow(Seq seq, const RoundShape& shape);
+  bool allow(Seq seq);
   void onMemory(Rank from, const msg::Huddle& memory);
   void onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable);
   void onBrokenOff(std::uint64_t bytes);  // when so many had their result

@@ -1,6 +1,4 @@
-// Sum and mean of sparse tensors. Everybody gets everybody's entries and adds them up: two steps,
-// the second with (n-1) times the bytes of the own entries sent.
-#include "process_group/backend.hpp"
+#include "process_group/collectives/sparse.hpp"
 #include "process_group/tensors.hpp"
 
 #include <ATen/record_function.h>
@@ -108,8 +106,8 @@ void divide(at::Tensor& sum, int64_t by) {
 
 }  // namespace
 
-BackendPapilio::WorkPtr BackendPapilio::allreduce_sparse(Tensors& tensors,
-                                                         const c10d::AllreduceOptions& opts) {
+WorkPtr sparseAllreduce(c10d::Backend& backend, Submitter& submitter, Tensors& tensors,
+                        const c10d::AllreduceOptions& opts) {
   at::NoGradGuard no_grad;
   at::Tensor tensor = single(tensors, "all_reduce");
   requireSparse(tensor, opts.reduceOp);
@@ -119,15 +117,15 @@ BackendPapilio::WorkPtr BackendPapilio::allreduce_sparse(Tensors& tensors,
     event.before("papilio:all_reduce", c10::ArrayRef<const c10::IValue>(&shown, 1));
   }
   const at::Tensor input = tensor.coalesce().cpu();
-  const OneCall one_call(*this);
+  const Coalescing::OneCall one_call(submitter.coalescing());
 
   at::Tensor header = headerOf(input);
-  at::Tensor headers = at::empty({size_, kHeaderFields}, at::kLong);
+  at::Tensor headers = at::empty({backend.getSize(), kHeaderFields}, at::kLong);
   c10d::AllgatherOptions as_gather;
   as_gather.timeout = opts.timeout;
   // The sizes have to be known before the entries can be asked for, and both steps must be issued
   // in the order of the caller's program: so the caller waits.
-  _allgather_base(headers, header, as_gather)->wait();
+  backend._allgather_base(headers, header, as_gather)->wait();
 
   std::vector<Entries> all;
   std::uint64_t total = 0;
@@ -145,13 +143,13 @@ BackendPapilio::WorkPtr BackendPapilio::allreduce_sparse(Tensors& tensors,
   }
   RoundShape shape = shapeFor(OpKind::allgather, mine);
   shape.numel = 0;  // differs between ranks; each block's size is checked on arrival
-  auto work =
-      submit(Issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, tensors, {mine, received}, {}},
-             [=](Ring ring) { return strictAllgather(ring, shape, bufferOf(mine), parts); });
+  auto work = submitter.submit(
+      Issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, tensors, {mine, received}, {}},
+      [=](Ring ring) { return strictAllgather(ring, shape, bufferOf(mine), parts); });
   work->wait();
   for (std::size_t r = 0; r < all.size(); ++r) all[r].load(parts[r].data);
   at::Tensor result = sumOf(all, input);
-  if (opts.reduceOp == c10d::ReduceOp::AVG) divide(result, size_);
+  if (opts.reduceOp == c10d::ReduceOp::AVG) divide(result, backend.getSize());
   tensor.copy_(result);
   if (!tensor.device().is_cpu()) {
     // The work is complete already, so nobody would wait for this copy.

@@ -1,0 +1,91 @@
+#include "process_group/collectives/allreduce_dispatcher.hpp"
+
+#include "core/hash.hpp"
+#include "process_group/direct.hpp"
+#include "process_group/tensors.hpp"
+#include "process_group/work_done.hpp"
+
+namespace papilio::pg {
+
+namespace {
+
+// Others read its memory as it is.
+void requirePlain(const at::Tensor& tensor) {
+  TORCH_CHECK_VALUE(isPlain(tensor),
+                    "papilio: all_reduce with host_backend takes contiguous tensors "
+                    "on devices, got strides ",
+                    tensor.strides(), " for shape ", tensor.sizes(), "; call .contiguous() first");
+}
+
+}  // namespace
+
+WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts) {
+  RoundShape shape = shapeFor(OpKind::allreduce, tensor);
+  const auto operation = operationOf(opts.reduceOp, shape.dtype);
+  shape.op = operation.op;
+  shape.premul = operation.premul;
+  shape.strict = !policy_.agrees(shape) && !policy_.tolerant(shape);
+  const std::string& fingerprint = members_.spec().settings.fingerprint;
+  if (!fingerprint.empty() && policy_.tolerant(shape))
+    shape.fingerprint = hashBytes(fingerprint) | 1;
+  policy_.scattered().note(shape.kind);
+  Tried tried{members_.active("all_reduce"), {shape}};
+  const auto plan = selectAllreduce(shape, !tensor.is_cpu(), tried.active->topology);
+  if (plan.attempt != Algorithm::none) {
+    if (auto work = sumAtOnce(tensor, opts, tried)) return work;
+  }
+  Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, {tensor}, {tensor}, {}};
+  if (tried.sum.turn) issue.tried = &tried;
+  return submitSum(std::move(issue), shape, plan.algorithm, *tried.active);
+}
+
+// Building a Work that can complete on another thread takes as long as the fast path for 64 KiB.
+[[gnu::flatten]] WorkPtr AllreduceDispatcher::sumAtOnce(const at::Tensor& tensor, const Call& call,
+                                                        Tried& tried) {
+  engine::Attempt& sum = tried.sum;
+  if (!call.awaited || !isPlain(tensor) || sum.shape.numel == 0) return {};
+  if (members_.standing() != Standing::member) return {};
+  // The dispatcher has just asked so for profilers; at::hasCallbacks() takes a lock of the process.
+  if (at::getStepCallbacksUnlessEmpty(at::RecordScope::USER_SCOPE)) return {};
+  if (!submitter_.ledger()->indifferent() || !submitter_.deviceIdle()) return {};
+  if (policy_.ofParts()) noteOwnPart();
+  sum.tensor = static_cast<std::byte*>(tensor.data_ptr());
+  sum.expendable = policy_.expendable();
+  tried.active->group->attempt(sum);
+  if (!sum.done) return {};
+  FirstResults& first = submitter_.firstResults();
+  if (first.wanted()) first.after("all_reduce", {sum.tensor, tensor.nbytes()});
+  sum.turn.unlock();
+  const WorkDone::Terms terms{
+      static_cast<int>(tried.active->ring.rank), members_.spec().settings.group.mode,
+      submitter_.coalescing().takeNumber(), members_.effective(call.timeout), submitter_.timing()};
+  WorkPtr work = c10::make_intrusive<WorkDone>(tensor, *sum.done, terms);
+  submitter_.coalescing().addToBlock(work);
+  return work;
+}
+
+WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Algorithm algorithm,
+                                       const ActiveGroup& active) {
+  const at::Tensor& tensor = issue.inputs.front();
+  if (shape.strict) {
+    const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
+    return submitter_.submit(std::move(issue), [=](Ring ring) {
+      return strictAllreduce(ring, shape, buffer, algorithm);
+    });
+  }
+  engine::AllreduceRequest request{nullptr, shape, algorithm};
+  if (algorithm == Algorithm::gpu_direct) {
+    workOn(*active.direct).prepare(shape.dtype, tensor.nbytes() / active.ring.size);
+    request.data = issue.staged.inOutOn(*active.direct, tensor).data_ptr();
+    request.on_device = true;
+  } else {
+    request.data = issue.staged.inOut(tensor).data_ptr();
+  }
+  if (algorithm == Algorithm::host_backend && active.host_sums) {
+    requirePlain(tensor);
+    issue.sum = SumIssue{active.host_sums, shape};
+  }
+  return submitter_.submit(std::move(issue), request);
+}
+
+}  // namespace papilio::pg

@@ -1,0 +1,56 @@
+#include "process_group/collectives/fault_policy.hpp"
+
+#include "core/kinds.hpp"
+#include "process_group/tensors.hpp"
+
+namespace papilio::pg {
+
+namespace {
+constexpr std::uint64_t kLeastTolerant = 16;  // elements
+}  // namespace
+
+ModeOverride& modeOverride() {
+  thread_local ModeOverride value = ModeOverride::none;
+  return value;
+}
+
+RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) {
+  RoundShape shape;
+  shape.kind = kind;
+  shape.dtype = dtypeOf(tensor);
+  shape.numel = static_cast<std::uint64_t>(tensor.numel());
+  if (modeOverride() == ModeOverride::internal) shape.fingerprint = kInternalFingerprint;
+  return shape;
+}
+
+// A rank that is alone answers counts, flags and metrics, which are tiny, but averages no gradients
+// before it may (trainAlone()).
+bool FaultPolicy::tolerant(const RoundShape& shape) const {
+  if (!averages(shape) || shape.numel == 0 || !goesOn()) return false;
+  return modeOverride() == ModeOverride::tolerant || shape.numel >= kLeastTolerant || agrees(shape);
+}
+
+// `numel` is 0 where the parts of a gather differ in size: nobody's can stand in for another one.
+bool FaultPolicy::agrees(const RoundShape& shape) const {
+  return goesOn() && members_.standing() == Standing::member &&
+         (shape.numel != 0 || shape.kind == OpKind::barrier);
+}
+
+bool FaultPolicy::goesOn() const {
+  switch (modeOverride()) {
+    case ModeOverride::strict: return false;
+    case ModeOverride::internal:
+    case ModeOverride::tolerant: return true;
+    case ModeOverride::none: break;
+  }
+  return mode_ != fault::Mode::strict;
+}
+
+// A program that has said attach(), tolerant() or "bounded" has said that it holds replicas.
+bool FaultPolicy::ofParts() const {
+  const bool replicas =
+      holds_replicas_ || modeOverride() >= ModeOverride::tolerant || mode_ == fault::Mode::bounded;
+  return !replicas && (inFunctionalCollective() || describesParts(backend_.getGroupDesc()));
+}
+
+}  // namespace papilio::pg

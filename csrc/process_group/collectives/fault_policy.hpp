@@ -1,0 +1,58 @@
+// Decides whether a collective may continue without a rank. That depends on the mode, and on
+// whether the program holds replicas or shards.
+#pragma once
+
+#include <atomic>
+
+#include "process_group/membership/group_membership.hpp"
+#include "process_group/parts.hpp"
+#include "process_group/substitution.hpp"
+
+namespace papilio::pg {
+
+// Overrides the group's mode for collectives issued by this thread (papilio.strict(), .tolerant()).
+// `internal` marks the gathers of attach() itself: they are tolerant, and no part of the program.
+enum class ModeOverride : std::uint8_t { none, strict, tolerant, internal };
+// Internal gathers carry this fingerprint, so they never match a call of the program.
+inline constexpr std::uint64_t kInternalFingerprint = 2;
+ModeOverride& modeOverride();
+
+RoundShape shapeFor(OpKind kind, const at::Tensor& tensor);
+
+class FaultPolicy {
+ public:
+  FaultPolicy(const c10d::Backend& backend, const GroupMembership& members)
+      : backend_(backend), members_(members), mode_(members.spec().settings.group.mode) {}
+
+  // Until this is said, an averaging all-reduce alone is an error: a script that was restarted and
+  // does not know how to come back would train on for ever by itself.
+  // `replicas`: the group is the attached one, and not one that only follows its membership.
+  void trainAlone(bool replicas) {
+    trains_alone_ = true;
+    if (replicas) holds_replicas_ = true;
+  }
+  bool trainsAlone() const { return trains_alone_; }
+
+  bool goesOn() const;   // without a rank: by the mode of this call
+  bool ofParts() const;  // this call
+  bool tolerant(const RoundShape& shape) const;
+  bool agrees(const RoundShape& shape) const;  // all get the same, whoever fails
+  // Whether the job can finish if this rank never returns.
+  bool expendable() const { return !one_ends_all_ && !hasOwnPart(); }
+
+  // Both watch the collectives in program order.
+  PartsSeen& partsSeen() { return parts_seen_; }
+  ScatteredWork& scattered() { return scattered_; }
+
+ private:
+  const c10d::Backend& backend_;
+  const GroupMembership& members_;
+  const fault::Mode mode_;
+  const bool one_ends_all_ = allStartAnew();  // by its exception
+  std::atomic<bool> trains_alone_{false};
+  std::atomic<bool> holds_replicas_{false};
+  PartsSeen parts_seen_;
+  ScatteredWork scattered_;
+};
+
+}  // namespace papilio::pg

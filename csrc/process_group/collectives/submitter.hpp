@@ -1,0 +1,92 @@
+// Turns a checked collective into a Work and submits it to the engine in program order. It owns the
+// works under way and the queue of collectives on devices.
+#pragma once
+
+#include "process_group/collectives/coalescing.hpp"
+#include "process_group/collectives/fault_policy.hpp"
+#include "process_group/device_queue.hpp"
+#include "process_group/first_results.hpp"
+#include "process_group/work_ledger.hpp"
+
+namespace papilio::pg {
+
+using Tensors = std::vector<at::Tensor>;
+
+// What the caller says of the call, whatever it does.
+struct Call {
+  std::chrono::milliseconds timeout;
+  bool awaited = false;  // it calls wait() right away
+  Call(std::chrono::milliseconds limit) : timeout(limit) {}
+  template <class Options>
+  Call(const Options& options) : timeout(options.timeout), awaited(!options.asyncOp) {}
+};
+// A sum that was tried before anything was made for it.
+struct Tried {
+  std::shared_ptr<const ActiveGroup> active;  // outlives its turn
+  engine::Attempt sum;
+};
+struct Issue {
+  const char* op;
+  c10d::OpType type;
+  Call call;
+  Tensors outputs;
+  Tensors inputs;  // also what a profiler shows
+  Staged staged;   // what the request points into, when it is neither
+  std::optional<SumIssue> sum = std::nullopt;
+  Tried* tried = nullptr;    // if that holds the turn
+  bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
+  bool substitutes = false;  // Substitutions::concerns() it
+};
+
+class Submitter {
+ public:
+  Submitter(const GroupMembership& members, FaultPolicy& policy)
+      : members_(members),
+        policy_(policy),
+        substitutions_(std::make_shared<Substitutions>(members.spec().settings)) {}
+
+  // Called when the inputs are in host memory: here, or later on another thread.
+  using MakeStrict = std::function<engine::StrictRequest(Ring ring)>;
+  WorkPtr submit(Issue issue, MakeStrict make);
+  WorkPtr submit(Issue issue, engine::AllreduceRequest request);
+  // In a group whose members all get the same: `agreed`; of parts that differ in size, and where
+  // nobody else is there, `make`.
+  using MakeAgreed = std::function<engine::AllreduceRequest(Ring ring)>;
+  WorkPtr submit(Issue issue, const RoundShape& shape, MakeAgreed agreed, MakeStrict make);
+  WorkPtr submit(Issue issue, engine::MessageRequest request);
+  // Returns a Work that has already ended, with `error` if that is set.
+  WorkPtr ended(const char* op, Millis timeout, const fault::RoundError& error);
+
+  bool deviceIdle() const;  // no collective waits for a device
+  // Until the device has done everything that was issued; its collectives end in bounded time.
+  void settleDevice();
+  void shutdown();  // after that of the membership
+
+  const std::shared_ptr<WorkLedger>& ledger() const { return ledger_; }
+  // What the first collectives gave; papilio/_elastic/start.py.
+  FirstResults& firstResults() { return *first_results_; }
+  Coalescing& coalescing() { return coalescing_; }
+  void enableTiming() { timing_ = true; }
+  bool timing() const { return timing_; }
+  ErrorContext contextFor(const char* op, Ring ring) const;
+
+ private:
+  // `make`: gives the request, when its data is in host memory. `fits`: was it written for a group
+  // of this size? (reconfigure() changes it.)
+  template <class Make, class Fits>
+  WorkPtr submitAny(Issue issue, bool message, Make make, Fits fits);
+  std::shared_ptr<DeviceQueue> deviceQueue() const;  // may be null
+  std::shared_ptr<DeviceQueue> openDeviceQueue(c10::DeviceType type);
+
+  const GroupMembership& members_;
+  FaultPolicy& policy_;
+  const std::shared_ptr<Substitutions> substitutions_;
+  const std::shared_ptr<WorkLedger> ledger_ = std::make_shared<WorkLedger>();
+  const std::shared_ptr<FirstResults> first_results_ = std::make_shared<FirstResults>();
+  Coalescing coalescing_;
+  std::atomic<bool> timing_{false};
+  mutable std::mutex queue_mutex_;
+  std::shared_ptr<DeviceQueue> device_queue_;  // from the first collective on a device on
+};
+
+}  // namespace papilio::pg

@@ -1,0 +1,52 @@
+// Builds the engine group for one set of members.
+#pragma once
+
+#include <c10/core/Device.h>
+
+#include <functional>
+#include <memory>
+
+#include "process_group/host_sum.hpp"
+#include "process_group/options.hpp"
+#include "process_group/process.hpp"
+#include "process_group/rendezvous.hpp"
+#include "process_group/strict_requests.hpp"
+
+namespace papilio::pg {
+
+using Millis = std::chrono::milliseconds;
+
+class BackendPapilio;
+// What a group tells its creator, and asks of it. All may be empty.
+struct Listeners {
+  std::function<void(const std::string& group, const fault::Event&)> on_event;  // callback threads
+  // A group was made from this one (split, shrink, merge); in the thread that made it.
+  std::function<void(const c10::intrusive_ptr<BackendPapilio>&)> on_group;
+  // A backend of that name for ranks of this host, which know each other by `key`.
+  std::function<c10::intrusive_ptr<c10d::Backend>(const std::string& name, const std::string& key,
+                                                  int rank, int size)>
+      make_host_backend;
+};
+
+// What stays the same when the members of a process group change.
+struct GroupSpec {
+  std::string name;
+  Settings settings;
+  Listeners listeners;
+};
+
+// What a collective needs to know of the current members. A change of members replaces all of it.
+struct ActiveGroup {
+  Ring ring;
+  Topology topology;
+  std::optional<c10::Device> direct;    // where gpu_direct averages
+  std::shared_ptr<HostSums> host_sums;  // null if this host has one rank or no host backend
+  std::shared_ptr<CallbackThreads> callbacks;
+  std::shared_ptr<engine::Group> group;
+};
+
+// The members need not be connected yet.
+ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& met, Rank rank,
+                      Millis timeout);
+
+}  // namespace papilio::pg

@@ -1,0 +1,16 @@
+// The handles by which callers of torch's reconfigure() name the new members.
+#pragma once
+
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+
+#include "process_group/rendezvous.hpp"
+
+namespace papilio::pg {
+
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+std::string handleOf(std::uint64_t backend_number, const std::string& record);
+// Returns the members and the rank of `own`. Throws ValueError for invalid handles.
+std::pair<Meeting, Rank> membersOf(const c10d::ReconfigureOptions& opts, const std::string& own);
+#endif
+
+}  // namespace papilio::pg
