@@ -7,6 +7,7 @@
 #include "core/hash.hpp"
 #include "core/kinds.hpp"
 #include "core/layout.hpp"
+#include "core/selector.hpp"
 #include "engine/checked_rows.hpp"
 #include "engine/duet_rows.hpp"
 
@@ -14,15 +15,7 @@ namespace papilio::engine {
 
 namespace {
 
-// Bytes of a tensor. Below, one maker is about as fast, and needs no other rank to have a
-// processor.
-constexpr std::uint64_t kLeastDuet = 64 << 10;
-// The caller hears of no abort meanwhile.
-constexpr std::uint64_t kMostDuet = 256 << 20;
-// All of it is saved.
-constexpr std::uint64_t kMostStrictDuet = 16 << 20;
-
-constexpr std::uint64_t kMostSlices = kMostDuet / Duet::kSlice;
+constexpr std::uint64_t kMostSlices = kMaxPairwiseBytes / Duet::kSlice;
 
 }  // namespace
 
@@ -41,23 +34,12 @@ struct Duet::Common {
   alignas(2048) std::array<Slice, kOpen> slots;
 };
 
-bool isPlainSum(const RoundShape& shape, float weight) {
-  const bool adds = shape.op == ReduceOp::sum || shape.op == ReduceOp::avg;
-  return shape.dtype == DType::float32 && adds && (weight == 1 || shape.strict);
-}
-
-bool Duet::takes(const RoundShape& shape, float weight) {
-  const std::uint64_t bytes = shape.numel * sizeof(float);
-  return isPlainSum(shape, weight) && bytes >= kLeastDuet &&
-         bytes <= (shape.strict ? kMostStrictDuet : kMostDuet);
-}
-
 std::uint64_t Duet::memory() { return sizeof(Common); }
 
 Duet::Duet(std::byte* common, Rank me)
     : common_(*reinterpret_cast<Common*>(common)),
       me_(me.value),
-      saved_(std::make_unique_for_overwrite<Slice[]>(kMostStrictDuet / kSlice)) {}
+      saved_(std::make_unique_for_overwrite<Slice[]>(kMaxStrictPairwiseBytes / kSlice)) {}
 
 std::span<std::byte> Duet::own(std::uint32_t slice) const {
   const ElementRange at = partOf(tensor_.size(), kSlice, slice);

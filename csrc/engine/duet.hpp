@@ -16,15 +16,11 @@
 
 namespace papilio::engine {
 
-// One of which the memory is the limit, not the arithmetic.
-bool isPlainSum(const RoundShape& shape, float weight);
-
 class Duet {
  public:
   static constexpr std::uint64_t kSlice = RunningChecksum::kBand;  // bytes
   // Slices that a rank posts ahead of its sums, and sums ahead of those that it knows to be equal.
   static constexpr std::uint32_t kLead = 2;
-  static bool takes(const RoundShape& shape, float weight);
   static std::uint64_t memory();
 
   // `common`: memory() bytes that both can write to, from the beginning of a page.

@@ -26,41 +26,18 @@ constexpr auto kRelaxed = std::memory_order_relaxed;
 
 // Beside a longer wait the long way costs little, and there a rank sleeps.
 constexpr Duration kPatience = 1ms;
-// For each slice of a duet, 1 GB/s.
+// For each slice of a duet, 1 GB/s. Two that never have a processor at the same time would make a
+// few slices in each turn that the kernel gives them; on the long way they make much more.
 constexpr Duration kSlicePatience = 16us;
 constexpr std::uint64_t kLeastPart = 32 * 1024;
 constexpr std::uint64_t kHeadBytes = 2048;
-// Bytes of a tensor. Up to the first too few laps find their bank in the caches; beyond the second
-// the long way is about as fast.
-constexpr std::uint64_t kLapsBeyond = 512 << 10, kLapsUpTo = 4 << 20;
-constexpr std::uint32_t kMostLaps = 63;
-static_assert(kLapsUpTo / (3 * kLeastPart) < kMostLaps);
 
-std::uint64_t bytesIn(const RoundShape& shape) { return shape.numel * elementSize(shape.dtype); }
-
-// A lap has one part for each rank. A strict call has to save all laps but the last, so it takes
-// only one if it can.
-std::uint32_t lapsOf(std::uint32_t ranks, const RoundShape& shape, float weight) {
-  const std::uint64_t bytes = bytesIn(shape), most = ranks * kLeastPart;
-  const std::uint64_t beyond = shape.strict ? Huddle::capacity(ranks) : kLapsBeyond;
-  const bool fits = bytes > beyond && bytes <= kLapsUpTo && ranks > 2 && ranks <= Tally::kMostParts;
-  return fits && isPlainSum(shape, weight) ? (bytes + most - 1) / most : 1;
-}
-
-Seq numberOf(Seq seq, std::uint32_t lap) { return Seq{seq.value * kMostLaps + lap}; }
-
-// Of all pieces but the last, which is a little shorter.
-std::uint64_t evenShare(std::uint64_t bytes, std::uint32_t pieces) {
-  constexpr std::uint64_t kStep = RunningChecksum::kStep;
-  return (bytes + pieces * kStep - 1) / (pieces * kStep) * kStep;
-}
-
-// Neither data nor its checksum is valid in another lap.
+// Neither data nor its checksum is valid in another round.
 std::uint32_t sealed(std::uint32_t checksum, Seq seq) {
   return checksum ^ static_cast<std::uint32_t>(seq.value);
 }
 
-std::uint64_t strideFor(std::uint32_t ranks) { return Huddle::capacity(ranks) + 128; }
+std::uint64_t strideFor(std::uint32_t ranks) { return fastPathCapacity(ranks) + 128; }
 
 std::uint64_t placeOfDuet(std::uint32_t ranks) {
   constexpr std::uint64_t kPage = 4096;
@@ -79,9 +56,8 @@ struct alignas(128) Huddle::Bank {
 struct Huddle::Head {
   std::atomic<std::uint64_t> identity;
   std::atomic<std::uint32_t> have_it;
-  std::array<std::atomic<std::uint8_t>, kSizes> past;  // the caches, as rank 0 advises
   std::array<Bank, 2> banks;
-  std::array<std::atomic<int>, kMostRanks> processors;  // that each ran on lately
+  std::array<std::atomic<int>, kMaxFastPathRanks> processors;  // that each ran on lately
 };
 struct alignas(64) Huddle::Sign {
   std::atomic<std::uint64_t> seq;  // written last
@@ -91,24 +67,8 @@ struct alignas(64) Huddle::Sign {
   std::atomic<std::uint16_t> witness;
 };
 
-// This rank's own, for laps. Pages that are never written cost nothing.
-struct alignas(64) Huddle::Room {
-  std::array<std::byte, kLeastPart> sum;   // on its way past the caches
-  std::array<std::byte, kLapsUpTo> saved;  // what the tensor of a strict call had
-};
-
-// Beyond that the long way is faster, which copies less; and all banks are to stay below 20 MiB.
-std::uint64_t Huddle::capacity(std::uint32_t ranks) {
-  return std::min({(64U << 10) * ranks * ranks, 1U << 20, (8U << 20) / std::bit_ceil(ranks)});
-}
-
-bool Huddle::takes(std::uint32_t ranks, const RoundShape& shape, float weight) {
-  return bytesIn(shape) <= capacity(ranks) || lapsOf(ranks, shape, weight) > 1 ||
-         (ranks == 2 && Duet::takes(shape, weight));
-}
-
 std::uint64_t Huddle::memoryFor(std::uint32_t ranks) {
-  static_assert(sizeof(Head) <= kHeadBytes && std::bit_width(kMostLaps) < kSizes);
+  static_assert(sizeof(Head) <= kHeadBytes);
   return placeOfDuet(ranks) + (ranks == 2 ? Duet::memory() : 0);
 }
 
@@ -140,8 +100,6 @@ Huddle::Huddle(std::unique_ptr<CommonMemory> memory, std::uint64_t identity, Ran
   ++head().have_it;
 }
 
-Huddle::~Huddle() = default;
-
 bool Huddle::allHaveIt() {
   const bool all = head().have_it.load(kRelaxed) == ranks_;
   if (all) memory_->close();
@@ -160,107 +118,44 @@ bool Huddle::change(Next next) {
 }
 
 void Huddle::callOff(Seq seq) {
-  change([seq](Tally now) { return now.calledOff(numberOf(seq, 0)); });
-}
-
-void Huddle::giveUp() {
-  change([this](Tally now) { return now.calledOff(number_); });
-}
-
-Huddle::End Huddle::end() const {
-  if (lost_) return End::done;
-  const End lap = tally().endOf(number_);
-  return lap == End::done && lap_ + 1 < laps_ ? End::open : lap;
-}
-
-std::optional<std::uint64_t> Huddle::breakOff() {
-  if (in_duet_) return duet_->breakOff();
-  const std::uint64_t taken = lap_ * lap_bytes_;
-  if (!shape_.strict || taken == 0) return taken / sizeof(float);
-  std::copy_n(room_->saved.data(), taken, whole_.data());
-  return 0;
-}
-
-void Huddle::plan(const RoundShape& shape) {
-  shape_ = shape;
-  const std::uint64_t weight = std::bit_cast<std::uint32_t>(weight_);
-  terms_ = hashCombine(schemaOf(shape, {}, {}).value, weight << 1 | (drops_nonfinite_ ? 1 : 0));
-  laps_ = lapsOf(ranks_, shape, weight_);
-  lap_bytes_ = evenShare(bytesIn(shape), laps_);
-  parts_ =
-      laps_ > 1 ? ranks_ : std::clamp<std::uint32_t>(lap_bytes_ / kLeastPart, 1, Tally::kMostParts);
-  part_bytes_ = evenShare(lap_bytes_, parts_);
-  if (laps_ > 1 && !room_) room_ = std::make_unique_for_overwrite<Room>();
+  change([seq](Tally now) { return now.calledOff(seq); });
 }
 
 void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness) {
-  if (terms_ == 0 || shape != shape_) plan(shape);
   seq_ = seq;
-  witness_ = witness;
-  whole_ = {tensor, bytesIn(shape)};
-  came_ = Clock::now();
-  lap_ = 0;
-  in_duet_ = lost_ = false;
-  postLap();
-}
-
-void Huddle::postLap() {
-  number_ = numberOf(seq_, lap_);
   claimed_.reset();
-  const ElementRange at = partOf(whole_.size(), lap_bytes_, lap_);
-  tensor_ = whole_.data() + at.start;
-  bytes_ = at.size();
-  seen_ = tried_ = 0;
+  in_duet_ = false;
   if (end() != End::open) return;
-  in_duet_ = duet_ && Duet::takes(shape_, weight_);
-  in_duet_ ? duet_->begin(seq_, shape_, tensor_) : postParts();
+  if (terms_ == 0 || shape != shape_) {
+    shape_ = shape;
+    const std::uint64_t weight = std::bit_cast<std::uint32_t>(weight_);
+    terms_ = hashCombine(schemaOf(shape, {}, {}).value, weight << 1 | (drops_nonfinite_ ? 1 : 0));
+    bytes_ = shape.numel * elementSize(shape.dtype);
+    parts_ = std::clamp<std::uint32_t>(bytes_ / kLeastPart, 1, Tally::kMostParts);
+    constexpr std::uint64_t kStep = RunningChecksum::kStep;
+    part_bytes_ = (bytes_ + parts_ * kStep - 1) / (parts_ * kStep) * kStep;
+  }
+  tensor_ = tensor;
+  seen_ = tried_ = 0;
+  came_ = Clock::now();
+  const Topology host{.ranks = ranks_, .shared_memory = true, .weight = weight_};
+  in_duet_ = selectFastPath(shape, host) == Algorithm::pairwise;
+  in_duet_ ? duet_->begin(seq, shape, tensor) : postParts();
   Sign& mine = sign(bank_, me_.value);
-  mine.witness.store(witness_, kRelaxed);
+  mine.witness.store(witness, kRelaxed);
   mine.terms.store(terms_, kRelaxed);
   mine.came.store(came_.time_since_epoch().count(), kRelaxed);
-  mine.seq.store(number_.value, std::memory_order_release);
+  mine.seq.store(seq.value, std::memory_order_release);
   sayProcessor();
-  hook_.inHuddle(TestPhase::posted, seq_);
+  hook_.inHuddle(TestPhase::posted, seq);
 }
 
 void Huddle::postParts() {
-  way_.reset();
-  if (laps_ > 1) {
-    way_ = head().past[std::bit_width(laps_)].load(kRelaxed) != 0 ? Store::past : Store::through;
-  }
   for (std::uint32_t part = 0; part < parts_; ++part) {
     const ElementRange at = bytesOf(part);
-    std::byte* const to = data(bank_, me_.value) + at.start;
-    const std::span from(tensor_ + at.start, at.size());
-    const auto sum = way_ ? copyWithChecksum(to, from, *way_) : copy_.copy(to, from);
-    sign(bank_, me_.value).checksums[part].store(sealed(sum, number_), kRelaxed);
+    const auto sum = copy_.copy(data(bank_, me_.value) + at.start, {tensor_ + at.start, at.size()});
+    sign(bank_, me_.value).checksums[part].store(sealed(sum, seq_), kRelaxed);
   }
-}
-
-void Huddle::nextLap() {
-  lost_ = !takeParts();
-  if (lost_) return;
-  bank_ ^= 1;
-  for (std::uint32_t r = 0; lap_ == 0 && r < ranks_; ++r) {
-    const Clock::time_point came(given(Rank{r}).posted.came.time_since_epoch());
-    all_came_ = r == 0 ? came : std::max(all_came_, came);
-  }
-  if (++lap_ == laps_ / 2) hook_.inHuddle(TestPhase::halfway, seq_);
-  postLap();
-}
-
-void Huddle::judgeWay() {
-  const std::size_t size = std::bit_width(laps_);
-  const std::chrono::duration<double> took = Clock::now() - all_came_;
-  trials_[size].learn(took.count() / static_cast<double>(whole_.size()));
-  head().past[size].store(trials_[size].way() == Store::past ? 1 : 0, kRelaxed);
-}
-
-// Ranks that never have a processor at the same time would make a lap, or a few slices, in each
-// turn that the kernel gives them; on the long way they make much more.
-bool Huddle::crawls(Clock::time_point now) const {
-  if (in_duet_) return now - came_ >= kPatience + duet_->summed() * kSlicePatience;
-  return lap_ != 0 && now - all_came_ >= (lap_ + 1) * kPatience;
 }
 
 Huddle::End Huddle::await() {
@@ -274,7 +169,8 @@ Huddle::End Huddle::await() {
     }
     const auto now = Clock::now();
     if (idle_since == kBusy) idle_since = yielded = now;
-    if (crawls(now) || now - idle_since >= kPatience) {
+    const bool crawls = in_duet_ && now - came_ >= kPatience + duet_->summed() * kSlicePatience;
+    if (crawls || now - idle_since >= kPatience) {
       giveUp();
     } else if (now - yielded >= kYieldEvery || sharesProcessor()) {
       yielded = now;
@@ -300,20 +196,18 @@ bool Huddle::sharesProcessor() {
 
 bool Huddle::step() {
   if (const auto part = std::exchange(claimed_, std::nullopt)) {
-    makeForAll(*part);
+    const auto checksum = make(*part, result(), tensor_);
+    if (checksum) bank().made[*part].store(sealed(*checksum, seq_), kRelaxed);
+    change([&](Tally now) { return checksum ? now.withMade(seq_, parts_) : now.calledOff(seq_); });
     return true;
   }
   if (end() != End::open) return false;
-  if (lap_ + 1 < laps_ && tally().endOf(number_) == End::done) {
-    nextLap();
-    return true;
-  }
   if (seen_ < ranks_) return lookForOthers();
   if (in_duet_) return stepDuet();
   // The same ones in every round, if all are there: what nobody else reads stays in the cache.
   while (tried_ < parts_) {
     const std::uint32_t part = (me_.value * parts_ / ranks_ + tried_++) % parts_;
-    if (!change([&](Tally now) { return now.withClaim(number_, part); })) continue;
+    if (!change([&](Tally now) { return now.withClaim(seq_, part); })) continue;
     claimed_ = part;
     hook_.inHuddle(TestPhase::claimed, seq_);
     return true;
@@ -322,23 +216,13 @@ bool Huddle::step() {
   return std::exchange(last_tally_, word) != word;
 }
 
-void Huddle::makeForAll(std::uint32_t part) {
-  std::byte* const out = result() + bytesOf(part).start;
-  const auto to =
-      way_ == Store::past ? SumPlaces{room_->sum.data(), {out, Store::past}} : SumPlaces{out};
-  const auto checksum = make(part, to, tensor_);
-  if (!checksum) return giveUp();
-  bank().made[part].store(sealed(*checksum, number_), kRelaxed);
-  change([&](Tally now) { return now.withMade(number_, parts_); });
-}
-
 bool Huddle::stepDuet() {
   switch (duet_->step()) {
     case Duet::Step::none: return false;
     case Duet::Step::summed:
       if (duet_->summed() == duet_->slices() / 2) hook_.inHuddle(TestPhase::halfway, seq_);
       break;
-    case Duet::Step::agreed: change([&](Tally now) { return now.withMade(number_, 1); }); break;
+    case Duet::Step::agreed: change([&](Tally now) { return now.withMade(seq_, 1); }); break;
     case Duet::Step::failed: giveUp(); break;
   }
   return true;
@@ -348,7 +232,7 @@ bool Huddle::lookForOthers() {
   const std::uint32_t before = seen_;
   for (; seen_ < ranks_; ++seen_) {
     const Sign& theirs = sign(bank_, seen_);
-    if (theirs.seq.load(std::memory_order_acquire) != number_.value) break;
+    if (theirs.seq.load(std::memory_order_acquire) != seq_.value) break;
     if (theirs.terms.load(kRelaxed) != terms_) giveUp();
   }
   return seen_ != before;
@@ -357,27 +241,28 @@ bool Huddle::lookForOthers() {
 // The bits of the long way, which of the two a call takes being a matter of timing. Returns their
 // checksum; nothing: data is damaged, or the long way may leave some out. `own`: what this rank has
 // posted, where it needs no check and is still in the caches; or null.
-std::optional<std::uint32_t> Huddle::make(std::uint32_t part, const SumPlaces& to,
+std::optional<std::uint32_t> Huddle::make(std::uint32_t part, std::byte* out,
                                           const std::byte* own) {
   const ElementRange at = bytesOf(part);
   const std::uint64_t numel = at.size() / elementSize(shape_.dtype);
+  out += at.start;
   const bool averaged = averages(shape_) && !shape_.strict;
   unchecked_.clear();
   for (std::uint32_t r = 0; r < ranks_; ++r) {
     const bool posted = own == nullptr || r != me_.value;
     inputs_[r] = {(posted ? data(bank_, r) : own) + at.start, averaged ? weight_ : 1.0F};
     if (!posted) continue;
-    unchecked_.push_back({r, sealed(sign(bank_, r).checksums[part].load(kRelaxed), number_)});
+    unchecked_.push_back({r, sealed(sign(bank_, r).checksums[part].load(kRelaxed), seq_)});
   }
   bool nonfinite = false;
   std::uint32_t sum = 0;
   if (averaged) {
     const double weights = static_cast<double>(weight_) * ranks_;
     const Factor factor = weights > 0 ? Factor{timesMean(shape_, ranks_), weights} : Factor{0.0};
-    sum = reduceChecked(shape_.dtype, inputs_, numel, factor, unchecked_, to,
+    sum = reduceChecked(shape_.dtype, inputs_, numel, factor, unchecked_, {out},
                         drops_nonfinite_ ? &nonfinite : nullptr);
   } else {
-    sum = reduceStrictChecked(shape_, inputs_, numel, unchecked_, to);
+    sum = reduceStrictChecked(shape_, inputs_, numel, unchecked_, {out});
   }
   if (nonfinite || !std::ranges::all_of(unchecked_, &Unchecked::intact)) return std::nullopt;
   return sum;
@@ -385,9 +270,7 @@ std::optional<std::uint32_t> Huddle::make(std::uint32_t part, const SumPlaces& t
 
 bool Huddle::take() {
   hook_.inHuddle(TestPhase::taking, seq_);
-  const bool taken = in_duet_ ? duet_->summed() == duet_->slices() : !lost_ && takeParts();
-  if (laps_ > 1 && !taken) breakOff();
-  if (laps_ > 1 && me_ == Rank{0}) judgeWay();
+  const bool taken = in_duet_ ? duet_->summed() == duet_->slices() : takeParts();
   bank_ ^= 1;
   return taken;
 }
@@ -403,15 +286,10 @@ bool Huddle::takeParts() {
 // checksum may be what is damaged.
 bool Huddle::takePart(std::uint32_t part) {
   const ElementRange at = bytesOf(part);
-  const std::uint32_t said = sealed(bank().made[part].load(kRelaxed), number_);
-  std::byte* const to = tensor_ + at.start;
-  const std::span from(result() + at.start, at.size());
-  const std::uint32_t got = shape_.strict && lap_ + 1 < laps_
-                                ? replaceWithChecksum(to, from, &room_->saved[to - whole_.data()],
-                                                      streamsBy(whole_.size()))
-                                : copyWithChecksum(to, from);
+  const std::uint32_t said = sealed(bank().made[part].load(kRelaxed), seq_);
+  const std::uint32_t got = copyWithChecksum(tensor_ + at.start, {result() + at.start, at.size()});
   if (got == said) return true;
-  const auto again = make(part, {to}, nullptr);
+  const auto again = make(part, tensor_, nullptr);
   return again == said || again == got;
 }
 

@@ -25,7 +25,7 @@ enum class TestPhase : std::uint8_t {
   // Of a huddle.
   posted,   // its data is in the common memory
   claimed,  // it is to make a part, and has not
-  halfway,  // it has summed half the slices of a duet, or taken half the laps
+  halfway,  // it has summed half the slices of a duet
   taking,   // the huddle is done, the tensor does not have the result
 };
 

@@ -41,11 +41,11 @@ result = {
 
 
 @contextlib.contextmanager
-def halfway(folder, victim, calls=CALLS, size=2, **options):
+def halfway(folder, victim, calls=CALLS, **options):
     source = f"NUMEL, END = {NUMEL}, {str(folder / 'end')!r}" + calls
     with contextlib.closing(Hook(str(folder), victim, "halfway", 20)) as hook:
-        environments = [hook.environment if rank == victim else {} for rank in range(size)]
-        with Cluster(size, environments=environments, **options) as ranks:
+        environments = [hook.environment if rank == victim else {} for rank in range(2)]
+        with Cluster(2, environments=environments, **options) as ranks:
             for rank in ranks:
                 rank.send("collective", source=source)
             hook.reached(60)

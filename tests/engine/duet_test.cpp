@@ -85,20 +85,6 @@ TEST(Duet, EachLoopSumsSavesAndPosts) {
   }
 }
 
-TEST(Duet, IsForPlainSumsOfTwo) {
-  const RoundShape shape = duetShape(1 << 20);
-  EXPECT_TRUE(Huddle::takes(2, shape, 1));
-  EXPECT_FALSE(Huddle::takes(3, duetShape(1 << 21, false), 1));
-  EXPECT_FALSE(Huddle::takes(2, shape, 0.3F));
-  EXPECT_FALSE(Huddle::takes(2, tolerant(1 << 20, DType::int32, ReduceOp::sum), 1));
-  EXPECT_FALSE(Huddle::takes(2, tolerant(1 << 20, DType::float32, ReduceOp::max), 1));
-  EXPECT_FALSE(Huddle::takes(2, tolerant(1 << 20, DType::float32, ReduceOp::premul_sum), 1));
-  for (const auto& [strict, most] : {std::pair{false, 64U << 20}, {true, 4U << 20}}) {
-    EXPECT_TRUE(Huddle::takes(2, duetShape(most, strict), 1));
-    EXPECT_FALSE(Huddle::takes(2, duetShape(most + 1, strict), 1));
-  }
-}
-
 // A rank goes on to its next round as soon as it knows how one has ended, so it may be far ahead of
 // one that has yet to find out.
 TEST(Duet, BothKeepTheSameWhoeverStandsStillOrGivesUp) {

@@ -19,7 +19,7 @@ TEST(Huddle, AllGetTheMeanInEverySizeAndType) {
     Huddlers ranks(n, options);
     Seq seq;
     for (const DType dtype : {DType::float32, DType::float64, DType::bfloat16}) {
-      const std::uint64_t most = Huddle::capacity(n) / elementSize(dtype);
+      const std::uint64_t most = fastPathCapacity(n) / elementSize(dtype);
       for (const std::uint64_t numel : {1UL, 33UL, 16'385UL, most - 1, most}) {
         const RoundShape shape = tolerant(numel, dtype);
         auto tensors = huddleInputs(n, shape, static_cast<unsigned>(++seq.value));

@@ -84,29 +84,6 @@ while papilio.stats()["huddles_broken_off"] < 20 and len(result) < 2000:
     assert max(other) < 3e-40 and (one == other or call.startswith("reduce"))
 
 
-def test_laps_and_their_remainders_have_the_bits_of_the_long_way():
-    """An infinity that all have ends the laps, and the long way leaves nobody out for it."""
-    source = """
-torch.manual_seed(rank)
-mine, result = torch.randn(300_001), []
-for counter in ("huddles", "huddles_broken_off"):
-    long = mine.clone()
-    dist.all_reduce(long, dist.ReduceOp.AVG, async_op=True).wait()
-    chunks, counted = papilio.last_report().chunks, 0
-    for _ in range(2000):
-        short, before = mine.clone(), papilio.stats()[counter]
-        dist.all_reduce(short, dist.ReduceOp.AVG)
-        assert torch.equal(short, long) and papilio.last_report().chunks == chunks
-        counted += papilio.stats()[counter] - before
-        if counted == 5:
-            result.append(counter)
-            break
-    mine[200_000] = float("inf")
-"""
-    with Cluster(3, nonfinite="drop") as ranks:
-        assert ranks.run(WARM + source) == [["huddles", "huddles_broken_off"]] * 3
-
-
 def test_ranks_that_wait_meet_ranks_that_do_not():
     source = """
 import random

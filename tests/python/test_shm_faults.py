@@ -12,8 +12,7 @@ from cluster import SOAK, Cluster, RankDied, wait_until
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
-NUMEL = 270_003  # several laps, or several chunks per shard
-WAYS = {"laps": "dist.all_reduce(tensor)", "long": "dist.all_reduce(tensor, async_op=True).wait()"}
+NUMEL = 270_003  # above 1 MiB: no huddle, and several chunks per shard
 LIMIT = 2.0  # seconds of a call, whoever is killed or stopped meanwhile
 PATIENCE = 0.1
 ROUNDS = """
@@ -21,7 +20,7 @@ wrong, longest, partial = 0, 0.0, 0
 for salt in range({first}, {first} + {count}):
     tensor = oracle.tensor(rank, salt, {numel})
     begin = time.monotonic()
-    {call}
+    dist.all_reduce(tensor)
     longest = max(longest, time.monotonic() - begin)
     report = papilio.last_report()
     wrong += oracle.count_wrong(tensor, report, n, rank, salt)
@@ -31,10 +30,9 @@ result = [wrong, longest, partial]
 MAPPED = "result = open('/proc/self/maps').read().count('memfd:papilio')"
 
 
-def begin(ranks, first: int, count: int, way: str = "long") -> None:
-    source = ROUNDS.format(first=first, count=count, numel=NUMEL, call=WAYS[way])
+def begin(ranks, first: int, count: int) -> None:
     for rank in ranks:
-        rank.send("collective", source=source)
+        rank.send("collective", source=ROUNDS.format(first=first, count=count, numel=NUMEL))
 
 
 def result_of(rank) -> list:
@@ -43,11 +41,11 @@ def result_of(rank) -> list:
     return answer["result"]
 
 
-def kill_some(chance: random.Random, way: str) -> int:
+def kill_some(chance: random.Random) -> int:
     """All but one of six ranks, one after the other; how many were in the middle of it."""
     with Cluster(6, mode="bounded", environment=SHARED) as ranks:
         started = time.monotonic()
-        begin(ranks, first=0, count=100, way=way)
+        begin(ranks, first=0, count=100)
         assert all(result_of(rank)[::2] == [0, 0] for rank in ranks)
         took = time.monotonic() - started
         victims = chance.sample(range(6), 5)
@@ -55,7 +53,7 @@ def kill_some(chance: random.Random, way: str) -> int:
             threading.Timer(chance.uniform(0, took), ranks[victim].signal, [signal.SIGKILL])
             for victim in victims
         ]
-        begin(ranks, first=100, count=300, way=way)
+        begin(ranks, first=100, count=300)
         for timer in timers:
             timer.start()
         for timer in timers:
@@ -76,12 +74,11 @@ def kill_some(chance: random.Random, way: str) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-@pytest.mark.parametrize("way", WAYS)
-def test_killed_at_random_instants(way):
+def test_killed_at_random_instants():
     before = set(os.listdir("/dev/shm"))
     chance, proven = random.Random(), 0
     while proven < TIMES:
-        proven += kill_some(chance, way)
+        proven += kill_some(chance)
     assert set(os.listdir("/dev/shm")) == before
 
 
@@ -105,8 +102,7 @@ def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
 
 
 @pytest.mark.timeout(3600 if SOAK else 120)
-@pytest.mark.parametrize("way", WAYS)
-def test_stopped_at_random_instants(way):
+def test_stopped_at_random_instants():
     chance = random.Random()
     stopped, first = 0, 0
     waiting = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun: no stopped rank is given up
@@ -119,7 +115,7 @@ def test_stopped_at_random_instants(way):
                     stop_some(ranks, chance, done)
                 )
             )
-            begin(ranks, first, count=200, way=way)
+            begin(ranks, first, count=200)
             stopper.start()
             try:
                 results = [result_of(rank) for rank in ranks]
@@ -131,4 +127,4 @@ def test_stopped_at_random_instants(way):
                 wrong == partial == 0 and longest < LIMIT for wrong, longest, partial in results
             ), results
             stopped, first = stopped + counts[0], first + 200
-        assert ranks.run(MAPPED) == [5 if way == "laps" else 4] * 4  # one is for huddles
+        assert ranks.run(MAPPED) == [4] * 4

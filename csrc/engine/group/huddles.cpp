@@ -19,11 +19,11 @@ bool Huddles::allShareMemory() const {
     if (!group_.joined.contains(Rank{r}) || !group_.host.lane().readsInPlace(group_.peers[r]))
       return false;
   }
-  return size > 1 && size <= Huddle::kMostRanks;
+  return size > 1 && size <= kMaxFastPathRanks;
 }
 
 void Huddles::onMemory(Rank from, const msg::Huddle& memory) {
-  if (from == Rank{0} && !tried_ && group_.config.size <= Huddle::kMostRanks) take(memory.handle);
+  if (from == Rank{0} && !tried_ && group_.config.size <= kMaxFastPathRanks) take(memory.handle);
 }
 
 // No handle: new memory, of which the others are told.

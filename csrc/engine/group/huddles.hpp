@@ -18,7 +18,7 @@ class Huddles {
   bool allow(Seq seq);
   void onMemory(Rank from, const msg::Huddle& memory);
   void onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable);
-  void onBrokenOff(std::uint64_t bytes);  // when so many had their result
+  void onBrokenOff(std::uint64_t bytes);  // a duet, when so many had their result
   void addStats(StatsMap& stats) const;
 
  private:
