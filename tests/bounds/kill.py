@@ -25,9 +25,9 @@ def run(arguments):
     said = f"in {other} of the rounds somebody did not call it dead" if other else ""
     cost = statistics.median(one["hit"] - one["normal"] for one in runs) * 1e3
     return [
-        Figure("kill", "hit round less a normal round, median", cost, COST, "ms", ""),
-        Figure("kill", "kill to return of the others, median", statistics.median(back), MEDIAN,
+        Figure("kill", "extra time of the affected round, median", cost, COST, "ms", ""),
+        Figure("kill", "kill until survivors return, median", statistics.median(back), MEDIAN,
                "ms", of),
-        Figure("kill", "kill to return of the others, longest", max(back), LONGEST, "ms", said),
+        Figure("kill", "kill until survivors return, longest", max(back), LONGEST, "ms", said),
         midround.price("kill", "next round", runs, 1, NEXT),
     ], runs  # fmt: skip

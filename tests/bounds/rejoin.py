@@ -116,7 +116,7 @@ def judged(cycles: list, faulty: list, calm: list) -> list:
     loss = f"{losses[0]:.5f} against {losses[1]:.5f}; {missed} steps had 3 contributors"
     return [
         Figure("rejoin", "survivors that restarted or lost their state", again, 0, note=of),
-        Figure("rejoin", "steps from ready to back, most", max(late), STEPS, note=wait),
+        Figure("rejoin", "steps from ready to rejoined, maximum", max(late), STEPS, note=wait),
         Figure("rejoin", "rejoins after which replicas differ", split, 0),
-        Figure("rejoin", "final loss apart from the fault-free run's", apart, LOSS, "%", loss),
+        Figure("rejoin", "final loss deviation from a fault-free run", apart, LOSS, "%", loss),
     ]

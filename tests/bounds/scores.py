@@ -89,7 +89,7 @@ def delay():
     said = on_link(RANKS, lambda hosts: hosts.delay(VICTIM, DELAY), _steps(8, 1000, 0.02), check)
     values = [said[rank][VICTIM][0] for rank in range(RANKS) if rank != VICTIM]
     truth = f"{2 * DELAY * 1e3:.0f} ms (a connection takes {seen['connect'] * 1e3:.3g} ms)"
-    return Figure("scores", "rtt behind a link with delay, off by", off(values, 2 * DELAY), NEAR,
+    return Figure("scores", "rtt behind a link with delay, error", off(values, 2 * DELAY), NEAR,
                   "%", _words(values, truth, 1e3)), said  # fmt: skip
 
 
@@ -105,7 +105,7 @@ def rate():
     values = [said[0][1][1], said[1][0][1]]
     true = RATE / 8 * 1e6 * PAYLOAD
     truth = f"{true / 1e6:.3g} MB/s of payload in {RATE} Mbit/s"
-    return Figure("scores", "goodput over a link of known rate, off by", off(values, true), NEAR,
+    return Figure("scores", "goodput over a link of known rate, error", off(values, true), NEAR,
                   "%", _words(values, truth, 1e-6)), said  # fmt: skip
 
 
@@ -115,7 +115,7 @@ def lag():
         said = ranks.run(source)
     values = [lags[str(VICTIM)] for lags in said]
     truth = f"{EXTRA * 1e3:.0f} ms"
-    return Figure("scores", "lag of a rank that computes longer, off by", off(values, EXTRA), NEAR,
+    return Figure("scores", "lag of a rank that computes longer, error", off(values, EXTRA), NEAR,
                   "%", _words(values, truth, 1e3)), said  # fmt: skip
 
 

@@ -30,6 +30,6 @@ def run(arguments):
     hit, normal = (statistics.median(one[key] for one in runs) for key in ("hit", "normal"))
     of = f"{len(runs)} stops; median {hit:.3g} s, a normal round {normal * 1e3:.3g} ms"
     return [
-        Figure("stop", "hit round less 3 normal rounds", max(beyond), HIT, "patiences", of),
+        Figure("stop", "affected round minus 3 normal ones", max(beyond), HIT, "patiences", of),
         midround.price("stop", "later rounds", runs, AFTER, LATER),
     ], runs

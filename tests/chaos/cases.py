@@ -63,23 +63,23 @@ class Case:
 def not_a_case(case: Case) -> str | None:
     """Why there is nothing to test here; None: it is a case."""
     if case.fault == "compute straggler" and case.phase != "before":
-        return "a rank computes before it enters; one that stands still inside is SIGSTOP"
+        return "computation precedes the call; SIGSTOP covers pauses inside it"
     if case.fault in SCHEMA and case.phase != "before":
-        return "a wrong model is wrong from the first message on: no phase of the round is special"
+        return "the mismatch exists from the first message, so the phase does not matter"
     if case.fault == "NaN" and case.phase != "before":
-        return "a gradient is what it is before the call: no phase of the round is special"
+        return "the gradient is computed before the call, so the phase does not matter"
     if case.fault in DAMAGE and case.phase in ("before", "reducing"):
-        return "no payload of the victim is on its way then"
+        return "the victim sends no payload in this phase"
     if case.fault in ("slow link", "random packet drop") and case.small:
-        return "so few packets go over the link that none may have to wait or be dropped"
+        return "too few packets cross the link to ensure that one is delayed or dropped"
     if case.fault == "two at once" and case.ranks == 2:
-        return "of two ranks nobody would be left"
+        return "a group of two ranks would have no survivor"
     if case.fault == "slow link" and case.ranks == 2:
-        return "neither of two ranks is slower than the others: they wait for their data"
+        return "with two ranks, the link delays both equally"
     if case.fault == "corrupted for good" and (
         case.ranks == 2 or (case.small and case.phase == "contributing")
     ):
-        return "only one rank gets the damaged data, and nobody can tell whose memory is at fault"
+        return "only one rank receives corrupted data, so the faulty rank cannot be identified"
     return None
 
 
