@@ -54,7 +54,7 @@ class _Watch:
         except RuntimeError:  # the store is gone: so are the agents
             return
         if self.left_behind:
-            self._say("the other ranks were started anew; this one gives up, to be started, too")
+            self._say("torchrun restarted the other ranks; this rank aborts to be restarted too")
             self.backend.abort()
 
     def finish(self) -> None:
@@ -63,7 +63,9 @@ class _Watch:
             return
         left = self._died + _RESTART - time.monotonic()
         if left > 0 and self._thread.is_alive():
-            self._say(f"a rank has died; waits up to {left:.0f} s whether all are to start anew")
+            self._say(
+                f"a rank has died; waiting up to {left:.0f} s for torchrun to restart the job"
+            )
             self._thread.join(left)
         self._over.set()
         self._thread.join(timeout=2 * _LOOK)

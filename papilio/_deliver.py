@@ -18,10 +18,10 @@ def finish() -> None:
     while any(group["stats"].get("sends_open") for group in _native.load().open_groups()):
         passed = time.monotonic() - begun
         if passed > _LIMIT:
-            return _say("ends although something that it sent was not received")
+            return _say("is exiting although a message that it sent was not received")
         if passed > _SILENCE and not said:
             said = True
-            _say(f"has sent something that was not received yet; it ends in {_LIMIT:.0f} s at most")
+            _say(f"sent a message that was not received yet; waiting up to {_LIMIT:.0f} s")
         time.sleep(0.005)
 
 

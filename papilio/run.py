@@ -290,7 +290,7 @@ class Launcher:
             self._say(f"received {name} again, killing {len(running)} ranks")
         else:
             self._say(
-                f"received {name}, passed on to {len(running)} ranks; who is still there in "
+                f"received {name}, passed on to {len(running)} ranks; any rank still running after "
                 f"{self.options.grace:g} s (--grace), or at a second signal, is killed"
             )
         for child in running:
@@ -318,7 +318,7 @@ class Launcher:
             if kill_at is not None and time.monotonic() >= kill_at and self._running():
                 names = ", ".join(str(child.rank) for child in self._running())
                 self._say(
-                    f"ranks still there after {self.options.grace:g} s, killed: {names} "
+                    f"ranks still running after {self.options.grace:g} s, killed: {names} "
                     "(--grace gives them longer)"
                 )
                 for child in self._running():

@@ -115,30 +115,30 @@ AsioControlPlane::~AsioControlPlane() {
 std::string AsioControlPlane::localRecord() const { return formatRecord(own_); }
 
 void AsioControlPlane::accept() {
-  acceptor_.async_accept(drive_lock_.guarding([this](std::error_code error,
-                                                     asio::ip::tcp::socket socket) {
-    if (closing_) return;
-    if (error) {  // out of descriptors: try again later instead of spinning
-      if (!accept_failing_) {
-        note("can not accept a connection: " + error.message() +
-             "; going on to try. Raise the limit of file descriptors (ulimit -n) if that is it");
-      }
-      accept_failing_ = true;
-      accept_retry_.expires_after(std::chrono::milliseconds(100));
-      accept_retry_.async_wait(drive_lock_.guarding([this](std::error_code waited) {
-        if (!waited) accept();
+  acceptor_.async_accept(
+      drive_lock_.guarding([this](std::error_code error, asio::ip::tcp::socket socket) {
+        if (closing_) return;
+        if (error) {  // out of descriptors: try again later instead of spinning
+          if (!accept_failing_) {
+            note("can not accept a connection: " + error.message() +
+                 "; retrying. Check the file descriptor limit (ulimit -n)");
+          }
+          accept_failing_ = true;
+          accept_retry_.expires_after(std::chrono::milliseconds(100));
+          accept_retry_.async_wait(drive_lock_.guarding([this](std::error_code waited) {
+            if (!waited) accept();
+          }));
+          return;
+        }
+        accept_failing_ = false;
+        if (makeRoom()) {
+          begin(std::make_shared<Connection>(std::move(socket), drive_lock_), Role::listener,
+                std::nullopt, 0);
+        } else {
+          ++counters_.rejected_garbage;
+        }
+        accept();
       }));
-      return;
-    }
-    accept_failing_ = false;
-    if (makeRoom()) {
-      begin(std::make_shared<Connection>(std::move(socket), drive_lock_), Role::listener,
-            std::nullopt, 0);
-    } else {
-      ++counters_.rejected_garbage;
-    }
-    accept();
-  }));
 }
 
 AsioControlPlane::Peer* AsioControlPlane::byProcess(ProcessId process) {

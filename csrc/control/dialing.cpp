@@ -105,7 +105,7 @@ void AsioControlPlane::unreachable(Peer& peer) {
     tried += (way == 0 ? "" : ", ") + textOf(peer.ways[way]) + " (" + peer.outcomes[way] + ")";
   }
   down(peer, DownCause::unreachable,
-       tried.empty() ? "it has no address but loopback, and did not call" : tried);
+       tried.empty() ? "it has only a loopback address and did not connect" : tried);
 }
 
 void AsioControlPlane::hangUp(Peer& peer) {
@@ -131,7 +131,7 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
   };
   peer.retry.expires_after(kKnockTime);
   peer.retry.async_wait(drive_lock_.guarding([tell](std::error_code error) {
-    if (!error) tell(DownCause::connection_reset, "; it does not answer a call");
+    if (!error) tell(DownCause::connection_reset, "; reconnecting timed out");
   }));
   std::error_code unopened;
   call->open(door->protocol(), unopened);
@@ -144,7 +144,7 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
   };
   const auto greeted = [this, tell, ended, heard, call, greeting](std::error_code error) {
     if (error == asio::error::connection_refused) return ended();
-    if (error) return tell(DownCause::connection_reset, "; a call fails: " + error.message());
+    if (error) return tell(DownCause::connection_reset, "; reconnect failed: " + error.message());
     call->async_read_some(asio::buffer(greeting.get(), 1), drive_lock_.guarding(heard));
   };
   call->async_connect(*door, drive_lock_.guarding(greeted));

@@ -82,7 +82,7 @@ void AsioControlPlane::onPendingFrame(Pending& pending, Kind kind,
 void AsioControlPlane::gotGreeting(Pending& pending, std::span<const std::byte> body) {
   const auto theirs = parseGreeting(body);
   if (!theirs) {
-    reject(pending, counters_.rejected_garbage, "its greeting is not ours");
+    reject(pending, counters_.rejected_garbage, "it does not use this protocol");
     return;
   }
   pending.greeted = true;
@@ -143,7 +143,7 @@ void AsioControlPlane::gotHello(Pending& pending, std::span<const std::byte> bod
   if (!dialer && peer != nullptr && config_.self.process < peer->process) {
     const Pending* mine = handshakeWith(*peer);
     if (mine != nullptr && mine->greeted) {
-      reject(pending, counters_.rejected_duplicate, "that process is being called");
+      reject(pending, counters_.rejected_duplicate, "already connecting to that process");
       return;
     }
   }
@@ -159,7 +159,7 @@ void AsioControlPlane::gotHello(Pending& pending, std::span<const std::byte> bod
 // send; that stays unread until then.
 void AsioControlPlane::park(Pending& pending) {
   if (Pending* older = parked(pending.hello.process)) {
-    reject(*older, counters_.rejected_duplicate, "that process called again");
+    reject(*older, counters_.rejected_duplicate, "that process reconnected");
   }
   const auto waiting = std::count_if(pending_.begin(), pending_.end(),
                                      [](const auto& entry) { return entry.second.authenticated; });
@@ -169,7 +169,7 @@ void AsioControlPlane::park(Pending& pending) {
   }
   pending.authenticated = true;
   pending.connection->pause();
-  expireAt(pending, config_.parking_time, "no group here wants it");
+  expireAt(pending, config_.parking_time, "it belongs to no group of this process");
 }
 
 void AsioControlPlane::takeParked(Peer& peer) {
@@ -204,7 +204,7 @@ bool AsioControlPlane::makeRoom() {
   }
   if (strangers < kMaxPending) return true;
   if (silent == nullptr) return false;
-  reject(*silent, counters_.rejected_timeout, "it was silent while others called");
+  reject(*silent, counters_.rejected_timeout, "it was idle while other connections waited");
   return true;
 }
 

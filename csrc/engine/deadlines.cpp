@@ -11,12 +11,12 @@ std::string describeDeadlines(const fault::GroupOptions& options) {
     std::snprintf(text.data(), text.size(), "%g s", toSeconds(value));
     return std::string(text.data());
   };
-  const char* then = options.mode == fault::Mode::bounded  ? ", and the others go on"
-                     : options.mode == fault::Mode::strict ? ""
-                                                           : ", and without one that can come back "
-                                                             "(papilio.attach) the others go on";
-  return "deadlines: after " + seconds(options.patience) + " a rank says for whom it waits" + then +
-         "; a call ends after " + seconds(options.timeout);
+  const char* then = options.mode == fault::Mode::bounded ? " and evicted"
+                     : options.mode == fault::Mode::strict
+                         ? ""
+                         : ", and may be evicted if it can rejoin (papilio.attach)";
+  return "deadlines: after " + seconds(options.patience) + " (patience) a late rank is logged" +
+         then + "; a call times out after " + seconds(options.timeout);
 }
 
 }  // namespace papilio::engine

@@ -137,7 +137,7 @@ void Machine::unban(Time now, Rank rank) {
   const BlacklistEntry* entry = members_.blacklist().find(rank);
   if (entry != nullptr && entry->reason == Reason::schema) {
     return notify(EventKind::blacklisted, rank, Reason::schema, newest_,
-                  "it stays out, unban or not, until it returns with the right model");
+                  "unban() cannot readmit it; restart it with the right model");
   }
   if (!members_.blacklist().remove(rank)) return;
   notify(EventKind::readmitted, rank, Reason::manual, newest_, "unban");
@@ -147,7 +147,7 @@ void Machine::unban(Time now, Rank rank) {
 void Machine::expireBans(Time now) {
   const auto over = members_.blacklist().expire(now);
   for (const auto& entry : over) {
-    notify(EventKind::readmitted, entry.rank, entry.reason, newest_, "its term is over");
+    notify(EventKind::readmitted, entry.rank, entry.reason, newest_, "its ban has expired");
   }
   if (!over.empty()) syncMutes();
 }
@@ -290,8 +290,8 @@ void Machine::hearWitness(Rank from, Seq seq, std::uint16_t digest) {
   if (equivocated_.contains(found->reducer)) return;
   equivocated_.insert(found->reducer);
   notify(EventKind::equivocation, found->reducer, Reason::corrupt, found->seq,
-         "it gave rank " + std::to_string(from.value) +
-             " other averages than this rank, with checksums that were right");
+         "the averages it sent to rank " + std::to_string(from.value) +
+             " and to this rank differ, although their checksums are valid");
 }
 
 void Machine::onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,

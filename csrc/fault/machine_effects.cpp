@@ -9,6 +9,16 @@
 
 namespace papilio::fault {
 
+namespace {
+
+std::string patienceText(const GroupOptions& options) {
+  std::array<char, 32> text{};
+  std::snprintf(text.data(), text.size(), "%.4g s (patience)", toSeconds(options.patience));
+  return text.data();
+}
+
+}  // namespace
+
 // Everything that was taken before has been performed.
 Effects Machine::takeEffects() {
   roster::Effects taken = core_.takeEffects();
@@ -81,15 +91,13 @@ void Machine::translate(const roster::effect::Waits& e) {
   ++counters_.stalls;
   const roster::Round* round = core_.mine(e.seq);
   const std::string who = (e.ranks.count() == 1 ? "rank " : "ranks ") + listed(e.ranks);
-  const std::string why = e.silent ? "nothing comes from there: is it stopped, or its host?"
-                                   : "it answers: is it busy, or its link slow?";
+  const std::string why = e.silent ? "no response: the process or host may be stopped"
+                                   : "the process responds: it may be busy or on a slow link";
   const std::string otherwise =
-      attached_ ? "" : " (with papilio.attach() and a job-driven loop the others go on without it)";
-  std::array<char, 32> seconds{};
-  std::snprintf(seconds.data(), seconds.size(), "%.3g", toSeconds(config_.options.patience));
-  effects_.emplace_back(effect::Warn{e.seq, "waits for " + who + " since " + seconds.data() +
-                                                " s in " + describe(round->shape()) + otherwise +
-                                                "; " + why});
+      attached_ ? "" : " (with papilio.attach() and a job-driven loop, late ranks are evicted)";
+  effects_.emplace_back(effect::Warn{e.seq, "this rank still waits for " + who + " after " +
+                                                patienceText(config_.options) + " in " +
+                                                describe(round->shape()) + otherwise + "; " + why});
   if (core_.ranksReturn()) return;  // then the event comes when they are left behind
   e.missing.forEach(
       [&](Rank rank) { notify(EventKind::peer_slow, rank, Reason::slow, e.seq, why); });
@@ -98,13 +106,14 @@ void Machine::translate(const roster::effect::Waits& e) {
 void Machine::translate(const roster::effect::Lost& e) {
   if (e.ranks.contains(members_.me())) return onLeftBehind(e.why);
   e.ranks.forEach([&](Rank rank) {
-    const std::string why = e.why == Reason::schema
-                                ? "it has another model than most members, or made another call"
-                            : e.why == Reason::slow    ? "it did not come for a patience"
-                            : e.why == Reason::corrupt ? "what it sends arrives damaged"
-                            : evidence_.contains(rank) ? evidence_.at(rank)
-                            : e.why == Reason::dead    ? "another rank has seen its process end"
-                                                       : "it gave no sign of life for a patience";
+    const std::string why =
+        e.why == Reason::schema ? "its model or collective differs from the majority's"
+        : e.why == Reason::slow
+            ? "it was too late for the collective; see patience and busy_timeout"
+        : e.why == Reason::corrupt ? "its data repeatedly failed checksums"
+        : evidence_.contains(rank) ? evidence_.at(rank)
+        : e.why == Reason::dead    ? "another rank has seen its process end"
+                                   : "no response within " + patienceText(config_.options);
     if (e.why == Reason::schema) {
       members_.blacklist().add(now_, rank, members_.at(rank).incarnation.value_or(Incarnation{}),
                                e.why, std::nullopt);
@@ -133,8 +142,8 @@ void Machine::sayRoster() {
 void Machine::onLeftBehind(Reason reason) {
   if (reason != Reason::schema && reason != Reason::left) {
     notify(EventKind::isolated, members_.me(), reason, newest_,
-           std::string("this rank is out of the group (") + name(reason) +
-               "): what it computes from here on is not what the others have");
+           std::string("this rank was evicted from the group (") + name(reason) +
+               "); its results now differ from those of the other ranks");
   }
   for (auto& [seq, round] : strict_) round.fail(core_.whyOut(&round.shape()));
   sayRoster();

@@ -48,7 +48,7 @@ void Machine::onBlock(Rank from, const DataHeader& header, bool intact) {
   if (intact) return round->onPlaced(from, header.attempt, header.chunk.value);
   ++counters_.dropped_corrupt;
   round->fail({ErrorKind::peer_failed, only(from), Reason::corrupt,
-               "data of rank " + std::to_string(from.value) + " arrived damaged"});
+               "data of rank " + std::to_string(from.value) + " arrived corrupted"});
 }
 
 void Machine::onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase) {

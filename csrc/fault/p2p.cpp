@@ -23,7 +23,7 @@ void P2p::send(p2p::Operation operation) {
   if (crowded) {
     return fail(id, ErrorKind::invalid, Reason::none, to,
                 std::to_string(kMostUnmatched) + " sends to " + rankText(to) +
-                    " wait for a receive already; it has to receive some first");
+                    " are pending, which is the limit; that rank must receive some first");
   }
   effects_.push_back(p2p::SendControl{
       to, msg::Offer{id, operation.tag, operation.bytes, blocksOf(operation.bytes)}});
@@ -41,9 +41,8 @@ void P2p::receive(p2p::Operation operation) {
   if (operation.peer && gone_[operation.peer->value] != Reason::none) {
     return fail(id, ErrorKind::peer_failed, gone_[operation.peer->value], operation.peer,
                 rankText(*operation.peer) +
-                    " is gone, and nothing that it sent with this tag has "
-                    "come; a rank has to wait() for its isend before it "
-                    "ends");
+                    " is gone, and no message with this tag has arrived from it; a rank has to "
+                    "wait() for its isend before it ends");
   }
   if (nobodyLeft()) {
     fail(id, ErrorKind::peer_failed, gone_[(me_.value + 1) % size_], std::nullopt,
@@ -114,7 +113,7 @@ void P2p::control(Rank from, const msg::Quit& quit) {
                 from,
                 rankText(from) + (shape ? " has no tensor of the right size for the " +
                                               bytesText(it->second.operation.bytes) + " sent"
-                                        : " gave its receive up"));
+                                        : " cancelled its receive"));
   }
   std::erase_if(offers_, [&](const auto& entry) {
     return entry.first == from && entry.second.id == quit.seq;
@@ -140,7 +139,7 @@ void P2p::onPeerGone(Rank rank, Reason reason) {
   }
   for (const Seq id : hit) {
     fail(id, ErrorKind::peer_failed, reason, rank,
-         rankText(rank) + " is gone (" + name(reason) + ") before this message was through");
+         rankText(rank) + " is gone (" + name(reason) + ") and the message is incomplete");
   }
 }
 
@@ -170,7 +169,7 @@ void P2p::onPlaced(Rank from, Seq id, std::uint32_t block) {
 void P2p::onDamaged(Rank from, Seq id) {
   if (const Receive* receive = receiveOf(from, id)) {
     fail(receive->operation.id, ErrorKind::peer_failed, Reason::corrupt, from,
-         "a block from " + rankText(from) + " came damaged");
+         "a block from " + rankText(from) + " arrived corrupted");
   }
 }
 
@@ -237,8 +236,8 @@ void P2p::tick(Time now) {
   for (const Seq id : late) {
     const bool sends = sends_.contains(id);
     cancel(id, ErrorKind::deadline_exceeded,
-           sends ? "timed out: the other side does not receive it"
-                 : "timed out: nothing came with this tag");
+           sends ? "timed out: the peer did not receive the message"
+                 : "timed out: no message arrived with this tag");
   }
 }
 

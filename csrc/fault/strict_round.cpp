@@ -64,7 +64,7 @@ void StrictRound::admit(Rank from, const msg::Enter& enter) {
     awaited_.erase(from);
     there_.insert(from);
   } else if (const auto missed = (enter.members & members_.all()) - counted_on_; !missed.empty()) {
-    failWithout(missed, "had not given its part; later calls go on if they need none");
+    failWithout(missed, "had not sent its data, which this collective needs");
   }
 }
 
@@ -136,7 +136,7 @@ void StrictRound::onGone(Rank rank) {
     there_.erase(rank);
   }
   if (!owing().contains(rank)) return look();
-  failWithout(only(rank), "had not given its part; later calls go on if they need none");
+  failWithout(only(rank), "had not sent its data, which this collective needs");
 }
 
 // How it fails.
@@ -158,13 +158,13 @@ bool StrictRound::failAsOutvoted(const ContributorSet& wrong) {
   if (others.empty()) return false;
   const RoundShape& theirs = enters_.at(lowest(others, {})).shape;
   const bool odd = wrong.contains(members_.me());
-  finish({odd ? ErrorKind::schema_mismatch : ErrorKind::peer_failed, odd ? others : wrong,
-          Reason::schema,
-          "the ranks are at different places of the program: this rank called " +
-              describe(shape()) + ", rank " + listed(alike) + " called " + describe(theirs) + "; " +
-              usualCause(shape(), theirs),
-          describe(shape()), describe(theirs)},
-         wrong);
+  finish(
+      {odd ? ErrorKind::schema_mismatch : ErrorKind::peer_failed, odd ? others : wrong,
+       Reason::schema,
+       "the ranks called different collectives: this rank called " + describe(shape()) + ", rank " +
+           listed(alike) + " called " + describe(theirs) + "; " + usualCause(shape(), theirs),
+       describe(shape()), describe(theirs)},
+      wrong);
   return true;
 }
 
@@ -178,9 +178,9 @@ void StrictRound::failWith(Rank from, const msg::Quit& quit) {
   const std::string whom = accused ? "this rank" : "rank " + listed(culprits);
   const bool named = quit.why != Reason::none || accused || culprits.count() != 1;
   finish({ErrorKind::peer_failed, accused ? only(from) : culprits, quit.why,
-          named ? "rank " + std::to_string(from.value) + " gave this collective up because of " +
+          named ? "rank " + std::to_string(from.value) + " abandoned this collective because of " +
                       whom + " (" + name(quit.why) + ")"
-                : whom + " ended this collective for itself (abort, timeout or leaving)"},
+                : whom + " abandoned this collective (abort, timeout or shutdown)"},
          culprits);
 }
 

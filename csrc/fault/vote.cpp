@@ -65,8 +65,8 @@ const char* usualCause(const RoundShape& mine, const RoundShape& theirs) {
   const bool reduces = mine.kind == OpKind::allreduce || theirs.kind == OpKind::allreduce;
   if (reduces && (!same_kind || mine.numel != theirs.numel)) {
     return "usually one side has fewer batches, and has ended its epoch while the other still "
-           "trains: give all ranks as many, or train inside `with model.join():`. Else check that "
-           "all build the same model";
+           "trains: give all ranks the same number of batches, or train inside `with "
+           "model.join():`. Otherwise check that all ranks build the same model";
   }
   if (same_kind && (mine.dtype != theirs.dtype || mine.fingerprint != theirs.fingerprint)) {
     return "check that all ranks build the same model, in the same dtype";

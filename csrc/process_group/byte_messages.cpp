@@ -46,7 +46,7 @@ void ByteMessages::cancelOpen() {
   for (std::size_t i = 0; i < seqs_.size(); ++i) {
     if (!seqs_[i]) continue;
     if (wait(i, Clock::now()).kind != fault::ErrorKind::deadline_exceeded) continue;
-    group_->cancel(*seqs_[i], fault::ErrorKind::aborted, "nobody waits for it any more");
+    group_->cancel(*seqs_[i], fault::ErrorKind::aborted, "the caller stopped waiting");
   }
   const auto until = Clock::now() + kCancel;
   for (std::size_t i = 0; i < seqs_.size(); ++i) {

@@ -6,6 +6,8 @@
 
 #include <pybind11/stl.h>
 
+#include "engine/global_ranks.hpp"
+
 namespace papilio::pg {
 
 namespace {
@@ -22,10 +24,10 @@ const char* className(fault::ErrorKind kind) {
 }
 
 const char* whatNext(const fault::RoundError& error) {
-  if (error.reason == Reason::schema) return "mend that and start the rank again";
+  if (error.reason == Reason::schema) return "fix the mismatch and restart the rank";
   switch (error.kind) {
     case fault::ErrorKind::peer_failed:
-      return "the group goes on without them where the collective allows it; look at their logs";
+      return "check the logs of the failed ranks; collectives that do not need them still work";
     case fault::ErrorKind::evicted: return "restart this rank";
     case fault::ErrorKind::quorum_lost: return "restart the job or lower min_peers";
     case fault::ErrorKind::deadline_exceeded:
@@ -76,7 +78,7 @@ std::string errorText(const ErrorContext& context, Seq seq, const fault::RoundEr
     out += std::string(" (") + name(error.reason) + ")";
   }
   if (!error.text.empty()) out += ": " + error.text;
-  return out + "; next: " + whatNext(error);
+  return out + engine::globalRanksNote(context.group) + "; next: " + whatNext(error);
 }
 
 std::exception_ptr makeException(const ErrorContext& context, Seq seq,

@@ -59,8 +59,8 @@ void HostBackend::fail(const std::string& why) {
   }
   TORCH_WARN("papilio: rank ", config_.me.value, ": ", config_.name,
              " between the ranks of this host failed: ", why.substr(0, why.find('\n')),
-             ". They take part with their own gradients, which sends more bytes, until the next "
-             "change of members");
+             ". These ranks bypass host_backend, which sends more bytes, until the next membership "
+             "change");
 }
 
 void HostBackend::leave() {
@@ -84,7 +84,7 @@ void HostBackend::end(std::vector<at::Tensor> keep, c10::intrusive_ptr<c10d::Wor
     try {
       if (backend) backend->abort();
     } catch (const std::exception& error) {
-      TORCH_WARN("papilio: the backend of this host could not be ended: ", error.what());
+      TORCH_WARN("papilio: host_backend could not be shut down: ", error.what());
     }
   }).detach();
 }
@@ -134,7 +134,7 @@ BackendSum::State BackendSum::look() {
   const auto now = Clock::now();
   if (!deadline_ && prepared_.query()) deadline_ = now + backend_->config().limit;
   if (!deadline_ || now < *deadline_) return State::running;
-  return fail("a sum was not there after " + std::to_string(backend_->config().limit.count()) +
+  return fail("an all-reduce timed out after " + std::to_string(backend_->config().limit.count()) +
               " ms; a rank of this host is dead, late or issued another collective");
 }
 

@@ -96,7 +96,7 @@ void MonitoredBarrier::follow() const {
   if (!error && messages.value(0) == kPassed) return;
   if (!error) {
     error.kind = fault::ErrorKind::deadline_exceeded;
-    error.text = "it misses other ranks, which its own error names";
+    error.text = "other ranks are missing; the error on rank 0 names them";
   }
   error.ranks.insert(Rank{0});
   fail(error, "Rank " + std::to_string(context.rank.value) +

@@ -66,7 +66,7 @@ std::string hostName() {
 }
 
 Ports portsFor(const std::string& listen, const std::string& announce) {
-  constexpr const char* kPort = "it must be a port such that all ranks of the host have two";
+  constexpr const char* kPort = "it must be a port that leaves two ports for each local rank";
   Ports out;
   if (!listen.empty()) {
     const auto port = portOfRank(listen);

@@ -72,8 +72,8 @@ engine::DoneFn requiringAll(engine::DoneFn done) {
     error.reason = report.blamed.empty() ? Reason::slow : report.blamed.begin()->second;
     for (const auto& [rank, reason] : report.blamed) error.ranks.insert(rank);
     error.text =
-        "each rank has a part of its own in this call (DTensor, tensor parallelism), and no other "
-        "can stand in: start the job again from a checkpoint. If they hold replicas, say so with "
+        "this call operates on sharded state (DTensor, tensor parallelism), so it needs every "
+        "rank; restart the job from a checkpoint. If the ranks hold replicas, call it inside "
         "papilio.tolerant()";
     done(failed);
   };

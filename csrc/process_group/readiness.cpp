@@ -55,7 +55,7 @@ void Readiness::await(const std::string& who) {
   const bool of_network = !is_about("job secret") && !is_about("transport=");
   C10_THROW_ERROR(
       DistBackendError,
-      "papilio" + who + " the group can not begin, on any rank: " + wrong +
+      "papilio" + who + " the group failed to start on all ranks: " + wrong +
           (of_network
                ? "; set PAPILIO_INTERFACE to a network that all hosts share, or, where ports are "
                  "forwarded, PAPILIO_LISTEN and PAPILIO_ANNOUNCE; look for a firewall"
@@ -130,8 +130,7 @@ Readiness::Troubles Readiness::blocked(const ContributorSet& open,
       const auto since = waiting.try_emplace(rank, now).first->second;
       if (now - since >= kDataTime) {
         out[rank] =
-            "it answers, but no data comes through: is its data port, which is another one, "
-            "blocked?";
+            "it answers, but no data comes through: check that its separate data port is open";
       }
     }
   });

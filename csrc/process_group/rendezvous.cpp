@@ -195,8 +195,8 @@ class Visit {
   }
 
   void requireOnlyOne(bool only) const {
-    TORCH_CHECK_WITH(DistBackendError, only, "papilio: another process has come as rank ", rank_,
-                     " while this one waited for the group; if this one is no leftover of an "
+    TORCH_CHECK_WITH(DistBackendError, only, "papilio: another process registered as rank ", rank_,
+                     " while this one waited for the group; unless this one is left over from an "
                      "earlier start, two processes have the same RANK");
   }
 
@@ -229,7 +229,7 @@ class Visit {
       return store_.check(keys);
     } catch (const std::exception& error) {
       C10_THROW_ERROR(DistBackendError,
-                      std::string("papilio: the store that the group meets at does not answer: ") +
+                      std::string("papilio: the rendezvous store does not answer: ") +
                           (*before != '\0' ? before : error.what()));
     }
   }
@@ -249,7 +249,7 @@ class Visit {
       if (text == kOver) continue;
       requireAgreement(mine_, rank_, readPublished(secret_, number, r, text), r);
     }
-    return out.empty() ? "rank 0 (it was there, and has gone silent)" : out;
+    return out.empty() ? "rank 0 (it registered, then stopped responding)" : out;
   }
 
   c10d::Store& store_;
@@ -295,7 +295,7 @@ Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
   Meeting out = joins ? visit.outcome(call) : visit.meet(call, ended);
   if (joins) out.view = ViewNumber{0};
   TORCH_CHECK_WITH(DistBackendError, joins || out.records[rank] == record,
-                   "papilio: two processes came as rank ", rank,
+                   "papilio: two processes registered as rank ", rank,
                    "; start each with a RANK of "
                    "its own");
   return out;

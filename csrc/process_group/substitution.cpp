@@ -4,6 +4,8 @@
 #include <cstdio>
 #include <string>
 
+#include "engine/global_ranks.hpp"
+
 namespace papilio::pg {
 
 namespace {
@@ -51,10 +53,10 @@ engine::DoneFn Substitutions::around(ErrorContext context, engine::DoneFn done) 
       std::fprintf(stderr,
                    "papilio[rank %u/%u %s] rank %s is absent, so %s holds a copy of another rank's "
                    "data in its place. For evaluation, predictions and contrastive losses, %s "
-                   "(substitute='raise' makes this an error)\n",
+                   "(substitute='raise' makes this an error)%s\n",
                    context.rank.value, context.size, context.group.c_str(),
                    fault::listed(absent).c_str(), describe(completion.report.shape).c_str(),
-                   kGatherRemedy);
+                   kGatherRemedy, engine::globalRanksNote(context.group).c_str());
     }
     done(completion);
   };

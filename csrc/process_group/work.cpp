@@ -277,8 +277,7 @@ fault::RoundError WorkPapilio::waitOnHost(std::chrono::milliseconds timeout) {
   if (!cv_.wait_until(lock, end, [&] { return completed_; })) {
     lock.unlock();
     cancelAndWait("Timed out after " + std::to_string(limit.count()) +
-                  " ms, before timing out "
-                  "nothing came from the ranks named");
+                  " ms, before timing out no data arrived from these ranks");
     lock.lock();
   }
   fault::RoundError error;
@@ -287,8 +286,8 @@ fault::RoundError WorkPapilio::waitOnHost(std::chrono::milliseconds timeout) {
   } else {
     error.kind = fault::ErrorKind::deadline_exceeded;
     error.text = group_ || !device_ ? "the progress thread of this process does not answer"
-                                    : "Timed out: the device has not done yet what comes before "
-                                      "it in the stream that it was issued on";
+                                    : "Timed out: the device has not finished the work that "
+                                      "precedes this collective in its stream";
   }
   stopWaiting(lock);
   return error;

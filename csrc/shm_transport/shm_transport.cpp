@@ -255,7 +255,8 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       alone_.insert(peer);
       unopened_.emplace_back(peer, std::chrono::steady_clock::now() + config_.opens_within);
       if (config_.log && has_other_) {
-        config_.log("only shared memory with a peer of this host, the other lane broke: " + why);
+        config_.log("using only shared memory with a local peer; the network transport failed: " +
+                    why);
       }
       return;
     }
@@ -272,7 +273,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     } catch (const std::runtime_error& error) {
       if (config_.use == Use::never) throw;
       why = error.what();
-      if (config_.log) config_.log("nothing but shared memory: " + why);
+      if (config_.log) config_.log("only the shared-memory transport is available: " + why);
     }
     has_other_ = other_ != nullptr;
     if (!has_other_) other_ = std::make_unique<NoLane>(why, *this);
@@ -283,7 +284,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       if (config_.use != Use::never) segment_ = std::make_unique<OwnSegment>();
     } catch (const std::runtime_error& error) {
       if (!has_other_) throw;
-      if (config_.log) config_.log(std::string("no shared memory lane: ") + error.what());
+      if (config_.log) config_.log(std::string("no shared-memory transport: ") + error.what());
     }
   }
 
@@ -327,7 +328,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     const auto it = links_.find(message.peer);
     if (it == links_.end() || !it->second->usable()) return false;
     if (!message.payload.empty() && segment().offsetOf(message.payload) == 0) {
-      errors_.emplace_back(message.peer, "data outside of shared memory, and no other lane to it");
+      errors_.emplace_back(message.peer, "data outside shared memory needs a network transport");
       return false;
     }
     waiting_.push_back(message);
@@ -342,9 +343,9 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       const auto it = links_.find(entry.first);
       if (it == links_.end() || it->second->open()) return true;
       if (now < entry.second) return false;
-      errors_.emplace_back(entry.first,
-                           "it has not mapped the shared memory of this process, and "
-                           "there is no other lane to it");
+      errors_.emplace_back(
+          entry.first,
+          "it has not mapped the shared memory of this process, and no other transport reaches it");
       return true;
     });
   }
@@ -418,7 +419,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     if (events != 0) link.settle();
     if (!link.broken().empty() && link.reading()) {
       link.stopReading();
-      errors_.emplace_back(link.peer(), "its shared memory is damaged: " + link.broken());
+      errors_.emplace_back(link.peer(), "its shared memory is corrupted: " + link.broken());
     }
     return events;
   }

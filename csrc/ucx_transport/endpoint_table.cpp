@@ -24,7 +24,7 @@ EndpointTable::Entry& EndpointTable::create(ucp_worker_h worker, PeerId peer,
   params.err_mode = UCP_ERR_HANDLING_MODE_PEER;
   params.err_handler.cb = &EndpointTable::onError;
   params.err_handler.arg = &entry;
-  check(library.ucp_ep_create(worker, &params, &entry.ep), "opening the lane to a peer");
+  check(library.ucp_ep_create(worker, &params, &entry.ep), "connecting to a peer");
   connected_ = true;
   entry.state = State::open;
   return entry;

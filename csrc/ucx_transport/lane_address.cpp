@@ -133,7 +133,7 @@ LaneAddress unpack(std::span<const std::byte> bytes) {
     bytes = bytes.subspan(size);
   }
   if (whole && bytes.empty() && !out.own.empty()) return out;
-  throw std::runtime_error("the peer sent a damaged address of its data lane");
+  throw std::runtime_error("the peer sent a malformed transport address");
 }
 
 Bytes orderOf(std::span<const sockaddr_storage> listening) {

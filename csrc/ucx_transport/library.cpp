@@ -43,7 +43,7 @@ Library openLibrary() {
         std::to_string(major) + "." + std::to_string(minor) + "." + std::to_string(release);
     if (major != kUcxMajor || minor < kOldestUcxMinor) {
       throw std::runtime_error("UCX " + out.version + " (" + out.path +
-                               ") does not fit: 1.17 or a later 1.x is needed; " + kAdvice);
+                               ") is not supported: 1.17 or a later 1.x is needed; " + kAdvice);
     }
   }
   if (missing != nullptr) {

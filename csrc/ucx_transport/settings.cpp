@@ -114,7 +114,7 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   for (const auto& [name, value] : known.ours) set(raw, name, value);
   for (const auto& [name, value, optional] : chosen) {
     if (set(raw, name, value) || optional) continue;
-    throw std::runtime_error("UCX " + library.version + " does not take " + name + "=" + value);
+    throw std::runtime_error("UCX " + library.version + " rejects " + name + "=" + value);
   }
   for (char** variable = environ; *variable != nullptr; ++variable) {
     const std::string_view text(*variable);
@@ -125,7 +125,7 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
     if (known.shared.contains(name) || isOfMissingRdma(name, known)) continue;
     const bool exists = known.ours.contains(name) || known.inherited.contains(name);
     if (exists && set(raw, name, value)) continue;
-    throw std::runtime_error("UCX " + library.version + " does not take " + std::string(text));
+    throw std::runtime_error("UCX " + library.version + " rejects " + std::string(text));
   }
   return settings;
 }

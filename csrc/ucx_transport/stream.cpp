@@ -179,7 +179,7 @@ void Stream::parseFront() {
 bool Stream::accept(const Prefix& prefix) {
   if (prefix.header_bytes > kMaxEncodedHeader || prefix.payload_bytes > commons_.max_payload ||
       prefix.taken > written_) {
-    fail("what came over the connection is no message");
+    fail("the peer sent a malformed message");
     ended_ = true;
     return false;
   }

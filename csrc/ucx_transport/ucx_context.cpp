@@ -108,7 +108,7 @@ void requireDescriptors() {
   for (const int fd : taken) close(fd);
   if (taken.size() == kNeeded) return;
   throw std::runtime_error(
-      "papilio can not open its data lane: too few file descriptors are left; raise the limit "
+      "papilio can not open its transport: too few file descriptors are left; raise the limit "
       "(ulimit -n), four per peer and 32 more are needed");
 }
 
@@ -158,8 +158,8 @@ std::string obstacleToDevices() {
                      UCS_BIT_GET(attributes.memory_types, UCS_MEMORY_TYPE_CUDA) != 0;
   if (!known) return "UCX " + library.version + " was built without CUDA";
   if (hasModule("nvidia_peermem")) return "";
-  return "the kernel module nvidia_peermem is not loaded (modprobe nvidia_peermem; where DMA-BUF "
-         "does its work, gpu_direct='on')";
+  return "the kernel module nvidia_peermem is not loaded (modprobe nvidia_peermem; with DMA-BUF, "
+         "set gpu_direct='on')";
 }
 
 Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.distributed.distributed_c10d import AllgatherOptions
+from torch.distributed.distributed_c10d import AllgatherOptions, _world
 
 from papilio._groups import _override
 from papilio._options import log_level
@@ -15,10 +15,20 @@ Table = dict[int, list[float]]  # a row for each rank that took part, in rank or
 _INTERNAL = 3  # ModeOverride::internal
 
 
+def _global_ranks_note(name: str) -> str:
+    """The same suffix as globalRanksNote() adds to the engine's log lines."""
+    groups = list(_world.pg_group_ranks.items())
+    ranks: dict[int, int] = next(
+        (r for group, r in groups if _world.pg_names.get(group) == name), {}
+    )
+    pairs = ", ".join(f"{local}={rank}" for rank, local in ranks.items() if local != rank)
+    return f" [global ranks: {pairs}]" if pairs else ""
+
+
 def say(backend: Any, text: str) -> None:
     if log_level() not in ("error", "off"):
         where = f"papilio[rank {backend.rank()}/{backend.size()} {backend._group_name}]"
-        sys.stderr.write(f"{where} {text}\n")
+        sys.stderr.write(f"{where} {text}{_global_ranks_note(backend._group_name)}\n")
         sys.stderr.flush()
 
 

@@ -46,7 +46,7 @@ class Membership:
             and exchange.is_member(self.backend)
             and not self.backend._is_shut_down
         ):
-            self.say("the others went on without it in another group; it takes over their state")
+            self.say(f"rank {self.rank} was evicted from another group and will rejoin")
             self.withdraw()
         return exchange.is_member(self.backend)
 
@@ -74,7 +74,7 @@ class Membership:
         try:  # before the wait for the new members, which learn from it that they are admitted
             self.discovery.publish_view(view)
         except RuntimeError as error:
-            self.say(f"the store does not take the new view: {str(error).splitlines()[0]}")
+            self.say(f"the store does not accept the new view: {str(error).splitlines()[0]}")
         self._install(view)
         return True
 
@@ -128,10 +128,11 @@ class Membership:
                 self.backend._withdraw()
 
     def on_evicted(self, step: int) -> None:
-        self.say("the others went on without it; it takes over their state")
+        self.say(f"rank {self.rank} was evicted and will rejoin with the other ranks' state")
         self.withdraw()
         if term := self._applicant.on_evicted(time.monotonic(), step):
-            self._say_backoff("was evicted slow_strikes times in ten steps", term)
+            strikes = self.backend._settings.as_dict()["slow_strikes"]
+            self._say_backoff(f"reached slow_strikes={strikes} evictions in 10 steps", term)
 
     def on_too_slow(self) -> None:
         self.withdraw()
@@ -139,7 +140,7 @@ class Membership:
 
     def _say_backoff(self, why: str, term: float) -> None:
         self.say(
-            f"rank {self.rank} {why}, so it stays away for {term:g} s (blacklist_seconds). Check "
+            f"rank {self.rank} {why}; rejoining in {term:g} s (blacklist_seconds). Check "
             "the processors, the data loader and the link of its host"
         )
 
@@ -159,18 +160,18 @@ class Membership:
                     self.discovery.ask()
                 case "report":
                     waited = time.monotonic() - began
-                    self.say(f"waits {waited:.0f} s to be let in at the end of a step")
+                    self.say(f"this rank has waited {waited:.0f} s to rejoin at the end of a step")
                 case "job_over":
                     self.end("the others have finished the job")
                 case "no_members":
                     raise QuorumLost(
                         f"papilio: rank {self.rank} cannot rejoin, because no member of the group "
-                        "is left to let it in; start the whole job again"
+                        "is left to admit it; start the whole job again"
                     )
                 case "timed_out":
                     raise DeadlineExceeded(
                         f"papilio: rank {self.rank} timed out after {self._wait:g} s of waiting to "
-                        "be let in; do the others call papilio.attach(), and train?"
+                        "rejoin; check that the other ranks call papilio.attach() and are training"
                     )
             time.sleep(POLL)
 
@@ -193,21 +194,21 @@ class Membership:
             )
             error.ranks, error.reason = (0,), "left"
             raise error
-        self.say(f"{why}; this rank, which came back later, ends too")
+        self.say(f"{why}; this rank returned too late and exits with status 0")
         raise SystemExit(0)
 
 
 def _refusal(what: str, ranks: list, backend) -> Exception:
     rank = backend.rank()
     if what == "expelled":
-        error = Evicted(f"papilio: the others (ranks {ranks}) went on without rank {rank}")
+        error = Evicted(f"papilio: rank {rank} was evicted by ranks {ranks}")
         error.ranks, error.reason = tuple(ranks), "slow"
     elif what == "undecided":
         error = QuorumLost(
-            f"papilio: rank {rank} could not agree with a majority on who is in the group: no word "
-            f"from ranks {ranks}; end and be restarted, or start the job again"
+            f"papilio: rank {rank} could not agree with a majority on the membership: no response "
+            f"from ranks {ranks}; restart this rank or the whole job"
         )
         error.ranks, error.reason = tuple(ranks), "unreachable"
     else:
-        error = Aborted(f"papilio: the group of rank {rank} was ended during a change of members")
+        error = Aborted(f"papilio: the group of rank {rank} was shut down during a view change")
     return error

@@ -74,6 +74,6 @@ def _take_over(membership: Membership, replica: Replica, donors: list[int], dige
         ) from error
     if replica.digest() != digest:
         membership.say(
-            "its replica still differs from the others after it took over their state; "
+            "this rank's replica still differs from the others after loading their state; "
             "does load_state_dict() of its optimizer restore what state_dict() returned?"
         )

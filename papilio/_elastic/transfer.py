@@ -45,7 +45,7 @@ class Donor:
         except PapilioError:
             pass  # the receiver is gone, or the group is
         except RuntimeError as error:
-            print(f"papilio: the state for rank {self._receiver}: {error}", file=sys.stderr)
+            print(f"papilio: cannot send state to rank {self._receiver}: {error}", file=sys.stderr)
 
     def _answer(self) -> bool:
         request = torch.zeros(3, dtype=torch.int64)

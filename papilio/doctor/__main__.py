@@ -28,9 +28,7 @@ def _settings() -> list:
     for name, value in sorted(given.items()):
         near = _options.nearest_known(name)
         if near is not None:
-            out.append(
-                facts.Line("settings", f"{name} means nothing", True, f"did you mean {near}?")
-            )
+            out.append(facts.Line("settings", f"{name} is unknown", True, f"did you mean {near}?"))
         else:
             shown = "set, not shown" if name == "PAPILIO_SECRET" else value
             out.append(facts.Line("settings", f"{name}={shown}"))
@@ -38,7 +36,7 @@ def _settings() -> list:
         filled = _options.Options().validate()
         _options.log_level()
     except ValueError as error:
-        return [*out, facts.Line("settings", str(error), True, "mend the variable or unset it")]
+        return [*out, facts.Line("settings", str(error), True, "fix the variable or unset it")]
     try:
         native = _native.load()
     except ImportError:

@@ -58,7 +58,7 @@ def versions() -> list:
     try:
         native = _native.load()
     except ImportError as error:
-        return [_bad("versions", str(error), "papilio can not start here before that is mended")]
+        return [_bad("versions", str(error), "papilio can not start here until that is fixed")]
     return [
         _ok(
             "versions",
@@ -180,7 +180,7 @@ def _reach(master: str) -> list:
     try:
         announced, addresses, why = native.reach(settings, master)
     except ValueError as error:
-        return [_bad("interfaces", str(error), "mend the variable or unset it")]
+        return [_bad("interfaces", str(error), "fix the variable or unset it")]
     out = []
     if master:
         try:

@@ -137,7 +137,7 @@ def test_a_dead_or_frozen_rank_costs_itself_and_no_host(net, how):
             assert contributors(answer["report"]) == {(0, 2, 3)}
             assert answer["seconds"] < 1.0
         (said,) = complaints(ranks[0])  # once, by whom it concerns
-        assert "rank 0" in said and "until the next change of members" in said
+        assert "rank 0" in said and "until the next membership change" in said
         assert not complaints(ranks[2]) and not complaints(ranks[3])
         if before != 1 or ranks.sums(2) != 1:
             assert ranks.sums(2) == 7  # the other host still adds up on its device

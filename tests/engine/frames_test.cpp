@@ -151,7 +151,7 @@ TEST(Frames, WhoseFramesDoNotComeIsGivenUp) {
   }
   const auto said = [&] {
     for (const auto& line : cluster.log(1)) {
-      if (line.find("peer 0 lost (unreachable: control messages that it counts") !=
+      if (line.find("peer 0 lost (unreachable: some of its control messages") !=
           std::string::npos) {
         return true;
       }

@@ -171,7 +171,7 @@ def test_the_others_train_on_while_it_stays_away():
         job.start()
         job.await_step(20)
         ranks.store.set("busy/1", "1.5")
-        wait_until(lambda: said(ranks[1], "it stays away for 2 s"), what="its word")
+        wait_until(lambda: said(ranks[1], "rejoining in 2 s"), what="its word")
         begin, step = time.monotonic(), job.at(0)[0]
         wait_until(lambda: job.at(0)[2] == job.at(1)[2] > 1, what="rank 1 in a view again")
         assert time.monotonic() - begin > 1.5 and job.at(0)[0] > step + 20

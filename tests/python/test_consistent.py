@@ -170,7 +170,7 @@ def test_a_stopped_rank_is_waited_for_where_its_loss_would_end_the_job(environme
         assert all(answer["ok"] for answer in answers), answers
         assert alike([answer["result"] for answer in answers])
         line = next(line for line in ranks[1].errors if "waits for rank 0" in line)
-        assert "is it stopped" in line and "papilio.attach()" in line
+        assert "may be stopped" in line and "papilio.attach()" in line
 
 
 @pytest.mark.timeout(90)
@@ -251,7 +251,7 @@ def test_who_is_out_says_so_and_nobody_waits_for_its_messages():
         ranks.run(STEP.format(steps=1), ranks=[0, 1])
         answer = ranks[0].call("collective", timeout=10, source="dist.recv(torch.ones(1), 2)")
         assert (answer["error"], answer["ranks"]) == ("PeerFailed", [2])
-        wait_until(lambda: "this rank is out of the group (slow)" in "".join(ranks[2].errors))
+        wait_until(lambda: "was evicted from the group (slow)" in "".join(ranks[2].errors))
 
 
 IN_THE_NEXT_VIEW = """

@@ -49,7 +49,7 @@ def test_what_is_wrong_is_named_with_what_to_do():
     )
     assert done.returncode == 1
     flat = " ".join(done.stdout.split())
-    assert "!! PAPILIO_PATIENC means nothing; did you mean PAPILIO_PATIENCE?" in flat
+    assert "!! PAPILIO_PATIENC is unknown; did you mean PAPILIO_PATIENCE?" in flat
     assert "!! PAPILIO_INTERFACE/interface 'nosuch9' is neither an interface nor an address" in flat
     assert "enough for 7 ranks; ulimit -n 65536" in flat
     assert "3 problems" in flat and "do not show" not in done.stdout + done.stderr

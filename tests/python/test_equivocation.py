@@ -34,7 +34,7 @@ def test_the_ranks_find_out_and_name_the_reducer():
             (event,) = rank.call("events")["events"]
             assert (event["kind"], event["rank"]) == ("equivocation", REDUCER)
             assert (event["reason"], event["seq"]) == ("corrupt", SEQ)
-            (line,) = [line for line in rank.errors if "other averages" in line]
+            (line,) = [line for line in rank.errors if "inconsistent results" in line]
             assert f"peer {REDUCER} " in line and f"seq {SEQ}" in line
 
 

@@ -18,7 +18,7 @@ DEFAULT = {}  # patience 5 s
 
 def told(answer) -> None:
     """That the others went on without it."""
-    assert answer["error"] == "Evicted" and "went on without it" in answer["text"], answer
+    assert answer["error"] == "Evicted" and "was evicted" in answer["text"], answer
 
 
 def freeze_and_continue(victim: int, options: dict):

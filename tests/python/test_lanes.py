@@ -91,7 +91,7 @@ def test_shared_memory_only_needs_it_everywhere():
             ranks[turn % 2].signal(signal.SIGCONT)
             for answer in [rank.receive() for rank in ranks]:
                 assert answer["error"] == "DistBackendError"
-                assert " gave " not in answer["text"], "that is a consequence, no cause"
+                assert " abandoned " not in answer["text"], "that is a consequence, no cause"
                 assert "transport='shm'" in answer["text"] and "firewall" not in answer["text"]
                 named |= {cause for cause in causes if cause in answer["text"]}
     assert named == set(causes)
@@ -140,7 +140,7 @@ def test_shared_memory_needs_no_ucx(monkeypatch):
     monkeypatch.setenv("PAPILIO_TRANSPORT", "ucx")
     with Cluster(1, init=False) as ranks:
         answer = ranks[0].call("init", options={})
-        assert "does not take PAPILIO_UCX_RNDV_THRESH=much" in answer["text"], answer
+        assert "rejects PAPILIO_UCX_RNDV_THRESH=much" in answer["text"], answer
 
 
 @pytest.mark.timeout(60)
@@ -159,4 +159,4 @@ def test_an_old_ucx_is_named(tmp_path):
         capture_output=True,
         text=True,
     ).stdout
-    assert said.startswith(f"UCX 1.16.3 ({library}) does not fit: 1.17 or a later 1.x is needed")
+    assert said.startswith(f"UCX 1.16.3 ({library}) is not supported: 1.17 or a later 1.x")

@@ -63,7 +63,7 @@ def test_ranks_of_another_agent_notice_that_all_start_anew():
         start(ranks, [0, 1])
         assert ranks[2].wait(timeout=40) == 1, "".join(ranks[2].errors)
         errors = "".join(ranks[2].errors)
-        assert "started anew" in errors and "Traceback" not in errors, errors
+        assert "restarted the other ranks" in errors and "Traceback" not in errors, errors
 
 
 @pytest.mark.timeout(60)

@@ -99,4 +99,4 @@ except papilio.PeerFailed as error:
         ranks[3].kill()
         of_replicas, of_parts = ranks.run(program, ranks=[1, 2])
     assert of_replicas == 2
-    assert "a part of its own" in of_parts
+    assert "sharded state" in of_parts

@@ -154,7 +154,7 @@ def test_a_refused_reconfigure_changes_nothing(members):
     for answer in members.reconfigure([0, 1, 2], uuid=members.uuid).values():
         assert answer["error"] == "DistBackendError" and "already used" in answer["text"]
     for answer in members.reconfigure([0, 1], by=[2]).values():
-        assert answer["error"] == "ValueError" and "own handle is not among" in answer["text"]
+        assert answer["error"] == "ValueError" and "rank's handle is not among" in answer["text"]
     for answer in members.reconfigure([0, 1, 2, 2]).values():
         assert answer["error"] == "ValueError" and "of one process" in answer["text"]
     members.handles.append("somebody")

@@ -150,8 +150,8 @@ wait_for(lambda: False)
 def test_deaf_ranks_are_killed_after_the_grace(launch):
     status, _, err = launch(DEAF % "pass", "-n", "2", "--grace", "0.5")
     assert status == 128 + signal.SIGTERM
-    assert "who is still there in 0.5 s (--grace), or at a second signal, is killed" in err
-    assert "ranks still there after 0.5 s, killed: 0, 1 (--grace" in err
+    assert "still running after 0.5 s (--grace), or at a second signal, is killed" in err
+    assert "ranks still running after 0.5 s, killed: 0, 1 (--grace" in err
     assert err.count("killed by SIGKILL") == 4  # when it happens and in the summary
 
 

@@ -166,7 +166,7 @@ def test_a_wrong_secret_is_named_on_both_sides(net):
 def test_ports_that_can_not_be():
     for variables, wanted in (
         ({"PAPILIO_LISTEN": "http"}, "PAPILIO_LISTEN/listen='http': it must be a port"),
-        ({"PAPILIO_LISTEN": "65530", "LOCAL_RANK": "3"}, "all ranks of the host have two"),
+        ({"PAPILIO_LISTEN": "65530", "LOCAL_RANK": "3"}, "two ports for each local rank"),
         ({"PAPILIO_ANNOUNCE": "203.0.113.7"}, "it needs the option listen"),
         ({"PAPILIO_LISTEN": "29600", "PAPILIO_ANNOUNCE": "203.0.113.7:0"}, "must be a port"),
         ({"PAPILIO_LISTEN": "29600", "PAPILIO_ANNOUNCE": "203.0.113.7.9"}, "must be an address"),

@@ -120,7 +120,7 @@ def test_a_rank_that_misses_the_failure_does_not_start_alone(net):
         ranks[1].signal(signal.SIGSTOP)
         assert all("does not reach" in text for text in causes([ranks[0], *ranks[2:]]))
         ranks[1].signal(signal.SIGCONT)
-        assert "can not begin" in causes([ranks[1]])[0]
+        assert "failed to start" in causes([ranks[1]])[0]
 
 
 def test_a_stall_towards_a_rank_behind_nat_evicts_nobody(net):

@@ -92,7 +92,7 @@ class Ordeal:
             one, step = self.ranks[rank], self.at(rank)
             wait_until(lambda: one.answered() or self.at(rank) > step + 2, LIMIT, "its next step")
             if one.answered():
-                assert "went on without it" in one.receive()["text"]
+                assert "was evicted" in one.receive()["text"]
                 self.there.remove(rank)
             assert rank not in self.there or seconds < 2 * self.plan.patience, "it was waited for"
         self.recover(f"a stop of {seconds} s")

@@ -189,7 +189,7 @@ TEST(Stream, WhatNoStreamWritesEndsIt) {
     ASSERT_TRUE(wire.getsWhatWasSent());
     wire.say(bad);
     EXPECT_TRUE(wire.stream->ended());
-    EXPECT_EQ(wire.stream->why(), "what came over the connection is no message");
+    EXPECT_EQ(wire.stream->why(), "the peer sent a malformed message");
     EXPECT_EQ(wire.seen.received, 0u);
     EXPECT_EQ(wire.seen.finished, 0u);
     wire.stream->close();

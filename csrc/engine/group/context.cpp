@@ -36,6 +36,7 @@ GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<
       block_bytes(maxChunkBytes(config.size, config.options.near)),
       machine(machineConfig(config), host.trace()),
       hook(config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_HOOK")) {
+  recordGlobalRanks(config);
   const std::vector<std::uint32_t> one_host(config.size, 0);
   machine.tell<&fault::Machine::begin>(host.now(), config.options.near ? one_host : config.places);
   // Who does not come to its host's part of a round brings its own data to the round.

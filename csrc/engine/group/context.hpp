@@ -16,6 +16,7 @@
 #include "core/wire.hpp"
 #include "engine/block_pool.hpp"
 #include "engine/engine.hpp"
+#include "engine/global_ranks.hpp"
 #include "engine/huddle.hpp"
 #include "engine/report_history.hpp"
 #include "engine/test_hook.hpp"
@@ -93,7 +94,7 @@ struct GroupContext {
   void seal(DataHeader& header, Outgoing& out) const;
   std::string prefix(Seq seq) const;  // of lines for people
   void log(LogLevel level, Seq seq, const std::string& text) const {
-    host.log(level, prefix(seq) + text);
+    host.log(level, prefix(seq) + text + globalRanksNote(config.name));
   }
 
   GroupHost& host;

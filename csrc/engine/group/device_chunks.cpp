@@ -87,7 +87,7 @@ void DeviceChunks::reduce(Reduction& job, const Reduced& then) {
     if (room) copy.inputs[k].data = work->own.data();
   }
   if (!room) {
-    group_.log(LogLevel::error, copy.key.seq, "no memory is left on the device to average in");
+    group_.log(LogLevel::error, copy.key.seq, "out of GPU memory for the all-reduce");
     copy.ranks.clear();
   }
   if (copy.ranks.empty()) return work->finish();

@@ -206,10 +206,9 @@ bool HostChunks::replace(const Call& call, const DataHeader& header,
       Copier::putAndSum(data, result, copier_.withNeighbours(call.layout.totalPayload()));
   if (sum == header.payload_checksum) return true;
   if (copyWithChecksum(data, own.block.view()) == own.checksum) return false;
-  throw std::runtime_error(
-      group_.prefix(header.seq) +
-      "a result came damaged, and so is this rank's own contribution, in its own memory: test the "
-      "memory of this host");
+  throw std::runtime_error(group_.prefix(header.seq) +
+                           "an all-reduce result and this rank's own contribution are both "
+                           "corrupted; test the memory of this host");
 }
 
 void HostChunks::applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) {

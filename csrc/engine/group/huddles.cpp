@@ -47,7 +47,7 @@ void Huddles::take(std::optional<std::uint32_t> handle) {
     for (std::uint32_t r = 1; !handle && r < config.size; ++r) group_.sendControl(Rank{r}, news);
   } catch (const std::exception& error) {
     group_.log(LogLevel::info, Seq{},
-               std::string("small calls take longer without common memory: ") + error.what());
+               std::string("the shared-memory fast path is disabled: ") + error.what());
   }
 }
 

@@ -60,10 +60,9 @@ void News::say(const fault::Event& event) const {
     case EventKind::view: log(LogLevel::warn, peer + " " + why); break;
     case EventKind::isolated: log(LogLevel::warn, event.detail); break;
     case EventKind::equivocation:
-      log(LogLevel::error,
-          peer + " does not send all ranks the same (" + event.detail +
-              "): its memory or its software is at fault, and replicas may differ from here "
-              "on; take its host out, and test it");
+      log(LogLevel::error, peer + " sent inconsistent results (" + event.detail +
+                               "): its memory or software is faulty, and replicas may now differ; "
+                               "remove its host from the job and test it");
       break;
     default: log(LogLevel::debug, plainly);  // another line says it
   }
@@ -77,8 +76,8 @@ void News::sayWhoLeads(const fault::Event& event) const {
   const bool leads = !left.empty() && left.front() == me && event.rank < me;
   if (group_.config.name != "world" || event.reason == Reason::left || !leads) return;
   group_.log(LogLevel::warn, event.seq,
-             "this rank is the lowest one left: if the script saves checkpoints on rank 0 alone, "
-             "nobody saves any more; let papilio.leader() say who does");
+             "this rank is now the lowest live rank. If the script saves checkpoints only on rank "
+             "0, none are being saved; save on papilio.leader() instead");
 }
 
 void News::sayWhoIsLeftOut(const fault::Report& report) {

@@ -228,8 +228,8 @@ void Payloads::compareNorms(Seq seq, DType dtype, std::uint64_t numel,
   std::snprintf(ratio.data(), ratio.size(), "%.3g", norms_.of(*odd));
   group_.log(LogLevel::warn, seq,
              "gradients of rank " + std::to_string(odd->value) + " are " + ratio.data() +
-                 " times as large as those of most ranks; they count: look at its "
-                 "data, loss scale and learning rate");
+                 " times as large as those of most ranks and are still averaged; check its data, "
+                 "loss scale and learning rate");
 }
 
 void Payloads::addStats(StatsMap& stats) const {

@@ -88,7 +88,7 @@ void Machine::settle(Time now) {
   const ContributorSet gone = ContributorSet::firstN(roster_.size()) - roster_.in();
   RoundError error{ErrorKind::peer_failed, gone, Reason::dead};
   if (gone.empty()) error.ranks = roster_.in() - only(settings_.me);
-  error.text = "a rank of this host failed when their data was half summed, and nobody has it now";
+  error.text = "a rank of this host failed during an in-place all-reduce, and the inputs are lost";
   quit(now, *hopeless, std::move(error));
   settle(now);
 }
@@ -303,17 +303,17 @@ RoundError Machine::whyOut(const RoundShape* shape) const {
                (settings_.returned.contains(settings_.me) ? kAfterReturn : "") +
                usualCause(mine, theirs);
   } else if (news.why == Reason::slow) {
-    out.text = "the others did not wait for this rank any longer, and went on without it";
+    out.text = "this rank was evicted because it was late; see patience and busy_timeout";
   } else if (news.why == Reason::corrupt) {
     out.text =
-        "what this rank sent arrived damaged, again and again, and the others went on without it: "
-        "test the memory and the network card of its host";
+        "this rank was evicted because its data repeatedly failed checksums; test the memory and "
+        "the network card of its host";
   } else if (news.why == Reason::schema) {
-    out.text = "this rank has another model than most; restart it with the right one";
+    out.text = "this rank's model differs from the majority's; restart it with the right one";
   } else {
     out.text =
-        "the others heard nothing from this rank for a patience, and went on without it: its "
-        "process was stopped, or its network is cut; start it again";
+        "this rank was evicted because it did not respond within the straggler timeout (patience); "
+        "its process was stopped or its network was down";
   }
   return out;
 }
