@@ -132,8 +132,8 @@ def summary(model: Model, answers: list) -> dict:
 
 def table(found: list) -> list:
     """Header and lines."""
-    lines = [["model", "backend", "step", "of it compute", "processors busy with that",
-              "communication alone", "hidden", "step beside gloo"]]  # fmt: skip
+    lines = [["model", "backend", "step", "compute", "CPU use of compute",
+              "communication alone", "hidden", "ratio to gloo"]]  # fmt: skip
     for item in found:
         ratio, low, high = item["ratio"]
         for name in BACKENDS:

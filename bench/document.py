@@ -7,56 +7,69 @@ from papilio.bench.plots import size_label
 
 _HEAD = """# Benchmarks
 
-Made by `make benchmarks` ({date}): every figure below is from a run of it, and the command above
-a table repeats that run alone. Do not edit.
+`make benchmarks` generated this page on {date}; do not edit it. The command above each table
+repeats that run, and `python -m papilio.bench --help` explains its options.
 
-{machine}
+Machine: {machine}
 
-Times are those of the slowest rank per call, in microseconds. The backends of a run take turns,
-call by call or in turns of 50; p50 is then that of the means of turns, p99 that of single calls.
-Back to back, a call begins when the one before has ended, as latency benchmarks measure; else the
-ranks sleep until a common start before each call.
-*ratio* is the quotient of the medians with its 95 % bootstrap interval, below 1 means that Papilio
-is faster. All ranks share the machine's processors, and but for `--link` no network is in it: this
-is the cost of the software. Processors differ, and a virtual machine has better and worse times:
-`make benchmarks` gives the ratios of yours. `python -m papilio.bench --help` explains the options.
-
-MPICH and Open MPI do not survive a fault, and are called without torch: through mpi4py. *fake* is
-torch's backend that does nothing: its time is in every call of Papilio and Gloo too, and in none of
-the MPIs'. All have their arguments ready when the clock starts. Calls are waited for, so within a
-host they may take a [huddle](adr/0034-huddles.md) or a [duet](adr/0035-duets.md); DDP's do not.
-
-*bare* is a yardstick for what torch and the machine take (`bench/bare`): a backend that copies
-through shared memory and sums, with no protocol, and compares no checksum. *bare_tcp* does it over
-plain sockets. *bare_strict* saves what it overwrites, as a call must that can fail and leave it
-unchanged. They are simple, not the fastest possible.
-
-A link's limit is the time in which it carries what a rank has to send, 2 (n - 1) / n times the
-tensor with n ranks, in TCP frames of 1514 bytes, of which 1448 are payload. bf16 and int8 are
-Papilio with that codec, *strict* is Papilio with `mode="strict"`.
-
-The memory's limit is the time for copies and sums alone, measured between the calls:
-2 (n - 1) / n times what n processes take to copy a tensor each, all at once, and what they take to
-sum n arrays of a shard's length each. A round can take less: some of what it reads is still in
-a cache. "Part" names rooms of [the architecture](architecture.md).
-
-Where a rank is killed, stopped or slow, both backends have the same plan, and a table has the calls
-of the ranks that nothing was planned for.
+All ranks (four, unless stated otherwise) share this machine's CPUs, and only `--link` emulates a
+network. The figures therefore show software overhead, and will differ on other hardware.
+Times without a unit are microseconds per call on the slowest rank. Backends alternate call by call.
+A *ratio* is Papilio's median divided by the other backend's, with a 95 % bootstrap interval.
+Below each table, *load* is the load average before the run, and *memory* is the peak of one rank
+without its tensors.
 """
+
+# Each part of the page, by the name of its first run.
+_PARTS = {
+    "ddp": """## Training
+
+*Compute* is a step without communication. *Hidden* is the share of the communication time that
+overlaps with compute.
+""",
+    "killed": """## Recovery
+
+Both backends get the same fault, and the tables count the calls of the healthy ranks. A backend has
+*recovered* at the first of three consecutive calls that take at most twice the earlier median.
+`--deadline` sets `patience` and `mode="bounded"`.
+""",
+    "sizes": """## All-reduce
+
+These calls are blocking, so within a host they can use [fast paths](algorithms.md) that DDP never
+uses. Ranks sleep until a common start time before each call, except in *back to back* runs. There,
+backends alternate in blocks of 50 calls; p50 is taken over block means, and p99 over single calls.
+
+The baselines in `bench/bare` are simple backends with no protocol or checksum verification. *bare*
+uses shared memory and *bare_tcp* plain sockets. *bare_strict* also saves the data it overwrites, as
+*strict* (Papilio with `mode="strict"`) must. *bf16* and *int8* are Papilio with that codec.
+
+The *link's limit* is the time to send 2 (n - 1) / n times the tensor, for n ranks, in frames of
+1514 bytes with 1448 bytes of payload.
+""",
+    "mpich": """## Comparison with MPI
+
+MPICH and Open MPI do not survive faults. They are called through mpi4py, so they avoid torch's
+overhead, which its no-op backend *fake* measures. Arguments are prepared before timing starts.
+""",
+    "broadcast": "## Other collectives\n",
+    "torch": """## Overheads
+
+The *memory's limit* is measured between calls: 2 (n - 1) / n times the time for n processes to copy
+one tensor each concurrently, plus their time to sum n shards each. An all-reduce can beat it,
+because some of its input is still cached.
+""",
+}
 
 _TARGETS = """## Targets
 
-What we aim at, out of the runs below; a range is over the sizes. *Yardstick* is the same figure,
-of the same run, with *bare* in Papilio's place. Where that meets a target which Papilio misses, the
-machine is not the limit. A row near its target may fall on either side of it, from run to run.
-What limits three of them:
+A range covers the tensor sizes, and *baseline* is the same figure with *bare* in place of Papilio.
+A result near its target can fall on either side from run to run. Three cases have known limits:
 
-- *2 ranks, up to 256 KiB.* The way through torch alone (*fake*) is much of an MPI's whole call.
-- *Strict, from 1 MiB on.* To be able to leave its tensor unchanged, a call writes all of it to
-  memory once more, and memory is what takes the time at these sizes. The row is of 4 ranks;
-  [with 2](#strict-all-reduces-2-ranks) large strict calls are further behind than the yardstick.
-- *DDP.* Within a host communication is work for the processors, which backward keeps busy. The
-  yardstick is what would show if communication had all that compute leaves idle.
+- With 2 ranks and up to 256 KiB, torch's overhead alone is a large part of an MPI call's time.
+- From 1 MiB, strict calls are limited by the extra copy that leaves the tensor unchanged on
+  failure. The row is for 4 ranks; with 2 ranks, the gap is larger than the baseline's.
+- On one host, DDP's communication competes with the backward pass for CPUs. That row's baseline
+  assumes that communication gets all idle CPU time.
 """
 
 
@@ -64,14 +77,16 @@ def page(runs: list, targets: list[list[str]] | None = None) -> str:
     """Markdown for ``runs``: pairs of a runs.Run and the content of its bench.json."""
     first = runs[0][1]
     parts = [_HEAD.format(date=first["start"][:10], machine=_machine(first))]
-    if targets:
-        parts += [_TARGETS, _page.markdown(targets) + "\n"]
     for run, content in runs:
-        parts.append(f"## {run.title}\n\n`{run.command}`\n")
+        if run.name in _PARTS:
+            parts.append(_PARTS[run.name])
+        parts.append(f"### {run.title}\n\n`{run.command}`\n")
         parts.append(_page.markdown(_table_of(content)) + "\n")
         parts.append(_footnote(content) + "\n")
         if run.plot:
             parts.append(f"![{run.title}](img/{image_name(run)})\n")
+    if targets:
+        parts += [_TARGETS, _page.markdown(targets) + "\n"]
     return "\n".join(parts)
 
 
@@ -132,7 +147,7 @@ def _link_table(content: dict) -> list:
     link = content["config"]["link_bytes_per_second"]
     ratios = {(item["size"], item["other"]): item["ratio"] for item in content["comparisons"]}
     first = content["config"]["backends"][0]
-    lines = [["size", "backend", "p50", f"as fast as {first}", "of the link's limit"]]
+    lines = [["size", "backend", "p50", f"speedup over {first}", "of the link's limit"]]
     for row in content["results"]:
         size, name, stats = row["size"], row["backend"], row["stats"]
         share = "-" if name in CODECS else f"{stats['busbw_p50'] * 1e9 / link:.1%}"
@@ -144,7 +159,7 @@ def _link_table(content: dict) -> list:
 def _fault_table(content: dict) -> list:
     """One line per backend: what the calls of the ranks that nothing was planned for came to."""
     heads = ["backend", "calls that returned", "failed", "p50", "p99", "longest"]
-    lines = [[*heads, "noticed after", "old pace after"]]
+    lines = [[*heads, "detected after", "recovered after"]]
     for row in content["results"]:
         found, stats = row["faulted"], row["stats"]
         whole = f"{found['ok'] + found['degraded']}, {found['degraded']} without a rank"
@@ -158,7 +173,7 @@ def _footnote(content: dict) -> str:
     git = content["git"]
     commit = git["commit"][:12] + (" with changes" if git["dirty"] else "")
     if "table" in content:
-        return f"Commit {commit}, load {content['host'][0]['load']:.1f} before; {content['place']}."
+        return f"Commit {commit}, load {content['host'][0]['load']:.1f}; {content['place']}."
     summary = content["summary"]
     checked = f"{summary['wrong']} wrong elements in {summary['verified']} checked calls"
     memory = [
@@ -166,5 +181,5 @@ def _footnote(content: dict) -> str:
         for name in content["config"]["backends"]
         if content["memory"] and all(name in rank for rank in content["memory"])
     ]
-    beside = f"; most memory of a rank beside the tensors: {', '.join(memory)}" if memory else ""
-    return f"Commit {commit}, load {content['host'][0]['load']:.1f} before; {checked}{beside}."
+    beside = f"; memory: {', '.join(memory)}" if memory else ""
+    return f"Commit {commit}, load {content['host'][0]['load']:.1f}; {checked}{beside}."

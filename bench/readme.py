@@ -2,46 +2,28 @@
 
 from tables import page
 
-from papilio.bench.plots import size_label
-
 FIGURES = ("<!-- figures: begin (make benchmarks writes what is between these lines) -->",
            "<!-- figures: end -->")  # fmt: skip
 
-KIB, MIB = 1 << 10, 1 << 20
-_SIZES = (4 * KIB, MIB, 64 * MIB)
+
+def _steps(content: dict, where: str) -> list[str]:
+    model = max(content["models"], key=lambda model: model["parameters"])
+    times = [f"{model[name]['step_ms']:.0f} ms" for name in ("papilio", "gloo")]
+    return [f"DDP step, {model['parameters'] / 1e6:.0f} M parameters, {where}", *times]
 
 
-def _ms(microseconds: float) -> str:
-    """Two digits that count."""
-    value = microseconds / 1e3
-    return f"{value:.0f} ms" if value >= 10 else f"{value:.2g} ms"
-
-
-def _sizes(results: dict) -> list[list[str]]:
-    beside = {
-        item["size"]: item for item in results["sizes"]["comparisons"] if item["other"] == "gloo"
-    }
-    return [
-        [size_label(size), _ms(beside[size]["p50"]), _ms(beside[size]["other_p50"])]
-        for size in _SIZES
-    ]
-
-
-def _faults(results: dict) -> list[list[str]]:
-    """What the same plan does to both backends."""
-    mine, gloo = [row["faulted"] for row in results["killed"]["results"]]
-    killed = [
-        f"all {mine['ok'] + mine['degraded']} calls return, old pace after "
-        f"{mine['recovered'] * 1e3:.0f} ms",
-        f"{gloo['ok'] + gloo['degraded']} calls return, then all fail",
-    ]
-    stopped = [f"longest call {_ms(row['stats']['max'])}" for row in results["frozen"]["results"]]
-    return [
-        ["1 MiB, a rank is killed", *killed],
-        ["1 MiB, a rank stops for 1 s, `patience=0.2`", *stopped],
-    ]
+def _recovery(content: dict, fault: str) -> list[str]:
+    seconds = [row["faulted"]["recovered"] for row in content["results"]]
+    times = ["does not recover" if s is None else f"{s * 1e3:.0f} ms" for s in seconds]
+    return [f"Time to recover from {fault}", *times]
 
 
 def figures(results: dict) -> str:
     """``results``: bench.json of each run by its name."""
-    return page.markdown([["", "Papilio", "Gloo"], *_sizes(results), *_faults(results)])
+    rows = [
+        _steps(results["ddp"], "shared memory or loopback"),
+        _steps(results["ddp-link"], "emulated 1 Gbit/s links"),
+        _recovery(results["killed"], "a killed rank"),
+        _recovery(results["frozen"], 'a 1 s freeze (`patience=0.2`, `mode="bounded"`)'),
+    ]
+    return page.markdown([["", "Papilio", "Gloo"], *rows])

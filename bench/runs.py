@@ -36,6 +36,27 @@ _COLLECTIVE = _FEW + "-b 64 -e 4M -f 16 --collective "
 _OTHERS = _BESIDE_GLOO + _COLLECTIVE
 
 RUNS = [
+    Run("ddp", "A training step under DDP", "", "ddp", "bench/ddp.py"),
+    Run(
+        "ddp-link",
+        "A training step under DDP, over links of 1 Gbit/s",
+        "--link 1gbit --steps 7",
+        "ddp",
+        "bench/ddp.py",
+    ),
+    Run("killed", "A rank is killed", _FAULTY + "-n 400 --fault crash@3:150", "timeline"),
+    Run(
+        "frozen",
+        "A rank is stopped for a second",
+        _FAULTY + "-n 400 --deadline 0.2 --fault freeze@3:150:1s",
+        "timeline",
+    ),
+    Run(
+        "straggler",
+        "A rank is late by 100 ms on average",
+        _FAULTY + "-n 150 --deadline 0.1 --straggler rank=3:delay=100ms:dist=exp",
+        "tail",
+    ),
     Run(
         "sizes", "All-reduce, each call from a common start", _BESIDE_GLOO + _FEW + "-f 4", "ratio"
     ),
@@ -51,32 +72,29 @@ RUNS = [
         "Over links of 1 Gbit/s",
         "--interleave papilio,bf16,int8,gloo -b 64M -e 64M -n 15 -w 3 --link 1gbit",
     ),
-    Run("mpich", "Beside MPICH", _PEER.format("mpich") + _FEW + "-f 4"),
-    Run("openmpi", "Beside Open MPI", _PEER.format("openmpi") + _FEW + "-f 4"),
+    Run("strict", "Strict all-reduces", _STRICT),
+    Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
+    Run("mpich", "MPICH", _PEER.format("mpich") + _FEW + "-f 4"),
+    Run("openmpi", "Open MPI", _PEER.format("openmpi") + _FEW + "-f 4"),
     *(
         Run(
             f"{peer}-{ranks}",
-            f"Beside {name}, {ranks} ranks",
+            f"{name}, {ranks} ranks",
             _PEER.format(peer) + _FEW + f"-b 64K -e 64M -f 4 --ranks {ranks}",
         )
         for ranks in (2, 8)
         for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
     ),
+    Run("latency", "Back to back, without torch", "", program="bench/latency.py"),
+    Run("broadcast", "Broadcast", _BARE + "gloo,bare_strict " + _COLLECTIVE + "broadcast"),
+    Run("all-gather", "All-gather", _OTHERS + "all_gather"),
+    Run("reduce-scatter", "Reduce-scatter", _OTHERS + "reduce_scatter"),
+    Run("all-to-all", "All-to-all", _BARE + "gloo,bare " + _COLLECTIVE + "all_to_all"),
+    Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
     Run(
         "torch",
-        "What torch takes of a small all-reduce, 2 ranks",
+        "Overhead of torch in a small all-reduce, 2 ranks",
         _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
-    ),
-    Run("latency", "Back to back beside the MPIs, without torch", "", program="bench/latency.py"),
-    Run("strict", "Strict all-reduces", _STRICT),
-    Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
-    Run("ddp", "A training step under DDP", "", "ddp", "bench/ddp.py"),
-    Run(
-        "ddp-link",
-        "A training step under DDP, over links of 1 Gbit/s",
-        "--link 1gbit --steps 7",
-        "ddp",
-        "bench/ddp.py",
     ),
     Run("native", "Without torch and Python", "", program="bench/native.py"),
     Run("checksums", "What checksums cost", "--checksums", program="bench/native.py"),
@@ -91,23 +109,5 @@ RUNS = [
         "Where the time of a large all-reduce goes",
         "--ranks 4 --bytes 67108864",
         program="bench/breakdown.py",
-    ),
-    Run("broadcast", "Broadcast", _BARE + "gloo,bare_strict " + _COLLECTIVE + "broadcast"),
-    Run("all-gather", "All-gather", _OTHERS + "all_gather"),
-    Run("reduce-scatter", "Reduce-scatter", _OTHERS + "reduce_scatter"),
-    Run("all-to-all", "All-to-all", _BARE + "gloo,bare " + _COLLECTIVE + "all_to_all"),
-    Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
-    Run("killed", "A rank is killed", _FAULTY + "-n 400 --fault crash@3:150", "timeline"),
-    Run(
-        "frozen",
-        "A rank is stopped for a second",
-        _FAULTY + "-n 400 --deadline 0.2 --fault freeze@3:150:1s",
-        "timeline",
-    ),
-    Run(
-        "straggler",
-        "A rank computes longer, 100 ms in the mean",
-        _FAULTY + "-n 150 --deadline 0.1 --straggler rank=3:delay=100ms:dist=exp",
-        "tail",
     ),
 ]

@@ -11,7 +11,7 @@ class Target(NamedTuple):
     case: str
     values: list[float]  # one for each size
     most: float
-    bare: Sequence[float] = ()  # the same of the yardstick
+    bare: Sequence[float] = ()  # the same of the baseline
     unit: str = ""
 
     def _figure(self, value: float) -> str:
@@ -34,7 +34,7 @@ class Target(NamedTuple):
         if 0 < len(missed) < len(self.values):
             verdict += f" at {len(missed)} of {len(self.values)} sizes"
         if missed and self.bare and all(self.bare[size] > self.most for size in missed):
-            verdict += ", by the yardstick too"
+            verdict += ", by the baseline too"
         most = f"{self.most:g}{self.unit}"
         return [self.case, self._span(self.values), most, self._span(self.bare), verdict]
 
@@ -80,8 +80,8 @@ def _large(results: dict) -> Iterator[Target]:
 def _others(results: dict) -> Iterator[Target]:
     for name in ("all-gather", "reduce-scatter", "all-to-all", "broadcast"):
         ratios = _ratios(results[name], "papilio", "gloo", 4 * MIB)
-        yardstick = {"all-to-all": "bare", "broadcast": "bare_strict"}.get(name)
-        bare = _ratios(results[name], yardstick, "gloo", 4 * MIB) if yardstick else []
+        baseline = {"all-to-all": "bare", "broadcast": "bare_strict"}.get(name)
+        bare = _ratios(results[name], baseline, "gloo", 4 * MIB) if baseline else []
         yield Target(f"{name} of 4 MiB / Gloo", ratios, 0.45, bare)
     mine = _ratios(results["strict"], "strict", "papilio")
     bare = _ratios(results["strict"], "bare_strict", "bare")
@@ -89,11 +89,11 @@ def _others(results: dict) -> Iterator[Target]:
     large = max(results["ddp"]["models"], key=lambda model: model["parameters"])
     idle = max(1 - large["busy"], 0) * large["compute_ms"]
     least = max(1 - idle / large["papilio"]["communication_ms"], 0)
-    case = "DDP, 100 M parameters: communication not hidden / all of it"
+    case = "DDP, 100 M parameters: communication not hidden / total"
     yield Target(case, [1 - large["papilio"]["hidden"]], 0.5, [least])
 
 
 def table(results: dict) -> list[list[str]]:
     """``results``: bench.json of each run by its name."""
     found = [*_small(results), *_large(results), *_others(results)]
-    return [["case", "measured", "at most", "yardstick", ""], *(target.line() for target in found)]
+    return [["case", "measured", "at most", "baseline", ""], *(target.line() for target in found)]

@@ -132,8 +132,8 @@ def _warn_of_the_wrapper(rank: int) -> None:
     _warned_of_the_wrapper = True
     print(
         "papilio: TORCH_DISTRIBUTED_DEBUG=DETAIL lets torch compare every collective over Gloo "
-        "first, and that fails on all ranks when one is dead or late: nothing is tolerated. For "
-        "training that has to go on unset it, or set it to INFO",
+        "first, which disables fault tolerance: all ranks fail when one is dead or late. Unset "
+        "the variable, or set it to INFO",
         file=sys.stderr,
     )
 
@@ -144,7 +144,7 @@ _warned_of_the_wrapper = False
 def _create(dist_options, pg_options):
     """Called by torch for every new group (its extended creator interface)."""
     if dist_options.store is None:
-        raise ValueError("papilio: a store is needed for the ranks to meet")
+        raise ValueError("papilio: the process group needs a store for its rendezvous")
     warn_unknown_variables()
     _environment.hand_over()
     recorder = _record.recorder(dist_options.group_rank)

@@ -1,16 +1,14 @@
-"""Errors of papilio's collectives (all of them are ``torch.distributed.DistBackendError``).
-
-Attributes of every instance: ``ranks`` (tuple of group ranks it names), ``reason`` (``"dead"``,
-``"slow"``, ``"schema"``, ...), ``mine`` and ``theirs`` (what was compared, for SchemaMismatch),
-``op`` and ``seq`` (which collective). After any of them the user's input tensor is unchanged or
-fully written, never torn.
-"""
+"""The exceptions that Papilio raises."""
 
 from torch.distributed import DistBackendError
 
 
 class PapilioError(DistBackendError):
-    """Base of the errors below."""
+    """The base class of Papilio's errors.
+
+    ``ranks`` holds the group ranks involved, and ``reason`` the cause, such as ``"dead"``. ``op``
+    and ``seq`` identify the collective. A ``SchemaMismatch`` also sets ``mine`` and ``theirs``.
+    """
 
     ranks: tuple[int, ...] = ()
     reason: str = ""
@@ -21,23 +19,23 @@ class PapilioError(DistBackendError):
 
 
 class PeerFailed(PapilioError):
-    """A collective that cannot do without the peers in ``ranks`` cannot finish."""
+    """The collective needs the peers in ``ranks``, and they have failed."""
 
 
 class SchemaMismatch(PapilioError):
-    """This rank is in the minority, or in a tie: wrong shape, dtype, op or fingerprint."""
+    """This rank's shape, dtype, operation or fingerprint is not shared by a majority."""
 
 
 class Evicted(PapilioError):
-    """The others went on without this rank."""
+    """The other ranks removed this rank from the group and continued without it."""
 
 
 class QuorumLost(PapilioError):
-    """Fewer than ``min_peers`` members are left."""
+    """Fewer than ``min_peers`` members remain, or no quorum can agree on new members."""
 
 
 class DeadlineExceeded(PapilioError):
-    """An explicit or group timeout passed."""
+    """The timeout of the call or of the group expired."""
 
 
 class Aborted(PapilioError):

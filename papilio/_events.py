@@ -20,9 +20,9 @@ _thread: threading.Thread | None = None
 
 
 def on_event(handler: _Handler) -> _Handler:
-    """Calls ``handler(Event)`` for everything that happens from now on; returns ``handler``.
+    """Registers ``handler`` for all later events, and returns it for use as a decorator.
 
-    Runs on a thread of its own. An exception in ``handler`` is logged, never propagated.
+    Handlers run on a background thread. Their exceptions are logged and not propagated.
     """
     if not callable(handler):
         raise TypeError(f"on_event needs a function, got {type(handler).__name__}")

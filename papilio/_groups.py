@@ -1,4 +1,4 @@
-"""What a user asks a group: reports, peers, blacklist, statistics, modes."""
+"""Public functions that inspect or control a process group."""
 
 import contextlib
 import typing
@@ -35,36 +35,36 @@ def _backend(group=None):
 
 
 def options(group=None) -> Options:
-    """The options that the group runs with, every field filled in."""
+    """Returns the group's effective options, with every field filled in."""
     return Options(**_backend(group)._settings.as_dict())
 
 
 def reports(group=None, last: int = 100) -> list[Report]:
-    """Reports of the last collectives of this rank, oldest first."""
+    """Returns the reports of this rank's most recent collectives, oldest first."""
     if last < 0:
         raise ValueError(f"papilio: last={last} must not be negative")
     return [report_from(raw) for raw in _backend(group)._reports(last, internal=False)]
 
 
 def last_report(group=None) -> Report | typing.Any:
-    """Report of the newest finished collective; None when there is none."""
+    """Returns the report of the most recently finished collective, or None if there is none."""
     found = reports(group, last=1)
     return found[0] if found else None
 
 
 def report(work) -> Report | typing.Any:
-    """Report of one collective from its Work; None while it runs."""
+    """Returns the report for a collective's ``Work`` handle, or None while it is running."""
     raw = _native.load().work_report(work)
     return None if raw is None else report_from(raw)
 
 
 def peers(group=None) -> list[Peer]:
-    """All members as this rank sees them, by rank."""
+    """Returns all members as this rank sees them, in rank order."""
     return [Peer(**raw) for raw in _backend(group)._peers()]
 
 
 def blacklist(group=None) -> list[BlacklistEntry]:
-    """Members whose contributions do not count at present, and why."""
+    """Returns the members whose contributions are currently excluded, with the reasons."""
     return [blacklist_entry_from(raw) for raw in _backend(group)._blacklist()]
 
 
@@ -89,7 +89,7 @@ def ban(rank: int, reason: str = "manual", seconds: float | None = None, group=N
 
 
 def unban(rank: int, group=None) -> None:
-    """Takes the rank off the blacklist, whatever put it there."""
+    """Removes the rank from the blacklist. A rank with the wrong model is not readmitted."""
     backend = _backend(group)
     backend._unban(_checked_rank(backend, rank))
 
@@ -103,7 +103,7 @@ def _counted(backend) -> dict:
 
 
 def stats(group=None) -> dict:
-    """Counters and gauges as nested dicts: ``stats()["rounds"]["complete"]``."""
+    """Returns counters and gauges as nested dicts, as in ``stats()["rounds"]["complete"]``."""
     out: dict = {}
     for name, value in _counted(_backend(group)).items():
         *path, leaf = name.split(".")
@@ -115,7 +115,7 @@ def stats(group=None) -> dict:
 
 
 def prometheus(group=None) -> str:
-    """The same in Prometheus' text format."""
+    """Returns the values of ``stats()`` in the Prometheus text format."""
     backend = _backend(group)
     return _metrics.text(_counted(backend), backend._group_name)
 
@@ -131,17 +131,17 @@ def _override(mode: int):
 
 
 def strict() -> contextlib.AbstractContextManager[None]:
-    """Context manager: collectives issued inside, by this thread, give no partial result."""
+    """Returns a context in which this thread's collectives fail if a rank is missing."""
     return _override(1)
 
 
 def tolerant() -> contextlib.AbstractContextManager[None]:
-    """Context manager: with ``mode="strict"``, collectives inside go on without who fails."""
+    """Returns a context in which collectives tolerate failed ranks despite ``mode="strict"``."""
     return _override(2)
 
 
 def fingerprint(module_or_state_dict) -> str:
-    """Hash of names, shapes and dtypes of a model's parameters and buffers; not of their values."""
+    """Returns a hash of the names, shapes and dtypes (not the values) in a model's state dict."""
     import hashlib
 
     state = module_or_state_dict

@@ -45,8 +45,6 @@ class _Rule:
         return math.isfinite(value) and self.low <= value <= self.high
 
 
-# Modes and lanes that this version implements; the others named in the documentation are
-# refused with the list of what works.
 _RULES = {
     "mode": _Rule(choices=("consistent", "bounded", "strict")),
     "patience": _Rule(low=0.05, high=3600),
@@ -69,47 +67,11 @@ _RULES = {
 
 @dataclasses.dataclass
 class Options:
-    """Options of one group. ``None`` means: the environment variable, else the default.
+    """The options of one process group, which ``docs/options.md`` describes field by field.
 
-    Pass it as ``init_process_group("papilio", pg_options=papilio.Options(patience=2.0))``.
-    Seconds are floats; ``validate()`` raises ``ValueError`` naming field, value and allowed range.
-
-    Attributes:
-        mode: ``"consistent"`` (all ranks that return have the same bits, whoever fails; who
-            answers is waited for, with ``papilio.attach()`` up to a limit), ``"bounded"``
-            (for one ``patience`` in any script; then its next call raises ``Evicted``) or
-            ``"strict"`` (no partial result). The same on all ranks.
-        patience: seconds after which a rank that waits says for whom, and after which the others
-            go on without one that can come back.
-        fallback: what the other parts of a tensor hold when a call fails after some of the result
-            has come: the rank's own values (``"local"``) or ``"zero"``.
-        slow_strikes: so often within ten steps a rank may be left behind before it stays away …
-        blacklist_seconds: … for so long (``papilio.attach()``); doubles each further time.
-        min_peers: fewer live members than this raise ``QuorumLost``.
-        quorum: who must agree on new members: most of the ``"live"`` ones, or the ``"majority"``.
-        weight: this rank's weight in the mean, >= 0.
-        fingerprint: any string that must be equal on all ranks.
-        nonfinite: ``"propagate"`` NaN and Inf into the average, or ``"drop"`` a minority's chunks.
-        codec: how gradients travel: ``"raw"``, ``"bf16"``, ``"fp16"`` or ``"int8"``; the same on
-            all ranks. float64, strict collectives and less than 256 elements always travel raw.
-        integrity: ``"payload"`` (checksums of header and payload) or ``"header"``.
-        transport: which lanes may be used: ``"auto"`` (shared memory within a host, UCX else),
-            ``"ucx"`` or ``"shm"``; the same for all groups of a process.
-        gpu_direct: ``"auto"``: averages of tensors on GPUs are made there, and their data goes from
-            GPU to GPU, where UCX can do that on all ranks; ``"on"``: whatever way UCX takes;
-            ``"off"``: through host memory. The same on all ranks, and for all groups of a process.
-        interface: network interface or address to listen on; empty: what routes to the store.
-        listen: port to listen on, the data lane's being the next one; empty: any free ones.
-        announce: address, and port if another one, by which the others reach this rank, where that
-            is not the one it listens on.
-        hierarchy: ``"host"``: ranks of one host combine their tensors first, and one of them
-            speaks for all in the round; the same on all ranks.
-        host_backend: with ``hierarchy="host"``, what adds up tensors on a device within a host:
-            ``"papilio"`` in device memory that its ranks share (needs a build with CUDA kernels),
-            or a torch.distributed backend, ``"nccl"`` say; empty: host memory, as for CPU tensors.
-        report_history: rounds whose reports are kept per group.
-        substitute: whether a gather of more than four elements per rank logs a warning
-            (``"warn"``) or raises ``PeerFailed`` (``"raise"``) when a rank is absent.
+    Pass them as ``init_process_group("papilio", pg_options=papilio.Options(patience=2.0))``.
+    A field that is None takes the value of its environment variable, such as ``PAPILIO_PATIENCE``,
+    or else its default. Durations are in seconds.
     """
 
     mode: typing.Literal["consistent", "bounded", "strict"] | None = None
@@ -135,7 +97,7 @@ class Options:
     substitute: typing.Literal["warn", "raise"] | None = None
 
     def validate(self) -> "Options":
-        """Returns these options with every field filled in; raises ValueError for a bad one."""
+        """Returns a copy with every field filled in. Raises ValueError for an invalid value."""
         filled = {}
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
@@ -205,7 +167,7 @@ def _choice(value: str, choices: tuple) -> str:
 def _checked(name: str, value, origin: str):
     kind = _TYPES[name]
     rule = _RULES.get(name)
-    wanted = rule.describe() if rule else "a text"
+    wanted = rule.describe() if rule else "a string"
     given = value
     try:
         if kind is str:

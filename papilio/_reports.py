@@ -6,7 +6,7 @@ import typing
 
 
 class Chunk(typing.NamedTuple):
-    """Elements ``[start, stop)`` and where their value came from.
+    """The origin of the elements ``[start, stop)`` of a result.
 
     ``source`` is ``"reduced"``, ``"fetched"``, ``"redone"`` or ``"local"``; ``contributors`` is a
     sorted tuple of group ranks; ``weight`` is the sum of their weights.
@@ -21,12 +21,7 @@ class Chunk(typing.NamedTuple):
 
 @dataclasses.dataclass
 class Report:
-    """Explanation of every element of one collective.
-
-    With C the contributors of a chunk, w their weights, x_i the tensor of rank i and n the group
-    size: ``AVG = sum w_i x_i / sum w_i`` over C, ``SUM = n * AVG``, ``PREMUL_SUM(f) = f * SUM``.
-    ``source == "local"`` is C = {self}.
-    """
+    """The outcome of one collective, with the ranks that contributed to each chunk."""
 
     op: str
     seq: int
@@ -61,8 +56,7 @@ class Report:
 
 @dataclasses.dataclass
 class Peer:
-    """One member as this rank sees it. Times in seconds, goodput in bytes/s. ``norm``: that of its
-    gradients over the median member's, as far as this rank averages them; 0 while unknown."""
+    """One member as this rank sees it. Times are in seconds, and ``goodput`` is in bytes/s."""
 
     rank: int
     state: str
@@ -78,8 +72,8 @@ class Peer:
 
 @dataclasses.dataclass
 class BlacklistEntry:
-    """Who is out and why. ``since`` and ``expires`` are ``time.time()`` values; ``expires`` None:
-    until it returns with the right fingerprint."""
+    """A rank whose contributions are excluded. ``since`` and ``expires`` are Unix times, and
+    ``expires`` is None if the entry has no time limit."""
 
     rank: int
     incarnation: int
@@ -91,7 +85,7 @@ class BlacklistEntry:
 
 @dataclasses.dataclass
 class Event:
-    """Something that happened, given to ``on_event`` handlers. ``when`` is ``time.time()``."""
+    """A fault or a membership change, passed to ``on_event`` handlers. ``when`` is a Unix time."""
 
     kind: str
     when: float

@@ -76,7 +76,7 @@ IMPURE_WORDS = re.compile(
 LEFTOVERS = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.$}])/(?:home|root|work|Users|mnt)/")
 # A page that nobody else has: its reason belongs into the comment.
-CITES = re.compile(r"\bapi\.md\b|\bprotocol [A-Z]\d\b|\bREADME decision\b|\(ucx \d")
+CITES = re.compile(r"\bprotocol [A-Z]\d\b|\bREADME decision\b|\(ucx \d")
 # A test neither sleeps nor hides a hole.
 TEST_HOLES = re.compile(
     r"\btime\.sleep\(|from time import .*sleep|\bsleep_(?:for|until)\(|\busleep\(|nanosleep|"

@@ -98,10 +98,10 @@ class Attachment:
         return self._loop.save()
 
     def step_boundary(self) -> int:
-        """Between two steps: members may change here. Returns ``step``.
+        """Marks the end of a step, where the membership may change. Returns ``step``.
 
-        If the others went on without this rank, it takes over their state. Raises QuorumLost when
-        no majority can be reached.
+        An evicted rank rejoins here and receives the current state. Raises QuorumLost if no
+        majority can be reached.
         """
         if self._job.backend._is_shut_down:
             return self.step  # the optimizer may well be used after the group
@@ -112,12 +112,12 @@ class Attachment:
         return self.step
 
     def rejoin(self) -> int:
-        """After ``Evicted``: comes back with the others' state. Returns ``step``."""
+        """Rejoins the job after ``Evicted`` and receives the current state. Returns ``step``."""
         self._loop.rejoin()
         return self.step
 
     def close(self, well: bool = False) -> None:
-        """Ends what this started; members do not change any more. ``well``: as does the script."""
+        """Detaches, so that another model can be attached. ``well`` marks the job as finished."""
         self._closed = True
         self._job.close(well)
 
@@ -216,12 +216,12 @@ def _attachment(group) -> Attachment:
 
 
 def step_boundary(group=None) -> int:
-    """Between two training steps, on every rank: members may change. The group's step."""
+    """Calls ``Attachment.step_boundary()`` on the group's job, and returns the step."""
     return _attachment(group).step_boundary()
 
 
 def rejoin(group=None) -> int:
-    """After ``Evicted``: this rank comes back with the others' state. The group's step."""
+    """Calls ``Attachment.rejoin()`` on the group's job, and returns the step."""
     return _attachment(group).rejoin()
 
 

@@ -106,8 +106,9 @@ class Job:
                 start.leave(self.backend, self.backend._store)
         except RuntimeError as error:
             self.membership.say(
-                f"the store does not take how the job began ({str(error).splitlines()[0]}); the "
-                "first collectives of a restarted rank will have its own values"
+                f"the store does not accept the record of how the job began "
+                f"({str(error).splitlines()[0]}); the first collectives of a restarted rank "
+                "will return only its own values"
             )
 
     # Before the first step.
@@ -249,7 +250,7 @@ class Job:
                 self._enter_view(place, joining=True)
             except PeerFailed as failure:
                 error = failure
-                self.membership.say(f"it was let in, but got no state ({error}); it asks again")
+                self.membership.say(f"this rank was admitted but got no state ({error}); retrying")
                 continue
             if self.membership.joined:
                 self.membership.was_member = True
@@ -290,7 +291,7 @@ class Job:
                 break
             for rank in late:
                 self.replica.say_once(
-                    f"waits for rank {rank} to fetch the final state (busy_timeout)"
+                    f"this rank waits for rank {rank} to fetch the final state (see busy_timeout)"
                 )
             time.sleep(POLL)
         membership.publish_progress(self.position.epoch)

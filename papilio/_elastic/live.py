@@ -23,12 +23,11 @@ def _is_member(backend: Any) -> bool:
 
 
 def leader(group=None) -> int:
-    """The lowest rank of the group that lives: who saves, prints, or tells the others.
+    """Returns the lowest live rank of the group. Use it instead of rank 0 for saving and logging.
 
-    All members say the same at the end of a step, once the dead are known: those that a view leaves
-    out (``papilio.attach``), and those whose end this process has seen, which takes milliseconds.
-    Until then some name the dead rank. A rank that is waited for stays what it is. A restarted or
-    evicted rank names another one until it has rejoined.
+    This is not a collective, so for some milliseconds after a death, ranks may still name the dead
+    rank. A slow leader remains the leader until it is evicted. A restarted or evicted rank names
+    another rank until it has rejoined.
     """
     backend = _backend(group)
     view = backend._membership()

@@ -25,6 +25,8 @@ import readme  # noqa: E402
 import runs  # noqa: E402
 import targets  # noqa: E402
 
+PAGE = (REPOSITORY / "docs/benchmarks.md").read_text()
+
 
 def of_bench() -> list:
     return [run for run in runs.RUNS if run.program == "-m papilio.bench"]
@@ -125,44 +127,32 @@ def test_time_counts_from_the_last_rank_that_comes():
     assert ddp.times(calls) == {("papilio", "step"): [3.0]}
 
 
-def test_the_figures_of_the_readme():
-    sizes = [4 * readme.KIB, readme.MIB, 64 * readme.MIB]
+def committed_rows(name: str) -> list:
+    (run,) = (run for run in runs.RUNS if run.name == name)
+    return rows_of(PAGE.split(f"`{run.command}`\n")[1].split("\n#")[0])
 
-    def fault(ok, degraded, recovered, longest):
-        found = {"ok": ok, "degraded": degraded, "recovered": recovered}
-        return {"faulted": found, "stats": {"max": longest}}
 
-    text = readme.figures(
-        {
-            "sizes": {
-                "comparisons": [
-                    {"other": other, "size": size, "p50": 476.0, "other_p50": 12345.0}
-                    for other in ("gloo", "fake")
-                    for size in sizes
-                ]
-            },
-            "killed": {"results": [fault(150, 250, 0.0191, 0.0), fault(150, 0, None, 0.0)]},
-            "frozen": {"results": [fault(1, 1, 0.2, 202802.0), fault(1, 0, None, 1004991.0)]},
-        }
-    )
-    assert rows_of(text) == [
-        ["4 KiB", "0.48 ms", "12 ms"],
-        ["1 MiB", "0.48 ms", "12 ms"],
-        ["64 MiB", "0.48 ms", "12 ms"],
-        [
-            "1 MiB, a rank is killed",
-            "all 400 calls return, old pace after 19 ms",
-            "150 calls return, then all fail",
-        ],
-        [
-            "1 MiB, a rank stops for 1 s, `patience=0.2`",
-            "longest call 203 ms",
-            "longest call 1005 ms",
-        ],
-    ]
+def test_the_readme_has_the_figures_of_the_page() -> None:
+    results: dict = {}
+    for name in ("ddp", "ddp-link"):
+        models: dict = {}
+        for model, backend, step, *_ in committed_rows(name):
+            entry = models.setdefault(model, {"parameters": float(model.split()[1]) * 1e6})
+            entry[backend] = {"step_ms": float(step.split()[0])}
+        results[name] = {"models": list(models.values())}
+    for name in ("killed", "frozen"):
+        cells = [row[-1].split()[0] for row in committed_rows(name)]
+        seconds = [None if cell == "never" else float(cell) / 1e3 for cell in cells]
+        results[name] = {"results": [{"faulted": {"recovered": s}} for s in seconds]}
     whole = (REPOSITORY / "README.md").read_text()
     assert [whole.count(mark) for mark in readme.FIGURES] == [1, 1]
-    assert text.splitlines()[0] in whole
+    assert readme.figures(results) in whole
+
+
+def test_the_page_has_the_text_and_the_order_of_its_generator() -> None:
+    assert all(text in PAGE for text in (*document._PARTS.values(), document._TARGETS))
+    titles = [line[4:] for line in PAGE.splitlines() if line.startswith("### ")]
+    assert titles == [run.title for run in runs.RUNS]
 
 
 def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
@@ -193,9 +183,9 @@ def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
         "4 to 64 MiB over TCP, 2 ranks / Gloo; 0.40; 0.8; 0.10; met",
         "all-gather of 4 MiB / Gloo; 0.40; 0.45; -; met",
         "broadcast of 4 MiB / Gloo; 0.40; 0.45; 0.30; met",
-        "strict all-reduce / tolerant one; 2.00; 1.1; 1.50; missed, by the yardstick too",
-        "DDP, 100 M parameters: communication not hidden / all of it; 0.90; 0.5; 0.80; "
-        "missed, by the yardstick too",
+        "strict all-reduce / tolerant one; 2.00; 1.1; 1.50; missed, by the baseline too",
+        "DDP, 100 M parameters: communication not hidden / total; 0.90; 0.5; 0.80; "
+        "missed, by the baseline too",
     }
     narrow = targets.Target("by a hair", [0.4496, 0.4504], 0.45)
     assert narrow.line()[1:] == ["0.45 to 0.4504", "0.45", "-", "missed at 1 of 2 sizes"]

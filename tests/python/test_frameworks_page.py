@@ -9,7 +9,7 @@ PAGE = (ROOT / "docs/frameworks.md").read_text()
 
 
 def test_every_recipe_is_on_the_page_and_the_other_way_round():
-    linked = re.findall(r"\(\.\./examples/frameworks/(\w+\.py)\)", PAGE)
+    linked = re.findall(r"`examples/frameworks/(\w+\.py)`", PAGE)
     assert set(linked) == set(RECIPES)
 
 
