@@ -36,6 +36,7 @@ class Report:
     late: tuple[int, ...]
     self_suspect: bool
     reduce_op: str = ""
+    algorithm: str = ""
 
     def asdict(self) -> dict:
         return dataclasses.asdict(self) | {"chunks": [chunk._asdict() for chunk in self.chunks]}

@@ -10,10 +10,10 @@ namespace papilio::engine {
 namespace {
 
 constexpr const char* kBadMemory =
-    "a result is damaged in the memory of this host, and so is what it was made of: test that "
+    "an all-reduce result and its inputs in shared memory are corrupted; test this host's "
     "memory";
 constexpr const char* kBadTally =
-    "how far a sum has come is damaged in the memory of this host: test that memory";
+    "the all-reduce progress counter in shared memory is corrupted; test this host's memory";
 
 }  // namespace
 

@@ -160,7 +160,7 @@ std::size_t BackendPapilio::openGroupCount() {
 }
 
 engine::StatsMap BackendPapilio::engineStats() {
-  members_.requireOwnProcess("a question to the group");
+  members_.requireOwnProcess("querying the group");
   const auto glance = members_.glance();
   return glance ? glance->engine : engine::StatsMap{};
 }

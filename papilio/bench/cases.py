@@ -162,7 +162,9 @@ class Case:
         key = (id(group), self.which)
         if key not in self._bound:
             if isinstance(group, mpi.World):
-                self._bound[key] = group.bind(self)
+                self._bound[key] = group.bind(
+                    self.collective, self.input, self.output, self.op_name, self.root
+                )
             elif self.device.type == "cpu":
                 self._bound[key] = self._of_torch(group)
             else:

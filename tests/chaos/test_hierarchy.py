@@ -90,6 +90,8 @@ def test_half_of_the_bytes_cross_the_link(net):
             for answers in done:
                 assert [answer["report"]["outcome"] for answer in answers] == ["complete"] * 4
                 assert len({answer["crc"] for answer in answers}) == 1  # the same bits
+                algorithm = "hierarchical" if hierarchy == "host" else "butterfly"
+                assert {answer["report"]["algorithm"] for answer in answers} == {algorithm}
     share = crossed["host"] / crossed["off"]
     print(
         f"bytes between the hosts: flat {crossed['off']}, by hosts {crossed['host']}: {share:.1%}"

@@ -56,6 +56,7 @@ def test_sums_are_exact_and_made_on_the_device(net):
         calls = ["1", "2, op='avg'", "3, dtype='float64'", "4, 100_003, dtype='bfloat16', op='avg'"]
         for call in calls:
             require_whole(ranks.reduced(call))
+        assert ranks.run("result = papilio.last_report().algorithm") == ["host_backend"] * 4
         if ranks.sums(0) != 1:  # counted
             assert [ranks.sums(rank) for rank in range(4)] == [len(calls)] * 4
         require_whole(ranks.reduced("5, 1000"))  # too small for two levels

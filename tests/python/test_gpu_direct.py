@@ -50,6 +50,7 @@ def test_averages_are_exact(n):
                 require_whole(ranks.reduced(f"{(salt := salt + 1)}, {numel}, op='{op}'"))
         for dtype in ("float64", "bfloat16", "float16"):
             require_whole(ranks.reduced(f"{(salt := salt + 1)}, 200_001, 'avg', '{dtype}'"))
+        assert ranks.run("result = papilio.last_report().algorithm") == ["gpu_direct"] * n
         before = ranks.sent()
         assert n == 1 or min(before) > 0
         require_whole(ranks.reduced(f"{(salt := salt + 1)}, 1000"))  # goes through the host

@@ -299,7 +299,7 @@ void GroupTable::endInGoodOrder(PeerId id) {
   PeerLink& peer = peers_[id];
   if (peer.state == PeerLink::State::down) return;
   context_.transport->disconnect(id, false);
-  onLost(peer, Reason::left, "it shut down in good order");
+  onLost(peer, Reason::left, "it shut down cleanly");
 }
 
 }  // namespace papilio::engine

@@ -122,7 +122,7 @@ void Receiver::onLaneBroke(PeerId id, const std::string& why) {
     if (peer.state != PeerLink::State::up) return;
     if (peer.said_goodbye) return groups_.endInGoodOrder(id);
     if (context_.control->endUnheard(id)) return onLaneBroke(id, why);
-    groups_.onLost(peer, Reason::unreachable, "its data lane broke: " + why);
+    groups_.onLost(peer, Reason::unreachable, "its data connection failed: " + why);
   });
 }
 
@@ -148,8 +148,7 @@ void Receiver::takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way w
   context_.count("rejected.control");
   if (taken == FrameOrder::Taken::malformed) return;
   context_.after(Duration::zero(), [this, id = peer.id] {
-    groups_.onLost(peers_[id], Reason::unreachable,
-                   "control messages that it counts have not come");
+    groups_.onLost(peers_[id], Reason::unreachable, "some of its control messages were lost");
   });
 }
 
@@ -168,9 +167,9 @@ void Receiver::onPing(PeerId id, const LaneNote& theirs) {
   const std::string who =
       peer.groups.empty() ? "" : "rank " + std::to_string(peer.groups.front().second.value) + ", ";
   log_(LogLevel::info, "papilio: the data connection to " + who + peer.hello.host + " at " +
-                           peer.hello.address + " stands still though it answers; " +
+                           peer.hello.address + " has stalled although the peer responds; " +
                            std::to_string(lacking.size()) +
-                           " messages go over another one: look for lost packets on the way");
+                           " messages are rerouted; check the network for packet loss");
   sends_.resetWindow(peer);
   for (const EncodedHeader& bytes : lacking) {
     DataHeader header;

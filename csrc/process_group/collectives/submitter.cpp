@@ -198,9 +198,8 @@ void Submitter::settleDevice() {
   const auto queue = deviceQueue();
   const auto limit = members_.timeout() + WorkLedger::kMargin;
   TORCH_CHECK_WITH(DistBackendError, !queue || queue->drain(limit), "papilio: group ",
-                   members_.spec().name,
-                   ": the device has not done the collectives issued before, ", limit.count(),
-                   " ms after all of them should have ended");
+                   members_.spec().name, ": the device has not finished earlier collectives, ",
+                   limit.count(), " ms after all of them should have ended");
 }
 
 void Submitter::shutdown() {

@@ -197,7 +197,7 @@ Meeting GroupMembership::following(const NextView& next) const {
 Meeting GroupMembership::derive(const std::string& key, const std::vector<int>& ranks) {
   std::lock_guard lock(state_mutex_);
   TORCH_CHECK_WITH(DistBackendError, process_ != nullptr && active_ != nullptr, "papilio: group ",
-                   spec_.name, " has no members of which a new group could be made");
+                   spec_.name, " has no members to form a new group from");
   Meeting met;
   met.id = GroupId{static_cast<std::uint32_t>(
       hashCombine(hashCombine(met_.id.value, hashBytes(key)), ++derived_[key]))};
@@ -243,7 +243,7 @@ std::shared_ptr<const ActiveGroup> GroupMembership::active(const char* op) const
 }
 
 std::shared_ptr<engine::Group> GroupMembership::group() const {
-  requireOwnProcess("a question to the group");
+  requireOwnProcess("querying the group");
   std::lock_guard lock(state_mutex_);
   TORCH_CHECK_WITH(DistBackendError, active_ != nullptr, "papilio: group ", spec_.name, ": ",
                    no_group_);
