@@ -28,18 +28,20 @@ papilio_lanes_interface()
 papilio_room(control DEPENDS lanes EXTERNAL OpenSSL::Crypto Threads::Threads
              PRECOMPILE <asio.hpp>)
 papilio_room(shm_transport DEPENDS lanes)
+papilio_room(tcp_transport DEPENDS lanes)
 if(PAPILIO_UCX)
-  papilio_room(ucx_transport DEPENDS lanes EXTERNAL papilio_ucx_libs)
+  papilio_room(ucx_transport DEPENDS lanes tcp_transport EXTERNAL papilio_ucx_libs)
 endif()
 papilio_room(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
 # At -O2 g++ 12 vectorizes next to nothing, and no choice between two floats while it cares for
 # traps, which nobody enables; the values are the same.
-set_source_files_properties(csrc/engine/kernels.cpp csrc/engine/kernels_strict.cpp
-                            csrc/engine/codec.cpp csrc/engine/coded_tiles.cpp
-                            csrc/engine/error_feedback.cpp
+set_source_files_properties(csrc/engine/kernels/kernels.cpp
+                            csrc/engine/kernels/kernels_strict.cpp
+                            csrc/engine/kernels/codec.cpp csrc/engine/kernels/coded_tiles.cpp
+                            csrc/engine/kernels/error_feedback.cpp
                             PROPERTIES COMPILE_OPTIONS "-O3;-fno-trapping-math")
 # It asks the processor for what traps would tell.
-set_source_files_properties(csrc/engine/float_sum.cpp PROPERTIES COMPILE_OPTIONS "-O3")
+set_source_files_properties(csrc/engine/kernels/float_sum.cpp PROPERTIES COMPILE_OPTIONS "-O3")
 include(Cuda)
 
 if(PAPILIO_PYTHON)
@@ -57,37 +59,39 @@ if(PAPILIO_TESTS)
     # All tests of the protocol over a build whose rules can be switched off, one at a time. Not part
     # of `all`: `make mutants` builds and runs it.
     file(GLOB mutated CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/fault/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/csrc/fault/roster/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/tests/fault/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/tests/roster/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/tests/sim/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/tests/mutants/*.cpp")
+                                        "${CMAKE_SOURCE_DIR}/csrc/fault/*/*.cpp"
+                                        "${CMAKE_SOURCE_DIR}/tests/unit/fault/*.cpp"
+                                        "${CMAKE_SOURCE_DIR}/tests/simulation/roster/*.cpp"
+                                        "${CMAKE_SOURCE_DIR}/tests/simulation/sim/*.cpp"
+                                        "${CMAKE_SOURCE_DIR}/tests/simulation/mutants/*.cpp")
     add_executable(mutated EXCLUDE_FROM_ALL ${mutated})
     set_target_properties(mutated PROPERTIES UNITY_BUILD OFF)  # test cases share names
-    target_include_directories(mutated PRIVATE "${CMAKE_SOURCE_DIR}/tests"
+    target_include_directories(mutated PRIVATE ${PAPILIO_TEST_INCLUDES}
                                                "${PAPILIO_INCLUDE_ROOT}/fault")
     target_link_libraries(mutated PRIVATE papilio_core GTest::gmock GTest::gtest_main)
     target_precompile_headers(mutated PRIVATE <gmock/gmock.h> <gtest/gtest.h>)
     target_compile_definitions(mutated PRIVATE PAPILIO_MUTANTS
-                                               PAPILIO_TEST_DATA="${CMAKE_SOURCE_DIR}/tests/sim")
+                                               PAPILIO_TEST_DATA="${CMAKE_SOURCE_DIR}/tests/simulation/sim")
   endif()
   papilio_tests(control ROOMS control)
   papilio_tests(shm_transport ROOMS shm_transport)
   if(PAPILIO_UCX)
     papilio_tests(ucx_transport ROOMS ucx_transport)
   endif()
-  # Lives through a trace that PAPILIO_TRACE left: tests/replay/main.cpp.
-  set(replay tests/replay/replay.cpp tests/replay/story.cpp tests/sim/words.cpp)
-  add_executable(papilio_replay tests/replay/main.cpp ${replay})
-  target_include_directories(papilio_replay PRIVATE "${CMAKE_SOURCE_DIR}/tests")
+  # Lives through a trace that PAPILIO_TRACE left: tests/simulation/replay/main.cpp.
+  set(replay tests/simulation/replay/replay.cpp tests/simulation/replay/story.cpp
+             tests/simulation/sim/words.cpp)
+  add_executable(papilio_replay tests/simulation/replay/main.cpp ${replay})
+  target_include_directories(papilio_replay PRIVATE ${PAPILIO_TEST_INCLUDES})
   target_link_libraries(papilio_replay PRIVATE papilio_trace)
   papilio_tests(engine ROOMS engine cuda_twins SOURCES ${replay}
-                csrc/process_group/agreed_requests.cpp csrc/process_group/strict_requests.cpp
-                csrc/process_group/scratch.cpp)
+                csrc/process_group/collectives/agreed_requests.cpp
+                csrc/process_group/collectives/strict_requests.cpp
+                csrc/process_group/collectives/scratch.cpp)
   set_target_properties(engine_cases PROPERTIES UNITY_BUILD ${PAPILIO_UNITY})
   papilio_publish(process_group)
-  papilio_tests(process_group SOURCES csrc/process_group/callback_threads.cpp
-                              csrc/process_group/scratch.cpp)
+  papilio_tests(process_group SOURCES csrc/process_group/work/callback_threads.cpp
+                              csrc/process_group/collectives/scratch.cpp)
   foreach(target process_group_test process_group_cases engine_test engine_cases)
     target_include_directories(${target} PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endforeach()
@@ -110,10 +114,10 @@ if(PAPILIO_BENCH)
     target_link_libraries(papilio_micro PRIVATE papilio_engine papilio_fault papilio_core
                           benchmark::benchmark benchmark::benchmark_main)
     # The same for `make bench-sim`: the protocol in the simulator of the tests.
-    file(GLOB sim_sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/sim/*.cpp")
+    file(GLOB sim_sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/simulation/sim/*.cpp")
     list(FILTER sim_sources EXCLUDE REGEX "_test.cpp$")
     add_executable(papilio_sim EXCLUDE_FROM_ALL bench/sim/allreduce_bench.cpp ${sim_sources})
-    target_include_directories(papilio_sim PRIVATE "${CMAKE_SOURCE_DIR}/tests")
+    target_include_directories(papilio_sim PRIVATE ${PAPILIO_TEST_INCLUDES})
     target_link_libraries(papilio_sim PRIVATE papilio_fault papilio_core benchmark::benchmark
                           benchmark::benchmark_main)
   endif()

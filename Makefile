@@ -27,7 +27,7 @@ test: setup
 
 # torch's own DistributedTest for papilio and for gloo; CONFORMANCE_ARGS takes e.g. --world-size 8
 conformance: extension
-	@$(PY) tests/conformance/run.py $(CONFORMANCE_ARGS)
+	@$(PY) tests/compatibility/conformance/run.py $(CONFORMANCE_ARGS)
 
 # The long versions of the fault tests.
 soak: build
@@ -36,33 +36,33 @@ soak: build
 # 300 generated training programs through faults, each compared with a single-process replay.
 .PHONY: programs
 programs: extension
-	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/python/test_generated_programs.py
+	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/integration/training/test_generated_programs.py
 
 # Every fault in every phase, size and number of ranks; CHAOS_ARGS takes e.g. --only SIGKILL "8 ranks"
 chaos: extension
-	@$(PY) tests/chaos --output-dir build/chaos $(CHAOS_ARGS)
+	@$(PY) tests/faults/chaos --output-dir build/chaos $(CHAOS_ARGS)
 
 # The table of the last `make chaos` into docs/results.md.
 chaos-docs: setup
-	@$(PY) tests/chaos --output-dir build/chaos --docs docs/results.md
+	@$(PY) tests/faults/chaos --output-dir build/chaos --docs docs/results.md
 
 # Every figure that is promised about faults, measured and judged; BOUNDS_ARGS takes e.g. --only kill --times 10
 bounds: extension
-	@$(PY) tests/bounds --output-dir build/bounds $(BOUNDS_ARGS)
+	@$(PY) tests/faults/bounds --output-dir build/bounds $(BOUNDS_ARGS)
 
 # The table of the last `make bounds` into docs/results.md.
 bounds-docs: setup
-	@$(PY) tests/bounds --output-dir build/bounds --docs docs/results.md
+	@$(PY) tests/faults/bounds --output-dir build/bounds --docs docs/results.md
 
 # DDP trainings through every fault: equal weights, and the loss of a run without (a quarter of an
 # hour). TRAININGS_ARGS takes e.g. --only amp "4 ranks"
 .PHONY: trainings trainings-docs
 trainings: extension
-	@$(PY) tests/trainings $(TRAININGS_ARGS)
+	@$(PY) tests/faults/trainings $(TRAININGS_ARGS)
 
 # The same, and its table into docs/results.md.
 trainings-docs: extension
-	@$(PY) tests/trainings --docs docs/results.md $(TRAININGS_ARGS)
+	@$(PY) tests/faults/trainings --docs docs/results.md $(TRAININGS_ARGS)
 
 # The simulator alone: a million collectives under random faults, over all cores. SOAK_ARGS takes
 # e.g. --rounds 5000000 --first 7
@@ -135,15 +135,15 @@ train-faults: extension
 # The recipes of docs/frameworks.md with Gloo and with Papilio, in an environment of their own (some
 # minutes, installs Lightning and others in build/frameworks). FRAMEWORKS_ARGS takes e.g. accelerate ray
 frameworks: extension
-	@tests/frameworks/environment.sh
-	@build/frameworks/bin/python tests/frameworks/run.py $(FRAMEWORKS_ARGS)
-	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/frameworks/test_callbacks.py)
+	@tests/compatibility/frameworks/environment.sh
+	@build/frameworks/bin/python tests/compatibility/frameworks/run.py $(FRAMEWORKS_ARGS)
+	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/compatibility/frameworks/test_callbacks.py)
 
 # distilgpt2 through a kill of rank 0 and a restart of the whole job, beside undisturbed runs.
 .PHONY: finetune
 finetune: extension
-	@tests/frameworks/environment.sh
-	@build/frameworks/bin/python tests/frameworks/finetune.py
+	@tests/compatibility/frameworks/environment.sh
+	@build/frameworks/bin/python tests/compatibility/frameworks/finetune.py
 
 # What the continuous check costs, and what a slow rank costs.
 .PHONY: bench-attach

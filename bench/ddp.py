@@ -36,7 +36,7 @@ class Failed(Exception):
 
 def _places(options, net: hosts.Hosts | None) -> tuple:
     """Where the ranks are to be, and the store that has to live as long as they do."""
-    from papilio import _local_job
+    from papilio._runtime import _local_job
 
     address = net.gateway if net else "127.0.0.1"
 

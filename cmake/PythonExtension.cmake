@@ -77,8 +77,8 @@ function(papilio_torch_module name root folder output)
 endfunction()
 
 if(NOT PAPILIO_WHEEL)
-  # A device without hardware, for tests/python.
-  papilio_torch_module(papilio_fake_device tests process_group/fake_device
+  # A device without hardware, for the Python tests.
+  papilio_torch_module(papilio_fake_device tests/unit process_group/fake_device
                        "${CMAKE_BINARY_DIR}/tests" papilio_cuda_twins)
   if(PAPILIO_BENCH)
     papilio_torch_module(papilio_bare bench bare "${CMAKE_BINARY_DIR}" papilio_engine)

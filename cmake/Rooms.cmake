@@ -1,6 +1,7 @@
 # One static library per folder of csrc. Each room publishes an include directory that holds only
 # itself, so including a header of a room that is not in DEPENDS does not compile.
 set(PAPILIO_INCLUDE_ROOT "${CMAKE_BINARY_DIR}/include")
+set(PAPILIO_TEST_INCLUDES "${CMAKE_SOURCE_DIR}/tests/unit" "${CMAKE_SOURCE_DIR}/tests/simulation")
 
 function(papilio_publish room)
   set(folder "${PAPILIO_INCLUDE_ROOT}/${room}")
@@ -50,11 +51,12 @@ function(papilio_lanes_interface)
   target_link_libraries(papilio_lanes INTERFACE papilio_core)
 endfunction()
 
-# All of tests/<room>/*.cpp, as one executable <room>_test. SOURCES: files of a room that is no
+# All of tests/*/<room>/*.cpp, as one executable <room>_test. SOURCES: files of a room that is no
 # library.
 function(papilio_tests room)
   cmake_parse_arguments(ARG "" "" "ROOMS;SOURCES" ${ARGN})
-  file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/${room}/*.cpp")
+  file(GLOB folder "${CMAKE_SOURCE_DIR}/tests/*/${room}")
+  file(GLOB sources CONFIGURE_DEPENDS "${folder}/*.cpp")
   if(NOT sources)
     return()
   endif()
@@ -73,7 +75,7 @@ function(papilio_tests room)
   set_target_properties(${room}_cases PROPERTIES UNITY_BUILD OFF)  # many have the same names
   add_executable(${room}_test $<TARGET_OBJECTS:${room}_cases> ${sources} ${ARG_SOURCES})
   foreach(target ${room}_cases ${room}_test)
-    target_include_directories(${target} PRIVATE "${CMAKE_SOURCE_DIR}/tests")
+    target_include_directories(${target} PRIVATE ${PAPILIO_TEST_INCLUDES})
     foreach(needed ${ARG_ROOMS})
       target_link_libraries(${target} PRIVATE papilio_${needed})
     endforeach()
@@ -82,7 +84,7 @@ function(papilio_tests room)
       target_precompile_headers(${target} PRIVATE <gmock/gmock.h> <gtest/gtest.h>)
     endif()
     target_compile_definitions(${target} PRIVATE
-                               PAPILIO_TEST_DATA="${CMAKE_SOURCE_DIR}/tests/${room}")
+                               PAPILIO_TEST_DATA="${folder}")
   endforeach()
   add_test(NAME ${room}_test COMMAND ${room}_test)
 endfunction()

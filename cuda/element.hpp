@@ -1,6 +1,6 @@
 // Arithmetic on one element, one source for host and device. Halves are bit patterns, converted in
-// software: round to nearest even, subnormals kept. Same values as engine/half.hpp; only the
-// payload of a NaN is left to the processor.
+// software: round to nearest even, subnormals kept. Same values as engine/kernels/half.hpp; only
+// the payload of a NaN is left to the processor.
 #pragma once
 
 #include <cstdint>

@@ -10,18 +10,7 @@ import sys
 
 import torch.distributed as dist
 
-from papilio import (
-    _anew,
-    _deliver,
-    _environment,
-    _events,
-    _glance,
-    _host_backend,
-    _kernels,
-    _native,
-    _record,
-    _torch_compat,
-)
+from papilio import _environment, _native, _torch_compat
 from papilio._elastic import attachment as _attachment
 from papilio._elastic import start as _start
 from papilio._elastic.attachment import Attachment, attach, rejoin, step_boundary
@@ -37,7 +26,6 @@ from papilio._errors import (
     QuorumLost,
     SchemaMismatch,
 )
-from papilio._events import on_event, publish
 from papilio._groups import (
     ban,
     blacklist,
@@ -53,8 +41,11 @@ from papilio._groups import (
     tolerant,
     unban,
 )
+from papilio._monitoring import _events, _glance, _record
+from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
+from papilio._runtime import _anew, _deliver, _host_backend, _kernels
 
 _native.check_build()
 

@@ -6,7 +6,8 @@ import typing
 import torch
 import torch.distributed as dist
 
-from papilio import _metrics, _native
+from papilio import _native
+from papilio._monitoring import _metrics
 from papilio._options import Options
 from papilio._reports import BlacklistEntry, Peer, Report, blacklist_entry_from, report_from
 

@@ -16,7 +16,7 @@ import sys
 import time
 import typing
 
-from papilio import _local_job
+from papilio._runtime import _local_job
 
 _GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 _PR_SET_PDEATHSIG = 1

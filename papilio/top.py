@@ -1,7 +1,7 @@
 """``papilio top``: the jobs of this host in a terminal, one row per rank.
 
 Asks every process of the same user that has a papilio group, through the socket that
-``papilio._glance`` answers; a process that does not answer is shown with the state that the kernel
+``papilio._monitoring._glance`` answers; a process that does not answer is shown with the state that the kernel
 knows. Rates are those between two looks.
 """
 
@@ -17,7 +17,7 @@ import struct
 import sys
 import time
 
-from papilio import _glance
+from papilio._monitoring import _glance
 
 _PATIENCE = 0.5  # seconds for a process to answer
 _ROW = "{:>4} {:>8} {:<9} {:>8} {:>8} {:>8} {:>7} {:>6} {:>9} {:>9} {:>9} {:>9}  {}"

@@ -33,7 +33,8 @@ ARROWS = {
     "fault": {"core", "fault"},
     "trace": {"core", "trace", "fault"},
     "engine": {"core", "fault", "trace", "engine"},
-    "ucx_transport": {"core", "ucx_transport"} | LANE_INTERFACES,
+    "tcp_transport": {"core", "tcp_transport"} | LANE_INTERFACES,
+    "ucx_transport": {"core", "tcp_transport", "ucx_transport"} | LANE_INTERFACES,
     "control": {"core", "control"} | LANE_INTERFACES,
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
@@ -83,24 +84,45 @@ TEST_HOLES = re.compile(
 )
 # (file, word) -> why it is all right there.
 ALLOWED = {
-    ("tests/python/cluster.py", "time.sleep("): "polls real processes, always with a deadline",
-    ("tests/python/test_run.py", "time.sleep("): "polls with a deadline; keeps two signals apart",
+    ("tests/support/cluster.py", "time.sleep("): "polls real processes, always with a deadline",
     (
-        "tests/python/test_ddp.py",
+        "tests/integration/commands/test_run.py",
+        "time.sleep(",
+    ): "polls with a deadline; keeps two signals apart",
+    (
+        "tests/integration/training/test_ddp.py",
         "time.sleep(",
     ): "stretches training so that a kill hits its middle",
-    ("tests/python/test_reconfigure.py", "time.sleep("): "polls the rank's state with a deadline",
-    ("tests/python/test_peers.py", "time.sleep("): "the computing of the ranks, which is measured",
-    ("tests/python/test_top.py", "time.sleep("): "the computing of the ranks, which is looked at",
-    ("tests/python/test_teardown.py", "time.sleep("): "a collective is to hang for a while",
-    ("tests/python/test_soak.py", "time.sleep("): "how long the stopped process stays stopped",
-    ("tests/python/test_lanes.py", "time.sleep("): "when a starting rank is stopped, and how long",
-    ("tests/python/test_huddle.py", "time.sleep("): "when a rank is stopped or killed, at random",
-    ("tests/engine/faults_test.cpp", "sleep_until("): "how long the frozen rank stays frozen",
-    ("tests/engine/loop_test.cpp", "sleep_for("): "the time over which idle cost is measured",
-    ("tests/engine/pieces_test.cpp", "sleep_for("): "the stop that the clock is to notice",
     (
-        "tests/process_group/fake_device/streams.cpp",
+        "tests/integration/groups/test_reconfigure.py",
+        "time.sleep(",
+    ): "polls the rank's state with a deadline",
+    (
+        "tests/integration/commands/test_peers.py",
+        "time.sleep(",
+    ): "the computing of the ranks, which is measured",
+    (
+        "tests/integration/commands/test_top.py",
+        "time.sleep(",
+    ): "the computing of the ranks, which is looked at",
+    (
+        "tests/integration/groups/test_teardown.py",
+        "time.sleep(",
+    ): "a collective is to hang for a while",
+    ("tests/faults/test_soak.py", "time.sleep("): "how long the stopped process stays stopped",
+    (
+        "tests/integration/groups/test_lanes.py",
+        "time.sleep(",
+    ): "when a starting rank is stopped, and how long",
+    (
+        "tests/integration/collectives/test_huddle.py",
+        "time.sleep(",
+    ): "when a rank is stopped or killed, at random",
+    ("tests/unit/engine/faults_test.cpp", "sleep_until("): "how long the frozen rank stays frozen",
+    ("tests/unit/engine/loop_test.cpp", "sleep_for("): "the time over which idle cost is measured",
+    ("tests/unit/engine/pieces_test.cpp", "sleep_for("): "the stop that the clock is to notice",
+    (
+        "tests/unit/process_group/fake_device/streams.cpp",
         "sleep_for(",
     ): "disturbs the order of what is not ordered",
 }
@@ -165,7 +187,7 @@ def check_file(path: pathlib.PurePath, text: str, allowed: dict):
     lines = text.splitlines()
     if path.suffix in CODE and len(lines) > MAX_LINES:
         yield len(lines), f"{len(lines)} lines; the limit is {MAX_LINES}"
-    this_tool = path.as_posix() in ("tools/check_layout.py", "tests/python/test_layout.py")
+    this_tool = path.as_posix() in ("tools/check_layout.py", "tests/tooling/test_layout.py")
     for number, line in enumerate(lines, 1):
         if not this_tool and (match := LEFTOVERS.search(line)):
             yield number, f"left over: {match[0]}"

@@ -37,6 +37,12 @@ def new_lines(root: pathlib.Path, base: str) -> Lines:
     return lines
 
 
+def has_new_code(path: str, numbers: set[int]) -> bool:
+    """Moving a header changes includes and comments elsewhere, which need no clang-tidy run."""
+    text = (ROOT / path).read_text().splitlines()
+    return any(re.match(r"\s*(?!#include|//)\S", text[number - 1]) for number in numbers)
+
+
 def is_new(finding: str, lines: Lines) -> bool:
     """A file that clang-tidy could not compile always counts, because it was not checked."""
     place = re.match(r"([^:]+):(\d+): ", finding)
@@ -82,7 +88,8 @@ def main() -> int:
         findings = format_findings([str(path) for path in files if path.suffix in SUFFIXES])
     else:
         print(f"lint: checking {len(lines)} C++ files with new lines", file=sys.stderr)
-        found = format_findings(list(lines)) | tidy_findings(list(lines))
+        code = [path for path, numbers in lines.items() if has_new_code(path, numbers)]
+        found = format_findings(list(lines)) | tidy_findings(code)
         findings = {finding for finding in found if is_new(finding, lines)}
     for finding in sorted(findings):
         print(finding)

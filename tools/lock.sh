@@ -13,8 +13,8 @@ done
 # What `make frameworks` installs beside those.
 torch=requirements-torch2.16.lock
 "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python -c $torch \
-  tests/frameworks/requirements.in | grep -vxFf $torch >tests/frameworks/requirements.lock
-echo "lock: wrote tests/frameworks/requirements.lock" >&2
+  tests/compatibility/frameworks/requirements.in | grep -vxFf $torch >tests/compatibility/frameworks/requirements.lock
+echo "lock: wrote tests/compatibility/frameworks/requirements.lock" >&2
 "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python \
   tools/docs-requirements.in -o tools/docs-requirements.lock
 echo "lock: wrote tools/docs-requirements.lock" >&2

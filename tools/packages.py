@@ -2,7 +2,7 @@
 
     .venv/bin/python tools/packages.py [PART ...] [--torch 2.14]      (make packages)
 
-A part is a line as it is typed, with the environment active. After it tests/wheel/program.py has to
+A part is a line as it is typed, with the environment active. After it tests/compatibility/wheel/program.py has to
 run under torchrun, from a folder outside of the repository; or the line has to fail with a sentence
 that says what to do. One line is printed for each, with its time; the exit status is 0 when all of
 it held. The parts install what is committed, but for `wheel`: it leaves a wheel of the working tree
@@ -158,7 +158,7 @@ def install(part: str, place: Place) -> str:
     wanted = "without CUDA kernels" if part == "unusable-nvcc" else "papilio: compiling for torch"
     if wanted not in log:
         raise Failed(f"the installer did not show {wanted!r}:\n{log[-3000:]}")
-    shutil.copy(ROOT / "tests" / "wheel" / "program.py", place.folder / "here")
+    shutil.copy(ROOT / "tests/compatibility/wheel" / "program.py", place.folder / "here")
     said = _works(place.type("torchrun --nproc-per-node=2 program.py", seconds=300))
     line = next(line for line in said.splitlines() if line.startswith("papilio "))
     if part != "unpinned" and f"torch {place.torch}." not in line:

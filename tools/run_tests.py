@@ -25,22 +25,19 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2, "trace_test": 1}
 # These Python tests mostly wait and tolerate load, so a second process runs them beside the rest.
 BESIDE = [
-    f"tests/python/test_{name}.py"
-    for name in (
-        "start",
-        "start_networks",
-        "meeting",
-        "generated_programs",
-        "checkpoints",
-        "returning_programs",
-        "check",
-        "live_group",
-        "rejoin",
-        "store_entries",
-    )
+    "tests/integration/groups/test_start.py",
+    "tests/integration/groups/test_start_networks.py",
+    "tests/integration/groups/test_meeting.py",
+    "tests/integration/groups/test_store_entries.py",
+    "tests/integration/training/test_generated_programs.py",
+    "tests/integration/training/test_checkpoints.py",
+    "tests/integration/training/test_returning_programs.py",
+    "tests/integration/training/test_check.py",
+    "tests/integration/training/test_live_group.py",
+    "tests/integration/training/test_rejoin.py",
 ]
 # These compare paces, so they run after all other Python tests.
-ALONE = ["tests/python/test_bench_faults.py"]
+ALONE = ["tests/integration/commands/test_bench_faults.py"]
 # Gives way to whatever else wants to run.
 IDLE = ["chrt", "--idle", "0"] if shutil.which("chrt") else ["nice", "-n", "19"]
 # Leak reports of code that is not ours: UCX keeps its tables until the process ends.
@@ -177,7 +174,7 @@ class Programs:
 
 def run_python(timeout: float, out: pathlib.Path) -> Tally:
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=300", "--durations=15"]
-    rest = ["tests/python", "tests/chaos", *(f"--ignore={path}" for path in BESIDE + ALONE)]
+    rest = [f"--ignore={path}" for path in BESIDE + ALONE]
 
     def run_part(name: str, paths: list[str]) -> Tally:
         return run_program(

@@ -100,7 +100,7 @@ def main() -> int:
         sys.exit("lint: no files to look at")
     shared = fingerprint_of_headers()
     # The files that include torch take longest: first.
-    order = sorted(jobs, key=lambda path: (path.parent.name != "process_group", path))
+    order = sorted(jobs, key=lambda path: ("process_group" not in path.parts, path))
     findings = set()
     with concurrent.futures.ThreadPoolExecutor(os.cpu_count()) as pool:
         for found in pool.map(lambda p: tidy(p, jobs[p], shared, options.all), order):

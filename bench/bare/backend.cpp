@@ -6,8 +6,8 @@
 
 #include "bare/lanes.hpp"
 #include "core/checksum.hpp"
-#include "engine/kernels.hpp"
-#include "engine/stream_copy.hpp"
+#include "engine/kernels/kernels.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio::bare {
 

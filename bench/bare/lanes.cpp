@@ -11,8 +11,8 @@
 #include <cstring>
 #include <system_error>
 
-#include "engine/staged_copy.hpp"
-#include "engine/stream_copy.hpp"
+#include "engine/memory/staged_copy.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio::bare {
 

@@ -6,7 +6,7 @@
 #include <random>
 #include <vector>
 
-#include "engine/codec.hpp"
+#include "engine/kernels/codec.hpp"
 
 namespace papilio {
 namespace {

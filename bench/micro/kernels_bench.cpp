@@ -8,9 +8,9 @@
 #include <random>
 #include <vector>
 
-#include "engine/checked_sum.hpp"
-#include "engine/kernels.hpp"
-#include "engine/stream_copy.hpp"
+#include "engine/kernels/checked_sum.hpp"
+#include "engine/kernels/kernels.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio {
 namespace {

@@ -17,7 +17,7 @@
 #include <vector>
 
 #include "engine/engine.hpp"
-#include "engine/kernels.hpp"
+#include "engine/kernels/kernels.hpp"
 #include "process_group/lanes.hpp"
 
 namespace papilio::perf {

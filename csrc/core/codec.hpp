@@ -1,6 +1,6 @@
 // In which form the elements of a tolerant round travel, and how many bytes that takes. The
-// arithmetic is in engine/codec.hpp. Options.codec names one; which one a chunk really has follows
-// from sizes alone, so nobody announces it.
+// arithmetic is in engine/kernels/codec.hpp. Options.codec names one; which one a chunk really has
+// follows from sizes alone, so nobody announces it.
 #pragma once
 
 #include <cstddef>

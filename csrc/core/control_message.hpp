@@ -100,14 +100,15 @@ struct Out {
   std::optional<RoundShape> instead{};  // schema: what most others have …
   std::optional<RoundShape> against{};  // … or one half, and this the other one: then all are out
 };
-// The sender's word on the next view (fault/ballot.hpp).
+// The sender's word on the next view (fault/membership/ballot.hpp).
 struct Next {
   Rank maker;                      // from whom alone it takes the view …
   std::uint64_t reached = 0;       // … and passes no boundary after this one before …
   std::optional<NextView> view{};  // … or the view, if it has it
   bool operator==(const Next&) const = default;
 };
-// From rank 0 of a group on one host: where the memory for huddles is (engine/huddle.hpp).
+// From rank 0 of a group on one host: where the memory for huddles is
+// (engine/fast_path/huddle.hpp).
 struct Huddle {
   std::uint32_t handle = 0;
 };

@@ -15,8 +15,8 @@ enum class Algorithm : std::uint8_t {
   host_backend,  // the butterfly, after another backend has summed on the devices of each host
   strict_direct,
   strict_striped,
-  fast_path,  // engine/huddle.hpp
-  pairwise,   // engine/duet.hpp
+  fast_path,  // engine/fast_path/huddle.hpp
+  pairwise,   // engine/fast_path/duet.hpp
 };
 const char* name(Algorithm algorithm);
 

@@ -49,7 +49,8 @@ struct DataHeader {
   std::uint32_t payload_bytes = 0;
   std::uint32_t payload_checksum = 0;  // core/checksum.hpp; 0 and unchecked with integrity="header"
   float weight = 1.0F;                 // of the contribution: the sum of those it stands for
-  // Of a contribution: what its sender got from one reducer some rounds ago (fault/witness.hpp).
+  // Of a contribution: what its sender got from one reducer some rounds ago
+  // (fault/validation/witness.hpp).
   std::uint16_t witness = 0;
 
   // Extension of a contribution, and of a result with kPassedOn: lets its maker open the round

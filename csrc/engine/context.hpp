@@ -10,8 +10,8 @@
 #include <vector>
 
 #include "engine/active_clock.hpp"
-#include "engine/block_pool.hpp"
 #include "engine/engine.hpp"
+#include "engine/memory/block_pool.hpp"
 
 namespace papilio::engine {
 

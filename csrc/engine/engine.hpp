@@ -15,8 +15,8 @@
 #include "core/round_shape.hpp"
 #include "core/time.hpp"
 #include "core/view.hpp"
-#include "engine/attempt.hpp"
 #include "engine/control_plane.hpp"
+#include "engine/fast_path/attempt.hpp"
 #include "engine/transport.hpp"
 #include "fault/host_share.hpp"
 #include "fault/options.hpp"
@@ -24,7 +24,7 @@
 
 namespace papilio::engine {
 
-class DeviceWork;  // engine/device_work.hpp
+class DeviceWork;  // engine/memory/device_work.hpp
 
 // How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
 // them.

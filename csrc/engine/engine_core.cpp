@@ -6,8 +6,8 @@
 #include <random>
 #include <stdexcept>
 
-#include "engine/device_work.hpp"
 #include "engine/group_handle.hpp"
+#include "engine/memory/device_work.hpp"
 
 namespace papilio::engine {
 

@@ -15,13 +15,13 @@
 #include <vector>
 
 #include "engine/command.hpp"
+#include "engine/diagnostics/trace_file.hpp"
 #include "engine/drive_lock.hpp"
 #include "engine/engine.hpp"
 #include "engine/group/runtime.hpp"
 #include "engine/nudge.hpp"
 #include "engine/origin.hpp"
 #include "engine/peers/receiver.hpp"
-#include "engine/trace_file.hpp"
 
 namespace papilio::engine {
 

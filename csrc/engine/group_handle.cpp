@@ -145,7 +145,7 @@ void GroupHandle::leave() {
   if (!engine_->post([engine = engine_.get(), id = id_] { engine->groups().leave(id); })) return;
   const auto left = [&] { return shared_->left; };
   std::unique_lock lock(shared_->mutex);
-  // The others say when they have all that they need of this rank (fault/departure.hpp).
+  // The others say when they have all that they need of this rank (fault/membership/departure.hpp).
   if (shared_->changed.wait_for(lock, std::max<Duration>(timeout_, kLeaveLimit), left)) return;
   lock.unlock();
   engine_->post([engine = engine_.get(), id = id_] { engine->groups().hurryLeaving(id); });

@@ -5,7 +5,7 @@
 
 #include "engine/engine.hpp"
 #include "engine/engine_core.hpp"
-#include "engine/short_way.hpp"
+#include "engine/fast_path/short_way.hpp"
 
 namespace papilio::engine {
 

@@ -25,7 +25,7 @@
 #include "fault/roster/machine.hpp"
 #include "fault/strict_round.hpp"
 #include "fault/tally.hpp"
-#include "fault/witness.hpp"
+#include "fault/validation/witness.hpp"
 
 namespace papilio::fault {
 
@@ -153,8 +153,9 @@ class Machine {
     Layout layout;
     HostShare host;
     Time entered{};
-    bool compared = false;     // who came how late
-    std::uint64_t digest = 0;  // of what came from the reducer that is watched (fault/witness.hpp)
+    bool compared = false;  // who came how late
+    std::uint64_t digest =
+        0;  // of what came from the reducer that is watched (fault/validation/witness.hpp)
     std::uint32_t watched = 0;
   };
   struct Given {

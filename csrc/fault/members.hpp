@@ -5,8 +5,8 @@
 #include <optional>
 
 #include "core/layout.hpp"
-#include "fault/blacklist.hpp"
 #include "fault/options.hpp"
+#include "fault/validation/blacklist.hpp"
 
 namespace papilio::fault {
 

@@ -1,5 +1,6 @@
-// Rules that a test can switch off, one at a time, to prove that it would notice (tests/mutants).
-// The product knows nothing of it: there the macro is the constant false.
+// Rules that a test can switch off, one at a time, to prove that it would notice
+// (tests/simulation/mutants). The product knows nothing of it: there the macro is the constant
+// false.
 #pragma once
 
 #ifdef PAPILIO_MUTANTS

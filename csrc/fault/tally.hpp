@@ -1,4 +1,4 @@
-// How a huddle stands (engine/huddle.hpp): one word that all ranks of a host change by
+// How a huddle stands (engine/fast_path/huddle.hpp): one word that all ranks of a host change by
 // compare-and-swap, so that all learn the same end, whoever stops wherever. It ends `done` when all
 // its parts have been made, or `off` when a rank has given it up before that. Pure.
 #pragma once

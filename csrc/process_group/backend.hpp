@@ -8,10 +8,10 @@
 #include <functional>
 #include <string>
 
-#include "process_group/abort_hooks_run.hpp"
 #include "process_group/collectives/allreduce_dispatcher.hpp"
 #include "process_group/torch_compat.hpp"
-#include "process_group/work.hpp"
+#include "process_group/work/abort_hooks_run.hpp"
+#include "process_group/work/work.hpp"
 
 namespace papilio::pg {
 

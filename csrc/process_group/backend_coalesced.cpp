@@ -1,7 +1,7 @@
 // Several collectives at once: coalesced calls and coalescing blocks.
 #include "process_group/backend.hpp"
-#include "process_group/tensors.hpp"
-#include "process_group/work_together.hpp"
+#include "process_group/collectives/tensors.hpp"
+#include "process_group/work/work_together.hpp"
 
 namespace papilio::pg {
 

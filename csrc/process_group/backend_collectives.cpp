@@ -1,9 +1,9 @@
 // The collectives: arguments checked, then one request each.
-#include "process_group/agreed_requests.hpp"
 #include "process_group/backend.hpp"
+#include "process_group/collectives/agreed_requests.hpp"
+#include "process_group/collectives/monitored_barrier.hpp"
 #include "process_group/collectives/sparse.hpp"
-#include "process_group/monitored_barrier.hpp"
-#include "process_group/tensors.hpp"
+#include "process_group/collectives/tensors.hpp"
 
 namespace papilio::pg {
 

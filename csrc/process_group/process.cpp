@@ -9,7 +9,7 @@
 #include <stdexcept>
 
 #include "engine/origin.hpp"
-#include "process_group/direct.hpp"
+#include "process_group/device/direct.hpp"
 #include "process_group/lanes.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 

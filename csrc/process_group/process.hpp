@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "engine/engine.hpp"
-#include "process_group/callback_threads.hpp"
-#include "process_group/job_secret.hpp"
+#include "process_group/membership/job_secret.hpp"
+#include "process_group/work/callback_threads.hpp"
 
 namespace papilio::pg {
 

@@ -10,7 +10,7 @@
 #include <cstdint>
 #include <functional>
 
-#include "process_group/capture_mode.hpp"
+#include "process_group/device/capture_mode.hpp"
 
 namespace papilio::pg::compat {
 

@@ -1,6 +1,7 @@
 // A trace: everything that the machines of one process were told, in order, and a digest of what
-// they answered. Enough to live through a real run again (tests/replay). This is its format; the
-// machines write it through traced_machine.hpp, engine/trace_file.hpp puts it on disk.
+// they answered. Enough to live through a real run again (tests/simulation/replay). This is its
+// format; the machines write it through traced_machine.hpp, engine/diagnostics/trace_file.hpp puts
+// it on disk.
 //
 //   trace    "PPTR", u32 version, records; little-endian
 //   record   u32 size, u32 CRC32C, then as many bytes: u8 kind, and

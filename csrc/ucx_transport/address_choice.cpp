@@ -10,8 +10,8 @@
 #include <memory>
 #include <stdexcept>
 
+#include "tcp_transport/sockets.hpp"
 #include "ucx_transport/library.hpp"
-#include "ucx_transport/sockets.hpp"
 
 namespace papilio::ucx {
 

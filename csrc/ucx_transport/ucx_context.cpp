@@ -10,8 +10,8 @@
 #include <vector>
 
 #include "engine/own_sockets.hpp"
+#include "tcp_transport/sockets.hpp"
 #include "ucx_transport/settings.hpp"
-#include "ucx_transport/sockets.hpp"
 
 namespace papilio::ucx {
 

@@ -11,12 +11,12 @@
 #include <utility>
 
 #include "core/wire.hpp"
+#include "tcp_transport/sockets.hpp"
+#include "tcp_transport/streams.hpp"
 #include "ucx_transport/device_payloads.hpp"
 #include "ucx_transport/endpoint_table.hpp"
 #include "ucx_transport/lane_address.hpp"
 #include "ucx_transport/settings.hpp"
-#include "ucx_transport/sockets.hpp"
-#include "ucx_transport/streams.hpp"
 #include "ucx_transport/worker.hpp"
 
 namespace papilio::ucx {

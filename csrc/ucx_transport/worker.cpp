@@ -1,7 +1,7 @@
 #include "ucx_transport/worker.hpp"
 
+#include "tcp_transport/sockets.hpp"
 #include "ucx_transport/address_choice.hpp"
-#include "ucx_transport/sockets.hpp"
 
 namespace papilio::ucx {
 

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 
-from papilio import _signed
 from papilio._elastic.exchange import say
+from papilio._runtime import _signed
 
 _STORE_TIMEOUT = timedelta(seconds=10)
 _UNWRITTEN = 60.0  # seconds after which a numbered request without an entry is given up

@@ -6,7 +6,7 @@ Each member leaves that at the store, below the group's place: ``start/RANK``.
 
 import base64
 
-from papilio import _signed
+from papilio._runtime import _signed
 
 
 def _key(backend) -> str:

@@ -10,7 +10,10 @@ import pytest
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
-THROUGH_THE_HOST = ["tests/python/test_device.py", "tests/chaos/test_hierarchy_device.py"]
+THROUGH_THE_HOST = [
+    "tests/integration/devices/test_device.py",
+    "tests/faults/chaos/test_hierarchy_device.py",
+]
 
 
 @pytest.mark.parametrize("tests", THROUGH_THE_HOST)

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "core/kinds.hpp"
-#include "engine/kernels.hpp"
+#include "engine/kernels/kernels.hpp"
 
 namespace papilio::engine {
 

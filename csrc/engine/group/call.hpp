@@ -13,7 +13,7 @@
 
 #include "core/layout.hpp"
 #include "engine/engine.hpp"
-#include "engine/shared_blocks.hpp"
+#include "engine/memory/shared_blocks.hpp"
 
 namespace papilio::engine {
 

@@ -1,7 +1,7 @@
 #include "engine/group/collectives.hpp"
 
 #include "core/kinds.hpp"
-#include "engine/device_work.hpp"
+#include "engine/memory/device_work.hpp"
 
 namespace papilio::engine {
 

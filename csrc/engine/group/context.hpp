@@ -14,12 +14,12 @@
 
 #include "core/recycler.hpp"
 #include "core/wire.hpp"
-#include "engine/block_pool.hpp"
+#include "engine/diagnostics/global_ranks.hpp"
+#include "engine/diagnostics/report_history.hpp"
+#include "engine/diagnostics/test_hook.hpp"
 #include "engine/engine.hpp"
-#include "engine/global_ranks.hpp"
-#include "engine/huddle.hpp"
-#include "engine/report_history.hpp"
-#include "engine/test_hook.hpp"
+#include "engine/fast_path/huddle.hpp"
+#include "engine/memory/block_pool.hpp"
 #include "trace/traced_machine.hpp"
 
 namespace papilio::engine {

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <cstring>
 
-#include "engine/stream_copy.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio::engine {
 

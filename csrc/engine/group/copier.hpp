@@ -6,8 +6,8 @@
 #include <span>
 
 #include "engine/group/context.hpp"
-#include "engine/staged_block.hpp"
-#include "engine/staged_copy.hpp"
+#include "engine/memory/staged_block.hpp"
+#include "engine/memory/staged_copy.hpp"
 
 namespace papilio::engine {
 

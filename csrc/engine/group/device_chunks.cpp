@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "core/kinds.hpp"
-#include "engine/device_work.hpp"
+#include "engine/memory/device_work.hpp"
 
 namespace papilio::engine {
 

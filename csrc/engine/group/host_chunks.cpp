@@ -7,8 +7,8 @@
 #include <utility>
 
 #include "core/kinds.hpp"
-#include "engine/kernels.hpp"
-#include "engine/stream_copy.hpp"
+#include "engine/kernels/kernels.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio::engine {
 

@@ -4,9 +4,9 @@
 #include <cstdlib>
 #include <memory>
 
-#include "engine/error_feedback.hpp"
 #include "engine/group/chunks.hpp"
 #include "engine/group/copier.hpp"
+#include "engine/kernels/error_feedback.hpp"
 
 namespace papilio::engine {
 

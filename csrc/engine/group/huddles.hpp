@@ -1,6 +1,6 @@
-// The engine's side of huddles (engine/huddle.hpp), which the calling thread holds by itself: it
-// brings their memory to all ranks, says whether a call may take the short way, and books one that
-// has.
+// The engine's side of huddles (engine/fast_path/huddle.hpp), which the calling thread holds by
+// itself: it brings their memory to all ranks, says whether a call may take the short way, and
+// books one that has.
 #pragma once
 
 #include <vector>

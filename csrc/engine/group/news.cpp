@@ -1,6 +1,6 @@
 #include "engine/group/news.hpp"
 
-#include "engine/deadlines.hpp"
+#include "engine/diagnostics/deadlines.hpp"
 
 namespace papilio::engine {
 

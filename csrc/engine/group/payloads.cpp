@@ -6,7 +6,7 @@
 #include <cstring>
 
 #include "core/kinds.hpp"
-#include "engine/stream_copy.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio::engine {
 

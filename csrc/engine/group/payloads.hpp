@@ -7,7 +7,7 @@
 #include "engine/group/device_chunks.hpp"
 #include "engine/group/host_chunks.hpp"
 #include "engine/group/strict_blocks.hpp"
-#include "engine/norms.hpp"
+#include "engine/validation/norms.hpp"
 
 namespace papilio::engine {
 

@@ -5,10 +5,10 @@
 #include <memory_resource>
 #include <vector>
 
-#include "engine/checked_sum.hpp"
-#include "engine/codec.hpp"
 #include "engine/engine.hpp"
-#include "engine/round_buffers.hpp"
+#include "engine/kernels/checked_sum.hpp"
+#include "engine/kernels/codec.hpp"
+#include "engine/memory/round_buffers.hpp"
 
 namespace papilio::engine {
 

@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "core/credit_queue.hpp"
+#include "engine/diagnostics/test_damage.hpp"
 #include "engine/group/payloads.hpp"
-#include "engine/test_damage.hpp"
 
 namespace papilio::engine {
 

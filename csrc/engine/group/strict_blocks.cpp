@@ -5,8 +5,8 @@
 #include <utility>
 #include <vector>
 
-#include "engine/checked_sum.hpp"
-#include "engine/stream_copy.hpp"
+#include "engine/kernels/checked_sum.hpp"
+#include "engine/memory/stream_copy.hpp"
 
 namespace papilio::engine {
 

@@ -1,11 +1,11 @@
-// Who is in the next view of a group: the ballot (fault/ballot.hpp), and the rank that stands at a
-// boundary.
+// Who is in the next view of a group: the ballot (fault/membership/ballot.hpp), and the rank that
+// stands at a boundary.
 #pragma once
 
 #include <functional>
 
 #include "engine/group/context.hpp"
-#include "fault/ballot.hpp"
+#include "fault/membership/ballot.hpp"
 
 namespace papilio::engine {
 

@@ -1,5 +1,5 @@
 // The groups of this engine, and how this process and its peers join and leave them.
-// fault/departure.hpp has the rules for leaving.
+// fault/membership/departure.hpp has the rules for leaving.
 #pragma once
 
 #include <map>

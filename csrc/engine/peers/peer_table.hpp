@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "engine/context.hpp"
-#include "engine/peer_link.hpp"
+#include "engine/peers/peer_link.hpp"
 
 namespace papilio::engine {
 

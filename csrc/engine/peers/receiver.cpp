@@ -1,6 +1,6 @@
 #include "engine/peers/receiver.hpp"
 
-#include "engine/device_work.hpp"
+#include "engine/memory/device_work.hpp"
 
 namespace papilio::engine {
 

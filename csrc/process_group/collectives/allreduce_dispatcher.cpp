@@ -1,9 +1,9 @@
 #include "process_group/collectives/allreduce_dispatcher.hpp"
 
 #include "core/hash.hpp"
-#include "process_group/direct.hpp"
-#include "process_group/tensors.hpp"
-#include "process_group/work_done.hpp"
+#include "process_group/collectives/tensors.hpp"
+#include "process_group/device/direct.hpp"
+#include "process_group/work/work_done.hpp"
 
 namespace papilio::pg {
 

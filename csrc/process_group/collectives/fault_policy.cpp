@@ -1,7 +1,7 @@
 #include "process_group/collectives/fault_policy.hpp"
 
 #include "core/kinds.hpp"
-#include "process_group/tensors.hpp"
+#include "process_group/collectives/tensors.hpp"
 
 namespace papilio::pg {
 

@@ -4,9 +4,9 @@
 
 #include <atomic>
 
+#include "process_group/collectives/parts.hpp"
+#include "process_group/collectives/substitution.hpp"
 #include "process_group/membership/group_membership.hpp"
-#include "process_group/parts.hpp"
-#include "process_group/substitution.hpp"
 
 namespace papilio::pg {
 

@@ -1,5 +1,5 @@
 #include "process_group/collectives/sparse.hpp"
-#include "process_group/tensors.hpp"
+#include "process_group/collectives/tensors.hpp"
 
 #include <ATen/record_function.h>
 #include <c10/core/impl/VirtualGuardImpl.h>

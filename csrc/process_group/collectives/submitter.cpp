@@ -1,8 +1,8 @@
 #include "process_group/collectives/submitter.hpp"
 
-#include "process_group/agreed_requests.hpp"
-#include "process_group/device_registry.hpp"
-#include "process_group/work.hpp"
+#include "process_group/collectives/agreed_requests.hpp"
+#include "process_group/device/device_registry.hpp"
+#include "process_group/work/work.hpp"
 
 namespace papilio::pg {
 

@@ -4,9 +4,9 @@
 
 #include "process_group/collectives/coalescing.hpp"
 #include "process_group/collectives/fault_policy.hpp"
-#include "process_group/device_queue.hpp"
-#include "process_group/first_results.hpp"
-#include "process_group/work_ledger.hpp"
+#include "process_group/collectives/first_results.hpp"
+#include "process_group/device/device_queue.hpp"
+#include "process_group/work/work_ledger.hpp"
 
 namespace papilio::pg {
 

@@ -5,10 +5,10 @@
 
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
-#include "process_group/direct.hpp"
-#include "process_group/engine_combiner.hpp"
-#include "process_group/host_backend.hpp"
-#include "process_group/tiered_group.hpp"
+#include "process_group/collectives/engine_combiner.hpp"
+#include "process_group/collectives/tiered_group.hpp"
+#include "process_group/device/direct.hpp"
+#include "process_group/device/host_backend.hpp"
 
 namespace papilio::pg {
 

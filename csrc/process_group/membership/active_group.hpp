@@ -6,11 +6,11 @@
 #include <functional>
 #include <memory>
 
-#include "process_group/host_sum.hpp"
+#include "process_group/collectives/strict_requests.hpp"
+#include "process_group/device/host_sum.hpp"
+#include "process_group/membership/rendezvous.hpp"
 #include "process_group/options.hpp"
 #include "process_group/process.hpp"
-#include "process_group/rendezvous.hpp"
-#include "process_group/strict_requests.hpp"
 
 namespace papilio::pg {
 

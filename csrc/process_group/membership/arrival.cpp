@@ -5,8 +5,8 @@
 
 #include "control/control_plane.hpp"
 #include "fault/membership/rules.hpp"
-#include "process_group/agreed_requests.hpp"
-#include "process_group/work_ledger.hpp"
+#include "process_group/collectives/agreed_requests.hpp"
+#include "process_group/work/work_ledger.hpp"
 
 namespace papilio::pg {
 

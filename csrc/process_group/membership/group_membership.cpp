@@ -7,7 +7,7 @@
 #include "core/hash.hpp"
 #include "fault/membership/rules.hpp"
 #include "process_group/membership/arrival.hpp"
-#include "process_group/readiness.hpp"
+#include "process_group/membership/readiness.hpp"
 
 namespace papilio::pg {
 

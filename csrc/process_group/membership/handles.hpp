@@ -3,7 +3,7 @@
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
-#include "process_group/rendezvous.hpp"
+#include "process_group/membership/rendezvous.hpp"
 
 namespace papilio::pg {
 

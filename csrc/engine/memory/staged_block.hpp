@@ -1,0 +1,22 @@
+// A block of a strict collective or of a message, ready to be sent.
+#pragma once
+
+#include <optional>
+
+#include "core/wire.hpp"
+#include "engine/memory/round_buffers.hpp"
+
+namespace papilio::engine {
+
+struct StagedBlock : KeptChunk {
+  std::optional<Marks> marks{};
+
+  void describeIn(DataHeader& header) const {
+    header.payload_checksum = checksum;
+    if (!marks) return;
+    header.flags |= kMarked;
+    header.marks = *marks;
+  }
+};
+
+}  // namespace papilio::engine

@@ -1,0 +1,89 @@
+#include "fault/membership/ballot.hpp"
+
+#include <algorithm>
+
+#include "fault/mutant.hpp"
+
+namespace papilio::fault {
+
+void Ballot::unwant(const Joiner& joiner) {
+  std::erase_if(wants_, [&](const auto& entry) { return entry.second == joiner; });
+}
+
+void Ballot::hear(Rank from, const msg::Next& word) {
+  if (in_.contains(from)) words_[from] = word;
+}
+
+void Ballot::onAhead(Rank rank) {
+  if (in_.contains(rank)) ahead_.insert(rank);
+}
+
+// Who is ahead has given this rank up. The larger part decides.
+bool Ballot::behind() const {
+  return !in_.contains(me_) || ahead_.count() >= (in_ - ahead_).count();
+}
+
+// Without boundaries no view can begin, and a rank that has reached none may never do. Of joiners
+// the maker has to know: it would make a view without them.
+bool Ballot::needed(std::uint64_t reached) const {
+  const auto has_room = [&](const auto& entry) { return !in_.contains(entry.first); };
+  return !words_.empty() || ((misses_ || !ahead_.empty()) && reached != 0) ||
+         (lowest(in_, me_) == me_ && std::ranges::any_of(wants_, has_room));
+}
+
+bool Ballot::look(std::uint64_t reached) {
+  if (behind() || (!word_ && !needed(reached))) return false;
+  const auto before = word_;
+  if (!word_) word_ = {me_, reached};
+  const Rank maker = word_->maker = lowest(in_, me_);
+  if (maker == me_ && !word_->view) word_->view = make();
+  for (const auto& [rank, word] : words_) {
+    const bool counts =
+        (rank == maker && word.maker == maker) || PAPILIO_MUTANT(a_view_comes_from_its_maker);
+    if (counts && !word_->view) word_->view = word.view;
+  }
+  return word_ != before;
+}
+
+std::optional<NextView> Ballot::make() const {
+  if (!lacks().empty() || !quorate()) return std::nullopt;
+  NextView out{word_->reached + 1, in_, {}};
+  for (const auto& [rank, word] : words_) {
+    if (!in_.contains(rank)) continue;
+    if (word.view && !PAPILIO_MUTANT(a_view_that_one_has_stays)) return word.view;
+    out.step = std::max(out.step, word.reached + 1);
+  }
+  for (const auto& [rank, joiner] : wants_) {
+    if (in_.contains(rank) || out.joiners.size() == kMaxJoiners) continue;
+    out.members.insert(rank);
+    out.joiners.push_back(joiner);
+  }
+  return out;
+}
+
+ContributorSet Ballot::lacks() const {
+  if (!word_ || behind()) return {};
+  if (!word_->view && word_->maker != me_) return only(word_->maker);
+  ContributorSet out = in_ - only(me_);
+  for (const auto& [rank, word] : words_) {
+    if (word_->view ? word.view == word_->view : word.maker == me_) out.erase(rank);
+  }
+  return out;
+}
+
+// A rank may be out and not know it yet, with a view that nobody else has: it enters one only when
+// all have said that they have it.
+std::optional<Boundary> Ballot::at(std::uint64_t step) const {
+  using Kind = Boundary::Kind;
+  const NextView* view = word_ && word_->view ? &*word_->view : nullptr;
+  if (behind() || (view != nullptr && (!stays(*view, me_) || step > view->step))) {
+    return Boundary{Kind::expelled, {0, (in_ | ahead_) - only(me_), {}}, {}};
+  }
+  if (!word_ || (view != nullptr && step < view->step)) return Boundary{};
+  if (view == nullptr && !quorate()) return Boundary{Kind::undecided, {}, members_ - in_};
+  const bool sure = lacks().empty() || PAPILIO_MUTANT(a_view_begins_when_all_have_it);
+  if (view == nullptr || !sure) return std::nullopt;
+  return Boundary{Kind::install, *view, {}};
+}
+
+}  // namespace papilio::fault

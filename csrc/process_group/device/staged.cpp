@@ -1,0 +1,126 @@
+#include "process_group/device/staged.hpp"
+
+#include <ATen/MemoryOverlap.h>
+#include <ATen/core/grad_mode.h>
+#include <c10/core/InferenceMode.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+#include <c10/util/Exception.h>
+#include <torch/csrc/distributed/c10d/cuda/StreamBlock.hpp>
+
+#include <cstring>
+#include "process_group/torch_compat.hpp"
+
+namespace papilio::pg {
+
+namespace {
+
+// CUDA forbids most of what is needed here while a graph is recorded, and a graph that is replayed
+// would not pass by the host.
+void requireNoCapture(c10::Device device) {
+  const c10::impl::VirtualGuardImpl guard(device.type());
+  TORCH_CHECK_NOT_IMPLEMENTED(
+      !compat::isCapturing(guard, guard.getStream(device)),
+      "papilio: a collective can not be captured in a graph (the current stream of ", device,
+      " is being captured): its data goes through the host; issue it outside of the graph");
+}
+
+// torch copies none of its narrowest types, which have no meaning to it: as bytes it does.
+at::Tensor copyable(const at::Tensor& tensor) {
+  const bool narrow = tensor.element_size() == 1 && !tensor.is_complex();
+  return narrow ? tensor.detach().view(at::kByte) : tensor.detach();
+}
+
+void copyElements(const at::Tensor& from, const at::Tensor& to) {
+  copyable(to).copy_(copyable(from), /*non_blocking=*/true);
+}
+
+}  // namespace
+
+bool canHoldStreams(c10::DeviceType type) {
+  return c10d::cuda::StreamBlockRegistry()->Has(c10::DeviceTypeName(type));
+}
+
+bool isPlain(const at::Tensor& tensor) {
+  return tensor.is_contiguous() && !tensor.is_conj() && !tensor.is_neg();
+}
+
+void requireApart(const at::Tensor& output) {
+  TORCH_CHECK_VALUE(at::has_internal_overlap(output) != at::MemOverlap::Yes,
+                    "papilio: a tensor of shape ", output.sizes(), " and strides ",
+                    output.strides(),
+                    " can not take a result: some of its elements share their memory; pass a "
+                    "clone()");
+}
+
+at::Tensor Staged::add(const at::Tensor& tensor, bool in, bool out,
+                       std::optional<c10::Device> place) {
+  if (out) requireApart(tensor);
+  if (tensor.device().is_cpu()) {
+    on_host_ = true;
+    TORCH_CHECK_VALUE(!device_, "papilio: a collective with tensors on cpu and on ", *device_,
+                      "; move them to one device");
+    if (isPlain(tensor)) return tensor;
+    pairs_.push_back(
+        {tensor, at::empty(tensor.sizes(), tensor.options().requires_grad(false)), in, out});
+    return pairs_.back().host;
+  }
+  const auto device = tensor.device();
+  TORCH_CHECK_VALUE(!on_host_ && device_.value_or(device) == device,
+                    "papilio: a collective with tensors on ",
+                    on_host_ ? c10::Device(c10::kCPU) : *device_, " and on ", device,
+                    "; move them to one device");
+  if (!device_) requireNoCapture(device);
+  device_ = device;
+  const auto options = tensor.options().requires_grad(false);
+  const auto where = place ? options.device(*place) : options.device(at::kCPU).pinned_memory(true);
+  pairs_.push_back({tensor, at::empty(tensor.sizes(), where), in, out});
+  return pairs_.back().host;
+}
+
+Staged::Tensors Staged::in(const Tensors& tensors) {
+  Tensors hosts;
+  for (const auto& tensor : tensors) hosts.push_back(in(tensor));
+  return hosts;
+}
+
+Staged::Tensors Staged::out(const Tensors& tensors) {
+  Tensors hosts;
+  for (const auto& tensor : tensors) hosts.push_back(out(tensor));
+  return hosts;
+}
+
+void Staged::keepOutputs() {
+  for (auto& pair : pairs_) pair.in = true;
+}
+
+std::uint64_t Staged::bytes() const {
+  std::uint64_t sum = 0;
+  for (const auto& pair : pairs_) sum += pair.host.nbytes();
+  return sum;
+}
+
+void Staged::copyIn() const {
+  if (pairs_.empty()) return;
+  const at::NoGradGuard no_grad;
+  for (const auto& pair : pairs_) {
+    if (pair.in) copyElements(pair.tensor, pair.host);
+  }
+}
+
+void Staged::copyOut() const {
+  const at::NoGradGuard no_grad;
+  for (const auto& pair : pairs_) {
+    // Those that were made in this mode take nothing outside of it.
+    const c10::InferenceMode as_made(pair.tensor.is_inference());
+    if (pair.out) copyElements(pair.host, pair.tensor);
+  }
+}
+
+void Staged::blank(bool all) const {
+  for (const auto& pair : pairs_) {
+    if (pair.host.is_cpu() && (all || !pair.in))
+      std::memset(pair.host.data_ptr(), 0, pair.host.nbytes());
+  }
+}
+
+}  // namespace papilio::pg

@@ -1,0 +1,102 @@
+// The streams of this process (docs/adr/0033): how one comes to be, and which pair has one.
+//
+// One side listens for the other alone, and says where in an offer that goes over UCX. The caller
+// says the offer's first word and is answered with its second. From then on the stream carries
+// every message of that side; until then, and if it never comes about, UCX does.
+#pragma once
+
+#include <sys/socket.h>
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <span>
+#include <string>
+#include <unordered_map>
+#include <utility>
+#include <vector>
+
+#include "tcp_transport/stream.hpp"
+
+namespace papilio::ucx {
+
+using engine::PeerId;
+
+class Streams {
+ public:
+  using Word = std::array<std::byte, 16>;
+  struct Offer {
+    Word call;
+    Word answer;
+    sockaddr_storage place;
+  };
+
+  // Brings the bytes to the peer's hear(), if it can. They stay valid.
+  using Tell = std::function<void(PeerId, std::span<const std::byte>)>;
+
+  // Throws std::system_error without a descriptor.
+  Streams(engine::TransportObserver& observer, std::uint32_t max_payload, Tell tell);
+
+  // An epoll, readable when progress() has work. Others may add to it, with null as their data.
+  int eventFd() const { return events_.get(); }
+
+  // Listens at that address of this host, and tells the peer. Only the first offer between two
+  // counts.
+  void offer(PeerId peer, const sockaddr_storage& address);
+  void hear(PeerId peer, std::span<const std::byte> told);
+
+  // False: no stream carries that peer's messages.
+  bool send(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
+            engine::SendToken token);
+  bool stands(PeerId peer) const;
+  bool carries(PeerId peer) const;
+  // What is sent from now on takes the stream, or not; it is read either way. False: none stands.
+  bool carry(PeerId peer, bool yes);
+  // It carries nothing from now on, and none comes about.
+  void retire(PeerId peer);
+  // The same, and what is under way has failed.
+  void close(PeerId peer);
+  void closeAll();
+
+  // Peers whose stream has ended while it carried their messages, and why, go to `broken`.
+  std::uint32_t progress(std::vector<std::pair<PeerId, std::string>>& broken);
+
+  // Transport::hold()
+  std::shared_ptr<const void> hold(std::span<const std::byte> payload) const;
+  const StreamCommons& counts() const { return commons_; }
+
+ private:
+  enum class State : std::uint8_t { none, listening, calling, asking, standing, over };
+  struct Way {
+    PeerId peer;
+    State state = State::none;
+    bool carries = false;
+    bool retired = false;
+    Offer offer{};
+    std::uint64_t taken = 0;    // as told
+    Descriptor socket;          // before there is a stream
+    std::uint32_t watched = 0;  // events
+    std::unique_ptr<Stream> stream;
+  };
+
+  Way& wayTo(PeerId peer);
+  bool watch(Way& way, int fd, std::uint32_t events);
+  void watchStream(Way& way);
+  void call(Way& way);
+  void answer(Way& way);
+  void ask(Way& way);
+  void hearAnswer(Way& way);
+  void stand(Way& way);
+  void serve(Way& way, std::uint32_t events, std::vector<std::pair<PeerId, std::string>>& broken);
+  void end(Way& way);
+
+  Descriptor events_;
+  StreamCommons commons_;
+  const Tell tell_;
+  std::unordered_map<PeerId, Way> ways_;         // stable addresses: the epoll has them
+  std::vector<std::unique_ptr<Stream>> closed_;  // one may be in a call of the observer
+};
+
+}  // namespace papilio::ucx

@@ -1,0 +1,1 @@
+"""Events, metrics and status snapshots of the groups in this process."""

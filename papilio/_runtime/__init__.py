@@ -1,0 +1,1 @@
+"""What a process does when its groups start and end."""

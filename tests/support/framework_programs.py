@@ -1,0 +1,130 @@
+"""Trainings with Lightning and transformers, for tests/compatibility/frameworks/test_callbacks.py."""
+
+import os
+import signal
+
+import lightning
+import torch
+import torch.distributed as dist
+import transformers
+from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from lightning.pytorch.strategies import DDPStrategy
+from scripts import compute, weights
+from torch.utils.data import DataLoader
+from transformers import GPT2Config, GPT2ForSequenceClassification, Trainer, TrainingArguments
+
+import papilio
+from papilio.integrations import lightning as for_lightning
+from papilio.integrations import transformers as for_transformers
+
+EPOCHS, STEPS_PER_EPOCH, FAULT_AT = 5, 12, 15
+TOKENS = torch.randint(1, 20, (144, 6), generator=torch.Generator().manual_seed(0))
+
+
+def disturb(fault, step, seen, batch):
+    """Stops or kills rank 0 once, and notes which batch this rank gets at each step."""
+    if papilio.last_report().view != 0:
+        seen.append([step, batch.tolist()])
+    first_time = sum(at == step for at, _ in seen) == 1 and "PAPILIO_REJOIN" not in os.environ
+    if fault and (dist.get_rank(), step) == (0, FAULT_AT) and first_time:
+        os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
+    compute(0.2 * (fault != "death" and papilio.last_report().view == 2))
+
+
+class ReleasedLightningRecipe(lightning.Callback):
+    def on_train_start(self, trainer, module):
+        self.job = papilio.attach(module, trainer.optimizers)
+
+
+class ReleasedTrainerRecipe(transformers.TrainerCallback):
+    def on_train_begin(self, args, state, control, **trainer):
+        self.job = papilio.attach(trainer["model"], trainer["optimizer"], trainer["lr_scheduler"])
+
+    def on_step_end(self, args, state, control, **trainer):
+        state.global_step = self.job.step
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, fault):
+        super().__init__()
+        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), torch.nn.Linear(6, 1))
+        self.fault, self.seen = fault, []
+
+    def loss(self, name, ids):
+        loss = (self.net(TOKENS[ids].float()) - TOKENS[ids, :1]).square().mean()
+        self.log(name, loss, on_epoch=True, sync_dist=True)
+        return loss
+
+    def training_step(self, ids):
+        disturb(self.fault, self.global_step, self.seen, ids)
+        return self.loss("loss", ids)
+
+    def validation_step(self, ids):
+        self.loss("held_out", ids)
+
+    def predict_step(self, ids):
+        return ids
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters())
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
+def with_lightning(folder, fault=None, callback="new", resume=None):
+    torch.manual_seed(0)
+    module = Module(fault)
+    kind = {"new": for_lightning.PapilioCallback, "released": ReleasedLightningRecipe}
+    saver = lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", "held_out", save_top_k=-1)
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=3,
+        strategy=DDPStrategy(
+            process_group_backend="papilio", cluster_environment=TorchElasticEnvironment()
+        ),
+        max_epochs=EPOCHS,
+        accumulate_grad_batches=2,
+        callbacks=[kind.get(callback, lightning.Callback)(), saver],
+        default_root_dir=folder,
+    )
+    resume = resume and f"{folder}/step={resume}.ckpt"
+    trainer.fit(module, DataLoader(range(144), 2, True), DataLoader(range(12), 2), ckpt_path=resume)
+    result = {"step": trainer.global_step, "lr": trainer.optimizers[0].param_groups[0]["lr"]}
+    predicted = torch.cat(trainer.predict(module, DataLoader(range(50), 4))).tolist()
+    return result | {"weights": weights(module), "seen": module.seen, "predicted": predicted}
+
+
+def with_transformers(folder, fault=None, callback="new", resume=None):
+    torch.manual_seed(0)
+    config = GPT2Config(n_layer=1, n_embd=4, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0)
+    data, seen = [{"input_ids": row, "labels": row[0] % 2} for row in TOKENS], []
+    kind = {"new": for_transformers.PapilioCallback, "released": ReleasedTrainerRecipe}
+
+    class Disturbed(Trainer):
+        def training_step(self, model, inputs, *args):
+            disturb(fault, self.state.global_step, seen, inputs["input_ids"])
+            return super().training_step(model, inputs, *args)
+
+    arguments = TrainingArguments(
+        folder,
+        use_cpu=True,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        num_train_epochs=EPOCHS,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        logging_steps=5,
+    )
+    model = GPT2ForSequenceClassification(config)
+    callbacks = [kind.get(callback, transformers.TrainerCallback)()]
+    trainer = Disturbed(
+        model, arguments, train_dataset=data, eval_dataset=data[:20], callbacks=callbacks
+    )
+    trainer.train(resume and f"{folder}/checkpoint-{resume}")
+    rows = torch.from_numpy(trainer.predict(data[:50], ["past_key_values"]).predictions)
+    right = (rows - model(TOKENS[:50]).logits).abs().amax(1) < 1e-6
+    result = {"step": trainer.state.global_step, "lr": trainer.lr_scheduler.last_epoch}
+    return result | {
+        "weights": weights(model),
+        "seen": seen,
+        "predicted": right.nonzero()[:, 0].tolist(),
+    }

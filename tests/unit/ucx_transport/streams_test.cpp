@@ -1,0 +1,319 @@
+// Which pairs get a stream, and what the lane makes of its two ways.
+#include "tcp_transport/streams.hpp"
+
+#include <gtest/gtest.h>
+#include <netinet/in.h>
+#include <poll.h>
+#include <sys/socket.h>
+
+#include <cstdlib>
+#include <cstring>
+#include <set>
+
+#include "engine/own_sockets.hpp"
+#include "ucx_transport/lanes.hpp"
+
+namespace papilio::ucx::testing {
+namespace {
+
+constexpr std::size_t kChunk = 256 * 1024;
+constexpr PeerId kPeer{0};
+
+std::set<int> connections() {
+  std::set<int> out;
+  for (int fd = 0; fd < 1000; ++fd) {
+    sockaddr_storage peer{};
+    socklen_t size = sizeof peer;
+    const bool connected = getpeername(fd, reinterpret_cast<sockaddr*>(&peer), &size) == 0;
+    if (connected && peer.ss_family == AF_INET) out.insert(fd);
+  }
+  return out;
+}
+
+Config overLoopback(std::uint64_t process, std::uint16_t port = 0) {
+  Config out;
+  out.self = ProcessId{process};
+  out.net_devices = "lo";
+  out.port = port;
+  return out;
+}
+
+struct Two {
+  Lane a, b;
+  SendToken next = 0;
+  std::set<int> of_ucx;
+
+  explicit Two(Config first = overLoopback(1), Config second = overLoopback(2))
+      : a(std::move(first)), b(std::move(second)) {
+    a.connect(0, b);
+    b.connect(0, a);
+    pass(a, b, 10);
+    pass(b, a, 10);
+    of_ucx = connections();
+  }
+
+  // True: it went over a stream.
+  bool pass(Lane& from, Lane& to, std::size_t bytes) {
+    const double before = from.stat("bytes.stream.sent");
+    const Bytes payload = pattern(bytes, ++next);
+    to.seen.messages.clear();
+    EXPECT_TRUE(from.send(0, Bytes(64), payload, next));
+    EXPECT_TRUE(pump({&a, &b}, [&] { return !to.seen.messages.empty(); }));
+    EXPECT_TRUE(to.seen.messages.at(0).payload == payload);
+    return from.stat("bytes.stream.sent") > before;
+  }
+
+  // Each of these gives the offer, the call and its answer a turn.
+  bool getStream(Lane& from, Lane& to) {
+    pass(from, to, kWorthHolding);
+    for (int i = 0; i < 20; ++i) {
+      if (pass(from, to, 10) + pass(to, from, 10) == 2) return true;
+    }
+    return false;
+  }
+
+  void breakAll(bool streams) {
+    std::vector<int> chosen;
+    for (const int fd : connections()) {
+      if (of_ucx.contains(fd) != streams) chosen.push_back(fd);
+    }
+    ASSERT_GE(chosen.size(), 2u) << "both ends";
+    for (const int fd : chosen) shutdown(fd, SHUT_RDWR);
+  }
+};
+
+TEST(Streams, ALargePayloadBringsOneWhoeverSendsIt) {
+  for (const bool first : {true, false}) {
+    Two two;
+    for (int i = 0; i < 10; ++i) EXPECT_FALSE(two.pass(two.a, two.b, kWorthHolding - 1));
+    EXPECT_EQ(connections(), two.of_ucx);
+    EXPECT_TRUE(first ? two.getStream(two.a, two.b) : two.getStream(two.b, two.a));
+    EXPECT_EQ(connections().size(), two.of_ucx.size() + 2);
+    for (const int fd : connections()) {
+      EXPECT_TRUE(engine::isOwnSocket(fd));
+      EXPECT_EQ(fcntl(fd, F_GETFD), FD_CLOEXEC);
+      for (const int name : {TCP_NODELAY, 45 /* how soon a lost packet is sent again */}) {
+        EXPECT_EQ(engine::tcpOption(fd, name), engine::tcpOption(*two.of_ucx.begin(), name));
+      }
+    }
+    EXPECT_EQ(two.a.transport->laneName(kPeer), "ucx tcp/lo");
+    EXPECT_EQ(two.a.stat("bytes.ucx.sent"), two.b.stat("bytes.ucx.received"));
+  }
+}
+
+TEST(Streams, NoneWhereTheUserHasSetUcxsTcp) {
+  for (const auto& [name, value] :
+       {std::pair{"PAPILIO_UCX_TLS", "tcp"}, {"PAPILIO_UCX_TCP_MAX_IOV", "8"}}) {
+    setenv(name, value, 1);
+    Two two;
+    unsetenv(name);
+    EXPECT_FALSE(two.getStream(two.a, two.b)) << name;
+  }
+}
+
+sockaddr_storage loopback() {
+  sockaddr_storage out{};
+  reinterpret_cast<sockaddr_in&>(out) = {AF_INET, 0, {htonl(INADDR_LOOPBACK)}, {}};
+  return out;
+}
+
+// A socket that is bound there, at a free port, which `place` then has.
+Descriptor boundTo(sockaddr_storage& place) {
+  Descriptor out(socket(AF_INET, SOCK_STREAM, 0));
+  socklen_t size = sizeof place;
+  EXPECT_EQ(bind(out.get(), reinterpret_cast<sockaddr*>(&place), size), 0);
+  EXPECT_EQ(getsockname(out.get(), reinterpret_cast<sockaddr*>(&place), &size), 0);
+  return out;
+}
+
+TEST(Streams, WhoHasChosenItsPortOpensNoOther) {
+  std::array places{loopback(), loopback()};
+  {
+    const std::array taken{boundTo(places[0]), boundTo(places[1])};
+  }
+  const auto port = [&](int k) {
+    return ntohs(reinterpret_cast<sockaddr_in&>(places[k]).sin_port);
+  };
+  Two two(overLoopback(1, port(0)), overLoopback(2, port(1)));
+  EXPECT_FALSE(two.getStream(two.a, two.b));
+}
+
+TEST(Streams, WhatGoesOneWayIsLentAllAlong) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  const std::uint64_t answers = two.a.seen.received;
+  for (int i = 0; i < 40; ++i) two.pass(two.a, two.b, kChunk);
+  EXPECT_EQ(two.a.stat("bytes.stream.lent"), 40 * kChunk);
+  EXPECT_EQ(two.a.seen.received, answers);
+  two.pass(two.b, two.a, 0);
+  EXPECT_TRUE(two.a.seen.queued.empty());
+}
+
+// The receiver's word that it has taken some must not make the sender's kernel drop the rest.
+TEST(Streams, WhatTheKernelHasOfASenderThatHasEndedArrives) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  for (const int fd : connections()) {
+    const int much = 4 << 20, little = 100'000;
+    setsockopt(fd, SOL_SOCKET, SO_SNDBUF, &much, sizeof much);
+    setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &little, sizeof little);
+  }
+  two.b.seen.messages.clear();
+  for (unsigned k = 0; k < 12; ++k) two.a.send(0, Bytes(64), pattern(kChunk, k), ++two.next);
+  const std::size_t given = 12 - two.a.open();  // fewer where net.core.wmem_max is small
+  ASSERT_TRUE(two.a.transport->shutdown(2000));
+  two.a.transport.reset();
+  ASSERT_TRUE(pump({&two.b}, [&] { return !two.b.seen.errors.empty(); }));
+  ASSERT_EQ(two.b.seen.messages.size(), given);
+  for (unsigned k = 0; k < given; ++k) {
+    EXPECT_TRUE(two.b.seen.messages[k].payload == pattern(kChunk, k)) << k;
+  }
+}
+
+TEST(Streams, APayloadThatIsHeldStays) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  std::vector<std::pair<std::shared_ptr<const void>, std::span<const std::byte>>> held;
+  std::set<const std::byte*> places;
+  two.b.seen.on_message = [&] {
+    const auto payload = two.b.seen.current;
+    places.insert(payload.data());
+    if (held.size() < 3) held.emplace_back(two.b.transport->hold(payload), payload);
+  };
+  const SendToken first = two.next + 1;
+  for (int i = 0; i < 10; ++i) two.pass(two.a, two.b, kChunk);
+  EXPECT_EQ(places.size(), 4u) << "those that are not held take turns in one";
+  two.b.transport->disconnect(kPeer, true);
+  two.b.transport->progress();
+  for (unsigned k = 0; k < 3; ++k) {
+    ASSERT_TRUE(held[k].first);
+    EXPECT_TRUE(std::ranges::equal(held[k].second, pattern(kChunk, first + k)));
+  }
+}
+
+TEST(Streams, ADetourLeadsOverUcxAndTheNextOneBack) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  const auto before = connections();
+  for (const bool by_stream : {false, true, false}) {
+    ASSERT_TRUE(two.a.transport->detour(kPeer));
+    EXPECT_EQ(two.pass(two.a, two.b, kChunk), by_stream);
+    EXPECT_TRUE(two.pass(two.b, two.a, kChunk));
+  }
+  EXPECT_EQ(connections(), before);
+}
+
+TEST(Streams, OneThatBreaksIsAnErrorForWhoUsesIt) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  ASSERT_TRUE(two.b.transport->detour(kPeer));
+  two.pass(two.a, two.b, kChunk);
+  two.breakAll(true);
+  ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return !two.a.seen.errors.empty(); }));
+  EXPECT_FALSE(two.a.seen.delivered.at(two.next));
+  EXPECT_FALSE(two.a.send(0, Bytes(64), Bytes(10), ++two.next));
+  EXPECT_FALSE(two.pass(two.b, two.a, kChunk));
+  EXPECT_TRUE(two.b.seen.errors.empty());
+  two.breakAll(false);
+  ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return !two.b.seen.errors.empty(); }));
+  two.a.transport->progress();
+  EXPECT_EQ(two.a.seen.errors.size(), 1u);
+}
+
+TEST(Streams, OneGoesOnWhenUcxsConnectionBreaks) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  ASSERT_TRUE(two.b.transport->detour(kPeer));
+  two.breakAll(false);
+  const auto broken = [](const Lane& lane) { return lane.transport->laneName(kPeer) == "ucx"; };
+  ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return broken(two.a) && broken(two.b); }));
+  EXPECT_FALSE(two.a.transport->detour(kPeer));
+  EXPECT_TRUE(two.pass(two.a, two.b, kChunk));
+  EXPECT_TRUE(two.pass(two.b, two.a, kChunk));
+  EXPECT_TRUE(two.a.seen.errors.empty() && two.b.seen.errors.empty());
+}
+
+TEST(Streams, ALivePeerThatIsDisconnectedIsStillHeard) {
+  Two two;
+  ASSERT_TRUE(two.getStream(two.a, two.b));
+  two.a.transport->disconnect(kPeer, false);
+  EXPECT_FALSE(two.a.send(0, Bytes(64), Bytes(10), ++two.next));
+  EXPECT_TRUE(two.pass(two.b, two.a, kChunk));
+  EXPECT_TRUE(two.a.seen.errors.empty() && two.b.seen.errors.empty());
+}
+
+// Without UCX: the test carries the offer.
+struct Side {
+  Recorder seen;
+  Bytes told;
+  std::vector<std::pair<PeerId, std::string>> broken;
+  Streams streams{seen, kChunk,
+                  [this](PeerId, auto bytes) { told.assign(bytes.begin(), bytes.end()); }};
+
+  void step() {
+    pollfd events{streams.eventFd(), POLLIN, 0};
+    ASSERT_EQ(poll(&events, 1, 20'000), 1);
+    streams.progress(broken);
+  }
+};
+
+TEST(Offer, StrangersAreTurnedAwayAndThePeerStillGetsIn) {
+  Side host, guest;
+  host.streams.offer(kPeer, loopback());
+  Streams::Offer offer;
+  ASSERT_EQ(host.told.size(), sizeof offer);
+  std::memcpy(&offer, host.told.data(), sizeof offer);
+  const auto dial = [&] {
+    Descriptor out(socket(AF_INET, SOCK_STREAM, 0));
+    const auto* place = reinterpret_cast<sockaddr*>(&offer.place);
+    return connect(out.get(), place, sizeof offer.place) == 0 ? std::move(out) : Descriptor();
+  };
+  const Descriptor silent = dial();
+  for (const std::size_t size : {1u, 16u, 1000u}) {
+    const Descriptor stranger = dial();
+    Bytes said = pattern(size, 1);
+    ASSERT_EQ(send(stranger.get(), said.data(), size, 0), size);
+    host.step();
+    EXPECT_LE(recv(stranger.get(), said.data(), 1, 0), 0) << "it is told nothing";
+    EXPECT_FALSE(host.streams.stands(kPeer));
+  }
+  guest.streams.hear(kPeer, host.told);
+  guest.step();
+  host.step();
+  guest.step();
+  EXPECT_TRUE(host.streams.carries(kPeer) && guest.streams.carries(kPeer));
+  EXPECT_FALSE(dial()) << "nobody listens any more";
+}
+
+// The address of a peer behind a router may be somebody else's here.
+TEST(Offer, ThatLeadsNowhereOrToAStrangerCostsNothing) {
+  for (const bool somebody : {false, true}) {
+    Side guest;
+    Streams::Offer offer{{std::byte{1}}, {std::byte{2}}, loopback()};
+    const Descriptor place = boundTo(offer.place);
+    ASSERT_TRUE(!somebody || listen(place.get(), 1) == 0);
+    const std::size_t before = openDescriptors();
+    guest.streams.hear(kPeer, std::as_bytes(std::span(&offer, 1)));
+    if (openDescriptors() != before) guest.step();
+    if (somebody) {
+      const Descriptor echo(accept(place.get(), nullptr, nullptr));
+      ASSERT_EQ(send(echo.get(), offer.call.data(), offer.call.size(), 0), offer.call.size());
+      guest.step();
+    }
+    EXPECT_FALSE(guest.streams.stands(kPeer));
+    EXPECT_TRUE(guest.broken.empty());
+    EXPECT_EQ(openDescriptors(), before);
+  }
+}
+
+TEST(Offer, ThatIsDamagedIsIgnored) {
+  Side guest;
+  const std::size_t before = openDescriptors();
+  const Streams::Offer local{{}, {}, {AF_UNIX, {}, {}}};
+  guest.streams.hear(PeerId{0}, std::as_bytes(std::span(&local, 1)));
+  for (const std::size_t size : {1u, 8u, 159u, 161u}) guest.streams.hear(PeerId{1}, Bytes(size));
+  EXPECT_EQ(openDescriptors(), before);
+}
+
+}  // namespace
+}  // namespace papilio::ucx::testing
