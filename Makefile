@@ -4,8 +4,61 @@ PY := .venv/bin/python
 .DEFAULT_GOAL := help
 .PHONY: help setup build extension demo test conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
 
+define HELP
+Build
+  setup            Create .venv and install the Debian packages
+  build            Build the extension and the C++ tests
+  extension        Build only the Python extension
+  cuda             Compile and check the CUDA kernels
+  docs             Build the manual in build/site; a broken link is an error
+  wheel            Build a wheel
+  wheels           Build and try a wheel for each supported torch (3 GB each)
+  clean            Remove everything that was built
+
+Check
+  demo             Train a small GPT through three faults
+  test             Run the tests of CI
+  lint             Check format, style, types and layout
+  lint-new         Check the C++ lines that are new since c70aba7
+  format           Format the sources
+  asan, tsan       Run the C++ tests under sanitizers
+  fuzz             Fuzz the network parsers, FUZZ_SECONDS each; needs clang
+  gpu-check        Test and measure on a machine with GPUs
+
+Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
+  soak             Run the long versions of the Python tests
+  chaos            Inject every fault in every phase; network faults need root
+  bounds           Measure the promised recovery figures
+  trainings        Run DDP programs through every fault
+  programs         Compare 300 generated training programs with their replays
+  finetune         Fine-tune distilgpt2 through a kill and a restart
+  soak-sim         Simulate a million collectives under random faults
+  mutants          Disable each protocol rule and find the test that notices
+  model            Explore all orders of events in a view change
+  conformance      Run the distributed tests of torch
+  frameworks       Run the framework recipes
+  packages         Try every way to install
+
+Measure
+  benchmarks       Measure and write docs/benchmarks.md (40 minutes)
+  bench            Compare collectives with Gloo
+  bench-peers      Compare collectives with MPICH and Open MPI
+  bench-faults     Measure a kill, a freeze and a straggler
+  bench-ddp        Compare a DDP step with Gloo
+  bench-attach     Measure the replica check and a slow rank
+  train-faults     Compare the loss under kills with Gloo and checkpoints
+  bench-perf       Measure the engine without torch
+  bench-micro      Measure kernels and state machines
+  bench-sim        Measure the protocol in virtual time
+  bench-breakdown  Profile an all-reduce
+endef
+
 help:
-	@echo "make demo | test | conformance | chaos | bounds | trainings | programs | bench | bench-faults | bench-peers | bench-micro | bench-sim | bench-perf | bench-breakdown | bench-ddp | train-faults | benchmarks | bench-attach | frameworks | finetune | lint | lint-new | format | asan | tsan | fuzz | cuda | gpu-check | wheel | wheels | packages | soak | soak-sim | mutants | model | clean"
+	@:$(info $(HELP))
+
+.PHONY: docs
+docs:
+	@tools/docs.sh
 
 setup:
 	@tools/setup.sh

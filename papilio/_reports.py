@@ -8,7 +8,7 @@ import typing
 class Chunk(typing.NamedTuple):
     """The origin of the elements ``[start, stop)`` of a result.
 
-    ``source`` is ``"reduced"``, ``"fetched"``, ``"redone"`` or ``"local"``; ``contributors`` is a
+    ``source`` is ``"reduced"``, ``"redone"`` or ``"local"``; ``contributors`` is a
     sorted tuple of group ranks; ``weight`` is the sum of their weights.
     """
 

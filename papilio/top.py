@@ -1,8 +1,8 @@
 """``papilio top``: the jobs of this host in a terminal, one row per rank.
 
 Asks every process of the same user that has a papilio group, through the socket that
-``papilio._monitoring._glance`` answers; a process that does not answer is shown with the state that the kernel
-knows. Rates are those between two looks.
+``papilio._monitoring._glance`` answers; a process that does not answer is shown with the state
+that the kernel knows. Rates are those between two looks.
 """
 
 import argparse

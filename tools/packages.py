@@ -2,7 +2,8 @@
 
     .venv/bin/python tools/packages.py [PART ...] [--torch 2.14]      (make packages)
 
-A part is a line as it is typed, with the environment active. After it tests/compatibility/wheel/program.py has to
+A part is a line as it is typed, with the environment active.
+After it tests/compatibility/wheel/program.py has to
 run under torchrun, from a folder outside of the repository; or the line has to fail with a sentence
 that says what to do. One line is printed for each, with its time; the exit status is 0 when all of
 it held. The parts install what is committed, but for `wheel`: it leaves a wheel of the working tree

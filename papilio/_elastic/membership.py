@@ -1,4 +1,4 @@
-"""Carries out the decisions of csrc/fault/membership/ballot.hpp and csrc/fault/membership for one group."""
+"""Carries out the decisions of csrc/fault/membership for one group."""
 
 import contextlib
 import time

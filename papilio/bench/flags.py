@@ -388,7 +388,12 @@ def _add_output(parser) -> None:
 
 def _add_library(parser) -> None:
     add = parser.add_argument_group("options of papilio (default: the library's own)").add_argument
-    add("--deadline", type=_spec(_environment.seconds), metavar="S", help="papilio's patience")
+    add(
+        "--deadline",
+        type=_spec(_environment.seconds),
+        metavar="S",
+        help="patience, in bounded mode",
+    )
     add("--min-peers", type=_spec(_whole), metavar="N", help="papilio's min_peers")
     add("--transport", metavar="LANE", help="papilio's transport")
 

@@ -1,4 +1,4 @@
-"""Trainings with Lightning and transformers, for tests/compatibility/frameworks/test_callbacks.py."""
+"""Trainings with Lightning and transformers, for tests/compatibility/frameworks."""
 
 import os
 import signal

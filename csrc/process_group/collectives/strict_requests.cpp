@@ -191,7 +191,7 @@ StrictRequest strictAllreduce(Ring ring, const RoundShape& shape, Buffer tensor,
 
 namespace {
 
-void answerAlone(const std::vector<StrictPhase::Piece>& pieces) {
+void copyOwnPieces(const std::vector<StrictPhase::Piece>& pieces) {
   for (const auto& wanted : pieces) {
     if (wanted.recv == nullptr) continue;
     const auto own = std::find_if(pieces.begin(), pieces.end(), [&](const auto& piece) {
@@ -219,7 +219,7 @@ StrictRequest answeredAlone(StrictRequest request) {
     const bool sends = std::any_of(pieces.begin(), pieces.end(),
                                    [](const auto& piece) { return piece.send != nullptr; });
     phase.then = [pieces, sends, then = std::move(phase.then)](const ContributorSet& members) {
-      answerAlone(pieces);
+      copyOwnPieces(pieces);
       if (then && sends) then(members);
     };
   }

@@ -1,7 +1,7 @@
 """How much of torch's own DistributedTest a backend passes, side by side.
 
-    .venv/bin/python tests/compatibility/conformance/run.py [--backend papilio,gloo] [--world-size 4]
-        [--only PATTERN ...] [--time-limit S] [--jobs N] [--json FILE]
+    .venv/bin/python tests/compatibility/conformance/run.py [--backend papilio,gloo]
+        [--world-size 4] [--only PATTERN ...] [--time-limit S] [--jobs N] [--json FILE]
 
 CPU only. The first backend is the one under test: the exit status is 0 when none of its tests
 failed and it passed as many as each of the others, apart from the tests in KNOWN (report.py).

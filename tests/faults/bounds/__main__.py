@@ -1,6 +1,6 @@
 """Measures what is promised about faults in numbers, and judges it.
 
-    python tests/faults/bounds [--only NAME ...] [--rounds N] [--times N] [--output-dir build/bounds]
+    python tests/faults/bounds [--only NAME ...] [--rounds N] [--times N] [--output-dir FOLDER]
     python tests/faults/bounds --docs docs/results.md
 
 Prints one table, writes ``bounds.json`` (promises that were not asked for keep their last result

@@ -1,7 +1,7 @@
 """The chaos matrix: every fault in every phase, size and number of ranks, on real processes.
 
-    python tests/faults/chaos [--only TEXT ...] [--times 1] [--traces FOLDER] [--output-dir build/chaos]
-                       [--docs docs/results.md]
+    python tests/faults/chaos [--only TEXT ...] [--times 1] [--traces FOLDER] [--output-dir FOLDER]
+                              [--docs docs/results.md]
 
 ``--only`` keeps the cases whose name has all these words ("SIGKILL", "4 KiB", "8 ranks").
 ``--times`` repeats each of them until it fails. ``--traces`` keeps what the ranks of a failed case

@@ -1,6 +1,6 @@
 """The matrix: fault x phase x size x ranks, and the rules by which a product is not a case.
 
-A phase is one of the victim's own in the round that is hit (csrc/engine/diagnostics/test_hook.hpp): it is held
+A phase is one of the victim's own in the round that is hit (test_hook.hpp): it is held
 there exactly while the fault is injected.
 """
 

@@ -1,4 +1,4 @@
-"""The test's end of the hook that holds a rank's progress thread (csrc/engine/diagnostics/test_hook.hpp)."""
+"""The test's end of the hook that holds a rank's progress thread (test_hook.hpp)."""
 
 import os
 import select
