@@ -19,7 +19,8 @@ CombinedRound combining(Group& group, std::vector<float>& data, ReduceOp op = Re
   CombinedRound out;
   out.pending = promise->get_future();
   out.seq =
-      group.submit(AllreduceRequest{data.data(), tolerant(data.size(), DType::float32, op), true},
+      group.submit(AllreduceRequest{data.data(), tolerant(data.size(), DType::float32, op),
+                                    Algorithm::hierarchical, true},
                    std::nullopt, [promise](const Completion& done) { promise->set_value(done); });
   return out;
 }
