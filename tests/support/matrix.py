@@ -27,6 +27,8 @@ OPS = ["SUM", "AVG", "PREMUL_SUM", "PRODUCT", "MIN", "MAX", "BAND", "BOR", "BXOR
 SMALL = [0, 1, 3, 4, 1000]
 LARGE = 1_000_003
 START = 1_999_993  # places where an input may begin; a prime, so that no two ranks begin at one
+# Large inputs repeat, which keeps the oracle cheap. A prime period still exposes a misplaced chunk.
+PERIOD = 10_007
 FACTOR = 0.5  # of PREMUL_SUM
 POISON = 0xFB
 
@@ -65,7 +67,7 @@ def reduce_op(name: str, salt: int):
 def table(kind: str, signed: bool) -> np.ndarray:
     """Small numbers for one kind of op. Every input is a slice of it that begins elsewhere: to
     compute a million of them anew for each tensor would take longer than the collectives."""
-    mixed = np.random.default_rng(1).integers(0, 1 << 40, START + LARGE + 64)
+    mixed = np.random.default_rng(1).integers(0, 1 << 40, START + PERIOD)
     values = {
         "mostly": lambda: mixed % 8 != 0,
         "half": lambda: mixed % 2 == 0,
@@ -89,7 +91,7 @@ def integers(op: str | None, dtype, seed: int, numel: int) -> np.ndarray:
         kind = sums.get(op, "any")
     at = seed * 7919 % START
     values = table(kind, dtype not in (torch.uint8, torch.bool))
-    return values[at : at + numel].astype(np.int64)
+    return values[at : at + min(numel, PERIOD)].astype(np.int64)
 
 
 def exact(op: str | None, dtype, seed: int, numel: int) -> np.ndarray:
@@ -125,8 +127,9 @@ def combined(op: str, dtype, inputs: list) -> np.ndarray:
     return function.reduce(inputs)
 
 
-def as_tensor(values: np.ndarray, dtype) -> torch.Tensor:
-    return torch.from_numpy(np.ascontiguousarray(values)).to(dtype)
+def as_tensor(values: np.ndarray, dtype, numel: int) -> torch.Tensor:
+    period = torch.from_numpy(np.ascontiguousarray(values)).to(dtype)
+    return period if numel <= PERIOD else period.repeat(numel // PERIOD + 1)[:numel]
 
 
 class Case:
@@ -161,12 +164,12 @@ class Case:
         """What that rank gives, its piece number ``part``."""
         numel = self.numel if numel is None else numel
         seed = self._seed(rank, part)
-        return as_tensor(exact(self.op, self.dtype, seed, numel), self.dtype)
+        return as_tensor(exact(self.op, self.dtype, seed, numel), self.dtype, numel)
 
     def reduced(self, part: int = 0, numel: int | None = None) -> torch.Tensor:
         numel = self.numel if numel is None else numel
         inputs = [exact(self.op, self.dtype, self._seed(r, part), numel) for r in range(self.n)]
-        return as_tensor(combined(self.op, self.dtype, inputs), self.dtype)
+        return as_tensor(combined(self.op, self.dtype, inputs), self.dtype, numel)
 
     def same(self, what: str, got: torch.Tensor, want: torch.Tensor) -> None:
         if self.dtype == torch.bool:  # every byte counts, not only whether it is zero
