@@ -85,7 +85,9 @@ def test_a_rank_with_a_nan_is_left_out_of_its_hosts_sum(net, backend):
         ranks.reduced("1")
         answers = ranks.run(NAMES + "result = reduced(2, spoil=rank == 1)", timeout=LIMIT)
         for rank, answer in enumerate(answers):
-            assert contributors(answer["report"]) == {(0, 2, 3)}, answer["report"]
+            # In host memory, only the chunk with the NaN omits the rank.
+            clean = {(0, 1, 2, 3)} if backend == "'papilio'" else set()
+            assert contributors(answer["report"]) == {(0, 2, 3)} | clean, answer["report"]
             assert answer["report"]["blamed"] == {"1": "nonfinite"}
             assert answer["wrong"] == 0, (rank, answer)
         require_whole(ranks.reduced("3"))

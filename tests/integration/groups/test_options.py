@@ -25,14 +25,14 @@ BAD = [
     ("quorum", "some", "'live'"),
     ("weight", -0.5, "0"),
     ("weight", float("inf"), "0"),
-    ("fingerprint", 5, "text"),
+    ("fingerprint", 5, "string"),
     ("nonfinite", "keep", "'drop'"),
     ("codec", "zip", "'raw'"),
     ("integrity", "none", "'payload'"),
     ("transport", "carrier pigeon", "'auto'"),
     ("gpu_direct", "yes", "'auto'"),
     ("hierarchy", "rack", "'host'"),
-    ("interface", 7, "text"),
+    ("interface", 7, "string"),
     ("report_history", 0, "1"),
 ]
 
