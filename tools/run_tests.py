@@ -35,9 +35,14 @@ BESIDE = [
     "tests/integration/training/test_check.py",
     "tests/integration/training/test_live_group.py",
     "tests/integration/training/test_rejoin.py",
+    "tests/integration/training/test_tutorial.py",
+    "tests/integration/groups/test_listening.py",
 ]
-# These compare paces, so they run after all other Python tests.
-ALONE = ["tests/integration/commands/test_bench_faults.py"]
+# These compare paces or are much slower under load, so they run after all other Python tests.
+ALONE = [
+    "tests/integration/commands/test_bench_faults.py",
+    "tests/integration/collectives/test_matrix.py",
+]
 # Gives way to whatever else wants to run.
 IDLE = ["chrt", "--idle", "0"] if shutil.which("chrt") else ["nice", "-n", "19"]
 # Leak reports of code that is not ours: UCX keeps its tables until the process ends.
