@@ -92,6 +92,7 @@ def test_stopped_amid_a_large_message(seconds):
         with Cluster(
             2, environment=place, environments=[{"TEST_NETWORK": name} for name in net.names]
         ) as ranks:
+            ranks.run(f"dist.distributed_c10d._set_pg_timeout(timedelta(seconds={2 * seconds}))")
             before = net.sent(0)
             for rank in ranks:
                 rank.send("allreduce", numel=16 * MIB, salt=1)  # 64 MiB
