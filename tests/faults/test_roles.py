@@ -253,7 +253,7 @@ def answer_of(rank, timeout: float = 60):
             return word["result"]
 
 
-def in_the_middle(story: Story, number, chance) -> set:
+def in_the_middle(story: Story, number, fraction: float) -> set:
     """All ranks have large ones in flight when it happens; which of them it hit."""
     killed = number == signal.SIGKILL
     with Cluster(N, environment=STRICT) as ranks:
@@ -266,7 +266,7 @@ def in_the_middle(story: Story, number, chance) -> set:
             rank.send("collective", source=start(story, LARGE, announce=True))
         assert ranks[story.victim].receive(timeout=20)["begun"]
         moments: list = []
-        delay = chance.random() * 0.7 * whole
+        delay = fraction * whole
         timer = threading.Timer(delay, lambda: moments.append(strike(ranks, story, number)))
         timer.start()
         timer.join()
@@ -298,8 +298,9 @@ def test_during(story, number):
     chance = random.Random(time.time_ns())
     wanted = set(roles.KINDS) if SOAK else set()
     hit: set = set()
-    for _ in range(40 if SOAK else 12):
-        hit |= in_the_middle(story, number, chance)
+    for attempt in range(40 if SOAK else 12):
+        # The first collective takes a few percent of the time, so each attempt strikes earlier.
+        hit |= in_the_middle(story, number, chance.random() * 0.7 / 2**attempt)
         if hit and hit >= wanted:
             print(f"{name(story)}: hit in {sorted(hit)}")
             return
