@@ -17,7 +17,8 @@ std::optional<msg::Out> outvoted(const std::map<Rank, RoundShape>& calls,
 // Added to the error of a rank that has returned.
 inline constexpr const char* kAfterReturn =
     "this rank has rejoined, and a loop with its own counters cannot follow the job: loop with "
-    "job.steps(), or with job.epochs() and job.batches(). Otherwise, ";
+    "job.steps(), or with job.epochs() and job.batches(), or use the callbacks in "
+    "papilio.integrations. Otherwise, ";
 
 // What is usually behind it, and what to do.
 const char* usualCause(const RoundShape& mine, const RoundShape& theirs);

@@ -291,6 +291,7 @@ RoundError Machine::whyOut(const RoundShape* shape) const {
   ContributorSet others = news.against ? news.ranks : roster_.in();
   others.erase(settings_.me);
   RoundError out{ErrorKind::evicted, others, news.why};
+  const std::string remedy = settings_.returned.contains(settings_.me) ? kAfterReturn : "";
   if (news.instead && shape != nullptr) {
     const RoundShape& mine = *shape;
     const bool halves = news.against.has_value();
@@ -299,9 +300,7 @@ RoundError Machine::whyOut(const RoundShape* shape) const {
     out.mine = describe(mine);
     out.theirs = describe(theirs);
     out.text = (halves ? "half of the members have " : "most members have ") + out.theirs +
-               ", this rank has " + out.mine + "; " +
-               (settings_.returned.contains(settings_.me) ? kAfterReturn : "") +
-               usualCause(mine, theirs);
+               ", this rank has " + out.mine + "; " + remedy + usualCause(mine, theirs);
   } else if (news.why == Reason::slow) {
     out.text = "this rank was evicted because it was late; see patience and busy_timeout";
   } else if (news.why == Reason::corrupt) {
@@ -309,7 +308,8 @@ RoundError Machine::whyOut(const RoundShape* shape) const {
         "this rank was evicted because its data repeatedly failed checksums; test the memory and "
         "the network card of its host";
   } else if (news.why == Reason::schema) {
-    out.text = "this rank's model differs from the majority's; restart it with the right one";
+    out.text = "this rank's model or call differs from the majority's; " + remedy +
+               "restart it with the right model";
   } else {
     out.text =
         "this rank was evicted because it did not respond within the straggler timeout (patience); "

@@ -45,6 +45,19 @@ TEST(Machine, WhoIsOutTakesNoAnswer) {
   EXPECT_FALSE(machine.wants(maker, answer));
 }
 
+// DDP may report a later bucket's error instead of the first one, so each needs the remedy.
+TEST(Machine, EveryMismatchErrorOfAReturnedRankNamesTheRemedy) {
+  Settings settings;
+  settings.ground.size = 3;
+  settings.returned = only(settings.me);
+  Machine machine(settings);
+  machine.begin(Time{1s}, {});
+  machine.control(Time{2s}, Rank{1}, Out{only(settings.me), Reason::schema, small(), {}});
+  const RoundShape shape = small();
+  EXPECT_NE(machine.whyOut(&shape).text.find("job.steps()"), std::string::npos);
+  EXPECT_NE(machine.whyOut(nullptr).text.find("job.steps()"), std::string::npos);
+}
+
 // The others may have gone on without a process that stood still, and the message is yet to be
 // read.
 TEST(Machine, WhoWasAwayMakesNothingBeforeItWouldHaveHeard) {
