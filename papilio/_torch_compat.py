@@ -1,5 +1,6 @@
 """The differences between the Python interfaces of the supported versions of torch."""
 
+import functools
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -51,3 +52,37 @@ def backend_creator(name: str) -> BackendCreator | None:
         return plugin.creator_fn(options, None)
 
     return create
+
+
+def fsdp_parameter_groups(module: Any) -> list:
+    """Older versions have at most one in each FSDPModule."""
+    state = module._get_fsdp_state()
+    groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+    return [group for group in groups if group is not None]
+
+
+def after_fsdp_unshard(module: Any, hook: Callable[[list], None]) -> None:
+    """Calls ``hook`` with the gathered parameters of an FSDPModule before they are used.
+
+    A forward hook would miss the methods of ``register_fsdp_forward_method()``.
+    """
+
+    def wait_for_unshard(group: Any) -> None:
+        type(group).wait_for_unshard(group)
+        if group.is_unsharded:
+            hook([parameter.unsharded_param for parameter in group.fsdp_params])
+
+    for group in fsdp_parameter_groups(module):
+        group.wait_for_unshard = functools.partial(wait_for_unshard, group)
+
+
+def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist.Store]) -> None:
+    """Each new group then meets at ``choose(store, backend, global ranks, description)``."""
+    create = dist.distributed_c10d._new_process_group_helper
+
+    @functools.wraps(create)
+    def helper(size: int, rank: Any, ranks: Any, backend: Any, store: Any, *more: Any, **named: Any) -> Any:
+        store = choose(store, str(backend), list(ranks), named.get("group_desc") or "")
+        return create(size, rank, ranks, backend, store, *more, **named)
+
+    vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
