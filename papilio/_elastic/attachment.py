@@ -144,7 +144,8 @@ def attach(
     count, and then takes over the others' state and position.
 
     Args:
-        model: the module, wrapped in DDP or not. Each rank must hold all of it.
+        model: the module: plain, wrapped in DDP, or sharded with ``fully_shard()`` on a 2-D mesh
+            (replicate, shard).
         optimizer: an optimizer, or a list of them; the last one's step ends a training step.
         others: generators, and objects with ``state_dict()`` and ``load_state_dict()``.
         group: the process group (None: the default one).
@@ -155,12 +156,12 @@ def attach(
         save_every: the number of steps between checkpoints in a job-driven loop.
         keep: the number of checkpoints to keep.
         check: whether to compare weights, hyperparameters and gradient norms at each step. By
-            default, DDP models and job-driven loops are checked.
+            default, DDP models, sharded models and job-driven loops are checked.
         norm_limit: a rank is excluded if its gradient norm exceeds the largest one so far by this
             factor. With None, the check only warns.
         busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
 
-    Raises ValueError for sharded models and for a group that is attached already, and
+    Raises ValueError for any other sharding and for a group that is attached already, and
     CheckpointError if the newest checkpoint cannot be loaded.
     """
     if save_every is not None and checkpoint is None:

@@ -30,8 +30,12 @@ def restore(backend: Any, bans: Bans) -> None:
 
 def as_words(backend: Any) -> list[float]:
     """The banned ranks as a bit mask, for a gather."""
-    words = [0.0] * math.ceil(backend.size() / _BITS)
-    for rank in current(backend) if backend._number in _banning else ():
+    return to_words(current(backend) if backend._number in _banning else (), backend.size())
+
+
+def to_words(ranks: Iterable[int], size: int) -> list[float]:
+    words = [0.0] * math.ceil(size / _BITS)
+    for rank in ranks:
         words[rank // _BITS] += 1 << rank % _BITS
     return words
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from papilio._elastic import bans, exchange
+from papilio._elastic import bans, dtensors, exchange
 from papilio._elastic.gradients import norm_of_gradients
 from papilio._elastic.judge import Evidence, Judge, Row
 from papilio._elastic.membership import Membership
@@ -40,23 +40,23 @@ class _Windows:
     """Cuts the parameters into up to 64 windows, of which each step compares one."""
 
     def __init__(self, parameters: list[torch.Tensor]) -> None:
-        size = max(_SMALLEST_WINDOW, -(-sum(p.numel() for p in parameters) // _WINDOWS))
+        size = max(_SMALLEST_WINDOW, -(-sum(dtensors.local(p).numel() for p in parameters) // _WINDOWS))
         self._windows: list[list[tuple[torch.Tensor, slice]]] = [[]]
         room = size
         for parameter in parameters:
-            start = 0
-            while start < parameter.numel():
+            start, numel = 0, dtensors.local(parameter).numel()
+            while start < numel:
                 if room == 0:
                     self._windows.append([])
                     room = size
-                stop = min(parameter.numel(), start + room)
+                stop = min(numel, start + room)
                 self._windows[-1].append((parameter, slice(start, stop)))
                 start, room = stop, room - (stop - start)
 
     def at(self, count: int) -> list[torch.Tensor]:
         """The first step compares all windows."""
         chosen = [self._windows[count % len(self._windows)]] if count else self._windows
-        return [p.detach().reshape(-1)[part] for window in chosen for p, part in window]
+        return [dtensors.local(p).detach().reshape(-1)[part] for window in chosen for p, part in window]
 
 
 def _sketch(window: list[torch.Tensor]) -> list[float]:
@@ -73,6 +73,18 @@ def _sketch(window: list[torch.Tensor]) -> list[float]:
     return [tolerance, *sums.tolist()]
 
 
+def _row_of_replica(shards: list[list[float]]) -> Row:
+    norms, scales, weights, settings = zip(*shards, strict=True)
+    norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
+    return Row(norm, scales[0], hash(weights), hash(settings))
+
+
+def _evidence_of_replica(shards: list[list[float]]) -> Evidence:
+    tolerance = math.hypot(*(row[1] for row in shards))
+    sketch = [value for row in shards for value in row[2:]]
+    return Evidence(any(row[0] for row in shards), tolerance, sketch)
+
+
 @dataclasses.dataclass
 class _OwnBans(Record):
     """The check lifts only the bans that it has imposed, and never the user's."""
@@ -81,6 +93,8 @@ class _OwnBans(Record):
 
 
 class Check:
+    """The judge compares replicas, and knows a sharded one by its first rank."""
+
     def __init__(self, membership: Membership, replica: Replica, norm_limit: float) -> None:
         self.judge = Judge(norm_limit)
         self._membership = membership
@@ -93,6 +107,7 @@ class Check:
 
     def _window(self) -> list[torch.Tensor]:
         if self._windows is None:
+            self._replica.reshard()
             modules = self._replica.wrappers or [self._replica.model]
             self._windows = _Windows([p for module in modules for p in module.parameters()])
         return self._windows.at(self.judge.count)
@@ -104,29 +119,32 @@ class Check:
 
     def decide(self, table: exchange.Table, scaler: Any) -> bool:
         """A collective. Returns True if the step must be skipped."""
-        membership = self._membership
-        rows = {rank: Row(*row) for rank, row in table.items()}
+        membership, layout = self._membership, self._membership.layout
+        rows = {rank: _row_of_replica(one) for rank, one in layout.by_replica(table).items()}
         evidence = {}
         if self.judge.needs_evidence(rows):
             spoiled = norm_of_gradients(self._replica.parameters()) > _SPOILED_NORM
             more = exchange.gather(membership.backend, [spoiled, *_sketch(self._window())])
-            evidence = {r: Evidence(bool(row[0]), row[1], row[2:]) for r, row in more.items()}
+            evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
         if not membership.joined:
             return False
         verdict = self.judge.judge(rows, evidence, membership.returned)
         outcome = "is skipped" if verdict.skip else "is applied"
         for message in verdict.messages:
+            if layout.sharded:
+                message = message.replace("rank ", "the replica of rank ")
             membership.say(f"{message}; step {self._replica.position.step} {outcome}")
         if verdict.scale is not None:
             scaler._scale.fill_(verdict.scale)
         self._update_bans()
         self._resync |= verdict.resync
-        self._lacks |= membership.rank in verdict.repair
-        self._diverged |= membership.rank in verdict.diverged
+        self._lacks |= membership.rank in layout.expand(verdict.repair)
+        self._diverged |= membership.rank in layout.expand(verdict.diverged)
         return verdict.skip
 
     def _update_bans(self) -> None:
-        backend, excluded = self._membership.backend, self.judge.excluded.keys()
+        backend = self._membership.backend
+        excluded = self._membership.layout.expand(self.judge.excluded)
         for rank in self._bans.ranks - excluded:
             backend._unban(rank)
             self._bans.ranks.remove(rank)
@@ -148,6 +166,7 @@ class Check:
         return received
 
     def _inventory(self) -> dict[str, Any]:
+        self._replica.reshard()
         named = self._replica.model.named_parameters()
         return self._replica.hyperparameters() | {name: checksum([p.detach()]) for name, p in named}
 
@@ -158,7 +177,10 @@ class Check:
             for name, value in self._inventory().items()
             if before.get(name) != value
         )
-        what = next(differences, "the learning rate or another hyperparameter")
+        unknown = "the learning rate or another hyperparameter"
+        if self._membership.layout.sharded:
+            unknown = "a hyperparameter or another shard of its replica"
+        what = next(differences, unknown)
         self._repairs = [*(old for old in self._repairs if step - old < _REPAIRS_FORGOTTEN), step]
         if len(self._repairs) <= _MOST_REPAIRS:
             return self._membership.say(f"rank {rank} differed from the others in {what}")

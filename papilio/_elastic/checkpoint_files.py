@@ -1,7 +1,8 @@
 """Checkpoints on disk. docs/checkpoints.md describes the format.
 
 A checkpoint is written under a temporary name and renamed when all its bytes are on the disk, so
-every folder with a final name is complete.
+every folder with a final name is complete. All ranks of a sharded replica call ``write()`` and
+``read()`` together, each for its own shards.
 """
 
 import contextlib
@@ -13,9 +14,12 @@ import shutil
 import uuid
 import warnings
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch.distributed as dist
+
+from papilio._elastic import dtensors
 from papilio._elastic.snapshot import Received, Snapshot, bytes_of
 
 FORMAT = 1
@@ -44,12 +48,28 @@ def _dcp() -> Iterator[Any]:
         raise cause from None
 
 
+def on_all_shards(mesh: Any, action: Callable[[], Any]) -> list:
+    """Returns the results of all ranks of the replica, or raises the first error on all of them."""
+    if mesh is None:
+        return [action()]
+    try:
+        outcome = action(), ""
+    except Exception as error:
+        outcome = None, f"rank {dist.get_rank()}: {type(error).__name__}: {error}"
+    outcomes: list = [None] * mesh.size(1)
+    dist.all_gather_object(outcomes, outcome, mesh.get_group(1))
+    for _, why in outcomes:
+        if why:
+            raise RuntimeError(why)
+    return [result for result, _ in outcomes]
+
+
 def _checksum(description: bytes, tensors: list) -> int:
     """A standard CRC-32, because the checksum of messages may change between versions."""
     crc = zlib.crc32(description)
     for tensor in tensors:
         if tensor.numel():
-            crc = zlib.crc32(bytes_of(tensor.cpu()).numpy(), crc)
+            crc = zlib.crc32(bytes_of(dtensors.full(tensor).cpu()).numpy(), crc)
     return crc
 
 
@@ -71,16 +91,41 @@ def _remove(path: pathlib.Path) -> None:
         shutil.rmtree(path.rename(_temporary(path.parent)))
 
 
-def write(path: pathlib.Path, state: Snapshot, facts: dict[str, int], keep: int) -> None:
-    folder = path.parent
+def _begin(folder: pathlib.Path) -> str:
     for abandoned in list(folder.glob(f"{_PARTIAL}*")):
         _remove(abandoned)
-    partial, description = _temporary(folder), state.description()
+    return _temporary(folder).name
+
+
+def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
+    named = {
+        name: tensor
+        for tensor, names in zip(state.tensors, state.paths, strict=True)
+        for name in names
+        if first or dtensors.is_sharded(tensor)
+    }
+    group = None if state.mesh is None else state.mesh.get_group(1)
+    with _dcp() as dcp:
+        writer = dcp.FileSystemWriter(partial)
+        metadata = dcp.save(named, storage_writer=writer, process_group=group, no_dist=group is None)
+    files = {entry.relative_path for entry in metadata.storage_data.values()}
+    if not all(on_all_shards(state.mesh, lambda: all((partial / f).exists() for f in files))):
+        raise OSError("the ranks of a replica must share the checkpoint folder")
+
+
+def write(path: pathlib.Path, state: Snapshot, facts: dict[str, int], keep: int) -> None:
+    folder, description = path.parent, state.description()
+    first = state.mesh is None or state.mesh.get_coordinate()[1] == 0
+    partial = folder / max(on_all_shards(state.mesh, lambda: _begin(folder) if first else ""))
     manifest = {"format": FORMAT, **facts, "checksum": _checksum(description, state.tensors)}
-    named = {name: t for t, names in zip(state.tensors, state.paths, strict=True) for name in names}
     try:
-        with _dcp() as dcp:
-            dcp.save(named, storage_writer=dcp.FileSystemWriter(partial), no_dist=True)
+        _write_tensors(partial, state, first)
+    except BaseException:
+        _remove(partial)
+        raise
+    if not first:
+        return
+    try:
         (partial / "structure.json").write_bytes(description)
         (partial / "papilio.json").write_text(json.dumps(manifest) + "\n")
         for written in (*partial.iterdir(), partial):
@@ -93,8 +138,7 @@ def write(path: pathlib.Path, state: Snapshot, facts: dict[str, int], keep: int)
         _remove(old)
 
 
-def read(path: pathlib.Path, own: Snapshot) -> Received:
-    """Reads into the tensors of ``own`` where they fit."""
+def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
     manifest = json.loads((path / "papilio.json").read_bytes())
     if manifest["format"] != FORMAT:
         raise ValueError(f"it has format {manifest['format']}, which needs a newer Papilio")
@@ -103,6 +147,14 @@ def read(path: pathlib.Path, own: Snapshot) -> Received:
     named = {names[0]: t for t, names in zip(received.tensors, received.paths, strict=True)}
     with _dcp() as dcp:
         dcp.load(named, storage_reader=dcp.FileSystemReader(path), no_dist=True)
-    if _checksum(description, received.tensors) != manifest["checksum"]:
+    return received, description, manifest["checksum"]
+
+
+def read(path: pathlib.Path, own: Snapshot) -> Received:
+    """Reads into the tensors of ``own`` where they fit."""
+    loaded: list = []
+    on_all_shards(own.mesh, lambda: loaded.extend(_load(path, own)))
+    received, description, expected = loaded
+    if _checksum(description, received.tensors) != expected:
         raise ValueError("its contents do not match its checksum")
     return received

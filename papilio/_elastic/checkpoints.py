@@ -4,13 +4,14 @@ import dataclasses
 import pathlib
 from typing import Any
 
+from torch.nn import Module
 from torch.optim.lr_scheduler import LRScheduler
 
-from papilio._elastic import checkpoint_files, exchange
+from papilio._elastic import checkpoint_files, dtensors, exchange
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Position
 from papilio._elastic.replica import Replica
-from papilio._elastic.snapshot import unpack
+from papilio._elastic.snapshot import checksum, unpack
 from papilio._elastic.sync import synchronize
 from papilio._errors import CheckpointError
 
@@ -22,6 +23,7 @@ class Checkpoints:
         self._position = replica.position
         self._folder = None if folder is None else pathlib.Path(folder).expanduser().absolute()
         self._keep = keep
+        self._first = membership.layout.replica_of[membership.rank][0]
         self._resumed = False
         self._unclaimed: set[str] = set()  # in the checkpoint, but not in the program
         self._schedule: bytes | None = None
@@ -35,14 +37,15 @@ class Checkpoints:
         return {rank: text.decode() for rank, text in texts.items()}
 
     def save(self, resume_at: Position) -> pathlib.Path | None:
-        """A collective. The lowest member writes; if it dies or fails, the next one does."""
+        """A collective. The lowest replica writes; if it dies or fails, the next one does."""
         membership, position = self._membership, self._position
         if self._folder is None:
             raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
+        self._replica.reshard()
         own_states = exchange.gather_bytes(membership.backend, self._replica.own_state())
         position.saved_step = position.step
         failures = {}
-        for writer in own_states:
+        for writer in membership.layout.by_replica(own_states) or own_states:
             if not membership.joined:
                 return None
             position.checkpoints += 1  # a writer may die right after its rename
@@ -50,7 +53,7 @@ class Checkpoints:
             saved = dataclasses.replace(resume_at, own_states=own_states, saved_step=position.step)
             saved.saved = [saved.step, saved.epoch]
             outcome = self._share(
-                self._write(path, saved) if writer == membership.rank else ""
+                self._write(path, saved) if writer == self._first else ""
             ).get(writer)
             if not membership.joined:
                 return None
@@ -59,7 +62,7 @@ class Checkpoints:
                 return path
             if outcome is not None:
                 failures[writer] = outcome
-        rank, why = next(iter(failures.items()))
+        rank, why = next(iter(failures.items()), (self._first, "its replica has lost a rank"))
         error = CheckpointError(
             f"papilio: no member could write the checkpoint of step {position.step} to "
             f"{self._folder} (rank {rank}: {why}). Earlier checkpoints are intact; free some space "
@@ -78,13 +81,33 @@ class Checkpoints:
             state = self._replica.snapshot(
                 self._replica.parts(runtime=False) | {"position": position}
             )
+            self._require_common_state()
             checkpoint_files.write(path, state, facts, self._keep)
         except Exception as error:
             return f"{type(error).__name__}: {error}"
         return ""
 
+    def _require_common_state(self) -> None:
+        """Of a plain tensor, only the first rank's copy is saved, so it must not be a shard."""
+        replica = self._replica
+        if replica.mesh is None:
+            return
+        parts = replica.parts(runtime=False).items()
+        state = replica.snapshot({n: one for n, one in parts if not isinstance(one, Module)})
+        mine = {
+            paths[0]: checksum([tensor])
+            for tensor, paths in zip(state.tensors, state.paths, strict=True)
+            if tensor.dim() and not dtensors.is_sharded(tensor)
+        }
+        for theirs in checkpoint_files.on_all_shards(replica.mesh, lambda: mine):
+            if different := mine.items() ^ theirs.items():
+                raise ValueError(
+                    f"{min(different)[0]} differs between the ranks of a replica; keep shards as "
+                    "DTensors, and pass per-rank state to attach() in `local`"
+                )
+
     def resume(self) -> None:
-        """A collective. One rank reads the newest checkpoint, and the others get it from there."""
+        """A collective. One replica reads the newest checkpoint and sends it to the others."""
         membership, replica = self._membership, self._replica
         if self._folder is None:
             return
@@ -97,16 +120,22 @@ class Checkpoints:
         except OSError as error:
             failure = f"cannot use the checkpoint folder ({error}); choose another one"
         newest = {rank: int(n) for rank, (n,) in membership.gather([max(found, default=0)]).items()}
-        reader = max(newest, key=newest.__getitem__)
-        if reader == membership.rank and found:
-            failure = self._read(found[newest[reader]])
+        seen = {first: min(all_) for first, all_ in membership.layout.by_replica(newest).items()}
+        reader = max(seen, key=seen.__getitem__)
+        if newest[membership.rank] > seen[reader]:
+            failure = (
+                f"has {found[max(found)]}, but other ranks of its replica do not; they must share "
+                "the checkpoint folder"
+            )
+        if reader == self._first and seen[reader] == max(newest.values()) and found:
+            failure = self._read(found[seen[reader]])
         for rank, why in self._share(failure).items():
             if why:
                 raise CheckpointError(f"papilio: rank {rank} {why}")
         if not newest[reader]:
             return
         self._resumed = True
-        synchronize(membership, replica, lacks=reader != membership.rank)
+        synchronize(membership, replica, lacks=reader != self._first)
         own_states, self._position.own_states = self._position.own_states, {}
         if membership.rank in own_states:
             replica.load_own_state(own_states[membership.rank])

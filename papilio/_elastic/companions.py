@@ -14,6 +14,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
+from papilio._elastic import dtensors
+from papilio._elastic.hsdp import fsdp
+
 _DEPTH = 4  # of wrappers and lists in which a handed object may hold another one
 
 
@@ -60,7 +63,7 @@ def instances(*bases: type, exactly: Iterable[type] = ()) -> list:
 def candidates(model: torch.nn.Module) -> list:
     """The objects that may belong to this model's training, from one pass over the heap."""
     kinds = (DistributedDataParallel, AveragedModel, LRScheduler, torch.amp.GradScaler)
-    return instances(*kinds, exactly=[type(model)])
+    return instances(*kinds, *fsdp.classes(), exactly=[type(model)])
 
 
 def unwrapped(model: Any) -> Any:
@@ -91,16 +94,18 @@ def copies_of(model: torch.nn.Module, covered: set[int], among: list) -> list[to
     """Other modules with the model's shapes, such as an EMA, whose memory is not ``covered``."""
     shapes = [parameter.shape for parameter in model.parameters()]
     found: dict[frozenset, torch.nn.Module] = {}
+    sharded = fsdp.classes() if isinstance(model, fsdp.classes()) else ()
     for module in (
-        one for one in among if isinstance(one, AveragedModel) or type(one) is type(model)
+        one for one in among if isinstance(one, (AveragedModel, *sharded)) or type(one) is type(model)
     ):
         if not (key := frozenset(_identities(module))):
             continue
         parameters = list(module.parameters())
-        if any(type(p) is not torch.nn.Parameter or p.is_meta for p in parameters):
+        plain = (p for p in parameters if not (sharded and dtensors.is_sharded(p)))
+        if any(type(p) is not torch.nn.Parameter for p in plain) or any(p.is_meta for p in parameters):
             continue
         fits = [p.shape for p in parameters] == shapes
-        if fits and not any(p.data_ptr() in covered for p in parameters):
+        if fits and not any(dtensors.address(p) in covered for p in parameters):
             found[key] = module if isinstance(module, AveragedModel) else found.get(key, module)
     return list(found.values())
 

@@ -17,10 +17,13 @@ class Followers:
         """``attached`` holds the numbers of the backends that have a membership of their own."""
         self._backend = _backend(group)
         self._group = group or dist.group.WORLD
-        self._busy_limit = busy_limit
+        self.busy_limit = busy_limit
         self._attached = attached
         self._seen = {self._group}
         self._groups: list[tuple[Any, list[int]]] = []  # backends, and their attached-group ranks
+
+    def ignore(self, groups: list) -> None:
+        self._seen.update(groups)
 
     def discover(self, late: bool = False) -> None:
         """Adopts the groups that exist now. A restarted rank would not create a ``late`` one."""
@@ -44,7 +47,7 @@ class Followers:
                 )
                 continue
             backend._train_alone(replicas=False)
-            backend._set_busy_limit(self._busy_limit)
+            backend._set_busy_limit(self.busy_limit)
             self._groups.append((backend, [ours[rank] for rank in sorted(theirs, key=theirs.get)]))
 
     def _open(self) -> list[tuple[Any, list[int]]]:
@@ -83,5 +86,5 @@ class Followers:
                     "place": backend._membership()["place"],
                 }
             )
-            backend._set_busy_limit(self._busy_limit)
+            backend._set_busy_limit(self.busy_limit)
             bans.restore(backend, banned)

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 import torch
 from torch.autograd.graph import get_gradient_edge
 
+from papilio._elastic import dtensors
+
 _after_backward = torch.autograd.Variable._execution_engine.queue_callback
 
 
@@ -29,7 +31,7 @@ def _norm(squares: list) -> float:
 
 
 def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
-    return _norm([_squared_norm(p.grad) for p in parameters if p.grad is not None])
+    return _norm([_squared_norm(dtensors.local(p.grad)) for p in parameters if p.grad is not None])
 
 
 class Gradients:
@@ -40,17 +42,27 @@ class Gradients:
         self._on_backward = on_backward
         self._hooks: dict[int, tuple] = {}  # also keeps the autograd nodes alive
         self._squares: list = []
+        self._closed = False
         self._latest: float | None = None  # when the running backward pass last gave a gradient
 
     def watch(self, parameters: Iterable[torch.Tensor]) -> None:
         for parameter in parameters:
-            if not parameter.requires_grad:
+            of_fsdp = dtensors.is_sharded(parameter) or id(parameter) in self._hooks
+            if of_fsdp or not parameter.requires_grad:
                 continue
             node = get_gradient_edge(parameter).node  # a change of dtype or device replaces it
             if id(node) not in self._hooks:
                 self._hooks[id(node)] = (node, node.register_prehook(self._on_gradient))
 
+    def watch_gathered(self, parameters: Iterable[torch.Tensor]) -> None:
+        """FSDP computes gradients for gathered copies of the parameters, which it reuses."""
+        for parameter in parameters:
+            if parameter.requires_grad and id(parameter) not in self._hooks and not self._closed:
+                hook = parameter.register_hook(lambda g: (self._on_gradient((g,)) or (g,))[0])
+                self._hooks[id(parameter)] = (parameter, hook)
+
     def close(self) -> None:
+        self._closed = True
         for _, hook in self._hooks.values():
             hook.remove()
         self._hooks.clear()

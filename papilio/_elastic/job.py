@@ -12,6 +12,9 @@ from papilio._elastic.checkpoints import Checkpoints
 from papilio._elastic.discovery import StoreDiscovery, own_connection
 from papilio._elastic.followers import Followers
 from papilio._elastic.gradients import Gradients
+from papilio._elastic.hsdp import fsdp
+from papilio._elastic.hsdp.replicas import ReplicaMembership
+from papilio._elastic.layout import Layout
 from papilio._elastic.membership import POLL, Membership
 from papilio._elastic.replica import Replica
 from papilio._elastic.step_hooks import StepHooks
@@ -48,8 +51,9 @@ class Job:
     ) -> None:
         self.backend = backend = _backend(group)
         self.settings = settings
+        mesh = fsdp.mesh_of(model, optimizers, group)
         self.replica = Replica(
-            model, optimizers, others, settings.local, functools.partial(exchange.say, backend)
+            model, optimizers, others, settings.local, functools.partial(exchange.say, backend), mesh
         )
         self.replica.discover()  # refuses what cannot be transferred, before it matters
         self.position = self.replica.position
@@ -66,15 +70,20 @@ class Job:
         self._first_attachment = backend._number not in live.busy_limits
         live.busy_limits[backend._number] = busy_limit
         backend._train_alone(replicas=True)
-        self.membership = Membership(
+        arguments = (
             backend,
             lambda: StoreDiscovery(backend, own_connection(backend._store)),
             settings.wait,
             Followers(group, busy_limit, live.busy_limits),
         )
+        self._hsdp = None if mesh is None else ReplicaMembership(*arguments, mesh)
+        self.membership: Membership = self._hsdp or Membership(
+            *arguments, Layout([[rank] for rank in range(backend.size())])
+        )
         self.membership.followers.discover()
         live.memberships[backend._number] = self.membership
         self.gradients = Gradients(self._on_backward)
+        fsdp.on_unshard(model, self.gradients.watch_gathered)
         self.stragglers = Stragglers(self.membership, self.gradients, settings.busy_timeout)
         self.check = Check(self.membership, self.replica, settings.norm_limit)
         self.checkpoints = Checkpoints(
@@ -127,12 +136,12 @@ class Job:
     def update_hooks(self) -> None:
         checks = self.settings.check
         if checks is None:
-            checks = bool(self.replica.wrappers) or self.driven
+            checks = bool(self.replica.wrappers or self._hsdp) or self.driven
             if checks and (why := why_replicas_may_differ(self.replica)):
                 self.replica.say_once(f"the continuous check is off, because {why}")
                 checks = False
         self.gradients.measures = checks
-        if checks or self.driven:
+        if checks or self.driven or self._hsdp:
             self.gradients.watch(self.replica.parameters())
             self._hooks.add_scalers(companions.scalers_in(self.replica.things.values()))
 
@@ -141,11 +150,18 @@ class Job:
         """DDP regroups its buckets once, with a collective, so new ranks must do that alone."""
         return self._steps >= 2 + any(ddp.static_graph for ddp in self.replica.wrappers)
 
+    @property
+    def excluded(self) -> set[int]:
+        """The ranks whose gradients do not count."""
+        return self.membership.layout.expand({*self.check.judge.excluded, *self.membership.banned})
+
     # Within a step.
 
     def _on_backward(self) -> None:
         self.work += 1
-        if not self.backend._is_shut_down:
+        if self._hsdp:  # prepare() would free the parameters that the backward pass is using
+            self._hsdp.guard.armed = self.membership.joined
+        elif not self.backend._is_shut_down:
             self.prepare()
             self.stragglers.begin_step()
 
@@ -160,7 +176,7 @@ class Job:
         norm = self.gradients.take_norm()
         if any(ddp._join_config.enable for ddp in self.replica.wrappers):
             self.replica.say_once("the continuous check is off, because ranks in join() skip steps")
-        elif self.membership.joined and (self.gradients.measures or self.driven):
+        elif self.membership.joined and (self.gradients.measures or self.driven or self._hsdp):
             self._skips |= self._compare(norm, scaler, last and self.driven)
         skips, self._skips = self._skips, self._skips and not last
         # The loop body continues on an evicted rank, and must not see an unaveraged update.
@@ -168,8 +184,10 @@ class Job:
 
     def _compare(self, norm: float, scaler: Any, timed: bool) -> bool:
         membership, stragglers, checks = self.membership, self.stragglers, self.gradients.measures
+        averaged = self._hsdp.averages.row() if self._hsdp else []
         row = [
             stragglers.take_busy_time() if timed else 0,
+            *averaged,
             *(self.check.row(norm, scaler) if checks else ()),
         ]
         table = membership.gather(row, stays=not (timed and stragglers.too_slow))
@@ -178,7 +196,18 @@ class Job:
             stragglers.compare({rank: theirs[0] for rank, theirs in table.items()})
             for rank in table.keys() - {membership.rank, *membership.members}:
                 membership.say(f"rank {rank} is left out for now; the job is faster without it")
-        return checks and self.check.decide({r: theirs[1:] for r, theirs in table.items()}, scaler)
+        split, skips = 1 + len(averaged), False
+        if self._hsdp:
+            rows = {rank: theirs[1:split] for rank, theirs in table.items()}
+            skips = self._hsdp.averages.decide(rows, self.position.step)
+        if checks:
+            skips |= self.check.decide({r: theirs[split:] for r, theirs in table.items()}, scaler)
+        self._apply_exclusions()
+        return skips
+
+    def _apply_exclusions(self) -> None:
+        if self._hsdp:
+            self._hsdp.averages.exclude(self.excluded)
 
     # Between two steps.
 
@@ -267,6 +296,7 @@ class Job:
         self.stragglers.be_patient()
         self.states_received += synchronize(self.membership, self.replica, lacks=joining)
         self.membership.gather(stays=self.position.place == place)
+        self._apply_exclusions()
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
 
@@ -294,4 +324,6 @@ class Job:
                     f"this rank waits for rank {rank} to fetch the final state (see busy_timeout)"
                 )
             time.sleep(POLL)
+        if self._hsdp:  # a rank that saves the final model must outlive the others
+            self._hsdp.guard.armed = False
         membership.publish_progress(self.position.epoch)

@@ -2,6 +2,7 @@
 
 import collections
 import zlib
+from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
@@ -22,6 +23,11 @@ def _is_member(backend: Any) -> bool:
     return membership.joined if membership else exchange.is_member(backend)
 
 
+def _in_complete_replicas(backend: Any, ranks: Iterable[int]) -> list[int]:
+    membership = memberships.get(backend._number)
+    return membership.layout.complete(ranks) if membership else list(ranks)
+
+
 def leader(group=None) -> int:
     """Returns the lowest live rank of the group. Use it instead of rank 0 for saving and logging.
 
@@ -33,7 +39,7 @@ def leader(group=None) -> int:
     view = backend._membership()
     ranks = set(range(backend.size()))
     if not _is_member(backend):
-        ranks.discard(backend.rank())
+        ranks = set(_in_complete_replicas(backend, ranks - {backend.rank()}))
         view = StoreDiscovery(backend, backend._store).newest_view() or {"absent": []}
     else:
         gone = ("dead", "left", "suspect")
@@ -55,7 +61,9 @@ def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:
     usable = made and made[-1] in _world.pg_map and not _backend(made[-1])._left_behind
     newest = int(made[-1].group_name.rpartition("-")[2]) if made else 0
     table = exchange.gather(backend, [newest, bool(usable)])
-    ranks = list(table)
+    ranks = _in_complete_replicas(backend, table)
+    ranks = ranks if backend.rank() in ranks else [backend.rank()]
+    table = {rank: table[rank] for rank in ranks}
     if all(row == [newest, True] for row in table.values()) and made[-1].size() == len(ranks):
         return made[-1]
     # The previous group stays open, because an asynchronous save may still use it.

@@ -11,6 +11,7 @@ from typing import Any
 
 from papilio._elastic.data import Dealer
 from papilio._elastic.job import WARM_UP_STEP, Job
+from papilio._elastic.membership import end
 from papilio._elastic.saver import Saver
 from papilio._errors import Diverged
 
@@ -59,7 +60,7 @@ class Loop:
         if not job.end_step(""):
             self._refuse()
         if membership.has_outlived_job():
-            membership.end(f"the others have finished the job before step {self._position.step}")
+            end(job.backend, f"the others have finished the job before step {self._position.step}")
 
     def before_batch(self, place: str) -> bool:
         """A framework's loop is about to fetch a batch. Returns True if this rank has rejoined, or
@@ -193,7 +194,7 @@ class Loop:
         with self._run("epochs"):
             while True:
                 if self._job.backend._alone:  # skips to the epoch in which it can join
-                    position.epoch = max(position.epoch, membership.discovery.progress()[0])
+                    position.epoch = max(position.epoch, membership.current_epoch())
                     if not membership.was_member:
                         position.epoch = min(position.epoch, max(total - 1, 0))
                 if (epoch := position.epoch) >= total:
@@ -242,8 +243,7 @@ class Loop:
         job, position = self._job, self._position
         while self._in_place:
             before = (position.cursor, position.rounds)
-            excluded = {*job.check.judge.excluded, *self._membership.banned}
-            if not (dealt := dealer.next(excluded, accumulate)):
+            if not (dealt := dealer.next(job.excluded, accumulate)):
                 break
             self._untrained = self._untrained or before
             self._count(dealt[1])

@@ -9,6 +9,7 @@ from papilio import _native
 from papilio._elastic import bans, exchange, live
 from papilio._elastic.discovery import Discovery
 from papilio._elastic.followers import Followers
+from papilio._elastic.layout import Layout
 from papilio._elastic.watch import Watch
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
 
@@ -20,12 +21,13 @@ class Membership:
     """One training thread calls it. ``connect`` opens a connection to the discovery service."""
 
     def __init__(
-        self, backend: Any, connect: Callable[[], Discovery], wait: float, followers: Followers
+        self, backend: Any, connect: Callable[[], Discovery], wait: float, followers: Followers, layout: Layout
     ) -> None:
         self.backend = backend
         self.rank: int = backend.rank()
         self.discovery = connect()
         self.followers = followers
+        self.layout = layout
         self.members = list(range(backend.size()))  # as of the latest gather()
         self.banned: set[int] = set()  # by any of them
         self.returned: list[int] = []  # the members that have missed steps
@@ -66,25 +68,34 @@ class Membership:
 
     def boundary(self) -> bool:
         """Call it between two steps. Returns True if a new view began, or raises Evicted."""
+        if view := self._next_view():
+            self._install(view)
+        return view is not None
+
+    def _next_view(self) -> dict | None:
         what, view, ranks = self.backend._boundary()
         if what == "pass":
-            return False
+            return None
         if what != "install":
             raise _refusal(what, ranks, self.backend)
         try:  # before the wait for the new members, which learn from it that they are admitted
             self.discovery.publish_view(view)
         except RuntimeError as error:
             self.say(f"the store does not accept the new view: {str(error).splitlines()[0]}")
-        self._install(view)
-        return True
+        return view
+
+    def _enter(self, view: dict) -> dict:
+        """Returns the view in which training continues."""
+        with self.watch.view_lock:
+            self.backend._install(view)
+        return view
 
     def _install(self, view: dict) -> None:
         joining = self.rank in view["fresh"]
         if joining:
             live.discard(self.backend)
         mine = {} if joining else bans.current(self.backend)
-        with self.watch.view_lock:
-            self.backend._install(view)
+        view = self._enter(view)
         self._view, self.returned = view["view"], view["returned"]
         terms = self.gather([mine.get(rank, 0) for rank in range(self.backend.size())]).values()
         longest = {rank: int(max(column)) for rank, column in enumerate(zip(*terms, strict=True))}
@@ -103,14 +114,14 @@ class Membership:
         if self.watch.reachable:
             with contextlib.suppress(RuntimeError):
                 self.watch.read_heartbeats(self.discovery)
-        return self.watch.latecomers.awaited(time.monotonic(), self.members)
+        return self.layout.complete(self.watch.latecomers.awaited(time.monotonic(), self.members))
 
     def has_outlived_job(self) -> bool:
         if self.rank not in self.returned:
             return False
         states = {peer["rank"]: peer["state"] for peer in self.backend._peers()}
         present = [r for r, state in states.items() if state in ("self", "live", "blacklisted")]
-        left = [r for r, state in states.items() if state == "left"]
+        left = self.layout.complete(r for r, state in states.items() if state == "left")
         return _native.load().has_outlived_job(present, self.returned, left)
 
     def close(self, well: bool) -> None:
@@ -150,7 +161,8 @@ class Membership:
         while True:
             view = self.discovery.admission()
             admitted = view is not None and view["view"] > self._view
-            reachable = self._meet_members()  # first: a member publishes its end before it exits
+            # This comes first, because a member publishes its end before it exits.
+            reachable = meet_members(self.backend, self.discovery)
             over = _native.load().job_is_over(self.discovery.finished())
             _, finishing = self.discovery.progress()
             match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
@@ -162,7 +174,7 @@ class Membership:
                     waited = time.monotonic() - began
                     self.say(f"this rank has waited {waited:.0f} s to rejoin at the end of a step")
                 case "job_over":
-                    self.end("the others have finished the job")
+                    end(self.backend, "the others have finished the job")
                 case "no_members":
                     raise QuorumLost(
                         f"papilio: rank {self.rank} cannot rejoin, because no member of the group "
@@ -175,27 +187,32 @@ class Membership:
                     )
             time.sleep(POLL)
 
-    def _meet_members(self) -> tuple[int, int]:
-        """Connects to the members, so that they can see this process end.
+    def current_epoch(self) -> int:
+        """The epoch in which the members would admit this rank."""
+        return self.discovery.progress()[0]
 
-        Returns how many are connected, and how many are connected or may still connect.
-        """
-        view = self.discovery.newest_view() or self.backend._membership() | {"absent": []}
-        skipped = {self.rank, *view["absent"]}
-        return self.backend._meet([r for i, r in enumerate(view["records"]) if i not in skipped])
 
-    def end(self, why: str) -> NoReturn:
-        """Ends this process. Scripts save the final model on rank 0, so there it is an error."""
-        if self.rank == 0:
-            error = Evicted(
-                f"papilio: {why}, so rank 0 cannot finish its loop, and the code after it has "
-                "not run on it. Save on papilio.leader(), or loop to the end of job.steps() or "
-                "job.epochs() without `break`, which waits for running ranks"
-            )
-            error.ranks, error.reason = (0,), "left"
-            raise error
-        self.say(f"{why}; this rank returned too late and exits with status 0")
-        raise SystemExit(0)
+def meet_members(backend: Any, discovery: Discovery) -> tuple[int, int]:
+    """Connects to the members, so that they can see this process end.
+
+    Returns how many are connected, and how many are connected or may still connect.
+    """
+    view = discovery.newest_view() or backend._membership() | {"absent": []}
+    skipped = {backend.rank(), *view["absent"]}
+    return backend._meet([r for i, r in enumerate(view["records"]) if i not in skipped])
+
+def end(backend: Any, why: str) -> NoReturn:
+    """Ends this process. Scripts save the final model on rank 0, so there it is an error."""
+    if backend.rank() == 0:
+        error = Evicted(
+            f"papilio: {why}, so rank 0 cannot finish its loop, and the code after it has "
+            "not run on it. Save on papilio.leader(), or loop to the end of job.steps() or "
+            "job.epochs() without `break`, which waits for running ranks"
+        )
+        error.ranks, error.reason = (0,), "left"
+        raise error
+    exchange.say(backend, f"{why}; this rank returned too late and exits with status 0")
+    raise SystemExit(0)
 
 
 def _refusal(what: str, ranks: list, backend) -> Exception:

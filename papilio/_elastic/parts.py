@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from papilio._elastic import rng, tree
+from papilio._elastic import dtensors, rng, tree
 
 
 class Record:
@@ -71,6 +71,9 @@ class OptimizerPart:
                     "add the group before attach()"
                 )
             optimizer.add_param_group({"params": [named[name] for name in names]})
+        for index, parameter in enumerate(parameters_of(optimizer)):
+            values = state["optimizer"].get("state", {}).get(index, {})
+            values.update({k: dtensors.shard_like(v, parameter) for k, v in values.items()})
         optimizer.load_state_dict(state["optimizer"])
         for index, parameter in enumerate(parameters_of(optimizer)):
             parameter.requires_grad_(state["trained"][index])

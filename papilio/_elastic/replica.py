@@ -8,7 +8,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from papilio._elastic import companions, rng, tree
+from papilio._elastic import companions, dtensors, rng, tree
+from papilio._elastic.hsdp import fsdp
 from papilio._elastic.parts import DdpPart, GeneratorPart, OptimizerPart, Position, parameters_of
 from papilio._elastic.snapshot import Received, Snapshot, unpack
 
@@ -23,7 +24,9 @@ class Replica:
         others: Sequence,
         local: Sequence,
         say: Callable[[str], None],
+        mesh: Any = None,
     ) -> None:
+        self.mesh = mesh  # of a sharded model
         self.model = companions.unwrapped(model)
         self.optimizers = optimizers
         self.position = Position()
@@ -65,9 +68,16 @@ class Replica:
         updated = (p for optimizer in self.optimizers for p in parameters_of(optimizer))
         return list({id(p): p for p in (*self.model.parameters(), *updated)}.values())
 
+    def reshard(self) -> None:
+        if self.mesh is not None:
+            fsdp.reshard([self.model, *self.things.values()])
+
     def discover(self) -> list[str]:
         """Adds the state that nobody passed to attach(), and returns its names."""
-        covered = {tensor.data_ptr() for tensor in self.snapshot(self.parts()).tensors}
+        self.reshard()
+        if self.mesh is not None:  # refuses sharded per-rank state
+            Snapshot({name: one.state_dict() for name, one in self._named(self.per_rank).items()})
+        covered = {dtensors.address(tensor) for tensor in self.snapshot(self.parts()).tensors}
         among = companions.candidates(self.model)
         if companions.copies_of(self.model, covered, among):
             among.clear()
@@ -76,7 +86,7 @@ class Replica:
         self.wrappers = companions.wrappers_of(self.parameters(), among)
         self.runtime |= {f"ddp_{i}": DdpPart(ddp) for i, ddp in enumerate(self.wrappers)}
         copies = companions.copies_of(self.model, covered, among)
-        if len({type(module) for module in copies}) < len(copies):
+        if len({type(module).__qualname__ for module in copies}) < len(copies):
             self.say_once(
                 f"this process holds {len(copies)} copies of the model that attach() cannot tell "
                 "apart, so a restarted rank does NOT get them; pass those that change to attach()"
@@ -97,7 +107,7 @@ class Replica:
         return saved | self.runtime if runtime else saved
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
-        snapshot = Snapshot({name: part.state_dict() for name, part in parts.items()} | more)
+        snapshot = Snapshot({name: part.state_dict() for name, part in parts.items()} | more, self.mesh)
         for what in snapshot.skipped:
             self.say_once(
                 f"{what} cannot be transferred or saved, so a restarted rank keeps its own; let "

@@ -2,11 +2,11 @@
 
 The order of the tensors depends only on the keys, so several donors can serve pieces of one state.
 Tensors are referenced and never copied as a whole, and a receiver writes into its own tensors.
+A DTensor is described with its full shape, but only this rank's shard is read or written.
 """
 
 import json
 import math
-import sys
 import zlib
 from collections.abc import Iterator
 from typing import Any
@@ -14,19 +14,17 @@ from typing import Any
 import torch
 
 from papilio import _native
-from papilio._elastic import tree
+from papilio._elastic import dtensors, tree
 
 
-def _is_sharded(tensor: torch.Tensor) -> bool:
-    # Its import takes seconds: where it was not imported, there is none.
-    module = sys.modules.get("torch.distributed.tensor")
-    return module is not None and isinstance(tensor, module.DTensor)
+def _nbytes(tensors: list[torch.Tensor]) -> int:
+    return sum(dtensors.local(tensor).nbytes for tensor in tensors)
 
 
 def checksum(tensors: list[torch.Tensor]) -> int:
     crc, add = 0, _native.load().Backend._checksum
     for tensor in tensors:
-        crc = add(tensor.cpu().contiguous(), crc)
+        crc = add(dtensors.local(tensor).cpu().contiguous(), crc)
     return crc
 
 
@@ -40,7 +38,7 @@ def _overlaps(
 ) -> Iterator[tuple[torch.Tensor, slice]]:
     """Yields the bytes of each tensor within that range of all bytes, and their place in it."""
     offset = 0
-    for tensor in tensors:
+    for tensor in map(dtensors.local, tensors):
         low, high = max(start, offset), min(stop, offset + tensor.nbytes)
         if low < high:
             yield bytes_of(tensor)[low - offset : high - offset], slice(low - start, high - start)
@@ -50,7 +48,9 @@ def _overlaps(
 class Snapshot:
     """This rank's state. It is valid until the tensors change."""
 
-    def __init__(self, state: Any) -> None:
+    def __init__(self, state: Any, mesh: Any = None) -> None:
+        self.mesh = mesh
+        self._shards: dict[str, int | None] = {}  # the sharded dimension of each DTensor, by path
         self.tensors: list[torch.Tensor] = []
         self.paths: list[list[str]] = []  # of each tensor; tied weights have several
         self._numbers: dict[tuple, int] = {}
@@ -58,21 +58,17 @@ class Snapshot:
         encoder = tree.Encoder(self._add)
         self.nodes = encoder.encode(state)
         self.skipped = encoder.skipped
-        self.nbytes = sum(tensor.nbytes for tensor in self.tensors)
+        self.nbytes = _nbytes(self.tensors)
 
     def _add(self, tensor: torch.Tensor, path: str) -> int:
-        if _is_sharded(tensor):
-            raise ValueError(
-                "papilio: the state holds sharded tensors (FSDP or tensor parallel); a rank that "
-                "was restarted cannot get its shards from others, which do not have them. Restart "
-                "the job from a checkpoint"
-            )
         while path in self._taken:  # the keys 1 and "1", for example
             path += "'"
         self._taken.add(path)
+        if dtensors.is_sharded(tensor):
+            self._shards[path] = dtensors.shard_dim(tensor, self.mesh, path)
         memory = (
             tensor.device,
-            tensor.data_ptr() or path,
+            dtensors.address(tensor) or path,
             tensor.dtype,
             tensor.shape,
             tensor.stride(),
@@ -86,7 +82,8 @@ class Snapshot:
 
     def description(self) -> bytes:
         slots = [[str(t.dtype), t.shape, p] for t, p in zip(self.tensors, self.paths, strict=True)]
-        return json.dumps({"nodes": self.nodes, "tensors": slots}).encode()
+        shards = {"shards": self._shards} if self._shards else {}
+        return json.dumps({"nodes": self.nodes, "tensors": slots, **shards}).encode()
 
     def read(self, start: int, stop: int) -> torch.Tensor:
         piece = torch.empty(stop - start, dtype=torch.uint8, device="cpu")
@@ -101,7 +98,7 @@ class Snapshot:
     def digest_of_integers(self) -> int:
         """Covers positions and generator states, but no running averages."""
         values = json.loads(json.dumps(self.nodes), parse_float=bool, parse_constant=bool)
-        exact = [tensor for tensor in self.tensors if not tensor.is_floating_point()]
+        exact = [t for t in self.tensors if not (t.is_floating_point() or dtensors.is_sharded(t))]
         return zlib.crc32(repr(values).encode(), checksum(exact))
 
     def pack(self) -> bytes:
@@ -117,28 +114,36 @@ class Received:
         mine = {
             (tensor.dtype, tuple(tensor.shape), tuple(paths)): tensor
             for tensor, paths in zip(own.tensors, own.paths, strict=True)
-            if tensor.is_contiguous() and not tensor.is_inference()
+            if dtensors.local(tensor).is_contiguous() and not tensor.is_inference()
         }
         try:
             loaded = json.loads(description)
             self._nodes = loaded["nodes"]
             slots = [(tree.dtype_named(d), tuple(s), tuple(p)) for d, s, p in loaded["tensors"]]
             new = [slot for slot in slots if slot not in mine]
+            shards = {} if own.mesh is None else loaded.get("shards", {})
+            dims = {slot: shards[slot[2][0]] for slot in new if shards and slot[2][0] in shards}
         except (LookupError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"its description is malformed ({error!r})") from error
         if not all(type(size) is int and size >= 0 for _, shape, _ in new for size in shape):
             raise ValueError("its description has an invalid shape")
-        needed = sum(math.prod(shape) * dtype.itemsize for dtype, shape, _ in new)
+        if not all(dim in (None, *range(len(slot[1]))) for slot, dim in dims.items()):
+            raise ValueError("its description shards a dimension that does not exist")
+        needed = sum(
+            math.prod(slot[1]) * slot[0].itemsize // (1 if dims.get(slot) is None else own.mesh.size(1))
+            for slot in new
+        )
         if needed > most_bytes:
             raise ValueError(
                 f"it needs {needed} bytes, but this host has {most_bytes} bytes available"
             )
+        mine |= {slot: dtensors.empty(slot[1], slot[0], own.mesh, d) for slot, d in dims.items()}
         self.paths = [paths for _, _, paths in slots]
         self.tensors = [
             mine[slot] if slot in mine else torch.empty(slot[1], dtype=slot[0], device="cpu")
             for slot in slots
         ]
-        self.nbytes = sum(tensor.nbytes for tensor in self.tensors)
+        self.nbytes = _nbytes(self.tensors)
 
     def write(self, start: int, piece: torch.Tensor) -> None:
         for data, place in _overlaps(self.tensors, start, start + piece.numel()):

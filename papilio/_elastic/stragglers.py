@@ -11,6 +11,7 @@ from papilio._elastic.gradients import Gradients
 from papilio._elastic.membership import Membership
 
 _COMPILING_STEPS = 2  # delays in the first steps are no sign of a slow rank
+_EVICTION = 5  # patiences, the longest that a group takes to decide
 # The hook is a plain function, so that a module that has it can still be copied and pickled.
 _watched: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
@@ -30,6 +31,10 @@ class Stragglers:
         self._backend = membership.backend
         self._gradients = gradients
         self._patience = self._backend._settings.as_dict()["patience"]
+        # A rank of a sharded replica is often late only because it waits in another group, so it
+        # gets time for that group's evictions, and no shorter limit within a step.
+        self._sharded = membership.layout.sharded
+        busy_timeout += _EVICTION * self._patience if self._sharded else 0
         self._limit = _native.load().BusyLimit(self._backend._settings, busy_timeout)
         self._pace = _native.load().Pace(self._backend._settings)
         self._applied: tuple = ()
@@ -40,7 +45,7 @@ class Stragglers:
 
     def follow(self, wrappers: list | None) -> None:
         """A job-driven loop begins with these DDP modules, or it ends (None)."""
-        self._follows = wrappers is not None
+        self._follows = wrappers is not None and not self._sharded
         for ddp in wrappers or []:
             if ddp not in _watched:
                 ddp.register_forward_pre_hook(_before_forward)
@@ -62,7 +67,7 @@ class Stragglers:
             self._backend._set_busy_limit(limit)
 
     def _waited(self) -> float:
-        return _native.load().seconds_waited() + self._gradients.waited
+        return _native.load().seconds_waited() + (0 if self._sharded else self._gradients.waited)
 
     def restart_clock(self) -> None:
         self._began, self._waited_before = time.perf_counter(), self._waited()
@@ -75,14 +80,16 @@ class Stragglers:
         return max(busy, 0.0)
 
     def compare(self, busy: dict[int, float]) -> None:
-        own = busy.pop(self._membership.rank)
+        layout = self._membership.layout
+        busy = {first: max(times) for first, times in layout.by_replica(busy).items()}
+        own = busy.pop(layout.replica_of[self._membership.rank][0])
         slow = self._pace.on_step(self._period, own, list(busy.values()))
         self.too_slow = slow and self._membership.watch.reachable
 
     def count_stalls(self) -> None:
         """Call it after each step of a loop that counts for itself."""
         self._step += 1
-        if time.perf_counter() - self._began > self._patience:
+        if time.perf_counter() - self._began > self._patience and not self._sharded:
             stalls = (self._backend._generation, self._backend._stats().get("stalls", 0))
             if stalls[1] and stalls != self._stalls and self._step > _COMPILING_STEPS:
                 self._limit.on_stall(self._step)

@@ -20,12 +20,25 @@ def prevailing(values: Mapping[int, _Value], returned: Collection[int]) -> _Valu
     return values[min(values, key=lambda rank: (-counts[values[rank]], rank in returned, rank))]
 
 
+def _holders(membership: Membership, digests: dict[int, float]) -> list[int]:
+    """The ranks that have the prevailing state of their shard."""
+    holders = []
+    for ranks in membership.layout.counterparts:
+        if not (theirs := {rank: digests[rank] for rank in ranks if rank in digests}):
+            raise PeerFailed("papilio: no member holds a state; start the whole job again")
+        common = prevailing(theirs, membership.returned)
+        holders += [rank for rank in theirs if theirs[rank] == common]
+    return holders
+
+
 def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -> bool:
     """A collective: ranks that lack the state, or have another one than most, receive it.
 
     Returns whether this rank did. Donors serve their live tensors while they wait in the next
     gather, in which the coordinator can still evict a receiver that freezes.
     """
+    replica.reshard()
+    counterparts = next(one for one in membership.layout.counterparts if membership.rank in one)
     digest: float = _LACKS if lacks else replica.digest()
     failures, received = 0, False
     serving: list[Donor] = []
@@ -36,15 +49,14 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
         for donor in serving:
             donor.thread.join()
         digests = {rank: row[0] for rank, row in table.items() if row[0] != _LACKS}
-        if not digests:
-            raise PeerFailed("papilio: no member holds a state; start the whole job again")
-        common = prevailing(digests, membership.returned)
-        holders = [rank for rank in digests if digests[rank] == common]
-        replica.classify(table[rank][2:] for rank in holders if table[rank][1])
-        receivers = [rank for rank in table if rank not in holders]
-        donors = sorted(holders, key=lambda rank: rank in membership.returned)[:MOST_DONORS]
-        if not receivers:
+        current = _holders(membership, digests)
+        replica.classify(table[rank][2:] for rank in current if table[rank][1])
+        if len(current) == len(table):
             return received
+        holders = [rank for rank in current if rank in counterparts]
+        common = digests[holders[0]]
+        receivers = [rank for rank in table if rank in counterparts and rank not in holders]
+        donors = sorted(holders, key=lambda rank: rank in membership.returned)[:MOST_DONORS]
         if drifted := [rank for rank in receivers if rank in digests]:
             ranks = ", ".join(map(str, drifted))
             replica.say_once(f"rank {ranks} had drifted from the others and takes over their state")

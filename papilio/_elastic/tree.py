@@ -23,7 +23,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from papilio._elastic import rng
+from papilio._elastic import dtensors, rng
 
 _SEQUENCES: dict[str, Any] = {
     kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset, collections.deque)
@@ -145,7 +145,7 @@ def decode(node: Any, own: Any, tensors: Sequence[torch.Tensor]) -> Any:
         case ["tensor", number]:
             if not isinstance(own, torch.Tensor):
                 return tensors[number]
-            in_place = own.numel() > 0 and own.data_ptr() == tensors[number].data_ptr()
+            in_place = own.numel() > 0 and dtensors.address(own) == dtensors.address(tensors[number])
             return own if in_place else tensors[number].to(own.device)
         case ["sparse", parts]:
             return torch.sparse_coo_tensor(*decode(parts, None, tensors), check_invariants=True)

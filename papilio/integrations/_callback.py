@@ -3,6 +3,7 @@
 from typing import Any
 
 from papilio._elastic import attachment
+from papilio._elastic.hsdp import fsdp
 from papilio._groups import _backend
 
 _trainings = 0  # of this process; a restarted rank can only join the training that it is in
@@ -27,6 +28,11 @@ class AttachingCallback:
     ) -> None:
         """``progress`` holds the framework's position, which a returning rank takes over."""
         global _trainings
+        if fsdp.mesh_of(model, [], None) is not None:
+            raise ValueError(
+                "papilio: PapilioCallback does not support sharded models, because the framework "
+                "needs all ranks to save and evaluate them; use papilio.attach() in your own loop"
+            )
         _trainings += 1
         self._place = f"training run {_trainings} of the script"
         if previous := attachment._attached.get(_backend()._number):

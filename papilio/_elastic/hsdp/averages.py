@@ -1,0 +1,117 @@
+"""Ensures that all shards of a step average the gradients of the same replicas.
+
+Each shard is averaged in a replicate group of its own, and a fault reaches these groups at
+different points of the backward pass. The members therefore compare the contributors before the
+update, and discard the step unless all of them are equal.
+"""
+
+import zlib
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from papilio._elastic import bans, exchange
+from papilio._elastic.membership import Membership
+from papilio._groups import _backend
+
+_IDLE, _UNIFORM, _MIXED, _EVICTED = range(4)  # a rank's all-reduces since the previous update
+
+
+class Averages:
+    """Owns this rank's replicate group, whose members and bans follow the job's."""
+
+    def __init__(self, membership: Membership, mesh: Any, busy_limit: float) -> None:
+        self.backend = _backend(mesh.get_group(0))
+        self._membership = membership
+        self._ranks = dist.get_process_group_ranks(mesh.get_group(0))
+        self._device = mesh.device_type
+        self._busy_limit = busy_limit
+        self._members = list(membership.members)
+        self._banned: set[int] = set()  # ranks of the replicate group
+        self._identity = 0
+        self._seen = self._newest_round()
+        self.backend._train_alone(replicas=True)
+        self.backend._set_busy_limit(busy_limit)
+
+    def _newest_round(self) -> int:
+        return max((report["seq"] for report in self.backend._reports(1)), default=0)
+
+    def _contributors(self) -> set[tuple[int, ...]]:
+        if self._device != "cpu":  # the host runs ahead of the collectives
+            torch.accelerator.current_stream().synchronize()
+        seen = self._seen
+        count = self._newest_round() - seen
+        # Rounds can finish out of order, so the last report need not be the newest round's.
+        while (
+            len(reports := self.backend._reports(count + 1)) > count and reports[0]["seq"] > seen
+        ):
+            count = 2 * count + 1
+        reports = [report for report in reports if report["seq"] > seen]
+        self._seen = max((report["seq"] for report in reports), default=seen)
+        found = {chunk[3] for one in reports if one["op"] == "allreduce" for chunk in one["chunks"]}
+        if len(reports) < self._seen - seen:
+            # The history has lost the first rounds. Contributors only drop out within a step, so
+            # those rounds were complete if the later ones are.
+            present = (i for i, rank in enumerate(self._ranks) if rank in self._members)
+            found.add(tuple(i for i in present if i not in self._banned))
+        return found
+
+    def row(self) -> list[float]:
+        """What this rank adds to the gather before an update."""
+        found = self._contributors()
+        state = _EVICTED if self.backend._left_behind else min(len(found), _MIXED)
+        ranks = self._membership.layout.expand(self._ranks[i] for one in found for i in one)
+        return [state, *bans.to_words(ranks, self._membership.backend.size())]
+
+    def decide(self, table: exchange.Table, step: int) -> bool:
+        """A collective on the members' rows. Returns True if the step must be discarded."""
+        membership = self._membership
+        first = next(iter(table.values()))
+        # A lost replica's last gradients may stem from a reduce-scatter that did not complete.
+        allowed = table.keys() - membership.layout.expand(membership.banned) or table.keys()
+        valid = (
+            all(row == first for row in table.values())
+            and first[0] in (_IDLE, _UNIFORM)
+            and bans.from_words([first[1:]]) <= allowed
+        )
+        if not valid:
+            membership.say(f"step {step} is discarded, because the replicas changed during it")
+        if list(table) != self._members or any(row[0] == _EVICTED for row in table.values()):
+            self.install(list(table))
+        return not valid
+
+    def install(self, members: list[int], new_view: bool = False) -> None:
+        """A collective that rebuilds the group, which undoes evictions that only it has decided."""
+        view, ranks = self._membership.backend._membership(), self._ranks
+        if self.backend._left_behind:
+            self.backend._withdraw()
+        previous = 0 if new_view else self._identity
+        name = f"{self.backend._group_name} {ranks} {previous}"
+        self._identity = zlib.crc32(name.encode(), view["id"])
+        self.backend._install(
+            {
+                **view,
+                "id": self._identity,
+                "step": 1,  # lets the group evict a rank that freezes right now
+                "records": [view["records"][rank] for rank in ranks],
+                "absent": [i for i, rank in enumerate(ranks) if rank not in members],
+                "fresh": [],
+                "returned": [i for i, rank in enumerate(ranks) if rank in view["returned"]],
+                "place": self.backend._membership()["place"],
+            }
+        )
+        self.backend._set_busy_limit(self._busy_limit)
+        self._members, self._banned, self._seen = members, set(), self._newest_round()
+
+    def exclude(self, ranks: set[int]) -> None:
+        """Leaves the replicas of exactly these ranks out of the following averages."""
+        ranks = self._membership.layout.expand(ranks).intersection(self._members)
+        if ranks.issuperset(self._membership.members):
+            ranks = set()
+        banned = {i for i, rank in enumerate(self._ranks) if rank in ranks}
+        for rank in banned - self._banned:
+            self.backend._ban(rank, "a rank of its replica is banned", None)
+        for rank in self._banned - banned:
+            self.backend._unban(rank)
+        self._banned = banned

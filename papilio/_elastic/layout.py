@@ -1,0 +1,31 @@
+"""Which ranks form a replica of the model. Without sharding, each rank is a replica."""
+
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+_Row = TypeVar("_Row")
+
+
+class Layout:
+    def __init__(self, replicas: list[list[int]]) -> None:
+        """Each replica lists its ranks in the order of their shards."""
+        self.replicas = replicas
+        self.counterparts = [list(ranks) for ranks in zip(*replicas, strict=True)]  # by shard
+        self.sharded = len(self.counterparts) > 1
+        self.replica_of = {rank: replica for replica in replicas for rank in replica}
+
+    def complete(self, ranks: Iterable[int]) -> list[int]:
+        """Those of the ranks whose whole replica is among them."""
+        return sorted(self.replica_of.keys() - self.expand(self.replica_of.keys() - set(ranks)))
+
+    def expand(self, ranks: Iterable[int]) -> set[int]:
+        """All ranks of the replicas that these ranks belong to."""
+        return {other for rank in ranks for other in self.replica_of[rank]}
+
+    def by_replica(self, table: Mapping[int, _Row]) -> dict[int, list[_Row]]:
+        """The rows of each complete replica, under its first rank."""
+        return {
+            replica[0]: [table[rank] for rank in replica]
+            for replica in self.replicas
+            if all(rank in table for rank in replica)
+        }
