@@ -14,6 +14,7 @@ from papilio import _environment, _native, _torch_compat
 from papilio._elastic import attachment as _attachment
 from papilio._elastic import start as _start
 from papilio._elastic.attachment import Attachment, attach, rejoin, step_boundary
+from papilio._elastic.hsdp import restart as _restart
 from papilio._elastic.live import leader, live_group
 from papilio._errors import (
     Aborted,
@@ -158,6 +159,7 @@ def _create(dist_options, pg_options):
     )
     if backend._alone:
         _start.recall(backend)
+        _restart.isolate_mesh_groups()
     if recorder is not None:
         recorder.add(backend)
     _glance.start()
