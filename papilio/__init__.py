@@ -46,6 +46,8 @@ from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
 from papilio._runtime import _anew, _deliver, _host_backend, _kernels
+from papilio._store import keeper as _keeper
+from papilio._store.node import Node as _Node
 
 _native.check_build()
 
@@ -143,6 +145,11 @@ def _create(dist_options, pg_options):
     settings = _settings_of(pg_options, native)
     _kernels.check(settings.as_dict())
     name = dist_options.group_id or "world"
+    node = None
+    if not dist.is_initialized() and not _torch_compat.reconfigures(dist_options):
+        node = _Node.of(dist_options.store, dist_options.group_rank, dist_options.group_size)
+    if node is not None:
+        _keeper.before_default_group(node, dist_options.timeout.total_seconds())
     backend = native.create(
         _meeting_place(dist_options),
         dist_options.group_rank,
@@ -156,6 +163,7 @@ def _create(dist_options, pg_options):
         recorder.add if recorder is not None else None,
         _host_backend.maker(settings.as_dict()),
     )
+    _keeper.on_group(backend, node)
     if backend._alone:
         _start.recall(backend)
     if recorder is not None:
@@ -178,6 +186,7 @@ def _shutdown_all() -> None:
     # Interpreter exit without destroy_process_group: end the threads while Python still works.
     _glance.stop()
     _attachment.stop()
+    _keeper.stop()
     if _native.load.cache_info().currsize:
         _deliver.finish()
         _native.load().shutdown_all()

@@ -16,6 +16,9 @@ import torch.distributed as dist
 
 from papilio._elastic.exchange import say
 from papilio._runtime import _signed
+from papilio._store import keeper
+from papilio._store.client import Unreachable
+from papilio._store.link import Link
 
 _STORE_TIMEOUT = timedelta(seconds=10)
 _UNWRITTEN = 60.0  # seconds after which a numbered request without an entry is given up
@@ -50,7 +53,13 @@ class Discovery(Protocol):
 
 
 def own_connection(store: dist.Store) -> dist.Store:
-    """A store client for this thread: a call of another one must not block it, nor be blocked."""
+    """A store client for this thread: a call of another one must not block it, nor be blocked.
+
+    Its keys have no group prefix. On several nodes, all threads share one Link instead.
+    """
+    store = keeper.shared(store)
+    if isinstance(store, Link):
+        return store
     clone = getattr(store, "clone", None)
     own = clone() if clone is not None else store
     own.set_timeout(_STORE_TIMEOUT)
@@ -62,12 +71,26 @@ class StoreDiscovery:
 
     def __init__(self, backend: Any, store: dist.Store) -> None:
         self._backend = backend
-        self._store = store
+        self._store = keeper.shared(store)
         self._rank = backend.rank()
         self._place = backend._membership()["place"]
         self._seen = 0
         self._unread: dict[int, float] = {}  # request numbers, and when each appeared
         self._asked: dict[int, str] = {}
+        self._read_in = self._generation  # the connection that the three above refer to
+        self._asked_in: int | None = None  # the connection that has this process's open request
+        self._unsent = False
+        self._last: dict[str, Any] = {}
+
+    @property
+    def _generation(self) -> int:
+        return self._store.generation if isinstance(self._store, Link) else 0
+
+    def _poll(self, key: str) -> Any:
+        """Repeats the last value while the first node is away, so that applicants wait for it."""
+        with contextlib.suppress(Unreachable):
+            self._last[key] = self._read(key)
+        return self._last.get(key)
 
     def _read(self, key: str) -> Any:
         return _signed.read(self._backend, self._store, f"{self._place}/{key}")
@@ -79,11 +102,16 @@ class StoreDiscovery:
         return self._store.add(f"{self._place}/{key}", by)
 
     def ask(self) -> None:
-        record = self._backend._record
-        self._store.delete_key(f"{self._place}/admit/{self._rank}/{record}")  # an earlier answer
-        self._write(f"join/{self._count('joins', 1)}", {"rank": self._rank, "record": record})
+        record, self._asked_in = self._backend._record, self._generation
+        self._unsent = True
+        with contextlib.suppress(Unreachable):  # admission() asks again
+            self._store.delete_key(f"{self._place}/admit/{self._rank}/{record}")  # an old answer
+            self._write(f"join/{self._count('joins', 1)}", {"rank": self._rank, "record": record})
+            self._unsent = False
 
     def requests(self) -> dict[int, str]:
+        if self._read_in != self._generation:
+            self._read_in, self._seen, self._unread, self._asked = self._generation, 0, {}, {}
         count, now = min(self._count("joins", 0), self._seen + 1000), time.monotonic()
         self._unread |= dict.fromkeys(range(self._seen + 1, count + 1), now)
         self._seen = count
@@ -109,16 +137,26 @@ class StoreDiscovery:
             self._write(f"admit/{rank}/{view['records'][rank]}", view)
 
     def admission(self) -> dict | None:
-        return self._read(f"admit/{self._rank}/{self._backend._record}")
+        if self._unsent:
+            self.ask()
+            return None
+        view = None
+        with contextlib.suppress(Unreachable):
+            view = self._read(f"admit/{self._rank}/{self._backend._record}")
+        if view is not None:
+            self._asked_in = None
+        elif self._asked_in not in (None, self._generation):
+            self.ask()
+        return view
 
     def newest_view(self) -> dict | None:
-        return self._read("view")
+        return self._poll("view")
 
     def publish_progress(self, epoch: int, finishing: bool) -> None:
         self._write("progress", [epoch, finishing])
 
     def progress(self) -> tuple[int, bool]:
-        epoch, finishing = self._read("progress") or (0, False)
+        epoch, finishing = self._poll("progress") or (0, False)
         return epoch, finishing
 
     def beat(self) -> None:
@@ -141,6 +179,6 @@ class StoreDiscovery:
         found = {}
         for rank in range(self._backend.size()):
             with contextlib.suppress(_signed.Forged):
-                if members := self._read(f"over/{rank}"):
+                if members := self._poll(f"over/{rank}"):
                     found[rank] = members
         return found

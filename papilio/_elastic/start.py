@@ -7,6 +7,7 @@ Each member leaves that at the store, below the group's place: ``start/RANK``.
 import base64
 
 from papilio._runtime import _signed
+from papilio._store import keeper
 
 
 def _key(backend) -> str:
@@ -19,12 +20,12 @@ def leave(backend, store) -> None:
         [op, [base64.b64encode(output).decode() for output in outputs]]
         for op, outputs in backend._first_results()
     ]
-    _signed.write(backend, store, _key(backend), results)
+    _signed.write(backend, keeper.shared(store), _key(backend), results)
 
 
 def recall(backend) -> None:
     """Before the first collective of a restarted rank."""
-    results = _signed.read(backend, backend._store, _key(backend))
+    results = _signed.read(backend, keeper.shared(backend._store), _key(backend))
     if results is None:
         return  # its predecessor ended before anybody could come back
     backend._recall(

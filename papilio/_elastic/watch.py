@@ -8,11 +8,13 @@ from typing import Any
 from papilio import _native
 from papilio._elastic.discovery import Discovery
 from papilio._elastic.exchange import is_member, say
+from papilio._store import keeper
+from papilio._store.client import Unreachable
 
 _LOOK = 0.2  # seconds between looks
 _LOOK_MISSING = 0.01  # the same while a rank is missing
 _LOOKS = 1000  # per second at most, of all ranks together
-_RETRY = 5.0  # seconds after a look that failed
+_RETRY = 5.0  # seconds after a failure that torch logs
 
 
 class Watch(threading.Thread):
@@ -32,6 +34,7 @@ class Watch(threading.Thread):
         self._next_beat = 0.0
         self._ended = False
         self._wake = threading.Event()
+        keeper.on_attach(backend)
 
     def run(self) -> None:
         while not self._is_over():
@@ -46,9 +49,9 @@ class Watch(threading.Thread):
                     say(
                         self._backend,
                         f"the store does not answer ({str(error).splitlines()[0]}); training goes "
-                        "on, but a rank that is restarted cannot come back",
+                        "on, but a rank that is restarted cannot come back until the store does",
                     )
-                self.reachable, pause = False, _RETRY
+                self.reachable, pause = False, _LOOK if isinstance(error, Unreachable) else _RETRY
             if self._wake.wait(pause):
                 self._wake.clear()
         del self._discovery  # closes the connection
@@ -57,12 +60,12 @@ class Watch(threading.Thread):
         return self._ended or self._backend._is_shut_down
 
     def _look(self) -> None:
+        if self.backups:
+            self._discovery.back_up(self.backups.pop())
         if time.monotonic() >= self._next_beat:
             self._next_beat = time.monotonic() + _LOOK / 2
             self._discovery.beat()
             self.read_heartbeats(self._discovery)
-        if self.backups:
-            self._discovery.back_up(self.backups.pop())
         generation, requests = self._backend._generation, self._discovery.requests()
         with self.view_lock:
             current = generation == self._backend._generation and is_member(self._backend)

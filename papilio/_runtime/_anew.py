@@ -3,8 +3,8 @@
 An agent restarts all of its ranks when one dies. With the c10d rendezvous the other agents hear of
 it; with the static one they do not, and their ranks, which a death does not stop here, would go on
 while the new ones wait for them. So once a member has died, a thread looks at the store whether
-rank 0 has called the group again. Then the collectives of this process fail, or it ends with status
-1 if it was at its end already: its agent starts it anew, too.
+new ranks are waiting. Unless they can rejoin, the collectives of this process then fail, or it ends
+with status 1 if it was at its end already: its agent starts it anew, too.
 """
 
 import logging
@@ -13,8 +13,9 @@ import sys
 import threading
 import time
 
-from papilio._elastic.discovery import own_connection
 from papilio._runtime import _signed
+from papilio._store import keeper, keys
+from papilio._store.node import root_of, torchrun_restarts
 
 _LOOK = 0.5  # seconds between looks at the store
 _RESTART = 60.0  # seconds after a death in which its agent has started its ranks again
@@ -28,9 +29,10 @@ class _Watch:
     def __init__(self, backend):
         self.backend = backend
         self._name = backend._group_name
-        self._store = own_connection(backend._store)
+        self._store = backend._store.clone()
         self._call = int(backend._membership()["place"].rpartition("/")[2])
         self._died = 0.0
+        self._view = 0  # at that time
         self._thread: threading.Thread | None = None
         self._over = threading.Event()
         self.left_behind = False
@@ -38,17 +40,24 @@ class _Watch:
     def event(self, event) -> None:
         if (event.kind, event.reason, event.group) != ("peer_lost", "dead", self._name):
             return
-        self._died = time.monotonic()
+        self._died, self._view = time.monotonic(), self.backend._membership()["view"]
         if self._thread is None:
             self._thread = threading.Thread(target=self._look, name="papilio-anew", daemon=True)
             self._thread.start()
 
+    def _others_wait(self) -> bool:
+        job, root = self.backend._membership()["place"], root_of(self._store)
+        if any(root.check([keys.starting(job, rank)]) for rank in range(self.backend.size())):
+            return True
+        # Groups other than the default one go straight to their rendezvous.
+        call = self._store.add("papilio/calls", 0)
+        key = f"papilio/{call}/rank/0"
+        return call > self._call and _signed.is_authentic(self.backend, self._store, key)
+
     def _look(self) -> None:
         try:
             while not self._over.wait(_LOOK):
-                call = self._store.add("papilio/calls", 0)
-                key = f"papilio/{call}/rank/0"
-                if call > self._call and _signed.is_authentic(self.backend, self._store, key):
+                if not keeper.admits() and self._others_wait():
                     self.left_behind = True
                     break
         except RuntimeError:  # the store is gone: so are the agents
@@ -62,7 +71,9 @@ class _Watch:
         if self._thread is None:
             return
         left = self._died + _RESTART - time.monotonic()
-        if left > 0 and self._thread.is_alive():
+        view = self.backend._membership()
+        rejoined = view["view"] > self._view and not view["absent"]
+        if left > 0 and not rejoined and self._thread.is_alive():
             self._say(
                 f"a rank has died; waiting up to {left:.0f} s for torchrun to restart the job"
             )
@@ -74,12 +85,6 @@ class _Watch:
         print(f"papilio: rank {os.environ.get('RANK', '?')}: {text}", file=sys.stderr, flush=True)
 
 
-def _wanted() -> bool:
-    several = os.environ.get("GROUP_WORLD_SIZE", "1") != "1"
-    restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
-    return "TORCHELASTIC_RUN_ID" in os.environ and several and restarts
-
-
 def _on_event(event) -> None:
     if _watch is not None:
         _watch.event(event)
@@ -88,7 +93,7 @@ def _on_event(event) -> None:
 def watch(backend, on_event) -> None:
     """Called for every new group; the first one that is open is watched."""
     global _watch
-    if not _wanted() or (_watch is not None and not _watch.backend._is_shut_down):
+    if not torchrun_restarts() or (_watch is not None and not _watch.backend._is_shut_down):
         return
     if _watch is None:
         on_event(_on_event)

@@ -11,15 +11,24 @@ LOOPBACK = "127.0.0.1"
 
 
 def open_store(address: str = LOOPBACK, port: int = 0) -> dist.TCPStore:
-    """Hosts a store that listens on this address only. Raises OSError or RuntimeError.
+    """Hosts a store that listens on this address, or on all if it is empty.
 
     TCPStore listens on all addresses, whichever it is given, unless it gets a bound socket.
+    Raises OSError or RuntimeError.
     """
-    with socket.create_server((address, port), backlog=socket.SOMAXCONN) as listener:
+    both = not address and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in address else socket.AF_INET
+    with socket.create_server(
+        (address, port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=both
+    ) as listener:
         port = listener.getsockname()[1]
         descriptor = listener.detach()  # the store closes it
     return dist.TCPStore(
-        address, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor
+        address or LOOPBACK,
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        master_listen_fd=descriptor,
     )
 
 

@@ -13,6 +13,7 @@ import pytest
 from cluster import REPOSITORY, wait_until
 
 from papilio import run
+from papilio._launch.arguments import GRACE
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -161,7 +162,7 @@ def test_second_signal_kills_at_once(launch):
     status, _, err = launch(DEAF % again, "-n", "2")
     assert status == 128 + signal.SIGTERM
     assert "received SIGINT again, killing 2 ranks" in err
-    assert time.monotonic() - start < run._GRACE / 2
+    assert time.monotonic() - start < GRACE / 2
 
 
 def test_output_of_any_kind_passes(launch):

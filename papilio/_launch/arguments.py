@@ -1,0 +1,157 @@
+"""The command line of ``papilio run``."""
+
+import argparse
+import os
+import re
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from torch.distributed.run import determine_local_world_size
+
+from papilio._launch.placement import MAX_RANKS, Placement, place
+from papilio._launch.status import EXIT_ALL_FAILED, EXIT_CANNOT_START, EXIT_SOME_FAILED, EXIT_USAGE
+
+GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
+
+_EPILOG = f"""\
+Everything after the script belongs to the script. Every rank gets RANK, LOCAL_RANK, WORLD_SIZE,
+LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as under torchrun; stdin is empty. Its output lines
+are passed on with "[rank R] " in front. A rank that ends does not stop the others. A rank that is
+restarted (--restarts) comes back into the running job if the script calls papilio.attach().
+On one node, the store and the ranks listen on loopback only, and the ranks get a random
+PAPILIO_SECRET unless a secret is set already.
+
+several nodes:
+  Run one launcher on each node, with the same PAPILIO_SECRET. Any node that is started again with
+  the same command rejoins the job. Under srun, --nproc-per-node is the only flag needed. In a
+  Kubernetes Indexed Job, the node rank is JOB_COMPLETION_INDEX. The exit status covers the ranks
+  of this node. Flags may be spelled with underscores, as for torchrun.
+
+signals:
+  SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
+  --grace seconds to save their work; who is still there then, or at a second signal, is killed.
+  Under Slurm or Kubernetes, let it be a little less than what the scheduler grants the job. If the
+  launcher itself is killed, its ranks die with it. What a rank leaves running in its process group
+  is killed.
+
+exit status:
+  0        every rank ended with status 0 (with --keep-going: at least one did)
+  {EXIT_SOME_FAILED}        some ranks failed, the others ended well
+  {EXIT_ALL_FAILED}        all ranks failed
+  {EXIT_USAGE}       wrong arguments
+  {EXIT_CANNOT_START}       the store or a rank could not be started
+  128 + N  the launcher was told to stop by signal N
+"""
+
+
+class _Parser(argparse.ArgumentParser):
+    """argparse with this program's exit status for wrong arguments."""
+
+    def error(self, message):
+        self.print_usage(sys.stderr)
+        self.exit(EXIT_USAGE, f"{self.prog}: error: {message}\n")
+
+
+def _process_count(value: str) -> int:
+    try:
+        count = determine_local_world_size(value)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{error} (expected a number, gpu, cpu or auto)") from None
+    if not 1 <= count <= MAX_RANKS:
+        raise argparse.ArgumentTypeError(f"{count} ranks: must be between 1 and {MAX_RANKS}")
+    return count
+
+
+def _join_timeout(value: str) -> float:
+    if not (found := re.fullmatch(r"(?:join_)?timeout=(\d+)", value)):
+        raise argparse.ArgumentTypeError(f"{value!r}: the only setting is timeout=SECONDS")
+    return float(found[1])
+
+
+def _add_node_flags(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("torchrun's flags")
+
+    def add(name: str, text: str, **settings: Any) -> None:
+        action = group.add_argument(f"--{name}", help=text, **settings)
+        if "-" in name:
+            settings |= {"dest": action.dest, "help": argparse.SUPPRESS}
+            group.add_argument(f"--{name.replace('-', '_')}", **settings)
+
+    add("nnodes", "number of nodes (default: 1, or that of srun unless -n is given)", metavar="N")
+    add("nproc-per-node", "a number of ranks, gpu, cpu or auto", type=_process_count, metavar="N")
+    add("node-rank", "index of this node; node 0 hosts the store", type=int, metavar="I")
+    add("master-addr", "name or address of node 0", metavar="HOST")
+    add("master-port", "the same as --port", type=int, dest="port")
+    add("rdzv-endpoint", "address and port in one flag", metavar="HOST[:PORT]")
+    add("rdzv-id", "name of the job (default: SLURM's id, or a hash of the command)", metavar="ID")
+    add("rdzv-backend", "c10d assigns node ranks", choices=("static", "c10d"), default="static")
+    add(
+        "rdzv-conf",
+        "how long to wait for node 0 (600)",
+        type=_join_timeout,
+        default=600.0,
+        dest="join_timeout",
+        metavar="timeout=SECONDS",
+    )
+    add("max-restarts", "the same as --restarts", type=int, dest="restarts", metavar="K")
+    add("standalone", "run on this node alone, whatever the scheduler says", action="store_true")
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = _Parser(
+        prog="papilio run",
+        description="Starts this node's ranks of a training script.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument("-n", "--nproc", type=int, help="number of ranks on this node, 1 to 256")
+    parser.add_argument(
+        "--restarts", type=int, default=0, metavar="K", help="restart a failed rank up to K times"
+    )
+    parser.add_argument(
+        "--keep-going",
+        action="store_true",
+        help="exit 0 as long as one rank ended well (for jobs that survive their dead)",
+    )
+    parser.add_argument(
+        "--port", type=int, help="port of the store (default on one node: a free one)"
+    )
+    parser.add_argument(
+        "--grace",
+        type=float,
+        default=GRACE,
+        metavar="SECONDS",
+        help=f"from SIGINT or SIGTERM until ranks that are still there are killed ({GRACE:.0f})",
+    )
+    parser.add_argument("-m", "--module", action="store_true", help="the script is a module name")
+    parser.add_argument("script", help="training script")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
+    _add_node_flags(parser)
+    return parser
+
+
+def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placement]:
+    """Exits with EXIT_USAGE if the arguments are invalid."""
+    parser = _parser()
+    options = parser.parse_args(arguments)
+    counts = {options.nproc, options.nproc_per_node} - {None}
+    if not counts and options.nnodes is None and not options.standalone:
+        parser.error("-n/--nproc or --nproc-per-node is required")
+    if len(counts) > 1:
+        parser.error("-n contradicts --nproc-per-node; pass one")
+    if options.nproc is not None and not 1 <= options.nproc <= MAX_RANKS:
+        parser.error(f"-n {options.nproc}: must be between 1 and 256")
+    if options.restarts < 0:
+        parser.error(f"--restarts {options.restarts}: must not be negative")
+    if not 0 <= (options.port or 0) <= 65535:
+        parser.error(f"--port {options.port}: must be between 0 (any free port) and 65535")
+    if not 0 <= options.grace <= 1e6:
+        parser.error(f"--grace {options.grace:g}: must be between 0 and 1000000 seconds")
+    if not options.module and not os.path.isfile(options.script):
+        parser.error(f"script {options.script!r} does not exist")
+    try:
+        return options, place(options, os.environ)
+    except ValueError as error:
+        parser.error(str(error))

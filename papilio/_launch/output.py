@@ -1,0 +1,57 @@
+"""Passes on the ranks' output line by line."""
+
+import contextlib
+import dataclasses
+import os
+import selectors
+import sys
+import typing
+
+_CHUNK = 1 << 16  # bytes of output read at once
+_LONGEST_LINE = 1 << 20  # bytes; a longer line is passed on in pieces
+
+
+@dataclasses.dataclass
+class Pipe:
+    """One output stream of a rank: whole lines go to ``sink``."""
+
+    rank: int
+    file: typing.IO[bytes]
+    sink: typing.TextIO
+    rest: bytes = b""
+
+    def read(self) -> bool:
+        """Passes on what is there; False at the end of the stream."""
+        try:
+            data = os.read(self.file.fileno(), _CHUNK)
+        except BlockingIOError:
+            return True
+        *lines, self.rest = (self.rest + data).split(b"\n")
+        if self.rest and (not data or len(self.rest) > _LONGEST_LINE):
+            lines.append(self.rest)
+            self.rest = b""
+        if lines:
+            prefix = f"[rank {self.rank}] "
+            text = "".join(
+                prefix + line.decode(errors="replace").rstrip("\r") + "\n" for line in lines
+            )
+            _write(self.sink, text)
+        return bool(data)
+
+
+def _write(sink: typing.TextIO, text: str) -> None:
+    # Training goes on when nobody reads its output any more.
+    with contextlib.suppress(OSError, ValueError):
+        sink.write(text)
+        sink.flush()
+
+
+def ready(file: typing.IO[bytes]) -> bool:
+    """Is there something to read right now?"""
+    with selectors.DefaultSelector() as selector:
+        selector.register(file, selectors.EVENT_READ)
+        return bool(selector.select(0))
+
+
+def say(text: str) -> None:
+    _write(sys.stderr, f"papilio.run: {text}\n")

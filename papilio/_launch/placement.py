@@ -1,0 +1,117 @@
+"""Where this launcher stands in its job, according to the flags and the scheduler's variables."""
+
+import argparse
+import dataclasses
+import re
+from collections.abc import Mapping
+
+from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
+
+from papilio._runtime._local_job import LOOPBACK
+from papilio._store.node import digest
+
+MAX_RANKS = 256
+_PORTS = {"static": 29500, "c10d": 29400}  # torchrun's defaults
+
+
+@dataclasses.dataclass(frozen=True)
+class Placement:
+    nproc: int
+    port: int
+    nodes: int = 1
+    node_rank: int | None = 0  # None if the launchers assign it among themselves
+    address: str = LOOPBACK
+    run_id: str = ""
+
+    @property
+    def description(self) -> str:
+        """What all nodes of a job must agree on."""
+        return f"job {self.run_id!r} ({self.nodes} nodes with {self.nproc} ranks each)"
+
+
+def first_host(hostlist: str) -> str:
+    """Returns "gpu07" for SLURM's "gpu[07-09,12],cpu1". Containers often lack scontrol."""
+    return re.sub(r"\[(\d+)[^\]]*\]", r"\1", hostlist).partition(",")[0]
+
+
+def _integer(environment: Mapping[str, str], name: str) -> int | None:
+    value = environment.get(name, "").strip()
+    if value and not value.isdecimal():
+        raise ValueError(f"{name}={value!r}: must be a number")
+    return int(value) if value else None
+
+
+def _nodes(options: argparse.Namespace, environment: Mapping[str, str]) -> int:
+    if options.nnodes is None:
+        # With -n, srun starts an independent job on each node.
+        single = options.standalone or options.nproc is not None
+        return 1 if single else _integer(environment, "SLURM_STEP_NUM_NODES") or 1
+    if not (found := re.fullmatch(r"([1-9]\d*)(:\1)?", options.nnodes)):
+        raise ValueError(
+            f"--nnodes {options.nnodes}: must be one positive number; a job starts with all of "
+            "its nodes and continues without those that fail"
+        )
+    if options.standalone and found[1] != "1":
+        raise ValueError(f"--standalone runs on one node, but --nnodes is {options.nnodes}")
+    return int(found[1])
+
+
+def _node_rank(options: argparse.Namespace, nodes: int, env: Mapping[str, str]) -> int | None:
+    if options.node_rank is not None:
+        return options.node_rank
+    if nodes == 1:
+        return 0
+    in_step = _integer(env, "SLURM_STEP_NUM_NODES") == nodes
+    if in_step and _integer(env, "SLURM_STEP_NUM_TASKS") not in (None, nodes):
+        raise ValueError("srun must start one launcher on each node; pass it --ntasks-per-node=1")
+    if options.rdzv_backend == "c10d" and options.rdzv_endpoint:
+        return None  # the endpoint need not be the scheduler's first node
+    rank = _integer(env, "SLURM_NODEID" if in_step else "JOB_COMPLETION_INDEX")
+    if rank is None:
+        raise ValueError(
+            f"--nnodes {nodes} needs --node-rank, unless srun or a Kubernetes Indexed Job starts "
+            "the nodes, or you pass --rdzv-backend c10d with --rdzv-endpoint"
+        )
+    return rank
+
+
+def _endpoint(options: argparse.Namespace) -> tuple[str | None, int | None]:
+    if not options.rdzv_endpoint:
+        return options.master_addr, options.port
+    address, port = parse_rendezvous_endpoint(options.rdzv_endpoint, options.port or 0)
+    if options.master_addr not in (None, address) or options.port not in (None, port):
+        raise ValueError("--rdzv-endpoint contradicts --master-addr or --master-port; pass one")
+    return address, port if port or options.rdzv_endpoint.endswith(":0") else None
+
+
+def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placement:
+    """Flags override variables. Raises ValueError with a message for the user."""
+    nproc = options.nproc or options.nproc_per_node or 1
+    nodes = _nodes(options, environment)
+    if nodes * nproc > MAX_RANKS:
+        raise ValueError(f"{nodes} nodes with {nproc} ranks each exceed {MAX_RANKS} ranks")
+    rank = _node_rank(options, nodes, environment)
+    if rank is not None and not 0 <= rank < nodes:
+        raise ValueError(f"node rank {rank}: must be between 0 and {nodes - 1}; check --nnodes")
+    address, port = _endpoint(options)
+    if nodes == 1:
+        return Placement(nproc, port or 0)
+
+    in_step = _integer(environment, "SLURM_STEP_NUM_NODES") == nodes
+    hosts = environment.get("SLURM_STEP_NODELIST" if in_step else "SLURM_JOB_NODELIST", "")
+    # An explicit address may connect nodes of several SLURM jobs, whose ids differ.
+    address = address or environment.get("MASTER_ADDR")
+    slurm_job = _integer(environment, "SLURM_JOB_ID") if in_step or not address else None
+    if not (address := address or first_host(hosts)):
+        raise ValueError(f"--nnodes {nodes} needs --master-addr, the address of the first node")
+    if port is None:
+        # Jobs that share a node get different ports, below the range of ephemeral ones.
+        default = 20000 + slurm_job % 9000 if slurm_job else _PORTS[options.rdzv_backend]
+        port = _integer(environment, "MASTER_PORT") or default
+    if not 0 < port <= 65535:
+        raise ValueError(f"port {port}: several nodes need a fixed port between 1 and 65535")
+    if slurm_job:
+        run_id = f"slurm-{slurm_job}.{environment.get('SLURM_RESTART_COUNT', '0')}"
+    else:
+        run_id = "command-" + digest([options.script, *options.arguments])
+    return Placement(nproc, port, nodes, rank, address, options.rdzv_id or run_id)

@@ -1,0 +1,236 @@
+"""Starts, restarts and stops the ranks of this node.
+
+One thread waits in one place for the ranks' output, for signals and for child exits.
+"""
+
+import argparse
+import contextlib
+import ctypes
+import dataclasses
+import os
+import selectors
+import signal
+import subprocess
+import sys
+import time
+
+from papilio._launch.output import Pipe, ready, say
+from papilio._launch.rendezvous import Rendezvous
+from papilio._launch.status import EXIT_ALL_FAILED, EXIT_SOME_FAILED, CannotStart
+
+_PR_SET_PDEATHSIG = 1
+
+
+def _describe(status: int) -> str:
+    if status >= 0:
+        return f"exit status {status}"
+    try:
+        return f"killed by {signal.Signals(-status).name}"
+    except ValueError:
+        return f"killed by signal {-status}"
+
+
+@dataclasses.dataclass
+class _Child:
+    rank: int
+    process: subprocess.Popen
+    started: float  # time.monotonic()
+    restarts: int = 0
+    ended: float | None = None
+    pipes: list = dataclasses.field(default_factory=list)
+
+    def signal(self, number: int) -> None:
+        """To the rank and to the processes it started (they share its process group)."""
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.process.pid, number)
+
+
+class Launcher:
+    """Starts and watches the ranks. ``run()`` returns the exit status; main thread only."""
+
+    def __init__(self, options: argparse.Namespace, rendezvous: Rendezvous) -> None:
+        self.options = options
+        self.children: dict[int, _Child] = {}
+        self.signals: list[int] = []  # SIGINT and SIGTERM received so far
+        self._selector = selectors.DefaultSelector()
+        self._libc = ctypes.CDLL(None)  # loaded before any fork
+        self._rendezvous = rendezvous
+        self._shared = rendezvous.environment()
+
+    def _environment(self, rank: int, restarts: int) -> dict:
+        return self._shared | {
+            "TORCHELASTIC_RESTART_COUNT": str(restarts),
+            "TORCHELASTIC_MAX_RESTARTS": str(self.options.restarts),
+            "RANK": str(rank),
+            "LOCAL_RANK": str(rank - self._rendezvous.ranks.start),
+            # A restarted rank takes the place of its predecessor (papilio.attach).
+            "PAPILIO_REJOIN": "1" if restarts else "0",
+            "PYTHONUNBUFFERED": "1",
+            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),
+        }
+
+    def _in_child(self, parent: int) -> None:
+        """Between fork and exec: a launcher that is killed takes its ranks along."""
+        self._libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(128 + signal.SIGKILL)  # it died before the request was in place
+
+    def _start(self, rank: int, restarts: int = 0) -> None:
+        command = [sys.executable, *(["-m"] if self.options.module else []), self.options.script]
+        parent = os.getpid()
+        try:
+            process = subprocess.Popen(
+                command + self.options.arguments,
+                env=self._environment(rank, restarts),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                bufsize=0,
+                # A group of its own: Ctrl-C on the terminal reaches it through us only, once.
+                start_new_session=True,
+                preexec_fn=lambda: self._in_child(parent),
+            )
+        except (OSError, subprocess.SubprocessError) as error:
+            raise CannotStart(f"rank {rank} cannot be started: {error}") from None
+        child = _Child(rank, process, time.monotonic(), restarts)
+        self.children[rank] = child
+        for file, sink in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
+            assert file is not None
+            os.set_blocking(file.fileno(), False)
+            pipe = Pipe(rank, file, sink)
+            child.pipes.append(pipe)
+            self._selector.register(file, selectors.EVENT_READ, pipe)
+
+    def _running(self) -> list:
+        return [child for child in self.children.values() if child.ended is None]
+
+    def _close(self, pipe: Pipe) -> None:
+        self._selector.unregister(pipe.file)
+        pipe.file.close()
+
+    def _reap(self, child: _Child) -> None:
+        status = child.process.poll()
+        if status is None:
+            return
+        child.ended = time.monotonic()
+        child.signal(signal.SIGKILL)  # what it left running would hold devices and pipes
+        # Its last words come before the news of its end.
+        for pipe in child.pipes:
+            if pipe.file.closed:
+                continue
+            while ready(pipe.file) and pipe.read():
+                pass
+            self._close(pipe)
+        if status == 0:
+            return
+        again = child.restarts < self.options.restarts and not self.signals
+        if again:
+            what = f"restart {child.restarts + 1} of {self.options.restarts}"
+        elif self.signals:
+            what = "as told"
+        else:
+            others = len(self._running())
+            what = f"the other {others} go on" if others else "it was the last one"
+        say(
+            f"rank {child.rank} (pid {child.process.pid}): {_describe(status)} after "
+            f"{child.ended - child.started:.1f} s; {what}"
+        )
+        if again:
+            self._start(child.rank, child.restarts + 1)
+
+    def _stop_ranks(self) -> None:
+        """Forwards the first signal; the second one kills."""
+        running = self._running()
+        name = signal.Signals(self.signals[-1]).name
+        if len(self.signals) > 1:
+            say(f"received {name} again, killing {len(running)} ranks")
+        else:
+            say(
+                f"received {name}, passed on to {len(running)} ranks; any rank still running after "
+                f"{self.options.grace:g} s (--grace), or at a second signal, is killed"
+            )
+        for child in running:
+            child.signal(signal.SIGKILL if len(self.signals) > 1 else self.signals[-1])
+            child.signal(signal.SIGCONT)
+
+    def _watch(self) -> None:
+        """Until all ranks have ended."""
+        kill_at = None
+        handled = 0
+        while self._running():
+            left = None if kill_at is None else max(0.0, kill_at - time.monotonic())
+            for key, _ in self._selector.select(left):
+                if key.data is None:
+                    os.read(key.fd, 4096)  # a signal arrived
+                elif not key.data.read():
+                    self._close(key.data)
+            for child in self._running():
+                self._reap(child)
+            if len(self.signals) > handled:
+                handled = len(self.signals)
+                self._stop_ranks()
+                if handled == 1:
+                    kill_at = time.monotonic() + self.options.grace
+            if kill_at is not None and time.monotonic() >= kill_at and self._running():
+                names = ", ".join(str(child.rank) for child in self._running())
+                say(
+                    f"ranks still running after {self.options.grace:g} s, killed: {names} "
+                    "(--grace gives them longer)"
+                )
+                for child in self._running():
+                    child.signal(signal.SIGKILL)
+                kill_at = None
+
+    @contextlib.contextmanager
+    def _signals_caught(self):
+        """SIGINT, SIGTERM and SIGCHLD wake the wait point, through a pipe."""
+        reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._selector.register(reader, selectors.EVENT_READ, None)
+        before = {
+            number: signal.signal(number, lambda number, _: self.signals.append(number))
+            for number in (signal.SIGINT, signal.SIGTERM)
+        }
+        before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda *_: None)
+        wakeup = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        try:
+            yield
+        finally:
+            signal.set_wakeup_fd(wakeup)
+            for number, handler in before.items():
+                signal.signal(number, handler)
+            self._selector.close()
+            os.close(reader)
+            os.close(writer)
+
+    def run(self) -> int:
+        with self._signals_caught():
+            try:
+                for rank in self._rendezvous.ranks:
+                    self._start(rank)
+                pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
+                say(f"store on port {self._rendezvous.port}, ranks {', '.join(pids)}")
+                self._watch()
+            finally:
+                for child in self._running():
+                    child.signal(signal.SIGKILL)
+                    child.process.wait()
+            status = self._summary()
+            if status == 0:  # a failed node exits at once, so that its scheduler can restart it
+                self._rendezvous.finish(self.options.grace, lambda: self.signals)
+        return status
+
+    def _summary(self) -> int:
+        failed = 0
+        for child in sorted(self.children.values(), key=lambda c: c.rank):
+            assert child.ended is not None
+            status = child.process.returncode
+            failed += status != 0
+            say(
+                f"rank {child.rank}: {_describe(status)}, {child.ended - child.started:.1f} s"
+                + (f", restarts {child.restarts}" if child.restarts else "")
+            )
+        if self.signals:
+            return 128 + self.signals[0]
+        if failed == 0 or (self.options.keep_going and failed < len(self.children)):
+            return 0
+        return EXIT_ALL_FAILED if failed == len(self.children) else EXIT_SOME_FAILED

@@ -1,0 +1,163 @@
+"""The thread that shows starting ranks that the job is running, and refills a restarted store."""
+
+import contextlib
+import os
+import sys
+import threading
+from typing import Any
+
+from papilio import _environment
+from papilio._store import arrival, keys
+from papilio._store.agents import Agents
+from papilio._store.client import Client, Unreachable
+from papilio._store.link import Link
+from papilio._store.mirror import Mirror
+from papilio._store.node import Node, address_of, root_of
+
+_PERIOD = 0.2  # seconds between heartbeats
+_MIRRORS = 2  # ranks per node that copy the store
+
+_keeper: "_Keeper | None" = None
+
+
+class _Keeper(threading.Thread):
+    """Runs as long as the default group exists."""
+
+    def __init__(self, node: Node, backend: Any) -> None:
+        super().__init__(name="papilio-keeper", daemon=True)
+        self.node = node
+        self.link = Link(Client(*node.store))
+        self.attached: list[Any] = []  # backends
+        self._backend = backend
+        self._job: str = backend._membership()["place"]
+        self._mirror = Mirror(node)
+        self._agents: Agents | None = None
+        self._ending = threading.Event()
+        if not backend._alone:
+            self.link.set(keys.command(self._job, node.rank), node.command)
+            self.link.set(keys.JOB, self._job)
+
+    def _is_member(self) -> bool:
+        return any(not (b._alone or b._left_behind) for b in self.attached or [self._backend])
+
+    def admits(self) -> bool:
+        """Without attach(), ranks that torchrun starts wait until all have been restarted."""
+        return bool(self.attached or self.node.launch) and not self._backend._is_shut_down
+
+    def _pause(self) -> bool:
+        return not self._ending.wait(_PERIOD) and not self._backend._is_shut_down
+
+    def run(self) -> None:
+        while True:
+            try:
+                self._beat(self.link.client)
+            except Unreachable:
+                self._reconnect()
+            if not self._pause():
+                return
+
+    def _beat(self, client: Client) -> None:
+        node = self.node
+        client.call("add", keys.alive(self._job, node.rank), 1)
+        if not node.launch and self._agents is None:
+            self._agents = Agents(node, client)
+        if not self.admits():
+            return
+        view, lower = self._backend._membership(), set(range(node.ranks.start, node.rank))
+        if self._is_member():
+            client.post("add", keys.alive(self._job), 1)
+            lower -= set(view["absent"])
+        if node.index > 0 and len(lower) < _MIRRORS:
+            self._mirror.refresh(client, view["view"])
+        elif self._mirror.complete:
+            self._mirror = Mirror(node)  # the copy would become outdated
+
+    def _reconnect(self) -> None:
+        client = Client(*self.node.store)
+        with contextlib.suppress(Unreachable):
+            while self._pause():
+                job = client.text(keys.JOB)
+                if job == self._job:
+                    return self.link.move_to(client, self._is_member())
+                if not job and self._claim(client):
+                    return self._restore(client)
+        client.close()
+
+    def _claim(self, client: Client) -> bool:
+        """Takes an empty store for this job, unless it was opened for another one."""
+        if not (self._mirror.complete and self._is_member()):
+            return False
+        if owner := client.text(keys.OWNER):
+            return owner == self._job
+        if self._agents is not None:
+            ours = self._agents.await_this_node(client)
+        else:
+            ours = client.text(keys.LAUNCH) == self.node.launch
+        replaced = client.text(keys.starting("", self.node.rank))
+        return ours and not replaced and client.claim(keys.OWNER, self._job) == self._job
+
+    def _restore(self, client: Client) -> None:
+        self._mirror.restore(client)
+        self.link.move_to(client, member=True)
+        if self._agents is not None:
+            self._agents.answer(client)
+        client.call("set", keys.JOB, self._job)  # last, because starting ranks wait for it
+        self.node.say("has restored the store of the restarted first node")
+
+    def stop(self) -> None:
+        self._ending.set()
+        if self._is_member() and not hasattr(sys, "last_value"):
+            self.link.set(keys.ended(self._job), "1")
+        with contextlib.suppress(Unreachable):
+            self.link.check([keys.JOB])  # waits for the writes before it
+        self.link.client.close()
+        self.join(2.0)
+
+
+def before_default_group(node: Node, timeout: float) -> None:
+    """Sets PAPILIO_REJOIN, for this group, later groups and the script, if the job is running."""
+    if _keeper is not None:
+        return _keeper.stop()
+    running = arrival.job_is_running(node, timeout)
+    if running != _environment.switch("PAPILIO_REJOIN"):
+        os.environ["PAPILIO_REJOIN"] = str(int(running))
+
+
+def on_group(backend: Any, node: Node | None) -> None:
+    """``node`` is given for the default group of a job on several nodes."""
+    global _keeper
+    if node is not None:
+        _keeper = _Keeper(node, backend)
+        _keeper.start()
+    elif _keeper is not None:
+        _keeper.link.client.post("add", keys.CHANGES, 1)
+
+
+def on_attach(backend: Any) -> None:
+    if _keeper is not None:
+        _keeper.attached.append(backend)
+
+
+def admits() -> bool:
+    """Whether a restarted rank would rejoin this job."""
+    return _keeper is not None and _keeper.admits()
+
+
+def shared(store: Any) -> Any:
+    """Returns the store without a group's prefix, through this process's Link if it has one."""
+    if _keeper is not None and _keeper.is_alive() and address_of(store) == _keeper.node.store:
+        return _keeper.link
+    return root_of(store)
+
+
+def stop() -> None:
+    if _keeper is not None:
+        _keeper.stop()
+
+
+def _forget() -> None:
+    global _keeper
+    _keeper = None
+
+
+os.register_at_fork(after_in_child=_forget)  # the threads stay in the parent
