@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from papilio._elastic import companions, dtensors, rng, tree
 from papilio._elastic.hsdp import fsdp
+from papilio._elastic.hsdp.unattached import Unattached
 from papilio._elastic.parts import DdpPart, GeneratorPart, OptimizerPart, Position, parameters_of
 from papilio._elastic.snapshot import Received, Snapshot, unpack
 
@@ -77,9 +78,9 @@ class Replica:
         self.reshard()
         if self.mesh is not None:  # refuses sharded per-rank state
             Snapshot({name: one.state_dict() for name, one in self._named(self.per_rank).items()})
-        covered = {dtensors.address(tensor) for tensor in self.snapshot(self.parts()).tensors}
+        covered = self._addresses()
         among = companions.candidates(self.model)
-        if companions.copies_of(self.model, covered, among):
+        if self.mesh is not None or companions.copies_of(self.model, covered, among):
             among.clear()
             gc.collect()  # discarded models are no state
             among = companions.candidates(self.model)
@@ -98,7 +99,13 @@ class Replica:
                 f"attach() was not given the {kind} of this training; a restarted rank gets its "
                 "state all the same. Pass that object after the optimizer to silence this line"
             )
-        return [self._add(thing) for thing in found]
+        names = [self._add(thing) for thing in found]
+        if self.mesh is not None:
+            self.runtime["unattached"] = Unattached(among, self._addresses())
+        return names
+
+    def _addresses(self) -> set[int]:
+        return {dtensors.address(tensor) for tensor in self.snapshot(self.parts()).tensors}
 
     def parts(self, runtime: bool = True) -> dict[str, Any]:
         """The state that all ranks share, in the order in which it is loaded."""

@@ -1,8 +1,16 @@
 """HSDP under each kind of fault, compared with a replay in a single process."""
 
+import contextlib
+import re
+import subprocess
+import sys
+
 import pytest
-from cluster import Cluster, Zygote
+from cluster import REPOSITORY, Cluster, Zygote
 from hsdp_program import BATCH, SAMPLES, Program, check, entries, run
+from torch.distributed import TCPStore
+
+from papilio.bench.hosts import Hosts
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -32,7 +40,7 @@ RESTARTS = {
 @pytest.mark.parametrize("name", RESTARTS)
 def test_only_the_broken_replica_restarts(name, tmp_path):
     program = RESTARTS[name]
-    outcome = run(program, tmp_path, patience=2.0)
+    outcome = run(program, tmp_path, PAPILIO_PATIENCE="2")
     sets, width = check(program, tmp_path, outcome), program.shape[1]
     assert len(sets) == program.length and sets.count(()) <= 1
     broken = {r for r in outcome.results if r // width == program.faults[0][0] // width}
@@ -40,9 +48,32 @@ def test_only_the_broken_replica_restarts(name, tmp_path):
     assert {rank for rank, result in outcome.results.items() if result["received"]} == broken
 
 
+def test_the_second_of_two_hosts_survives_a_frozen_rank_on_the_first(tmp_path):
+    """Rank 3 has no majority in its replicate group, so the default group has to decide."""
+    program = Program(faults=((1, 2, "backward", "SIGSTOP"),))
+    with contextlib.closing(Hosts(2)) as hosts:
+        store = hosts.inside(lambda: TCPStore(hosts.gateway, 0, None, True, wait_for_workers=False))
+        address = {"MASTER_ADDR": hosts.gateway, "MASTER_PORT": str(store.port)}
+        outcome = run(program, tmp_path, hosts.names, PAPILIO_PATIENCE="2", **address)
+    assert check(program, tmp_path, outcome)[2] == () and sorted(outcome.failures) == [0, 1]
+
+
+def test_the_example_ends_with_equal_weights():
+    command = "-m papilio.run -n 4 --restarts 1 examples/train_hsdp.py --kill-at 20 --epochs 6"
+    done = subprocess.run(
+        [sys.executable, *command.split()], cwd=REPOSITORY, capture_output=True, text=True
+    )
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0 and done.stderr.count("has rejoined") == 2
+    assert "rank 2 drops out with its replica" in done.stderr
+    checksums = re.findall(r"parameters (\w+)", done.stdout)
+    losses = [float(loss) for loss in re.findall(r"held-out loss (\S+)", done.stdout)]
+    assert checksums == checksums[:1] * 4 and losses[-1] < losses[0] / 2
+
+
 def test_a_short_report_history_does_not_hide_a_mixed_step(tmp_path):
     program = Program(faults=((3, 2, "backward", "SIGKILL"),), length=4, restarts=False)
-    outcome = run(program, tmp_path, report_history=1)
+    outcome = run(program, tmp_path, PAPILIO_REPORT_HISTORY="1")
     assert check(program, tmp_path, outcome) == [(0, 1), (0, 1), (), (0,)]
 
 
@@ -85,7 +116,7 @@ def test_the_check_repairs_a_replica(kind, excluded, tmp_path):
 
 def test_a_slow_replica_is_left_out_without_a_restart(tmp_path):
     program = Program(slow=3, length=24, restarts=False)
-    outcome = run(program, tmp_path, patience=2.0)
+    outcome = run(program, tmp_path, PAPILIO_PATIENCE="2")
     sets = check(program, tmp_path, outcome)
     assert (0,) in sets and () not in sets and len(outcome.results) == 4
 
@@ -125,3 +156,32 @@ def test_a_checkpoint_resumes_with_any_sharding(tmp_path):
         first, *values = train(shape, 2 * index + 2, "resumed")[-1]
         assert first == 2 * index
     assert values == pytest.approx(train(None, 8, "whole")[0][1:], abs=1e-9)
+
+
+TEACHER = """
+from hsdp_program import *
+mesh = mesh_of((2, 2))
+model = fully_shard(network(), mesh=mesh)
+teacher = fully_shard(torch.nn.Linear(4, 4, bias=False), mesh=mesh)
+weight = distribute_tensor(torch.randn(4, 4) * (rank == 0), mesh, teacher.weight.placements)
+teacher.load_state_dict({"weight": weight})
+optimizer = torch.optim.SGD(model.parameters(), 0.0)
+job = papilio.attach(model, optimizer)
+for step in job.steps(10**6):
+    assert rank < 2 or step != 2
+    loss_of(model, [0]).backward()
+    optimizer.step()
+    compute(0.1)
+"""
+
+
+def test_a_replica_with_a_wrong_teacher_does_not_rejoin():
+    Zygote.get().load("hsdp_program")
+    with Cluster(4) as ranks:
+        for rank in ranks:
+            rank.send("collective", source=TEACHER)
+        assert [ranks[rank].receive()["error"] for rank in (2, 3)] == ["AssertionError"] * 2
+        for rank in (2, 3):
+            ranks.restart(rank)
+        for answer in ranks.all("collective", ranks=[2, 3], source=TEACHER):
+            assert answer["error"] == "Diverged" and "after the optimizer" in answer["text"]

@@ -212,7 +212,7 @@ def _end_stuck_ranks(folder, ranks, stuck):
             del stuck[index]
 
 
-def run(program, folder, **options):
+def run(program, folder, hosts=None, **variables):
     """Restarts each rank that fails, as the launcher does."""
     Zygote.get().load("hsdp_program")
     source = f"from hsdp_program import *; result = Rank({program}, {str(folder)!r}).run()"
@@ -223,7 +223,8 @@ def run(program, folder, **options):
         _end_stuck_ranks(folder, ranks, stuck)
         return [ranks[rank] for rank in running if ranks[rank].answered()]
 
-    with Cluster(len(running), **options) as ranks:
+    places = [{"TEST_HOST": hosts[r // program.shape[1]]} if hosts else {} for r in sorted(running)]
+    with Cluster(len(running), environment=variables, environments=places) as ranks:
         try:
             for rank in ranks:
                 rank.send("collective", source=source)

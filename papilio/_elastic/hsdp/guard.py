@@ -59,6 +59,16 @@ class Guard(threading.Thread):
         self._ended.set()
         self.join(2.0)
 
+    def explain_failure(self) -> None:
+        """The error of a shard collective does not say that a restart is the remedy."""
+        states = self._states() if self.armed else {}
+        if lost := [rank for rank in self._replica if states.get(rank, "live") not in _PRESENT]:
+            self._say(f"rank {lost[0]} is lost")
+
+    def _say(self, why: str) -> None:
+        message = drop_out_message(self._membership.rank, self._replica, why)
+        self._membership.say(message.removeprefix("papilio: "))
+
     def _states(self) -> dict[int, str]:
         return {
             peer["rank"]: "silent"
@@ -84,9 +94,7 @@ class Guard(threading.Thread):
         """The others can then end their backward pass and evict the silent rank. This process
         stays until they have, because they may need its vote for a majority."""
         if not self._replicate._is_shut_down:
-            why = f"rank {silent} does not respond"
-            message = drop_out_message(self._membership.rank, self._replica, why)
-            self._membership.say(message.removeprefix("papilio: "))
+            self._say(f"rank {silent} does not respond")
             self._replicate.shutdown()
 
     def _has_failed(self, rank: int) -> bool:

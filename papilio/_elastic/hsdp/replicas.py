@@ -1,5 +1,6 @@
 """The membership of a job in which only complete replicas count."""
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
@@ -122,4 +123,6 @@ class ReplicaMembership(Membership):
 
     def close(self, well: bool) -> None:
         self.guard.stop()
+        if hasattr(sys, "last_value") and not self.backend._is_shut_down:
+            self.guard.explain_failure()
         super().close(well)
