@@ -42,8 +42,8 @@ def parallelize(kind, layer):
 def main(kind, folder):
     dist.init_process_group("papilio")
     rank, process = dist.get_rank(), secrets.token_hex(4)
-    drawn = [secrets.randbelow(1 << 30)]
-    dist.broadcast_object_list(drawn)  # a returning rank must get the job's seed, rank 0 too
+    drawn = torch.tensor(secrets.randbelow(1 << 30))
+    dist.broadcast(drawn, 0)  # a returning rank must get the job's seed, rank 0 too
     layer = torch.nn.Linear(COLUMNS, ROWS, bias=False)
     layer.weight = torch.nn.Parameter(initial_weight())
     model, row = parallelize(kind, layer)
@@ -57,8 +57,8 @@ def main(kind, folder):
 
     last = folder / "last"
     for step in job.steps(10**9):
-        log(step=step, seed=drawn[0])
-        inputs, targets = sample(drawn[0], step, rank)
+        log(step=step, seed=int(drawn))
+        inputs, targets = sample(int(drawn), step, rank)
         (model(inputs[None]) - targets).square().sum().backward()
         optimizer.step()
         optimizer.zero_grad()

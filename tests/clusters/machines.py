@@ -8,22 +8,28 @@ import signal
 import subprocess
 import sys
 
-from cluster import REPOSITORY, wait_until
+from cluster import REPOSITORY
 
 from papilio.bench.hosts import Hosts, run
 
 
 class Machines(Hosts):
-    """Host K is called nodeK. ``aliases`` maps further names to hosts."""
+    """Host K is called nodeK."""
 
-    def __init__(self, count, folder, aliases=None):
+    def __init__(self, count, folder):
         self.folder = folder
         self.processes = {}
         super().__init__(count)
-        names = {f"node{k}": k for k in range(count)} | (aliases or {})
-        lines = [f"10.213.0.{k + 1} {name}\n" for name, k in names.items()]
-        (folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(lines))
+        self._known = {}
+        for host in range(count):
+            self.name(host, f"node{host}")
         (folder / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
+
+    def name(self, host, name):
+        """From now on, all hosts resolve the name to this host."""
+        self._known[name] = host
+        lines = [f"10.213.0.{k + 1} {known}\n" for known, k in self._known.items()]
+        (self.folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(lines))
 
     def __enter__(self):
         return self
@@ -48,17 +54,30 @@ class Machines(Hosts):
         path = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
         return os.environ | {"PATH": path, "PYTHONPATH": REPOSITORY} | variables
 
-    def start(self, host, command, cwd=None, **variables):
+    def start(self, host, command, **variables):
         run("ip", "-n", self.switch, "link", "set", f"p{host}", "up")
         with open(self.folder / f"node{host}.log", "a") as log:
             self.processes[host] = subprocess.Popen(
                 self.command(host, *command),
                 env=self.environment(**variables),
-                cwd=cwd,
+                cwd=self.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
+
+    def run(self, host, *command, **variables):
+        """Returns the output of a command in the host's network."""
+        done = subprocess.run(
+            self.command(host, *command),
+            env=self.environment(**variables),
+            cwd=self.folder,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
 
     def kill(self, host):
         """Kills the first process of the host, which takes all others with it."""
@@ -70,13 +89,16 @@ class Machines(Hosts):
 
     def power_off(self, host):
         """No packet tells the other hosts that this one has ended."""
-        run("ip", "-n", self.switch, "link", "set", f"p{host}", "down")
-        # The kernel would keep the sockets and close them properly when the link returns.
-        limit = pathlib.Path("/proc/sys/net/ipv4/tcp_orphan_retries")
-        self.inside(lambda: limit.write_text("1"), host)
+        name, port = self.names[host], f"p{host}"
+        mac = run("ip", "-n", name, "-brief", "link", "show", "eth0").split()[2]
+        run("ip", "-n", self.switch, "link", "delete", port)
         self.kill(host)
-        closing = ("ip", "netns", "exec", self.names[host], "ss", "-Htn", "state", "fin-wait-1")
-        wait_until(lambda: not run(*closing), 60, "the end of the host's sockets")
+        # The old namespace would close its sockets properly once it had a link again.
+        run("ip", "-batch", "-", text=f"netns delete {name}\nnetns add {name}\n")
+        cable = f"link add {port} master br0 type veth peer name eth0 address {mac} netns {name}"
+        run("ip", "-n", self.switch, *cable.split())
+        card = f"link set lo up\naddr add 10.213.0.{host + 1}/24 dev eth0\nlink set eth0 up\n"
+        run("ip", "-n", name, "-batch", "-", text=card)
 
     def log(self, host):
         return (self.folder / f"node{host}.log").read_text(errors="replace")

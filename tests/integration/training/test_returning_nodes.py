@@ -15,13 +15,13 @@ class Reader:
     def state_dict(self): return {"position": self.position}
     def load_state_dict(self, state): self.position = state["position"]
 
-drawn = [os.getpid()]
-dist.broadcast_object_list(drawn)
+drawn = torch.tensor(os.getpid())
+dist.broadcast(drawn, 0)
 torch.pair, torch.reader = dist.new_group([0, 2]), Reader()
 torch.model = torch.nn.ParameterList([torch.zeros(4)])
 torch.optimizer = torch.optim.SGD(torch.model.parameters(), lr=1.0)
 torch.job = papilio.attach(torch.model, torch.optimizer, local=[torch.reader])
-result = [torch.job.joined, drawn[0], torch.reader.position]
+result = [torch.job.joined, int(drawn), torch.reader.position]
 torch.reader.position = 100 + rank
 """
 TRAIN = """
@@ -31,7 +31,7 @@ while together < 4:
     dist.all_reduce(torch.model[0].grad, dist.ReduceOp.AVG)
     present = torch.eye(3)[rank]
     dist.all_reduce(present, dist.ReduceOp.MAX)
-    together += bool(present.all())
+    together += torch.job.joined and bool(present.all())
     torch.optimizer.step()
     __import__("threading").Event().wait(0.02)
 total = torch.tensor(rank + 1.0)

@@ -1,0 +1,82 @@
+"""Runs the guide's batch script on a SLURM cluster of emulated hosts (Debian's slurm-wlm)."""
+
+import contextlib
+import os
+import pathlib
+import shutil
+import signal
+
+import logged_training as training
+import pytest
+from cluster import REPOSITORY, wait_until
+from machines import Machines, children
+from step_log import Steps
+
+NODES = CONTROLLER = 3
+# Nothing outside the test can reach its network, so the daemons need no authentication.
+CONFIGURATION = """
+ClusterName=papilio
+SlurmctldHost=node3
+SlurmUser=root
+AuthType=auth/none
+CredType=cred/none
+MpiDefault=none
+MailProg=/bin/true
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+MessageTimeout=60
+StateSaveLocation={folder}/state
+SlurmctldPidFile={folder}/slurmctld.pid
+SlurmdPidFile={folder}/%n.pid
+SlurmdSpoolDir={folder}/%n
+SlurmdParameters=config_overrides
+NodeName=node[0-2] CPUs=2
+PartitionName=all Nodes=ALL Default=YES
+"""
+
+
+def launchers_below(pid):
+    for child in children(pid):
+        with contextlib.suppress(OSError):
+            if b"/papilio\0run\0" in pathlib.Path(f"/proc/{child}/cmdline").read_bytes():
+                yield child
+        yield from launchers_below(child)
+
+
+@pytest.mark.timeout(900)
+def test_the_batch_script_survives_a_launcher_a_rank_and_a_node(tmp_path):
+    assert shutil.which("slurmctld"), "install the Debian package slurm-wlm"
+    (tmp_path / "slurm.conf").write_text(CONFIGURATION.format(folder=tmp_path))
+    variables = {"SLURM_CONF": str(tmp_path / "slurm.conf"), "NPROC_PER_NODE": "1"}
+    steps = Steps(tmp_path / "steps")
+    with Machines(NODES + 1, tmp_path) as machines:
+
+        def slurm(*command):
+            return machines.run(CONTROLLER, *command, **variables).strip()
+
+        machines.start(CONTROLLER, ["slurmctld", "-D", "-i"], **variables)
+        for node in range(NODES):
+            machines.start(node, ["slurmd", "-D"], **variables)
+        wait_until(lambda: slurm("sinfo", "-ho", "%t %D") == "idle 3", 60, "idle nodes")
+        script = f"{REPOSITORY}/examples/cluster/train.sbatch"
+        output = ["--output=node0.log", "--open-mode=append"]
+        job = slurm("sbatch", "--parsable", *output, script, training.__file__, "ddp", tmp_path)
+        steps.await_training({0, 1, 2})
+
+        (first,) = launchers_below(machines.processes[0].pid)
+        os.kill(first, signal.SIGKILL)
+        (second,) = launchers_below(machines.processes[1].pid)
+        os.kill(*children(second), signal.SIGKILL)
+        steps.await_training({0, 1, 2})
+        assert "has restored the store" in machines.log(0)
+
+        machines.kill(2)
+        slurm("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=test")
+        steps.await_training({0, 1})
+        assert slurm("squeue", "-hj", job, "-o", "%T %D") == "RUNNING 2"
+        steps.end_soon()
+        ends = [f"papilio.run: rank {rank}: exit status 0" for rank in (0, 1)]
+        wait_until(lambda: all(end in machines.log(0) for end in ends), 120, "the ranks' end")
+        steps.verify({0: 1, 1: 1})
+        wait_until(lambda: not list(launchers_below(machines.processes[0].pid)), 60, "the exit")
+        wait_until(lambda: not slurm("squeue", "-ht", "RUNNING"), 60, "the job's end")
