@@ -81,7 +81,9 @@ def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist
     create = dist.distributed_c10d._new_process_group_helper
 
     @functools.wraps(create)
-    def helper(size: int, rank: Any, ranks: Any, backend: Any, store: Any, *more: Any, **named: Any) -> Any:
+    def helper(
+        size: int, rank: Any, ranks: Any, backend: Any, store: Any, *more: Any, **named: Any
+    ) -> Any:
         store = choose(store, str(backend), list(ranks), named.get("group_desc") or "")
         return create(size, rank, ranks, backend, store, *more, **named)
 

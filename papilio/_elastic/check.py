@@ -40,7 +40,9 @@ class _Windows:
     """Cuts the parameters into up to 64 windows, of which each step compares one."""
 
     def __init__(self, parameters: list[torch.Tensor]) -> None:
-        size = max(_SMALLEST_WINDOW, -(-sum(dtensors.local(p).numel() for p in parameters) // _WINDOWS))
+        size = max(
+            _SMALLEST_WINDOW, -(-sum(dtensors.local(p).numel() for p in parameters) // _WINDOWS)
+        )
         self._windows: list[list[tuple[torch.Tensor, slice]]] = [[]]
         room = size
         for parameter in parameters:
@@ -56,7 +58,9 @@ class _Windows:
     def at(self, count: int) -> list[torch.Tensor]:
         """The first step compares all windows."""
         chosen = [self._windows[count % len(self._windows)]] if count else self._windows
-        return [dtensors.local(p).detach().reshape(-1)[part] for window in chosen for p, part in window]
+        return [
+            dtensors.local(p).detach().reshape(-1)[part] for window in chosen for p, part in window
+        ]
 
 
 def _sketch(window: list[torch.Tensor]) -> list[float]:

@@ -107,7 +107,9 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
     group = None if state.mesh is None else state.mesh.get_group(1)
     with _dcp() as dcp:
         writer = dcp.FileSystemWriter(partial)
-        metadata = dcp.save(named, storage_writer=writer, process_group=group, no_dist=group is None)
+        metadata = dcp.save(
+            named, storage_writer=writer, process_group=group, no_dist=group is None
+        )
     files = {entry.relative_path for entry in metadata.storage_data.values()}
     if not all(on_all_shards(state.mesh, lambda: all((partial / f).exists() for f in files))):
         raise OSError("the ranks of a replica must share the checkpoint folder")

@@ -52,9 +52,9 @@ class Checkpoints:
             path = self._folder / f"{position.checkpoints:06d}-step-{position.step}"
             saved = dataclasses.replace(resume_at, own_states=own_states, saved_step=position.step)
             saved.saved = [saved.step, saved.epoch]
-            outcome = self._share(
-                self._write(path, saved) if writer == self._first else ""
-            ).get(writer)
+            outcome = self._share(self._write(path, saved) if writer == self._first else "").get(
+                writer
+            )
             if not membership.joined:
                 return None
             if outcome == "":

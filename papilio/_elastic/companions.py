@@ -96,13 +96,17 @@ def copies_of(model: torch.nn.Module, covered: set[int], among: list) -> list[to
     found: dict[frozenset, torch.nn.Module] = {}
     sharded = fsdp.classes() if isinstance(model, fsdp.classes()) else ()
     for module in (
-        one for one in among if isinstance(one, (AveragedModel, *sharded)) or type(one) is type(model)
+        one
+        for one in among
+        if isinstance(one, (AveragedModel, *sharded)) or type(one) is type(model)
     ):
         if not (key := frozenset(_identities(module))):
             continue
         parameters = list(module.parameters())
         plain = (p for p in parameters if not (sharded and dtensors.is_sharded(p)))
-        if any(type(p) is not torch.nn.Parameter for p in plain) or any(p.is_meta for p in parameters):
+        if any(type(p) is not torch.nn.Parameter for p in plain) or any(
+            p.is_meta for p in parameters
+        ):
             continue
         fits = [p.shape for p in parameters] == shapes
         if fits and not any(dtensors.address(p) in covered for p in parameters):

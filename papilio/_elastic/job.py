@@ -53,7 +53,12 @@ class Job:
         self.settings = settings
         mesh = fsdp.mesh_of(model, optimizers, group)
         self.replica = Replica(
-            model, optimizers, others, settings.local, functools.partial(exchange.say, backend), mesh
+            model,
+            optimizers,
+            others,
+            settings.local,
+            functools.partial(exchange.say, backend),
+            mesh,
         )
         self.replica.discover()  # refuses what cannot be transferred, before it matters
         self.position = self.replica.position

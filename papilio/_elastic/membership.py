@@ -21,7 +21,12 @@ class Membership:
     """One training thread calls it. ``connect`` opens a connection to the discovery service."""
 
     def __init__(
-        self, backend: Any, connect: Callable[[], Discovery], wait: float, followers: Followers, layout: Layout
+        self,
+        backend: Any,
+        connect: Callable[[], Discovery],
+        wait: float,
+        followers: Followers,
+        layout: Layout,
     ) -> None:
         self.backend = backend
         self.rank: int = backend.rank()
@@ -200,6 +205,7 @@ def meet_members(backend: Any, discovery: Discovery) -> tuple[int, int]:
     view = discovery.newest_view() or backend._membership() | {"absent": []}
     skipped = {backend.rank(), *view["absent"]}
     return backend._meet([r for i, r in enumerate(view["records"]) if i not in skipped])
+
 
 def end(backend: Any, why: str) -> NoReturn:
     """Ends this process. Scripts save the final model on rank 0, so there it is an error."""

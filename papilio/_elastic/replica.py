@@ -114,7 +114,9 @@ class Replica:
         return saved | self.runtime if runtime else saved
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
-        snapshot = Snapshot({name: part.state_dict() for name, part in parts.items()} | more, self.mesh)
+        snapshot = Snapshot(
+            {name: part.state_dict() for name, part in parts.items()} | more, self.mesh
+        )
         for what in snapshot.skipped:
             self.say_once(
                 f"{what} cannot be transferred or saved, so a restarted rank keeps its own; let "

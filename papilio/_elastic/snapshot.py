@@ -130,7 +130,9 @@ class Received:
         if not all(dim in (None, *range(len(slot[1]))) for slot, dim in dims.items()):
             raise ValueError("its description shards a dimension that does not exist")
         needed = sum(
-            math.prod(slot[1]) * slot[0].itemsize // (1 if dims.get(slot) is None else own.mesh.size(1))
+            math.prod(slot[1])
+            * slot[0].itemsize
+            // (1 if dims.get(slot) is None else own.mesh.size(1))
             for slot in new
         )
         if needed > most_bytes:

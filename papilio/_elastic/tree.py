@@ -145,7 +145,9 @@ def decode(node: Any, own: Any, tensors: Sequence[torch.Tensor]) -> Any:
         case ["tensor", number]:
             if not isinstance(own, torch.Tensor):
                 return tensors[number]
-            in_place = own.numel() > 0 and dtensors.address(own) == dtensors.address(tensors[number])
+            in_place = own.numel() > 0 and dtensors.address(own) == dtensors.address(
+                tensors[number]
+            )
             return own if in_place else tensors[number].to(own.device)
         case ["sparse", parts]:
             return torch.sparse_coo_tensor(*decode(parts, None, tensors), check_invariants=True)

@@ -21,7 +21,9 @@ RESTARTS = {
     "first_step": Program(faults=((3, 0, "backward", "SIGKILL"),)),
     "exception": Program(faults=((2, 2, "forward", "raise"),), options={"check": False}),
     "own_loop": Program(faults=((0, 2, "backward", "SIGKILL"),), loop="own", length=24),
-    "pretrained": Program(faults=((3, 2, "forward", "SIGKILL"),), pretrained=True, names=("replicate", "shard")),
+    "pretrained": Program(
+        faults=((3, 2, "forward", "SIGKILL"),), pretrained=True, names=("replicate", "shard")
+    ),
     "frozen_in_forward": Program(faults=((3, 2, "forward", "SIGSTOP"),), shard_backend="gloo"),
     "frozen_in_backward": Program(faults=((1, 2, "backward", "SIGSTOP"),)),
     "frozen_before_the_update": Program(faults=((0, 2, "update", "SIGSTOP"),)),

@@ -104,7 +104,9 @@ class Rank(Training):
         model = network()
         policy = MixedPrecisionPolicy(*[torch.float32, torch.float64] * self.program.mixed)
         for module in (model[1], model[2], model):
-            fully_shard(module, mesh=self.mesh, mp_policy=policy, reshard_after_forward=self.program.reshard)
+            fully_shard(
+                module, mesh=self.mesh, mp_policy=policy, reshard_after_forward=self.program.reshard
+            )
         if self.program.pretrained:  # with collectives, which a restarted rank runs alone
             weights = network().state_dict()
             like = {name: (t.device_mesh, t.placements) for name, t in model.state_dict().items()}

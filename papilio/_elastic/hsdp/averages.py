@@ -43,9 +43,7 @@ class Averages:
         seen = self._seen
         count = self._newest_round() - seen
         # Rounds can finish out of order, so the last report need not be the newest round's.
-        while (
-            len(reports := self.backend._reports(count + 1)) > count and reports[0]["seq"] > seen
-        ):
+        while len(reports := self.backend._reports(count + 1)) > count and reports[0]["seq"] > seen:
             count = 2 * count + 1
         reports = [report for report in reports if report["seq"] > seen]
         self._seen = max((report["seq"] for report in reports), default=seen)

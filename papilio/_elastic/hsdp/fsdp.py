@@ -21,7 +21,9 @@ def classes(name: str = "FSDPModule") -> tuple[type, ...]:
 
 def _units(things: Iterable, kind: str = "FSDPModule") -> list:
     roots = (thing for thing in things if isinstance(thing, torch.nn.Module))
-    return [module for root in roots for module in root.modules() if isinstance(module, classes(kind))]
+    return [
+        module for root in roots for module in root.modules() if isinstance(module, classes(kind))
+    ]
 
 
 def reshard(things: Iterable) -> None:

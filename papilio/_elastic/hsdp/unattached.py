@@ -10,9 +10,11 @@ class Unattached:
     scattered or broadcast. It compares their checksum with its donor's."""
 
     def __init__(self, candidates: list, covered: set[int]) -> None:
-        modules = [one for one in candidates if isinstance(one, fsdp.classes())]
+        modules: list = [one for one in candidates if isinstance(one, fsdp.classes())]
         fsdp.reshard(modules)
-        found = {dtensors.address(p): p for one in modules for p in one.parameters() if not p.is_meta}
+        found = {
+            dtensors.address(p): p for one in modules for p in one.parameters() if not p.is_meta
+        }
         self._checksum = sum(checksum([found[key].detach()]) for key in found.keys() - covered)
 
     def state_dict(self) -> int:
