@@ -55,10 +55,12 @@ class Steps:
 def replay(steps):
     """Repeats the training without autograd or collectives, and compares every logged weight.
 
-    A rank that began a step and did not end it may or may not have contributed to an element.
+    A rank that began a step and did not end it may or may not have contributed to an element. With
+    shards, all elements must have the same contributors, unless the step was discarded.
     """
     (seed,) = {entry["seed"] for ranks in steps.begun.values() for entry in ranks.values()}
     weight = training.initial_weight()
+    sharded = any(entry["row"] for entry in steps.ended[0].values())
     velocity = torch.zeros_like(weight)
     for step in range(steps.newest() + 1):
         logged = torch.full_like(weight, torch.nan)
@@ -67,6 +69,9 @@ def replay(steps):
             rows = logged[entry["row"] : entry["row"] + len(theirs)]
             assert rows.isnan().all() or torch.equal(rows, theirs), f"replicas differ at {step}"
             rows.copy_(theirs)
+        interrupted = steps.begun[step].keys() != steps.ended[step].keys()
+        if sharded and interrupted and (weight - logged).abs().max() < 1e-9:
+            continue
         gradients = {}
         for rank in steps.begun[step]:
             inputs, targets = training.sample(seed, step, rank)
@@ -77,6 +82,6 @@ def replay(steps):
             mean = sum(itertools.compress(gradients.values(), chosen)) / sum(chosen)
             candidate = training.MOMENTUM * velocity + mean
             fits = (weight - training.RATE * candidate - logged).abs() < 1e-9
-            found = torch.where(fits, candidate, found)
+            found = torch.where(fits.all() if sharded else fits, candidate, found)
         assert not found.isnan().any(), f"step {step} is no mean of ranks {sorted(gradients)}"
         velocity, weight = found, weight - training.RATE * found
