@@ -214,6 +214,13 @@ def _end_stuck_ranks(folder, ranks, stuck):
             del stuck[index]
 
 
+def _is_done(rank):
+    """On an emulated host, the pipes of the first rank stay open after its exit."""
+    with contextlib.suppress(TimeoutError):
+        rank.wait(0)
+    return rank.answered() or rank.status is not None
+
+
 def run(program, folder, hosts=None, **variables):
     """Restarts each rank that fails, as the launcher does."""
     Zygote.get().load("hsdp_program")
@@ -223,7 +230,7 @@ def run(program, folder, hosts=None, **variables):
 
     def answered():
         _end_stuck_ranks(folder, ranks, stuck)
-        return [ranks[rank] for rank in running if ranks[rank].answered()]
+        return [ranks[rank] for rank in running if _is_done(ranks[rank])]
 
     places = [{"TEST_HOST": hosts[r // program.shape[1]]} if hosts else {} for r in sorted(running)]
     with Cluster(len(running), environment=variables, environments=places) as ranks:
@@ -233,7 +240,7 @@ def run(program, folder, hosts=None, **variables):
             while running:
                 rank, answer = wait_until(answered, 70, "an answer")[0], {}
                 with contextlib.suppress(RankDied):
-                    answer = rank.receive()
+                    answer = rank.receive() if rank.answered() else {}
                 outcome.text += "".join(rank.errors) + answer.get("trace", "")
                 running.remove(rank.rank)
                 if answer.get("ok"):
