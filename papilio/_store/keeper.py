@@ -68,7 +68,7 @@ class _Keeper(threading.Thread):
             client.post("add", keys.alive(self._job), 1)
             lower -= set(view["absent"])
         if node.index > 0 and len(lower) < _MIRRORS:
-            self._mirror.refresh(client, view["view"])
+            self._mirror.refresh(client, set(view["absent"]))
         elif self._mirror.complete:
             self._mirror = Mirror(node)  # the copy would become outdated
 

@@ -8,6 +8,7 @@ LAUNCH = "papilio/launch"  # the description of the job for which `papilio run` 
 JOB = "papilio/job"  # the place of the newest default group, which identifies the job
 OWNER = "papilio/owner"  # decides whether a new job or a running one gets an empty store
 CHANGES = "papilio/changes"  # counts the entries that mirrors have to copy
+STARTS = "papilio/starts"  # counts the writes of first results, which replace earlier ones
 
 
 def starting(job: str, rank: int) -> str:

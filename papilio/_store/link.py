@@ -28,6 +28,8 @@ class Link:
         with self._lock:
             self.client.post("set", key, value)
             if _DURABLE.search(key):
+                if "/start/" in key:
+                    self.client.post("add", keys.STARTS, 1)
                 if key not in self._written or "/start/" in key:
                     self.client.post("add", keys.CHANGES, 1)
                 self._written[key] = value

@@ -22,6 +22,8 @@ class Mirror:
         self._entries: dict[str, bytes] = {}
         self._states: dict[str, int] = {}  # the keys of per-rank state, and their ranks
         self._version: tuple = ()
+        self._starts = 0
+        self._absent: set[int] = set()
         self._turns = itertools.count()
         self._due = 0.0
 
@@ -29,19 +31,31 @@ class Mirror:
     def complete(self) -> bool:
         return bool(self._version)
 
-    def refresh(self, client: Client, view: int) -> None:
-        version = (client, view, client.call("add", keys.CHANGES, 0))
+    def refresh(self, client: Client, absent: set[int]) -> None:
+        version = (client, client.call("add", keys.CHANGES, 0))
         if version != self._version:
-            names = [key for key in client.call("list_keys") if _COPIED.search(key)]
-            self._copy(client, names)
-            self._states = {k: int(m[1]) for k in names if (m := _PER_RANK_STATE.search(k))}
-            self._version = version
-        elif time.monotonic() >= self._due:
-            # The first node's ranks die with the store. The others rarely do, so they take turns.
-            node = self._node
-            ranks = {*range(len(node.ranks)), next(self._turns) % node.world_size}
-            size = self._copy(client, [key for key, rank in self._states.items() if rank in ranks])
-            self._due = time.monotonic() + size * node.count / _RATE
+            self._copy_new_entries(client)
+        if time.monotonic() >= self._due or absent - self._absent:
+            self._copy_states(client, absent - self._absent)
+        self._version, self._absent = version, absent
+
+    def _copy_new_entries(self, client: Client) -> None:
+        starts = client.call("add", keys.STARTS, 0)
+        names = {key for key in client.call("list_keys") if _COPIED.search(key)}
+        self._states = {k: int(m[1]) for k in names if (m := _PER_RANK_STATE.search(k))}
+        new = names - self._states.keys() - self._entries.keys()
+        new |= {key for key in names if key.endswith("/calls")}
+        if starts != self._starts:
+            new |= {key for key in names if "/start/" in key}
+        self._copy(client, list(new))
+        self._starts = starts
+
+    def _copy_states(self, client: Client, lost: set[int]) -> None:
+        """The first node's ranks die with the store. The others rarely do, so they take turns."""
+        node = self._node
+        ranks = {*range(len(node.ranks)), *lost, next(self._turns) % node.world_size}
+        size = self._copy(client, [key for key, rank in self._states.items() if rank in ranks])
+        self._due = time.monotonic() + size * node.count / _RATE
 
     def _copy(self, client: Client, names: list[str]) -> int:
         for first in range(0, len(names), _BATCH):

@@ -47,6 +47,8 @@ def launchers_below(pid):
 def test_the_batch_script_survives_a_launcher_a_rank_and_a_node(tmp_path):
     assert shutil.which("slurmctld"), "install the Debian package slurm-wlm"
     (tmp_path / "slurm.conf").write_text(CONFIGURATION.format(folder=tmp_path))
+    # Unlike the plugin for version 2, this one needs no cgroup as long as nothing uses it.
+    (tmp_path / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
     variables = {"SLURM_CONF": str(tmp_path / "slurm.conf"), "NPROC_PER_NODE": "1"}
     steps = Steps(tmp_path / "steps")
     with Machines(NODES + 1, tmp_path) as machines:
