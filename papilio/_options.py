@@ -60,7 +60,7 @@ _RULES = {
     "integrity": _Rule(choices=("payload", "header")),
     "transport": _Rule(choices=("auto", "ucx", "shm")),
     "gpu_direct": _Rule(choices=("off", "auto", "on")),
-    "hierarchy": _Rule(choices=("off", "host")),
+    "hierarchy": _Rule(choices=("auto", "off", "host")),
     "report_history": _Rule(low=1, high=1_000_000),
 }
 
@@ -89,7 +89,7 @@ class Options:
     transport: typing.Literal["auto", "ucx", "shm"] | None = None
     gpu_direct: typing.Literal["off", "auto", "on"] | None = None
     interface: str | None = None
-    hierarchy: typing.Literal["off", "host"] | None = None
+    hierarchy: typing.Literal["auto", "off", "host"] | None = None
     host_backend: str | None = None
     report_history: int | None = None
     listen: str | None = None
@@ -105,10 +105,10 @@ class Options:
             if value is None:
                 value, origin = _from_environment(field.name)
             filled[field.name] = _checked(field.name, value, origin)
-        if filled["host_backend"] and filled["hierarchy"] != "host":
+        if filled["host_backend"] and filled["hierarchy"] == "off":
             raise ValueError(
-                f"papilio: Options.host_backend={filled['host_backend']!r} needs hierarchy='host',"
-                f" which is {filled['hierarchy']!r}"
+                f"papilio: Options.host_backend={filled['host_backend']!r} needs hierarchy='host'"
+                " or 'auto', but it is 'off'"
             )
         return Options(**filled)
 
@@ -132,7 +132,7 @@ _DEFAULTS = {
     "interface": "",
     "listen": "",
     "announce": "",
-    "hierarchy": "off",
+    "hierarchy": "auto",
     "host_backend": "",
     "report_history": 256,
 }

@@ -15,7 +15,7 @@ void eachField(auto&& f, auto& m) {
   if constexpr (std::same_as<Message, msg::Leave>) f(m.rank, m.for_next_view, m.behind);
   if constexpr (std::same_as<Message, msg::Enter>) f(m.seq, m.shape, m.members);
   if constexpr (std::same_as<Message, msg::Offer>) f(m.id, m.tag, m.bytes, m.blocks);
-  if constexpr (std::same_as<Message, msg::Want>) f(m.seq, m.part, m.shape);
+  if constexpr (std::same_as<Message, msg::Want>) f(m.seq, m.part, m.shape, m.direct);
   if constexpr (std::same_as<Message, msg::Quit>) f(m.seq, m.why, m.culprits, m.by_receiver);
   if constexpr (std::same_as<Message, msg::Ask>) f(m.about, m.owing, m.silent, m.missing);
   if constexpr (std::same_as<Message, msg::Status>) {

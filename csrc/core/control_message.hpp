@@ -42,6 +42,7 @@ struct Want {
   Seq seq;
   ChunkIndex part{};
   RoundShape shape{};
+  bool direct = false;  // send the contribution to the reducer, without the relay
 };
 // That call has ended here without its result: I give nothing and need nothing there any more.
 struct Quit {

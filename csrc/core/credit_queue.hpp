@@ -32,9 +32,13 @@ class CreditQueue {
     // A repeat after damage goes first: it holds a credit, and when all credits are held by chunks
     // that came damaged, nothing else can go.
     if (unanswered_.count(keyOf(item)) != 0) return queue_.push_front(item);
+    // A chunk is pushed again when its partial sum is ready, near the front, or its route changes.
+    const auto same = [&](const Item& other) { return keyOf(other) == keyOf(item); };
+    const auto front = std::min<std::ptrdiff_t>(kCredits, std::ssize(queue_));
+    if (std::any_of(queue_.begin(), queue_.begin() + front, same)) return;
     auto at = queue_.end();
     while (at != queue_.begin() && keyOf(item) < keyOf(*std::prev(at))) --at;
-    queue_.insert(at, item);
+    if (at == queue_.begin() || !same(*std::prev(at))) queue_.insert(at, item);
   }
 
   // The next one, if it may go now with so many credits, kCredits at most.

@@ -24,16 +24,20 @@ bool isPlainSum(const RoundShape& shape, float weight) {
   return shape.dtype == DType::float32 && adds && (weight == 1 || shape.strict);
 }
 
+// Up to one chunk, a second level or a kernel launch costs more time than it saves.
+bool isLargeAverage(const RoundShape& shape) {
+  return averages(shape) && tensorBytes(shape) > Layout::kSmallBytes;
+}
+
 Algorithm selectAlgorithm(const RoundShape& shape, bool on_device, const Topology& topology) {
   using enum Algorithm;
   const std::uint64_t bytes = tensorBytes(shape);
   if (shape.strict || bytes == 0)
     return bytes <= kMaxStrictDirectBytes ? strict_direct : strict_striped;
-  // Up to one chunk, a second level or a kernel launch costs more time than it saves.
-  if (!averages(shape) || bytes <= Layout::kSmallBytes) return butterfly;
-  if (topology.hierarchical)
-    return on_device && topology.host_backend ? host_backend : hierarchical;
-  return on_device && topology.gpu_direct && topology.codec == Codec::raw ? gpu_direct : butterfly;
+  if (!isLargeAverage(shape)) return butterfly;
+  if (on_device && topology.gpu_direct && topology.codec == Codec::raw) return gpu_direct;
+  if (!topology.hierarchical) return butterfly;
+  return on_device && topology.host_backend ? host_backend : hierarchical;
 }
 
 }  // namespace
@@ -70,6 +74,10 @@ Algorithm selectFastPath(const RoundShape& shape, const Topology& topology) {
     return Algorithm::pairwise;
   }
   return bytes <= fastPathCapacity(topology.ranks) ? Algorithm::fast_path : Algorithm::none;
+}
+
+bool usesRelays(const RoundShape& shape) {
+  return isLargeAverage(shape) && shape.codec != Codec::device;
 }
 
 // Above this size the butterfly is faster, because it copies less. The last term keeps the shared

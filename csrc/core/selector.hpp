@@ -11,7 +11,7 @@ enum class Algorithm : std::uint8_t {
   none,
   butterfly,
   gpu_direct,    // the butterfly, between buffers in device memory
-  hierarchical,  // the butterfly, after the ranks of each host have summed in shared memory
+  hierarchical,  // the butterfly, with one partial sum per host and chunk
   host_backend,  // the butterfly, after another backend has summed on the devices of each host
   strict_direct,
   strict_striped,
@@ -25,7 +25,7 @@ const char* name(Algorithm algorithm);
 struct Topology {
   std::uint32_t ranks = 1;
   bool shared_memory = false;  // between all ranks
-  bool hierarchical = false;  // hierarchy="host" with several hosts, one of which has several ranks
+  bool hierarchical = false;   // allowed, and one of several hosts has several ranks
   bool host_backend = false;
   bool gpu_direct = false;  // every rank can send from device memory
   Codec codec = Codec::raw;
@@ -43,6 +43,9 @@ struct AllreducePlan {
 AllreducePlan selectAllreduce(const RoundShape& shape, bool on_device, const Topology& topology);
 // The `attempt` for a tensor in host memory. Barriers and reduce() use the fast path too.
 Algorithm selectFastPath(const RoundShape& shape, const Topology& topology);
+
+// Whether a round of a hierarchical group sends partial sums.
+bool usesRelays(const RoundShape& shape);
 
 // The limits that size the memory of the fast paths.
 inline constexpr std::uint32_t kMaxFastPathRanks = 64;

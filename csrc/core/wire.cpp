@@ -11,9 +11,9 @@ namespace papilio {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x4c495050;  // "PPIL"
-constexpr std::uint8_t kVersion = 20;
+constexpr std::uint8_t kVersion = 21;
 constexpr std::uint16_t kOfResult = kPassedOn | kNonFiniteDropped;
-constexpr std::uint16_t kOfContribution = kOfHost | kListens | kBansReducer;
+constexpr std::uint16_t kOfContribution = kOfHost | kListens | kBansReducer | kToRelay | kFromRelay;
 
 // The first 60 bytes as they lie on the wire; the CRC word follows, then the extension.
 struct Fixed {
@@ -40,7 +40,8 @@ static_assert(sizeof(Fixed) == 64 && offsetof(Fixed, witness) == kFixedBytes - 2
 std::size_t extensionBytes(MessageType type, std::uint16_t flags) {
   switch (type) {
     case MessageType::contribution:
-      return kShapeBytes + sizeof(Seq) + ((flags & kOfHost) != 0 ? 2 * kSetBytes : 0);
+      return kShapeBytes + sizeof(Seq) + ((flags & kOfHost) != 0 ? 2 * kSetBytes : 0) +
+             ((flags & kFromRelay) != 0 ? sizeof(double) : 0);
     case MessageType::result:
       return sizeof(double) + sizeof(Seq) + kSetBytes +
              ((flags & kPassedOn) != 0 ? kShapeBytes : 0) +
@@ -68,6 +69,7 @@ void writeExtension(const DataHeader& header, std::byte* to) {
     std::memcpy(to, &header.open.value, sizeof header.open.value);
     to += sizeof header.open.value;
     if ((header.flags & kOfHost) != 0) writeSets({&header.contributors, &header.nonfinite});
+    if ((header.flags & kFromRelay) != 0) std::memcpy(to, &header.weight_sum, sizeof(double));
   } else if (header.type == MessageType::result) {
     std::memcpy(to, &header.weight_sum, sizeof header.weight_sum);
     to += sizeof header.weight_sum;
@@ -103,6 +105,7 @@ bool readExtension(std::span<const std::byte> bytes, DataHeader& out) {
     if (!takeShape()) return false;
     out.open = Seq{reader.read<std::uint64_t>()};
     if ((out.flags & kOfHost) != 0) readSets({&out.contributors, &out.nonfinite});
+    if ((out.flags & kFromRelay) != 0) out.weight_sum = reader.read<double>();
   } else if (out.type == MessageType::result) {
     out.weight_sum = reader.read<double>();
     out.open = Seq{reader.read<std::uint64_t>()};

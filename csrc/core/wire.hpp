@@ -30,7 +30,9 @@ inline constexpr std::uint16_t kNonFiniteDropped =
 // Flags of a CONTRIB.
 inline constexpr std::uint16_t kOfHost = 4;        // stands for the ranks in `contributors`
 inline constexpr std::uint16_t kListens = 8;       // no data, but the result is wanted
-inline constexpr std::uint16_t kBansReducer = 32;  // the sender has banned the receiver
+inline constexpr std::uint16_t kBansReducer = 32;  // the sender has banned the reducer
+inline constexpr std::uint16_t kToRelay = 64;      // the receiver adds it to a partial sum
+inline constexpr std::uint16_t kFromRelay = 128;   // a partial sum; implies kOfHost
 // Flag of a block or a piece.
 inline constexpr std::uint16_t kMarked = 16;
 
@@ -57,7 +59,7 @@ struct DataHeader {
   // before its own rank enters.
   RoundShape shape;
   // Extension of a result: who is in it, and the sum of their weights. With kOfHost that of a
-  // contribution: whose data it is.
+  // contribution: whose data it is. With kFromRelay, a contribution has `weight_sum` too.
   ContributorSet contributors;
   ContributorSet nonfinite;  // with kNonFiniteDropped or kOfHost: whose data had NaN or Inf
   double weight_sum = 0.0;

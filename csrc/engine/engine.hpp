@@ -62,9 +62,6 @@ struct GroupConfig {
   ContributorSet fresh;               // members that were not in the view before
   ContributorSet returned;            // members that have missed steps of the job
   std::vector<std::uint32_t> places;  // by rank; members with equal numbers share a host
-  // Members with equal numbers share a host, by rank, and combine their data before the round
-  // (Group::combined); empty: nobody does.
-  std::vector<std::uint32_t> hosts;
   // Where AllreduceRequest::on_device has its tensors, and where the data of others arrives. Asked
   // once, when it is first needed; lives longer than the engine. Null: such rounds are not for
   // this rank.
@@ -101,11 +98,9 @@ struct AllreduceRequest {
   void* data = nullptr;
   RoundShape shape;  // strict false
   Algorithm algorithm = Algorithm::butterfly;
-  // The round begins when onCombined() has been called. Until then the memory is the caller's.
-  bool combines = false;
   // `data` is in the memory of GroupConfig::device, and done there is what it comes from.
   bool on_device = false;
-  // Says that it is called right away: the data was combined before, as this says.
+  // Whose data the tensor holds, if a host backend has summed it.
   std::optional<fault::HostShare> share = std::nullopt;
   bool awaited = false;  // the caller calls Group::drive() at once: nobody need be woken for it
   std::shared_ptr<const Places> places{};  // null: `data` is all
@@ -249,9 +244,6 @@ class Group {
   // most. It may come back earlier, when another thread does that already. What is called while it
   // does is called on this thread; it must not hold the interpreter lock.
   virtual void drive(const std::function<bool()>& done, Duration limit) = 0;
-  // The ranks of this host have combined their data, as `share` says, in place; or they could not,
-  // and the memory is as it was. Later collectives of this rank begin after that one.
-  virtual void onCombined(Seq seq, fault::HostShare share) = 0;
   // Ends one round or message early with this error; a round that already ended is left alone.
   virtual void cancel(Seq seq, fault::ErrorKind kind, const std::string& text) = 0;
   // Ends all rounds with `aborted` and refuses new ones (they complete with `aborted`).

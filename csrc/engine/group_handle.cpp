@@ -78,7 +78,7 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
       } else if constexpr (std::is_same_v<Request, MessageRequest>) {
         group->messages().submit(std::move(ticket), request);
       } else {
-        group->queue().submit(std::move(ticket), std::move(request));
+        group->collectives().begin(std::move(ticket), std::move(request));
       }
     };
     if (aborted()) {
@@ -112,12 +112,6 @@ void GroupHandle::withGroup(std::function<void(GroupRuntime&)> action) {
 
 void GroupHandle::drive(const std::function<bool()>& done, Duration limit) {
   engine_->drive(done, limit);
-}
-
-void GroupHandle::onCombined(Seq seq, fault::HostShare share) {
-  withGroup([seq, share = std::move(share)](GroupRuntime& group) {
-    group.queue().onCombined(seq, share);
-  });
 }
 
 void GroupHandle::cancel(Seq seq, fault::ErrorKind kind, const std::string& text) {

@@ -21,7 +21,6 @@ class GroupHandle final : public Group {
   Seq submit(MessageRequest request, std::optional<Duration> timeout, DoneFn done) override;
   void attempt(Attempt& sum) override;
   void drive(const std::function<bool()>& done, Duration limit) override;
-  void onCombined(Seq seq, fault::HostShare share) override;
   void cancel(Seq seq, fault::ErrorKind kind, const std::string& text) override;
   void abort(const std::string& why) override;
   void leave() override;

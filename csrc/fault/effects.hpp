@@ -14,7 +14,8 @@ namespace papilio::fault {
 
 namespace effect {
 
-// Stage this rank's data of the chunk and send it, if it is still wanted by then.
+// Stage this rank's data of the chunk and send it, if it is still wanted by then. It uses a credit
+// of the reducer `to`, and goes to Machine::nextHop().
 struct SendContribution {
   Rank to;
   Seq seq;
@@ -29,7 +30,9 @@ struct SendResult {
   std::uint16_t flags = 0;
 };
 // Reduce the kept contributions in rank order, keep the encoded result, free the contributions,
-// then call Machine::onReduced() with the senders whose data really went in.
+// then call Machine::onReduced() with the senders whose data really went in. For a
+// roster::relaySlot() the result is a partial sum (term.hpp); report no senders if it is not
+// finite.
 struct Reduce {
   Seq seq;
   SchemaHash schema;
@@ -57,7 +60,8 @@ struct Finish {
   Report report;
   RoundError error;
 };
-// Free the kept result of that chunk: whoever may ask for it has it.
+// Free the kept result of that chunk, which no rank can need any more, and its unused
+// contributions.
 struct DropResult {
   Seq seq;
   SchemaHash schema;

@@ -25,6 +25,7 @@
 #include "fault/roster/machine.hpp"
 #include "fault/strict_round.hpp"
 #include "fault/tally.hpp"
+#include "fault/term.hpp"
 #include "fault/validation/witness.hpp"
 
 namespace papilio::fault {
@@ -52,6 +53,11 @@ enum class Admission : std::uint8_t {
   apply,  // verify, copy into the user's tensor, keep as the result, then onAccepted()
   place,  // verify, copy to where the strict collective wants it, then onAccepted()
 };
+
+// The index under which the payload of a contribution is kept.
+inline ChunkIndex slotOf(const DataHeader& header) {
+  return (header.flags & kToRelay) != 0 ? roster::relaySlot(header.chunk) : header.chunk;
+}
 
 // Monotonic counters; why messages were dropped and how rounds ended.
 struct MachineCounters {
@@ -137,6 +143,11 @@ class Machine {
   DataHeader contributionHeader(Seq seq, ChunkIndex chunk) const;
   // Is the local contribution to this chunk still wanted by `to`?
   bool wantsSend(Rank to, Seq seq, ChunkIndex chunk) const;
+  // The receiver of a wanted contribution. Without one, wait for the next SendContribution.
+  std::optional<Rank> nextHop(Seq seq, ChunkIndex chunk) const {
+    return core_.mine(seq)->nextHop(chunk);
+  }
+  const roster::Relays& relays() const { return core_.roster().relays(); }
   // Does the local tensor still hold this rank's input of the chunk? (Nothing was written to it.)
   bool holdsInput(Seq seq, ChunkIndex chunk) const;
   // Of an average: would onReduced() lead to effect::ApplyOwn now, before the call ends?
@@ -160,7 +171,7 @@ class Machine {
   };
   struct Given {
     ContributorSet share;
-    float weight = 1;
+    double weight = 1;
     Time came{};
     ContributorSet nonfinite{};  // left out of the sum of its host
   };

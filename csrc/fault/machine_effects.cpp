@@ -60,11 +60,11 @@ void Machine::translate(const roster::effect::SendAnswer& e) {
 
 void Machine::translate(const roster::effect::Reduce& e) {
   if (e.from.contains(members_.me())) {  // now: the call may be over before it is reduced
-    const DataHeader mine = contributionHeader(e.seq, e.part);
+    const DataHeader mine = contributionHeader(e.seq, roster::chunkOf(e.part));
     const auto local = locals_.find(e.seq);
     const Time entered = local == locals_.end() ? now_ : local->second.entered;
-    given_[{e.seq, mine.schema, e.part}][members_.me()] = {wordOf(members_.me(), mine).share,
-                                                           mine.weight, entered, mine.nonfinite};
+    given_[{e.seq, mine.schema, e.part}][members_.me()] = {
+        wordOf(members_.me(), mine).share, termOf(mine).weight, entered, mine.nonfinite};
   }
   effects_.emplace_back(effect::Reduce{e.seq, schemaOf(e.seq), e.part, e.from});
 }

@@ -40,10 +40,8 @@ struct GroupOptions {
   Duration timeout = std::chrono::minutes(30);
   // The members share a host and its memory (core/layout.hpp).
   bool near = false;
-  // … and what they average is their part in a round of a larger group
-  // (host_share.hpp): sums are not divided, and one with NaN or Inf is left out while another one
-  // has none.
-  bool of_host = false;
+  // Large averages cross the network as one partial sum per host (roster/relays.hpp).
+  bool hierarchical = false;
 };
 
 }  // namespace papilio::fault

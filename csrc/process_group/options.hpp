@@ -25,7 +25,7 @@ struct Settings {
   std::string gpu_direct = "off";
   std::string log_level = "warn";
   std::string substitute = "warn";
-  std::string hierarchy = "off";
+  std::string hierarchy = "auto";
   std::string host_backend;  // adds up tensors on devices within a host; empty: host memory
   std::size_t report_history = 256;
 };

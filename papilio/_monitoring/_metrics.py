@@ -4,7 +4,7 @@ import math
 import re
 
 _GAUGES = re.compile(
-    r"(?:host\.)?(?:staging\..*|queue\..*|groups|views?|view_change_under_way|.*_open|rounds_held"
+    r"(?:staging\..*|queue\..*|groups|views?|view_change_under_way|.*_open|rounds_held"
     r"|retained_bytes|residual_bytes|arrival_budget_seconds)"
 )
 

@@ -35,7 +35,7 @@ bool ShortWay::takes(const RoundShape& shape) const {
 }
 
 bool ShortWay::take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& turn) {
-  const bool plain = !request.combines && !request.on_device;
+  const bool plain = !request.share && !request.on_device;
   const bool fits = request.awaited && plain && sums(request.shape.kind);
   Attempt own{request.shape, static_cast<std::byte*>(request.data), request.expendable};
   const Attempt* before = std::exchange(request.attempt, nullptr);

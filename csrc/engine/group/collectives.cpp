@@ -27,15 +27,13 @@ Call& Collectives::add(Ticket ticket, const RoundShape& shape) {
   return call;
 }
 
-void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::HostShare share) {
+void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
   RoundShape shape = request.shape;
   if (request.on_device && openDevice() == nullptr) {
     return ticket.fail(shape, fault::ErrorKind::aborted,
                        "the device of the tensor can not be used; see the log");
   }
-  // Within a host nothing is rounded: shared memory is faster than any codec.
-  const fault::GroupOptions& options = group_.config.options;
-  shape.codec = averages(shape) && !options.of_host ? options.codec : Codec::raw;
+  shape.codec = averages(shape) ? group_.config.options.codec : Codec::raw;
   if (request.on_device) shape.codec = Codec::device;
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;
@@ -43,6 +41,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request, fault::H
   call.algorithm = request.algorithm;
   call.places = request.places;
   call.layout = group_.machine->members().layoutOf(shape, seq);
+  fault::HostShare share = request.share.value_or(fault::HostShare{});
   call.ranges = share.ranges;
   setExpendable(request.expendable);
   group_.hook.at(TestPhase::before, seq);
@@ -170,7 +169,7 @@ void Collectives::perform(const fault::effect::DropResult& e) {
 }
 
 void Collectives::perform(const fault::effect::Notify& e) {
-  if (e.event.kind == fault::EventKind::peer_lost && !group_.config.options.of_host) {
+  if (e.event.kind == fault::EventKind::peer_lost) {
     group_.shared->endHuddles();
     sender_.dropRank(e.event.rank);  // it may have ended before it was known to be out
     payloads_.fetchResultsOf(e.event.rank);

@@ -15,7 +15,7 @@ class Collectives {
  public:
   Collectives(GroupContext& group, Copier& copier, Views& views, Messages& messages);
 
-  void begin(Ticket ticket, const AllreduceRequest& request, fault::HostShare share);
+  void begin(Ticket ticket, const AllreduceRequest& request);
   void begin(Ticket ticket, StrictRequest request);
   void setExpendable(bool yes);  // AllreduceRequest
   void receive(Rank from, const DataHeader& header, const Incoming& payload);

@@ -19,8 +19,7 @@ fault::MachineConfig machineConfig(const GroupConfig& config) {
   out.absent = config.absent;
   out.returned = config.returned;
   out.absent_because = config.absent_because;
-  // Who does not come to its host's part of a round is waited for in the round, if at all.
-  out.first_rounds = config.options.of_host ? 0 : kFirstRounds;
+  out.first_rounds = kFirstRounds;
   return out;
 }
 
@@ -35,12 +34,10 @@ GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<
       shared(std::move(with_others)),
       block_bytes(maxChunkBytes(config.size, config.options.near)),
       machine(machineConfig(config), host.trace()),
-      hook(config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_HOOK")) {
+      hook(std::getenv("PAPILIO_TEST_HOOK")) {
   recordGlobalRanks(config);
   const std::vector<std::uint32_t> one_host(config.size, 0);
   machine.tell<&fault::Machine::begin>(host.now(), config.options.near ? one_host : config.places);
-  // Who does not come to its host's part of a round brings its own data to the round.
-  if (config.options.of_host) machine.tell<&fault::Machine::onAttached>();
 }
 
 void GroupContext::sendControl(Rank to, const ControlBody& body) {

@@ -76,6 +76,8 @@ void HostChunks::reduce(Reduction& job, const Reduced& then) {
 
 // Once more without those who have a NaN or an infinity, where they are left out.
 void HostChunks::averageFinite(Reduction& job) {
+  // The reducer has a wider accumulator, and it alone can tell whether NaNs are a minority.
+  if (job.partial()) return average(job, &job.unusable);
   bool seen = false;
   average(job, job.dropsNonFinite() ? &seen : nullptr);
   if (!seen || !job.damaged().empty()) return;
@@ -162,8 +164,10 @@ bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& res
   }
   // Checked before the first byte goes in: a damaged result must not cost the local gradient.
   if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;
-  // Now: the chunk still has what this rank contributed.
-  if (header.contributors.contains(group_.config.rank) && hasResidual(call, header.chunk)) {
+  // Now: the chunk still has what this rank contributed. A relay has not encoded its own data.
+  if (header.contributors.contains(group_.config.rank) && hasResidual(call, header.chunk) &&
+      buffers_.result({header.seq, header.schema, fault::roster::relaySlot(header.chunk)}) ==
+          nullptr) {
     feedback_.onCounted(sourceOf(call, header.chunk));
   }
   decodeInto(call, header.chunk, result.bytes.data(), call.layout.totalPayload());
@@ -204,9 +208,6 @@ void HostChunks::fillLocal(const Call& call, ChunkIndex chunk) {
     std::memset(data, 0, call.layout.bytes(chunk));
   } else if (!call.ranges.empty()) {
     scaleHostSums(call.ranges, shape, group_.config.size, call.data, within);
-  } else if (options.of_host) {
-    if (!fault::combinedIsSum(shape.dtype)) return;
-    scale(shape.dtype, data, within.size(), static_cast<double>(options.weight));
   } else if (shape.op != ReduceOp::avg) {
     scale(shape.dtype, data, within.size(), timesMean(shape, group_.config.size));
   }

@@ -7,10 +7,10 @@ namespace papilio::engine {
 
 bool Huddles::allow(Seq seq) {
   const GroupConfig& config = group_.config;
-  if (config.options.of_host || !group_.machine->whole()) return false;
+  if (!group_.machine->whole()) return false;
   if (!tried_ && config.rank == Rank{0} && allShareMemory()) take(std::nullopt);
   const bool tested = group_.hook.watches(seq) || collectives_.sender().damages(seq);
-  return collectives_.idle() && queue_.idle() && !tested;
+  return collectives_.idle() && !tested;
 }
 
 bool Huddles::allShareMemory() const {

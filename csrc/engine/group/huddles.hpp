@@ -5,14 +5,14 @@
 
 #include <vector>
 
-#include "engine/group/call_queue.hpp"
+#include "engine/group/collectives.hpp"
 
 namespace papilio::engine {
 
 class Huddles {
  public:
-  Huddles(GroupContext& group, Collectives& collectives, const CallQueue& queue)
-      : group_(group), collectives_(collectives), queue_(queue) {}
+  Huddles(GroupContext& group, Collectives& collectives)
+      : group_(group), collectives_(collectives) {}
 
   // For a call that is small enough; rank 0 makes the memory when the first one comes.
   bool allow(Seq seq);
@@ -27,7 +27,6 @@ class Huddles {
 
   GroupContext& group_;
   Collectives& collectives_;
-  const CallQueue& queue_;
   std::uint64_t broken_off_ = 0;
   bool tried_ = false;  // to get the memory
   std::vector<fault::Posted> posted_;

@@ -9,7 +9,7 @@ using fault::EventKind;
 void News::sayBeginning() const {
   const GroupConfig& config = group_.config;
   if (config.view > ViewNumber{1}) sayView();
-  if (config.rank == Rank{0} && config.view == ViewNumber{1} && !config.options.of_host) {
+  if (config.rank == Rank{0} && config.view == ViewNumber{1}) {
     group_.log(LogLevel::info, Seq{}, describeDeadlines(config.options));
   }
 }
@@ -45,8 +45,6 @@ void News::say(const fault::Event& event) const {
   const auto log = [&](LogLevel level, const std::string& text) {
     group_.log(level, event.seq, text);
   };
-  // The whole group says the same.
-  if (group_.config.options.of_host) return log(LogLevel::debug, plainly);
   switch (event.kind) {
     case EventKind::peer_lost:
       log(event.reason == Reason::left ? LogLevel::info : LogLevel::warn,
@@ -87,7 +85,7 @@ void News::sayWhoIsLeftOut(const fault::Report& report) {
     const auto [last, first] = left_out_.try_emplace(rank, report.seq);
     const bool news = first || report.seq.value > last->second.value + kAnew;
     last->second = report.seq;
-    if (!news || group_.config.options.of_host) continue;
+    if (!news) continue;
     const std::string who =
         rank == group_.config.rank ? "this rank" : "rank " + std::to_string(rank.value);
     group_.log(LogLevel::warn, report.seq,

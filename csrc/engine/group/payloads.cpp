@@ -54,7 +54,6 @@ bool Payloads::keepContribution(Rank from, const DataHeader& header, const Incom
   const auto& [bytes, on_device] = payload;
   if ((header.shape.codec == Codec::device) != static_cast<bool>(on_device)) return false;
   const bool check = group_.checksums() && !on_device;  // its way has checksums of its own
-  const bool of_host = (header.flags & kOfHost) != 0;
   std::optional<std::uint32_t> later;
   BlockRef block = on_device;
   if (!block && bytes.size() >= kWorthHolding) block = group_.host.borrow(bytes);
@@ -62,13 +61,13 @@ bool Payloads::keepContribution(Rank from, const DataHeader& header, const Incom
     block = group_.host.pool().allocate(static_cast<std::uint32_t>(bytes.size()));
     if (!check) std::memcpy(block.data(), bytes.data(), bytes.size());
     if (check && copyWithChecksum(block.data(), bytes) != header.payload_checksum) return false;
-  } else if (check && header.shape.codec == Codec::raw && !of_host) {
+  } else if (check && header.shape.codec == Codec::raw) {
     later = header.payload_checksum;  // it goes through memory once less
   } else if (check && checksum(bytes) != header.payload_checksum) {
     return false;
   }
-  buffers_.keep({header.seq, header.schema, header.chunk},
-                {from, header.weight, std::move(block), of_host, later});
+  buffers_.keep({header.seq, header.schema, fault::slotOf(header)},
+                {from, fault::termOf(header), std::move(block), later});
   return true;
 }
 
@@ -139,7 +138,7 @@ KeptChunk Payloads::fetchResult(const ChunkKey& key) {
 void Payloads::fetchResultsOf(Rank owner) {
   for (const auto& [key, kept] : buffers_.results()) {
     const RoundShape* shape = group_.machine->shapeOf(key.seq, key.schema);
-    if (shape == nullptr) continue;
+    if (shape == nullptr || fault::roster::isRelaySlot(key.chunk)) continue;
     const Layout layout = group_.machine->members().layoutOf(*shape, key.seq);
     if (layout.owner(key.chunk) == owner) fetchResult(key);
   }
@@ -157,29 +156,31 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
   Reduction job(group_.config, &group_.memory);
   job.key = {what.seq, what.schema, what.chunk};
   job.shape = *shape;
-  job.numel = layout.range(what.chunk).size();
-  job.payload_bytes = static_cast<std::uint32_t>(layout.payload(what.chunk));
-  if (call != nullptr && averages(job.shape) && group_.machine->takesResult(what.seq, what.chunk)) {
-    job.output = call->output(what.chunk);
+  const ChunkIndex chunk = fault::roster::chunkOf(what.chunk);
+  job.numel = layout.range(chunk).size();
+  job.payload_bytes = static_cast<std::uint32_t>(layout.payload(chunk));
+  if (call != nullptr && averages(job.shape) && !job.partial() &&
+      group_.machine->takesResult(what.seq, chunk)) {
+    job.output = call->output(chunk);
   }
   addInputs(what.contributors, call, job);
   chunks(job.shape).reduce(job, reduced_);
 }
 
 void Payloads::addInputs(const ContributorSet& senders, const Call* call, Reduction& job) {
-  const ChunkKey key = job.key;
-  job.kept = buffers_.takeContributions(key);
+  const ChunkKey key{job.key.seq, job.key.schema, fault::roster::chunkOf(job.key.chunk)};
+  job.kept = buffers_.takeContributions(job.key);
   senders.forEach([&](Rank rank) {
     if (rank == group_.config.rank) {
       // The tensor may have been completed from elsewhere since the machine decided.
       if (call == nullptr || !group_.machine->holdsInput(key.seq, key.chunk)) return;
       const DataHeader mine = group_.machine->contributionHeader(key.seq, key.chunk);
-      return job.add(rank, call->input(key.chunk), mine.weight, (mine.flags & kOfHost) != 0);
+      return job.add(rank, call->input(key.chunk), fault::termOf(mine));
     }
     for (const auto& kept : job.kept) {
       if (kept.rank != rank) continue;
       if (kept.checksum) job.unchecked.push_back({job.inputs.size(), *kept.checksum});
-      job.add(rank, kept.block.data(), kept.weight, kept.of_host);
+      job.add(rank, kept.block.data(), kept.term);
     }
   });
 }
@@ -190,7 +191,7 @@ void Payloads::conclude(Reduction& job) {
   if (const auto damaged = job.damaged(); !damaged.empty()) return reopen(job, damaged);
   nonfinite_dropped_ += job.left_out;
   if (Norms::wanted(seq)) compareNorms(job);
-  const ContributorSet senders = job.senders();
+  const ContributorSet senders = job.unusable ? ContributorSet{} : job.senders();
   if (!senders.empty()) buffers_.keepResult(job.key, std::move(job.result));
   group_.machine.tell<&fault::Machine::onReduced>(group_.host.now(), seq, schema, chunk, senders);
 }
@@ -209,13 +210,12 @@ void Payloads::reopen(Reduction& job, const ContributorSet& damaged) {
 
 void Payloads::compareNorms(const Reduction& job) {
   // Sums of a host and encoded chunks are left out: their norms say less, or cost more.
-  const bool by_hosts = !group_.config.hosts.empty() || group_.config.options.of_host;
-  if (!averages(job.shape) || job.shape.codec != Codec::raw || by_hosts) return;
+  if (!averages(job.shape) || job.shape.codec != Codec::raw || job.partial()) return;
   const Layout layout = group_.machine->members().layoutOf(job.shape, job.key.seq);
   if (layout.shardChunks(layout.owner(job.key.chunk)).first != job.key.chunk.value) return;
   std::pmr::vector<Norms::Sample> samples(&group_.memory);
   for (std::size_t k = 0; k < job.ranks.size(); ++k) {
-    samples.push_back({job.ranks[k], job.inputs[k].data});
+    if (job.terms[k].ranks == 1) samples.push_back({job.ranks[k], job.inputs[k].data});
   }
   compareNorms(job.key.seq, job.shape.dtype, job.numel, samples);
 }

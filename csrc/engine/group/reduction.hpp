@@ -9,6 +9,7 @@
 #include "engine/kernels/checked_sum.hpp"
 #include "engine/kernels/codec.hpp"
 #include "engine/memory/round_buffers.hpp"
+#include "fault/roster/relays.hpp"
 
 namespace papilio::engine {
 
@@ -16,13 +17,15 @@ struct Reduction {
   Reduction(const GroupConfig& group, std::pmr::memory_resource* memory)
       : config(group),
         inputs(memory),
-        weights(memory),
+        terms(memory),
         ranks(memory),
         unchecked(memory),
         kept(memory) {}
 
-  // In the order of the ranks. `of_host`: the data of several ranks, combined before.
-  void add(Rank rank, const std::byte* data, float weight, bool of_host);
+  // In the order of the ranks.
+  void add(Rank rank, const std::byte* data, const fault::Term& term);
+  bool partial() const { return fault::roster::isRelaySlot(key.chunk); }
+  std::uint32_t represented() const;  // ranks
   ContributorSet senders() const;
   ContributorSet damaged() const;  // known after the sum
   Factor factor() const;           // makes the result of the weighted sum
@@ -39,12 +42,13 @@ struct Reduction {
   // The chunk in the tensor, if a result that is made at once is certain to go there.
   std::byte* output = nullptr;
   std::pmr::vector<CodedInput> inputs;
-  std::pmr::vector<double> weights;  // of the data behind each
+  std::pmr::vector<fault::Term> terms;
   std::pmr::vector<Rank> ranks;
   std::pmr::vector<Unchecked> unchecked;
   RoundBuffers::Contributions kept;  // where the data of others is
   std::size_t left_out = 0;
-  KeptChunk result;  // of no use without inputs, or if one is damaged
+  bool unusable = false;  // a partial sum that is not finite
+  KeptChunk result;       // of no use without inputs, or if one is damaged
 };
 
 }  // namespace papilio::engine

@@ -6,19 +6,17 @@ using fault::Machine;
 
 void GroupRuntime::cancel(Seq seq, fault::ErrorKind kind, const std::string& text) {
   if (seq.value >= kMessageNumbers) return messages_.cancel(seq, kind, text);
-  if (!queue_.cancel(seq, kind, text)) collectives_.tell<&Machine::cancel>(seq, kind, text);
+  collectives_.tell<&Machine::cancel>(seq, kind, text);
 }
 
 void GroupRuntime::abort(const std::string& why) {
   collectives_.tell<&Machine::cancelAll>(fault::ErrorKind::aborted, why);
-  queue_.abortAll(why);
   messages_.abortAll(why);
   views_.abort();
 }
 
 void GroupRuntime::abandon(const std::string& why) {
   collectives_.abandon(why);
-  queue_.abortAll(why);
   messages_.abandon(why);
   views_.abort();
 }
@@ -98,7 +96,7 @@ bool GroupRuntime::flushed(Rank rank) const {
 }
 
 bool GroupRuntime::quiet() const {
-  if (!collectives_.idle() || !queue_.idle() || !messages_.idle() || !views_.idle()) return false;
+  if (!collectives_.idle() || !messages_.idle() || !views_.idle()) return false;
   for (std::uint32_t r = 0; r < config().size; ++r) {
     if (!flushed(Rank{r})) return false;
   }

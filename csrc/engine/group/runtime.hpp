@@ -7,7 +7,6 @@
 #include <string>
 #include <vector>
 
-#include "engine/group/call_queue.hpp"
 #include "engine/group/huddles.hpp"
 #include "engine/group/messages.hpp"
 
@@ -20,7 +19,6 @@ class GroupRuntime {
                Incarnation incarnation, std::shared_ptr<GroupShared> shared)
       : group_(host, std::move(config), std::move(peers), incarnation, std::move(shared)) {}
 
-  CallQueue& queue() { return queue_; }
   Collectives& collectives() { return collectives_; }
   Huddles& huddles() { return huddles_; }
   Messages& messages() { return messages_; }
@@ -64,8 +62,7 @@ class GroupRuntime {
   Views views_{group_};
   Messages messages_{group_, copier_};
   Collectives collectives_{group_, copier_, views_, messages_};
-  CallQueue queue_{collectives_, group_.config.size};
-  Huddles huddles_{group_, collectives_, queue_};
+  Huddles huddles_{group_, collectives_};
   bool attached_ = false;  // this rank reaches boundaries
 };
 

@@ -9,9 +9,13 @@ Sender::Sender(GroupContext& group, Calls& calls, Payloads& payloads)
     : group_(group),
       calls_(calls),
       payloads_(payloads),
-      damage_(group.config.options.of_host ? nullptr : std::getenv("PAPILIO_TEST_DAMAGE")) {
+      damage_(std::getenv("PAPILIO_TEST_DAMAGE")) {
   outboxes_.reserve(group.config.size);  // to move one would take it out of that memory
   for (std::uint32_t r = 0; r < group.config.size; ++r) outboxes_.emplace_back(&group.memory);
+  for (Rank reducer{0}; reducer.value < group.config.size; ++reducer.value) {
+    const Rank via = group.machine->relays().between(group.config.rank, reducer);
+    if (via != reducer) outboxes_[via.value].relayed.push_back(reducer);
+  }
 }
 
 void Sender::queue(const fault::effect::SendContribution& e) {
@@ -39,6 +43,8 @@ void Sender::queue(const fault::effect::SendBlocks& e) {
 
 void Sender::queueAgain(Rank to, const DataHeader& sent) {
   if (sent.type == MessageType::contribution) {
+    const Call* call = calls_.find(sent.seq);
+    if (call != nullptr && (sent.flags & kToRelay) != 0) to = call->layout.owner(sent.chunk);
     queue(fault::effect::SendContribution{to, sent.seq, sent.chunk});
   } else if (sent.type == MessageType::result) {
     queue(fault::effect::SendResult{to, sent.seq, sent.schema, sent.chunk, sent.flags});
@@ -102,12 +108,31 @@ std::uint32_t Sender::busyCredits() const {
   return group_.machine->members().present().count() == 2 ? 2 : 1;
 }
 
+// Contributions for other hosts go first, because they have the longer route.
 Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
-  for (CreditQueue& queue = outboxes_[to.value].contributions; queue.next() != nullptr;
+  for (const Rank reducer : outboxes_[to.value].relayed) {
+    const Produced what = produceFor(reducer, to, out, true);
+    if (what != Produced::nothing) return what;
+  }
+  return produceFor(to, to, out, idle);
+}
+
+KeptChunk Sender::stage(const Call& call, const DataHeader& header) {
+  if ((header.flags & kFromRelay) == 0)
+    return payloads_.chunks(call.shape).stage(call, header.chunk);
+  return payloads_.fetchResult({header.seq, header.schema, fault::roster::relaySlot(header.chunk)});
+}
+
+Produced Sender::produceFor(Rank reducer, Rank to, Outgoing& out, bool idle) {
+  for (CreditQueue& queue = outboxes_[reducer.value].contributions; queue.next() != nullptr;
        queue.drop()) {
     const CreditQueue::Item item = *queue.next();
     const Call* call = calls_.find(item.seq);
-    if (call == nullptr || !group_.machine->wantsSend(to, item.seq, item.chunk)) continue;
+    if (call == nullptr || !group_.machine->wantsSend(reducer, item.seq, item.chunk)) continue;
+    if (const auto hop = group_.machine->nextHop(item.seq, item.chunk); hop != to) {
+      if (hop) group_.schedule(*hop);
+      return Produced::nothing;
+    }
     // While there is work, more large ones would only wait, and leave the caches meanwhile. Where
     // nothing is summed, all that listen read one copy.
     if (!idle && queue.next(busyCredits()) == nullptr && sums(call->shape.kind) &&
@@ -116,7 +141,7 @@ Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
     }
     DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);
     if ((header.flags & kListens) == 0) {
-      KeptChunk staged = payloads_.chunks(call->shape).stage(*call, item.chunk);
+      KeptChunk staged = stage(*call, header);
       if (!staged.block) return Produced::no_memory;
       header.payload_checksum = staged.checksum;
       out.payload = std::move(staged.block);

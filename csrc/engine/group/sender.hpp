@@ -56,10 +56,13 @@ class Sender {
         : results(memory), pieces(memory), contributions(memory) {}
     std::pmr::deque<Result> results;
     std::pmr::deque<Piece> pieces;
-    CreditQueue contributions;
+    CreditQueue contributions;  // to this reducer, by whichever route
+    std::vector<Rank> relayed;  // the reducers that are reached through this rank
   };
 
   std::uint32_t busyCredits() const;
+  Produced produceFor(Rank reducer, Rank to, Outgoing& out, bool idle);
+  KeptChunk stage(const Call& call, const DataHeader& header);
   Produced seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out);
 
   GroupContext& group_;

@@ -5,8 +5,10 @@
 namespace papilio::engine {
 
 void RoundBuffers::keep(const ChunkKey& key, KeptContribution contribution) {
-  ++kept_[contribution.rank];
-  contributions_[key].push_back(std::move(contribution));
+  Contributions& list = contributions_[key];
+  const auto earlier = [&](const auto& kept) { return kept.rank == contribution.rank; };
+  if (std::erase_if(list, earlier) == 0) ++kept_[contribution.rank];
+  list.push_back(std::move(contribution));
 }
 
 std::uint32_t RoundBuffers::keptOf(Rank rank) const {

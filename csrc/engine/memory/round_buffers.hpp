@@ -13,6 +13,7 @@
 #include "core/contributor_set.hpp"
 #include "core/ids.hpp"
 #include "engine/memory/block_pool.hpp"
+#include "fault/term.hpp"
 
 namespace papilio::engine {
 
@@ -25,9 +26,8 @@ struct ChunkKey {
 
 struct KeptContribution {
   Rank rank;
-  float weight = 1.0F;
+  fault::Term term;
   BlockRef block;
-  bool of_host = false;                     // combined before
   std::optional<std::uint32_t> checksum{};  // to be looked at when it is summed
 };
 
@@ -45,6 +45,7 @@ class RoundBuffers {
   explicit RoundBuffers(std::pmr::memory_resource* memory)
       : contributions_(memory), results_(memory), own_(memory) {}
 
+  // Replaces an earlier contribution of the same rank.
   void keep(const ChunkKey& key, KeptContribution contribution);
   // Contributions of this rank that are here, not yet reduced.
   std::uint32_t keptOf(Rank rank) const;
@@ -55,7 +56,10 @@ class RoundBuffers {
   void keepResult(const ChunkKey& key, KeptChunk result) { results_[key] = std::move(result); }
   const KeptChunk* result(const ChunkKey& key) const;
   const std::pmr::map<ChunkKey, KeptChunk>& results() const { return results_; }
-  void dropResult(const ChunkKey& key) { results_.erase(key); }
+  void dropResult(const ChunkKey& key) {
+    results_.erase(key);
+    takeContributions(key);
+  }
   // What this rank contributed to a chunk that is not settled. A result may go into the tensor
   // before its checksum is known, as long as this can bring back what was there.
   void keepOwn(Seq seq, ChunkIndex chunk, KeptChunk sent) { own_[{seq, chunk}] = std::move(sent); }

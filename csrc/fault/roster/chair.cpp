@@ -17,7 +17,7 @@ Status Machine::status(Time now, Seq about) const {
     out.stuck = *open_.begin();
     out.starts = starting_.contains(out.stuck);
     out.patient = out.waited < settings_.busy_limit;
-    out.words = round.lacksWords();
+    out.words = round.lacksWords(true);
     out.results = round.lacksResults(true);
     out.slow = slow(now);
   }

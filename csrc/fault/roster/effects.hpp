@@ -11,7 +11,7 @@ namespace papilio::fault::roster {
 namespace effect {
 
 // This rank's word on a part (Machine::word). With data it waits for a credit; the result that this
-// rank has already goes at once.
+// rank has already goes at once. `to` is the reducer; Round::nextHop() names the receiver.
 struct SendWord {
   Rank to;
   Seq seq;
@@ -25,6 +25,7 @@ struct SendAnswer {
   ChunkIndex part;
 };
 // Reduce the data that these have sent, keep the result, then call Machine::onReduced().
+// Here and in Release, `part` may be a relaySlot().
 struct Reduce {
   Seq seq;
   ChunkIndex part;

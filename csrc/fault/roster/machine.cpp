@@ -18,6 +18,7 @@ Machine::Machine(Settings settings, std::pmr::memory_resource* memory)
 
 void Machine::begin(Time now, const std::vector<std::uint32_t>& hosts) {
   settings_.hosts = hosts;
+  if (settings_.ground.hierarchical) roster_.setRelays({hosts, settings_.ground.absent});
   for (Peer& peer : peers_) peer.came = peer.heard = now;
 }
 
@@ -163,7 +164,10 @@ void Machine::hear(Time now, Rank from, const Word& word) {
   peer.came = peer.heard = now;
   if (word.result) forgive(peer.damaged, kDamaged);  // data may prove damaged when it is summed
   if (word.seq < all_open_ || word.seq.value > newest_.value + kFar) return;
-  peer.open = std::max(peer.open, word.open);
+  (word.leg == Leg::from_relay ? roster_.relays().hostOf(from) : only(from))
+      .forEach([&](Rank rank) {
+        peers_[rank.value].open = std::max(peers_[rank.value].open, word.open);
+      });
   Round& round = roundOf(word.seq, word.shape);
   if (word.part.value >= round.layout().chunkLimit()) return;
   if (word.seq == oldestOpen()) onProgress(now);
@@ -204,7 +208,8 @@ void Machine::onDamaged(Rank from, Seq seq, ChunkIndex part, const RoundShape& s
 void Machine::on(Time, Rank from, const Want& again) {
   const auto it = rounds_.find({again.seq, schemaOf(again.shape, settings_.group, settings_.view)});
   if (it != rounds_.end() && it->second.has(again.part)) {
-    it->second.again(from, again.part, effects_);
+    again.direct ? it->second.bypass(again.part, effects_)
+                 : it->second.again(from, again.part, effects_);
   }
 }
 
@@ -212,7 +217,7 @@ void Machine::reopen(Seq seq, ChunkIndex part, const ContributorSet& damaged) {
   Round* round = changing(seq);
   if (round == nullptr) return;
   round->reopen(part, damaged);
-  damaged.forEach([&](Rank rank) { this->onDamaged(rank, seq, part, round->shape()); });
+  damaged.forEach([&](Rank rank) { this->onDamaged(rank, seq, chunkOf(part), round->shape()); });
 }
 
 void Machine::onReduced(Time now, Seq seq, ChunkIndex part, const Made& made) {
@@ -226,6 +231,12 @@ void Machine::onReduced(Time now, Seq seq, ChunkIndex part, const Made& made) {
 Word Machine::word(Seq seq, ChunkIndex part) const {
   Word out = mine(seq)->word(part);
   out.open = oldestOpen();
+  if (out.leg != Leg::from_relay) return out;
+  // The reducer hears from the other ranks of this host only through this message.
+  const ContributorSet host = roster_.relays().hostOf(roster_.me()) & roster_.in();
+  (host - only(roster_.me())).forEach([&](Rank rank) {
+    out.open = std::min(out.open, peers_[rank.value].open);
+  });
   return out;
 }
 
@@ -267,9 +278,7 @@ void Machine::remove(Time now, const Out& news) {
   ranks.forEach([&](Rank rank) { roster_.remove(rank, news.why); });
   effects_.emplace_back(effect::Lost{ranks, news.why});
   if (out()) return fail(news);
-  for (auto& [key, round] : rounds_) {
-    ranks.forEach([&](Rank rank) { round.without(rank, effects_); });
-  }
+  for (auto& [key, round] : rounds_) round.shrink(effects_);
   onProgress(now);
   alone_since_ = kNever;
   // Who waited for them is not to blame for that.

@@ -3,11 +3,13 @@
 #pragma once
 
 #include <cstdint>
+#include <utility>
 #include <vector>
 
 #include "core/contributor_set.hpp"
 #include "core/layout.hpp"
 #include "fault/report.hpp"
+#include "fault/roster/relays.hpp"
 
 namespace papilio::fault::roster {
 
@@ -30,6 +32,8 @@ class Roster {
   // Whose data is not to count in what this rank makes; they get results like everybody.
   void mute(const ContributorSet& ranks) { muted_ = ranks; }
   const ContributorSet& muted() const { return muted_; }
+  void setRelays(Relays relays) { relays_ = std::move(relays); }
+  const Relays& relays() const { return relays_; }
   // The first of that order that is in, and none of these.
   Rank first(const Succession& order, const ContributorSet& but) const {
     for (std::uint32_t k = 0; k < order.size(); ++k) {
@@ -43,6 +47,7 @@ class Roster {
   ContributorSet in_;
   ContributorSet muted_;
   std::vector<Reason> why_;
+  Relays relays_;
 };
 
 }  // namespace papilio::fault::roster

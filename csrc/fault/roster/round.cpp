@@ -1,4 +1,5 @@
 #include "fault/roster/round.hpp"
+#include "core/selector.hpp"
 #include "fault/mutant.hpp"
 
 namespace papilio::fault::roster {
@@ -10,7 +11,9 @@ Round::Round(const Roster& roster, const Ground& ground, Seq seq, const RoundSha
       shape_(shape),
       schema_(schema),
       layout_(Layout::of(shape, ground.size, seq, ground.absent, ground.near)),
-      parts_(layout_.chunkCount(), memory) {}
+      parts_(layout_.chunkCount(), memory),
+      partials_(memory),
+      hierarchical_(!roster.relays().empty() && usesRelays(shape)) {}
 
 // This rank.
 
@@ -53,20 +56,23 @@ void Round::quitHere(Effects& out) {
   left_ = 0;
   each([&](ChunkIndex index) {
     Part& part = parts_[index.value];
-    part.data.erase(roster_.me());
+    part.inbox.data.erase(roster_.me());
+    dropPartial(index, out);
     const bool taken = part.state == State::kept && part.maker != roster_.me() && part.has.empty();
     if (!taken || part.released) return;
     part.state = State::open;
-    out.emplace_back(effect::Release{seq_, index});
+    if (!part.forwarded) out.emplace_back(effect::Release{seq_, index});
   });
 }
 
 void Round::say(ChunkIndex index, Effects& out) {
   Part& part = parts_[index.value];
   part.maker = makerOf(index);
+  part.via = hierarchical_ ? route(index) : part.maker;
   const bool kept = part.state == State::kept;
   if (part.maker != roster_.me()) {
     if (!gave_up_) out.emplace_back(effect::SendWord{part.maker, seq_, index, kept});
+    if (relaying(index)) closePartial(index, out);
   } else if (kept) {
     part.served = part.has;  // what was sent for the maker before was not taken, perhaps
     keep(index, part.made, out);
@@ -81,10 +87,16 @@ Word Round::word(ChunkIndex index) const {
   Word out{seq_, index, shape_, false, {}, {}, {}, roster_.muted().contains(part.maker)};
   if (part.state == State::kept && !PAPILIO_MUTANT(who_has_a_result_says_so)) {
     out.result = part.made;
+  } else if (const Made* sum = partialSum(index)) {
+    out.data = true;
+    out.share = sum->from;
+    out.leg = Leg::from_relay;
   } else if (!gave_up_ && (sums() || makerOf(index) == roster_.me())) {
     out.share.insert(me);
     if (!shares_.empty()) out.share = shares_[index.value];
-    out.data = !out.share.empty() && (part.speaks || leader(out.share, me) == me);
+    out.data =
+        !out.share.empty() && (part.asked || part.via == me || !out.share.contains(part.via));
+    if (part.via != part.maker) out.leg = Leg::to_relay;
   }
   return out;
 }
@@ -95,72 +107,6 @@ void Round::markAnswered(Part& part) {
   --left_;
 }
 
-// Hosts that have summed before.
-
-Rank Round::leader(const ContributorSet& share, Rank otherwise) const {
-  return lowest((share & roster_.in()) - quit_, otherwise);
-}
-
-Rank Round::leader(ChunkIndex part) const {
-  return shares_.empty() ? roster_.me() : leader(shares_[part.value], roster_.me());
-}
-
-ContributorSet Round::followers(ChunkIndex part) const {
-  ContributorSet out;
-  if (shares_.empty() || leader(part) != roster_.me()) return out;
-  out = shares_[part.value] & roster_.in();
-  out.erase(parts_[part.value].maker);
-  out.erase(roster_.me());
-  return out;
-}
-
-// Who gets the result from the one that speaks for its host, when that one gets it.
-ContributorSet Round::led(const Part& part) const {
-  ContributorSet out;
-  for (const auto& [rank, share] : part.shares) {
-    const Rank by = leader(share, rank);
-    const auto theirs =
-        part.shares.find(by);  // where the sum of a host has failed, they may differ
-    const bool speaks = theirs != part.shares.end() && theirs->second.contains(rank);
-    if (by != rank && speaks && !part.data.contains(rank) && !part.has.contains(by)) {
-      out.insert(rank);
-    }
-  }
-  return out;
-}
-
-// A reducer that all other contributors have banned leaves its own data out, so a ban holds in the
-// banned rank's shard even if that rank's program never calls ban().
-ContributorSet Round::banned(const Part& part) const {
-  if (part.banning.empty()) return roster_.muted();
-  const ContributorSet with_me = roster_.muted() | only(roster_.me());
-  const ContributorSet others = (part.said & roster_.in()) - with_me;
-  return !others.empty() && (others - part.banning).empty() ? with_me : roster_.muted();
-}
-
-// Whose data goes in. While they do not know alike who is out, two may give the same of one host.
-ContributorSet Round::givers(const Part& part) const {
-  ContributorSet out;
-  ContributorSet given;
-  const ContributorSet data = part.data & roster_.in();
-  const ContributorSet muted = banned(part);
-  ContributorSet count = data - muted;
-  for (const auto& [rank, share] : part.shares) {  // it brings the data of others too
-    if (data.contains(rank) && !(share - muted).empty()) count.insert(rank);
-  }
-  const ContributorSet chosen = count.empty() ? data : count;
-  const auto add = [&](Rank rank, const ContributorSet& share) {
-    if (!chosen.contains(rank) || !(given & share).empty()) return;
-    out.insert(rank);
-    given = given | share;
-  };
-  for (const auto& [rank, share] : part.shares) add(rank, share);
-  (chosen - out).forEach([&](Rank rank) {
-    if (!part.shares.contains(rank)) add(rank, only(rank));
-  });
-  return out;
-}
-
 // What this rank makes.
 
 ContributorSet Round::speakers(ChunkIndex part) const {
@@ -168,51 +114,32 @@ ContributorSet Round::speakers(ChunkIndex part) const {
   return (only(Rank{shape_.root}) | only(layout_.owner(part))) & roster_.in();
 }
 
-// Who has to speak before it is made: all, and who gives the data that theirs is in.
+// Who has to speak before it is made.
 ContributorSet Round::missing(ChunkIndex index) const {
-  const Part& part = parts_[index.value];
   if (PAPILIO_MUTANT(all_speak_first)) return {};
-  auto out = speakers(index) - part.said;
-  for (const auto& [rank, share] : part.shares) {
-    const Rank gives = leader(share, rank);
-    const bool nothing = part.said.contains(gives) && !part.shares.contains(gives);
-    if (roster_.in().contains(rank) && !part.data.contains(gives) && !nothing) out.insert(gives);
-  }
-  return out - quit_;
+  return speakers(index) - parts_[index.value].inbox.heard(roster_) - quit_;
 }
 
-// All have spoken, but the sum of a host has failed at the one that was to give it. Another one
-// that has it is asked. True: that has to come first.
-bool Round::askOthers(ChunkIndex index, Effects& out) {
-  Part& part = parts_[index.value];
-  ContributorSet able, asked;
-  for (const auto& [rank, share] : part.shares) able.insert(rank);
-  for (const auto& [rank, share] : part.shares) {
-    const bool given = part.data.contains(leader(share, rank)) || part.data.contains(rank);
-    if (!given && (roster_.in() - quit_).contains(rank) && leader(share & able, rank) == rank) {
-      asked.insert(rank);
-    }
-  }
-  part.said = part.said - asked;
-  asked.forEach([&](Rank rank) {
-    if (rank == roster_.me()) {
-      part.speaks = true;
-      hear(rank, word(index), out);
-    } else {
-      out.emplace_back(effect::SendControl{rank, Want{seq_, index, shape_}});
-    }
-  });
-  return !asked.empty();
+// The host backend may have failed on this rank only. Returns true if another rank's copy of the
+// host's sum has to arrive first.
+bool Round::askForWithheld(ChunkIndex index, Inbox& inbox, const ContributorSet& covered,
+                           Effects& out) {
+  const auto rank = inbox.withholding(roster_.in() - quit_, covered);
+  if (!rank) return false;
+  inbox.remove(only(*rank));
+  out.emplace_back(effect::SendControl{*rank, Want{seq_, index, shape_}});
+  return true;
 }
 
 void Round::close(ChunkIndex index, Effects& out) {
   Part& part = parts_[index.value];
   if (part.state != State::open || suspended_ || !entered_) return;
   if (makerOf(index) != roster_.me() || !missing(index).empty()) return;
-  if (!part.shares.empty() && askOthers(index, out)) return;
-  const ContributorSet from = givers(part);
+  if (hierarchical_ && refuseBanned(index, out) && !missing(index).empty()) return;
+  const auto [from, covered] = part.inbox.select(roster_.in(), part.inbox.banned(roster_));
+  if (askForWithheld(index, part.inbox, covered, out)) return;
   if (from.empty()) {  // all have quit, or the sum of the only host has failed
-    hopeless_ = !(part.said - quit_).empty();
+    hopeless_ = !(part.inbox.said - quit_).empty();
     return;
   }
   part.state = State::reducing;
@@ -220,6 +147,7 @@ void Round::close(ChunkIndex index, Effects& out) {
 }
 
 void Round::onReduced(ChunkIndex index, const Made& made, Effects& out) {
+  if (isRelaySlot(index)) return onPartial(chunkOf(index), made, out);
   keep(index, made, out);
   release(index, out);
 }
@@ -243,6 +171,7 @@ void Round::keep(ChunkIndex index, const Made& made, Effects& out) {
   Part& part = parts_[index.value];
   part.state = State::kept;
   part.made = made;
+  dropPartial(index, out);
   if (entered_ && has(index) && !part.here && speaks(roster_.me(), index) && left_ != 0) {
     if (takes(roster_.me())) out.emplace_back(effect::Apply{seq_, index});
     markAnswered(part);
@@ -250,7 +179,7 @@ void Round::keep(ChunkIndex index, const Made& made, Effects& out) {
   if (makerOf(index) != roster_.me()) return;
   part.made.by = roster_.me();
   part.served.insert(roster_.me());
-  serve(index, (part.said - led(part)) | followers(index), out);
+  serve(index, part.inbox.said, out);
 }
 
 void Round::serve(ChunkIndex index, const ContributorSet& ranks, Effects& out) {
@@ -265,18 +194,26 @@ bool Round::wants(Rank from, const Word& word) const {
   if (word.part.value >= parts_.size()) return word.part.value < layout_.chunkLimit();
   const Part& part = parts_[word.part.value];
   if (part.state != State::open) return false;
-  return word.result || (word.data && !part.data.contains(from));
+  if (word.leg == Leg::to_relay) {
+    const auto it = partials_.find(word.part);
+    return word.data && relaying(word.part) &&
+           (it == partials_.end() ||
+            (it->second.state == State::open && !it->second.inbox.data.contains(from)));
+  }
+  if (word.leg == Leg::from_relay && part.refused.contains(from)) return false;
+  return word.result || (word.data && !part.inbox.data.contains(from));
 }
 
 void Round::hear(Rank from, const Word& word, Effects& out) {
   if (word.part.value >= parts_.size()) parts_.resize(word.part.value + 1);
   Part& part = parts_[word.part.value];
   if (part.released) return;  // said twice: it has the result since
-  part.said.insert(from);
+  if (word.leg == Leg::to_relay) return collect(from, word, out);
+  if (word.leg == Leg::from_relay && part.refused.contains(from)) return;
+  part.inbox.said.insert(from);
   if (word.result) {
     part.has.insert(from);
     part.served.insert(from);
-    part.shares.erase(from);
     const bool makes = part.state == State::kept && makerOf(word.part) == roster_.me();
     if (part.state == State::open) return keep(word.part, *word.result, out);
     if (makes) return keep(word.part, part.made, out);  // it hands on nothing any more
@@ -287,25 +224,26 @@ void Round::hear(Rank from, const Word& word, Effects& out) {
     if (makerOf(word.part) != roster_.me()) return;  // soon, by its word
     return serve(word.part, only(from), out);
   }
-  if (word.data) part.data.insert(from);
-  if (word.bans_reducer) part.banning.insert(from);
-  if (!word.share.empty() && word.share != only(from)) part.shares[from] = word.share;
+  if (part.state == State::open) part.inbox.add(from, word);
   close(word.part, out);
 }
 
 void Round::reopen(ChunkIndex index, const ContributorSet& damaged) {
-  Part& part = parts_[index.value];
-  part.state = State::open;
-  part.said = part.said - damaged;
-  part.data = part.data - damaged;
+  if (!isRelaySlot(index)) {
+    parts_[index.value].state = State::open;
+    parts_[index.value].inbox.remove(damaged);
+  } else if (const auto it = partials_.find(chunkOf(index)); it != partials_.end()) {
+    it->second.state = State::open;
+    it->second.inbox.remove(damaged);
+  }
 }
 
 void Round::again(Rank to, ChunkIndex index, Effects& out) {
   Part& part = parts_[index.value];
   if (part.released) return;  // it had been sent twice
-  if (entered_ && part.maker == to) {
-    part.speaks = true;  // what has no data can not have come damaged
-    out.emplace_back(effect::SendWord{to, seq_, index, part.state == State::kept});
+  if (entered_ && (part.maker == to || (part.via == to && !part.here))) {
+    part.asked = true;  // what has no data can not have come damaged
+    out.emplace_back(effect::SendWord{part.maker, seq_, index, part.state == State::kept});
   } else if (part.state == State::kept) {
     out.emplace_back(effect::SendAnswer{to, seq_, index});
   }
@@ -317,16 +255,17 @@ bool Round::wants(Rank from, const Answer& answer) const {
   const Part& part = parts_[answer.part.value];
   const bool mine = entered_ && left_ != 0 && !part.here;
   if (PAPILIO_MUTANT(answers_of_old_makers_are_refused)) return mine;
-  return mine && part.maker == answer.made.by &&
-         (from == part.maker || from == leader(answer.part));
+  return mine && part.maker == answer.made.by && (from == part.maker || from == part.via);
 }
 
 void Round::take(const Answer& answer, Effects& out) {
   Part& part = parts_[answer.part.value];
+  part.forwarded = partialSum(answer.part) != nullptr;
+  dropPartial(answer.part, out);
   markAnswered(part);
   part.state = State::kept;
   part.made = answer.made;
-  serve(answer.part, followers(answer.part), out);
+  if (part.forwarded) serve(answer.part, localPeers(), out);
   release(answer.part, out);
 }
 
@@ -334,21 +273,22 @@ void Round::take(const Answer& answer, Effects& out) {
 
 void Round::quit(Rank rank, Effects& out) {
   quit_.insert(rank);
-  shrink(rank, out);
+  shrink(out);
 }
 
-// Who had given that rank its word, or its data, speaks again.
-void Round::shrink(Rank rank, Effects& out) {
+// A contribution is sent again if its reducer or its relay is gone.
+void Round::shrink(Effects& out) {
   each([&](ChunkIndex index) {
     const Part& part = parts_[index.value];
     if (part.released) return;
-    const bool led = !part.here && !shares_.empty() && shares_[index.value].contains(rank);
-    const bool moved = makerOf(index) != part.maker;
-    if (entered_ && speaks(roster_.me(), index) && (moved || (led && rank < roster_.me()))) {
+    if (!relaying(index)) dropPartial(index, out);
+    const bool moved = makerOf(index) != part.maker || (!part.here && route(index) != part.via);
+    if (entered_ && speaks(roster_.me(), index) && moved) {
       say(index, out);
-    } else if (part.state == State::kept) {  // to those that were to get it from that rank
-      const bool makes = part.maker == roster_.me();
-      makes ? keep(index, part.made, out) : serve(index, followers(index), out);
+    } else if (part.state == State::kept) {
+      if (part.maker == roster_.me()) keep(index, part.made, out);
+    } else if (relaying(index)) {
+      closePartial(index, out);
     } else {
       close(index, out);
     }
@@ -363,17 +303,24 @@ void Round::suspend(bool on, Effects& out) {
 std::uint64_t Round::keptBytes() const {
   std::uint64_t out = 0;
   for (std::uint32_t p = 0; p < parts_.size(); ++p) {
-    if (parts_[p].state == State::kept && !parts_[p].released)
+    const bool result = parts_[p].state == State::kept || parts_[p].forwarded;
+    if ((result && !parts_[p].released) || partialSum(ChunkIndex{p}) != nullptr)
       out += layout_.payload(ChunkIndex{p});
   }
   return out;
 }
 
-ContributorSet Round::lacksWords() const {
-  for (std::uint32_t p = 0; has(ChunkIndex{p}); ++p) {
-    if (parts_[p].state == State::open && makerOf(ChunkIndex{p}) == roster_.me()) {
-      return missing(ChunkIndex{p});
-    }
+ContributorSet Round::lacksWords(bool directly) const {
+  for (ChunkIndex index{0}; has(index); ++index.value) {
+    const Part& part = parts_[index.value];
+    if (part.state != State::open || makerOf(index) != roster_.me()) continue;
+    ContributorSet out;
+    missing(index).forEach([&](Rank rank) {
+      const Rank via = routeOf(rank, index);
+      const bool relayed = via != roster_.me() && !(part.inbox.said | part.refused).contains(via);
+      out.insert(directly && relayed ? via : rank);
+    });
+    return out;
   }
   return {};
 }
@@ -383,7 +330,7 @@ ContributorSet Round::lacksResults(bool directly) const {
   each([&](ChunkIndex index) {
     const Part& part = parts_[index.value];
     const bool waits = speaks(roster_.me(), index) && !part.here;
-    const bool comes = !directly || leader(index) == roster_.me();
+    const bool comes = !directly || part.via == part.maker || part.via == roster_.me();
     if (waits && comes && part.maker != roster_.me()) out.insert(part.maker);
   });
   return out;

@@ -15,17 +15,22 @@
 // another pass over the tensor, with new parts. So its results must not overwrite a rank's own data
 // before it is over.
 //
-// Ranks of one host may have summed their data before (`share`). The first of them that is in gives
-// it, and hands the result on; the others say a word without data, and wait for both.
+// In a hierarchical round, messages between a rank and a chunk's first reducer pass through a relay
+// (round_relay.cpp). Successors are always reached directly, so the argument above is unaffected.
+//
+// A host backend may have summed the data of several ranks before (`share`). Such a rank sends no
+// data to another rank of its share, unless that rank asks for it.
 #pragma once
 
 #include <cstdint>
 #include <map>
 #include <memory_resource>
+#include <optional>
 #include <vector>
 
 #include "core/layout.hpp"
 #include "fault/roster/effects.hpp"
+#include "fault/roster/inbox.hpp"
 #include "fault/roster/roster.hpp"
 
 namespace papilio::fault::roster {
@@ -35,6 +40,7 @@ struct Ground {
   std::uint32_t size = 1;
   ContributorSet absent{};
   bool near = false;
+  bool hierarchical = false;
 };
 
 class Round {
@@ -56,8 +62,8 @@ class Round {
 
   void enter(Shares shares, Effects& out);
   bool conclude(Effects& out);  // once it is over(). False: it goes on after all
-  // That rank has gone out, or has quit this round.
-  void without(Rank rank, Effects& out) { shrink(rank, out); }
+  // Ranks have left the roster, or one has quit this round.
+  void shrink(Effects& out);
   void quit(Rank rank, Effects& out);
   // This rank ends it without the results that are missing.
   void quitHere(Effects& out);
@@ -72,6 +78,8 @@ class Round {
   void reopen(ChunkIndex part, const ContributorSet& damaged);
   // What this rank has sent to `to` arrived damaged.
   void again(Rank to, ChunkIndex part, Effects& out);
+  // The relay or the reducer needs this rank's own contribution instead of a partial sum.
+  void bypass(ChunkIndex index, Effects& out);
   // No results are made while it is set.
   void suspend(bool on, Effects& out);
 
@@ -80,6 +88,10 @@ class Round {
     const Part& one = parts_[part.value];
     return entered_ && !gave_up_ && !one.here && one.maker == maker;
   }
+  // Where this rank's contribution goes. There is no answer while its partial sum is incomplete.
+  std::optional<Rank> nextHop(ChunkIndex index) const;
+  // The partial sum that this rank sends instead of its own data, or nullptr.
+  const Made* partialSum(ChunkIndex index) const;
   bool answered(ChunkIndex part) const { return parts_[part.value].here; }
   // Of this rank, as of now.
   Word word(ChunkIndex part) const;
@@ -87,23 +99,30 @@ class Round {
   const Made* applied(ChunkIndex chunk) const;  // what the tensor has there; nullptr: no result
   std::uint64_t keptBytes() const;
   // Whose words are missing for the first part that can not be made here; whose results are.
-  ContributorSet lacksWords() const;
+  ContributorSet lacksWords(bool directly = false) const;    // a relay stands for its host
   ContributorSet lacksResults(bool directly = false) const;  // but for what others hand on
 
  private:
   enum class State : std::uint8_t { open, reducing, kept };
   struct Part {
     State state = State::open;
-    bool here = false;      // it was answered
-    bool released = false;  // … everywhere, and nobody keeps it
-    bool speaks = false;    // for its host, whoever else could
-    Rank maker;             // whom this rank has given its word
-    ContributorSet said;
-    ContributorSet data;     // who has given some
+    bool here = false;       // it was answered
+    bool released = false;   // … everywhere, and nobody keeps it
+    bool asked = false;      // the receiver has asked for data that this rank withheld
+    bool bypassed = false;   // this rank does not use its relay
+    bool forwarded = false;  // local ranks may refer to this rank's copy of the result
+    Rank maker;              // whom this rank has given its word
+    Rank via;                // the relay, which may be this rank; otherwise the maker
+    Inbox inbox;
     ContributorSet served;   // who is sent the result …
     ContributorSet has;      // … and who said that it has it
-    ContributorSet banning;  // the contributors that have banned this rank
-    std::map<Rank, ContributorSet> shares;
+    ContributorSet refused;  // the relays whose partial sums this reducer does not accept
+    Made made;
+  };
+  // A chunk that this rank relays, until its result arrives.
+  struct Partial {
+    State state = State::open;
+    Inbox inbox;
     Made made;
   };
   // Who has quit has no data to give alone, but can sum that of others.
@@ -117,21 +136,27 @@ class Round {
   }
   ContributorSet speakers(ChunkIndex part) const;
   ContributorSet missing(ChunkIndex index) const;
-  ContributorSet banned(const Part& part) const;
-  ContributorSet givers(const Part& part) const;
-  ContributorSet led(const Part& part) const;
-  Rank leader(const ContributorSet& share, Rank otherwise) const;
-  Rank leader(ChunkIndex part) const;
-  ContributorSet followers(ChunkIndex part) const;
   void beginPass(Effects& out);
   void say(ChunkIndex index, Effects& out);
-  bool askOthers(ChunkIndex index, Effects& out);
+  bool askForWithheld(ChunkIndex index, Inbox& inbox, const ContributorSet& covered, Effects& out);
   void close(ChunkIndex index, Effects& out);
   void keep(ChunkIndex index, const Made& made, Effects& out);
   void serve(ChunkIndex index, const ContributorSet& ranks, Effects& out);
   void markAnswered(Part& part);
   void release(ChunkIndex index, Effects& out);
-  void shrink(Rank rank, Effects& out);
+
+  // round_relay.cpp
+  Rank routeOf(Rank sender, ChunkIndex index) const;
+  Rank route(ChunkIndex index) const;
+  bool relaying(ChunkIndex index) const;
+  ContributorSet localPeers() const;
+  void collect(Rank from, const Word& word, Effects& out);
+  void closePartial(ChunkIndex index, Effects& out);
+  void onPartial(ChunkIndex index, const Made& made, Effects& out);
+  void dropPartial(ChunkIndex index, Effects& out);
+  void requestBypass(ChunkIndex index, const ContributorSet& ranks, Effects& out);
+  bool refuseBanned(ChunkIndex index, Effects& out);
+
   template <class Fn>
   void each(Fn fn, std::uint32_t from = 0) const {
     for (ChunkIndex part{from}; has(part); ++part.value) fn(part);
@@ -143,6 +168,8 @@ class Round {
   SchemaHash schema_;
   Layout layout_;
   std::pmr::vector<Part> parts_;
+  std::pmr::map<ChunkIndex, Partial> partials_;
+  bool hierarchical_;
   Shares shares_;
   ContributorSet quit_;
   std::uint32_t left_ = 0;  // answers that this rank waits for

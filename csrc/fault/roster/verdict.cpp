@@ -50,7 +50,7 @@ ContributorSet damaging(const Answers& answers) {
   return twice & answers.roster.in();
 }
 
-// It lacks only what the speaker of its host hands on, and its credits come back with that.
+// It lacks only what its relay forwards, and its credits come back with that.
 bool isLed(const Status& status, Seq seq) {
   return status.stuck == seq && (status.words | status.results).empty();
 }
@@ -68,6 +68,18 @@ ContributorSet onTheWay(const Answers& answers, Seq seq, const Status& lacks) {
   return out;
 }
 
+// If no other link explains a standstill, these ranks do not get the results that their relays
+// have.
+ContributorSet cutOffFromRelay(const Answers& answers, Seq seq) {
+  ContributorSet out;
+  for (const auto& [rank, status] : answers.of) {
+    if (seq == Seq{} || status.stuck != seq) continue;
+    if (!isLed(status, seq) || !hasMate(answers, rank, who(answers) - only(rank))) return {};
+    if (status.waited >= kLinkPatience * answers.patience) out.insert(rank);
+  }
+  return out & answers.roster.in();
+}
+
 // Nothing comes through between two that live: the fewest that touch all such pairs have to go.
 // Of two that touch as many, not the maker: it has got through with all others.
 ContributorSet atBadLinks(const Answers& answers, Seq seq) {
@@ -78,7 +90,7 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
         return answer.second.waited >= answers.patience ||
                PAPILIO_MUTANT(links_are_judged_at_a_standstill);
       });
-  std::set<std::pair<Rank, Rank>> pairs, with_led;
+  std::set<std::pair<Rank, Rank>> pairs;
   ContributorSet makers;
   bool sure = false;  // of one of them. Then all count, also those that this round does not need
   for (const Rank a : there.ranks()) {
@@ -89,13 +101,13 @@ ContributorSet atBadLinks(const Answers& answers, Seq seq) {
     });
     if (!standstill) continue;
     onTheWay(answers, seq, lacks).forEach([&](Rank b) {
-      (isLed(answers.of.at(b), seq) ? with_led : pairs).emplace(std::minmax(a, b));
+      pairs.emplace(std::minmax(a, b));
       if (!PAPILIO_MUTANT(of_two_ends_the_maker_stays))
         makers.insert(lacks.words.contains(b) ? a : b);
       sure = sure || (lacks.waited >= kLinkPatience * answers.patience && lacks.quiet.contains(b));
     });
   }
-  if (pairs.empty()) pairs = with_led;  // else their words may wait for another link
+  if (pairs.empty() && standstill) return cutOffFromRelay(answers, seq);
   ContributorSet out;
   while (sure && !pairs.empty()) {
     std::map<Rank, int> ends;
@@ -180,11 +192,12 @@ Seq stuckAt(const Answers& answers) {
 ContributorSet owing(const Answers& answers) {
   if (!answers.silent.empty()) return answers.silent;
   const Seq seq = stuckAt(answers);
-  ContributorSet out;
+  ContributorSet out, late;
   for (const auto& [rank, status] : answers.of) {
     if (status.stuck == seq) out = out | status.words;
+    if (status.entered < seq) late.insert(rank);
   }
-  return out;
+  return (out & late).empty() ? out : late;  // relays wait for the late ranks of their hosts
 }
 
 ContributorSet missing(const Answers& answers) {

@@ -19,18 +19,22 @@ struct Made {
   ContributorSet dropped{};
 };
 
+// Which part of the route to the reducer a contribution is on (relays.hpp).
+enum class Leg : std::uint8_t { direct, to_relay, from_relay };
+
 // To the maker of a part: my data, or the result if I have it already, or neither.
 struct Word {
   Seq seq;
   ChunkIndex part;
   RoundShape shape;
   bool data = false;
-  ContributorSet share;  // whose data it is, or will be in that of the first of them that is in
+  ContributorSet share;  // whose data it is, or would be if the receiver did not have it already
   std::optional<Made> result;
   Seq open;  // the oldest round that the sender is not through with
   bool bans_reducer = false;
+  Leg leg = Leg::direct;
 };
-// From its maker, or from who speaks for the receiver's host.
+// From its maker, or from the receiver's relay.
 struct Answer {
   Seq seq;
   ChunkIndex part;

@@ -5,8 +5,6 @@
 
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
-#include "process_group/collectives/engine_combiner.hpp"
-#include "process_group/collectives/tiered_group.hpp"
 #include "process_group/device/direct.hpp"
 #include "process_group/device/host_backend.hpp"
 
@@ -14,39 +12,30 @@ namespace papilio::pg {
 
 namespace {
 
-// What a host makes has to be there before anybody takes its leader for late.
-fault::GroupOptions hostOptions(const fault::GroupOptions& whole) {
-  fault::GroupOptions out = whole;
-  out.near = out.of_host = true;
-  out.patience = whole.patience / 2;
-  out.fallback = fault::Fallback::local;
-  out.min_peers = 1;
-  return out;
-}
-
-std::shared_ptr<HostSums> hostBackendFor(const GroupSpec& spec, const engine::GroupConfig& host,
+std::shared_ptr<HostSums> hostBackendFor(const GroupSpec& spec, const engine::GroupConfig& group,
                                          const std::vector<Rank>& members) {
-  std::uint64_t key = host.id.value;
-  for (const auto& record : host.records) key = hashCombine(key, hashBytes(record));
+  std::uint64_t key = group.id.value;
+  for (const Rank member : members) key = hashCombine(key, hashBytes(group.records[member.value]));
   std::ostringstream name;  // of a place where the members meet
   name << std::hex << key;
   HostBackend::Config config;
   config.name = spec.settings.host_backend;
   config.members = members;
-  config.me = members[host.rank.value];
+  config.me = group.rank;
   config.weight = spec.settings.group.weight;
-  config.fingerprint = host.options.fingerprint;
-  config.limit = std::chrono::duration_cast<Millis>(host.options.patience);
+  config.fingerprint = group.options.fingerprint;
+  config.limit = std::chrono::duration_cast<Millis>(group.options.patience / 2);
   return std::make_shared<HostBackend>(
       std::move(config),
       [make = spec.listeners.make_host_backend, kind = spec.settings.host_backend, key = name.str(),
-       rank = static_cast<int>(host.rank.value),
-       size = static_cast<int>(host.size)] { return make(kind, key, rank, size); });
+       rank = static_cast<int>(std::ranges::find(members, group.rank) - members.begin()),
+       size = static_cast<int>(members.size())] { return make(kind, key, rank, size); });
 }
 
 std::optional<c10::Device> directDevice(const Settings& settings, const Meeting& met) {
-  const bool wanted = settings.gpu_direct != "off" && settings.hierarchy == "off" &&
-                      settings.group.codec == Codec::raw && met.view != ViewNumber{0};
+  const bool wanted = settings.gpu_direct != "off" && settings.hierarchy != "host" &&
+                      settings.host_backend.empty() && settings.group.codec == Codec::raw &&
+                      met.view != ViewNumber{0};
   for (std::uint32_t r = 0; r < met.records.size() && wanted; ++r) {
     if (met.absent.contains(Rank{r})) continue;
     if (!control::reachesDevices(met.records[r])) return std::nullopt;
@@ -107,28 +96,13 @@ std::vector<Rank> localRanks(const Meeting& met, Rank rank) {
   return others && shared ? members : std::vector<Rank>{};
 }
 
-engine::GroupConfig hostConfigFor(const engine::GroupConfig& whole,
-                                  const std::vector<Rank>& members) {
-  engine::GroupConfig config;
-  config.name = whole.name + ":host";
-  config.id = GroupId{static_cast<std::uint32_t>(
-      hashCombine(hashCombine(whole.id.value, hashBytes("host")), members.front().value))};
-  config.size = static_cast<std::uint32_t>(members.size());
-  for (const Rank member : members) config.records.push_back(whole.records[member.value]);
-  config.rank = Rank{static_cast<std::uint32_t>(
-      std::find(members.begin(), members.end(), whole.rank) - members.begin())};
-  config.options = hostOptions(whole.options);
-  config.report_history = 1;
-  return config;
-}
-
 }  // namespace
 
 ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& met, Rank rank,
                       Millis timeout) {
   const Settings& settings = spec.settings;
   auto config = configFor(process, spec, met, rank, timeout);
-  const bool by_host = settings.hierarchy == "host" && met.view != ViewNumber{0};
+  const bool by_host = settings.hierarchy != "off" && met.view != ViewNumber{0};
   const auto local = by_host ? localRanks(met, rank) : std::vector<Rank>{};
   ActiveGroup out;
   out.ring = {rank.value, config.size};
@@ -144,18 +118,16 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
                   .codec = settings.group.codec,
                   .weight = settings.group.weight};
   if (out.direct) config.device = [device = *out.direct] { return &workOn(device); };
-  if (out.topology.hierarchical) config.hosts = hostsOf(met);
-  if (local.size() < 2) {
-    out.group = process.engine().createGroup(std::move(config));
-    return out;
-  }
-  auto host = hostConfigFor(config, local);
-  if (out.topology.host_backend) out.host_sums = hostBackendFor(spec, host, local);
-  auto combiner =
-      std::make_unique<EngineCombiner>(process.engine().createGroup(std::move(host)), local);
-  out.group = std::make_shared<TieredGroup>(process.engine().createGroup(std::move(config)),
-                                            std::move(combiner), out.host_sums);
+  config.options.hierarchical = out.topology.hierarchical;
+  if (out.topology.host_backend && local.size() > 1)
+    out.host_sums = hostBackendFor(spec, config, local);
+  out.group = process.engine().createGroup(std::move(config));
   return out;
+}
+
+engine::Group& ActiveGroup::ending() const {
+  if (host_sums) host_sums->leave();
+  return *group;
 }
 
 }  // namespace papilio::pg

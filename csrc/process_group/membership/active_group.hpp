@@ -43,6 +43,9 @@ struct ActiveGroup {
   std::shared_ptr<HostSums> host_sums;  // null if this host has one rank or no host backend
   std::shared_ptr<CallbackThreads> callbacks;
   std::shared_ptr<engine::Group> group;
+
+  // Stops the host backend, and returns the group for the caller to leave or abort.
+  engine::Group& ending() const;
 };
 
 // The members need not be connected yet.

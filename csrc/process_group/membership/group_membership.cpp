@@ -82,9 +82,9 @@ bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Pre
     forming_ = nullptr;
     no_group_ = "its last reconfigure failed; call reconfigure() with a new uuid";
   });
-  if (before && previous == Previous::leave) before->group->leave();
+  if (before && previous == Previous::leave) before->ending().leave();
   if (!await(*next)) {
-    next->group->leave();
+    next->ending().leave();
     return false;
   }
   {
@@ -96,7 +96,7 @@ bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Pre
     on_change_(ring_);
   }
   // Every member of the new view has finished its rounds of the previous one.
-  if (before && previous == Previous::retire) before->group->retire();
+  if (before && previous == Previous::retire) before->ending().retire();
   return true;
 }
 
@@ -207,9 +207,8 @@ Meeting GroupMembership::derive(const std::string& key, const std::vector<int>& 
 
 void GroupMembership::abort() {
   std::lock_guard lock(state_mutex_);
-  for (const auto& group : {active_ ? active_->group : nullptr, forming_}) {
-    if (group) group->abort("abort() was called");
-  }
+  if (active_) active_->ending().abort("abort() was called");
+  if (forming_) forming_->abort("abort() was called");
 }
 
 std::shared_ptr<Process> GroupMembership::shutdown() {
@@ -220,7 +219,7 @@ std::shared_ptr<Process> GroupMembership::shutdown() {
     return nullptr;
   }
   // Without the lock, so that abort() can end it: the others may need a while for the last data.
-  if (const auto last = current()) last->group->leave();
+  if (const auto last = current()) last->ending().leave();
   c10::intrusive_ptr<c10d::Store> store;  // is destroyed without the lock
   std::lock_guard lock(state_mutex_);
   store.swap(store_);

@@ -65,7 +65,8 @@ Played play(std::uint64_t seed, bool tells, bool views = false, bool congested =
   if (random.chance(0.3)) job.damage = 0.05;
   if (random.chance(0.4)) {
     for (std::uint32_t r = 0; r < job.size; ++r) job.hosts.push_back(random.rank(1 + job.size / 2));
-    job.shares = random.chance(0.7);
+    job.hierarchical = random.chance(0.8);
+    job.shares = job.hierarchical && seed % 4 == 0;
   }
   if (views) {
     job.views = job.returns = true;

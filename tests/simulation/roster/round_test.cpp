@@ -23,7 +23,7 @@ TEST(Round, AWordThatWentElsewhereIsNotAnsweredByTheOldMaker) {
   const Answer late{seq, ChunkIndex{0}, {owner, roster.in(), 4, {}}, seq};
   EXPECT_TRUE(round.wants(owner, late));
   roster.remove(owner, Reason::unreachable);
-  round.without(owner, effects);
+  round.shrink(effects);
   EXPECT_FALSE(round.wants(owner, late));
   EXPECT_FALSE(round.over());
   const Rank next{(owner.value + 1) % 4};
@@ -63,7 +63,7 @@ TEST(Round, ARootThatHasQuitPassesNoResultOn) {
   round.quitHere(effects);
   effects.clear();
   roster.remove(Rank{0}, Reason::dead);
-  round.without(Rank{0}, effects);
+  round.shrink(effects);
   EXPECT_TRUE(effects.empty());
 }
 
@@ -81,7 +81,7 @@ TEST(Round, WhoHasQuitASumServesWhatOthersHaveAndNotWhatItHad) {
   EXPECT_TRUE(std::holds_alternative<effect::Release>(effects.back()));
   for (const Rank maker : {Rank{0}, Rank{1}}) {
     roster.remove(maker, Reason::dead);
-    round.without(maker, effects);
+    round.shrink(effects);
   }
   const Made second{Rank{1}, only(Rank{1}) | only(Rank{3}), 2, {}};
   round.hear(Rank{3}, {seq, part, shape, false, {}, second, seq}, effects);

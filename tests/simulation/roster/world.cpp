@@ -42,7 +42,7 @@ World::World(Job job, std::uint64_t seed, bool tells)
   for (std::uint32_t r = 0; r < job_.size; ++r) {
     Settings settings;
     settings.me = Rank{r};
-    settings.ground = {job_.size};
+    settings.ground = {job_.size, {}, false, job_.hierarchical};
     settings.patience = job_.patience;
     settings.returns = job_.returns;
     settings.busy_limit = job_.busy_limit;
@@ -225,8 +225,10 @@ void World::sendWords(Rank me) {
         queue.drop();
         continue;
       }
+      const auto hop = round->nextHop(item.chunk);
+      if (!hop) break;
       queue.take();
-      sendWord(me, Rank{to}, item.seq, item.chunk);
+      sendWord(me, *hop, item.seq, item.chunk);
     }
   }
 }
@@ -237,7 +239,9 @@ void World::sendWord(Rank me, Rank to, Seq seq, ChunkIndex part) {
   const Word word = node.machine->word(seq, part);
   std::int64_t value = 0;
   if (word.result) value = kept(me, seq, part);
-  if (word.data) value = summed(word.share, seq, part);
+  if (word.data)
+    value = word.leg == Leg::from_relay ? kept(me, seq, relaySlot(part))
+                                        : summed(word.share, seq, part);
   say(me, "=> " + std::to_string(to.value) + " " + words(word));
   const bool damaged = random_.chance(job_.damage);
   const bool payload = word.data || word.result;
@@ -250,7 +254,9 @@ void World::sendWord(Rank me, Rank to, Seq seq, ChunkIndex part) {
       other.results[{word.seq, schemaOf(word.shape, {}, ViewNumber{1}), word.part}] = value;
     }
     if (wanted && word.data) {
-      other.given[{word.seq, schemaOf(word.shape, {}, ViewNumber{1}), word.part}][me] = value;
+      const ChunkIndex slot = word.leg == Leg::to_relay ? relaySlot(word.part) : word.part;
+      other.given[{word.seq, schemaOf(word.shape, {}, ViewNumber{1}), slot}][me] = {value,
+                                                                                    word.share};
     }
     other.machine->hear(clock(to), me, word);
   });
@@ -287,19 +293,18 @@ void World::onAnswered(Rank me, Seq seq, ChunkIndex part) {
 void World::perform(Rank me, const effect::Reduce& e) {
   Node& node = nodes_[me.value];
   const SchemaHash schema = schemaOf(shapeOf(me, e.seq), {}, ViewNumber{1});
-  const Word mine = node.machine->word(e.seq, e.part);
+  const Word mine = node.machine->word(e.seq, chunkOf(e.part));
   std::int64_t sum = 0;
   Made made{me, {}, 0, {}};
   e.from.forEach([&](Rank from) {
-    const bool shares = job_.shares && shapeOf(me, e.seq).kind == OpKind::allreduce;
-    ContributorSet whose;
-    whose.insert(from);
-    if (shares) whose = hostOf(from);
-    sum += from == me ? summed(mine.share, e.seq, e.part)
-                      : node.given.at({e.seq, schema, e.part}).at(from);
+    const auto [value, whose] =
+        from == me ? std::pair(summed(mine.share, e.seq, chunkOf(e.part)), mine.share)
+                   : node.given.at({e.seq, schema, e.part}).at(from);
+    sum += value;
     made.from = made.from | whose;
   });
   made.weight = made.from.count();
+  if (isRelaySlot(e.part) && random_.chance(job_.damage)) made = {};  // as if it were not finite
   node.results[{e.seq, schema, e.part}] = sum;
   node.machine->onReduced(clock(me), e.seq, e.part, made);
 }
@@ -377,6 +382,10 @@ void World::perform(Rank me, const effect::Finish& e) {
       fail(name(me) + " round " + std::to_string(e.seq.value) + ": not the data of " +
            listed(made.from));
     }
+    (ContributorSet::firstN(job_.size) - made.from).forEach([&](Rank rank) {
+      if (sums(shape.kind) && !guilty(rank) && !guilty(me) && !job_.views)
+        fail(name(me) + " returns without the data of " + name(rank));
+    });
     returned.values[part] = value;
     node.memory.erase(it);
   }

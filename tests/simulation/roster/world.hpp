@@ -28,9 +28,10 @@ struct Job {
   Duration patience = 500ms;
   Duration compute = 2ms;
   std::vector<std::uint32_t> hosts;  // as Settings
-  bool shares = false;               // ranks of a host have summed before
-  std::uint64_t numel = 0;           // of every round; 0: of any size
-  bool mixed = false;                // any collective, not averages alone
+  bool hierarchical = false;
+  bool shares = false;      // ranks of a host have summed before
+  std::uint64_t numel = 0;  // of every round; 0: of any size
+  bool mixed = false;       // any collective, not averages alone
   bool returns = false;
   Duration busy_limit{};
   ContributorSet returned{};
@@ -98,7 +99,7 @@ class World {
     Duration pause{}, longest{};
     std::map<Place, std::int64_t> results;                // kept
     std::map<Key, std::pair<std::int64_t, Made>> memory;  // the user's
-    std::map<Place, std::map<Rank, std::int64_t>> given;
+    std::map<Place, std::map<Rank, std::pair<std::int64_t, ContributorSet>>> given;
     std::map<std::uint32_t, CreditQueue> words;  // by receiver
     std::map<Seq, Instant> entered;
     std::map<Seq, Returned> returns;

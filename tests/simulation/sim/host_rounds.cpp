@@ -11,7 +11,7 @@ using fault::ReportChunk;
 using fault::Source;
 
 bool HostRounds::combines(Rank rank, const RoundShape& shape) const {
-  if (work_.hosts.empty() || !averages(shape)) return false;
+  if (!work_.host_backend || !averages(shape)) return false;
   const auto host = work_.hosts[rank.value];
   return std::count(work_.hosts.begin(), work_.hosts.end(), host) > 1;
 }

@@ -1,5 +1,5 @@
-// What the ranks of one simulated host combine before a tolerant round: a stand-in for the rounds
-// of the host's own group. It always explains what it hands out; when somebody is slow, dead or
+// What the ranks of one simulated host combine before a tolerant round: a stand-in for a host
+// backend. It always explains what it hands out; when somebody is slow, dead or
 // disturbed, ranks get different things, as they would there.
 #pragma once
 

@@ -62,6 +62,7 @@ TEST(Hosts, NobodyCountsTwice) {
 // other host comes later than the answers to its question who has that chunk: nobody has it yet.
 TEST(Hosts, WhoOnlyListensReducesForTheOthersAndItself) {
   Workload plan = work({0, 0, 1, 1});
+  plan.host_backend = true;
   plan.ranks[1].nan_at[Seq{3}] = 5;
   for (const auto slow : {2, 3}) plan.ranks[slow].compute = 20ms;
   World world(plan, 1);

@@ -21,6 +21,7 @@ fault::MachineConfig configFor(const Workload& work, Rank me) {
   config.me = me;
   config.size = work.size();
   config.options = work.ranks[me.value].options;
+  config.options.hierarchical = !work.hosts.empty();
   config.first_rounds = work.first_rounds;
   return config;
 }
@@ -40,7 +41,7 @@ Node::Node(Surroundings world, Rank me)
       outboxes_(world.work.size()),
       others_(world.work.size()),
       active_(plan_.clock_start) {
-  machine_->begin(Time{plan_.clock_start}, {});
+  machine_->begin(Time{plan_.clock_start}, work_.hosts);
   network_.attach(me, this);
 }
 
@@ -63,7 +64,11 @@ void Node::run(const std::function<void()>& action) {
   if (state_ != State::running) return;
   action();
   drain();
-  for (std::uint32_t r = 0; r < work_.size(); ++r) pump(Rank{r});
+  // A message to one rank can uncover the next one, for another rank.
+  for (std::size_t before = 0; before != queuedMessages();) {
+    before = queuedMessages();
+    for (std::uint32_t r = 0; r < work_.size(); ++r) pump(Rank{r});
+  }
   plan();
   arm();
 }
@@ -356,13 +361,14 @@ void Node::take(const DataMessage& message) {
 
 bool Node::keep(Rank from, const DataHeader& header, const SharedBytes& payload) {
   // The engine does both: later for what it reads in the memory of a neighbour, never on a device.
-  const bool of_host = (header.flags & kOfHost) != 0;
   const bool on_device = plan_.reduce_takes != Duration::zero();
-  const bool later = !of_host && !on_device && header.chunk.value % 2 != 0;
+  const bool later = !on_device && header.chunk.value % 2 != 0;
   if (!later && checksum(*payload) != header.payload_checksum) return false;
-  Kept kept{from, header.weight, of_host, payload};
+  Kept kept{from, fault::termOf(header), whoseData(from, header), payload};
   if (later) kept.checksum = header.payload_checksum;
-  contributions_[{header.seq, header.schema, header.chunk}].push_back(std::move(kept));
+  auto& list = contributions_[{header.seq, header.schema, fault::slotOf(header)}];
+  if (!work_.hosts.empty()) std::erase_if(list, [&](const Kept& old) { return old.rank == from; });
+  list.push_back(std::move(kept));
   most_contribution_bytes_ = std::max(most_contribution_bytes_, contributionBytes());
   return true;
 }

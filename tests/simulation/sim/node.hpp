@@ -90,11 +90,14 @@ class Node final : public Endpoint {
     Time entered{};
     Instant entered_at{};
   };
+  static ContributorSet whoseData(Rank from, const DataHeader& header) {
+    return (header.flags & kOfHost) != 0 ? header.contributors : only(from);
+  }
   using Key = std::tuple<Seq, SchemaHash, ChunkIndex>;
   struct Kept {
     Rank rank;
-    float weight;
-    bool of_host;  // weighted already
+    fault::Term term;
+    ContributorSet whose;
     SharedBytes bytes;
     std::optional<std::uint32_t> checksum{};  // to be looked at when it is reduced
   };
@@ -149,7 +152,7 @@ class Node final : public Endpoint {
   bool sendNext(Rank to);
   bool sendResult(Rank to);
   bool sendBlock(Rank to);
-  bool sendContribution(Rank to);
+  bool sendContribution(Rank reducer, Rank to);
   void transmit(Rank to, DataHeader header, SharedBytes payload);
 
   EventQueue& queue_;

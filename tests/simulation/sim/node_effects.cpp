@@ -79,6 +79,8 @@ void Node::perform(const effect::Reduce& e) {
   const RoundShape* shape = machine_->shapeOf(e.seq, e.schema);
   if (shape == nullptr) return;
   const Layout layout = machine_->members().layoutOf(*shape, e.seq);
+  const ChunkIndex chunk = roster::chunkOf(e.chunk);
+  const bool partial = chunk != e.chunk;
   const Key key{e.seq, e.schema, e.chunk};
   if (const ContributorSet damaged = dropDamaged(key, e.contributors); !damaged.empty()) {
     return machine_->onDamaged(now(), e.seq, e.schema, e.chunk, damaged);
@@ -90,28 +92,35 @@ void Node::perform(const effect::Reduce& e) {
   contributions_.erase(key);
   const auto local = locals_.find(e.seq);
   if (e.contributors.contains(me_) && local != locals_.end() && local->second.schema == e.schema &&
-      machine_->holdsInput(e.seq, e.chunk)) {
-    const std::byte* start = chunkAt(local->second, e.chunk);
-    const DataHeader mine = machine_->contributionHeader(e.seq, e.chunk);
-    inputs.emplace(me_, Kept{me_, mine.weight, (mine.flags & kOfHost) != 0,
-                             std::make_shared<const Bytes>(start, start + layout.bytes(e.chunk))});
+      machine_->holdsInput(e.seq, chunk)) {
+    const std::byte* start = chunkAt(local->second, chunk);
+    const DataHeader mine = machine_->contributionHeader(e.seq, chunk);
+    inputs.emplace(me_, Kept{me_, termOf(mine), whoseData(me_, mine),
+                             std::make_shared<const Bytes>(start, start + layout.bytes(chunk))});
   }
   std::vector<Rank> bad;
+  std::uint32_t ranks = 0, bad_ranks = 0;
   for (const auto& [rank, kept] : inputs) {
-    if (hasNan(shape->dtype, *kept.bytes)) bad.push_back(rank);
+    ranks += kept.term.ranks;
+    if (!hasNan(shape->dtype, *kept.bytes)) continue;
+    bad.push_back(rank);
+    bad_ranks += kept.term.ranks;
   }
-  if (plan_.options.nonfinite == NonFinite::drop && inputs.size() > 2 &&
-      bad.size() * 2 < inputs.size()) {
+  if (partial && !bad.empty()) return machine_->onReduced(now(), e.seq, e.schema, e.chunk, {});
+  if (plan_.options.nonfinite == NonFinite::drop && bad_ranks * 2 < ranks) {
     for (const Rank rank : bad) inputs.erase(rank);
   }
-  ContributorSet actual;
+  ContributorSet actual, counted;
   double weight = 0;
   for (const auto& [rank, kept] : inputs) {
     actual.insert(rank);
-    weight += static_cast<double>(kept.weight);
+    counted = counted | kept.whose;
+    weight += kept.term.weight;
   }
-  Bytes out(layout.bytes(e.chunk));
-  const double factor = sums(shape->kind) ? factorFor(*shape, work_.size(), weight) : 1 / weight;
+  Bytes out(layout.bytes(chunk));
+  const double factor = partial             ? 1 / partialSumUnit(weight, ranks)
+                        : sums(shape->kind) ? factorFor(*shape, work_.size(), weight)
+                                            : 1 / weight;
   withType(shape->dtype, [&](auto type) {
     using T = decltype(type);
     for (std::size_t at = 0; at < out.size(); at += sizeof(T)) {
@@ -119,13 +128,13 @@ void Node::perform(const effect::Reduce& e) {
       for (const auto& [rank, kept] : inputs) {
         T value;
         std::memcpy(&value, kept.bytes->data() + at, sizeof(T));
-        sum += static_cast<double>(value) * (kept.of_host ? 1.0 : static_cast<double>(kept.weight));
+        sum += static_cast<double>(value) * static_cast<double>(kept.term.coefficient);
       }
       const T value = static_cast<T>(sum * factor);
       std::memcpy(out.data() + at, &value, sizeof(T));
     }
   });
-  observer_.reduces(me_, e.seq, actual);
+  if (!partial) observer_.reduces(me_, e.seq, counted);
   const KeptResult result{std::make_shared<const Bytes>(out), checksum(out)};
   const auto done = [this, e, key, actual, result] {
     if (machine_->shapeOf(e.seq, e.schema) == nullptr) return;  // the round is forgotten
@@ -136,7 +145,7 @@ void Node::perform(const effect::Reduce& e) {
     return queue_.after(plan_.reduce_takes, [this, done] { run(done); });
   }
   // As the engine does: the oracle sees it if the report then says otherwise.
-  if (!actual.empty() && averages(*shape) && machine_->takesResult(e.seq, e.chunk)) {
+  if (!actual.empty() && !partial && averages(*shape) && machine_->takesResult(e.seq, chunk)) {
     std::ranges::copy(out, resultAt(locals_.at(e.seq), e.chunk));
   }
   done();
@@ -218,7 +227,10 @@ void Node::perform(effect::Finish& e) {
   queue_.after(1ms, [this] { leave(); });
 }
 
-void Node::perform(const effect::DropResult& e) { results_.erase({e.seq, e.schema, e.chunk}); }
+void Node::perform(const effect::DropResult& e) {
+  results_.erase({e.seq, e.schema, e.chunk});
+  contributions_.erase({e.seq, e.schema, e.chunk});
+}
 
 void Node::perform(const effect::Forget& e) {
   const auto matches = [&](const auto& entry) {

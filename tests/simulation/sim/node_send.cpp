@@ -11,7 +11,14 @@ void Node::pump(Rank to) {
   }
 }
 
-bool Node::sendNext(Rank to) { return sendResult(to) || sendBlock(to) || sendContribution(to); }
+bool Node::sendNext(Rank to) {
+  if (sendResult(to) || sendBlock(to)) return true;
+  for (Rank reducer{0}; reducer.value < work_.size(); ++reducer.value) {
+    const bool leads = reducer == to || machine_->relays().between(me_, reducer) == to;
+    if (leads && sendContribution(reducer, to)) return true;
+  }
+  return false;
+}
 
 void Node::transmit(Rank to, DataHeader header, SharedBytes payload) {
   header.group = kGroup;
@@ -74,18 +81,23 @@ bool Node::sendBlock(Rank to) {
   return false;
 }
 
-bool Node::sendContribution(Rank to) {
-  CreditQueue& queue = outboxes_[to.value].contributions;
+bool Node::sendContribution(Rank reducer, Rank to) {
+  CreditQueue& queue = outboxes_[reducer.value].contributions;
   while (queue.next() != nullptr) {
     const CreditQueue::Item item = *queue.next();
     const auto local = locals_.find(item.seq);
-    if (local == locals_.end() || !machine_->wantsSend(to, item.seq, item.chunk)) {
+    if (local == locals_.end() || !machine_->wantsSend(reducer, item.seq, item.chunk)) {
       queue.drop();
       continue;
     }
+    if (machine_->nextHop(item.seq, item.chunk) != to) return false;
     queue.take();
     DataHeader header = machine_->contributionHeader(item.seq, item.chunk);
     const std::byte* start = chunkAt(local->second, item.chunk);
+    if ((header.flags & kFromRelay) != 0) {
+      start = results_.at({item.seq, header.schema, fault::roster::relaySlot(item.chunk)})
+                  .bytes->data();
+    }
     const bool listens = (header.flags & kListens) != 0;
     const auto bytes = listens ? 0 : local->second.layout.bytes(item.chunk);
     transmit(to, header, std::make_shared<const Bytes>(start, start + bytes));

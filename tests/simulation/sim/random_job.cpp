@@ -75,6 +75,10 @@ RoundShape afterwards(Random& random) {
 
 // One to three ranks on each host. Whoever is left out there comes late here.
 void share(Random& random, Workload& work) {
+  work.host_backend = random.chance(0.4);
+  for (RoundShape& shape : work.ops) {  // small tensors are not relayed
+    if (!shape.strict && sums(shape.kind) && random.chance(0.15)) shape.numel = 17'000;
+  }
   for (std::uint32_t host = 0; work.hosts.size() < work.size(); ++host) {
     const auto ranks = random.between(1, 3);
     for (std::uint64_t i = 0; i < ranks && work.hosts.size() < work.size(); ++i) {
@@ -111,7 +115,7 @@ RandomJob randomJob(std::uint64_t seed, Trouble trouble, bool tracing, Places pl
   }
   const Duration jitter = random.upTo(500us);
   job.rounds = work.ops.size();
-  const bool disturbed = places == Places::shared && trouble != Trouble::none && random.chance(0.3);
+  const bool disturbed = work.host_backend && trouble != Trouble::none && random.chance(0.3);
   job.world = std::make_unique<World>(std::move(work), random.bits(), tracing);
   const std::uint32_t n = job.world->work().size();
   if (disturbed) {

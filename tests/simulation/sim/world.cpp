@@ -147,10 +147,10 @@ void World::finished(Rank rank, const Finished& round) {
   returns_.back().round.output.shrink_to_fit();
 }
 
-// Data of somebody on the reducer's blacklist does not count. On shared hosts one that is merely
-// slow still speaks for others.
+// Data of somebody on the reducer's blacklist does not count. A host backend may have added it
+// before.
 void World::reduces(Rank rank, Seq seq, const ContributorSet& sources) {
-  if (!work_.hosts.empty()) return;
+  if (work_.host_backend) return;
   const Node& reducer = node(rank);
   for (const auto& entry : reducer.machine().members().blacklist().entries()) {
     if (!sources.contains(entry.rank) || entry.since >= reducer.now()) continue;

@@ -169,7 +169,7 @@ TEST(RoundBuffers, ContributionsComeInRankOrderWhateverTheArrival) {
   RoundBuffers buffers;
   const ChunkKey key{Seq{1}, SchemaHash{7}, ChunkIndex{0}};
   for (const std::uint32_t rank : {3u, 0u, 2u, 1u}) {
-    buffers.keep(key, {Rank{rank}, 1.0F, pool.allocate(10)});
+    buffers.keep(key, {Rank{rank}, {}, pool.allocate(10)});
   }
   const auto kept = buffers.takeContributions(key);
   ASSERT_EQ(kept.size(), 4u);
@@ -183,7 +183,7 @@ TEST(RoundBuffers, ForgettingFreesOneRoundAndSchemaOnly) {
   for (const std::uint64_t seq : {1, 2}) {
     for (const std::uint64_t schema : {7, 8}) {
       const ChunkKey key{Seq{seq}, SchemaHash{schema}, ChunkIndex{5}};
-      buffers.keep(key, {Rank{0}, 1.0F, pool.allocate(10)});
+      buffers.keep(key, {Rank{0}, {}, pool.allocate(10)});
       buffers.keepResult(key, {pool.allocate(10), 1});
     }
   }
