@@ -9,6 +9,8 @@
 
 #if defined(__x86_64__)
 #include <immintrin.h>
+#elif defined(__aarch64__)
+#include <arm_neon.h>
 #endif
 
 namespace papilio::detail {
@@ -349,10 +351,52 @@ void finishStores() { _mm_sfence(); }
 
 #else
 
+#if defined(__aarch64__)
+
+// Arm adds the key before a round and x86 after it. Each block is therefore the key of the next
+// round here, and the last one is added at the end.
+template <bool copies, bool saves>
+__attribute__((target("+crypto"))) void rows(const Pass& pass, std::size_t size, std::byte* lanes) {
+  const auto* from = reinterpret_cast<const std::uint8_t*>(pass.from);
+  auto* to = reinterpret_cast<std::uint8_t*>(pass.to);
+  auto* before = reinterpret_cast<std::uint8_t*>(pass.before);
+  auto* kept = reinterpret_cast<std::uint8_t*>(lanes);
+  uint8x16_t state[kLanes], block[kLanes];
+#pragma GCC unroll 8
+  for (std::size_t k = 0; k < kLanes; ++k) {
+    state[k] = vld1q_u8(kept + 16 * k);
+    block[k] = vdupq_n_u8(0);
+  }
+  for (std::size_t row = 0; row < size; row += kRow) {
+#pragma GCC unroll 8
+    for (std::size_t k = 0; k < kLanes; ++k) {
+      const std::size_t at = row + 16 * k;
+      state[k] = vaesmcq_u8(vaeseq_u8(state[k], block[k]));
+      block[k] = vld1q_u8(from + at);
+      if constexpr (saves) vst1q_u8(before + at, vld1q_u8(to + at));
+      if constexpr (copies) vst1q_u8(to + at, block[k]);
+    }
+  }
+#pragma GCC unroll 8
+  for (std::size_t k = 0; k < kLanes; ++k) vst1q_u8(kept + 16 * k, veorq_u8(state[k], block[k]));
+}
+
+auto loopFor(AesWidth width, const Pass& pass) {
+  if (width == AesWidth::none) return portable;
+  if (pass.to == nullptr) return rows<false, false>;
+  return pass.before != nullptr ? rows<true, true> : rows<true, false>;
+}
+
+#else
+
+auto loopFor(AesWidth, const Pass&) { return portable; }
+
+#endif
+
 }  // namespace
 
-void takeSteps(AesWidth, const Pass& pass, std::size_t bytes, std::byte* lanes) {
-  portable(pass, bytes, lanes);
+void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* lanes) {
+  loopFor(width, pass)(pass, bytes, lanes);
 }
 std::size_t takeBands(AesWidth, const Pass&, const std::array<std::byte*, kSets>&) { return 0; }
 std::size_t takeBeside(AesWidth, const std::byte*, const Pass&, std::size_t, std::byte*) {

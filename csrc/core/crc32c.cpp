@@ -5,6 +5,9 @@
 
 #if defined(__x86_64__)
 #include <nmmintrin.h>
+#elif defined(__aarch64__)
+#include <arm_acle.h>
+#include <sys/auxv.h>
 #endif
 
 namespace papilio {
@@ -50,12 +53,30 @@ bool hasCrcInstruction() {
   return has;
 }
 
+#elif defined(__aarch64__)
+
+__attribute__((target("+crc"))) std::uint32_t hardware(const std::byte* data, std::size_t size,
+                                                       std::uint32_t state) {
+  for (; size >= 8; data += 8, size -= 8) {
+    std::uint64_t word;
+    std::memcpy(&word, data, sizeof word);
+    state = __crc32cd(state, word);
+  }
+  for (; size > 0; ++data, --size) state = __crc32cb(state, static_cast<std::uint8_t>(*data));
+  return state;
+}
+
+bool hasCrcInstruction() {
+  static const bool has = (getauxval(AT_HWCAP) & HWCAP_CRC32) != 0;
+  return has;
+}
+
 #endif
 
 }  // namespace
 
 std::uint32_t crc32c(std::span<const std::byte> bytes, std::uint32_t crc) {
-#if defined(__x86_64__)
+#if defined(__x86_64__) || defined(__aarch64__)
   if (hasCrcInstruction()) return ~hardware(bytes.data(), bytes.size(), ~crc);
 #endif
   return crc32cPortable(bytes, crc);

@@ -5,6 +5,8 @@
 
 #if defined(__x86_64__)
 #include <cpuid.h>
+#elif defined(__aarch64__)
+#include <sys/auxv.h>
 #endif
 
 namespace papilio {
@@ -22,6 +24,9 @@ inline AesWidth widestAes() {
     return __builtin_cpu_supports("avx512f") ? AesWidth::whole_lines : AesWidth::half_lines;
   }();
   return widest;
+#elif defined(__aarch64__)
+  static const bool has_aes = (getauxval(AT_HWCAP) & HWCAP_AES) != 0;
+  return has_aes ? AesWidth::blocks : AesWidth::none;
 #else
   return AesWidth::none;
 #endif
