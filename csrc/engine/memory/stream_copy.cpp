@@ -3,7 +3,8 @@
 #include <algorithm>
 #include <cstdint>
 #include <cstring>
-#include <thread>
+
+#include "engine/memory/cpu_limits.hpp"
 
 namespace papilio::engine {
 
@@ -30,8 +31,8 @@ void streamCopy(std::byte* to, const std::byte* from, std::size_t bytes) {
 }
 
 std::size_t ranksPerProcessor(std::size_t ranks_of_host) {
-  const std::size_t processors = std::thread::hardware_concurrency();  // 0: unknown
-  return processors == 0 ? 1 : std::max<std::size_t>(ranks_of_host / processors, 1);
+  static const std::size_t processors = usableProcessors();
+  return std::max<std::size_t>(ranks_of_host / processors, 1);
 }
 
 void copyIntoTensor(std::byte* to, std::span<const std::byte> from, std::uint64_t whole) {

@@ -4,9 +4,9 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
-#include <thread>
 #include <vector>
 
+#include "engine/memory/cpu_limits.hpp"
 #include "engine/memory/stream_copy.hpp"
 
 namespace papilio::engine {
@@ -50,7 +50,7 @@ Store wayAfter(double times, std::size_t ranks_per_processor, Use use, bool amd)
 }
 
 TEST(StagedCopy, TakesTheWayOfStreamsWhereRanksShareProcessors) {
-  const std::size_t processors = std::thread::hardware_concurrency();
+  const std::size_t processors = usableProcessors();
   for (const std::size_t ranks : {1UL, processors, 2 * processors - 1}) {
     EXPECT_EQ(StagedCopy(ranksPerProcessor(ranks), Use::few).wayOf(1 << 20), Store::through);
   }
