@@ -2,6 +2,7 @@
 
 #include <unistd.h>
 
+#include <cstdlib>
 #include <memory>
 #include <span>
 #include <utility>
@@ -23,23 +24,35 @@ std::vector<std::byte> bytesOf(const std::string& text) {
   return {view.begin(), view.end()};
 }
 
-std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, const Log& log,
-                                             engine::TransportObserver& observer, ProcessId self) {
+ucx::Config networkConfig(const LaneSettings& settings, const Log& log, Log warn) {
   ucx::Config network;
-  network.self = self;
   network.max_payload = kMaxChunkBytes;
   network.net_devices = settings.reach.local_interface;
   if (settings.ports.listen != 0) network.port = settings.ports.listen + 1;
   network.announce = settings.ports.data;
   network.log = log;
   network.devices = settings.devices;
+  network.warn = std::move(warn);
+  const char* rank = std::getenv("RANK");
+  network.name = (rank != nullptr ? "rank " + std::string(rank) : "a rank") + " on " + hostName();
+  network.rdma = ucx::rdmaOfThisProcess();
+  const bool ucx_within_host = settings.transport == "ucx" || settings.devices;
+  if (ucx_within_host && network.rdma.use != ucx::RdmaUse::off) {
+    network.rdma.use = ucx::RdmaUse::all_peers;
+  }
+  return network;
+}
+
+std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, ucx::Config network,
+                                             engine::TransportObserver& observer, ProcessId self) {
+  network.self = self;
   shm::Config host;
   host.self = self;
   host.host_id = control::hostIdentity();
   host.use = settings.transport == "ucx"   ? shm::Use::never
              : settings.transport == "shm" ? shm::Use::only
                                            : shm::Use::near;
-  host.log = log;
+  host.log = network.log;
   return shm::makeTransport(std::move(host), observer, [&](engine::TransportObserver& behind) {
     return ucx::makeTransport(std::move(network), behind);
   });
@@ -67,10 +80,11 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
 
 }  // namespace
 
-engine::LaneFactory lanes(LaneSettings settings, std::function<void(const std::string&)> log) {
+engine::LaneFactory lanes(LaneSettings settings, Log log, Log warn) {
   engine::LaneFactory out;
-  out.transport = [settings, log](engine::TransportObserver& observer, ProcessId self) {
-    return dataLanes(settings, log, observer, self);
+  out.transport = [settings, network = networkConfig(settings, log, std::move(warn))](
+                      engine::TransportObserver& observer, ProcessId self) {
+    return dataLanes(settings, network, observer, self);
   };
   out.control = [settings = std::move(settings), log = std::move(log)](
                     engine::ControlObserver& observer, engine::PeerHello self,

@@ -21,7 +21,8 @@ struct LaneSettings {
   std::optional<device::Kind> devices = std::nullopt;
 };
 
-// `log` gets lines for people, on the progress thread.
-engine::LaneFactory lanes(LaneSettings settings, std::function<void(const std::string&)> log);
+// `log` and `warn` get lines for people, on the progress thread.
+engine::LaneFactory lanes(LaneSettings settings, std::function<void(const std::string&)> log,
+                          std::function<void(const std::string&)> warn = nullptr);
 
 }  // namespace papilio::pg

@@ -37,8 +37,8 @@ bool DevicePayloads::describe(const DeviceArena& memory, const std::byte* data,
   return true;
 }
 
-ucs_status_t DevicePayloads::fetch(PeerId from, std::span<const std::byte> header, void* descriptor,
-                                   std::size_t bytes, DeviceArena& memory) {
+ucs_status_t DevicePayloads::fetch(PeerId from, Tag tag, std::span<const std::byte> header,
+                                   void* descriptor, std::size_t bytes, DeviceArena& memory) {
   auto payload = memory.block(static_cast<std::uint32_t>(bytes));
   ucp_request_param_t param{};
   if (!payload || header.size() > kMaxEncodedHeader || !describe(memory, payload->data(), param)) {
@@ -49,6 +49,7 @@ ucs_status_t DevicePayloads::fetch(PeerId from, std::span<const std::byte> heade
   free_.pop_back();
   fetch.owner = this;
   fetch.from = from;
+  fetch.tag = tag;
   fetch.header_bytes = header.size();
   std::memcpy(fetch.header.data(), header.data(), header.size());
   fetch.payload = std::move(payload);
@@ -72,7 +73,7 @@ void DevicePayloads::onFetched(void* request, ucs_status_t status, std::size_t,
 
 void DevicePayloads::end(Fetch& fetch, bool whole) {
   const auto payload = std::move(fetch.payload);
-  if (whole) deliver_(fetch.from, {fetch.header.data(), fetch.header_bytes}, payload);
+  if (whole) deliver_(fetch.from, fetch.tag, {fetch.header.data(), fetch.header_bytes}, payload);
   free_.push_back(&fetch);
 }
 

@@ -14,6 +14,7 @@
 #include "core/wire.hpp"
 #include "engine/transport.hpp"
 #include "ucx_transport/library.hpp"
+#include "ucx_transport/message.hpp"
 
 namespace papilio::ucx {
 
@@ -24,7 +25,7 @@ using engine::PeerId;
 class DevicePayloads {
  public:
   // Must not throw.
-  using Deliver = std::function<void(PeerId from, std::span<const std::byte> header,
+  using Deliver = std::function<void(PeerId from, Tag tag, std::span<const std::byte> header,
                                      const DevicePayload& payload)>;
   DevicePayloads(ucp_context_h context, ucp_worker_h worker, Deliver deliver)
       : context_(context), worker_(worker), deliver_(std::move(deliver)) {}
@@ -35,7 +36,7 @@ class DevicePayloads {
   // Says in `param` what memory `data` is in. False: UCX can not use it.
   bool describe(const DeviceArena& memory, const std::byte* data, ucp_request_param_t& param);
   // Inside UCX's callback, for a message whose payload waits at its sender; what to answer there.
-  ucs_status_t fetch(PeerId from, std::span<const std::byte> header, void* descriptor,
+  ucs_status_t fetch(PeerId from, Tag tag, std::span<const std::byte> header, void* descriptor,
                      std::size_t bytes, DeviceArena& memory);
   // Payloads on their way here.
   std::size_t open() const { return fetches_.size() - free_.size(); }
@@ -44,6 +45,7 @@ class DevicePayloads {
   struct Fetch {
     DevicePayloads* owner = nullptr;
     PeerId from;
+    Tag tag;
     std::array<std::byte, kMaxEncodedHeader> header;
     std::size_t header_bytes = 0;
     DevicePayload payload;

@@ -107,7 +107,8 @@ void replace(Bytes& address, const Place& from, const Place& to) {
 
 Bytes pack(const LaneAddress& address) {
   Bytes out;
-  for (const Bytes* part : {&address.socket, &address.own, &address.announced}) {
+  for (const Bytes* part :
+       {&address.socket, &address.own, &address.announced, &address.rdma, &address.name}) {
     append(out, static_cast<std::uint32_t>(part->size()));
     out.insert(out.end(), part->begin(), part->end());
   }
@@ -121,7 +122,7 @@ LaneAddress unpack(std::span<const std::byte> bytes) {
   }
   LaneAddress out;
   bool whole = bytes.size() <= kMost;
-  for (Bytes* part : {&out.socket, &out.own, &out.announced}) {
+  for (Bytes* part : {&out.socket, &out.own, &out.announced, &out.rdma, &out.name}) {
     std::uint32_t size = 0;
     whole = whole && bytes.size() >= sizeof size;
     if (!whole) break;
@@ -134,6 +135,14 @@ LaneAddress unpack(std::span<const std::byte> bytes) {
   }
   if (whole && bytes.empty() && !out.own.empty()) return out;
   throw std::runtime_error("the peer sent a malformed transport address");
+}
+
+std::string printable(const Bytes& text) {
+  std::string out;
+  for (const std::byte byte : text) {
+    out += byte >= std::byte{' '} && byte <= std::byte{'~'} ? static_cast<char>(byte) : '?';
+  }
+  return out;
 }
 
 Bytes orderOf(std::span<const sockaddr_storage> listening) {

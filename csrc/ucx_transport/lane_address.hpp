@@ -18,11 +18,16 @@ struct LaneAddress {
   Bytes socket;     // that it listens on, as orderOf() gives it
   Bytes own;        // for who answers: UCX knows its callers by this one
   Bytes announced;  // for who calls
+  Bytes rdma{};     // of the RDMA worker, if there is one
+  Bytes name{};     // Config::name
 };
 
 Bytes pack(const LaneAddress& address);
 // Throws std::runtime_error for anything that pack() can not have made.
 LaneAddress unpack(std::span<const std::byte> bytes);
+
+// Returns a peer's text in a form that is safe to log.
+std::string printable(const Bytes& text);
 
 // When two processes call each other at once, UCX keeps the connection of the smaller address, even
 // if that side can not reach the other: so the greater one is to call, and the smaller one only if

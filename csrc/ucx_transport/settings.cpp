@@ -1,6 +1,7 @@
 #include "ucx_transport/settings.hpp"
 
 #include <dlfcn.h>
+#include <strings.h>
 #include <unistd.h>
 
 #include <cstddef>
@@ -10,6 +11,8 @@
 #include <sstream>
 #include <stdexcept>
 #include <string_view>
+
+#include "ucx_transport/ucx_transport.hpp"
 
 namespace papilio::ucx {
 
@@ -101,7 +104,30 @@ bool userHasSetTcp() {
   return false;
 }
 
-bool userHasSetDevices() { return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr; }
+bool userHasSetTransports() { return std::getenv("PAPILIO_UCX_TLS") != nullptr; }
+
+bool userHasSetDevices(const RdmaHost& host) {
+  return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr &&
+         (userHasSetTransports() || !host.only_cards_chosen);
+}
+
+bool hasVerbs() { return defaults().inherited.contains("IB_TRAFFIC_CLASS"); }
+
+RdmaConfig rdmaOfThisProcess() {
+  const auto variable = [](const char* name) -> std::string {
+    const char* value = std::getenv(name);
+    return value != nullptr ? value : "";
+  };
+  const std::string choice = variable("PAPILIO_RDMA");
+  const bool off = strcasecmp(choice.c_str(), "off") == 0;
+  if (!off && !choice.empty() && strcasecmp(choice.c_str(), "auto") != 0) {
+    throw std::invalid_argument("papilio: PAPILIO_RDMA='" + choice +
+                                "' is not allowed: it must be 'auto' or 'off'");
+  }
+  const std::string local = variable("LOCAL_WORLD_SIZE");
+  return {off ? RdmaUse::off : RdmaUse::other_hosts, inspectRdmaHost(),
+          !local.empty() && local != variable("WORLD_SIZE")};
+}
 
 SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   ucp_config_t* raw = nullptr;
@@ -112,7 +138,9 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   // UCX has read UCX_* by now, whatever prefix it is given, and reads those of transports later.
   const Known known = defaults();
   for (const auto& [name, value] : known.ours) set(raw, name, value);
-  for (const auto& [name, value, optional] : chosen) {
+  std::set<std::string> fixed_names;
+  for (const auto& [name, value, optional, fixed] : chosen) {
+    if (fixed) fixed_names.insert(name);
     if (set(raw, name, value) || optional) continue;
     throw std::runtime_error("UCX " + library.version + " rejects " + name + "=" + value);
   }
@@ -123,6 +151,7 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
     const std::string name(text.substr(kPrefix.size(), sign - kPrefix.size()));
     const std::string value(text.substr(sign + 1));
     if (known.shared.contains(name) || isOfMissingRdma(name, known)) continue;
+    if (fixed_names.contains(name)) continue;
     const bool exists = known.ours.contains(name) || known.inherited.contains(name);
     if (exists && set(raw, name, value)) continue;
     throw std::runtime_error("UCX " + library.version + " rejects " + std::string(text));

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "ucx_transport/library.hpp"
+#include "ucx_transport/rdma_host.hpp"
 
 namespace papilio::ucx {
 
@@ -14,6 +15,7 @@ struct Setting {
   std::string name;  // without the UCX_ prefix
   std::string value;
   bool optional = false;  // some supported versions of UCX do not have it
+  bool fixed = false;     // the user's value has been taken into account, and does not replace it
 };
 
 struct SettingsDeleter {
@@ -26,7 +28,11 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen);
 
 // Has the user chosen UCX's transports, or anything of its TCP? A stream would go past that.
 bool userHasSetTcp();
-// Has the user chosen UCX's devices? Then one worker serves all routes.
-bool userHasSetDevices();
+// Has the user chosen UCX's transports? Then they are used as given, without a second endpoint.
+bool userHasSetTransports();
+// Has the user chosen the devices of the TCP worker? Then one worker serves all routes.
+bool userHasSetDevices(const RdmaHost& host);
+// Has UCX loaded its verbs module? It does so with its first context at the latest.
+bool hasVerbs();
 
 }  // namespace papilio::ucx

@@ -4,8 +4,6 @@
 #include <unistd.h>
 
 #include <chrono>
-#include <filesystem>
-#include <fstream>
 #include <thread>
 #include <vector>
 
@@ -17,25 +15,27 @@ namespace papilio::ucx {
 
 namespace {
 
-bool hasRdma() {
-  std::error_code none;
-  return !std::filesystem::is_empty("/sys/class/infiniband", none) && !none;
+std::string transportsFor(const Config& config, const std::string& network) {
+  return config.devices == device::Kind::cuda ? network + ",cuda_copy" : network;
 }
 
-bool hasModule(const std::string& name) {
-  std::ifstream modules("/proc/modules");
-  for (std::string line; std::getline(modules, line);) {
-    if (line.starts_with(name + " ")) return true;
+// Host payloads are copied into UCX's own registered buffers. Staging blocks are not registered,
+// because the pool replaces their pages and a cached registration would refer to the old ones.
+// GPU payloads are read by their receiver, so that no peer writes into this process.
+std::vector<Setting> rdmaSettingsFor(const Config& config) {
+  std::string ports;
+  for (const std::string& port : config.rdma.host.activePorts()) {
+    ports += (ports.empty() ? "" : ",") + port;
   }
-  return false;
-}
-
-// UCX complains of those that there are not.
-std::string transportsFor(const Config& config) {
-  std::string out = "tcp";
-  if (config.devices && hasRdma()) out += ",rc";
-  if (config.devices == device::Kind::cuda) out += ",cuda_copy";
-  return out;
+  return {
+      {"TLS", transportsFor(config, "rc")},
+      {.name = "NET_DEVICES", .value = ports, .fixed = true},
+      {"ZCOPY_THRESH", "inf"},
+      {"RCACHE_ENABLE", "n", /*optional=*/true},
+      {"RNDV_THRESH", "inf"},
+      {"RNDV_SCHEME", "get_zcopy"},
+      {"KEEPALIVE_INTERVAL", "inf"},
+  };
 }
 
 // Why each: TCP eager is what survives kill -9 without leftovers; segments of one message avoid
@@ -45,7 +45,7 @@ std::string transportsFor(const Config& config) {
 std::vector<Setting> settingsFor(const Config& config, const engine::Route& route) {
   const std::string segment = std::to_string(config.max_payload + 16 * 1024);
   std::vector<Setting> out{
-      {"TLS", transportsFor(config)},
+      {"TLS", transportsFor(config, "tcp")},
       {"TCP_TX_SEG_SIZE", segment},
       {"TCP_RX_SEG_SIZE", segment},
       {"TCP_CONN_NB", "y"},
@@ -59,7 +59,9 @@ std::vector<Setting> settingsFor(const Config& config, const engine::Route& rout
       {"RNDV_THRESH", "inf"},
       {"KEEPALIVE_INTERVAL", "inf"},
   };
-  if (!route.interface.empty()) out.push_back({"NET_DEVICES", route.interface});
+  out.push_back({.name = "NET_DEVICES",
+                 .value = route.interface.empty() ? "all" : route.interface,
+                 .fixed = !userHasSetDevices(config.rdma.host)});
   if (!route.address.empty()) {
     out.push_back({"TCP_AF_PRIO", familyOf(route.address) == AF_INET ? "inet" : "inet6"});
     out.push_back({"TCP_BRIDGE_ENABLE", "y", /*optional=*/true});
@@ -97,19 +99,20 @@ bool lingers(std::uint16_t port) {
 }
 
 // UCX aborts the process when it runs out of descriptors while it starts: look first.
-void requireDescriptors() {
-  constexpr std::size_t kNeeded = 32;
+void requireDescriptors(std::size_t rdma_ports = 0) {
+  const std::size_t needed = 32 + 16 * rdma_ports;
   std::vector<int> taken;
-  while (taken.size() < kNeeded) {
+  while (taken.size() < needed) {
     const int fd = open("/dev/null", O_RDONLY | O_CLOEXEC);
     if (fd < 0) break;
     taken.push_back(fd);
   }
   for (const int fd : taken) close(fd);
-  if (taken.size() == kNeeded) return;
+  if (taken.size() == needed) return;
   throw std::runtime_error(
       "papilio can not open its transport: too few file descriptors are left; raise the limit "
-      "(ulimit -n), four per peer and 32 more are needed");
+      "(ulimit -n), four per peer and " +
+      std::to_string(needed) + " more are needed");
 }
 
 ContextPtr contextWith(const std::vector<Setting>& chosen) {
@@ -142,24 +145,25 @@ ContextPtr openContext(const Config& config, const engine::Route& route) {
   return contextWith(settingsFor(config, route));
 }
 
-std::string obstacleToDevices() {
-  if (!hasRdma()) return "this host has no InfiniBand or RoCE device (/sys/class/infiniband)";
-  ContextPtr context;
-  try {
-    context = contextWith({{"TLS", "rc,cuda_copy"}});
-  } catch (const std::runtime_error& error) {
-    return std::string(error.what()) +
-           ": it can not use that device; the UCX of PyPI is built without it, "
-           "RAPIDS_LIBUCX_PREFER_SYSTEM_LIBRARY=true takes that of the system";
+ContextPtr openRdmaContext(const Config& config) {
+  const RdmaHost& host = config.rdma.host;
+  if (const std::string why = host.obstacle(); !why.empty()) throw std::runtime_error(why);
+  requireDescriptors(host.activePorts().size());
+  loadLibrary();
+  if (!hasVerbs()) contextWith({{"TLS", "tcp"}});  // UCX may not have loaded its modules yet
+  if (!hasVerbs()) {
+    throw std::runtime_error("UCX " + library.version + " (" + library.path +
+                             ") has no verbs support; install conda-forge's ucx or your vendor's, "
+                             "and set RAPIDS_LIBUCX_PREFER_SYSTEM_LIBRARY=true");
   }
-  ucp_context_attr_t attributes{};
-  attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
-  const bool known = library.ucp_context_query(context.get(), &attributes) == UCS_OK &&
-                     UCS_BIT_GET(attributes.memory_types, UCS_MEMORY_TYPE_CUDA) != 0;
-  if (!known) return "UCX " + library.version + " was built without CUDA";
-  if (hasModule("nvidia_peermem")) return "";
-  return "the kernel module nvidia_peermem is not loaded (modprobe nvidia_peermem; with DMA-BUF, "
-         "set gpu_direct='on')";
+  try {
+    return contextWith(rdmaSettingsFor(config));
+  } catch (const std::runtime_error& error) {
+    throw std::runtime_error("UCX cannot use " + host.activePorts().front() +
+                             ", which must be an InfiniBand or RoCE port with its rdma-core "
+                             "provider installed (" +
+                             error.what() + ")");
+  }
 }
 
 Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {

@@ -36,6 +36,8 @@ inline constexpr unsigned kMessageId = 1;  // of all active messages
 // process had on this port.
 void awaitPort(std::uint16_t port);
 ContextPtr openContext(const Config& config, const engine::Route& route);
+// Throws std::runtime_error with the obstacle and its remedy.
+ContextPtr openRdmaContext(const Config& config);
 struct Listening {
   WorkerPtr worker;
   std::vector<sockaddr_storage> sockets;

@@ -3,7 +3,6 @@
 #include <poll.h>
 
 #include <algorithm>
-#include <array>
 #include <chrono>
 #include <cstring>
 #include <exception>
@@ -16,6 +15,8 @@
 #include "ucx_transport/device_payloads.hpp"
 #include "ucx_transport/endpoint_table.hpp"
 #include "ucx_transport/lane_address.hpp"
+#include "ucx_transport/rdma_links.hpp"
+#include "ucx_transport/sends.hpp"
 #include "ucx_transport/settings.hpp"
 #include "ucx_transport/worker.hpp"
 
@@ -25,12 +26,7 @@ namespace {
 
 using engine::SendToken;
 
-// In front of every header: who sends. Endpoints of the receiving side do not tell.
-constexpr std::size_t kPreamble = sizeof(std::uint64_t);
-constexpr std::size_t kMaxHeader = kPreamble + kMaxEncodedHeader;
 constexpr int kProgressBatch = 64;
-// Of a message that is nobody's but this room's.
-constexpr SendToken kOwn = ~SendToken{0};
 // Sends of a closed endpoint completed within 25 ms in all measurements.
 constexpr auto kDrainTime = std::chrono::milliseconds(200);
 constexpr auto kCallsWithin = std::chrono::seconds(1);
@@ -42,11 +38,16 @@ class UcxTransport final : public engine::Transport {
         observer_(observer),
         streams_(observer, config_.max_payload,
                  [this](PeerId peer, std::span<const std::byte> told) {
-                   postEagerly(peer, {}, told, kOwn);
-                 }) {
+                   post(peer, {.payload = told});
+                 }),
+        sends_(config_.self, std::bind_front(&UcxTransport::onSendDone, this)),
+        rdma_({config_, observer, sends_, streams_.eventFd(),
+               [this]() -> Worker& { return addWorker(Fabric::rdma, {}); },
+               std::bind_front(&UcxTransport::post, this)}) {
     // Here, because later workers open during a handshake, which cannot wait.
     if (config_.port != 0) awaitPort(config_.port);
-    addWorker({config_.net_devices, ""});
+    addWorker(Fabric::tcp, {config_.net_devices, ""});
+    if (rdma_.serves({}) || config_.rdma.expects_other_hosts) rdma_.openCards();
   }
 
   ~UcxTransport() override {
@@ -54,15 +55,15 @@ class UcxTransport final : public engine::Transport {
     // UCX still uses memory of what did not drain: destroying the worker under it could crash.
     // Shutdown comes at the end of the process's use of the lane, so keep it instead.
     for (auto& worker : workers_) static_cast<void>(worker.release());
-    static_cast<void>(new std::deque<Slot>(std::move(slots_)));
   }
 
-  std::vector<std::byte> localAddress() const override { return pack(workers_.front()->address()); }
+  std::vector<std::byte> localAddress() const override { return addressOn(*workers_.front(), {}); }
 
   std::vector<std::byte> setRoute(ProcessId process, const engine::Route& route) override {
     routes_[process] = route;
+    if (rdma_.serves(route)) rdma_.openCards();
     try {
-      return pack(workerOn(route).address());
+      return addressOn(workerOn(route), route);
     } catch (const std::runtime_error&) {
       return {};  // connect() fails in the same way, and reports why
     }
@@ -74,6 +75,7 @@ class UcxTransport final : public engine::Transport {
       Worker& worker = workerOn(routes_[process]);
       worker_of_[peer] = &worker;
       LaneAddress to = unpack(address);
+      if (rdma_.serves(routes_[process])) rdma_.connect(peer, to);
       const bool calls =
           std::tie(worker.address().socket, config_.self) > std::tie(to.socket, process);
       if (calls) {
@@ -95,19 +97,18 @@ class UcxTransport final : public engine::Transport {
     if (process_is_dead) {
       endpoints_.close(peer);
       streams_.close(peer);
+      rdma_.close(peer);
       noteClose();
     } else {
       endpoints_.retire(peer);
       streams_.retire(peer);
+      rdma_.retire(peer);
     }
   }
 
   bool send(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
             SendToken token) override {
-    if (header.size() > kMaxEncodedHeader) return false;
-    if (streams_.send(peer, header, payload, token)) return true;
-    if (payload.size() >= kWorthHolding) offerStream(peer);
-    return postEagerly(peer, header, payload, token);
+    return dispatch(peer, {header, payload, token});
   }
 
   std::shared_ptr<const void> hold(std::span<const std::byte> payload) override {
@@ -123,18 +124,11 @@ class UcxTransport final : public engine::Transport {
   bool sendFromDevice(PeerId peer, std::span<const std::byte> header,
                       std::span<const std::byte> payload, const DeviceArena& memory,
                       SendToken token) override {
-    ucp_request_param_t param{};
-    param.flags = UCP_AM_SEND_FLAG_RNDV;
-    const auto worker = worker_of_.find(peer);
-    if (worker == worker_of_.end()) return false;
-    if (worker->second->devices().describe(memory, payload.data(), param)) {
-      return post(peer, header, payload, token, param);
-    }
-    broken_.emplace_back(peer, "UCX can not use the memory of the device here; gpu_direct='off'");
-    return false;
+    return dispatch(peer, {header, payload, token, &memory});
   }
 
   bool detour(PeerId peer) override {
+    if (rdma_.suspend(peer)) return false;  // the engine need not repeat anything
     if (streams_.stands(peer)) {
       return endpoints_.get(peer) != nullptr && streams_.carry(peer, !streams_.carries(peer));
     }
@@ -153,6 +147,7 @@ class UcxTransport final : public engine::Transport {
     if (endpoints_.takeConnected()) adoptConnections();
     if (!expected_.empty()) answerCalls();
     events += streams_.progress(broken_);
+    events += rdma_.progress();
     for (const auto& [peer, why] : endpoints_.takeFailures()) {
       ++events;
       noteClose();
@@ -163,6 +158,8 @@ class UcxTransport final : public engine::Transport {
       ++events;
       endpoints_.retire(peer);
       streams_.close(peer);
+      rdma_.close(peer);
+      noteClose();
       if (reported_.insert(peer).second) observer_.onPeerError(peer, why);
     }
     endpoints_.reap();
@@ -175,7 +172,7 @@ class UcxTransport final : public engine::Transport {
     // While an endpoint closes, UCX reports no events for the discarded work, not even when the
     // close itself claims to be done: keep progressing.
     if (!endpoints_.reap() || (busy() != 0 && Clock::now() < drain_until_)) return false;
-    if (failed_ || !broken_.empty() || endpoints_.hasFailures()) return false;
+    if (failed_ || !broken_.empty() || endpoints_.hasFailures() || !rdma_.settle()) return false;
     if (!expected_.empty()) return false;  // not for long
     return std::ranges::all_of(workers_, [](const auto& worker) {
       return library.ucp_worker_arm(worker->get()) == UCS_OK;
@@ -183,7 +180,8 @@ class UcxTransport final : public engine::Transport {
   }
 
   std::string laneName(PeerId peer) const override {
-    const auto way = endpoints_.wayTo(peer);
+    auto way = rdma_.wayTo(peer);
+    if (!way) way = endpoints_.wayTo(peer);
     if (way) return "ucx " + way->transport + "/" + way->device;
     const bool some = endpoints_.get(peer) != nullptr || expects(peer) || streams_.stands(peer);
     return some ? "ucx" : "none";
@@ -193,6 +191,7 @@ class UcxTransport final : public engine::Transport {
     const StreamCommons& streams = streams_.counts();
     out["bytes.ucx.sent"] += static_cast<double>(sent_ + streams.sent);
     out["bytes.ucx.received"] += static_cast<double>(received_ + streams.received);
+    out["bytes.rdma.sent"] += static_cast<double>(rdma_.bytesSent());
     out["bytes.stream.sent"] += static_cast<double>(streams.sent);
     out["bytes.stream.lent"] += static_cast<double>(streams.lent);
   }
@@ -201,11 +200,16 @@ class UcxTransport final : public engine::Transport {
     const auto end = std::chrono::steady_clock::now() + std::chrono::milliseconds(limit_ms);
     endpoints_.closeAll();
     streams_.closeAll();
-    for (const Early& message : std::exchange(early_, {})) report(message.token, false);
+    rdma_.closeAll();
+    for (const auto& [peer, message] : std::exchange(early_, {})) {
+      onSendDone(peer, message.tag, message.token, false);
+    }
+    expected_.clear();
     bool drained = false;
     while (!drained && std::chrono::steady_clock::now() < end) {
       const bool idle = !progressWorkers();
-      drained = endpoints_.reap() && busy() == 0;
+      rdma_.progress();
+      drained = endpoints_.reap() && rdma_.settle() && busy() == 0;
       // Closing goes on without events; waits of a millisecond leave the core to the others.
       pollfd event{eventFd(), POLLIN, 0};
       if (idle && !drained) poll(&event, 1, 1);
@@ -215,12 +219,6 @@ class UcxTransport final : public engine::Transport {
 
  private:
   using Clock = std::chrono::steady_clock;
-  struct Slot {
-    UcxTransport* transport = nullptr;
-    SendToken token = 0;
-    std::array<std::byte, kMaxHeader> header;
-  };
-
   struct Expected {  // to call
     PeerId peer;
     ProcessId process;
@@ -229,24 +227,31 @@ class UcxTransport final : public engine::Transport {
   };
   struct Early {  // sent to such a peer
     PeerId peer;
-    std::span<const std::byte> header;
-    std::span<const std::byte> payload;
-    SendToken token;
-    ucp_request_param_t param;
+    Message message;
   };
 
+  Bytes addressOn(const Worker& worker, const engine::Route& route) const {
+    LaneAddress address = worker.address();
+    if (rdma_.serves(route)) address.rdma = rdma_.address();
+    const auto name = std::as_bytes(std::span(config_.name));
+    address.name.assign(name.begin(), name.end());
+    return pack(address);
+  }
+
   Worker& workerOn(const engine::Route& route) {
-    if (route.address.empty() || userHasSetDevices()) return *workers_.front();
+    if (route.address.empty() || userHasSetDevices(config_.rdma.host)) return *workers_.front();
     for (const auto& worker : workers_) {
       if (worker->route().address == route.address) return *worker;
     }
-    return addWorker(route);
+    return addWorker(Fabric::tcp, route);
   }
 
-  Worker& addWorker(const engine::Route& route) {
+  Worker& addWorker(Fabric fabric, const engine::Route& route) {
     return *workers_.emplace_back(std::make_unique<Worker>(
-        config_, route, streams_.eventFd(), std::bind_front(&UcxTransport::onReceive, this),
-        [this](PeerId from, std::span<const std::byte> header, const DevicePayload& payload) {
+        config_, fabric, route, streams_.eventFd(), std::bind_front(&UcxTransport::onReceive, this),
+        [this](PeerId from, Tag tag, std::span<const std::byte> header,
+               const DevicePayload& payload) {
+          if (!rdma_.onReceive(from, tag)) return;
           received_ += payload->size();
           runGuarded([&] { observer_.onDeviceMessage(from, header, payload); });
         }));
@@ -258,34 +263,32 @@ class UcxTransport final : public engine::Transport {
     return events != 0;
   }
 
-  // `param` says of what kind the payload is.
-  bool post(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
-            SendToken token, ucp_request_param_t& param) {
+  // Chooses RDMA, a stream or UCX's TCP endpoint, in that order.
+  bool dispatch(PeerId peer, const Message& message) {
+    if (message.header.size() > kMaxEncodedHeader) return false;
+    if (!rdma_.send(peer, message)) {
+      if (message.memory == nullptr) {
+        if (streams_.send(peer, message.header, message.payload, message.token)) return true;
+        if (message.payload.size() >= kWorthHolding) offerStream(peer);
+      }
+      if (!post(peer, message)) return false;
+    }
+    sent_ += message.payload.size();
+    return true;
+  }
+
+  bool post(PeerId peer, const Message& message) {
     ucp_ep_h ep = endpoints_.get(peer);
-    if (header.size() > kMaxHeader - kPreamble) return false;
     if (ep == nullptr) {
       if (!expects(peer)) return false;
-      early_.push_back({peer, header, payload, token, param});
+      early_.push_back({peer, message});
       return true;
     }
-    Slot& slot = takeSlot(token);
-    std::memcpy(slot.header.data(), &config_.self.value, kPreamble);
-    if (!header.empty()) std::memcpy(slot.header.data() + kPreamble, header.data(), header.size());
-    param.op_attr_mask |= UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA |
-                          UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_DATATYPE;
-    param.datatype = ucp_dt_make_contig(1);
-    param.cb.send = &UcxTransport::onSent;
-    param.user_data = &slot;
-    ++pending_;
-    const ucs_status_ptr_t request =
-        library.ucp_am_send_nbx(ep, kMessageId, slot.header.data(), kPreamble + header.size(),
-                                payload.data(), payload.size(), &param);
-    const bool refused = UCS_PTR_IS_ERR(request);
-    if (!refused && token != kOwn) sent_ += payload.size();
-    if (UCS_PTR_IS_PTR(request)) return true;  // onSent will run
-    freeSlot(slot);
-    if (!refused) report(token, true);
-    return !refused;
+    if (sends_.post(*worker_of_.at(peer), ep, peer, message)) return true;
+    if (message.memory != nullptr && endpoints_.get(peer) != nullptr) {
+      broken_.emplace_back(peer, "UCX can not use the memory of the device here; gpu_direct='off'");
+    }
+    return false;
   }
 
   // One side calls. The other one waits for that, as its endpoint then uses the same connection,
@@ -315,16 +318,16 @@ class UcxTransport final : public engine::Transport {
 
   void open(PeerId peer, const Bytes& address) {
     endpoints_.open(worker_of_.at(peer)->get(), peer, address);
-    postEagerly(peer, {}, {}, kOwn);  // it learns of a connection that its UCX has accepted
+    post(peer, {});  // it learns of a connection that its UCX has accepted
     sendEarly(peer);
   }
 
   void sendEarly(PeerId peer) {
-    for (Early& message : std::exchange(early_, {})) {
-      if (message.peer != peer) {
-        early_.push_back(message);
-      } else if (!post(peer, message.header, message.payload, message.token, message.param)) {
-        report(message.token, false);
+    for (const Early& early : std::exchange(early_, {})) {
+      if (early.peer != peer) {
+        early_.push_back(early);
+      } else if (!post(peer, early.message)) {
+        onSendDone(peer, early.message.tag, early.message.token, false);
       }
     }
   }
@@ -338,50 +341,21 @@ class UcxTransport final : public engine::Transport {
     if (address) streams_.offer(peer, *address);
   }
 
-  bool postEagerly(PeerId peer, std::span<const std::byte> header,
-                   std::span<const std::byte> payload, SendToken token) {
-    ucp_request_param_t param{};
-    param.op_attr_mask = UCP_OP_ATTR_FIELD_MEMORY_TYPE;
-    param.memory_type = UCS_MEMORY_TYPE_HOST;
-    param.flags = UCP_AM_SEND_FLAG_EAGER;
-    return post(peer, header, payload, token, param);
-  }
-
-  void report(SendToken token, bool delivered) {
-    if (token != kOwn) observer_.onSendDone(token, delivered);
+  void onSendDone(PeerId peer, Tag tag, SendToken token, bool delivered) noexcept {
+    runGuarded([&] {
+      if (tag.kind == Kind::numbered) return rdma_.onSendDone(peer, tag.number, delivered);
+      if (token != kOwn) observer_.onSendDone(token, delivered);
+    });
   }
 
   // Sends and payloads under way.
   std::uint64_t busy() const {
-    std::uint64_t out = pending_;
+    std::uint64_t out = sends_.pending();
     for (const auto& worker : workers_) out += worker->devices().open();
     return out;
   }
 
   void noteClose() { drain_until_ = Clock::now() + kDrainTime; }
-
-  Slot& takeSlot(SendToken token) {
-    if (free_.empty()) free_.push_back(&slots_.emplace_back());
-    Slot& slot = *free_.back();
-    free_.pop_back();
-    slot.transport = this;
-    slot.token = token;
-    return slot;
-  }
-
-  void freeSlot(Slot& slot) {
-    --pending_;
-    free_.push_back(&slot);
-  }
-
-  static void onSent(void* request, ucs_status_t status, void* user_data) noexcept {
-    Slot& slot = *static_cast<Slot*>(user_data);
-    UcxTransport& self = *slot.transport;
-    const SendToken token = slot.token;
-    self.freeSlot(slot);
-    library.ucp_request_free(request);
-    self.runGuarded([&] { self.report(token, status == UCS_OK); });
-  }
 
   // Nothing may be thrown through UCX: progress() throws it on.
   template <class Action>
@@ -399,35 +373,41 @@ class UcxTransport final : public engine::Transport {
   ucs_status_t onReceive(Worker& worker, std::span<const std::byte> message, void* data,
                          std::size_t size, bool waits) noexcept {
     const ucs_status_t dropped = waits ? UCS_ERR_REJECTED : UCS_OK;
-    if (message.size() < kPreamble) return dropped;
-    std::uint64_t process;
-    std::memcpy(&process, message.data(), kPreamble);
-    const PeerId* peer = endpoints_.peerOf(ProcessId{process});
+    Preamble preamble;
+    if (message.size() < sizeof preamble) return dropped;
+    std::memcpy(&preamble, message.data(), sizeof preamble);
+    const PeerId* peer = endpoints_.peerOf(preamble.sender);
     if (peer == nullptr) return dropped;
-    const auto header = message.subspan(kPreamble);
+    const auto header = message.subspan(sizeof preamble);
+    if (waits) return fetch(worker, *peer, preamble.tag, header, data, size);
+    if (!rdma_.onReceive(*peer, preamble.tag)) return dropped;
     const std::span payload(static_cast<const std::byte*>(data), size);
     if (header.empty()) {
-      if (waits || size == 0 || !uses_streams_) return dropped;
+      if (size == 0 || !uses_streams_) return dropped;
       runGuarded([&] { streams_.hear(*peer, payload); });
       return UCS_OK;
     }
-    if (waits) return fetch(worker.devices(), *peer, header, data, size);
     received_ += size;
     runGuarded([&] {
-      if (size >= kWorthHolding) offerStream(*peer);
+      if (size >= kWorthHolding && preamble.tag.kind == Kind::plain) offerStream(*peer);
       observer_.onMessage(*peer, header, payload);
     });
     return UCS_OK;
   }
 
   // The payload is in the memory of the sender's device. Nothing but devices sends like that.
-  ucs_status_t fetch(DevicePayloads& devices, PeerId from, std::span<const std::byte> header,
+  ucs_status_t fetch(Worker& worker, PeerId from, Tag tag, std::span<const std::byte> header,
                      void* descriptor, std::size_t size) noexcept {
     ucs_status_t answer = UCS_ERR_REJECTED;
-    if (size == 0 || size > config_.max_payload) return answer;
+    if (header.empty() || size == 0 || size > config_.max_payload) return answer;
     runGuarded([&] {
       DeviceArena* memory = observer_.arenaFor(from, header);
-      if (memory != nullptr) answer = devices.fetch(from, header, descriptor, size, *memory);
+      if (memory != nullptr) {
+        answer = worker.devices().fetch(from, tag, header, descriptor, size, *memory);
+      }
+      // A refusal counts as an arrival, unless a repeat over TCP could still succeed.
+      const bool retry = memory != nullptr && rdma_.owns(worker);
+      if (answer != UCS_OK && !retry) rdma_.onReceive(from, tag);
     });
     return answer;
   }
@@ -437,17 +417,16 @@ class UcxTransport final : public engine::Transport {
   // Payloads of devices go by UCX, so there its endpoint is what counts.
   const bool uses_streams_ = !config_.devices && !userHasSetTcp();
   Streams streams_;  // before the workers, which use its epoll
+  Sends sends_;
+  RdmaLinks rdma_;
   std::vector<std::unique_ptr<Worker>> workers_;
   std::unordered_map<ProcessId, engine::Route> routes_;
   std::unordered_map<PeerId, Worker*> worker_of_;
   EndpointTable endpoints_;
   Clock::time_point drain_until_{};
   std::exception_ptr failed_;
-  std::uint64_t pending_ = 0;
   std::uint64_t sent_ = 0;  // payload bytes
   std::uint64_t received_ = 0;
-  std::deque<Slot> slots_;  // stable addresses: UCX reads headers out of them
-  std::vector<Slot*> free_;
   std::vector<std::pair<PeerId, std::string>> broken_;
   std::unordered_set<PeerId> reported_;   // as broken
   std::unordered_set<PeerId> unoffered_;  // are to get the offer of a stream, when it is of use

@@ -1,5 +1,6 @@
 // Data lane over UCX: active messages, eager, one worker per route, one endpoint per peer process.
 // A pair that moves large payloads over TCP gets a stream beside it (streams.hpp).
+// A pair with RDMA cards gets a second endpoint, which it prefers (rdma_links.hpp).
 #pragma once
 
 #include <cstdint>
@@ -9,8 +10,21 @@
 #include <string>
 
 #include "engine/transport.hpp"
+#include "ucx_transport/rdma_host.hpp"
 
 namespace papilio::ucx {
+
+enum class RdmaUse : std::uint8_t { off, other_hosts, all_peers };
+
+struct RdmaConfig {
+  RdmaUse use = RdmaUse::off;
+  RdmaHost host;
+  // Opening many cards can take seconds, which is better spent before the first handshake.
+  bool expects_other_hosts = false;
+};
+
+// Reads the host and the environment. Throws std::invalid_argument for an invalid PAPILIO_RDMA.
+RdmaConfig rdmaOfThisProcess();
 
 struct Config {
   ProcessId self;
@@ -21,6 +35,9 @@ struct Config {
   // Of such devices payloads may stay in their memory (engine::Transport::sendFromDevice).
   std::optional<device::Kind> devices = std::nullopt;
   std::function<void(const std::string&)> log;
+  std::function<void(const std::string&)> warn;
+  std::string name;  // of this process in warnings: "rank 3 on node7"
+  RdmaConfig rdma;
 };
 
 // Opens context and worker. All calls, the destructor included, belong to one thread. Throws
@@ -28,6 +45,10 @@ struct Config {
 // through a UCX_* environment variable is left alone.
 std::unique_ptr<engine::Transport> makeTransport(Config config,
                                                  engine::TransportObserver& observer);
+
+// Sends a message over RDMA to this process, and returns what UCX chose ("rc_mlx5/mlx5_0:1").
+// Throws std::runtime_error with the obstacle and its remedy.
+std::string probeRdma(const Config& config);
 
 // Why payloads can not go from the memory of a GPU here to one of another host, past the
 // processors; empty: they can.

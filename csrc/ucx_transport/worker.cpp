@@ -7,6 +7,9 @@ namespace papilio::ucx {
 
 namespace {
 
+// A handshake has room for twice as much, which includes the other addresses.
+constexpr std::size_t kMaxRdmaAddress = 4096;
+
 Bytes addressOfWorker(ucp_worker_h worker) {
   ucp_address_t* address = nullptr;
   std::size_t size = 0;
@@ -19,15 +22,20 @@ Bytes addressOfWorker(ucp_worker_h worker) {
 
 }  // namespace
 
-Worker::Worker(const Config& config, const engine::Route& route, int events, Receive receive,
-               DevicePayloads::Deliver deliver)
+Worker::Worker(const Config& config, Fabric fabric, const engine::Route& route, int events,
+               Receive receive, DevicePayloads::Deliver deliver)
     : route_(route), receive_(std::move(receive)) {
   const AddressChoice choice(route_);
-  context_ = openContext(config, route_);
-  listening_ = openWorker(context_.get(), config.port, events);
+  const bool tcp = fabric == Fabric::tcp;
+  context_ = tcp ? openContext(config, route_) : openRdmaContext(config);
+  listening_ = openWorker(context_.get(), tcp ? config.port : 0, events);
   devices_.emplace(context_.get(), get(), std::move(deliver));
   address_ = {orderOf(sockets()), addressOfWorker(get()), {}};
-  if (!config.announce.empty()) {
+  if (!tcp && address_.own.size() > kMaxRdmaAddress) {
+    throw std::runtime_error(
+        "there are too many RDMA ports; select some with PAPILIO_UCX_NET_DEVICES");
+  }
+  if (tcp && !config.announce.empty()) {
     address_.announced = announcedAs(config.announce, address_.own, sockets());
   }
   ucp_am_handler_param_t handler{};

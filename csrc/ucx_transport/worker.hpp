@@ -1,5 +1,6 @@
 // A UCX context with its one worker, which listens on one route. UCX's TCP ports accept anybody, so
 // a process starts with a worker on loopback and opens others only for peers on other hosts.
+// One more worker, without a route, serves all RDMA cards.
 #pragma once
 
 #include <functional>
@@ -10,6 +11,8 @@
 
 namespace papilio::ucx {
 
+enum class Fabric : std::uint8_t { tcp, rdma };
+
 class Worker {
  public:
   // Handles an active message, and must not throw. If `waits` is set, the payload is still at the
@@ -18,8 +21,8 @@ class Worker {
                                              std::size_t size, bool waits)>;
 
   // The route's address may be empty. Events show at the epoll `events`. Throws std::runtime_error.
-  Worker(const Config& config, const engine::Route& route, int events, Receive receive,
-         DevicePayloads::Deliver deliver);
+  Worker(const Config& config, Fabric fabric, const engine::Route& route, int events,
+         Receive receive, DevicePayloads::Deliver deliver);
   Worker(const Worker&) = delete;
   Worker& operator=(const Worker&) = delete;
 

@@ -5,6 +5,7 @@ import fcntl
 import ipaddress
 import itertools
 import os
+import pathlib
 import platform
 import resource
 import shutil
@@ -73,15 +74,17 @@ def host() -> list:
     usable, whole = len(os.sched_getaffinity(0)), os.cpu_count()
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / (1 << 30)
     out = [_ok("host", f"{platform.node()}: {usable} of {whole} CPUs usable, {memory:.1f} GiB")]
-    quota, _, period = _read("/sys/fs/cgroup/cpu.max").partition(" ")
-    if quota.isdigit() and int(quota) < int(period) * usable:
-        cpus = int(quota) / int(period)
+    try:
+        cpus = _native.load().cpu_quota()
+    except ImportError:
+        return out  # told under "versions"
+    if cpus is not None and cpus < usable:
         out.append(
             _bad(
                 "host",
                 f"the control group allows {cpus:.2f} CPUs of {usable}: the kernel stops all "
                 "processes of it for the rest of each period, which looks like frozen ranks",
-                "raise cpu.max (a container's CPU limit), or start fewer ranks",
+                "raise the CPU quota (a container's CPU limit), or start fewer ranks",
             )
         )
     return out
@@ -204,18 +207,29 @@ def devices() -> list:
     """RDMA and GPUs, and what this version does with them."""
     import torch
 
+    return _rdma(pathlib.Path("/sys/class/infiniband")) + _gpus(torch.cuda)
+
+
+def _rdma(cards: pathlib.Path) -> list[Line]:
+    """Lists the RDMA ports, and the transport that UCX chooses with the settings of a job."""
     out = []
-    folder = "/sys/class/infiniband"
-    names = sorted(os.listdir(folder)) if os.path.isdir(folder) else []
-    for name in names:
-        states = [
-            _read(f"{folder}/{name}/ports/{port}/state")
-            for port in sorted(os.listdir(f"{folder}/{name}/ports"))
-        ]
-        out.append(_ok("devices", f"RDMA {name}: port states {', '.join(states)}"))
-    if not names:
-        out.append(_ok("devices", "no RDMA device: UCX uses TCP between hosts"))
-    return out + _gpus(torch.cuda)
+    for port in sorted(cards.glob("*/ports/*")):
+        state, link, rate = (_read(f"{port}/{name}") for name in ("state", "link_layer", "rate"))
+        name = f"{port.parents[1].name}:{port.name}"
+        out.append(_ok("devices", f"RDMA {name}: {state.rpartition(' ')[2]}, {link}, {rate}"))
+    if transports := os.environ.get("PAPILIO_UCX_TLS"):
+        text = f"UCX chooses among PAPILIO_UCX_TLS={transports}; the trial shows its choice"
+        return [*out, _ok("devices", text)]
+    try:
+        text = f"UCX uses RDMA between hosts: a test message took {_native.load().probe_rdma()}"
+    except ImportError:
+        return out  # told under "versions"
+    except ValueError as error:
+        return [*out, _bad("devices", str(error), "fix the variable or unset it")]
+    except RuntimeError as obstacle:  # jobs still run, so the exit status does not change
+        text = "UCX uses TCP between hosts"
+        text = f"{text}: {obstacle}" if out else f"no RDMA device: {text}"
+    return [*out, _ok("devices", text)]
 
 
 def _gpus(cuda) -> list:

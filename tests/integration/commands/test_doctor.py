@@ -76,6 +76,22 @@ def test_what_others_would_be_told(monkeypatch):
         assert line.problem and f"PAPILIO_{name}/{name.lower()}='{value}'" in line.text
 
 
+def test_rdma_ports_and_why_they_are_not_used(monkeypatch, tmp_path):
+    monkeypatch.setenv("PAPILIO_RDMA", "off")
+    assert facts._rdma(tmp_path)[0].text == "no RDMA device: UCX uses TCP between hosts"
+    port = tmp_path / "mlx5_0/ports/1"
+    port.mkdir(parents=True)
+    for name, text in {"state": "4: ACTIVE", "link_layer": "Ethernet", "rate": "25 Gb/sec"}.items():
+        (port / name).write_text(text)
+    assert [line.text for line in facts._rdma(tmp_path)] == [
+        "RDMA mlx5_0:1: ACTIVE, Ethernet, 25 Gb/sec",
+        "UCX uses TCP between hosts: PAPILIO_RDMA is off",
+    ]
+    monkeypatch.setenv("PAPILIO_RDMA", "maybe")
+    line = facts._rdma(tmp_path)[-1]
+    assert line.problem and "PAPILIO_RDMA='maybe' is not allowed" in line.text
+
+
 def test_a_lane_that_does_not_work_is_said(monkeypatch):
     monkeypatch.setenv("PAPILIO_PATIENCE", "-1")  # every rank ends with an error
     found, wrong = trial.run("shm")

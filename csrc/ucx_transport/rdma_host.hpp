@@ -1,0 +1,28 @@
+// The RDMA cards of this host, and whether this process may use them.
+#pragma once
+
+#include <string>
+#include <vector>
+
+namespace papilio::ucx {
+
+struct RdmaHost {
+  struct Port {
+    std::string name;   // "mlx5_0:1"
+    std::string state;  // "ACTIVE"
+  };
+  std::vector<Port> ports;  // those that PAPILIO_UCX_NET_DEVICES allows
+  // PAPILIO_UCX_NET_DEVICES names nothing but cards, so it does not concern TCP.
+  bool only_cards_chosen = false;
+  bool has_device_files = false;
+  bool can_lock_memory = false;
+
+  std::vector<std::string> activePorts() const;
+  // Returns what prevents RDMA and how to fix it, or an empty string.
+  std::string obstacle() const;
+};
+
+// Reads /sys and /dev below `root`.
+RdmaHost inspectRdmaHost(const std::string& root = "");
+
+}  // namespace papilio::ucx
