@@ -77,6 +77,7 @@ if(PAPILIO_TESTS)
   papilio_tests(shm_transport ROOMS shm_transport)
   if(PAPILIO_UCX)
     papilio_tests(ucx_transport ROOMS ucx_transport)
+    target_link_libraries(ucx_transport_test PRIVATE papilio_ucx_libs)  # for the mock of a fabric
   endif()
   # Lives through a trace that PAPILIO_TRACE left: tests/simulation/replay/main.cpp.
   set(replay tests/simulation/replay/replay.cpp tests/simulation/replay/story.cpp

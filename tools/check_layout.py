@@ -62,6 +62,7 @@ OWNERS = {
 PURE_ROOMS = {"core", "fault", "trace"}
 PURE_EXTRA = {
     "immintrin.h", "nmmintrin.h", "cpuid.h",  # instructions for checksums
+    "arm_acle.h", "arm_neon.h", "sys/auxv.h",  # the same on aarch64
     "sanitizer/asan_interface.h",  # memory that waits for its next use is not to be touched
 }  # fmt: skip
 IMPURE_HEADERS = {

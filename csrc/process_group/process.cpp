@@ -57,9 +57,13 @@ Process::Process(const ProcessSettings& settings)
   const auto log_line = [log = config.log](const std::string& line) {
     log(engine::LogLevel::info, "papilio: " + line);
   };
+  const auto warn = [log = config.log](const std::string& line) {
+    log(engine::LogLevel::warn, "papilio: " + line);
+  };
   const auto devices = directKind(settings.gpu_direct, log_line);
-  config.lanes = lanes(
-      {settings.transport, std::move(reach), std::move(ports), secret_.value(), devices}, log_line);
+  config.lanes =
+      lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(), devices},
+            log_line, warn);
   if (devices) config.lanes = onDevice(*ownDevice(), std::move(config.lanes));
   engine_ = engine::Engine::start(std::move(config));
 }

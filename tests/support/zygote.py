@@ -130,7 +130,10 @@ def main() -> None:
     import torch._dynamo  # noqa: F401 - the expensive part, before the first fork; optimizers need it
     import worker  # noqa: F401
 
-    connection = socket.socket(fileno=int(sys.argv[1]))
+    serve(socket.socket(fileno=int(sys.argv[1])))
+
+
+def serve(connection: socket.socket) -> None:
     while True:
         data, descriptors, _, _ = socket.recv_fds(connection, 1 << 20, 3)
         if not data:

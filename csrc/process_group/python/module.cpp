@@ -9,6 +9,7 @@
 
 #include "control/reach.hpp"
 #include "engine/diagnostics/deadlines.hpp"
+#include "engine/memory/cpu_limits.hpp"
 #include "process_group/backend.hpp"
 #include "process_group/device/device_registry.hpp"
 #include "process_group/device/direct.hpp"
@@ -16,6 +17,7 @@
 #include "process_group/python/membership_python.hpp"
 #include "process_group/python/to_python.hpp"
 #include "process_group/work/work_done.hpp"
+#include "ucx_transport/ucx_transport.hpp"
 
 namespace papilio::pg {
 namespace {
@@ -306,6 +308,13 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   });
   m.def("disable_cuda_kernels", [] { registerDeviceMemory(c10::kCUDA, nullptr); });
   m.def("obstacle_to_gpu_direct", &obstacleToDirect, py::call_guard<py::gil_scoped_release>());
+  m.def("probe_rdma", [] {
+    const py::gil_scoped_release unlocked;
+    ucx::Config config;
+    config.rdma = ucx::rdmaOfThisProcess();
+    return ucx::probeRdma(config);
+  });
+  m.def("cpu_quota", [] { return engine::cpuQuota(); });
   m.def("deadlines",
         [](const Settings& settings) { return engine::describeDeadlines(settings.group); });
   // What the others would be told about the way to this process; `store`: its host, or empty.
