@@ -4,6 +4,7 @@
 #include <strings.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdlib>
 #include <map>
@@ -90,6 +91,14 @@ bool isOfMissingRdma(const std::string& name, const Known& known) {
   return rdma && !known.inherited.contains("IB_TRAFFIC_CLASS");
 }
 
+// A UCX with verbs has about a thousand settings, and searches all of them for each change. Those
+// of unused transports are left alone, because a context may open during a handshake.
+bool isOfUnusedTransport(const std::string& name, bool uses_rc) {
+  const std::string family = name.substr(0, name.find('_'));
+  if (family == "RC" || family == "UD") return !uses_rc || name.starts_with("RC_GDA_");
+  return family == "DC" || family == "GGA" || family == "SRD";
+}
+
 bool set(ucp_config_t* settings, const std::string& name, const std::string& value) {
   return library.ucp_config_modify(settings, name.c_str(), value.c_str()) == UCS_OK;
 }
@@ -125,8 +134,10 @@ RdmaConfig rdmaOfThisProcess() {
                                 "' is not allowed: it must be 'auto' or 'off'");
   }
   const std::string local = variable("LOCAL_WORLD_SIZE");
-  return {off ? RdmaUse::off : RdmaUse::other_hosts, inspectRdmaHost(),
-          !local.empty() && local != variable("WORLD_SIZE")};
+  const std::string store = variable("MASTER_ADDR");
+  const bool local_store = store == "localhost" || store == "::1" || store.starts_with("127.");
+  const bool one_host = local.empty() ? local_store : local == variable("WORLD_SIZE");
+  return {off ? RdmaUse::off : RdmaUse::other_hosts, inspectRdmaHost(), !one_host};
 }
 
 SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
@@ -137,7 +148,12 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   SettingsPtr settings(raw);
   // UCX has read UCX_* by now, whatever prefix it is given, and reads those of transports later.
   const Known known = defaults();
-  for (const auto& [name, value] : known.ours) set(raw, name, value);
+  const bool uses_rc = std::ranges::any_of(
+      chosen, [](const Setting& one) { return one.name == "TLS" && one.value.starts_with("rc"); });
+  const bool uses_any = userHasSetTransports();
+  for (const auto& [name, value] : known.ours) {
+    if (uses_any || !isOfUnusedTransport(name, uses_rc)) set(raw, name, value);
+  }
   std::set<std::string> fixed_names;
   for (const auto& [name, value, optional, fixed] : chosen) {
     if (fixed) fixed_names.insert(name);

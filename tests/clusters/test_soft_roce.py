@@ -9,7 +9,7 @@ from paths import ROOT
 
 # Three hosts are network namespaces on the bridge "lan", and three cards are on the bridge
 # "fabric". Soft-RoCE works only in the initial namespace, where all hosts can use it. UCX looks
-# for a route through a card's interface in its own namespace, which the dummy interfaces provide.
+# for a card's interface and a route in its own namespace, so each host has placeholders for them.
 NETWORK = """
 ip link set lo up
 echo 1 > /proc/sys/net/ipv4/conf/all/accept_local
@@ -34,8 +34,8 @@ END
     echo address add 10.1.0.1$n/24 dev eth0
     for card in 0 1 2; do
       echo link add card$card up type dummy
-      echo route add 10.2.0.0/24 dev card$card metric $card
     done
+    echo route add 10.2.0.0/24 dev lo
   } | ip -netns host$n -batch -
 done
 ip address add 10.1.0.1/24 dev lan

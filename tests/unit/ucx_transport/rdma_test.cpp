@@ -143,7 +143,14 @@ TEST_F(Rdma, AHostWithoutCardsIsNotWarned) {
 
 TEST_F(Rdma, AJobOnOneHostOpensNoCard) {
   route = {};
+  setenv("MASTER_ADDR", "127.0.0.1", 1);
   expectSilentTcp();
+  unsetenv("MASTER_ADDR");
+}
+
+TEST_F(Rdma, CardsOpenBeforeTheFirstHandshake) {
+  const Lane lane(config(1));
+  EXPECT_EQ(fabric->devices, "card0:1,card1:1");
 }
 
 TEST_F(Rdma, CanBeTurnedOff) {
