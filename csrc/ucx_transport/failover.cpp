@@ -52,6 +52,7 @@ bool Failover::onReceive(Tag tag) {
       if (!watchesOutage()) break;
       if (++pings_answered_ == kPingsBeforeReport) effects_.push_back({Action::report_outage});
       break;
+    default: break;  // the kind comes from the network
   }
   return false;
 }

@@ -176,14 +176,29 @@ void RdmaLinks::perform(Link& link, const Failover::Effect& effect) {
   }
 }
 
-bool RdmaLinks::post(Link& link, const Message& message) {
+// On RoCE, the kernel blocks for a second if it cannot resolve the peer's address. Waiting that
+// long for every peer would make this rank's handshakes time out, so few such attempts are made.
+void RdmaLinks::openEndpoint(Link& link) {
+  constexpr std::size_t kMaxTimeouts = 3;
+  constexpr std::chrono::minutes kRemembered{1};
+  const Bytes address = std::exchange(link.address, {});
+  const std::string host = link.name.substr(link.name.rfind(' ') + 1);
+  const auto start = Clock::now();
+  std::erase_if(timed_out_hosts_,
+                [&](const auto& one) { return start - one.second > kRemembered; });
+  if (timed_out_hosts_.contains(host) || timed_out_hosts_.size() >= kMaxTimeouts) {
+    return fail(link, "connections to other peers have just timed out");
+  }
   try {
-    if (!link.address.empty()) {
-      endpoints_.open(worker_->get(), link.peer, std::exchange(link.address, {}));
-    }
+    endpoints_.open(worker_->get(), link.peer, address);
   } catch (const std::runtime_error& error) {
+    if (Clock::now() - start >= Failover::kTick) timed_out_hosts_[host] = start;
     fail(link, error.what());
   }
+}
+
+bool RdmaLinks::post(Link& link, const Message& message) {
+  if (!link.address.empty()) openEndpoint(link);
   ucp_ep_h ep = endpoints_.get(link.peer);
   if (ep == nullptr) return false;
   if (owner_.sends.post(*worker_, ep, link.peer, message)) return true;

@@ -76,6 +76,7 @@ class RdmaLinks {
   void setTimer(bool running);
   void tick();
   void perform(Link& link, const Failover::Effect& effect);
+  void openEndpoint(Link& link);
   bool post(Link& link, const Message& message);
   static void fail(Link& link, const std::string& error);
   void report(Cause cause, const std::string& peers, const std::string& why);
@@ -89,6 +90,7 @@ class RdmaLinks {
   std::vector<Failover::Effect> effects_;
   engine::Descriptor timer_;
   std::optional<Clock::time_point> next_tick_;
+  std::map<std::string, Clock::time_point> timed_out_hosts_;
   std::set<Cause> reported_;
 };
 

@@ -150,7 +150,7 @@ ContextPtr openRdmaContext(const Config& config) {
   if (const std::string why = host.obstacle(); !why.empty()) throw std::runtime_error(why);
   requireDescriptors(host.activePorts().size());
   loadLibrary();
-  if (!hasVerbs()) contextWith({{"TLS", "tcp"}});  // UCX may not have loaded its modules yet
+  if (!hasVerbs()) openContext(config, {});  // UCX may not have loaded its modules yet
   if (!hasVerbs()) {
     throw std::runtime_error("UCX " + library.version + " (" + library.path +
                              ") has no verbs support; install conda-forge's ucx or your vendor's, "

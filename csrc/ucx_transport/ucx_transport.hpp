@@ -36,7 +36,7 @@ struct Config {
   std::optional<device::Kind> devices = std::nullopt;
   std::function<void(const std::string&)> log;
   std::function<void(const std::string&)> warn;
-  std::string name;  // of this process in warnings: "rank 3 on node7"
+  std::string name;  // of this process, ending with its host: "rank 3 on node7"
   RdmaConfig rdma;
 };
 

@@ -40,7 +40,7 @@ bool print(std::span<const std::byte> data, Store how) {
 }  // namespace
 
 int main() {
-  std::mt19937 random(1);
+  std::mt19937 random(1);  // NOLINT(bugprone-random-generator-seed): all runs need the same data
   Bytes bytes(400'000);
   for (auto& byte : bytes) byte = static_cast<std::byte>(random());
   for (std::size_t size = 0; size < 300'000; size += size < 512 ? 1 : size / 8) {

@@ -59,6 +59,11 @@ def received(*interfaces):
     return sum(int(file.read_text()) for file in files)
 
 
+def pinned_mib(rank):
+    status = pathlib.Path(f"/proc/{rank.pid}/status").read_text()
+    return int(status.split("VmPin:")[1].split()[0]) >> 10
+
+
 def reduce(ranks, salt, members=None):
     answers = ranks.all("allreduce", ranks=members, numel=NUMEL, salt=salt)
     for answer in answers:
@@ -100,10 +105,7 @@ def test_rdma_needs_no_setting():
         assert min(ranks.run("result = papilio.stats()['bytes']['rdma']['sent']")) > 0
         report = "\n".join(ranks[0].run(DOCTOR))
         assert "RDMA rxe2:1: ACTIVE" in report and "a test message took rc_verbs/rxe" in report
-        status = pathlib.Path(f"/proc/{ranks[0].pid}/status").read_text()
-        pinned = int(status.split("VmPin:")[1].split()[0]) >> 10
-        print(f"{pinned} MiB are pinned")
-        assert 0 < pinned < 128
+        assert 0 < pinned_mib(ranks[0]) < 3 * 128
         assert all(answer["ok"] for answer in ranks.all("destroy"))
         assert not any(map(warnings, ranks))
 
@@ -131,7 +133,9 @@ dist.recv(out, 1 - rank)
 sent.wait()
 result = torch.equal(out, oracle.tensor(1 - rank, 5, {NUMEL}))
 """
-    with hosts(2) as ranks:
+    # Unlike a physical card, Soft-RoCE takes UCX's default of 7 retries to mean no limit.
+    retries = {"PAPILIO_UCX_RC_RETRY_COUNT": "6", "PAPILIO_UCX_RC_TIMEOUT": "2s"}
+    with hosts(2, retries, retries) as ranks:
         await_rdma(ranks)
         plug(False)
         assert ranks.run(exchange) == [True, True]  # the engine never repeats these messages
@@ -222,6 +226,7 @@ def test_a_rank_is_killed_during_an_all_reduce_and_replaced():
         ranks.run(ADMIT, timeout=120)
         await_rdma(ranks)
         require_verbs(lambda: reduce(ranks, 4))
+        assert 0 < pinned_mib(ranks[0]) < 128  # the memlock limit that one port requires
         assert not any(map(warnings, ranks))
 
 

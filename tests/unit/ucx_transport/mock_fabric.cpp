@@ -1,5 +1,7 @@
 #include "ucx_transport/mock_fabric.hpp"
 
+#include <poll.h>
+
 #include <array>
 #include <cstring>
 #include <map>
@@ -43,6 +45,11 @@ ucs_status_t mockWorker(ucp_context_h context, const ucp_worker_params_t* params
 }
 
 ucs_status_t mockEndpoint(ucp_worker_h worker, const ucp_ep_params_t* params, ucp_ep_h* out) {
+  if (mock.is_rdma[worker] && !mock.fabric->resolves_addresses) {
+    poll(nullptr, 0, 210);
+    ++mock.fabric->timeouts;
+    return UCS_ERR_ENDPOINT_TIMEOUT;
+  }
   const ucs_status_t status = mock.real.ucp_ep_create(worker, params, out);
   mock.endpoints.erase(*out);
   if (mock.is_rdma[worker]) mock.endpoints[*out] = params->err_handler;

@@ -21,6 +21,8 @@ struct MockFabric {
   std::function<bool(Tag)> loses;  // the sender is not told
   int lost = 0;
   bool rejects_cards = false;
+  bool resolves_addresses = true;  // otherwise creating an endpoint blocks and then fails
+  int timeouts = 0;
   std::string devices;  // what UCX was last given for RDMA
 };
 

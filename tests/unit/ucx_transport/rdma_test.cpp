@@ -172,6 +172,7 @@ TEST_F(Rdma, TheUsersInterfaceIsKept) {
 
 TEST_F(Rdma, ReportsThatTheUcxOfPypiHasNoVerbs) {
   fabric.reset();
+  setenv("PAPILIO_UCX_NET_DEVICES", "card0:1", 1);
   expectObstacle("has no verbs support");
 }
 
@@ -213,6 +214,24 @@ TEST_F(Rdma, ReportsAFabricThatDoesNotConnect) {
   expectTcp();
   ASSERT_TRUE(until([&] { return warnings.size() == 2; }));
   EXPECT_THAT(warnings, ::testing::Each(HasSubstr("the RDMA connection does not answer")));
+}
+
+TEST_F(Rdma, BlocksOncePerUnresolvedHostAndThreeTimesAtMost) {
+  fabric->resolves_addresses = false;
+  a.emplace(config(1));
+  std::uint32_t peer = 1;
+  for (const auto& [host, attempts] : {std::pair{"w", 1}, {"w", 0}, {"x", 1}, {"y", 1}, {"z", 0}}) {
+    Config other = config(++peer);
+    other.name += std::string(" on ") + host;
+    b.emplace(other);
+    fabric->timeouts = 0;
+    const Bytes of_a = a->transport->setRoute(b->process, route);
+    a->transport->connect(PeerId{peer}, b->process, b->transport->setRoute(a->process, route));
+    b->transport->connect(PeerId{0}, a->process, of_a);
+    ASSERT_TRUE(a->send(peer, Bytes(8), {}, peer) && b->send(0, Bytes(8), {}, peer));
+    ASSERT_TRUE(until([&] { return a->seen.received == peer - 1 && b->seen.received == 1; }));
+    EXPECT_EQ(fabric->timeouts, 1 + attempts) << "including the peer's attempt; " << other.name;
+  }
 }
 
 TEST_F(Rdma, LostMessagesAreRepeatedAndRdmaResumes) {
