@@ -1,8 +1,10 @@
 #include "ucx_transport/settings.hpp"
 
 #include <dlfcn.h>
+#include <strings.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdlib>
 #include <map>
@@ -10,6 +12,8 @@
 #include <sstream>
 #include <stdexcept>
 #include <string_view>
+
+#include "ucx_transport/ucx_transport.hpp"
 
 namespace papilio::ucx {
 
@@ -87,6 +91,14 @@ bool isOfMissingRdma(const std::string& name, const Known& known) {
   return rdma && !known.inherited.contains("IB_TRAFFIC_CLASS");
 }
 
+// A UCX with verbs has about a thousand settings, and searches all of them for each change. Those
+// of unused transports are left alone, because a context may open during a handshake.
+bool isOfUnusedTransport(const std::string& name, bool uses_rc) {
+  const std::string family = name.substr(0, name.find('_'));
+  if (family == "RC" || family == "UD") return !uses_rc || name.starts_with("RC_GDA_");
+  return family == "DC" || family == "GGA" || family == "SRD";
+}
+
 bool set(ucp_config_t* settings, const std::string& name, const std::string& value) {
   return library.ucp_config_modify(settings, name.c_str(), value.c_str()) == UCS_OK;
 }
@@ -101,7 +113,32 @@ bool userHasSetTcp() {
   return false;
 }
 
-bool userHasSetDevices() { return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr; }
+bool userHasSetTransports() { return std::getenv("PAPILIO_UCX_TLS") != nullptr; }
+
+bool userHasSetDevices(const RdmaHost& host) {
+  return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr &&
+         (userHasSetTransports() || !host.only_cards_chosen);
+}
+
+bool hasVerbs() { return defaults().inherited.contains("IB_TRAFFIC_CLASS"); }
+
+RdmaConfig rdmaOfThisProcess() {
+  const auto variable = [](const char* name) -> std::string {
+    const char* value = std::getenv(name);
+    return value != nullptr ? value : "";
+  };
+  const std::string choice = variable("PAPILIO_RDMA");
+  const bool off = strcasecmp(choice.c_str(), "off") == 0;
+  if (!off && !choice.empty() && strcasecmp(choice.c_str(), "auto") != 0) {
+    throw std::invalid_argument("papilio: PAPILIO_RDMA='" + choice +
+                                "' is not allowed: it must be 'auto' or 'off'");
+  }
+  const std::string local = variable("LOCAL_WORLD_SIZE");
+  const std::string store = variable("MASTER_ADDR");
+  const bool local_store = store == "localhost" || store == "::1" || store.starts_with("127.");
+  const bool one_host = local.empty() ? local_store : local == variable("WORLD_SIZE");
+  return {off ? RdmaUse::off : RdmaUse::other_hosts, inspectRdmaHost(), !one_host};
+}
 
 SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   ucp_config_t* raw = nullptr;
@@ -111,8 +148,15 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
   SettingsPtr settings(raw);
   // UCX has read UCX_* by now, whatever prefix it is given, and reads those of transports later.
   const Known known = defaults();
-  for (const auto& [name, value] : known.ours) set(raw, name, value);
-  for (const auto& [name, value, optional] : chosen) {
+  const bool uses_rc = std::ranges::any_of(
+      chosen, [](const Setting& one) { return one.name == "TLS" && one.value.starts_with("rc"); });
+  const bool uses_any = userHasSetTransports();
+  for (const auto& [name, value] : known.ours) {
+    if (uses_any || !isOfUnusedTransport(name, uses_rc)) set(raw, name, value);
+  }
+  std::set<std::string> fixed_names;
+  for (const auto& [name, value, optional, fixed] : chosen) {
+    if (fixed) fixed_names.insert(name);
     if (set(raw, name, value) || optional) continue;
     throw std::runtime_error("UCX " + library.version + " rejects " + name + "=" + value);
   }
@@ -123,6 +167,7 @@ SettingsPtr settingsWith(const std::vector<Setting>& chosen) {
     const std::string name(text.substr(kPrefix.size(), sign - kPrefix.size()));
     const std::string value(text.substr(sign + 1));
     if (known.shared.contains(name) || isOfMissingRdma(name, known)) continue;
+    if (fixed_names.contains(name)) continue;
     const bool exists = known.ours.contains(name) || known.inherited.contains(name);
     if (exists && set(raw, name, value)) continue;
     throw std::runtime_error("UCX " + library.version + " rejects " + std::string(text));
