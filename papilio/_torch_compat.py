@@ -22,21 +22,13 @@ def _gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, group: st
     return dist.ProcessGroupGloo(store, rank, size, timeout)
 
 
-def _nccl(store: dist.Store, rank: int, size: int, timeout: timedelta, group: str) -> Any:
-    options = dist.ProcessGroupNCCL.Options()
-    options._timeout = timeout
-    options.group_name = group
-    return dist.ProcessGroupNCCL(store, rank, size, options)
-
-
 def backend_creator(name: str) -> BackendCreator | None:
     """Returns a function that creates the named backend, or None if torch does not have it."""
     if hasattr(dist.Backend, "_ensure_backend_registered"):
         dist.Backend._ensure_backend_registered(name)
     plugin = dist.Backend._plugins.get(name.upper())
     if plugin is None:  # older versions do not register their own backends as plugins
-        built_in = {"gloo": _gloo, "nccl": _nccl}.get(name.lower())
-        return built_in if built_in and dist.is_backend_available(name.lower()) else None
+        return _gloo if name.lower() == "gloo" and dist.is_gloo_available() else None
 
     def create(store: dist.Store, rank: int, size: int, timeout: timedelta, group: str) -> Any:
         if not plugin.extended_api:

@@ -63,7 +63,7 @@ struct GroupConfig {
   ContributorSet returned;            // members that have missed steps of the job
   std::vector<std::uint32_t> places;  // by rank; members with equal numbers share a host
   // Where AllreduceRequest::on_device has its tensors, and where the data of others arrives. Asked
-  // once, when it is first needed; lives longer than the engine. Null: such rounds are not for
+  // until it names one, which lives longer than the engine. Null: such rounds are not for
   // this rank.
   std::function<DeviceWork*()> device;
 };
@@ -90,6 +90,8 @@ struct Places {
   // Of a broadcast, but at its root: room for the tensor as it was. That is what this rank gives if
   // it comes to stand in, and what it has after an error.
   std::byte* before = nullptr;
+  // Edits the report of a successful call before anybody can read it. It must not block.
+  std::function<void(fault::Report&)> relabel{};
 };
 
 // A collective that goes on without who fails: an all-reduce, in place, a broadcast or a gather.

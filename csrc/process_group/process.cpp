@@ -60,7 +60,6 @@ Process::Process(const ProcessSettings& settings)
   const auto devices = directKind(settings.gpu_direct, log_line);
   config.lanes = lanes(
       {settings.transport, std::move(reach), std::move(ports), secret_.value(), devices}, log_line);
-  if (devices) config.lanes = onDevice(*ownDevice(), std::move(config.lanes));
   engine_ = engine::Engine::start(std::move(config));
 }
 

@@ -151,6 +151,7 @@ void Collectives::perform(fault::effect::Finish& e) {
   }
   e.report.algorithm = call.algorithm;
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
+  if (call.places && call.places->relabel && !e.error) call.places->relabel(e.report);
   if (e.report.outcome != fault::Outcome::complete) news_.sayWhoIsLeftOut(e.report);
   {
     std::lock_guard lock(group_.shared->mutex);

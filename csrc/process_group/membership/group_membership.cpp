@@ -82,9 +82,9 @@ bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Pre
     forming_ = nullptr;
     no_group_ = "its last reconfigure failed; call reconfigure() with a new uuid";
   });
-  if (before && previous == Previous::leave) before->ending().leave();
+  if (before && previous == Previous::leave) before->group->leave();
   if (!await(*next)) {
-    next->ending().leave();
+    next->group->leave();
     return false;
   }
   {
@@ -96,7 +96,7 @@ bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Pre
     on_change_(ring_);
   }
   // Every member of the new view has finished its rounds of the previous one.
-  if (before && previous == Previous::retire) before->ending().retire();
+  if (before && previous == Previous::retire) before->group->retire();
   return true;
 }
 
@@ -207,7 +207,7 @@ Meeting GroupMembership::derive(const std::string& key, const std::vector<int>& 
 
 void GroupMembership::abort() {
   std::lock_guard lock(state_mutex_);
-  if (active_) active_->ending().abort("abort() was called");
+  if (active_) active_->group->abort("abort() was called");
   if (forming_) forming_->abort("abort() was called");
 }
 
@@ -219,7 +219,7 @@ std::shared_ptr<Process> GroupMembership::shutdown() {
     return nullptr;
   }
   // Without the lock, so that abort() can end it: the others may need a while for the last data.
-  if (const auto last = current()) last->ending().leave();
+  if (const auto last = current()) last->group->leave();
   c10::intrusive_ptr<c10d::Store> store;  // is destroyed without the lock
   std::lock_guard lock(state_mutex_);
   store.swap(store_);
