@@ -1,10 +1,11 @@
 """Everything that needs a GPU, on a machine that has one: builds, tests and measures.
 
-    tools/gpu_check.py [--output build/gpu_check.json] [--megabytes 64]      (make gpu-check)
+    tools/gpu_check.py [--output build/gpu_check.json] [--megabytes 64] [--fake]   (make gpu-check)
 
 `make cuda` and the device tests, bytes per second of every kernel beside what the memory allows,
-and, when torch can use the GPUs, all_reduce of NCCL and of Gloo. The results go into the JSON file.
-Exit status 0: all of it ran and the tests passed; 1: something failed; 3: there is no GPU.
+and, when torch can use the GPUs, all_reduce of NCCL and of Gloo. Each path of CUDA tensors then
+runs exact sums, a late rank, DDP and a kill. The results go into the JSON file.
+Exit status 0: all that could run passed; 1: something failed; 3: there is no GPU.
 """
 
 import argparse
@@ -13,6 +14,7 @@ import ctypes
 import json
 import os
 import pathlib
+import shutil
 import socket
 import statistics
 import subprocess
@@ -21,6 +23,13 @@ import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 NO_GPU = 3
+ONE_HOST = "tests/integration/devices/test_paths.py"
+PATHS = {
+    "host staging": f"{ONE_HOST}::test_host_staging",
+    "NCCL on one host": f"{ONE_HOST}::test_host_backend",
+    "NCCL on emulated hosts": "tests/faults/chaos/test_hierarchy_device.py::test_host_backend",
+    "gpu_direct": f"{ONE_HOST}::test_gpu_direct",
+}
 
 
 def gpus() -> tuple[int, str]:
@@ -95,6 +104,60 @@ def collectives(count: int, megabytes: int) -> dict:
     }
 
 
+def gpu_obstacle(path: str, count: int) -> str | None:
+    """Why the path cannot run on this machine's GPUs."""
+    import torch
+
+    from papilio import _native
+
+    if not torch.cuda.is_available():
+        return f"torch {torch.__version__} cannot use the GPU"
+    if path.startswith("NCCL") and count < 2:
+        return "NCCL needs at least two GPUs"
+    if path.startswith("NCCL") and not torch.distributed.is_nccl_available():
+        return f"torch {torch.__version__} has no NCCL"
+    if path == "gpu_direct" and not _native.cuda_kernels():
+        return "papilio has no CUDA kernels; run PAPILIO_CUDA=1 make gpu-check"
+    return None
+
+
+def check_path(path: str, count: int) -> str:
+    """Returns the verdict. With a count of 0, the path runs on the simulated device."""
+    from papilio.bench import hosts
+
+    why = gpu_obstacle(path, count) if count else None
+    if why is None and "emulated" in path:
+        why = hosts.unavailable("nft")
+    if why is not None:
+        return f"NOT RUN ({why})"
+    environment = os.environ | {"DEVICE_UNDER_TEST": "cuda" if count else "fake"}
+    if count > 1:
+        environment["TEST_GPUS"] = str(count)
+    command = [sys.executable, "-m", "pytest", "-q", "--timeout=600", PATHS[path]]
+    done = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
+    if done.returncode == 0 and "1 passed" in done.stdout:
+        return "passed"
+    print(done.stdout)
+    return "FAILED"
+
+
+def check_kernels(report: dict, megabytes: int) -> str:
+    """Adds the measurements to the report, and returns the verdict."""
+    if not any(map(shutil.which, (os.environ.get("CUDACXX", "nvcc"), "/usr/local/cuda/bin/nvcc"))):
+        return "NOT RUN (nvcc was not found)"
+    status, _ = run(["tools/build_cuda.sh"])  # builds, and runs the tests
+    report["tests_passed"] = status == 0
+    if status != 0:
+        return "FAILED (see above and build/cuda.log)"
+    status, text = run(["build/cuda/cuda_kernel_bench"])
+    if status != 0:
+        return "FAILED (in build/cuda/cuda_kernel_bench)"
+    report["kernels"] = json.loads(text)
+    report["collectives"] = collectives(report["gpus"], megabytes)
+    print(summary(report))
+    return "passed"
+
+
 def summary(report: dict) -> str:
     lines = []
     for device in report["kernels"]["devices"]:
@@ -122,26 +185,29 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--output", default=str(ROOT / "build" / "gpu_check.json"))
     parser.add_argument("--megabytes", type=int, default=64)
+    parser.add_argument("--fake", action="store_true", help="run the paths on the simulated device")
     arguments = parser.parse_args()
-    count, why = gpus()
-    if count == 0:
+    count, why = (0, "") if arguments.fake else gpus()
+    if count == 0 and not arguments.fake:
         print(f"gpu-check: no GPU was found ({why}); nothing was built, tested or measured")
         return NO_GPU
     report: dict = {"gpus": count}
-    status, _ = run(["tools/build_cuda.sh"])  # builds, and runs the tests
-    report["tests_passed"] = status == 0
-    if status != 0:
-        print("gpu-check: tools/build_cuda.sh failed, see above and build/cuda.log")
-    else:
-        status, text = run(["build/cuda/cuda_kernel_bench"])
-        if status == 0:
-            report["kernels"] = json.loads(text)
-            report["collectives"] = collectives(count, arguments.megabytes)
-            print(summary(report))
+    kernels = check_kernels(report, arguments.megabytes) if count else "NOT RUN (--fake)"
+    report["paths"] = {path: check_path(path, count) for path in PATHS}
+    verdicts = {"kernels": kernels} | report["paths"]
+    verdicts["GPUDirect RDMA between hosts"] = "NOT RUN (this check uses one machine)"
+    print(f"On {count} GPU(s):" if count else "On the simulated device, with Gloo in NCCL's place:")
+    for name, verdict in verdicts.items():
+        print(f"  {name}: {verdict}")
+    passed = sum(verdict == "passed" for verdict in verdicts.values())
+    failed = sum(verdict.startswith("FAILED") for verdict in verdicts.values())
     os.makedirs(os.path.dirname(os.path.abspath(arguments.output)), exist_ok=True)
     pathlib.Path(arguments.output).write_text(json.dumps(report, indent=1) + "\n")
-    print(f"gpu-check: {'ok' if status == 0 else 'FAILED'}, results in {arguments.output}")
-    return 0 if status == 0 else 1
+    print(
+        f"gpu-check: {passed} passed, {failed} failed, {len(verdicts) - passed - failed} not run; "
+        f"results in {arguments.output}"
+    )
+    return 1 if failed or not passed else 0
 
 
 if __name__ == "__main__":

@@ -36,8 +36,8 @@ Algorithm selectAlgorithm(const RoundShape& shape, bool on_device, const Topolog
     return bytes <= kMaxStrictDirectBytes ? strict_direct : strict_striped;
   if (!isLargeAverage(shape)) return butterfly;
   if (on_device && topology.gpu_direct && topology.codec == Codec::raw) return gpu_direct;
-  if (!topology.hierarchical) return butterfly;
-  return on_device && topology.host_backend ? host_backend : hierarchical;
+  if (on_device && topology.host_backend) return host_backend;
+  return topology.hierarchical ? hierarchical : butterfly;
 }
 
 }  // namespace

@@ -1,13 +1,67 @@
 """The backend that adds up tensors on devices within a host (Options.host_backend)."""
 
+import contextlib
 import datetime
 import os
 import stat
 import tempfile
+import threading
+from collections.abc import Iterator
+from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from papilio import _torch_compat
+
+# Papilio has its own limits. This one only frees the thread of a start that it has given up.
+_TIMEOUT = datetime.timedelta(seconds=120)
+
+# torch has no options for these settings, but reads them in the constructor of each NCCL group.
+_NCCL_ENVIRONMENT = {
+    "TORCH_NCCL_BLOCKING_WAIT": "1",  # starts no watchdog thread
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # never ends the process
+    "TORCH_NCCL_NAN_CHECK": "0",  # GradScaler expects NaN and Inf to propagate
+}
+_environment_lock = threading.Lock()
+
+
+@contextlib.contextmanager
+def _nccl_environment() -> Iterator[None]:
+    """Restores the variables afterwards, so the program's own NCCL groups keep their watchdog."""
+    with _environment_lock:
+        before = {name: os.environ.get(name) for name in _NCCL_ENVIRONMENT}
+        os.environ.update(_NCCL_ENVIRONMENT)
+        try:
+            yield
+        finally:
+            for name, value in before.items():
+                if value is None:
+                    del os.environ[name]
+                else:
+                    os.environ[name] = value
+
+
+def _nccl(store: dist.Store, rank: int, size: int, timeout: datetime.timedelta, group: str) -> Any:
+    """Returns a group on the current device that connects in its first collective."""
+    kind: Any = dist.ProcessGroupNCCL
+    options = kind.Options()
+    options._timeout = timeout
+    options.group_name = group
+    options.config.blocking = 0  # a blocking communicator cannot be aborted while it connects
+    arguments = [store, rank, size, options]
+    if kind is getattr(dist, "ProcessGroupNCCL2", None):
+        # torch's own factory would guess the device from LOCAL_RANK and connect immediately.
+        options.lazy_init = True
+        arguments.append(torch.device("cuda", torch.cuda.current_device()))
+    with _nccl_environment():
+        return kind(*arguments)
+
+
+def _creator(name: str) -> _torch_compat.BackendCreator | None:
+    if name.lower() in ("nccl", "nccl2", "nccl-lazy", "nccl-legacy"):
+        return _nccl if dist.is_nccl_available() else None
+    return _torch_compat.backend_creator(name)
 
 
 def _meeting_folder() -> str:
@@ -26,8 +80,6 @@ def _meeting_folder() -> str:
 def maker(settings: dict):
     """``make(name, key, rank, size)`` for the extension; None when the settings name no backend.
 
-    The timeout that the backend gets is short, because its ranks meet in a thread that issues a
-    collective, but longer than papilio waits for a sum: NCCL's own ends the process.
     None also for ``"papilio"``, which combines tensors in host memory.
 
     Raises ValueError for a name that torch does not know.
@@ -35,17 +87,18 @@ def maker(settings: dict):
     name = settings["host_backend"]
     if name in ("", "papilio"):
         return None
-    if _torch_compat.backend_creator(name) is None:
+    if _creator(name) is None:
         raise ValueError(
             f"papilio: Options.host_backend={name!r} is not a backend that torch.distributed knows;"
             " with NCCL it is 'nccl'"
         )
 
-    timeout = datetime.timedelta(seconds=max(30.0, 2 * settings["patience"]))
+    timeout = max(_TIMEOUT, datetime.timedelta(seconds=settings["patience"]))
 
     def make(name: str, key: str, rank: int, size: int):
         store = dist.FileStore(os.path.join(_meeting_folder(), key), size)
-        creator = _torch_compat.backend_creator(name)  # a split group may name another one
+        store.set_timeout(timeout)
+        creator = _creator(name)  # a split group may name another one
         assert creator is not None, f"papilio: torch.distributed has no backend {name!r}"
         return creator(store, rank, size, timeout, f"papilio-host-{key}")
 

@@ -11,7 +11,10 @@ os.environ["CUDA_MODULE_LOADING"] = "EAGER"
 import torch  # noqa: E402
 
 NAME = "cuda"
-HOST_BACKEND = "gloo"  # NCCL wants a GPU for each rank
+# NCCL needs a GPU for each rank of a host; tools/gpu_check.py sets TEST_GPUS if it has enough.
+HOST_BACKEND = "nccl" if "TEST_GPUS" in os.environ else "gloo"
+if "TEST_GPUS" in os.environ:
+    torch.cuda.set_device(int(os.environ["RANK"]) % int(os.environ["TEST_GPUS"]))
 
 _CYCLES = 200_000  # a kernel of about 0.1 ms before every use: later than the call
 _driver = ctypes.CDLL("libcuda.so.1")
@@ -69,9 +72,9 @@ def averages() -> int:
     return 1
 
 
-def sums() -> int:
-    """Not counted here; see fake_device.py."""
-    return 1
+def gates() -> int:
+    """Only the fake device counts them."""
+    return 0
 
 
 def races() -> list:

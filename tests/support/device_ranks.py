@@ -3,7 +3,7 @@
 import signal
 import time
 
-from cluster import Rank
+from cluster import Cluster, Rank, wait_until
 
 LIMIT = 60  # seconds for one call
 
@@ -57,6 +57,17 @@ class OnDevice:
             assert answer["wrong"] == 0, answer
         return answers
 
+    def reach(self, algorithm, ranks=None, on=None):
+        """Reduces until the ranks ``on`` (by default all) use the algorithm."""
+        ranks = ranks or range(self.n)
+
+        def used():
+            source = NAMES + "result = reduced(0)['report']['algorithm']"
+            names = dict(zip(ranks, self.run(source, ranks), strict=True))
+            return all(names[rank] == algorithm for rank in on or ranks)
+
+        wait_until(used, LIMIT, f"the algorithm {algorithm}")
+
     def averages(self) -> list:
         """By rank, the number of averaging kernels launched."""
         return self.run("import device_under_test as dev; result = dev.averages()")
@@ -64,6 +75,19 @@ class OnDevice:
     def require_order(self, ranks=None):
         for races in self.run("import device_under_test as dev; result = dev.races()", ranks):
             assert races == [], races[:10]
+
+
+class OneHost(OnDevice, Cluster):
+    def __init__(self, n, options=""):
+        super().__init__(n, init=False)
+        self._begin = f"""
+import device_under_test as dev
+dist.init_process_group(
+    f"cpu:papilio,{{dev.NAME}}:papilio",
+    timeout=timedelta(seconds=30),
+    pg_options=papilio.Options(patience=2.0, {options}),
+)
+"""
 
 
 # DDP on the device; what its replicas hold, and how the rounds ended.

@@ -39,15 +39,23 @@ uses = papilio_fake_device.uses
 set_capturing = papilio_fake_device.set_capturing
 
 
+def before_start():
+    """A test replaces this to disturb the start of the stand-in."""
+
+
 def _stand_in(options, _):
-    dist.Backend._ensure_backend_registered("gloo")
-    gloo = dist.Backend._plugins["GLOO"].creator_fn(options, None)
+    before_start()
+    gloo = dist.ProcessGroupGloo(
+        options.store, options.group_rank, options.group_size, options.timeout
+    )
     return papilio_fake_device.StandIn(gloo)
 
 
 dist.Backend.register_backend("stand-in", _stand_in, extended_api=True, devices=["fake"])
 HOST_BACKEND = "stand-in"
-sums = papilio_fake_device.sums
+spoil_next_sum = papilio_fake_device.spoil_next_sum
+gates = papilio_fake_device.gates
+averaging_device = papilio_fake_device.averaging_device
 averages = papilio_fake_device.averages
 
 

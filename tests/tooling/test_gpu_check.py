@@ -2,8 +2,11 @@
 
 import os
 import pathlib
+import runpy
 import subprocess
 import sys
+
+import torch
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 BLIND = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
@@ -21,6 +24,12 @@ def test_without_a_gpu_it_says_so(tmp_path):
     (line,) = done.stdout.splitlines()
     assert line.startswith("gpu-check: no GPU was found (") and done.stderr == ""
     assert not output.exists()
+
+
+def test_one_gpu_is_not_enough_for_nccl(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    check_path = runpy.run_path(str(ROOT / "tools" / "gpu_check.py"))["check_path"]
+    assert check_path("NCCL on one host", 1) == "NOT RUN (NCCL needs at least two GPUs)"
 
 
 def test_gpu_tests_are_said_not_to_run():

@@ -1,6 +1,5 @@
 #include "engine/group/device_chunks.hpp"
 
-#include <exception>
 #include <utility>
 
 #include "core/kinds.hpp"
@@ -19,13 +18,11 @@ struct DeviceChunks::UnderWay {
 };
 
 DeviceWork* DeviceChunks::open() {
-  if (std::exchange(opened_, true) || !group_.config.device) return device_;
-  try {
+  if (device_ == nullptr && group_.config.device) {
     device_ = group_.config.device();
-  } catch (const std::exception& error) {
-    group_.log(LogLevel::error, Seq{}, std::string("the device can not be used: ") + error.what());
+    if (device_ != nullptr) group_.host.watch(*device_);
   }
-  if (device_ != nullptr) group_.host.watch(*device_);
+  if (device_ != nullptr) device_->adoptThread();
   return device_;
 }
 

@@ -32,7 +32,6 @@ class DeviceChunks final : public Chunks {
   void whenDone(std::function<void()> step);
 
   GroupContext& group_;
-  bool opened_ = false;
   DeviceWork* device_ = nullptr;
   std::shared_ptr<const bool> lives_ = std::make_shared<const bool>(true);  // for whenDone()
 };

@@ -35,13 +35,15 @@ class DeviceWork::Current {
   int before_;
 };
 
-DeviceWork::DeviceWork(device::DeviceMemory& memory, int index)
-    : memory_(memory), index_(index), unread_(memory.newFlag()) {
+DeviceWork::DeviceWork(device::DeviceMemory& memory, int index) : memory_(memory), index_(index) {
   const Current current(*this);
+  unread_ = memory_.newFlag();
   stream_ = memory_.newStream();
   grow(kPiece);
   scratch_ = take(BlockPool::kLargest);
 }
+
+void DeviceWork::adoptThread() const { const Current current(*this); }
 
 // Without the mutex: the device may take its time.
 void DeviceWork::grow(std::uint64_t bytes) {

@@ -28,9 +28,11 @@ class DeviceWork final : public DeviceArena {
   // `index`: of the device in this process. Throws std::runtime_error.
   DeviceWork(device::DeviceMemory& memory, int index);
 
-  // Any thread, before a stream may be held until a round is over: to load a kernel, or to get
-  // memory, may wait for all streams. `bytes`: what this rank averages of a tensor.
+  // For the caller of a collective, because loading a kernel or allocating may wait for all
+  // streams. `bytes`: what this rank averages of a tensor.
   void prepare(DType dtype, std::uint64_t bytes);
+  // Gives the calling thread this device if it has none, because UCX needs one.
+  void adoptThread() const;
 
   // DeviceArena, any thread. All blocks are of BlockPool::kLargest bytes.
   std::byte* take(std::uint32_t bytes) override;
@@ -76,7 +78,7 @@ class DeviceWork final : public DeviceArena {
   std::mutex prepare_mutex_;
   std::vector<DType> loaded_;
   std::byte* scratch_ = nullptr;
-  const std::shared_ptr<unsigned> unread_;
+  std::shared_ptr<unsigned> unread_;
 
   mutable std::mutex mutex_;  // of what follows
   std::vector<std::span<std::byte>> pieces_;

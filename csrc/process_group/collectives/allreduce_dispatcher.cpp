@@ -3,21 +3,10 @@
 #include "core/hash.hpp"
 #include "process_group/collectives/tensors.hpp"
 #include "process_group/device/direct.hpp"
+#include "process_group/device/host_backend.hpp"
 #include "process_group/work/work_done.hpp"
 
 namespace papilio::pg {
-
-namespace {
-
-// Others read its memory as it is.
-void requirePlain(const at::Tensor& tensor) {
-  TORCH_CHECK_VALUE(isPlain(tensor),
-                    "papilio: all_reduce with host_backend takes contiguous tensors "
-                    "on devices, got strides ",
-                    tensor.strides(), " for shape ", tensor.sizes(), "; call .contiguous() first");
-}
-
-}  // namespace
 
 WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts) {
   RoundShape shape = shapeFor(OpKind::allreduce, tensor);
@@ -75,15 +64,25 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
   }
   engine::AllreduceRequest request{nullptr, shape, algorithm};
   if (algorithm == Algorithm::gpu_direct) {
-    workOn(*active.direct).prepare(shape.dtype, tensor.nbytes() / active.ring.size);
-    request.data = issue.staged.inOutOn(*active.direct, tensor).data_ptr();
+    const auto device = chooseDirectDevice(tensor.device());
+    request.data = issue.staged.inOutOn(device, tensor).data_ptr();
     request.on_device = true;
+    directWork()->prepare(shape.dtype, tensor.nbytes() / active.ring.size);
+    // A rank can receive into its device only after it has chosen one.
+    issue.prelude = [chosen = active.devices_chosen](Ballots& ballots, auto&, auto&) {
+      if (!std::exchange(*chosen, true)) ballots.exchange({});
+      return false;
+    };
   } else {
     request.data = issue.staged.inOut(tensor).data_ptr();
   }
-  if (algorithm == Algorithm::host_backend && active.host_sums) {
-    requirePlain(tensor);
-    issue.sum = SumIssue{active.host_sums, shape};
+  if (algorithm == Algorithm::host_backend) {
+    const HostSum sum = active.host_backend->newSum(tensor);
+    issue.prepare = [sum] { sum.prepare(); };
+    issue.prelude = [sum, backend = active.host_backend](Ballots& ballots, DeviceOp& op,
+                                                         auto& next) {
+      return backend->run(sum, ballots, op, next);
+    };
   }
   return submitter_.submit(std::move(issue), request);
 }

@@ -2,6 +2,7 @@
 
 #include "process_group/collectives/agreed_requests.hpp"
 #include "process_group/device/device_registry.hpp"
+#include "process_group/device/host_backend.hpp"
 #include "process_group/work/work.hpp"
 
 namespace papilio::pg {
@@ -32,6 +33,17 @@ engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
   };
 }
 
+// Returns true if the all-reduce has ended with the last vote.
+bool runPrelude(const Prelude& prelude, Ballots& ballots, DeviceOp& op,
+                engine::AllreduceRequest& request) {
+  try {
+    return prelude(ballots, op, request) || ballots.mismatched();
+  } catch (const std::exception& error) {
+    ballots.group().abort(error.what());  // this rank can no longer keep in step with its peers
+    throw;
+  }
+}
+
 }  // namespace
 
 ErrorContext Submitter::contextFor(const char* op, Ring ring) const {
@@ -47,15 +59,19 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
                    " while another thread reconfigures the group; issue it again");
   CallbackThreads::mayBlock();  // a callback that issues a collective is likely to wait for it
   const auto& callbacks = active->callbacks;
-  auto queue = issue.tried != nullptr ? nullptr : deviceQueue();
+  auto queue = issue.tried != nullptr ? nullptr : deviceQueue(message);
   ErrorContext context = contextFor(issue.op, active->ring);
   std::shared_ptr<DeviceOp> on_device;
   if (const auto device = issue.staged.device()) {
     if (const auto unseen = ledger_->takeUnseen()) {
       std::rethrow_exception(makeException(unseen->context, unseen->seq, unseen->error));
     }
-    if (!queue) queue = openDeviceQueue(device->type());
-    on_device = queue->begin(std::move(issue.staged), issue.inputs, issue.sum);
+    if (!queue) queue = openDeviceQueue(message, device->type());
+    if (active->host_backend) {
+      std::lock_guard lock(queue_mutex_);
+      host_backend_ = active->host_backend;
+    }
+    on_device = queue->begin(std::move(issue.staged), issue.inputs, std::move(issue.prepare));
     issue.staged = {};
   }
   issue.staged.copyIn();
@@ -78,20 +94,30 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
                 returns = may_return ? members_.sharedStanding() : nullptr, callbacks, on_device,
                 make = std::move(make), message, op = issue.op, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
+                prelude = std::move(issue.prelude), ring = active->ring,
                 awaited = issue.call.awaited && !queued] {
     auto done = work->completer(callbacks);
     if (parts) done = requiringAll(std::move(done));
     if (!message && !internal && first_results->wanted()) {
       done = first_results->around(op, work->result(), std::move(done));
     }
-    auto request = make(on_device.get());
+    auto request = make();
     request.awaited = awaited;
     if constexpr (requires { request.expendable; }) request.expendable = expendable;
     if constexpr (requires { request.attempt; }) request.attempt = attempt;
     if (returns) done = orAlone(request, std::move(done), returns);
     if (watched) done = substitutions->around(*watched, std::move(done));
+    Duration timeout = work->timeout();
+    if constexpr (std::is_same_v<decltype(request), engine::AllreduceRequest>) {
+      if (prelude) {
+        Ballots ballots(*group, {Rank{ring.rank}, ring.size, request.shape, timeout, expendable,
+                                 [&](Seq vote) { work->onIssued(group, vote, false); }});
+        if (runPrelude(prelude, ballots, *on_device, request)) return done(ballots.last());
+        timeout = ballots.remaining();
+      }
+    }
     work->onIssuing(awaited);
-    const Seq seq = group->submit(std::move(request), work->timeout(), std::move(done));
+    const Seq seq = group->submit(std::move(request), timeout, std::move(done));
     work->onIssued(group, seq, awaited);
   };
   if (queued) {
@@ -118,7 +144,7 @@ WorkPtr Submitter::submit(Issue issue, MakeStrict make) {
   const auto made_for = members_.active(issue.op)->ring;
   return submitAny(
       std::move(issue), false,
-      [=](const DeviceOp*) { return by_itself ? answeredAlone(make(made_for)) : make(made_for); },
+      [=] { return by_itself ? answeredAlone(make(made_for)) : make(made_for); },
       [=](std::uint32_t size) { return made_for.size == size; });
 }
 
@@ -132,7 +158,7 @@ WorkPtr Submitter::submit(Issue issue, const RoundShape& shape, MakeAgreed agree
     return submit(std::move(issue), std::move(make));
   issue.substitutes = !internal && Substitutions::concerns(shape, Rank{made_for.rank});
   return submitAny(
-      std::move(issue), false, [=](const DeviceOp*) { return agreed(made_for); },
+      std::move(issue), false, [=] { return agreed(made_for); },
       [=](std::uint32_t size) { return made_for.size == size; });
 }
 
@@ -143,17 +169,13 @@ WorkPtr Submitter::submit(Issue issue, engine::AllreduceRequest request) {
                    members_.ring().rank, " was restarted while the others went on, and ", issue.op,
                    " would average its own gradients only; call papilio.attach(model, optimizer) "
                    "before training, so that it can come back, or start the whole job again");
-  const auto withShare = [request](DeviceOp* on_device) {
-    auto out = request;
-    if (on_device != nullptr) out.share = on_device->share();
-    return out;
-  };
-  return submitAny(std::move(issue), false, withShare, [](std::uint32_t) { return true; });
+  return submitAny(
+      std::move(issue), false, [=] { return request; }, [](std::uint32_t) { return true; });
 }
 
 WorkPtr Submitter::submit(Issue issue, engine::MessageRequest request) {
   return submitAny(
-      std::move(issue), true, [=](const DeviceOp*) { return request; },
+      std::move(issue), true, [=] { return request; },
       [&](std::uint32_t size) { return !request.peer || request.peer->value < size; });
 }
 
@@ -169,48 +191,54 @@ WorkPtr Submitter::ended(const char* op, Millis timeout, const fault::RoundError
   return work;
 }
 
-std::shared_ptr<DeviceQueue> Submitter::deviceQueue() const {
+std::shared_ptr<DeviceQueue> Submitter::deviceQueue(bool messages) const {
   std::lock_guard lock(queue_mutex_);
-  return device_queue_;
+  return device_queues_[messages];
 }
 
 bool Submitter::deviceIdle() const {
-  const auto queue = deviceQueue();
+  const auto queue = deviceQueue(false);
   return !queue || queue->idle();
 }
 
-std::shared_ptr<DeviceQueue> Submitter::openDeviceQueue(c10::DeviceType type) {
+std::shared_ptr<DeviceQueue> Submitter::openDeviceQueue(bool messages, c10::DeviceType type) {
   std::lock_guard lock(queue_mutex_);
   TORCH_CHECK_WITH(DistBackendError, !members_.isShutDown(), "papilio: group ",
                    members_.spec().name, " was shut down");
-  if (!device_queue_) {
+  auto& queue = device_queues_[messages];
+  if (!queue) {
     if (deviceMemory(type) == nullptr) {
       TORCH_WARN_ONCE(
           "papilio was built without kernels for ", type,
           ": tensors there are averaged on the CPU; for gpu_direct install the wheel with CUDA");
     }
-    device_queue_ = std::make_shared<DeviceQueue>(type);
+    queue = std::make_shared<DeviceQueue>(type);
   }
-  return device_queue_;
+  return queue;
 }
 
 void Submitter::settleDevice() {
-  const auto queue = deviceQueue();
   const auto limit = members_.timeout() + WorkLedger::kMargin;
-  TORCH_CHECK_WITH(DistBackendError, !queue || queue->drain(limit), "papilio: group ",
-                   members_.spec().name, ": the device has not finished earlier collectives, ",
-                   limit.count(), " ms after all of them should have ended");
+  for (const auto& queue : {deviceQueue(false), deviceQueue(true)}) {
+    TORCH_CHECK_WITH(DistBackendError, !queue || queue->drain(limit), "papilio: group ",
+                     members_.spec().name, ": the device has not finished earlier collectives, ",
+                     limit.count(), " ms after all of them should have ended");
+  }
 }
 
 void Submitter::shutdown() {
   if (members_.forked()) {
-    new std::shared_ptr<DeviceQueue>(std::move(device_queue_));  // its thread is the parent's
+    new auto(std::move(device_queues_));  // their threads are the parent's
     return;
   }
   std::unique_lock lock(queue_mutex_);
-  const auto queue = std::exchange(device_queue_, nullptr);
+  const auto queues = std::exchange(device_queues_, {});
+  const auto host_backend = std::exchange(host_backend_, {}).lock();
   lock.unlock();
-  if (queue) queue->stop();
+  for (const auto& queue : queues) {
+    if (queue) queue->stop();
+  }
+  if (host_backend) host_backend->shutdown();
 }
 
 }  // namespace papilio::pg

@@ -2,9 +2,12 @@
 // works under way and the queue of collectives on devices.
 #pragma once
 
+#include <array>
+
 #include "process_group/collectives/coalescing.hpp"
 #include "process_group/collectives/fault_policy.hpp"
 #include "process_group/collectives/first_results.hpp"
+#include "process_group/device/ballots.hpp"
 #include "process_group/device/device_queue.hpp"
 #include "process_group/work/work_ledger.hpp"
 
@@ -25,6 +28,9 @@ struct Tried {
   std::shared_ptr<const ActiveGroup> active;  // outlives its turn
   engine::Attempt sum;
 };
+// Runs on the device thread before an all-reduce is submitted, and may change the request. Returns
+// true if its last vote has completed the all-reduce.
+using Prelude = std::function<bool(Ballots&, DeviceOp&, engine::AllreduceRequest&)>;
 struct Issue {
   const char* op;
   c10d::OpType type;
@@ -32,7 +38,8 @@ struct Issue {
   Tensors outputs;
   Tensors inputs;  // also what a profiler shows
   Staged staged;   // what the request points into, when it is neither
-  std::optional<SumIssue> sum = std::nullopt;
+  DeviceOp::Prepare prepare{};
+  Prelude prelude{};
   Tried* tried = nullptr;    // if that holds the turn
   bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
   bool substitutes = false;  // Substitutions::concerns() it
@@ -75,8 +82,8 @@ class Submitter {
   // of this size? (reconfigure() changes it.)
   template <class Make, class Fits>
   WorkPtr submitAny(Issue issue, bool message, Make make, Fits fits);
-  std::shared_ptr<DeviceQueue> deviceQueue() const;  // may be null
-  std::shared_ptr<DeviceQueue> openDeviceQueue(c10::DeviceType type);
+  std::shared_ptr<DeviceQueue> deviceQueue(bool messages) const;  // may be null
+  std::shared_ptr<DeviceQueue> openDeviceQueue(bool messages, c10::DeviceType type);
 
   const GroupMembership& members_;
   FaultPolicy& policy_;
@@ -86,7 +93,9 @@ class Submitter {
   Coalescing coalescing_;
   std::atomic<bool> timing_{false};
   mutable std::mutex queue_mutex_;
-  std::shared_ptr<DeviceQueue> device_queue_;  // from the first collective on a device on
+  // For collectives and for messages. A prelude waits for peers, which may first need a message.
+  std::array<std::shared_ptr<DeviceQueue>, 2> device_queues_;
+  std::weak_ptr<HostBackend> host_backend_;  // the last one used, for shutdown()
 };
 
 }  // namespace papilio::pg

@@ -1,11 +1,12 @@
 #include "process_group/device/device_op.hpp"
 
+#include <c10/core/InferenceMode.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <torch/csrc/distributed/c10d/cuda/StreamBlock.hpp>
 
 #include <chrono>
-#include <initializer_list>
+#include <thread>
 
 namespace papilio::pg {
 
@@ -19,115 +20,80 @@ c10::Stream currentStream(c10::Device device) {
   return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
 
-// What these streams get from now on comes after what the caller's current stream has.
-void beginAfterCaller(std::initializer_list<c10::Stream> streams) {
-  const auto device = streams.begin()->device();
-  c10::Event issued(device.type());
-  issued.record(currentStream(device));
-  for (const auto& stream : streams) issued.block(stream);
-}
+std::atomic<bool> gates_enabled{true};
 
 }  // namespace
 
-DeviceOp::DeviceOp(Staged staged, std::vector<at::Tensor> keep, c10::Stream stream)
-    : staged_(std::move(staged)),
-      keep_(std::move(keep)),
-      stream_(stream),
-      sum_stream_(stream),
-      ready_(stream.device_type()),
-      done_(stream.device_type()) {
-  beginAfterCaller({stream_});
-  takeOwn();
-}
+void disableGates() { gates_enabled = false; }
 
-DeviceOp::DeviceOp(Staged staged, std::vector<at::Tensor> keep, c10::Stream stream,
-                   c10::Stream sum_stream, const SumIssue& sum)
+DeviceOp::DeviceOp(Staged staged, std::vector<at::Tensor> keep, StreamLease lease, Prepare prepare)
     : staged_(std::move(staged)),
       keep_(std::move(keep)),
-      stream_(stream),
-      sum_stream_(sum_stream),
-      summed_(true),
-      ready_(stream.device_type()),
-      done_(stream.device_type()) {
-  beginAfterCaller({sum_stream_, stream_});
-  {
-    const c10::StreamGuard guard(sum_stream_);
-    sum_ = sum.sums->begin(staged_.onDevice(), sum.shape);
-  }
-  if (!sum_) takeOwn();
+      lease_(lease),
+      prepare_(std::move(prepare)),
+      may_gate_(lease.exclusive && gates_enabled),
+      ready_(stream().device_type()),
+      done_(stream().device_type()),
+      writes_(!prepare_) {
+  c10::Event issued(stream().device_type());
+  issued.record(currentStream(stream().device()));
+  issued.block(stream());
+  const c10::StreamGuard guard(stream());
+  prepare_ ? prepare_() : staged_.copyIn();
+  ready_.record(stream());
 }
 
 DeviceOp::~DeviceOp() = default;
 
-std::vector<c10::Stream> DeviceOp::streams() const {
-  if (sum_stream_ == stream_) return {stream_};
-  return {stream_, sum_stream_};
-}
-
-// The own data to host memory.
-void DeviceOp::takeOwn() {
-  const c10::StreamGuard guard(sum_stream_);
-  staged_.copyIn();
-  ready_.record(sum_stream_);
-  in_host_ = true;
-}
-
-// False: the sum is not there yet.
-bool DeviceOp::takeSum() {
-  const auto state = sum_->look();
-  if (state == HostSum::State::running) return false;
-  const c10::StreamGuard guard(sum_stream_);
-  if (state == HostSum::State::failed || !sum_->copyTo(staged_.onHost())) {
-    sum_.reset();
-    takeOwn();
-    return true;
+void DeviceOp::stage(const at::Tensor& sum, const std::function<bool()>& give_up) {
+  {
+    std::lock_guard lock(mutex_);
+    TORCH_CHECK(!second_part_, "wait() timed out before the all-reduce had read its input");
+    const c10::StreamGuard guard(stream());
+    const c10::InferenceMode as_made(staged_.onHost().is_inference());
+    staged_.onHost().copy_(sum.defined() ? sum : staged_.onDevice().detach(),
+                           /*non_blocking=*/true);
+    ready_.record(stream());
+    writes_ = true;
   }
-  ready_.record(sum_stream_);
-  in_host_ = true;
-  return true;
+  while (!ready()) {
+    TORCH_CHECK(!give_up(), "the group ended or timed out during the copy to host memory");
+    std::this_thread::sleep_for(std::chrono::microseconds(20));
+  }
 }
 
-bool DeviceOp::pollReady() {
-  if (!in_host_ && !takeSum()) return false;
-  if (!ready_.query()) return false;
-  if (!sum_) return true;
-  sum_->onArrival();
-  if (sum_->share().combined()) return true;
-  sum_.reset();
-  takeOwn();
-  return false;
+void DeviceOp::deliver(const at::Tensor& result) {
+  std::lock_guard lock(mutex_);
+  result_ = result;
+  writes_ = true;
 }
 
-std::optional<fault::HostShare> DeviceOp::share() const {
-  if (!summed_) return std::nullopt;
-  return sum_ ? sum_->share() : fault::HostShare{};
-}
-
-void DeviceOp::enqueueSecondPart(bool gated) {
-  const c10::StreamGuard guard(stream_);
-  if (gated) {
-    gate_ = c10d::cuda::StreamBlockRegistry()->Create(c10::DeviceTypeName(stream_.device_type()),
+void DeviceOp::enqueueSecondPart() {
+  const c10::StreamGuard guard(stream());
+  if (!ended_ && may_gate_) {
+    gate_ = c10d::cuda::StreamBlockRegistry()->Create(c10::DeviceTypeName(stream().device_type()),
                                                       kNever);
     closed_ = gate_.get();
-    if (ended_) {  // meanwhile, and onEnded() may have looked before
-      gate_->abort();
-      gated = false;
+    if (ended_) gate_->abort();  // meanwhile, and onEnded() may have looked before
+  }
+  if ((gate_ || ended_) && writes_) {
+    if (result_.defined()) {
+      const c10::InferenceMode as_made(staged_.onDevice().is_inference());
+      staged_.onDevice().detach().copy_(result_, /*non_blocking=*/true);
+    } else {
+      staged_.copyOut();
     }
   }
-  // Behind the gate it comes after ready anyway: who opens it has seen that. Nothing is in host
-  // memory when a group ends before the sum is there: tensors keep their values.
-  if (!gated && in_host_) ready_.block(stream_);
-  if (gated || in_host_) staged_.copyOut();
-  done_.record(stream_);
+  done_.record(stream());
   second_part_ = true;
 }
 
 void DeviceOp::follow() {
   {
     std::lock_guard lock(mutex_);
-    if (!second_part_) enqueueSecondPart(!ended_);
+    if (!second_part_) enqueueSecondPart();
   }
-  done_.block(currentStream(stream_.device()));
+  done_.block(currentStream(stream().device()));
 }
 
 void DeviceOp::onEnded() {
@@ -136,10 +102,11 @@ void DeviceOp::onEnded() {
 }
 
 void DeviceOp::finish(bool good) {
-  if (!good) staged_.blank(!in_host_);
+  if (!good) std::call_once(failed_, [this] { staged_.blank(); });
+  if (!good && prepare_) writes_ = false;  // host memory may hold the unscaled sum of this host
   onEnded();
   std::lock_guard lock(mutex_);
-  if (!second_part_) enqueueSecondPart(false);
+  if (!second_part_) enqueueSecondPart();
 }
 
 }  // namespace papilio::pg

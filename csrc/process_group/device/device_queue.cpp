@@ -1,10 +1,10 @@
 #include "process_group/device/device_queue.hpp"
 
-#include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/Exception.h>
 #include <pthread.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "process_group/device/capture_mode.hpp"
 
@@ -22,22 +22,8 @@ constexpr std::chrono::microseconds kLongestPause{200};
 
 DeviceQueue::DeviceQueue(c10::DeviceType type) : type_(type), thread_([this] { main(); }) {}
 
-c10::Stream DeviceQueue::takeStream(c10::Device device) {
-  std::lock_guard lock(mutex_);
-  auto& idle = idle_streams_[device.index()];
-  if (idle.empty()) {
-    // torch hands out a few dozen, in turn. Beyond them two collectives share one: correct, but the
-    // later can not pass the earlier.
-    return c10::impl::VirtualGuardImpl(type_).getStreamFromGlobalPool(device,
-                                                                      /*isHighPriority=*/true);
-  }
-  const auto stream = idle.back();
-  idle.pop_back();
-  return stream;
-}
-
 std::shared_ptr<DeviceOp> DeviceQueue::begin(Staged staged, std::vector<at::Tensor> keep,
-                                             const std::optional<SumIssue>& sum) {
+                                             DeviceOp::Prepare prepare) {
   {
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [&] {
@@ -45,15 +31,9 @@ std::shared_ptr<DeviceOp> DeviceQueue::begin(Staged staged, std::vector<at::Tens
     });
     TORCH_CHECK_WITH(DistBackendError, !stopping_, "papilio: the group was shut down");
   }
-  const auto device = *staged.device();
-  const auto stream = takeStream(device);
-  std::shared_ptr<DeviceOp> op;
-  if (sum) {
-    op = std::make_shared<DeviceOp>(std::move(staged), std::move(keep), stream, takeStream(device),
-                                    *sum);
-  } else {
-    op = std::make_shared<DeviceOp>(std::move(staged), std::move(keep), stream);
-  }
+  const auto lease = leaseStream(*staged.device());
+  auto op =
+      std::make_shared<DeviceOp>(std::move(staged), std::move(keep), lease, std::move(prepare));
   std::lock_guard lock(mutex_);
   flying_.push_back(op);
   pinned_ += op->bytes();
@@ -88,11 +68,11 @@ bool DeviceQueue::submitReady(std::unique_lock<std::mutex>& lock) {
   if (waiting_.empty()) return false;
   auto& first = waiting_.front();  // a deque's elements stay where they are
   lock.unlock();
-  const bool ready = !first.op || first.op->pollReady();
+  const bool ready = !first.op || first.op->ready();
   lock.lock();
   if (!ready && !forced()) return false;
   lock.unlock();
-  first.submit();
+  std::exchange(first.submit, nullptr)();  // releasing what it holds may need the interpreter lock
   lock.lock();
   waiting_.pop_front();
   changed_.notify_all();
@@ -108,10 +88,7 @@ bool DeviceQueue::dropDone(std::unique_lock<std::mutex>& lock) {
   flying_.erase(first_done, flying_.end());
   for (const auto& op : done) {
     pinned_ -= op->bytes();
-    for (const auto& stream : op->streams()) {
-      auto& idle = idle_streams_[stream.device_index()];
-      if (std::find(idle.begin(), idle.end(), stream) == idle.end()) idle.push_back(stream);
-    }
+    returnStream(op->lease());
   }
   changed_.notify_all();
   lock.unlock();

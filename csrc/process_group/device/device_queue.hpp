@@ -1,7 +1,8 @@
 // What brings collectives of tensors on a device to the engine: in the order in which they were
-// issued, each when its inputs are in host memory. One per backend, with one thread, from its first
-// such collective on. A collective on CPU tensors goes this way too while others are before it: the
-// ranks number their collectives by the order in which the engine gets them.
+// issued, each when its inputs are in host memory. A backend has one for collectives and one for
+// messages, each with a thread, from their first use on. A collective on CPU tensors goes this way
+// too while others are before it: the ranks number their collectives by the order in which the
+// engine gets them.
 #pragma once
 
 #include <c10/core/Stream.h>
@@ -11,7 +12,6 @@
 #include <cstdint>
 #include <deque>
 #include <functional>
-#include <map>
 #include <memory>
 #include <mutex>
 #include <thread>
@@ -30,9 +30,9 @@ class DeviceQueue {
   ~DeviceQueue() = default;
 
   // Enqueues the collective on the device, behind the caller's current stream. Blocks while more
-  // than kPinnedBudget of host memory is in use by others. Its one tensor may be added up first.
+  // than kPinnedBudget of host memory is in use by others.
   std::shared_ptr<DeviceOp> begin(Staged staged, std::vector<at::Tensor> keep,
-                                  const std::optional<SumIssue>& sum = std::nullopt);
+                                  DeviceOp::Prepare prepare);
   // Calls `submit` on the queue's thread, after those that were added before, when `op` (may be
   // null) is ready.
   void add(std::shared_ptr<DeviceOp> op, Submit submit);
@@ -57,7 +57,6 @@ class DeviceQueue {
   bool submitReady(std::unique_lock<std::mutex>& lock);
   bool dropDone(std::unique_lock<std::mutex>& lock);
   bool forced() const;
-  c10::Stream takeStream(c10::Device device);
 
   const c10::DeviceType type_;
   mutable std::mutex mutex_;
@@ -65,7 +64,6 @@ class DeviceQueue {
   std::condition_variable changed_;
   std::deque<Waiting> waiting_;  // the first stays until it has been submitted
   std::vector<std::shared_ptr<DeviceOp>> flying_;
-  std::map<c10::DeviceIndex, std::vector<c10::Stream>> idle_streams_;
   std::uint64_t pinned_ = 0;
   bool stopping_ = false;
   std::chrono::steady_clock::time_point stop_at_;

@@ -3,57 +3,54 @@
 #include <ATen/DeviceAccelerator.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
-#include <map>
-#include <memory>
-#include <mutex>
-#include <utility>
+#include <atomic>
 
 #include "process_group/device/device_registry.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 
 namespace papilio::pg {
 
-std::optional<c10::Device> ownDevice() {
+namespace {
+
+std::atomic<engine::DeviceWork*> direct_work{nullptr};
+
+// Null if torch has no accelerator here, or this build has no kernels for it.
+device::DeviceMemory* acceleratorMemory() {
   const auto type = at::getAccelerator(/*checked=*/false);
-  if (!type || deviceMemory(*type) == nullptr) return std::nullopt;
-  const c10::impl::VirtualGuardImpl guard(*type);
-  if (guard.deviceCount() == 0) return std::nullopt;
-  return guard.getDevice();
+  auto* memory = type ? deviceMemory(*type) : nullptr;
+  return memory != nullptr && c10::impl::VirtualGuardImpl(*type).deviceCount() > 0 ? memory
+                                                                                   : nullptr;
 }
 
+}  // namespace
+
 std::string obstacleToDirect() {
-  if (!ownDevice()) return "torch has no device here that this build of papilio has kernels for";
+  if (acceleratorMemory() == nullptr)
+    return "torch has no device here that this build of papilio has kernels for";
   return ucx::obstacleToDevices();
 }
 
 std::optional<device::Kind> directKind(const std::string& gpu_direct,
                                        const std::function<void(const std::string&)>& log) {
   if (gpu_direct == "off") return std::nullopt;
-  const auto device = ownDevice();
-  const std::string why = gpu_direct == "on" && device ? "" : obstacleToDirect();
-  if (why.empty()) return deviceMemory(device->type())->kind();
+  const auto* memory = acceleratorMemory();
+  const std::string why = gpu_direct == "on" && memory != nullptr ? "" : obstacleToDirect();
+  if (why.empty()) return memory->kind();
   log("gpu_direct='" + gpu_direct + "', but tensors on devices go through host memory: " + why);
   return std::nullopt;
 }
 
-engine::LaneFactory onDevice(c10::Device device, engine::LaneFactory lanes) {
-  lanes.transport = [device, open = std::move(lanes.transport)](engine::TransportObserver& observer,
-                                                                ProcessId self) {
-    deviceMemory(device.type())->exchangeCurrent(device.index());
-    return open(observer, self);
-  };
-  return lanes;
+c10::Device chooseDirectDevice(c10::Device device) {
+  static const c10::Device chosen = [device] {
+    auto* memory = deviceMemory(device.type());
+    TORCH_CHECK_VALUE(memory != nullptr, "papilio: gpu_direct has no kernels for tensors on ",
+                      device, "; set gpu_direct='off'");
+    direct_work = new engine::DeviceWork(*memory, device.index());
+    return device;
+  }();
+  return chosen;
 }
 
-engine::DeviceWork& workOn(c10::Device device) {
-  static std::mutex mutex;
-  static auto* all = new std::map<std::pair<c10::DeviceType, int>, engine::DeviceWork*>;
-  std::lock_guard lock(mutex);
-  auto*& work = (*all)[{device.type(), device.index()}];
-  if (work == nullptr) {
-    work = new engine::DeviceWork(*deviceMemory(device.type()), device.index());
-  }
-  return *work;
-}
+engine::DeviceWork* directWork() { return direct_work; }
 
 }  // namespace papilio::pg

@@ -8,14 +8,9 @@
 #include <optional>
 #include <string>
 
-#include "engine/engine.hpp"
 #include "engine/memory/device_work.hpp"
 
 namespace papilio::pg {
-
-// Of the kind that torch uses here, the one that is the calling thread's; nullopt: there is none,
-// or this build has no kernels for it.
-std::optional<c10::Device> ownDevice();
 
 // Why data can not go from a GPU here to one of another host; empty: it can.
 std::string obstacleToDirect();
@@ -25,10 +20,10 @@ std::string obstacleToDirect();
 std::optional<device::Kind> directKind(const std::string& gpu_direct,
                                        const std::function<void(const std::string&)>& log);
 
-// UCX wants the thread that uses it to have a device.
-engine::LaneFactory onDevice(c10::Device device, engine::LaneFactory lanes);
-
-// Made when it is first asked for; lives as long as the process. Throws std::runtime_error.
-engine::DeviceWork& workOn(c10::Device device);
+// Returns the device on which this process reduces, which is the one that the first call names.
+// Throws std::runtime_error.
+c10::Device chooseDirectDevice(c10::Device device);
+// Null until the device is chosen; then it lives as long as the process. Never blocks.
+engine::DeviceWork* directWork();
 
 }  // namespace papilio::pg

@@ -1,195 +1,167 @@
 #include "process_group/device/host_backend.hpp"
 
-#include <ATen/core/grad_mode.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
+#include <c10/core/StreamGuard.h>
 #include <c10/util/Exception.h>
 
 #include <algorithm>
-#include <thread>
-#include <utility>
 
-#include "core/hash.hpp"
-#include "process_group/collectives/convert.hpp"
+#include "core/kinds.hpp"
 
 namespace papilio::pg {
 
 namespace {
-constexpr double kLeastWeight = 1e-30;  // where all weights are 0, the mean is 0 too
 
-float modelNumber(std::uint64_t fingerprint, DType dtype, std::int64_t numel) {
-  const auto hash = hashCombine(hashCombine(fingerprint, static_cast<std::uint64_t>(dtype)),
-                                static_cast<std::uint64_t>(numel));
-  return static_cast<float>(1 + (hash >> 42));  // 22 bits
+using Step = fault::HostPlan::Step;
+
+constexpr Duration kStartLimit = 120s;  // nothing waits for a start, so this can be generous
+constexpr Duration kShutdownLimit = 5s;
+constexpr Duration kPeerCheckPeriod = 20ms;
+
+Time now() { return Time{std::chrono::steady_clock::now().time_since_epoch()}; }
+
+// A banned rank still takes part in collectives, whereas a suspect one has been evicted.
+ContributorSet liveRanks(engine::Group& group) {
+  using enum fault::PeerState;
+  ContributorSet out;
+  for (const auto& peer : group.peers()) {
+    if (peer.state == live || peer.state == blacklisted || peer.state == self)
+      out.insert(peer.rank);
+  }
+  return out;
 }
+
+fault::ReportChunk chunkOf(const fault::HostPlan& plan, const RoundShape& shape) {
+  return {0, shape.numel, fault::Source::reduced, plan.ranks, plan.weight};
+}
+
 }  // namespace
 
-HostBackend::HostBackend(Config config, Make make)
-    : config_(std::move(config)), make_(std::move(make)) {}
-
-HostBackend::Inner HostBackend::inner() {
-  {
-    std::lock_guard lock(mutex_);
-    if (inner_ || !broken_.empty()) return broken_.empty() ? inner_ : nullptr;
-  }
-  Inner made = make_();  // not under the lock: it may wait for the interpreter's
-  std::lock_guard lock(mutex_);
-  if (!inner_) inner_ = std::move(made);
-  return inner_;
+HostSum HostBackend::newSum(const at::Tensor& tensor) const {
+  return {tensor, config_.options.weight, config_.options.nonfinite == fault::NonFinite::drop};
 }
 
-std::shared_ptr<HostSum> HostBackend::begin(const at::Tensor& tensor, const RoundShape&) {
+bool HostBackend::run(const HostSum& sum, Ballots& ballots, DeviceOp& op,
+                      engine::AllreduceRequest& request) {
+  engine::Group& group = ballots.group();
+  const RoundShape& shape = request.shape;
+  largest_ = std::max(largest_, sum.values().numel());
+  const auto plan = fault::planHostSum(ballots.exchange(prepareBallot(sum, group)), config_.local);
+  // A live rank that has not voted has timed out, and expects the staged all-reduce to follow.
+  const auto absent = config_.local - plan.ranks;
+  const bool all_voted =
+      plan.ranks.contains(config_.me) && (absent.empty() || (absent & liveRanks(group)).empty());
+  at::Tensor result;
+  if (all_voted) {
+    if (plan.step == Step::close) communicator_.reset();
+    if (plan.step == Step::start) start(plan.ranks, ballots.last().seq, sum.values().device());
+    if (plan.step == Step::sum) result = reduce(sum, plan, shape, group, op.stream());
+  }
+
+  bool confirmed = false;
+  ballots.exchange({.yes = result.defined()}, [&](const auto& cast, fault::Report& report) {
+    confirmed = result.defined() && fault::confirmsHostSum(cast, plan);
+    if (!confirmed || !config_.only_host) return;
+    report.shape = shape;
+    report.nbytes = result.nbytes();
+    report.chunks = {chunkOf(plan, shape)};
+    report.algorithm = Algorithm::host_backend;
+  });
+  if (confirmed && config_.only_host) {
+    op.deliver(result);
+    return true;
+  }
+  const auto error = ballots.last().error.kind;
+  if (result.defined() &&
+      (error == fault::ErrorKind::deadline_exceeded || error == fault::ErrorKind::aborted)) {
+    group.abort("a call timed out or was aborted while the ranks confirmed a sum by " +
+                config_.name + ", so this rank cannot know how the others continued");
+  }
+  if (confirmed) {
+    request.share = fault::HostShare{{chunkOf(plan, shape)}, {}};
+  } else {
+    request.algorithm = config_.only_host ? Algorithm::butterfly : Algorithm::hierarchical;
+  }
+  const Time limit = now() + config_.options.timeout;
+  op.stage(confirmed ? result : at::Tensor(), [&] { return group.aborted() || now() > limit; });
+  return false;
+}
+
+fault::HostBallot HostBackend::prepareBallot(const HostSum& sum, engine::Group& group) {
+  fault::HostBallot ballot{.weight = config_.options.weight};
+  ballot.yes =
+      pollStarted() && communicator_->device() == sum.values().device() && !sum.foundNonFinite();
+  ballot.communicator = communicator_ ? started_by_.value : 0;
+  ballot.connected = connected_;
+  ballot.may_start = backoff_.allows(now());
+  for (const auto& ban : group.blacklist()) ballot.banned.insert(ban.entry.rank);
+  return ballot;
+}
+
+bool HostBackend::pollStarted() {
+  if (!communicator_) return false;
   try {
-    const Inner backend = inner();
-    if (!backend) return nullptr;
-    std::shared_ptr<BackendSum> sum(new BackendSum(shared_from_this(), tensor));
-    std::vector<at::Tensor> tensors{sum->sums_};
-    sum->work_ = backend->allreduce(tensors);
-    return sum;
+    if (communicator_->started().wait_for(0s) == std::future_status::ready) {
+      communicator_->started().get();
+      return true;
+    }
+    TORCH_CHECK(now() < started_at_ + kStartLimit, "it did not start within ",
+                toSeconds(kStartLimit), " s");
   } catch (const std::exception& error) {
     fail(error.what());
-    return nullptr;
+  }
+  return false;
+}
+
+void HostBackend::start(const ContributorSet& ranks, Seq vote, c10::Device device) {
+  started_by_ = vote;
+  started_at_ = now();
+  connected_ = ranks;
+  const auto rank = static_cast<int>((ranks & ContributorSet::firstN(config_.me.value)).count());
+  communicator_.emplace(
+      [make = config_.make, name = config_.name,
+       key = config_.key + "-" + std::to_string(vote.value), rank,
+       size = static_cast<int>(ranks.count())] { return make(name, key, rank, size); },
+      device, largest_);
+}
+
+at::Tensor HostBackend::reduce(const HostSum& sum, const fault::HostPlan& plan,
+                               const RoundShape& shape, engine::Group& group, c10::Stream stream) {
+  // The sum must end before ranks that wait in the second vote consider this one late.
+  const Duration limit = config_.options.patience / 2;
+  const Time deadline = now() + limit;
+  try {
+    TORCH_CHECK(communicator_, "this rank has no communicator");
+    const auto summed = communicator_->sum(sum.values(), stream);
+    while (summed.wait_for(kPeerCheckPeriod) != std::future_status::ready) {
+      TORCH_CHECK(!group.aborted(), "the group has ended");
+      const auto lost = plan.ranks - liveRanks(group);
+      TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
+      TORCH_CHECK(now() < deadline, "a sum took more than half of patience (", toSeconds(limit),
+                  " s); raise patience if no rank was frozen");
+    }
+    summed.get();
+    const c10::StreamGuard guard(stream);
+    if (config_.only_host) return sum.scale(timesMean(shape, config_.size), plan.weight);
+    return sum.scale(1.0, fault::combinedIsSum(shape.dtype) ? 1.0 : plan.weight);
+  } catch (const std::exception& error) {
+    fail(error.what());
+    return {};
   }
 }
 
 void HostBackend::fail(const std::string& why) {
-  {
-    std::lock_guard lock(mutex_);
-    if (!broken_.empty()) return;
-    broken_ = why;
-  }
+  communicator_.reset();
+  backoff_.onFailure(now());
   TORCH_WARN("papilio: rank ", config_.me.value, ": ", config_.name,
              " between the ranks of this host failed: ", why.substr(0, why.find('\n')),
-             ". These ranks bypass host_backend, which sends more bytes, until the next membership "
-             "change");
+             ". Tensors go through host memory until it has restarted");
 }
 
-void HostBackend::leave() {
-  std::lock_guard lock(mutex_);
-  if (broken_.empty()) broken_ = "the group has ended";
-}
-
-std::string HostBackend::outOfOrder() const {
-  std::lock_guard lock(mutex_);
-  return broken_;
-}
-
-void HostBackend::end(std::vector<at::Tensor> keep, c10::intrusive_ptr<c10d::Work> work) {
-  Inner backend;
-  {
-    std::lock_guard lock(mutex_);
-    backend = inner_;
-  }
-  // A backend may take long to end what hangs on a device, and writes to `keep` until then.
-  std::thread([backend = std::move(backend), keep = std::move(keep), work = std::move(work)] {
-    try {
-      if (backend) backend->abort();
-    } catch (const std::exception& error) {
-      TORCH_WARN("papilio: host_backend could not be shut down: ", error.what());
-    }
-  }).detach();
-}
-
-BackendSum::BackendSum(std::shared_ptr<HostBackend> backend, const at::Tensor& tensor)
-    : backend_(std::move(backend)),
-      dtype_(dtypeOf(tensor)),
-      numel_(tensor.numel()),
-      model_(modelNumber(backend_->config().fingerprint, dtype_, numel_)),
-      prepared_(tensor.device().type()) {
-  const at::NoGradGuard no_grad;
-  const auto& config = backend_->config();
-  const auto count = static_cast<std::int64_t>(config.members.size());
-  const auto me = std::find(config.members.begin(), config.members.end(), config.me);
-  const auto sum_type = tensor.scalar_type() == at::kDouble ? at::kDouble : at::kFloat;
-  sums_ = at::zeros({numel_ + 2 * count}, tensor.options().dtype(sum_type).requires_grad(false));
-  const auto values = sums_.narrow(0, 0, numel_);
-  values.copy_(tensor.detach().view({-1}));
-  if (config.weight != 1.0F) values.mul_(config.weight);
-  const auto finite = at::isfinite(values).all();
-  values.masked_fill_(finite.logical_not(), 0.0);
-  sums_.narrow(0, numel_ + (me - config.members.begin()), 1)
-      .fill_(config.weight)
-      .masked_fill_(finite.logical_not(), -1.0);
-  sums_.narrow(0, numel_ + count + (me - config.members.begin()), 1).fill_(model_);
-  const c10::impl::VirtualGuardImpl guard(tensor.device().type());
-  prepared_.record(guard.getStream(tensor.device()));
-}
-
-BackendSum::State BackendSum::fail(const std::string& why) {
-  backend_->fail(why);
-  backend_->end({sums_}, std::move(work_));
-  return State::failed;
-}
-
-BackendSum::State BackendSum::look() {
-  try {
-    if (!work_) return State::failed;
-    if (!backend_->outOfOrder().empty()) return fail("");
-    if (work_->isCompleted()) {
-      if (const auto error = work_->exception()) std::rethrow_exception(error);
-      return State::there;
-    }
-  } catch (const std::exception& error) {
-    return fail(error.what());
-  }
-  const auto now = Clock::now();
-  if (!deadline_ && prepared_.query()) deadline_ = now + backend_->config().limit;
-  if (!deadline_ || now < *deadline_) return State::running;
-  return fail("an all-reduce timed out after " + std::to_string(backend_->config().limit.count()) +
-              " ms; a rank of this host is dead, late or issued another collective");
-}
-
-// Copies and no kernel: a kernel's first launch loads it, which may wait for a stream that is held
-// until this collective ends.
-void BackendSum::enqueueCopies(const at::Tensor& host) {
-  const at::NoGradGuard no_grad;
-  work_->wait();  // it is over: orders streams, for a backend that has one of its own
-  const auto onHost = [](const at::Tensor& like) {
-    return at::empty(like.sizes(), like.options().device(at::kCPU).pinned_memory(true));
-  };
-  if (fault::combinedIsSum(dtype_)) {
-    values_ = at::Tensor(host).view({-1});
-  } else {
-    mean_of_ = at::Tensor(host).view({-1});
-    values_ = onHost(sums_.narrow(0, 0, numel_));
-  }
-  const auto tail = sums_.narrow(0, numel_, sums_.numel() - numel_);
-  tail_ = onHost(tail);
-  values_.copy_(sums_.narrow(0, 0, numel_), /*non_blocking=*/true);
-  tail_.copy_(tail, /*non_blocking=*/true);
-}
-
-bool BackendSum::copyTo(const at::Tensor& host) {
-  try {
-    enqueueCopies(host);
-    return true;
-  } catch (const std::exception& error) {
-    fail(error.what());
-    return false;
-  }
-}
-
-void BackendSum::onArrival() {
-  if (!mean_of_.defined() || !share().combined()) return;
-  const at::NoGradGuard no_grad;
-  const double weight = tail_.narrow(0, 0, tail_.numel() / 2).clamp_min(0.0).sum().item<double>();
-  mean_of_.copy_(values_.div_(std::max(weight, kLeastWeight)));
-}
-
-fault::HostShare BackendSum::share() const {
-  fault::HostShare out;
-  fault::ReportChunk all;
-  all.stop = static_cast<std::uint64_t>(numel_);
-  const auto tail = tail_.to(at::kDouble);
-  const double* numbers = tail.const_data_ptr<double>();
-  const auto& members = backend_->config().members;
-  for (std::size_t i = 0; i < members.size(); ++i) {
-    const double weight = numbers[i];
-    if (numbers[members.size() + i] != static_cast<double>(model_)) return {};
-    (weight < 0 ? out.nonfinite : all.contributors).insert(members[i]);
-    all.weight += std::max(weight, 0.0);
-  }
-  if (!all.contributors.empty()) out.ranges.push_back(all);
-  return out;
+void HostBackend::shutdown() {
+  if (!communicator_) return;
+  const auto ended = communicator_->ended();
+  communicator_.reset();
+  ended.wait_for(kShutdownLimit);
 }
 
 }  // namespace papilio::pg

@@ -1,96 +1,56 @@
-// Sums of a host's tensors on devices by another c10d backend, NCCL for one (docs/adr/0012). It may
-// be strict, so it is never waited for without a limit; when it fails, its sum is left alone and
-// the ranks of this host take part with their own data, now and until the next view.
+// Sums the device tensors of a host's ranks with another c10d backend, usually NCCL
+// (docs/adr/0015). The ranks vote before and after each sum, and stage the tensor through host
+// memory unless both votes are unanimous. It owns the communicator, and runs on the device thread.
 #pragma once
 
-#include <ATen/ATen.h>
-#include <c10/core/Event.h>
-#include <torch/csrc/distributed/c10d/Backend.hpp>
-
-#include <chrono>
-#include <functional>
-#include <memory>
-#include <mutex>
 #include <optional>
 #include <string>
-#include <vector>
 
-#include "engine/engine.hpp"
+#include "process_group/device/ballots.hpp"
+#include "process_group/device/communicator.hpp"
+#include "process_group/device/device_op.hpp"
 #include "process_group/device/host_sum.hpp"
 
 namespace papilio::pg {
 
-class BackendSum;
-
-class HostBackend final : public HostSums, public std::enable_shared_from_this<HostBackend> {
+class HostBackend {
  public:
-  using Inner = c10::intrusive_ptr<c10d::Backend>;
-  // Makes the backend, at the first tensor. May take the interpreter lock, and may throw.
-  using Make = std::function<Inner()>;
+  using Make = std::function<c10::intrusive_ptr<c10d::Backend>(
+      const std::string& name, const std::string& key, int rank, int size)>;
   struct Config {
-    std::string name;           // of the backend, for people
-    std::vector<Rank> members;  // ranks of the whole group that share this host, ascending
+    std::string name;
+    std::string key;  // identifies this group, view and host
     Rank me;
-    float weight = 1.0F;
-    std::uint64_t fingerprint = 0;  // of the model
-    // For one sum, from when this rank's part is ready on its device.
-    std::chrono::milliseconds limit{0};
+    std::uint32_t size;
+    ContributorSet local;
+    bool only_host;
+    fault::GroupOptions options;
+    Make make;
   };
-  HostBackend(Config config, Make make);
+  explicit HostBackend(Config config) : config_(std::move(config)) {}
 
-  // Null: the backend is out of order.
-  std::shared_ptr<HostSum> begin(const at::Tensor& tensor, const RoundShape& shape) override;
-  // From now on there are no sums; those under way fail. Why it is out of order is logged once.
-  void fail(const std::string& why);
-  void leave() override;
-  std::string outOfOrder() const;
-
-  const Config& config() const { return config_; }
+  HostSum newSum(const at::Tensor& tensor) const;  // for any thread
+  // Returns true if the all-reduce is complete. Otherwise `request` is ready to be submitted.
+  bool run(const HostSum& sum, Ballots& ballots, DeviceOp& op, engine::AllreduceRequest& request);
+  // Ends the communicator and waits briefly for that. The device thread must have ended.
+  void shutdown();
 
  private:
-  friend class BackendSum;
-  Inner inner();
-  // Ends what the backend still does, in the background; `keep` lives until that is over.
-  void end(std::vector<at::Tensor> keep, c10::intrusive_ptr<c10d::Work> work);
+  fault::HostBallot prepareBallot(const HostSum& sum, engine::Group& group);
+  bool pollStarted();
+  void start(const ContributorSet& ranks, Seq vote, c10::Device device);
+  // Returns an undefined tensor after a failure.
+  at::Tensor reduce(const HostSum& sum, const fault::HostPlan& plan, const RoundShape& shape,
+                    engine::Group& group, c10::Stream stream);
+  void fail(const std::string& why);
 
   const Config config_;
-  const Make make_;
-  mutable std::mutex mutex_;
-  Inner inner_;
-  std::string broken_;
-};
-
-class BackendSum final : public HostSum {
- public:
-  State look() override;
-  bool copyTo(const at::Tensor& host) override;
-  // Makes the mean of 16-bit tensors, on the host.
-  void onArrival() override;
-  // Empty: no rank of this host has finite numbers, or one of them trains another model: the round
-  // with the own data finds out which.
-  fault::HostShare share() const override;
-
- private:
-  friend class HostBackend;
-  BackendSum(std::shared_ptr<HostBackend> backend, const at::Tensor& tensor);
-  State fail(const std::string& why);
-  void enqueueCopies(const at::Tensor& host);
-
-  using Clock = std::chrono::steady_clock;
-  const std::shared_ptr<HostBackend> backend_;
-  const DType dtype_;
-  const std::int64_t numel_;
-  const float model_;    // fingerprint, dtype and numel, as a number that float32 holds exactly
-  c10::Event prepared_;  // this rank's part is ready
-  std::optional<Clock::time_point> deadline_;
-  // Sums of the weighted tensors in float32 (float64 for float64), then, by member, the weight with
-  // which it is in there: -1 for one that was left out because of a NaN or an infinity; then, by
-  // member, what it takes this tensor for (model_).
-  at::Tensor sums_;
-  at::Tensor values_;  // both parts on the host
-  at::Tensor tail_;
-  at::Tensor mean_of_;  // where the mean goes, if the values are not what is wanted
-  c10::intrusive_ptr<c10d::Work> work_;
+  std::optional<Communicator> communicator_;
+  Seq started_by_;
+  Time started_at_{};
+  ContributorSet connected_;
+  std::int64_t largest_ = 0;  // elements of any tensor so far
+  fault::RestartBackoff backoff_;
 };
 
 }  // namespace papilio::pg

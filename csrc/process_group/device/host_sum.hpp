@@ -1,42 +1,28 @@
-// Level 0 on a device (docs/adr/0012): the tensors of the ranks of this host are added up before
-// the sum goes to host memory. By another backend (host_backend.hpp).
+// The buffers and arithmetic of one sum by the host backend. The backend works on a copy, so the
+// input is still intact if it fails. All device work is enqueued on the current stream.
 #pragma once
 
 #include <ATen/ATen.h>
 
-#include <cstdint>
-#include <memory>
-
-#include "engine/engine.hpp"
-
 namespace papilio::pg {
 
-// One sum. Except for share(), everything is for one thread at a time; nothing here waits for a
-// device or another rank.
 class HostSum {
  public:
-  virtual ~HostSum() = default;
-  enum class State : std::uint8_t { running, there, failed };
-  virtual State look() = 0;
-  // After `there`: enqueues what brings the sum to `host` (pinned) on the current stream. False:
-  // that could not be done, the sum has failed.
-  virtual bool copyTo(const at::Tensor& host) = 0;
-  // When what was enqueued is done. `host` holds sums of the
-  // weighted tensors, or weighted means (fault::combinedIsSum).
-  virtual void onArrival() = 0;
-  // Then. Empty: `host` is of no use, the own data is wanted.
-  virtual fault::HostShare share() const = 0;
-};
+  HostSum(const at::Tensor& input, float weight, bool scans);
 
-class HostSums {
- public:
-  virtual ~HostSums() = default;
-  // Issues the sum of `tensor` over the ranks of this host, behind what is in the current stream of
-  // its device. Ranks call it in the same order. `tensor` is read by that stream only. Null: out of
-  // order. The thread that calls may be made to wait.
-  virtual std::shared_ptr<HostSum> begin(const at::Tensor& tensor, const RoundShape& shape) = 0;
-  // From now on there are no sums; those under way end soon.
-  virtual void leave() = 0;
+  void prepare() const;
+  // These are valid when the device has finished prepare().
+  const at::Tensor& values() const { return values_; }  // weighted, in float32 or float64
+  bool foundNonFinite() const { return finite_.defined() && !*finite_.const_data_ptr<bool>(); }
+
+  // Returns values * times / over in the input's dtype. It overwrites the values.
+  at::Tensor scale(double times, double over) const;
+
+ private:
+  at::Tensor input_;
+  float weight_;
+  at::Tensor values_;
+  at::Tensor finite_;  // pinned; undefined unless the input is scanned
 };
 
 }  // namespace papilio::pg

@@ -116,10 +116,9 @@ void Staged::copyOut() const {
   }
 }
 
-void Staged::blank(bool all) const {
+void Staged::blank() const {
   for (const auto& pair : pairs_) {
-    if (pair.host.is_cpu() && (all || !pair.in))
-      std::memset(pair.host.data_ptr(), 0, pair.host.nbytes());
+    if (pair.host.is_cpu() && !pair.in) std::memset(pair.host.data_ptr(), 0, pair.host.nbytes());
   }
 }
 

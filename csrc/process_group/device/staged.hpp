@@ -46,9 +46,8 @@ class Staged {
   // Enqueued on the current stream of the device, if there is one.
   void copyIn() const;
   void copyOut() const;
-  // Zeros in what is only written: after a failure it holds pieces, or memory of other tensors. In
-  // all of it, if nothing was copied in.
-  void blank(bool all) const;
+  // Zeros in what is only written: after a failure it holds pieces, or memory of other tensors.
+  void blank() const;
 
  private:
   struct Pair {

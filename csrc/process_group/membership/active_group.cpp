@@ -1,7 +1,7 @@
 #include "process_group/membership/active_group.hpp"
 
 #include <algorithm>
-#include <sstream>
+#include <string>
 
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
@@ -12,35 +12,34 @@ namespace papilio::pg {
 
 namespace {
 
-std::shared_ptr<HostSums> hostBackendFor(const GroupSpec& spec, const engine::GroupConfig& group,
-                                         const std::vector<Rank>& members) {
-  std::uint64_t key = group.id.value;
-  for (const Rank member : members) key = hashCombine(key, hashBytes(group.records[member.value]));
-  std::ostringstream name;  // of a place where the members meet
-  name << std::hex << key;
-  HostBackend::Config config;
-  config.name = spec.settings.host_backend;
-  config.members = members;
-  config.me = group.rank;
-  config.weight = spec.settings.group.weight;
-  config.fingerprint = group.options.fingerprint;
-  config.limit = std::chrono::duration_cast<Millis>(group.options.patience / 2);
+// Returns null if the options name no backend, or if no host has two ranks.
+std::shared_ptr<HostBackend> hostBackendFor(const GroupSpec& spec,
+                                            const engine::GroupConfig& group) {
+  const std::string& name = spec.settings.host_backend;
+  if (name.empty() || name == "papilio" || !spec.listeners.make_host_backend) return nullptr;
+  ContributorSet local;
+  std::uint64_t hash = hashCombine(group.id.value, group.view.value);
+  for (std::uint32_t r = 0; r < group.places.size(); ++r) {
+    if (group.places[r] != group.places[group.rank.value]) continue;
+    local.insert(Rank{r});
+    hash = hashCombine(hash, hashBytes(group.records[r]));
+  }
+  const bool only_host = local.count() > 1 && local.count() + group.absent.count() == group.size;
+  if (!only_host && !group.options.hierarchical) return nullptr;
   return std::make_shared<HostBackend>(
-      std::move(config),
-      [make = spec.listeners.make_host_backend, kind = spec.settings.host_backend, key = name.str(),
-       rank = static_cast<int>(std::ranges::find(members, group.rank) - members.begin()),
-       size = static_cast<int>(members.size())] { return make(kind, key, rank, size); });
+      HostBackend::Config{name, std::to_string(hash), group.rank, group.size, local, only_host,
+                          group.options, spec.listeners.make_host_backend});
 }
 
-std::optional<c10::Device> directDevice(const Settings& settings, const Meeting& met) {
+bool usesGpuDirect(const Settings& settings, const Meeting& met) {
   const bool wanted = settings.gpu_direct != "off" && settings.hierarchy != "host" &&
                       settings.host_backend.empty() && settings.group.codec == Codec::raw &&
                       met.view != ViewNumber{0};
   for (std::uint32_t r = 0; r < met.records.size() && wanted; ++r) {
     if (met.absent.contains(Rank{r})) continue;
-    if (!control::reachesDevices(met.records[r])) return std::nullopt;
+    if (!control::reachesDevices(met.records[r])) return false;
   }
-  return wanted ? ownDevice() : std::nullopt;
+  return wanted;
 }
 
 engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Meeting& met,
@@ -79,21 +78,18 @@ engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Mee
   return config;
 }
 
-// Returns the ranks of this host. The list is empty if a second level would save nothing, because
-// there is only one host or no host has two ranks.
-std::vector<Rank> localRanks(const Meeting& met, Rank rank) {
+// A second level saves nothing if there is only one host, or if no host has two ranks.
+bool gainsFromHierarchy(const Meeting& met, Rank rank) {
   const auto hosts = hostsOf(met);
   const auto mine = hosts[rank.value];
-  std::vector<Rank> members;
   bool others = false;
   bool shared = false;
   for (std::uint32_t r = 0; r < hosts.size(); ++r) {
     if (met.absent.contains(Rank{r})) continue;
-    if (hosts[r] == mine) members.push_back(Rank{r});
     others = others || hosts[r] != mine;
     shared = shared || std::count(hosts.begin(), hosts.end(), hosts[r]) > 1;
   }
-  return others && shared ? members : std::vector<Rank>{};
+  return others && shared;
 }
 
 }  // namespace
@@ -103,31 +99,22 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
   const Settings& settings = spec.settings;
   auto config = configFor(process, spec, met, rank, timeout);
   const bool by_host = settings.hierarchy != "off" && met.view != ViewNumber{0};
-  const auto local = by_host ? localRanks(met, rank) : std::vector<Rank>{};
+  config.options.hierarchical = by_host && gainsFromHierarchy(met, rank);
   ActiveGroup out;
   out.ring = {rank.value, config.size};
-  out.direct = directDevice(settings, met);
+  out.host_backend = hostBackendFor(spec, config);
   out.callbacks = process.sharedCallbacks();
   out.topology = {.ranks = config.size,
                   .shared_memory = config.options.near,
-                  .hierarchical = !local.empty(),
-                  .host_backend = !settings.host_backend.empty() &&
-                                  settings.host_backend != "papilio" &&
-                                  spec.listeners.make_host_backend,
-                  .gpu_direct = out.direct.has_value(),
+                  .hierarchical = config.options.hierarchical,
+                  .host_backend = out.host_backend != nullptr,
+                  .gpu_direct = usesGpuDirect(settings, met),
                   .codec = settings.group.codec,
                   .weight = settings.group.weight};
-  if (out.direct) config.device = [device = *out.direct] { return &workOn(device); };
-  config.options.hierarchical = out.topology.hierarchical;
-  if (out.topology.host_backend && local.size() > 1)
-    out.host_sums = hostBackendFor(spec, config, local);
+  if (out.topology.gpu_direct) config.device = directWork;
+  if (out.topology.gpu_direct || out.topology.host_backend) disableGates();
   out.group = process.engine().createGroup(std::move(config));
   return out;
-}
-
-engine::Group& ActiveGroup::ending() const {
-  if (host_sums) host_sums->leave();
-  return *group;
 }
 
 }  // namespace papilio::pg

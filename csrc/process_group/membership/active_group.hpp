@@ -1,13 +1,10 @@
 // Builds the engine group for one set of members.
 #pragma once
 
-#include <c10/core/Device.h>
-
 #include <functional>
 #include <memory>
 
 #include "process_group/collectives/strict_requests.hpp"
-#include "process_group/device/host_sum.hpp"
 #include "process_group/membership/rendezvous.hpp"
 #include "process_group/options.hpp"
 #include "process_group/process.hpp"
@@ -17,6 +14,7 @@ namespace papilio::pg {
 using Millis = std::chrono::milliseconds;
 
 class BackendPapilio;
+class HostBackend;
 // What a group tells its creator, and asks of it. All may be empty.
 struct Listeners {
   std::function<void(const std::string& group, const fault::Event&)> on_event;  // callback threads
@@ -39,13 +37,11 @@ struct GroupSpec {
 struct ActiveGroup {
   Ring ring;
   Topology topology;
-  std::optional<c10::Device> direct;    // where gpu_direct averages
-  std::shared_ptr<HostSums> host_sums;  // null if this host has one rank or no host backend
+  // For gpu_direct: every member has chosen its device. Only the device thread uses it.
+  std::shared_ptr<bool> devices_chosen = std::make_shared<bool>(false);
+  std::shared_ptr<HostBackend> host_backend;  // null unless the topology has one
   std::shared_ptr<CallbackThreads> callbacks;
   std::shared_ptr<engine::Group> group;
-
-  // Stops the host backend, and returns the group for the caller to leave or abort.
-  engine::Group& ending() const;
 };
 
 // The members need not be connected yet.

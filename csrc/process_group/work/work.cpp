@@ -237,6 +237,8 @@ bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
   const auto error = waitOnHost(timeout);
   timeWaitedByThread() += std::chrono::steady_clock::now() - began;
   endRecording();
+  // Without a gate, follow() would take a failure that is not published yet for a running call.
+  if (device_ && error && ended_ && !device_->mayGate()) device_->finish(false);
   if (device_) device_->follow();
   synchronize();
   if (error) {
@@ -248,11 +250,14 @@ bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
 
 void WorkPapilio::blockCurrentStream() {
   if (!device_) return Work::blockCurrentStream();
-  if (!followOnDevice()) wait();
+  if (followOnDevice()) return;
+  const auto unlocked = releaseInterpreter();
+  wait();
 }
 
-// False: it has failed already, and wait() says so.
+// False: the caller has to wait, or it has failed already and wait() says so.
 bool WorkPapilio::followOnDevice() {
+  if (!device_->mayGate()) return false;
   std::unique_lock lock(mutex_);
   if (completed_ && completion_->error) return false;
   followed_ = true;

@@ -36,7 +36,7 @@ class WorkPapilio final : public compat::Work {
               std::shared_ptr<DeviceOp> device, Staged copies = {});
   ~WorkPapilio() override;
 
-  // Called once, by the thread that submits: right before, and right after. What ends in between
+  // Called by the thread that submits: right before, and right after. What ends in between
   // it publishes itself, if it `awaits` the work.
   void onIssuing(bool awaits) {
     if (awaits) ++waiting_;
@@ -54,8 +54,8 @@ class WorkPapilio final : public compat::Work {
   // kNoTimeout: the collective's own timeout. After an explicit timeout the collective is ended
   // with DeadlineExceeded and that is thrown.
   // On a device the current stream waits, not the caller, unless a timeout is given, it is a
-  // barrier, or it receives from any source. A collective that fails after that is reported by the
-  // next one that is issued.
+  // barrier, it receives from any source, or it may not use a gate. A collective that fails after
+  // that is reported by the next one that is issued.
   bool wait(std::chrono::milliseconds timeout = kNoTimeout) override;
   void blockCurrentStream() override;
   // Group rank that a received message came from.

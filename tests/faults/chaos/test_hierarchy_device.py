@@ -11,6 +11,7 @@ import time
 import network
 import pytest
 from cluster import Rank, wait_until
+from device_paths import require_path
 from device_ranks import LIMIT, NAMES, OnDevice, contributors, options_for, require_whole
 from test_hierarchy import Hosts
 
@@ -19,7 +20,7 @@ import device_under_test as dev
 dist.init_process_group(
     f"cpu:papilio,{dev.NAME}:papilio",
     timeout=timedelta(seconds=30),
-    pg_options=papilio.Options(hierarchy="host", host_backend=%s, %s),
+    pg_options=papilio.Options(host_backend=%s, %s),
 )
 """
 
@@ -39,29 +40,18 @@ class Devices(OnDevice, Hosts):
         super().__init__(net, "host", init=False)
         self._begin = INIT % (backend, options)
 
-    def sums(self, rank: int) -> int:
-        return self[rank].run("import device_under_test as dev; result = dev.sums()")
-
 
 def complaints(rank: Rank) -> list:
     return [line for line in rank.errors if "between the ranks of this host failed" in line]
 
 
 # "papilio" combines tensors in host memory.
-BACKENDS = ["dev.HOST_BACKEND", "'papilio'"]
+BACKENDS = {"dev.HOST_BACKEND": "host_backend", "'papilio'": "hierarchical"}
 
 
-def test_sums_are_exact_and_made_on_the_device(net):
+def test_host_backend(net):
     with Devices(net) as ranks:
-        calls = ["1", "2, op='avg'", "3, dtype='float64'", "4, 100_003, dtype='bfloat16', op='avg'"]
-        for call in calls:
-            require_whole(ranks.reduced(call))
-        assert ranks.run("result = papilio.last_report().algorithm") == ["host_backend"] * 4
-        if ranks.sums(0) != 1:  # counted
-            assert [ranks.sums(rank) for rank in range(4)] == [len(calls)] * 4
-        require_whole(ranks.reduced("5, 1000"))  # too small for two levels
-        assert ranks.sums(0) in (1, len(calls))
-        ranks.require_order()
+        require_path(ranks, "host_backend")
         assert not any(complaints(rank) for rank in ranks.ranks)
 
 
@@ -69,6 +59,7 @@ def test_sums_are_exact_and_made_on_the_device(net):
 def test_weights_count_within_a_host(net, backend):
     """Ranks 0 to 3 weigh 1, 3, 1 and 1; tensors are full of rank + 1."""
     with Devices(net, "weight=3.0 if rank == 1 else 1.0", backend) as ranks:
+        ranks.reach(BACKENDS[backend])
         text = """
 x = torch.full((100_000,), float(rank + 1)).to(dev.NAME)
 dist.all_reduce(x, dist.ReduceOp.AVG)
@@ -82,12 +73,11 @@ result = x.cpu().unique().tolist()
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_rank_with_a_nan_is_left_out_of_its_hosts_sum(net, backend):
     with Devices(net, "nonfinite='drop'", backend) as ranks:
-        ranks.reduced("1")
+        ranks.reach(BACKENDS[backend])
         answers = ranks.run(NAMES + "result = reduced(2, spoil=rank == 1)", timeout=LIMIT)
         for rank, answer in enumerate(answers):
-            # In host memory, only the chunk with the NaN omits the rank.
-            clean = {(0, 1, 2, 3)} if backend == "'papilio'" else set()
-            assert contributors(answer["report"]) == {(0, 2, 3)} | clean, answer["report"]
+            # Only the chunk with the NaN omits the rank.
+            assert contributors(answer["report"]) == {(0, 2, 3), (0, 1, 2, 3)}, answer["report"]
             assert answer["report"]["blamed"] == {"1": "nonfinite"}
             assert answer["wrong"] == 0, (rank, answer)
         require_whole(ranks.reduced("3"))
@@ -113,22 +103,10 @@ except papilio.SchemaMismatch as error:
         assert set(answers[0][0]["report"]["blamed"]) == {"1"}
 
 
-def test_a_device_that_is_busy_is_not_a_backend_that_hangs(net):
-    """The gradients take longer than a sum may, on all ranks."""
-    with Devices(net) as ranks:
-        require_whole(ranks.reduced("1"))
-        before = ranks.sums(0)
-        require_whole(ranks.reduced("2, busy=1.6"))  # limit of a sum: 1 s
-        assert not any(complaints(rank) for rank in ranks.ranks)
-        if before != 1 or ranks.sums(0) != 1:
-            assert ranks.sums(0) == before + 1
-
-
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_dead_or_frozen_rank_costs_itself_and_no_host(net, how):
     with Devices(net, options_for(how)) as ranks:
-        require_whole(ranks.reduced("1"))
-        before = ranks.sums(0)
+        ranks.reach("host_backend")
         ranks[1].signal(how)
         begin = time.monotonic()
         for salt in range(2, 8):
@@ -139,11 +117,8 @@ def test_a_dead_or_frozen_rank_costs_itself_and_no_host(net, how):
         for answer in answers:
             assert contributors(answer["report"]) == {(0, 2, 3)}
             assert answer["seconds"] < 1.0
-        (said,) = complaints(ranks[0])  # once, by whom it concerns
-        assert "rank 0" in said and "until the next membership change" in said
-        assert not complaints(ranks[2]) and not complaints(ranks[3])
-        if before != 1 or ranks.sums(2) != 1:
-            assert ranks.sums(2) == 7  # the other host still adds up on its device
+        used = [answer["report"]["algorithm"] for answer in answers]
+        assert used == ["hierarchical", "host_backend", "host_backend"]
         ranks.require_order([0, 2, 3])
 
 
@@ -186,15 +161,18 @@ job = papilio.attach(model, optimizer)
 while not (store.check(["stop"]) and job.step >= int(store.get("stop"))):
     gradient = torch.full((20_000,), float(job.step % 7 + 6)).to(dev.NAME)
     dist.all_reduce(gradient, dist.ReduceOp.AVG)
+    dev.synchronize()  # the report exists only when the call has ended
+    summed = papilio.last_report().algorithm == "host_backend"
     model.weight.grad = gradient.view(1, -1)
     optimizer.step()
-    store.set(f"at/{rank}", f"{job.step} {int(job.joined)} {dev.sums()}")
+    store.set(f"at/{rank}", f"{job.step} {int(job.joined)} {int(summed)}")
 result = [job.step, model.weight.detach().cpu().unique().tolist()]
 """
 
 
-def test_a_new_view_makes_the_backend_anew(net):
-    """Rank 1 is killed: rank 0 goes on without the backend. It comes back: they have one again."""
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_new_view_makes_the_backend_anew(net, how):
+    """Rank 0 continues without rank 1 and the backend. When rank 1 returns, they have one again."""
     with Devices(net) as ranks:
 
         def at(rank):
@@ -207,14 +185,17 @@ def test_a_new_view_makes_the_backend_anew(net):
 
         for rank in ranks:
             rank.send("collective", source=NAMES + TRAIN)
-        wait_until(lambda: at(0)[0] >= 5, what="step 5")
-        ranks[1].kill()
+        wait_until(lambda: at(0)[2], what="sums")
+        ranks[1].signal(how)
+        wait_until(lambda: not at(0)[2], what="a step without the backend")
         ranks.switch_store.delete_key("at/1")
-        ranks.begin_again(1)
-        ranks[1].send("collective", source=NAMES + TRAIN)
+        if how == signal.SIGSTOP:
+            ranks[1].signal(signal.SIGCONT)
+        else:
+            ranks.begin_again(1)
+            ranks[1].send("collective", source=NAMES + TRAIN)
         wait_until(lambda: at(1)[1], 60, "rank 1 joined")
-        before = at(0)[2]
-        wait_until(lambda: at(1)[2] >= 3 and (at(0)[2] > before or before == 1), what="sums again")
+        wait_until(lambda: at(0)[2] and at(1)[2], what="sums again")
         last = max(at(rank)[0] for rank in range(4)) + 10
         ranks.switch_store.set("stop", str(last))
         answers = [rank.receive() for rank in ranks]

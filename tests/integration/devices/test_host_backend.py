@@ -1,10 +1,12 @@
-"""Where the ranks of a host meet for Options.host_backend: a folder of this user alone."""
+"""How the backend of Options.host_backend is made, and the folder in which its ranks meet."""
 
 import os
 import stat
 import tempfile
+import types
 
 import pytest
+import torch
 import torch.distributed as dist
 
 from papilio._runtime import _host_backend
@@ -41,3 +43,27 @@ def test_one_rank_meets_itself(tmp_path):
     assert isinstance(backend, dist.ProcessGroupGloo) and backend.size() == 1
     assert _host_backend.maker(settings | {"host_backend": ""}) is None
     assert _host_backend.maker(settings | {"host_backend": "papilio"}) is None
+
+
+@pytest.mark.parametrize("nccl2", [False, True])
+def test_nccl_is_made_nonblocking_and_without_a_watchdog(monkeypatch, nccl2):
+    class Recorder:
+        @staticmethod
+        def Options():  # noqa: N802 - a class in torch
+            return types.SimpleNamespace(config=types.SimpleNamespace(), lazy_init=False)
+
+        def __init__(self, store, rank, size, options, device=None):
+            self.options, self.device, self.environment = options, device, dict(os.environ)
+
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", Recorder, raising=False)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL2", Recorder if nccl2 else None, raising=False)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
+    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun does
+    before = dict(os.environ)
+    made = _host_backend.maker({"host_backend": "nccl", "patience": 5.0})("nccl", "key", 0, 1)
+    assert made.options.config.blocking == 0 and made.options.lazy_init == nccl2
+    assert made.device == (torch.device("cuda", 3) if nccl2 else None)
+    assert made.environment["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
+    assert made.environment["TORCH_NCCL_BLOCKING_WAIT"] == "1"
+    assert dict(os.environ) == before

@@ -7,6 +7,7 @@
 #include <ATen/native/CPUFallback.h>
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/view_native.h>
+#include <c10/core/InferenceMode.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/csrc/utils/pybind.h>
 #include <torch/library.h>
@@ -24,10 +25,12 @@ namespace fake {
 namespace {
 
 constexpr auto kType = c10::DeviceType::PrivateUse1;
-const c10::Device kDevice(kType, 0);
+// The devices differ only in their index: they share memory and streams.
+constexpr c10::DeviceIndex kDevices = 2;
+thread_local c10::Device current_device(kType, 0);
 
-c10::Stream asStream(std::int64_t number) {
-  return c10::Stream(c10::Stream::UNSAFE, kDevice, number);
+c10::Stream asStream(c10::Device device, std::int64_t number) {
+  return c10::Stream(c10::Stream::UNSAFE, device.has_index() ? device : current_device, number);
 }
 using EventPtr = std::shared_ptr<Event>;
 EventPtr& asEvent(void* event) { return *static_cast<EventPtr*>(event); }
@@ -36,22 +39,25 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   Guard() = default;
   explicit Guard(c10::DeviceType) {}
   c10::DeviceType type() const override { return kType; }
-  c10::Device exchangeDevice(c10::Device) const override { return kDevice; }
-  c10::Device getDevice() const override { return kDevice; }
-  void setDevice(c10::Device) const override {}
-  void uncheckedSetDevice(c10::Device) const noexcept override {}
-  c10::Stream getStream(c10::Device) const override {
-    return asStream(Device::instance().current());
+  c10::Device exchangeDevice(c10::Device device) const override {
+    return std::exchange(current_device, device);
   }
-  c10::Stream getDefaultStream(c10::Device) const override { return asStream(0); }
-  c10::Stream getStreamFromGlobalPool(c10::Device, bool) const override {
-    return asStream(Device::instance().newStream(/*papilios=*/true));
+  c10::Device getDevice() const override { return current_device; }
+  void setDevice(c10::Device device) const override { current_device = device; }
+  void uncheckedSetDevice(c10::Device device) const noexcept override { current_device = device; }
+  c10::Stream getStream(c10::Device device) const override {
+    return asStream(device, Device::instance().current());
   }
-  c10::Stream getNewStream(c10::Device, int) const override {
-    return asStream(Device::instance().newStream());
+  c10::Stream getDefaultStream(c10::Device device) const override { return asStream(device, 0); }
+  c10::Stream getStreamFromGlobalPool(c10::Device device, bool high_priority) const override {
+    // Papilio uses the pool of high priority, and torch's futures use the other one.
+    return asStream(device, Device::instance().pooledStream(high_priority));
+  }
+  c10::Stream getNewStream(c10::Device device, int) const override {
+    return asStream(device, Device::instance().newStream());
   }
   c10::Stream exchangeStream(c10::Stream stream) const override {
-    return asStream(Device::instance().exchangeCurrent(stream.id()));
+    return asStream(stream.device(), Device::instance().exchangeCurrent(stream.id()));
   }
   void destroyEvent(void* event, const c10::DeviceIndex) const noexcept override {
     delete static_cast<EventPtr*>(event);
@@ -70,7 +76,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void synchronizeEvent(void* event) const override {
     if (event != nullptr) Device::instance().synchronize(asEvent(event));
   }
-  c10::DeviceIndex deviceCount() const noexcept override { return 1; }
+  c10::DeviceIndex deviceCount() const noexcept override { return kDevices; }
   bool queryStream(const c10::Stream& stream) const override {
     return Device::instance().idle(stream.id());
   }
@@ -89,7 +95,7 @@ struct Allocator final : at::Allocator {
   explicit Allocator(bool pinned) : pinned_(pinned) {}
   at::DataPtr allocate(std::size_t bytes) override {
     void* data = Device::instance().allocate(bytes, pinned_);
-    return {data, data, &release, pinned_ ? c10::Device(c10::kCPU) : kDevice};
+    return {data, data, &release, pinned_ ? c10::Device(c10::kCPU) : current_device};
   }
   at::DeleterFnPtr raw_deleter() const override { return &release; }
   void copy_data(void* to, const void* from, std::size_t bytes) const override {
@@ -110,8 +116,8 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   bool hasPrimaryContext(c10::DeviceIndex) const override { return true; }
   at::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
   bool isPinnedPtr(const void* data) const override { return Device::instance().pinned(data); }
-  c10::DeviceIndex deviceCount() const override { return 1; }
-  c10::DeviceIndex getCurrentDevice() const override { return 0; }
+  c10::DeviceIndex deviceCount() const override { return kDevices; }
+  c10::DeviceIndex getCurrentDevice() const override { return current_device.index(); }
 };
 
 // torch's CUDA build has a kernel that spins.
@@ -128,15 +134,17 @@ class Block final : public c10d::cuda::StreamBlock {
 
 at::Tensor emptyStrided(c10::IntArrayRef size, c10::IntArrayRef stride,
                         std::optional<at::ScalarType> dtype, std::optional<at::Layout>,
-                        std::optional<at::Device>, std::optional<bool>) {
+                        std::optional<at::Device> device, std::optional<bool>) {
+  const c10::OptionalDeviceGuard guard(device);
   return at::detail::empty_strided_generic(size, stride, &device_memory,
                                            c10::DispatchKeySet(c10::DispatchKey::PrivateUse1),
                                            c10::dtype_or_default(dtype));
 }
 
 at::Tensor empty(c10::IntArrayRef size, std::optional<at::ScalarType> dtype,
-                 std::optional<at::Layout>, std::optional<at::Device>, std::optional<bool>,
+                 std::optional<at::Layout>, std::optional<at::Device> device, std::optional<bool>,
                  std::optional<at::MemoryFormat> format) {
+  const c10::OptionalDeviceGuard guard(device);
   return at::detail::empty_generic(size, &device_memory,
                                    c10::DispatchKeySet(c10::DispatchKey::PrivateUse1),
                                    c10::dtype_or_default(dtype), format);
@@ -164,6 +172,7 @@ const char* nameOf(const at::Tensor& from, const at::Tensor& to) {
 void copyNow(const at::Tensor& self, const at::Tensor& dst) {
   auto& device = Device::instance();
   const auto onHost = [](const at::Tensor& tensor) {
+    const c10::InferenceMode writable_by_the_stream(false);
     return at::from_blob(tensor.data_ptr(), tensor.sizes(), tensor.strides(),
                          at::TensorOptions(tensor.dtype()));
   };
@@ -201,11 +210,11 @@ at::Tensor copyFromAndResize(const at::Tensor& self, const at::Tensor& dst) {
 }
 
 // A kernel's first launch may wait for every stream, also for one that the thread which looks after
-// collectives is to let go: it must launch none.
+// collectives is to let go: it must launch none in a process that uses gates.
 void requireOtherThread(const c10::OperatorHandle& op) {
   char name[16] = {};
   pthread_getname_np(pthread_self(), name, sizeof(name));
-  if (std::string(name) == "papilio-device") {
+  if (std::string(name) == "papilio-device" && Device::instance().gates() > 0) {
     Device::instance().complain(op.schema().name() + " launched by papilio's thread");
   }
 }
@@ -261,7 +270,9 @@ PYBIND11_MODULE(papilio_fake_device, m) {
       "open", [](const std::shared_ptr<Gate>& gate) { Device::instance().open(gate); });
   py::class_<StandIn, c10::intrusive_ptr<StandIn>, c10d::Backend>(m, "StandIn")
       .def(py::init<c10::intrusive_ptr<c10d::Backend>>());
-  m.def("sums", &StandIn::sums);
+  m.def("spoil_next_sum", &StandIn::spoilNext);
+  m.def("gates", [] { return Device::instance().gates(); });
+  m.def("averaging_device", &averagingDevice);
   m.def("averages", &averages);
   m.def("device_memory", [] { return py::capsule(&deviceMemory(), "papilio.DeviceMemory"); });
   m.def("hold", [] { return Device::instance().hold(Device::instance().current()); });

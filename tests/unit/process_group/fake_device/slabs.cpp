@@ -36,6 +36,8 @@ class FakeEvent final : public device::Event {
 };
 
 std::atomic<int> averages_launched{0};
+std::atomic<int> selected{-1};
+constexpr int kProgramsDevice = 99;  // stands for the device that a thread had before
 
 bool papiliosThread() {
   char name[16] = {};
@@ -56,10 +58,12 @@ void requireLoaded(const std::string& kernel) {
 class Slabs final : public device::DeviceMemory {
  public:
   device::Kind kind() const override { return device::Kind::host; }
-  // There is one device. Whoever makes it its own drives papilio's engine, under a lock of that:
+  // Whoever selects a device here drives papilio's engine, under a lock of that:
   // what one such thread has seen, the next one knows.
   int exchangeCurrent(int index) override {
-    return std::exchange(Device::drives(), index == 0) ? 0 : 1;
+    const bool drives = index != kProgramsDevice;
+    if (drives) selected = index;
+    return std::exchange(Device::drives(), drives) ? selected.load() : kProgramsDevice;
   }
   device::Stream newStream() override {
     return reinterpret_cast<void*>(static_cast<std::intptr_t>(Device::instance().newStream()));
@@ -117,6 +121,7 @@ class Slabs final : public device::DeviceMemory {
 
 }  // namespace
 
+int averagingDevice() { return selected; }
 int averages() { return averages_launched; }
 
 device::DeviceMemory& deviceMemory() {

@@ -9,5 +9,6 @@ namespace fake {
 papilio::device::DeviceMemory& deviceMemory();
 // How many averages were launched in this process, copies included.
 int averages();
+int averagingDevice();  // the index that papilio selected last; -1 if it has selected none
 
 }  // namespace fake

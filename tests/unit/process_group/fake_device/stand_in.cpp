@@ -2,6 +2,7 @@
 
 #include <ATen/ATen.h>
 
+#include <csignal>
 #include <cstring>
 #include <exception>
 #include <memory>
@@ -11,6 +12,32 @@
 namespace fake {
 
 namespace {
+
+std::mutex fault_mutex;
+std::string next_fault;
+
+std::string takeFault() {
+  std::lock_guard lock(fault_mutex);
+  return std::exchange(next_fault, "");
+}
+
+void sum(c10d::Backend& inner, const at::Tensor& values, const std::shared_future<void>& aborted) {
+  std::vector<at::Tensor> tensors{values};
+  const auto work = inner.allreduce(tensors);
+  const auto hangUntil = [&](const auto& condition) {
+    while (!condition()) {
+      TORCH_CHECK(aborted.wait_for(std::chrono::milliseconds(1)) == std::future_status::timeout,
+                  "aborted");
+    }
+  };
+  hangUntil([&] { return work->isCompleted() && !work->exception(); });
+  const std::string fault = takeFault();
+  if (!fault.empty()) values.fill_(-1);
+  if (fault == "kill") std::raise(SIGKILL);
+  if (fault == "stop") std::raise(SIGSTOP);
+  hangUntil([&] { return fault != "hang"; });
+  TORCH_CHECK(fault != "error", "injected error");
+}
 
 struct Result {
   std::mutex mutex;
@@ -28,6 +55,7 @@ class StandInWork final : public c10d::Work {
   }
   bool isSuccess() const override { return exception() == nullptr; }
   bool wait(std::chrono::milliseconds) override {
+    if (const auto error = exception()) std::rethrow_exception(error);
     Device::instance().block(done_, Device::instance().current());
     return true;
   }
@@ -39,51 +67,44 @@ class StandInWork final : public c10d::Work {
 
 }  // namespace
 
-std::atomic<int> StandIn::sums_{0};
-
 StandIn::StandIn(c10::intrusive_ptr<c10d::Backend> inner)
-    : Backend(inner->getRank(), inner->getSize()), inner_(std::move(inner)) {}
+    : Backend(inner->getRank(), inner->getSize()),
+      inner_(std::move(inner)),
+      stream_(Device::instance().newStream()) {}
+
+void StandIn::spoilNext(const std::string& fault) {
+  std::lock_guard lock(fault_mutex);
+  next_fault = fault;
+}
 
 c10::intrusive_ptr<c10d::Work> StandIn::allreduce(std::vector<at::Tensor>& tensors,
-                                                  const c10d::AllreduceOptions& options) {
+                                                  const c10d::AllreduceOptions&) {
   auto& device = Device::instance();
   const at::Tensor tensor = tensors.at(0);
-  const auto stream = device.newStream();
-  {
-    std::lock_guard lock(mutex_);
-    streams_.push_back(stream);
-  }
   const auto issued = std::make_shared<Event>();
   device.record(issued, device.current());
-  device.block(issued, stream);
+  device.block(issued, stream_);
   auto result = std::make_shared<Result>();
-  device.enqueue(stream, "the stand-in's sum", {{tensor.data_ptr(), tensor.nbytes(), true}},
-                 [inner = inner_, options, result, data = tensor.data_ptr(),
+  device.enqueue(stream_, "the stand-in's sum", {{tensor.data_ptr(), tensor.nbytes(), true}},
+                 [inner = inner_, aborted = aborted_, result, data = tensor.data_ptr(),
                   values = at::empty(tensor.sizes(), tensor.options().device(at::kCPU))] {
                    std::memcpy(values.data_ptr(), data, values.nbytes());
                    try {
-                     std::vector<at::Tensor> on_host{values};
-                     inner->allreduce(on_host, options)->wait();
+                     sum(*inner, values, aborted);
                      std::memcpy(data, values.const_data_ptr(), values.nbytes());
-                     ++sums_;
                    } catch (...) {
                      std::lock_guard lock(result->mutex);
                      result->error = std::current_exception();
                    }
                  });
   const auto done = std::make_shared<Event>();
-  device.record(done, stream);
+  device.record(done, stream_);
   return c10::make_intrusive<StandInWork>(done, std::move(result));
 }
 
 void StandIn::abort() {
-  inner_->abort();
-  std::vector<std::int64_t> streams;
-  {
-    std::lock_guard lock(mutex_);
-    streams = streams_;
-  }
-  for (const auto stream : streams) Device::instance().synchronizeStream(stream);
+  abort_.set_value();
+  Device::instance().synchronizeStream(stream_);
 }
 
 }  // namespace fake

@@ -1,13 +1,12 @@
 // In the place of NCCL, for the fake device: all_reduce on a stream of its own, through a backend
-// of the CPU. Like NCCL it is strict: a rank that does not come is waited for, one that died is an
-// error.
+// of the CPU. Like NCCL it is strict: it waits for a late or dead rank until it is aborted.
 #pragma once
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
-#include <atomic>
 #include <cstdint>
-#include <mutex>
+#include <future>
+#include <string>
 #include <vector>
 
 namespace fake {
@@ -20,13 +19,15 @@ class StandIn final : public c10d::Backend {
                                            const c10d::AllreduceOptions& options) override;
   // When it returns, nothing is written any more.
   void abort() override;
-  static int sums() { return sums_; }  // that were made in this process
+  // After the next sum has reached the peers, this process gets a wrong result and meets the fault:
+  // "error", "hang", "kill", "stop", or "silent" for no sign of it.
+  static void spoilNext(const std::string& fault);
 
  private:
   const c10::intrusive_ptr<c10d::Backend> inner_;
-  std::mutex mutex_;
-  std::vector<std::int64_t> streams_;
-  static std::atomic<int> sums_;
+  const std::int64_t stream_;
+  std::promise<void> abort_;
+  const std::shared_future<void> aborted_ = abort_.get_future();
 };
 
 }  // namespace fake

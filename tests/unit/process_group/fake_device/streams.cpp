@@ -9,6 +9,7 @@ namespace fake {
 namespace {
 
 constexpr std::size_t kHosts = 2;
+constexpr std::size_t kPoolSize = 32;
 constexpr int kPoison = 0xdb;
 constexpr unsigned kLongest = 300;  // microseconds that a step may be late
 
@@ -42,6 +43,18 @@ std::int64_t Device::newStream(bool papilios) {
   return number;
 }
 
+std::int64_t Device::pooledStream(bool high_priority) {
+  std::lock_guard lock(pool_mutex_);
+  auto& pool = pools_[high_priority];
+  if (pool.size() < kPoolSize) pool.push_back(newStream(/*papilios=*/true));
+  return pool[pool_turns_[high_priority]++ % kPoolSize];
+}
+
+int Device::gates() {
+  std::lock_guard lock(mutex_);
+  return gates_;
+}
+
 std::int64_t Device::current() const { return current_stream; }
 
 std::int64_t Device::exchangeCurrent(std::int64_t stream) {
@@ -59,7 +72,7 @@ void Device::push(std::int64_t number, Step step) {
   Stream& stream = *streams_[static_cast<std::size_t>(number)];
   step.issued = known(stream.papilios);
   stream.steps.push_back(std::move(step));
-  changed_.notify_all();
+  stream.pushed.notify_one();
 }
 
 void Device::main(std::int64_t number) {
@@ -67,7 +80,7 @@ void Device::main(std::int64_t number) {
   Stream& stream = *streams_[static_cast<std::size_t>(number)];
   const std::size_t actor = kHosts + static_cast<std::size_t>(number);
   while (true) {
-    changed_.wait(lock, [&] { return !stream.steps.empty(); });
+    stream.pushed.wait(lock, [&] { return !stream.steps.empty(); });
     Step step = std::move(stream.steps.front());
     stream.steps.pop_front();
     stream.busy = true;
@@ -166,6 +179,7 @@ std::shared_ptr<Gate> Device::hold(std::int64_t number) {
   lock.lock();
   Stream& stream = *streams_[static_cast<std::size_t>(number)];
   gate->papilios = stream.papilios;
+  if (stream.papilios) ++gates_;
   push(
       number,
       {{}, [gate] { return gate->open; }, [gate, &stream] { stream.clock.join(gate->clock); }, {}});

@@ -39,6 +39,9 @@ class Device {
   // `papilios`: only papilio enqueues there, also in the program's own thread. Then it knows, by
   // its own means, which work its other threads have seen end.
   std::int64_t newStream(bool papilios = false);
+  // Like torch's pool, it hands out 32 streams in turn, whether or not they are in use.
+  std::int64_t pooledStream(bool high_priority);
+  int gates();                   // how many papilio has closed so far
   std::int64_t current() const;  // of the calling thread
   std::int64_t exchangeCurrent(std::int64_t stream);
 
@@ -88,6 +91,7 @@ class Device {
     Clock clock;
     bool papilios = false;
     bool busy = false;
+    std::condition_variable pushed;
   };
 
   Device();
@@ -100,6 +104,10 @@ class Device {
   std::mutex mutex_;
   std::condition_variable changed_;
   std::vector<std::unique_ptr<Stream>> streams_;
+  std::mutex pool_mutex_;
+  std::vector<std::int64_t> pools_[2];  // by priority
+  std::size_t pool_turns_[2] = {};
+  int gates_ = 0;
   Clock hosts_[2];  // the thread that made the device, and all others together
   const std::thread::id first_;
   Memory memory_;

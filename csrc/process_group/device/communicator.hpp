@@ -1,0 +1,39 @@
+// One instance of the host backend. Any call into NCCL can hang when a peer dies, so all calls run
+// on background threads, and no method blocks.
+#pragma once
+
+#include <ATen/ATen.h>
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+
+#include <functional>
+#include <future>
+#include <memory>
+
+namespace papilio::pg {
+
+class Communicator {
+ public:
+  // Runs with the communicator's device as the current one. May take the GIL, block and throw.
+  using Make = std::function<c10::intrusive_ptr<c10d::Backend>()>;
+
+  // Starts to connect, in preparation for tensors of up to `numel` elements.
+  Communicator(Make make, c10::Device device, std::int64_t numel);
+  ~Communicator();  // aborts the backend
+  Communicator(const Communicator&) = delete;
+  Communicator& operator=(const Communicator&) = delete;
+
+  c10::Device device() const;
+  const std::shared_future<void>& started() const { return started_; }
+  // Sums in place. When the future is ready, work that is enqueued on `stream` sees the result.
+  std::shared_future<void> sum(at::Tensor values, c10::Stream stream);
+  // Becomes ready when the backend has ended, after this object's destruction.
+  const std::shared_future<void>& ended() const { return ended_; }
+
+ private:
+  struct State;
+  std::unique_ptr<State> state_;
+  std::shared_future<void> started_;
+  std::shared_future<void> ended_;
+};
+
+}  // namespace papilio::pg
