@@ -64,7 +64,6 @@ Process::Process(const ProcessSettings& settings)
   config.lanes =
       lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(), devices},
             log_line, warn);
-  if (devices) config.lanes = onDevice(*ownDevice(), std::move(config.lanes));
   engine_ = engine::Engine::start(std::move(config));
 }
 
