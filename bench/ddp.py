@@ -1,11 +1,12 @@
 """What a training step costs under DDP, and how much of its communication hides behind the backward
 pass: Papilio beside Gloo, in turns.
 
-    python bench/ddp.py [--link 1gbit] [--ranks 4] [--steps 15] [--output-dir build/ddp]
+    python bench/ddp.py [--link 1gbit] [--hosts 2] [--ranks 4] [--steps 15] [--output-dir build/ddp]
 
 Trains the model of `make demo` and one of 100 million parameters. Prints one table and writes
-bench.json and ddp.png. With --link each rank is on a host of its own, a network namespace whose
-link carries that much (needs root). Exit status 1: a rank failed.
+bench.json and ddp.png. With --link each rank is on a host of its own, unless --hosts says
+otherwise. A host is a set of namespaces whose link carries that much (needs root). Exit status 1: a
+rank failed.
 """
 
 import argparse
@@ -44,7 +45,8 @@ def _places(options, net: hosts.Hosts | None) -> tuple:
         return _local_job.open_store(address)
 
     store = net.inside(open_store) if net else open_store()
-    names = net.names if net else [None] * options.ranks
+    count = options.ranks
+    names = [net.names[net.of_rank(rank, count)] if net else None for rank in range(count)]
     where = (address, store.port)
     return [Place(rank, options.ranks, where, name) for rank, name in enumerate(names)], store
 
@@ -52,23 +54,27 @@ def _places(options, net: hosts.Hosts | None) -> tuple:
 def measure(options, models: list) -> list:
     """What each rank sent (ddp_rank.measure)."""
     sys.path.insert(0, str(ROOT / "examples"))
+    import torch._dynamo  # noqa: F401 - optimizers need it, and the forked ranks inherit it
     from train_gpt import GPT
 
-    net = hosts.Hosts(options.ranks) if options.link else None
+    net = hosts.Hosts(options.hosts or options.ranks) if options.link or options.hosts else None
     ranks = []
     try:
-        for host in range(options.ranks if net else 0):
+        for host in range(len(net.names) if options.link else 0):
             net.limit(host, options.link.rate, burst="256kb")
-        places, _store = _places(options, net)
-        # Not forked: this process has the store's threads by now.
-        context = multiprocessing.get_context("spawn")
-        for place in places:
+        context = multiprocessing.get_context("fork")
+        for rank in range(options.ranks):
             ours, theirs = context.Pipe()
-            arguments = (place, models, options.steps, options.seed, GPT, theirs)
-            process = context.Process(target=ddp_rank.measure, args=arguments)
-            process.start()
+            process = context.Process(target=ddp_rank.measure, args=(options, models, GPT, theirs))
+            if net:
+                net.start(net.of_rank(rank, options.ranks), process)
+            else:
+                process.start()
             theirs.close()
             ranks.append((process, ours))
+        places, _store = _places(options, net)  # The store has threads, so it follows the forks.
+        for place, (_, ours) in zip(places, ranks, strict=True):
+            ours.send(place)
         return [_answer(rank, ours) for rank, (_, ours) in enumerate(ranks)]
     finally:
         for process, _ in ranks:
@@ -114,43 +120,37 @@ def summary(model: Model, answers: list) -> dict:
     """Medians in milliseconds; ``hidden``: the share of the communication that costs no time."""
     samples = times([calls for _, calls in answers])
     middle = {key: statistics.median(values) * 1e3 for key, values in samples.items()}
-    compute = middle[COMPUTE, COMPUTE]
-    out = {"model": model.name, "parameters": answers[0][0], "compute_ms": compute}
+    out = {"model": model.name, "parameters": answers[0][0]}
+    out |= {name: {"step_ms": middle[name, "step"]} for name in BACKENDS}
+    mine, other = (samples[name, "step"] for name in BACKENDS)
+    out["ratio"] = stats.ratio_of_medians(mine, other, seed=1)
+    if (COMPUTE, COMPUTE) not in middle:
+        return out
+    compute = out["compute_ms"] = middle[COMPUTE, COMPUTE]
     out["busy"] = busy([calls for _, calls in answers], len(os.sched_getaffinity(0)))
     for name in BACKENDS:
         step, communication = middle[name, "step"], middle[name, "communication"]
         shown = min(max(step - compute, 0), communication)
-        out[name] = {
-            "step_ms": step,
-            "communication_ms": communication,
-            "hidden": 1 - shown / communication,
-        }
-    mine, other = (samples[name, "step"] for name in BACKENDS)
-    out["ratio"] = stats.ratio_of_medians(mine, other, seed=1)
+        out[name] |= {"communication_ms": communication, "hidden": 1 - shown / communication}
     return out
 
 
 def table(found: list) -> list:
     """Header and lines."""
-    lines = [["model", "backend", "step", "compute", "CPU use of compute",
-              "communication alone", "hidden", "ratio to gloo"]]  # fmt: skip
+    parts = ["compute", "CPU use of compute", "communication alone", "hidden"]
+    has_parts = "compute_ms" in found[0]
+    lines = [["model", "backend", "step", *(parts if has_parts else []), "ratio to gloo"]]
     for item in found:
         ratio, low, high = item["ratio"]
         for name in BACKENDS:
             part = item[name]
             beside = f"{ratio:.2f} ({low:.2f} to {high:.2f})" if name == BACKENDS[0] else "1"
-            lines.append(
-                [
-                    f"{item['model']}, {item['parameters'] / 1e6:.1f} M",
-                    name,
-                    f"{part['step_ms']:.0f} ms",
-                    f"{item['compute_ms']:.0f} ms",
-                    f"{item['busy']:.0%}",
-                    f"{part['communication_ms']:.0f} ms",
-                    f"{part['hidden']:.0%}",
-                    beside,
-                ]
-            )
+            model = f"{item['model']}, {item['parameters'] / 1e6:.1f} M"
+            line = [model, name, f"{part['step_ms']:.0f} ms"]
+            if has_parts:
+                line += [f"{item['compute_ms']:.0f} ms", f"{item['busy']:.0%}"]
+                line += [f"{part['communication_ms']:.0f} ms", f"{part['hidden']:.0%}"]
+            lines.append([*line, beside])
     return lines
 
 
@@ -192,14 +192,20 @@ def parse():
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
     parser.add_argument("--link", type=Link, metavar="RATE", help="e.g. 1gbit (one host)")
     parser.add_argument("--ranks", type=int, default=4)
+    parser.add_argument("--hosts", type=int, help="spread the ranks over so many hosts")
+    parser.add_argument(
+        "--steps-only", action="store_true", help="omit the parts and the plot"
+    )
     names = [model.name for model in MODELS]
     parser.add_argument("--only", choices=names, help="one model (all)")
     parser.add_argument("--steps", type=int, default=15, help="of each kind and model (15)")
     parser.add_argument("--seed", type=int, default=1, help="of the order")
     parser.add_argument("--output-dir", type=pathlib.Path, default=ROOT / "build" / "ddp")
     options = parser.parse_args()
-    if options.link and (why := hosts.unavailable()):
-        parser.error(f"--link: {why}")
+    if options.hosts is not None and not 2 <= options.hosts <= options.ranks:
+        parser.error("--hosts must be between 2 and --ranks")
+    if (options.link or options.hosts) and (why := hosts.unavailable()):
+        parser.error(f"--link and --hosts: {why}")
     return options
 
 
@@ -217,9 +223,11 @@ def main() -> int:
         for number, model in enumerate(models)
     ]
     lines = table(found)
-    where = f"{options.ranks} ranks {environment.place(options.link and options.link.rate)}"
+    place = environment.place(options.link and options.link.rate, options.hosts)
+    where = f"{options.ranks} ranks {place}"
     tables.keep(options.output_dir, facts, where, lines, models=found)
-    draw(found, where, options.output_dir / "ddp.png")
+    if not options.steps_only:
+        draw(found, where, options.output_dir / "ddp.png")
     return 0
 
 

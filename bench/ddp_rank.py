@@ -1,5 +1,6 @@
 """One rank of bench/ddp.py: training steps under DDP, and their parts alone."""
 
+import argparse
 import datetime
 import os
 import random
@@ -11,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-import papilio
+import papilio  # noqa: F401 - registers the backend
 from papilio.bench import hosts
 
 CONTEXT = 64  # bytes of text in a sequence; as in examples/train_gpt.py
@@ -57,7 +58,9 @@ class Subject:
         whole, rest = divmod(self.numel, BUCKET // 4)
         self.gradients = [torch.zeros(BUCKET // 4) for _ in range(whole)] + [torch.zeros(rest)]
 
-    def ways(self) -> list:
+    def ways(self, steps_only: bool) -> list:
+        if steps_only:
+            return [(name, "step") for name in self.groups]
         parts = [(name, part) for name in self.groups for part in ("step", "communication")]
         return [(COMPUTE, COMPUTE), *parts]
 
@@ -95,24 +98,25 @@ def start(place: Place) -> dict:
     )
     torch.set_num_threads(1)
     limit = datetime.timedelta(seconds=120)
-    # Hosts that share a kernel: without being told, papilio would take the short way.
-    options = papilio.Options(transport="ucx") if place.host else None
-    dist.init_process_group("papilio", timeout=limit, pg_options=options)
+    dist.init_process_group("papilio", timeout=limit)
     return {"papilio": dist.group.WORLD, "gloo": dist.new_group(backend="gloo", timeout=limit)}
 
 
-def measure(place: Place, models: list, steps: int, seed: int, build, answer) -> None:
-    """Sends, for each model, its number of parameters and [name, part, begin, end, processor time]
-    of each call, in seconds of the clock that all ranks share; an error as text."""
+def measure(options: argparse.Namespace, models: list, build, answer) -> None:
+    """Receives its Place. Sends, for each model, its number of parameters and [name, part, begin,
+    end, processor time] of each call, in seconds of the clock that all ranks share; an error as
+    text."""
     try:
-        groups = start(place)
+        groups = start(answer.recv())
         found = []
         for model in models:
             subject = Subject(model, groups, build)
-            order = random.Random(seed)
+            order = random.Random(options.seed)
             calls = []
-            for turn in range(steps + 2):  # two to warm up: DDP builds its buckets after the first
-                for name, part in order.sample(subject.ways(), len(subject.ways())):
+            # Two turns warm up, because DDP rebuilds its buckets in the second step.
+            for turn in range(options.steps + 2):
+                ways = subject.ways(options.steps_only or turn == 0)
+                for name, part in order.sample(ways, len(ways)):
                     dist.barrier(groups["gloo"])
                     begin, used = time.monotonic(), time.process_time()
                     subject.run(name, part)

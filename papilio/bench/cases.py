@@ -53,6 +53,10 @@ def _tensor(values, numel: int, dtype: torch.dtype, start: int = 0) -> torch.Ten
     return out
 
 
+def _wait_on_future(issue: Callable[..., Any]) -> None:
+    issue(async_op=True).get_future().wait()
+
+
 class Case:
     """``prepare(k)``, ``call(group)``, ``check(k)`` for iteration k of one row. For calls with
     nothing in between: ``prepare(k, count)``, and ``select(i)`` before the i-th of them.
@@ -68,6 +72,7 @@ class Case:
         self.root = spec["root"]
         self.dtype = DTYPES[spec["type"]]
         self.device = torch.device(spec["device"])
+        self.asynchronous = spec.get("asynchronous", False)
         self.op_name = spec["op"]
         self.op = getattr(dist.ReduceOp, {"prod": "PRODUCT"}.get(spec["op"], spec["op"].upper()))
         reducing = self.collective in ("all_reduce", "reduce_scatter")
@@ -166,7 +171,8 @@ class Case:
                     self.collective, self.input, self.output, self.op_name, self.root
                 )
             elif self.device.type == "cpu":
-                self._bound[key] = self._of_torch(group)
+                issue = self._of_torch(group)
+                self._bound[key] = partial(_wait_on_future, issue) if self.asynchronous else issue
             else:
                 self._bound[key] = partial(self._on_device, self._of_torch(group))
         return self._bound[key]
@@ -185,7 +191,7 @@ class Case:
 
     def _on_device(self, issue: Callable[..., Any]) -> None:
         work = issue(async_op=True)
-        work.wait()
+        (work.get_future() if self.asynchronous else work).wait()
         self.finish()
         if (error := work.exception()) is not None:  # it failed after wait() had returned
             raise error

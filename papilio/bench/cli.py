@@ -57,16 +57,18 @@ def _check_mpi(options) -> None:
         raise UsageError(f"{' and '.join(names)} do not fit into one process; give one of them")
     if names and options.planned:
         raise UsageError(f"{names[0]} ends all ranks with the first: no --fault or --straggler")
-    if names and options.link:
-        raise UsageError(f"{names[0]} is measured on one host: no --link")
+    if names and (options.link or options.hosts):
+        raise UsageError(f"{names[0]} is measured on one host: no --link or --hosts")
 
 
 def _check_link(options) -> None:
-    if options.link is None:
+    if options.link is None and options.hosts is None:
         return
+    if options.hosts and options.hosts > options.ranks:
+        raise UsageError(f"--hosts {options.hosts} is more than --ranks {options.ranks}")
     why = hosts.unavailable()
     if why:
-        raise UsageError(f"--link: {why}")
+        raise UsageError(f"{'--link' if options.link else '--hosts'}: {why}")
 
 
 def _sizes(options) -> list:
@@ -156,8 +158,7 @@ def _library_options(options) -> dict:
         # Only there it is one.
         "mode": "bounded" if options.deadline is not None else None,
         "min_peers": options.min_peers,
-        # Hosts that share a kernel: without being told, papilio would take the short way.
-        "transport": options.transport or ("ucx" if options.link else None),
+        "transport": options.transport,
     }
     given = {name: value for name, value in given.items() if value is not None}
     if any(map(is_ours, options.backends)):

@@ -100,8 +100,11 @@ def collect() -> dict:
     }
 
 
-def place(link: str | None) -> str:
-    """Where the ranks are; ``link``: the rate of --link."""
+def place(link: str | None, hosts: int | None = None) -> str:
+    """Where the ranks are, given the values of --link and --hosts."""
+    if hosts is not None:
+        links = f" with links of {link}" if link else ""
+        return f"on {hosts} hosts{links} (namespaces of one machine)"
     if link is None:
         return "on one host (loopback and shared memory: software overhead, no network)"
     return f"behind links of {link}, on hosts of their own (network namespaces of one machine)"

@@ -216,11 +216,24 @@ def _add_subject(parser) -> None:
     )
     add("--device", default="cpu", metavar="DEV", help="cpu, or cuda: rank r takes GPU r (cpu)")
     add(
+        "--async",
+        dest="asynchronous",
+        action="store_true",
+        help="call with async_op=True and wait on the future, as DDP does; MPI calls stay blocking",
+    )
+    add(
+        "--hosts",
+        type=_count(2, 64),
+        metavar="N",
+        help="spread the ranks over N emulated hosts, and count the bytes that each host sends "
+        "(needs root)",
+    )
+    add(
         "--link",
         type=_spec(Link),
         metavar="RATE",
-        help="each rank on a host of its own, a network namespace whose link carries RATE both "
-        "ways, e.g. 1gbit (needs root; none: shared memory and loopback)",
+        help="limit the link of each host to RATE both ways, e.g. 1gbit; without --hosts, each "
+        "rank gets a host of its own (needs root; none: shared memory and loopback)",
     )
 
 

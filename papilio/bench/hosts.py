@@ -1,4 +1,4 @@
-"""Hosts of our own: one network namespace for each rank, joined by a bridge in another one.
+"""Hosts of our own: one network namespace for each host, joined by a bridge in another one.
 
 Nothing outside of these namespaces is touched; their names carry the pid of who made them, and
 they, with all links and rules inside, are gone after ``close()``. What a process that was killed
@@ -14,8 +14,10 @@ import re
 import shutil
 import subprocess
 import threading
+from multiprocessing.process import BaseProcess
 
 _CLONE_NEWNS = 0x00020000
+_CLONE_NEWPID = 0x20000000
 _CLONE_NEWNET = 0x40000000
 _PRIVATE_AND_RECURSIVE = 0x40000 | 0x4000  # MS_PRIVATE | MS_REC
 _PREFIX = "papilio-hosts-"
@@ -62,6 +64,8 @@ def enter(host: str) -> None:
     _system("unshare", _CLONE_NEWNS)
     _system("mount", None, b"/", None, _PRIVATE_AND_RECURSIVE, None)
     _system("mount", b"sysfs", b"/sys", b"sysfs", 0, None)
+    if os.readlink("/proc/self") != str(os.getpid()):  # Hosts.start() gave it a pid namespace.
+        _system("mount", b"proc", b"/proc", b"proc", 0, None)
 
 
 def _remove_strays() -> None:
@@ -84,6 +88,7 @@ class Hosts:
         self.names = [f"{base}h{k}" for k in range(count)]
         self.gateway = _GATEWAY
         self._undo: list = []  # what reset() has to do
+        self._inits: dict[int, subprocess.Popen] = {}  # process 1 of each pid namespace
         try:
             self._build()
         except BaseException:
@@ -115,7 +120,33 @@ class Hosts:
         while self._undo:
             self._undo.pop()()
 
+    def of_rank(self, rank: int, ranks: int) -> int:
+        """The host of a rank. Consecutive ranks share a host, as they do under torchrun."""
+        return rank * len(self.names) // ranks
+
+    def start(self, host: int, process: BaseProcess) -> None:
+        """Forks a process in the host's pid namespace, by which Papilio tells hosts apart.
+
+        The process has to call ``enter()``, and the caller has to join it before ``close()``.
+        """
+        with open("/proc/self/ns/pid") as own:
+            try:
+                if host in self._inits:
+                    with open(f"/proc/{self._inits[host].pid}/ns/pid") as namespace:
+                        _system("setns", namespace.fileno(), _CLONE_NEWPID)
+                else:
+                    _system("unshare", _CLONE_NEWPID)
+                    # It keeps the namespace alive until its input closes.
+                    self._inits[host] = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+                process.start()
+            finally:
+                _system("setns", own.fileno(), _CLONE_NEWPID)
+
     def close(self) -> None:
+        while self._inits:
+            _, init = self._inits.popitem()
+            init.kill()
+            init.communicate(timeout=20)
         for name in [self.switch, *self.names]:
             with contextlib.suppress(OSError):
                 run("ip", "netns", "delete", name)

@@ -32,7 +32,7 @@ def _caption(content: dict) -> str:
         combined += " of those that nothing was planned for"
     return (
         f"{what} of {row['type']}, {config['ranks']} ranks "
-        f"{environment.place(content['args'].get('link'))}\n"
+        f"{environment.place(content['args'].get('link'), content['args'].get('hosts'))}\n"
         f"{host['cpus']} CPUs, {host['cpu']}; {mode} calls, {spoken} per size and backend; "
         f"one sample = a call, {combined}\n"
         f"papilio {content['version']} commit {git['commit']}{dirty}, "

@@ -82,11 +82,12 @@ class Text:
 
     def _header_block(self, options, facts: dict) -> None:
         host, libraries, git = facts["host"][0], facts["libraries"], facts["git"]
+        place = environment.place(options.link and options.link.rate, options.hosts)
         state = {True: ", changed since", False: "", None: ""}[git["dirty"]]
         self.comment(f"papilio.bench {facts['version']}, commit {git['commit']}{state}")
         self.comment(", ".join(f"{name} {version}" for name, version in libraries.items()))
         self.comment(
-            f"{options.ranks} ranks {environment.place(options.link and options.link.rate)}: "
+            f"{options.ranks} ranks {place}: "
             f"{host['name']}, {host['cpus']} CPUs {host['cpu']}, governor {host['governor']}, "
             f"{host['memory_gb']} GB, Linux {host['kernel']}"
         )
@@ -130,6 +131,10 @@ class Text:
                 f"{row['backend']}: wrong sums; contributors recovered from them (rank 0 first): "
                 + ", ".join(f"{mask} (~{n} elements)" for mask, n in sorted(row["masks"].items()))
             )
+        if "sent_bytes" in row:
+            most = max(row["sent_bytes"])
+            share = f", {most / row['size']:.3f} times the size" if row["size"] else ""
+            self.comment(f"{row['backend']}: a host sends up to {most:.0f} bytes per call{share}")
         partial = partial_rounds(row)
         if partial:
             self.comment(f"{row['backend']}: rounds that were not complete, per rank: {partial}")
@@ -188,7 +193,7 @@ class Text:
         rows = [row for row in bench.results if row["backend"] == name]
         bands = [row["stats"]["busbw"] for row in rows if row["stats"]["busbw"] is not None]
         mean = f"{sum(bands) / len(bands):.3f} GB/s" if bands else "-"
-        if bands and self.options.link and name not in CODECS:
+        if bands and self.options.link and not self.options.hosts and name not in CODECS:
             share = max(bands) * 1e9 / self.options.link.payload
             mean += f", at best {share:.1%} of what the link can carry"
         first = rows[0]["first_us"] / 1e3
@@ -243,6 +248,10 @@ def describe(options) -> str:
     ]
     if options.link:
         parts.append(f"--link {options.link.rate}")
+    if options.hosts:
+        parts.append(f"--hosts {options.hosts}")
+    if options.asynchronous:
+        parts.append("--async")
     if options.cpus:
         parts.append("--cpu-list " + ",".join(map(str, options.cpus)))
     parts += [f"{name}={value}" for name, value in options.library.items()]

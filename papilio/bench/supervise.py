@@ -24,6 +24,7 @@ from papilio.bench.hosts import Hosts
 
 _LEAD = 200e-6  # seconds between the release of the barrier and the common start time
 _TARGET = 2.0  # seconds of calls per backend and size, -n auto
+_COUNTED_CALLS = 5  # per backend and size, for the bytes that the hosts send
 _INIT_LIMIT = 120.0  # seconds to import torch and make the groups
 _UNSUPPORTED = (
     "does not support",
@@ -71,15 +72,16 @@ class Ranks:
         self.store = self.hosts.inside(open_store) if self.hosts else open_store()
 
     def _hosts(self) -> Hosts | None:
-        link = self.options.link
-        if link is None:
+        link, count = self.options.link, self.options.hosts
+        if link is None and count is None:
             return None
         try:
-            hosts = Hosts(self.options.ranks)
-            for number in range(self.options.ranks):
+            hosts = Hosts(count or self.options.ranks)
+            for number in range(len(hosts.names) if link else 0):
                 hosts.limit(number, link.rate, burst="256kb")
         except OSError as error:
-            raise UsageError(f"--link: no network namespaces here: {error}") from None
+            flag = "--link" if link else "--hosts"
+            raise UsageError(f"{flag}: no network namespaces here: {error}") from None
         return hosts
 
     def _seats(self) -> mpi.Seats | None:
@@ -97,6 +99,7 @@ class Ranks:
     def _start(self, number: int) -> _Rank:
         ours, theirs = socket.socketpair()
         cpus = self.options.cpus
+        host = self.hosts.of_rank(number, self.options.ranks) if self.hosts else 0
         process = multiprocessing.get_context("fork").Process(
             target=worker.main,
             args=(
@@ -106,11 +109,14 @@ class Ranks:
                 self.options.ranks,
                 cpus[number % len(cpus)] if cpus else None,
                 self.seats,
-                self.hosts.names[number] if self.hosts else None,
+                self.hosts.names[host] if self.hosts else None,
                 self.finish,
             ),
         )
-        process.start()
+        if self.hosts:
+            self.hosts.start(host, process)
+        else:
+            process.start()
         theirs.close()
         rank = _Rank(number, process, Channel(ours))
         self.selector.register(ours, selectors.EVENT_READ, rank)
@@ -249,6 +255,7 @@ class Bench:
             op=options.op,
             root=options.root,
             unalign=options.unalign,
+            asynchronous=options.asynchronous,
             device=options.device,
         )
         return count, size, where
@@ -268,9 +275,32 @@ class Bench:
                 self.row(name, size, count, cycle, warm[name], measured[name])
                 for name in options.backends
             ]
+            if options.hosts:
+                for row in rows:
+                    row["sent_bytes"] = self._sent(ranks, row["backend"], deadline, where)
             self.results += rows
             self.comparisons += [stats.compare(rows[0], other, options.seed) for other in rows[1:]]
             on_size(rows)
+
+    def _sent(self, ranks: Ranks, name: str, deadline: float, where: str) -> list[float]:
+        """The bytes that each host sends per call. The backends share the interface counters, so
+        this takes additional calls of one backend."""
+        hosts = ranks.hosts
+        assert hosts is not None
+        before = [hosts.sent(host) for host in range(len(hosts.names))]
+        ranks.command(
+            "run",
+            deadline,
+            where,
+            schedule=[name] * _COUNTED_CALLS,
+            verify=[],
+            isolated=True,
+            turn=1,
+            first=self._call,
+            expect_full=True,
+        )
+        self._call += _COUNTED_CALLS
+        return [(hosts.sent(host) - sent) / _COUNTED_CALLS for host, sent in enumerate(before)]
 
     def calls(self, ranks, iterations: int, check: int, deadline, where, block: int = 0) -> dict:
         """Every backend ``iterations`` times, in an order that is shuffled for every repetition.
