@@ -12,17 +12,27 @@ target_link_libraries(papilio_cuda_twins INTERFACE papilio_core)
 
 # Call after the kernels have their target and the rooms theirs.
 function(papilio_cuda_tests)
-  papilio_tests(cuda ROOMS cuda_twins engine)
+  if(TARGET papilio_cuda)
+    # The tests need only the CPU's sums, and the preset `cuda` would otherwise compile the whole
+    # engine a second time.
+    add_library(papilio_cpu_sums STATIC csrc/engine/kernels/kernels.cpp
+                                        csrc/engine/kernels/float_sum.cpp)
+    target_include_directories(papilio_cpu_sums PUBLIC "${PAPILIO_INCLUDE_ROOT}/fault")
+    target_link_libraries(papilio_cpu_sums PUBLIC papilio_lanes)
+  else()
+    add_library(papilio_cpu_sums ALIAS papilio_engine)
+  endif()
+  papilio_tests(cuda ROOMS cuda_twins cpu_sums)
   set(oracles "${CMAKE_SOURCE_DIR}/tests/unit/engine/oracle.cpp")
   target_sources(cuda_test PRIVATE ${oracles})
   if(TARGET papilio_cuda)
     file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/unit/cuda/device/*_test.cpp")
     add_executable(cuda_device_test ${sources} ${oracles})
     target_include_directories(cuda_device_test PRIVATE ${PAPILIO_TEST_INCLUDES})
-    target_link_libraries(cuda_device_test PRIVATE papilio_cuda papilio_engine GTest::gtest)
+    target_link_libraries(cuda_device_test PRIVATE papilio_cuda papilio_cpu_sums GTest::gtest)
     add_executable(cuda_kernel_bench tests/unit/cuda/device/kernel_bench.cpp ${oracles})
     target_include_directories(cuda_kernel_bench PRIVATE ${PAPILIO_TEST_INCLUDES})
-    target_link_libraries(cuda_kernel_bench PRIVATE papilio_cuda papilio_engine)
+    target_link_libraries(cuda_kernel_bench PRIVATE papilio_cuda papilio_cpu_sums)
   endif()
 endfunction()
 

@@ -51,6 +51,22 @@ function(papilio_lanes_interface)
   target_link_libraries(papilio_lanes INTERFACE papilio_core)
 endfunction()
 
+# All test cases share one precompiled header of GoogleTest, which takes longer to build than most
+# of their files.
+function(papilio_compile_as_test_cases target)
+  set(options $<$<CONFIG:RelWithDebInfo>:-O1>)
+  if(NOT TARGET test_headers)
+    file(CONFIGURE OUTPUT "${CMAKE_BINARY_DIR}/test_headers.cpp" CONTENT "\n")
+    add_library(test_headers OBJECT "${CMAKE_BINARY_DIR}/test_headers.cpp")
+    set_target_properties(test_headers PROPERTIES EXPORT_COMPILE_COMMANDS OFF)
+    target_compile_options(test_headers PRIVATE ${options})
+    target_link_libraries(test_headers PRIVATE GTest::gtest GTest::gmock)
+    target_precompile_headers(test_headers PRIVATE <gmock/gmock.h> <gtest/gtest.h>)
+  endif()
+  target_compile_options(${target} PRIVATE ${options})
+  target_precompile_headers(${target} REUSE_FROM test_headers)
+endfunction()
+
 # All of tests/*/<room>/*.cpp, as one executable <room>_test. SOURCES: files of a room that is no
 # library.
 function(papilio_tests room)
@@ -69,9 +85,8 @@ function(papilio_tests room)
   list(FILTER cases INCLUDE REGEX "_test\\.cpp$")
   list(REMOVE_ITEM sources ${cases})
   find_package(GTest REQUIRED)
-  list(LENGTH cases count)
   add_library(${room}_cases OBJECT ${cases})
-  target_compile_options(${room}_cases PRIVATE $<$<CONFIG:RelWithDebInfo>:-O1>)
+  papilio_compile_as_test_cases(${room}_cases)
   set_target_properties(${room}_cases PROPERTIES UNITY_BUILD OFF)  # many have the same names
   add_executable(${room}_test $<TARGET_OBJECTS:${room}_cases> ${sources} ${ARG_SOURCES})
   foreach(target ${room}_cases ${room}_test)
@@ -80,9 +95,6 @@ function(papilio_tests room)
       target_link_libraries(${target} PRIVATE papilio_${needed})
     endforeach()
     target_link_libraries(${target} PRIVATE GTest::gtest GTest::gmock GTest::gtest_main)
-    if(count GREATER 3)  # below that the precompiled header costs more than it saves
-      target_precompile_headers(${target} PRIVATE <gmock/gmock.h> <gtest/gtest.h>)
-    endif()
     target_compile_definitions(${target} PRIVATE
                                PAPILIO_TEST_DATA="${folder}")
   endforeach()
