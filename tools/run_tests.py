@@ -23,7 +23,8 @@ from concurrent.futures import ThreadPoolExecutor
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 # In simulated time, each in one thread: so many parts of them run beside each other.
 SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2, "trace_test": 1}
-# These Python tests mostly wait and tolerate load, so a second process runs them beside the rest.
+# These Python tests tolerate load, so a second process runs them beside the rest. It should end
+# before the first one reaches tests/faults, where many tests check deadlines.
 BESIDE = [
     "tests/integration/groups/test_start.py",
     "tests/integration/groups/test_start_networks.py",
@@ -37,6 +38,9 @@ BESIDE = [
     "tests/integration/training/test_rejoin.py",
     "tests/integration/training/test_tutorial.py",
     "tests/integration/groups/test_listening.py",
+    "tests/integration/commands/test_run.py",
+    "tests/compatibility",
+    "tests/tooling",
 ]
 # These compare paces or are much slower under load, so they run after all other Python tests.
 ALONE = [
@@ -180,10 +184,12 @@ class Programs:
 def run_python(timeout: float, out: pathlib.Path) -> Tally:
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=300", "--durations=15"]
     rest = [f"--ignore={path}" for path in BESIDE + ALONE]
+    # Without cached bytecode, every rank of every test compiles the modules that it imports.
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
 
     def run_part(name: str, paths: list[str]) -> Tally:
         return run_program(
-            name, lambda xml: [*command, f"--junitxml={xml}", *paths], timeout, os.environ, out
+            name, lambda xml: [*command, f"--junitxml={xml}", *paths], timeout, environment, out
         )
 
     with ThreadPoolExecutor(2) as pool:

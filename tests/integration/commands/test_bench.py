@@ -5,7 +5,6 @@ import io
 import itertools
 import json
 import mmap
-import os
 import statistics
 import subprocess
 import sys
@@ -15,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from cluster import HERE, REPOSITORY
+from forked import run_module
 
 from papilio.bench import (
     cases,
@@ -34,20 +33,12 @@ from papilio.bench import (
 
 def bench(*arguments, timeout=120):
     """A whole run in processes of its own, its stderr in a file that already holds a line."""
-    environment = os.environ | {"PYTHONPATH": REPOSITORY + os.pathsep + HERE}
-    with tempfile.TemporaryFile("w+") as errors:
+    command = ["papilio.bench", *map(str, arguments)]
+    with tempfile.NamedTemporaryFile("w+") as out, tempfile.NamedTemporaryFile("w+") as errors:
         errors.write("a line before\n")
-        errors.flush()
-        done = subprocess.run(
-            [sys.executable, "-m", "papilio.bench", *arguments],
-            env=environment,
-            stdout=subprocess.PIPE,
-            stderr=errors,
-            text=True,
-            timeout=timeout,
-        )
         errors.seek(0)
-        done.stderr = errors.read()
+        status = run_module(command, out.name, errors.name, timeout)
+        done = subprocess.CompletedProcess(command, status, out.read(), errors.read())
     assert done.stderr.startswith("a line before\n"), "somebody truncated the log of the user"
     return done
 
