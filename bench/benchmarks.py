@@ -1,17 +1,21 @@
 """Measures what docs/benchmarks.md shows, and writes that page and the figures of README.md.
 
-    bench/benchmarks.py [--only NAME ...] [--no-page | --document-only]
+    bench/benchmarks.py [--only NAME ...] [--missing] [--no-page | --document-only]
 
-Each run leaves its files in build/benchmarks/NAME. Exit status 1: a run failed, and the page was
-not written.
+Each run leaves its files in build/benchmarks/NAME, or in NAME.partial if it fails. The page is
+written once every run has a result. Exit status 1: a run failed, or the page lacks a result.
 """
 
 import argparse
 import json
+import multiprocessing
+import os
 import pathlib
+import runpy
 import shutil
-import subprocess
+import signal
 import sys
+import time
 
 import document
 import readme
@@ -22,28 +26,53 @@ from tables import page
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "build" / "benchmarks"
 DOCS = ROOT / "docs"
+LIMIT = 900  # seconds for one run
+
+
+def _execute(arguments: list[str]) -> None:
+    """Does what ``python ARGUMENTS`` does in the root of the repository."""
+    os.chdir(ROOT)
+    sys.path.append(str(ROOT))
+    if arguments[0] == "-m":
+        sys.argv = arguments[1:]
+        runpy.run_module(arguments[1], run_name="__main__")
+    else:
+        sys.argv = arguments
+        runpy.run_path(arguments[0], run_name="__main__")
 
 
 def measure(run) -> bool:
     print(f"{run.name}: {run.command}", flush=True)
-    command = run.call(sys.executable, RESULTS / run.name)
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    print(done.stdout, flush=True)
-    if done.returncode != 0:
-        print(done.stderr[-2000:], file=sys.stderr)
-        print(f"{run.name}: exit status {done.returncode}", file=sys.stderr)
-    return done.returncode == 0
+    begin = time.monotonic()
+    partial = RESULTS / f"{run.name}.partial"
+    shutil.rmtree(partial, ignore_errors=True)
+    # A fork saves the import of torch, which takes longer than many of the runs.
+    arguments = run.call(sys.executable, partial)[1:]
+    process = multiprocessing.get_context("fork").Process(target=_execute, args=(arguments,))
+    process.start()
+    process.join(LIMIT)
+    if process.is_alive():
+        os.kill(process.pid, signal.SIGINT)  # This lets it stop its ranks.
+        process.join(60)
+        process.kill()
+        process.join()
+    seconds = time.monotonic() - begin
+    print(f"{run.name}: exit status {process.exitcode} after {seconds:.0f} s\n", flush=True)
+    if process.exitcode == 0:
+        shutil.rmtree(RESULTS / run.name, ignore_errors=True)
+        partial.rename(RESULTS / run.name)
+    return process.exitcode == 0
 
 
-def write_pages() -> None:
-    """Raises FileNotFoundError for a run that was never made."""
-    found = [
-        (run, json.loads((RESULTS / run.name / "bench.json").read_text())) for run in runs.RUNS
-    ]
-    results = {run.name: content for run, content in found}
-    aims = targets.table(results)
-    print(page.aligned(aims))
-    (DOCS / "benchmarks.md").write_text(document.page(found, aims))
+def stored() -> dict[str, dict]:
+    """The last successful result of each run that has one."""
+    paths = {run.name: RESULTS / run.name / "bench.json" for run in runs.RUNS + runs.EXTRA}
+    return {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
+
+
+def write_pages(results: dict[str, dict]) -> None:
+    found = [(run, results[run.name]) for run in runs.RUNS]
+    (DOCS / "benchmarks.md").write_text(document.page(found, targets.table(results)))
     page.put(ROOT / "README.md", *readme.FIGURES, readme.figures(results))
     for run in runs.RUNS:
         if run.plot:
@@ -54,22 +83,30 @@ def write_pages() -> None:
 def main() -> int:
     names = [run.name for run in runs.RUNS]
     parser = argparse.ArgumentParser(description="Measures and writes docs/benchmarks.md.")
-    parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME")
+    choices = [*names, *(run.name for run in runs.EXTRA), *runs.GROUPS]
+    parser.add_argument(
+        "--only", nargs="+", choices=choices, default=names, metavar="NAME", help="%(choices)s"
+    )
+    parser.add_argument("--missing", action="store_true", help="skip the runs that have a result")
     less = parser.add_mutually_exclusive_group()
     less.add_argument("--no-page", action="store_true", help="measure only")
     less.add_argument("--document-only", action="store_true", help="measure nothing")
     options = parser.parse_args()
-    if not options.document_only:
-        wanted = [run for run in runs.RUNS if run.name in options.only]
-        if not all([measure(run) for run in wanted]):
-            return 1
+    wanted = [] if options.document_only else runs.named(options.only)
+    skipped = set(stored()) if options.missing else set()
+    failed = [run.name for run in wanted if run.name not in skipped and not measure(run)]
+    results = stored()
+    if len(aims := targets.table(results)) > 1:
+        print(page.aligned(aims))
+    if failed:
+        print(f"benchmarks: repeat the failed runs: --only {' '.join(failed)}", file=sys.stderr)
+        return 1
     if options.no_page:
         return 0
-    try:
-        write_pages()
-    except FileNotFoundError as error:
-        print(f"benchmarks: no {error.filename}; run it without --only first", file=sys.stderr)
+    if missing := [name for name in names if name not in results]:
+        print(f"benchmarks: the page lacks {', '.join(missing)}; use --missing", file=sys.stderr)
         return 1
+    write_pages(results)
     print(f"wrote {DOCS / 'benchmarks.md'} and the figures of README.md")
     return 0
 

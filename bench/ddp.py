@@ -193,9 +193,7 @@ def parse():
     parser.add_argument("--link", type=Link, metavar="RATE", help="e.g. 1gbit (one host)")
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--hosts", type=int, help="spread the ranks over so many hosts")
-    parser.add_argument(
-        "--steps-only", action="store_true", help="omit the parts and the plot"
-    )
+    parser.add_argument("--steps-only", action="store_true", help="omit the parts and the plot")
     names = [model.name for model in MODELS]
     parser.add_argument("--only", choices=names, help="one model (all)")
     parser.add_argument("--steps", type=int, default=15, help="of each kind and model (15)")

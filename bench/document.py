@@ -1,5 +1,8 @@
 """docs/benchmarks.md out of what its runs have written (bench.json): nothing in it is typed."""
 
+import itertools
+
+import job
 from tables import page as _page
 
 from papilio.bench.flags import CODECS
@@ -12,11 +15,11 @@ repeats that run, and `python -m papilio.bench --help` explains its options.
 
 Machine: {machine}
 
-All ranks (four, unless stated otherwise) share this machine's CPUs, and only `--link` emulates a
-network. The figures therefore show software overhead, and will differ on other hardware.
+All ranks (four, unless stated otherwise) share this machine's CPUs, and hosts are emulated with
+namespaces. The figures therefore show software overhead, and will differ on other hardware.
 Times without a unit are microseconds per call on the slowest rank. Backends alternate call by call.
 A *ratio* is Papilio's median divided by the other backend's, with a 95 % bootstrap interval.
-Below each table, *load* is the load average before the run, and *memory* is the peak of one rank
+Below a table, *load* is the load average before the run, and *memory* is the peak of one rank
 without its tensors.
 """
 
@@ -27,17 +30,39 @@ _PARTS = {
 *Compute* is a step without communication. *Hidden* is the share of the communication time that
 overlaps with compute.
 """,
+    "restarts": f"""## Training with restarts
+
+Each system in turn trains a GPT of 3.3 M parameters for two minutes, and one rank gets SIGKILL in
+each minute. The model itself counts the samples whose gradients it has received, so discarded and
+repeated steps do not count. A run is valid only if each killed rank trains again and all ranks end
+with equal weights. Restarting ranks compete with the others for the CPUs.
+
+- Papilio runs under `papilio run` with `attach()` and default options.
+- torchft runs four replicas, each under its own torchrun. As in its DDP example, it uses Gloo with
+  a timeout of 5 s, `PGTransport` and an asynchronous quorum. Its lighthouse has the default
+  heartbeat timeout and the flags of its README: `{job.LIGHTHOUSE_FLAGS}`.
+  We replace its DDP hook with an equivalent one, because the original fails an assertion on every
+  surviving replica when a Gloo all-reduce fails.
+- Gloo runs under torchrun, which restarts all ranks. Rank 0 saves a local checkpoint every
+  {job.CHECKPOINT_SECONDS} s.
+""",
+    "scale": """## Many ranks
+
+`papilio run` trains a GPT of 0.5 M parameters with DDP and `attach()`, and rank 0 is killed once.
+*Loading torch* covers the imports and two steps without a process group. *Added* memory is the
+growth of anonymous and shared memory from then on. Elapsed times grow with the ranks per CPU.
+""",
     "killed": """## Recovery
 
 Both backends get the same fault, and the tables count the calls of the healthy ranks. A backend has
 *recovered* at the first of three consecutive calls that take at most twice the earlier median.
 `--deadline` sets `patience` and `mode="bounded"`.
 """,
-    "sizes": """## All-reduce
+    "sizes": """## Collectives
 
-These calls are blocking, so within a host they can use [fast paths](algorithms.md) that DDP never
-uses. Ranks sleep until a common start time before each call, except in *back to back* runs. There,
-backends alternate in blocks of 50 calls; p50 is taken over block means, and p99 over single calls.
+Calls are blocking unless the command has `--async`, and the ranks begin each call at a common time.
+Traffic comes from the counters of the hosts' interfaces. These include control messages, and count
+headers once per TCP packet of up to 64 KiB.
 
 The baselines in `bench/bare` are simple backends with no protocol or checksum verification. *bare*
 uses shared memory and *bare_tcp* plain sockets. *bare_strict* also saves the data it overwrites, as
@@ -46,24 +71,24 @@ uses shared memory and *bare_tcp* plain sockets. *bare_strict* also saves the da
 The *link's limit* is the time to send 2 (n - 1) / n times the tensor, for n ranks, in frames of
 1514 bytes with 1448 bytes of payload.
 """,
-    "mpich": """## Comparison with MPI
+    "async-mpich-2": """## Comparison with MPI
 
 MPICH and Open MPI do not survive faults. They are called through mpi4py, so they avoid torch's
-overhead, which its no-op backend *fake* measures. Arguments are prepared before timing starts.
+overhead, and their calls are always blocking. An *asynchronous* call to Papilio passes
+`async_op=True` and waits on the future, as DDP does.
 """,
-    "broadcast": "## Other collectives\n",
     "torch": """## Overheads
 
-The *memory's limit* is measured between calls: 2 (n - 1) / n times the time for n processes to copy
-one tensor each concurrently, plus their time to sum n shards each. An all-reduce can beat it,
-because some of its input is still cached.
+*fake* is torch's backend that does nothing. In the first table, backends alternate in blocks of 50
+calls; p50 is taken over block means, and p99 over single calls.
 """,
 }
 
 _TARGETS = """## Targets
 
-A range covers the tensor sizes, and *baseline* is the same figure with *bare* in place of Papilio.
-A result near its target can fall on either side from run to run. Three cases have known limits:
+A range covers the tensor sizes, and *baseline* is the same figure for a
+[simple backend](#collectives) without fault tolerance. A result near its target can fall on either
+side from run to run. These cases have known limits:
 
 - With 2 ranks and up to 256 KiB, torch's overhead alone is a large part of an MPI call's time.
 - From 1 MiB, strict calls are limited by the extra copy that leaves the tensor unchanged on
@@ -77,17 +102,53 @@ def page(runs: list, targets: list[list[str]] | None = None) -> str:
     """Markdown for ``runs``: pairs of a runs.Run and the content of its bench.json."""
     first = runs[0][1]
     parts = [_HEAD.format(date=first["start"][:10], machine=_machine(first))]
-    for run, content in runs:
+    if targets:
+        parts += [_TARGETS, _page.markdown(targets) + "\n"]
+    for title, group in itertools.groupby(runs, key=lambda pair: pair[0].title):
+        section = list(group)
+        run, content = section[0]
         if run.name in _PARTS:
             parts.append(_PARTS[run.name])
-        parts.append(f"### {run.title}\n\n`{run.command}`\n")
-        parts.append(_page.markdown(_table_of(content)) + "\n")
+        parts.append(f"### {title}\n")
+        if len(section) > 1:
+            parts += _shared_section(section)
+            continue
+        parts += [f"`{run.command}`\n", _page.markdown(_table_of(content)) + "\n"]
         parts.append(_footnote(content) + "\n")
         if run.plot:
             parts.append(f"![{run.title}](img/{image_name(run)})\n")
-    if targets:
-        parts += [_TARGETS, _page.markdown(targets) + "\n"]
     return "\n".join(parts)
+
+
+def _column(content: dict) -> list[str]:
+    config, collective = content["config"], content["args"]["collective"]
+    other = config["backends"][1]
+    subject = f"{config['ranks']} ranks" if collective == "all_reduce" else collective
+    return [f"{subject} / {other}"] + [
+        f"{item['ratio']:.2f} ({microseconds(item['p50'])})"
+        for item in content["comparisons"]
+        if item["other"] == other
+    ]
+
+
+def _shared_section(section: list) -> list[str]:
+    """One table for several runs over the same sizes, with a column for each run."""
+    runs, contents = zip(*section, strict=True)
+    sizes = ["size", *map(size_label, contents[0]["config"]["sizes"])]
+    commits = ", ".join(dict.fromkeys(map(_commit, contents)))
+    return [
+        f"`python bench/benchmarks.py --no-page --only {' '.join(run.name for run in runs)}`\n",
+        _page.markdown(list(zip(sizes, *map(_column, contents), strict=True))) + "\n",
+        f"Each cell has the ratio and, in parentheses, Papilio's median. Commit {commits}.\n",
+    ]
+
+
+def _traffic_table(content: dict) -> list:
+    lines = [["size", "backend", "bytes that each host sends / size"]]
+    for row in content["results"]:
+        shares = ", ".join(f"{sent / row['size']:.3f}" for sent in row["sent_bytes"])
+        lines.append([size_label(row["size"]), row["backend"], shares])
+    return lines
 
 
 def _table_of(content: dict) -> list:
@@ -95,6 +156,8 @@ def _table_of(content: dict) -> list:
         return content["table"]
     if content["results"] and "faulted" in content["results"][0]:
         return _fault_table(content)
+    if content["args"].get("hosts"):
+        return _traffic_table(content)
     if content["config"]["link_bytes_per_second"] is not None:
         return _link_table(content)
     return _table(content)
@@ -169,9 +232,13 @@ def _fault_table(content: dict) -> list:
     return lines
 
 
-def _footnote(content: dict) -> str:
+def _commit(content: dict) -> str:
     git = content["git"]
-    commit = git["commit"][:12] + (" with changes" if git["dirty"] else "")
+    return git["commit"][:12] + (" with changes" if git["dirty"] else "")
+
+
+def _footnote(content: dict) -> str:
+    commit = _commit(content)
     if "table" in content:
         return f"Commit {commit}, load {content['host'][0]['load']:.1f}; {content['place']}."
     summary = content["summary"]

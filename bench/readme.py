@@ -22,7 +22,8 @@ def figures(results: dict) -> str:
     """``results``: bench.json of each run by its name."""
     rows = [
         _steps(results["ddp"], "shared memory or loopback"),
-        _steps(results["ddp-link"], "emulated 1 Gbit/s links"),
+        _steps(results["ddp-hosts"], "2 hosts with emulated 1 Gbit/s links"),
+        _steps(results["ddp-link"], "4 hosts with emulated 1 Gbit/s links"),
         _recovery(results["killed"], "a killed rank"),
         _recovery(results["frozen"], 'a 1 s freeze (`patience=0.2`, `mode="bounded"`)'),
     ]

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 class Run(NamedTuple):
     name: str  # of its folder below build/benchmarks
-    title: str  # of its section
+    title: str  # of its section; consecutive runs with the same title share one table
     arguments: str  # of the program
     plot: str | None = None  # which of the run's plots goes into the page
     program: str = "-m papilio.bench"
@@ -18,32 +18,43 @@ class Run(NamedTuple):
 
     def call(self, python: str, folder) -> list:
         """The same for a machine: results go into the folder, and little is said."""
-        quiet = ["-q"] if self.program == Run._field_defaults["program"] else []
-        return [python, *shlex.split(self.command)[1:], *quiet, "--output-dir", str(folder)]
+        output = ["--output-dir", str(folder)]
+        if self.program == Run._field_defaults["program"]:
+            output = ["-q", *(output if self.plot else ["--json", f"{folder}/bench.json"])]
+        return [python, *shlex.split(self.command)[1:], *output]
 
 
 _BESIDE_GLOO = "--interleave papilio,gloo "
 _BARE = "--import bench.bare_backends --interleave papilio,"
-_FEW = "--max-iters 300 "
+_FEW = "--max-iters 100 -w 5 "
 _BACK_TO_BACK = "--mode streaming --block 50 "
 _SMALL = _BESIDE_GLOO + _BACK_TO_BACK + "-n 500 -b 64 -e 64K -f 4"
 _LARGE = _BESIDE_GLOO + _FEW + "-b 256K -e 64M -f 4"
-_TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 256K -e 64M -f 4 --transport ucx"
-_PEER = _BARE + "{},bare,fake "
+_TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 4M -e 64M -f 4 --transport ucx"
 _STRICT = _BARE + "strict,bare,bare_strict " + _FEW + "-b 4K -e 64M -f 4"
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
-_COLLECTIVE = _FEW + "-b 64 -e 4M -f 16 --collective "
+_COLLECTIVE = _FEW + "-b 1K -e 4M -f 64 --collective "
 _OTHERS = _BESIDE_GLOO + _COLLECTIVE
+_OTHERS_TITLE = "Other collectives"
+_LINKED_STEPS = "--link 1gbit --only large --steps-only --steps "
+MPIS = ("mpich", "openmpi")
 
 RUNS = [
-    Run("ddp", "A training step under DDP", "", "ddp", "bench/ddp.py"),
+    Run("ddp", "A DDP step on one host", "", "ddp", "bench/ddp.py"),
+    Run(
+        "ddp-hosts",
+        "A DDP step on 2 hosts with 2 ranks each",
+        _LINKED_STEPS + "7 --hosts 2",
+        program="bench/ddp.py",
+    ),
     Run(
         "ddp-link",
-        "A training step under DDP, over links of 1 Gbit/s",
-        "--link 1gbit --steps 7",
-        "ddp",
-        "bench/ddp.py",
+        "A DDP step on 4 hosts with 1 rank each",
+        _LINKED_STEPS + "5",
+        program="bench/ddp.py",
     ),
+    Run("restarts", "A kill and a restart every minute", "", program="bench/restarts.py"),
+    Run("scale", "Start time and memory", "", program="bench/scale.py"),
     Run("killed", "A rank is killed", _FAULTY + "-n 400 --fault crash@3:150", "timeline"),
     Run(
         "frozen",
@@ -57,47 +68,58 @@ RUNS = [
         _FAULTY + "-n 150 --deadline 0.1 --straggler rank=3:delay=100ms:dist=exp",
         "tail",
     ),
+    Run("sizes", "All-reduce on one host", _BESIDE_GLOO + _FEW + "-f 16", "ratio"),
     Run(
-        "sizes", "All-reduce, each call from a common start", _BESIDE_GLOO + _FEW + "-f 4", "ratio"
+        "host-bytes",
+        "Traffic between 2 hosts with 4 ranks each",
+        _BESIDE_GLOO + "--async --hosts 2 --ranks 8 -b 25M -e 25M -n 3 -w 3",
     ),
-    Run("small", "Small all-reduces back to back, 4 ranks", _SMALL, "latency"),
-    Run("small-2", "Small all-reduces back to back, 2 ranks", _SMALL + " --ranks 2"),
-    Run("small-8", "Small all-reduces back to back, 8 ranks", _SMALL + " --ranks 8"),
-    Run("large-2", "Large all-reduces, 2 ranks", _LARGE + " --ranks 2"),
-    Run("large-8", "Large all-reduces, 8 ranks", _LARGE + " --ranks 8"),
+    Run("ucx-2", "Over TCP instead of shared memory", _TCP + " --ranks 2"),
     Run("ucx", "Over TCP instead of shared memory", _TCP),
-    Run("ucx-2", "Over TCP, 2 ranks", _TCP + " --ranks 2"),
     Run(
         "link",
         "Over links of 1 Gbit/s",
-        "--interleave papilio,bf16,int8,gloo -b 64M -e 64M -n 15 -w 3 --link 1gbit",
+        "--interleave papilio,bf16,int8,gloo -b 64M -e 64M -n 5 -w 2 --link 1gbit",
     ),
     Run("strict", "Strict all-reduces", _STRICT),
-    Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
-    Run("mpich", "MPICH", _PEER.format("mpich") + _FEW + "-f 4"),
-    Run("openmpi", "Open MPI", _PEER.format("openmpi") + _FEW + "-f 4"),
+    Run("broadcast", _OTHERS_TITLE, _BARE + "gloo,bare_strict " + _COLLECTIVE + "broadcast"),
+    Run("all-gather", _OTHERS_TITLE, _OTHERS + "all_gather"),
+    Run("reduce-scatter", _OTHERS_TITLE, _OTHERS + "reduce_scatter"),
+    Run("all-to-all", _OTHERS_TITLE, _BARE + "gloo,bare " + _COLLECTIVE + "all_to_all"),
     *(
         Run(
-            f"{peer}-{ranks}",
-            f"{name}, {ranks} ranks",
-            _PEER.format(peer) + _FEW + f"-b 64K -e 64M -f 4 --ranks {ranks}",
+            f"async-{peer}-{ranks}",
+            "Asynchronous all-reduce",
+            f"--interleave papilio,{peer} --async --max-iters 300 -b 1M -e 25M -f 25 "
+            f"--ranks {ranks}",
         )
-        for ranks in (2, 8)
-        for peer, name in (("mpich", "MPICH"), ("openmpi", "Open MPI"))
+        for ranks in (2, 4)
+        for peer in MPIS
     ),
-    Run("latency", "Back to back, without torch", "", program="bench/latency.py"),
-    Run("broadcast", "Broadcast", _BARE + "gloo,bare_strict " + _COLLECTIVE + "broadcast"),
-    Run("all-gather", "All-gather", _OTHERS + "all_gather"),
-    Run("reduce-scatter", "Reduce-scatter", _OTHERS + "reduce_scatter"),
-    Run("all-to-all", "All-to-all", _BARE + "gloo,bare " + _COLLECTIVE + "all_to_all"),
-    Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
+    *(
+        Run(peer + suffix, "Blocking all-reduce", f"{_BARE}{peer},bare {_FEW}-f 4 --ranks {ranks}")
+        for ranks, suffix in ((2, "-2"), (4, ""), (8, "-8"))
+        for peer in MPIS
+    ),
+    Run("latency", "Back to back, without torch", "--turns 5", program="bench/latency.py"),
     Run(
         "torch",
         "Overhead of torch in a small all-reduce, 2 ranks",
         _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
     ),
-    Run("native", "Without torch and Python", "", program="bench/native.py"),
     Run("checksums", "What checksums cost", "--checksums", program="bench/native.py"),
+]
+
+# No target depends on these. They run only when --only names them, and are not on the page.
+EXTRA = [
+    Run("small", "Small all-reduces back to back, 4 ranks", _SMALL, "latency"),
+    Run("small-2", "Small all-reduces back to back, 2 ranks", _SMALL + " --ranks 2"),
+    Run("small-8", "Small all-reduces back to back, 8 ranks", _SMALL + " --ranks 8"),
+    Run("large-2", "Large all-reduces, 2 ranks", _LARGE + " --ranks 2"),
+    Run("large-8", "Large all-reduces, 8 ranks", _LARGE + " --ranks 8"),
+    Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
+    Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
+    Run("native", "Without torch and Python", "", program="bench/native.py"),
     Run(
         "breakdown-small",
         "Where the time of a small all-reduce goes",
@@ -111,3 +133,11 @@ RUNS = [
         program="bench/breakdown.py",
     ),
 ]
+
+GROUPS = {"async": [run.name for run in RUNS if run.name.startswith("async-")]}
+
+
+def named(names: list[str]) -> list[Run]:
+    """The runs for the names of runs and groups."""
+    wanted = {member for name in names for member in GROUPS.get(name, [name])}
+    return [run for run in RUNS + EXTRA if run.name in wanted]

@@ -1,10 +1,13 @@
 """How fast Papilio is meant to be, beside what the runs of docs/benchmarks.md have measured."""
 
+import contextlib
 from collections.abc import Iterator, Sequence
+from statistics import fmean
 from typing import NamedTuple
 
+from runs import MPIS
+
 KIB, MIB = 1 << 10, 1 << 20
-_MPIS = ("mpich", "openmpi")
 
 
 class Target(NamedTuple):
@@ -61,7 +64,7 @@ def _small(results: dict) -> Iterator[Target]:
 
 
 def _beside_mpi(results: dict, suffix: str, name: str, *sizes: int) -> list[float]:
-    return list(map(max, *(_ratios(results[mpi + suffix], name, mpi, *sizes) for mpi in _MPIS)))
+    return list(map(max, *(_ratios(results[mpi + suffix], name, mpi, *sizes) for mpi in MPIS)))
 
 
 def _large(results: dict) -> Iterator[Target]:
@@ -93,7 +96,50 @@ def _others(results: dict) -> Iterator[Target]:
     yield Target(case, [1 - large["papilio"]["hidden"]], 0.5, [least])
 
 
+def _traffic(results: dict) -> Iterator[Target]:
+    (row,) = (row for row in results["host-bytes"]["results"] if row["backend"] == "papilio")
+    share = max(row["sent_bytes"]) / row["size"]
+    yield Target("bytes that a host sends, 2 hosts x 4 ranks / the tensor", [share], 1.1)
+
+
+def _step_between_hosts(results: dict) -> Iterator[Target]:
+    (model,) = results["ddp-hosts"]["models"]
+    case = "DDP step, 2 hosts x 2 ranks, 1 Gbit/s, 100 M parameters / Gloo"
+    yield Target(case, [model["ratio"][0]], 0.75)
+
+
+def _asynchronous(results: dict) -> Iterator[Target]:
+    for size, most in ((25 * MIB, 0.7), (MIB, 1.0)):
+        for ranks in (2, 4):
+            ratio = max(
+                _ratios(results[f"async-{mpi}-{ranks}"], "papilio", mpi, size, size) for mpi in MPIS
+            )
+            case = f"asynchronous, {size // MIB} MiB, {ranks} ranks / the better MPI"
+            yield Target(case, ratio, most)
+
+
+def _restarts(results: dict) -> Iterator[Target]:
+    periods = results["restarts"]["periods"]
+    rates = {name: fmean(period["rate"] for period in found) for name, found in periods.items()}
+    for name, label in (("torchft", "torchft"), ("gloo", "Gloo with checkpoints")):
+        case = f"samples per second with a kill every minute: {label} / Papilio"
+        yield Target(case, [rates[name] / rates["papilio"]], 1)
+
+
+class _NotMeasured(Exception):
+    """A run has no result. Unlike a KeyError, this does not indicate a malformed one."""
+
+
+class _Results(dict):
+    def __missing__(self, name: str) -> dict:
+        raise _NotMeasured(name)
+
+
 def table(results: dict) -> list[list[str]]:
-    """``results``: bench.json of each run by its name."""
-    found = [*_small(results), *_large(results), *_others(results)]
-    return [["case", "measured", "at most", "baseline", ""], *(target.line() for target in found)]
+    """``results``: bench.json of each run by its name. Targets that lack a run are left out."""
+    lines = [["case", "measured", "at most", "baseline", ""]]
+    for part in (_traffic, _step_between_hosts, _asynchronous, _restarts, _small, _large, _others):
+        with contextlib.suppress(_NotMeasured):
+            for target in part(_Results(results)):
+                lines.append(target.line())
+    return lines

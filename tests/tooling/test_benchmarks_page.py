@@ -29,7 +29,7 @@ PAGE = (REPOSITORY / "docs/benchmarks.md").read_text()
 
 
 def of_bench() -> list:
-    return [run for run in runs.RUNS if run.program == "-m papilio.bench"]
+    return [run for run in runs.RUNS + runs.EXTRA if run.program == "-m papilio.bench"]
 
 
 @pytest.mark.parametrize("run", of_bench(), ids=lambda run: run.name)
@@ -40,7 +40,7 @@ def test_every_run_can_be_asked_for(run):
 
 
 def test_names_are_unique():
-    names = [run.name for run in runs.RUNS]
+    names = [run.name for run in runs.RUNS + runs.EXTRA]
     assert len(set(names)) == len(names)
 
 
@@ -69,9 +69,11 @@ def test_the_page_holds_what_was_measured(tmp_path):
     assert content["git"]["commit"][:12] in page
     rows = rows_of(page)
     assert [row[0] for row in rows] == ["1 KiB", "4 KiB"]
+    shared = document.page([(run, content)] * 2)
     beside = {(item["other"], item["size"]): item for item in content["comparisons"]}
     for row, size in zip(rows, (1 << 10, 4 << 10), strict=True):
         item, idle = beside["gloo", size], beside["fake", size]
+        assert f"| {row[0]} | {item['ratio']:.2f} ({row[1]}) |" in shared
         assert float(row[1]) == pytest.approx(item["p50"], rel=1e-3)
         assert float(row[3]) == pytest.approx(item["other_p50"], rel=1e-3)
         assert float(row[5].split()[0]) == pytest.approx(item["ratio"], abs=1e-3)
@@ -134,7 +136,7 @@ def committed_rows(name: str) -> list:
 
 def test_the_readme_has_the_figures_of_the_page() -> None:
     results: dict = {}
-    for name in ("ddp", "ddp-link"):
+    for name in ("ddp", "ddp-hosts", "ddp-link"):
         models: dict = {}
         for model, backend, step, *_ in committed_rows(name):
             entry = models.setdefault(model, {"parameters": float(model.split()[1]) * 1e6})
@@ -152,7 +154,7 @@ def test_the_readme_has_the_figures_of_the_page() -> None:
 def test_the_page_has_the_text_and_the_order_of_its_generator() -> None:
     assert all(text in PAGE for text in (*document._PARTS.values(), document._TARGETS))
     titles = [line[4:] for line in PAGE.splitlines() if line.startswith("### ")]
-    assert titles == [run.title for run in runs.RUNS]
+    assert titles == list(dict.fromkeys(run.title for run in runs.RUNS))
 
 
 def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
@@ -163,6 +165,7 @@ def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
         sizes = cli.parse(run.arguments.split()).sizes
         rows = [{"backend": name, "stats": {"p50": took}} for name, took in times.items()]
         results[run.name] = {"results": [row | {"size": size} for row in rows for size in sizes]}
+    del results["host-bytes"]
     mpis = {"mpich": [40, 10, 40], "openmpi": [24, 30, 12]}
     results["latency"] = {
         "rows": [

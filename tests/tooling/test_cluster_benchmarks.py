@@ -1,0 +1,96 @@
+"""The benchmarks of several hosts and of restarts, and the runner that stores their results."""
+
+import json
+import pathlib
+import sys
+
+import pytest
+import torch
+from test_bench import bench
+
+from papilio.bench import cases, hosts
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "bench"))
+
+import benchmarks  # noqa: E402
+import job  # noqa: E402
+import restarts  # noqa: E402
+import runs  # noqa: E402
+import targets  # noqa: E402
+
+
+@pytest.mark.parametrize("count", [] if hosts.unavailable() else [2])
+def test_the_bytes_of_each_host_are_counted_per_backend(count):
+    arguments = f"--interleave papilio,gloo --async --hosts {count} -b 4M -e 4M -n 2 -w 2 -J -"
+    done = bench(*arguments.split())
+    assert done.returncode == 0, done.stderr
+    mine, gloo = (row["sent_bytes"] for row in json.loads(done.stdout)["results"])
+    # A ring of four ranks sends 1.5 times the tensor over each link, and 1 is the lower bound.
+    assert gloo == pytest.approx([1.5 * (4 << 20)] * count, rel=0.1)
+    assert min(mine) >= 4 << 20
+
+
+def test_an_asynchronous_call_waits_on_the_future(monkeypatch):
+    class Work:
+        def __init__(self, *_, async_op):
+            assert async_op
+
+        def get_future(self):
+            future = torch.futures.Future()
+            future.set_exception(RuntimeError("from the future"))
+            return future
+
+    monkeypatch.setattr(torch.distributed, "all_reduce", Work)
+    spec = {"collective": "all_reduce", "count": 8, "type": "float", "op": "sum", "root": 0}
+    case = cases.Case(spec | {"unalign": 0, "device": "cpu", "asynchronous": True}, 0, 2)
+    with pytest.raises(RuntimeError, match="from the future"):
+        case.call(None)
+
+
+def test_repeated_steps_count_once():
+    counts = [0, 8, 16, 24, 16, 24, 32]
+    steps = [{"at": at, "samples": [count, count]} for at, count in enumerate(counts)]
+    assert restarts.rate(steps, 1.5, 5.5) == 2 * (24 - 8) / 4
+
+
+@pytest.mark.parametrize(
+    ("weights", "starts", "error"), [("ab", 2, "different weights"), ("aa", 3, "not killed")]
+)
+def test_an_invalid_job_gives_no_figure(tmp_path, weights, starts, error):
+    events = [{"kind": "ready"}] * starts + [{"kind": "step", "step": 1}]
+    events += [{"kind": "end", "rank": rank, "weights": w} for rank, w in enumerate(weights)]
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
+    with pytest.raises(job.Failed, match=error):
+        job.Job(job.Spec("torchft", 2, 8, 1), tmp_path).finish(1)
+
+
+def test_targets_take_the_worst_host_and_the_better_mpi():
+    rates = {"papilio": (90, 110), "torchft": (120, 100), "gloo": (50, 70)}
+    results = {
+        "host-bytes": {"results": [{"backend": "papilio", "size": 10, "sent_bytes": [10, 12]}]},
+        "ddp-hosts": {"models": [{"ratio": [0.7, 0.6, 0.8]}]},
+        "restarts": {"periods": {name: [{"rate": r} for r in two] for name, two in rates.items()}},
+    }
+    rows = [
+        {"backend": name, "size": size << 20, "stats": {"p50": took}}
+        for name, took in {"papilio": 8, "mpich": 20, "openmpi": 10}.items()
+        for size in (1, 25)
+    ]
+    results |= {run.name: {"results": rows} for run in runs.named(["async"])}
+    assert [f"{line[1]} {line[-1]}" for line in targets.table(results)[1:]] == [
+        *("1.20 missed", "0.70 met", "0.80 missed", "0.80 missed"),
+        *("0.80 met", "0.80 met", "1.10 missed", "0.60 met"),
+    ]
+
+
+def test_a_failed_run_keeps_the_earlier_result(tmp_path, monkeypatch):
+    program = tmp_path / "program.py"
+    program.write_text(
+        "import os, pathlib, sys\nos.mkdir(sys.argv[3])\n"
+        "pathlib.Path(sys.argv[3], 'bench.json').write_text(sys.argv[1])\n"
+        "sys.exit(int(sys.argv[1]))"
+    )
+    monkeypatch.setattr(benchmarks, "RESULTS", tmp_path)
+    assert benchmarks.measure(runs.Run("ddp", "", "0", program=str(program)))
+    assert not benchmarks.measure(runs.Run("ddp", "", "3", program=str(program)))
+    assert benchmarks.stored() == {"ddp": 0}
