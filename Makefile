@@ -31,6 +31,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   bounds           Measure the promised recovery figures
   trainings        Run DDP programs through every fault
   programs         Compare 300 generated training programs with their replays
+  clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
   finetune         Fine-tune distilgpt2 through a kill and a restart
   soak-sim         Simulate a million collectives under random faults
   mutants          Disable each protocol rule and find the test that notices
@@ -40,7 +41,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   packages         Try every way to install
 
 Measure
-  benchmarks       Measure and write docs/benchmarks.md (40 minutes)
+  benchmarks       Measure and write docs/benchmarks.md (30 minutes)
   bench            Compare collectives with Gloo
   bench-peers      Compare collectives with MPICH and Open MPI
   bench-faults     Measure a kill, a freeze and a straggler
@@ -90,6 +91,12 @@ soak: build
 .PHONY: programs
 programs: extension
 	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/integration/training/test_generated_programs.py
+
+# Several hosts in namespaces and emulators. CLUSTERS_ARGS takes pytest's flags, e.g. -k slurm
+.PHONY: clusters
+clusters: extension
+	@tools/build.sh release papilio_fake_device
+	@$(PY) -m pytest -q tests/clusters $(CLUSTERS_ARGS)
 
 # Every fault in every phase, size and number of ranks; CHAOS_ARGS takes e.g. --only SIGKILL "8 ranks"
 chaos: extension
@@ -149,7 +156,7 @@ bench-peers: build
 bench-faults: extension
 	@$(PY) bench/benchmarks.py --no-page --only killed frozen straggler
 
-# All of docs/benchmarks.md, measured and written (40 minutes, needs perf); BENCHMARKS_ARGS takes
+# All of docs/benchmarks.md, measured and written (30 minutes, needs root); BENCHMARKS_ARGS takes
 # e.g. --only ucx
 benchmarks: extension
 	@tools/build.sh release papilio_perf papilio_bare
@@ -230,7 +237,8 @@ cuda: setup
 	@tools/build_cuda.sh
 
 # On a machine with GPUs: builds, tests and measures; exit status 3 (make's: 2) without one.
-gpu-check: setup
+gpu-check: extension
+	@tools/build.sh release papilio_fake_device
 	@$(PY) tools/gpu_check.py $(GPU_ARGS)
 
 wheel: setup

@@ -55,6 +55,11 @@ nav:
       - Save and resume: checkpoints.md
       - Check replicas: check.md
       - Use a framework: frameworks.md
+      - Shard a model: hsdp.md
+      - Run on several nodes: clusters.md
+      - Run on SLURM: slurm.md
+      - Run on Kubernetes: kubernetes.md
+      - Use RDMA: rdma.md
       - Train on GPUs: gpu.md
       - Operate a job: operations.md
       - Secure a job: security.md

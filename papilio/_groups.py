@@ -98,6 +98,8 @@ def unban(rank: int, group=None) -> None:
 def _counted(backend) -> dict:
     """Of the group and of its process; what both count is one number."""
     out = dict(backend._stats())
+    if backend._settings.as_dict()["hierarchy"] == "host":  # released programs read these names
+        out |= {f"host.{name}": value for name, value in out.items()}
     for name, value in backend._engine_stats().items():
         out[name] = out.get(name, 0) + value
     return out

@@ -1,6 +1,7 @@
 """The differences between the Python interfaces of the supported versions of torch."""
 
 import functools
+import sys
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -80,3 +81,23 @@ def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist
         return create(size, rank, ranks, backend, store, *more, **named)
 
     vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
+
+
+def receive_own_objects(wanted: Callable[[Any, int], bool]) -> None:
+    """Makes the source of ``broadcast_object_list()`` a receiver if ``wanted(group, objects)``.
+
+    Replacing that function would miss the programs that have already imported it by name.
+    """
+    canonicalize = dist.distributed_c10d._canonicalize_group_rank
+
+    @functools.wraps(canonicalize)
+    def source(group: Any, *more: Any, **named: Any) -> int:
+        rank = canonicalize(group, *more, **named)
+        caller = sys._getframe(1)
+        if caller.f_code.co_name != "broadcast_object_list" or rank != dist.get_rank(group):
+            return rank
+        objects = caller.f_locals["object_list"]
+        receives = isinstance(objects, list) and wanted(group, len(objects))
+        return (rank + 1) % group.size() if receives else rank
+
+    vars(dist.distributed_c10d)["_canonicalize_group_rank"] = source

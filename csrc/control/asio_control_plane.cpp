@@ -385,6 +385,13 @@ void AsioControlPlane::sleep(Duration max) {
     ~Aside() { lock.lock(); }
     engine::DriveLock& lock;
   };
+  // run_one_for() rounds its limit up to whole milliseconds, and a timer does not.
+  if (max < 1ms && !std::exchange(short_sleep_pending_, true)) {
+    short_sleep_.expires_after(max);
+    short_sleep_.async_wait(asio::bind_allocator(
+        short_sleep_room_.allocator(),
+        drive_lock_.guarding([this](std::error_code) { short_sleep_pending_ = false; })));
+  }
   {
     const Aside aside(drive_lock_);
     io_.run_one_for(max);

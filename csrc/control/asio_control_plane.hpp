@@ -144,10 +144,13 @@ class AsioControlPlane final : public engine::ControlPlane {
   engine::ControlCounters counters_;
   HandlerRoom watch_room_;  // before io_, which may end with handlers in them
   HandlerRoom wake_room_;
+  HandlerRoom short_sleep_room_;
   asio::io_context io_;
   asio::executor_work_guard<asio::io_context::executor_type> work_;
   asio::ip::tcp::acceptor acceptor_;
   Timer accept_retry_;
+  asio::steady_timer short_sleep_{io_};
+  bool short_sleep_pending_ = false;
   std::optional<asio::posix::stream_descriptor> watched_;
   bool watching_ = false;
   std::map<PendingId, Pending> pending_;  // oldest first

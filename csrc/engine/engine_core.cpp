@@ -117,6 +117,7 @@ bool EngineCore::step() {
     busy = true;
     sends_.pumpDirty();
   }
+  for (auto& [id, entry] : groups_) busy = entry.runtime->attempts().advance() || busy;
   if (!devices_.empty()) busy = lookAtDevices() || busy;
   if (busy) refusals_ = idle_wakeups_ = 0;
   // Only events move deadlines: who looks again and again for one need not ask everybody. Deadlines
@@ -269,7 +270,9 @@ Time EngineCore::nextLook() const {
 Time EngineCore::nextDeadline() const {
   Time next = context_.timers.empty() ? kNever : context_.timers.begin()->first;
   next = std::min(next, nextLook());
-  for (const auto& [id, entry] : groups_) next = std::min(next, entry.runtime->nextDeadline());
+  for (const auto& [id, entry] : groups_) {
+    next = std::min({next, entry.runtime->nextDeadline(), entry.runtime->attempts().nextPoll()});
+  }
   const Time oldest = context_.pool.oldestBorrowed();
   return oldest == kNever ? next : std::min(next, oldest + kBorrowLimit);
 }

@@ -62,10 +62,17 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
   {
     auto lock = turnFor(request);
     ticket.seq = Seq{++last.value};
+    bool eligible = false;
     if constexpr (!std::is_same_v<Request, MessageRequest>) {
-      if (short_way_.take(ticket, request, lock)) return ticket.seq;
+      const Attempt sum = short_way_.attemptFor(ticket, request);
+      if (sum.done || sum.failure != nullptr) {
+        lock.unlock();  // the DoneFn may submit again
+        AttemptOutcomes::finish(ticket, sum);
+        return ticket.seq;
+      }
+      eligible = sum.eligible;
     }
-    auto command = [engine = engine_.get(), shared = shared_, id = id_, ticket,
+    auto command = [engine = engine_.get(), shared = shared_, id = id_, ticket, eligible,
                     request = std::move(request)]() mutable {
       GroupRuntime* group = engine->group(id);
       bool over = group == nullptr;
@@ -78,7 +85,7 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
       } else if constexpr (std::is_same_v<Request, MessageRequest>) {
         group->messages().submit(std::move(ticket), request);
       } else {
-        group->collectives().begin(std::move(ticket), std::move(request));
+        group->attempts().submit(std::move(ticket), std::move(request), eligible);
       }
     };
     if (aborted()) {
@@ -214,6 +221,7 @@ std::vector<BlacklistInfo> GroupHandle::blacklist() {
 // Both wait, so that the next collective already sees the change.
 void GroupHandle::ban(Rank rank, const std::string& reason, std::optional<Duration> term) {
   ask<bool>([=](EngineCore&, GroupRuntime& group) {
+    group.attempts().flush();
     group.collectives().tell<&fault::Machine::ban>(rank, term, reason);
     return true;
   });

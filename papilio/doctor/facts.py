@@ -260,7 +260,7 @@ def _lanes_of_gpus(cuda) -> list:
     out = []
     if pairs[True] or pairs[False]:
         out.append(
-            "between GPUs of this host: pinned host memory; with hierarchy='host' and "
+            "between GPUs of this host: pinned host memory; with "
             "host_backend='nccl' NCCL adds up on the devices"
         )
     if pairs[True]:

@@ -44,6 +44,7 @@ struct Attempt {
   RoundShape shape;
   std::byte* tensor = nullptr;
   bool expendable = false;  // as of an AllreduceRequest
+  bool eligible = true;     // it can take the fast path, and has not been posted yet
 
   // From Group::attempt(). Held: it was tried, and no other thread submits meanwhile.
   std::unique_lock<std::mutex> turn{};

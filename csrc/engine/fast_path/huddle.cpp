@@ -32,6 +32,12 @@ constexpr Duration kSlicePatience = 16us;
 constexpr std::uint64_t kLeastPart = 32 * 1024;
 constexpr std::uint64_t kHeadBytes = 2048;
 
+constexpr const char* kBadMemory =
+    "an all-reduce result and its inputs in shared memory are corrupted; test this host's "
+    "memory";
+constexpr const char* kBadTally =
+    "the all-reduce progress counter in shared memory is corrupted; test this host's memory";
+
 // Neither data nor its checksum is valid in another round.
 std::uint32_t sealed(std::uint32_t checksum, Seq seq) {
   return checksum ^ static_cast<std::uint32_t>(seq.value);
@@ -121,7 +127,8 @@ void Huddle::callOff(Seq seq) {
   change([seq](Tally now) { return now.calledOff(seq); });
 }
 
-void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness) {
+void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness,
+                  Duration queued) {
   seq_ = seq;
   claimed_.reset();
   in_duet_ = false;
@@ -144,7 +151,7 @@ void Huddle::post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint
   Sign& mine = sign(bank_, me_.value);
   mine.witness.store(witness, kRelaxed);
   mine.terms.store(terms_, kRelaxed);
-  mine.came.store(came_.time_since_epoch().count(), kRelaxed);
+  mine.came.store((came_ - queued).time_since_epoch().count(), kRelaxed);
   mine.seq.store(seq.value, std::memory_order_release);
   sayProcessor();
   hook_.inHuddle(TestPhase::posted, seq);
@@ -158,12 +165,20 @@ void Huddle::postParts() {
   }
 }
 
-Huddle::End Huddle::await() {
+bool Huddle::lacksRanks() {
+  if (end() != End::open || seen_ == ranks_) return false;
+  lookForOthers();
+  came_ = Clock::now();  // the speed of the exchange is measured from the last arrival
+  return seen_ < ranks_ && end() == End::open;
+}
+
+Huddle::End Huddle::await(std::uint64_t steps) {
   constexpr Clock::time_point kBusy{};
   auto idle_since = kBusy;
   auto yielded = kBusy;
-  while (end() == End::open) {
+  while (end() == End::open && steps != 0) {
     if (step()) {
+      --steps;
       idle_since = kBusy;
       continue;
     }
@@ -273,6 +288,17 @@ bool Huddle::take() {
   const bool taken = in_duet_ ? duet_->summed() == duet_->slices() : takeParts();
   bank_ ^= 1;
   return taken;
+}
+
+bool Huddle::conclude(Attempt& sum) {
+  if (end() != End::off) {
+    if (!take()) sum.failure = kBadMemory;
+    return sum.failure == nullptr;
+  }
+  const auto kept = breakOff();
+  sum.kept = kept.value_or(0);
+  if (!kept) sum.failure = kBadTally;
+  return false;
 }
 
 bool Huddle::takeParts() {

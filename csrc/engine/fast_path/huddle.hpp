@@ -16,6 +16,7 @@
 #include "core/layout.hpp"
 #include "core/selector.hpp"
 #include "engine/diagnostics/test_hook.hpp"
+#include "engine/fast_path/attempt.hpp"
 #include "engine/fast_path/duet.hpp"
 #include "engine/kernels/checked_sum.hpp"
 #include "engine/memory/staged_copy.hpp"
@@ -40,9 +41,14 @@ class Huddle {
   // This rank takes no part in that round; every round is either called off or posted, in order.
   void callOff(Seq seq);
   // selectFastPath() must accept the shape. Nothing is posted to a round that is off already.
-  void post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness = 0);
-  // Steps until the end; gives up when nothing, or too little, has happened for a while.
-  End await();
+  // `queued` is how long the call has waited for earlier ones, which does not count as lag.
+  void post(Seq seq, const RoundShape& shape, std::byte* tensor, std::uint16_t witness = 0,
+            Duration queued = {});
+  // Returns true if the round is open and another rank has not posted yet. It does not wait.
+  bool lacksRanks();
+  // Steps until the end, or for `steps` steps. It gives up when progress is too slow.
+  End await(std::uint64_t steps = UINT64_MAX);
+  bool sharesProcessor();
   // Does what can be done now, one thing at most. False: nothing.
   bool step();
   void giveUp() { callOff(seq_); }
@@ -53,6 +59,10 @@ class Huddle {
   bool take();
   // When it is off, once: as Duet::breakOff().
   std::optional<std::uint64_t> breakOff() { return in_duet_ ? duet_->breakOff() : 0; }
+
+  // Calls take() or breakOff() after the end, and sets `kept` and `failure`. Returns true if the
+  // tensor holds the whole result.
+  bool conclude(Attempt& sum);
 
   // What a rank has posted to the last huddle that was taken here; any thread, until the next post.
   struct Given {
@@ -78,7 +88,6 @@ class Huddle {
   bool stepDuet();
   bool lookForOthers();
   int sayProcessor();
-  bool sharesProcessor();
   std::optional<std::uint32_t> make(std::uint32_t part, std::byte* out, const std::byte* own);
   bool takeParts();
   bool takePart(std::uint32_t part);

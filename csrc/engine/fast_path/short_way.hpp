@@ -1,47 +1,43 @@
-// The caller's side of huddles (huddle.hpp): a call that may take the short way is tried there, by
-// the thread that makes it, and every other one is called off.
+// Attempts the shared-memory fast path (huddle.hpp) on the thread that makes a blocking call.
+// The engine attempts the other calls, in group/attempt_queue.hpp.
 #pragma once
 
-#include <mutex>
-#include <optional>
+#include <memory>
 
 #include "engine/engine_core.hpp"
+#include "engine/fast_path/outcomes.hpp"
 
 namespace papilio::engine {
 
 class ShortWay {
  public:
-  ShortWay(EngineCore& engine, const GroupConfig& config, std::shared_ptr<GroupShared> shared);
+  ShortWay(EngineCore& engine, const GroupConfig& config, std::shared_ptr<GroupShared> shared)
+      : engine_(engine), id_(config.id), outcomes_(config, std::move(shared)) {}
 
-  bool takes(const RoundShape& shape) const;
-  // Of a shape that it takes(), with the turn in hand.
+  bool takes(const RoundShape& shape) const { return outcomes_.eligible(shape); }
+  // The shape must be one that it takes(), and the caller must hold the turn.
   void attempt(Seq seq, Attempt& sum);
-  // For every collective that is submitted, in order, which `turn` sees to. True: it is over,
-  // `turn` is released and its DoneFn has run. False: ticket and request say what is left for the
-  // long way.
-  bool take(Ticket& ticket, AllreduceRequest& request, std::unique_lock<std::mutex>& turn);
-  bool take(Ticket& ticket, StrictRequest& request, std::unique_lock<std::mutex>& turn);
 
- private:
-  // `fits`: as far as its request says.
-  Attempt& attemptIf(bool fits, const Ticket& ticket, Attempt& sum);
-  bool conclude(Ticket& ticket, const Attempt& sum, std::unique_lock<std::mutex>& turn);
-  // What this rank has to say there as a witness; nothing: the call takes the long way.
-  std::optional<std::uint16_t> admission(Seq seq);
-  std::shared_ptr<Huddle> enter(Seq seq, bool admitted);  // null: it is called off
-  void shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t by);
-  WholeSum whole(Seq seq, const RoundShape& shape) const {
-    return {shape, seq, view_, topology_.ranks, topology_.weight, selectFastPath(shape, topology_)};
+  // Returns the attempt that was made for a submitted collective, or makes it now if the call is
+  // blocking. If it was cancelled halfway, the ticket and the request describe the remainder.
+  template <class Request>
+  Attempt attemptFor(Ticket& ticket, Request& request) {
+    Attempt* before = std::exchange(request.attempt, nullptr);
+    Attempt sum = before != nullptr ? std::move(*before) : outcomes_.prepare(ticket, request);
+    if (before == nullptr && request.awaited && sum.eligible) attempt(ticket.seq, sum);
+    ticket.issued = sum.issued;
+    if constexpr (std::is_same_v<Request, AllreduceRequest>) {
+      if (sum.kept != 0) shorten(ticket, request, sum.kept);
+    }
+    return sum;
   }
 
+ private:
+  void shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t by);
+
   EngineCore& engine_;
-  const std::shared_ptr<GroupShared> shared_;
-  const Origin origin_;  // a child of fork() has no common memory
   const GroupId id_;
-  const ViewNumber view_;
-  const Rank me_;
-  const Topology topology_;
-  const fault::Fallback fallback_;
+  const AttemptOutcomes outcomes_;
 };
 
 }  // namespace papilio::engine

@@ -5,12 +5,24 @@
 
 namespace papilio::engine {
 
-bool Huddles::allow(Seq seq) {
+std::shared_ptr<Huddle> Huddles::admit(Seq seq) {
   const GroupConfig& config = group_.config;
-  if (!group_.machine->whole()) return false;
+  if (!group_.machine->whole()) return nullptr;
   if (!tried_ && config.rank == Rank{0} && allShareMemory()) take(std::nullopt);
   const bool tested = group_.hook.watches(seq) || collectives_.sender().damages(seq);
-  return collectives_.idle() && !tested;
+  if (!collectives_.idle() || tested) return nullptr;
+  std::lock_guard lock(group_.shared->mutex);
+  const auto& huddle = group_.shared->huddle;
+  return huddle && !group_.shared->aborted && huddle->allHaveIt() ? huddle : nullptr;
+}
+
+void Huddles::callOff(Seq seq) {
+  if (!tried_) return;
+  std::lock_guard lock(group_.shared->mutex);
+  const auto& huddle = group_.shared->huddle;
+  if (!huddle) return;
+  huddle->allHaveIt();  // closes the descriptor once no rank needs it
+  huddle->callOff(seq);
 }
 
 bool Huddles::allShareMemory() const {

@@ -1,6 +1,5 @@
-// The engine's side of huddles (engine/fast_path/huddle.hpp), which the calling thread holds by
-// itself: it brings their memory to all ranks, says whether a call may take the short way, and
-// books one that has.
+// Shares the memory of the fast path (engine/fast_path/huddle.hpp) with all ranks, admits calls to
+// it, and records those that have completed there.
 #pragma once
 
 #include <vector>
@@ -14,8 +13,10 @@ class Huddles {
   Huddles(GroupContext& group, Collectives& collectives)
       : group_(group), collectives_(collectives) {}
 
-  // For a call that is small enough; rank 0 makes the memory when the first one comes.
-  bool allow(Seq seq);
+  // Returns null if the call needs an ordinary round. Rank 0 creates the memory at the first call.
+  std::shared_ptr<Huddle> admit(Seq seq);
+  // Tells the ranks that attempt this call not to wait.
+  void callOff(Seq seq);
   void onMemory(Rank from, const msg::Huddle& memory);
   void onDone(const Huddle& huddle, Seq seq, const RoundShape& shape, bool expendable);
   void onBrokenOff(std::uint64_t bytes);  // a duet, when so many had their result

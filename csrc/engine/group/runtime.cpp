@@ -6,10 +6,12 @@ using fault::Machine;
 
 void GroupRuntime::cancel(Seq seq, fault::ErrorKind kind, const std::string& text) {
   if (seq.value >= kMessageNumbers) return messages_.cancel(seq, kind, text);
+  attempts_.flush();
   collectives_.tell<&Machine::cancel>(seq, kind, text);
 }
 
 void GroupRuntime::abort(const std::string& why) {
+  attempts_.flush();
   collectives_.tell<&Machine::cancelAll>(fault::ErrorKind::aborted, why);
   messages_.abortAll(why);
   views_.abort();
@@ -17,6 +19,7 @@ void GroupRuntime::abort(const std::string& why) {
 
 void GroupRuntime::abandon(const std::string& why) {
   collectives_.abandon(why);
+  attempts_.abandon(why);
   messages_.abandon(why);
   views_.abort();
 }
@@ -96,7 +99,8 @@ bool GroupRuntime::flushed(Rank rank) const {
 }
 
 bool GroupRuntime::quiet() const {
-  if (!collectives_.idle() || !messages_.idle() || !views_.idle()) return false;
+  if (!collectives_.idle() || !attempts_.idle() || !messages_.idle() || !views_.idle())
+    return false;
   for (std::uint32_t r = 0; r < config().size; ++r) {
     if (!flushed(Rank{r})) return false;
   }
@@ -127,6 +131,7 @@ StatsMap GroupRuntime::stats() const {
   StatsMap out{{"views", static_cast<double>(config().view.value)},
                {"view_change_under_way", views_.idle() ? 0.0 : 1.0}};
   collectives_.addStats(out);
+  out["rounds_open"] += static_cast<double>(attempts_.size());
   huddles_.addStats(out);
   messages_.addStats(out);
   return out;

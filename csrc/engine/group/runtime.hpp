@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "engine/group/huddles.hpp"
+#include "engine/group/attempt_queue.hpp"
 #include "engine/group/messages.hpp"
 
 namespace papilio::engine {
@@ -20,6 +20,7 @@ class GroupRuntime {
       : group_(host, std::move(config), std::move(peers), incarnation, std::move(shared)) {}
 
   Collectives& collectives() { return collectives_; }
+  AttemptQueue& attempts() { return attempts_; }
   Huddles& huddles() { return huddles_; }
   Messages& messages() { return messages_; }
   Views& views() { return views_; }
@@ -63,6 +64,7 @@ class GroupRuntime {
   Messages messages_{group_, copier_};
   Collectives collectives_{group_, copier_, views_, messages_};
   Huddles huddles_{group_, collectives_};
+  AttemptQueue attempts_{group_, collectives_, huddles_};
   bool attached_ = false;  // this rank reaches boundaries
 };
 

@@ -99,6 +99,11 @@ void FirstResults::recall(std::vector<Entry> entries) {
   entries_ = std::move(entries);
 }
 
+std::optional<std::size_t> FirstResults::recallPosition() const {
+  std::lock_guard lock(mutex_);
+  return state_ == State::recalls ? std::optional(next_) : std::nullopt;
+}
+
 bool FirstResults::knows(const char* op, const std::vector<at::Tensor>& outputs) const {
   std::lock_guard lock(mutex_);
   return state_ == State::recalls && next_ < entries_.size() && entries_[next_].op == op &&

@@ -44,6 +44,8 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
   // than it had then keeps its values; after one of another kind all do, as the script took another
   // way.
   void recall(std::vector<Entry> entries);
+  // The index of the entry for the next collective, while results are recalled.
+  std::optional<std::size_t> recallPosition() const;
   // Would the next one get its outputs from there?
   bool knows(const char* op, const std::vector<at::Tensor>& outputs) const;
 

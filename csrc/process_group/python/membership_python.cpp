@@ -242,6 +242,7 @@ void bindMembership(
       .def("_first_results", &firstResults)
       .def("_end_first_results", [](Backend& b) { b.firstResults().end(); })
       .def("_recall", &recall, py::arg("results"))
+      .def("_recall_position", [](Backend& b) { return b.firstResults().recallPosition(); })
       .def("_withdraw", &Backend::withdraw, Unlocked());
   backend.def_static("_checksum", &checksum, py::arg("tensor"), py::arg("before") = 0);
 }

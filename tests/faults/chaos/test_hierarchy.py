@@ -1,5 +1,5 @@
 """Two hosts of two ranks each, over a real link of 1 Gbit/s: what crosses it with and without
-``hierarchy="host"``, and what happens when a rank that speaks for its host is killed.
+relays, and what happens when a relay fails.
 
 Every round is judged by the oracle: whatever its report says, the tensor must hold.
 """
@@ -33,7 +33,7 @@ def net(request):
 class Hosts(Cluster):
     """Ranks 0 and 1 on the first host, 2 and 3 on the second one; the store at the switch."""
 
-    def __init__(self, net, hierarchy: str, **options):
+    def __init__(self, net, hierarchy: str | None = None, **options):
         self.net = net
         self.switch_store = net.inside(
             lambda: TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
@@ -43,7 +43,7 @@ class Hosts(Cluster):
             environment={
                 "MASTER_ADDR": net.gateway,
                 "MASTER_PORT": str(self.switch_store.port),
-                "PAPILIO_HIERARCHY": hierarchy,
+                **({"PAPILIO_HIERARCHY": hierarchy} if hierarchy else {}),
             },
             environments=[{"TEST_HOST": net.names[rank // 2]} for rank in range(4)],
             **options,
@@ -81,7 +81,7 @@ def contributors(report) -> set:
 
 def test_half_of_the_bytes_cross_the_link(net):
     crossed = {}
-    for hierarchy in ("off", "host"):
+    for hierarchy in ("off", None):
         with Hosts(net, hierarchy) as ranks:
             rounds(ranks, 2, salt=1)  # connections, buffers
             before = ranks.crossed()
@@ -90,11 +90,11 @@ def test_half_of_the_bytes_cross_the_link(net):
             for answers in done:
                 assert [answer["report"]["outcome"] for answer in answers] == ["complete"] * 4
                 assert len({answer["crc"] for answer in answers}) == 1  # the same bits
-                algorithm = "hierarchical" if hierarchy == "host" else "butterfly"
+                algorithm = "butterfly" if hierarchy else "hierarchical"
                 assert {answer["report"]["algorithm"] for answer in answers} == {algorithm}
-    share = crossed["host"] / crossed["off"]
+    share = crossed[None] / crossed["off"]
     print(
-        f"bytes between the hosts: flat {crossed['off']}, by hosts {crossed['host']}: {share:.1%}"
+        f"bytes between the hosts: flat {crossed['off']}, by hosts {crossed[None]}: {share:.1%}"
     )
     assert share <= 0.55
     assert crossed["off"] > ROUNDS * 4 * NUMEL * 4  # it was really measured
@@ -114,10 +114,9 @@ def test_a_codec_on_top_halves_them_again(net):
     assert ROUNDS * NUMEL * 4 < crossed <= 0.33 * flat  # raw: more than half
 
 
-# Rank 0 speaks for the first host and rank 2 for the second one; 1 and 3 do when they are dead.
 @pytest.mark.parametrize("victim", range(4) if SOAK else [0, 1])
 def test_the_others_go_on_across_hosts_when_a_rank_is_killed(net, victim):
-    with Hosts(net, "host", patience=4.0) as ranks:
+    with Hosts(net, patience=4.0) as ranks:
         rounds(ranks, 2, salt=1)
         before = ranks.crossed()
         survivors = [rank for rank in range(4) if rank != victim]
@@ -140,14 +139,14 @@ def test_the_others_go_on_across_hosts_when_a_rank_is_killed(net, victim):
             assert results[0]["end"] < killed < results[-1]["begin"]  # it was in the middle
             cut.append([one for one in results if one["end"] > killed])
         for results in cut:
-            for one in results[2:]:  # the next one speaks for the host
+            for one in results[2:]:
                 assert contributors(one["report"]) == {tuple(survivors)}, one["report"]
                 assert set(one["report"]["blamed"].values()) == {"dead"}
 
 
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_frozen_rank_costs_its_patience_once(net, victim):
-    with Hosts(net, "host", mode="bounded", patience=2.0) as ranks:
+    with Hosts(net, mode="bounded", patience=2.0) as ranks:
         rounds(ranks, 2, salt=1)
         survivors = [rank for rank in range(4) if rank != victim]
         ranks[victim].signal(signal.SIGSTOP)
@@ -182,6 +181,49 @@ def test_other_operations_are_exact_too(net):
             for answer in answers:
                 assert answer["ok"], answer
                 assert answer["wrong"] == 0 and answer["report"]["outcome"] == "complete"
+        assert ranks.run("result = papilio.stats()['host']['rounds']['complete']") == [4] * 4
+
+
+AVERAGE = """
+def average(*values, dtype=torch.float32):
+    tensor = torch.full([300_001], values[rank], dtype=dtype)
+    dist.all_reduce(tensor, dist.ReduceOp.AVG, group)
+    assert papilio.last_report(group).algorithm == "hierarchical"
+    return set(tensor.nan_to_num(-1).tolist())
+
+nan, group = float("nan"), None
+assert average(1, 2, 3, nan) == {-1}
+assert average(*[60000] * 4, dtype=torch.float16) == {60000}  # a host's sum overflows
+
+group = dist.new_group(pg_options=papilio.Options(nonfinite="drop"))
+assert average(1, nan, 3, 5) == {3}
+assert average(nan, nan, 3, 5) == {-1}
+
+for unit in (1, 2.0**-30, 2.0**30):
+    group = dist.new_group(pg_options=papilio.Options(weight=[1, 0, 3, 4][rank] * unit))
+    assert average(8, 100, 16, 2) == average(8, 100, 16, 2, dtype=torch.float16) == {8}
+
+group = None
+if rank != 1:
+    papilio.ban(1)
+assert average(1, 1000, 3, 5) == {3}
+if rank != 1:
+    papilio.unban(1)
+assert average(1, 7, 3, 5) == {4}
+"""
+
+
+def test_relays_follow_bans_weights_and_the_rules_for_nan(net):
+    with Hosts(net) as ranks:
+        ranks.run(AVERAGE)
+
+
+def test_a_late_rank_is_evicted_without_the_relay_that_waits_for_it(net):
+    with Hosts(net, mode="bounded", patience=1.0) as ranks:
+        rounds(ranks, 3, salt=1)
+        for answer in ranks.all("allreduce", ranks=[0, 1, 2], numel=NUMEL, salt=9):
+            assert answer["ok"] and answer["wrong"] == 0, answer
+            assert contributors(answer["report"]) == {(0, 1, 2)}
 
 
 def test_all_ranks_must_ask_for_the_same(net):

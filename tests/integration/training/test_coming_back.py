@@ -39,19 +39,20 @@ began = [folder, pids, part, highest.tolist(), mean.tolist(), whole.tolist()]
 """
 
 
-def test_collectives_before_the_training_give_a_restarted_rank_what_its_predecessor_got():
+@pytest.mark.parametrize("victim", [0, 2])
+def test_collectives_before_the_training_give_a_restarted_rank_what_its_predecessor_got(victim):
     with Cluster(3, patience=PATIENCE) as ranks:
         job = Job(ranks, "wrapped=True")
         job.source = BEGINNING + job.source + "\nresult['began'] = began"
         job.start()
         job.await_step(5)
         pids = [rank.pid for rank in ranks]
-        ranks[2].kill()
-        job.restart(2)
-        job.await_joined(2)
+        ranks[victim].kill()
+        job.restart(victim)
+        job.await_joined(victim)
         summaries = job.stop()
         assert same(summaries)
-        assert ranks[2].pid != pids[2]
+        assert ranks[victim].pid != pids[victim]
         for rank, summary in enumerate(summaries):
             folder, seen, part, highest, mean, whole = summary["began"]
             assert folder == [f"run-{pids[0]}"]

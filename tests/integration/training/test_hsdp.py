@@ -1,8 +1,11 @@
 """Sharded replicas drop out and return as a whole. tests/clusters has the longer cases."""
 
+import pathlib
+import shutil
+
 import pytest
 import torch.distributed.checkpoint as dcp
-from cluster import Cluster, Zygote
+from cluster import HERE, Cluster, Zygote
 from hsdp_program import SAMPLES, Program, Training, check, entries, run
 
 pytestmark = pytest.mark.timeout(180)
@@ -33,6 +36,17 @@ def test_epochs_with_accumulation_resume_from_a_checkpoint(tmp_path):
     state = {"model": plain.model, "FSDPSequential_0": plain.ema}
     dcp.load(state, checkpoint_id=max((tmp_path / "saved").iterdir()), no_dist=True)
     assert plain.values() == outcome.results[0]["values"]
+
+
+def test_a_sharded_checkpoint_of_format_1_resumes(tmp_path):
+    """The sample includes the log of its first epoch, so the replay covers both epochs."""
+    sample = pathlib.Path(HERE).parent / "released/checkpoints/format-1-sharded"
+    shutil.copytree(sample, tmp_path, dirs_exist_ok=True)
+    options = {"checkpoint": str(tmp_path / "saved")}
+    program = Program(loop="epochs", length=2, accumulate=2, options=options)
+    outcome = run(program, tmp_path)
+    assert outcome.results[3]["first"] == 3
+    assert check(program, tmp_path, outcome) == [(0, 1)] * 6
 
 
 REFUSALS = """

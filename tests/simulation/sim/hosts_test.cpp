@@ -46,8 +46,7 @@ TEST(Hosts, HalfOfTheBytesGoBetweenThem) {
   EXPECT_EQ(crossed(tiered), kRounds * 2 * kNumel * 4);
 }
 
-// A leader that is only slow speaks again when another one has taken over: every rank's data is in
-// the result once, whoever sent it.
+// A relay pauses for less than the patience, and every rank still counts exactly once.
 TEST(Hosts, NobodyCountsTwice) {
   Workload plan = work({0, 0, 1, 1});
   for (auto& rank : plan.ranks) rank.options.patience = 2s;
@@ -56,6 +55,17 @@ TEST(Hosts, NobodyCountsTwice) {
   world.run();
   for (const auto& violation : world.checker().violations()) ADD_FAILURE() << violation;
   EXPECT_GT(world.checker().tally().complete, 3 * kRounds);
+}
+
+TEST(Hosts, EveryRankCarriesAnEqualShareOfTheTraffic) {
+  World world(work({0, 0, 1, 1}), 1);
+  world.run();
+  for (std::uint32_t from = 0; from < 4; ++from) {
+    const std::uint32_t first = from < 2 ? 2 : 0;
+    const auto sent = world.network().bytes(Rank{from}, Rank{first}) +
+                      world.network().bytes(Rank{from}, Rank{first + 1});
+    EXPECT_NEAR(static_cast<double>(sent) / static_cast<double>(crossed(world)), 0.25, 0.02);
+  }
 }
 
 // Rank 1 only listens, because its host left its NaN out, and reduces a chunk all the same. The

@@ -111,6 +111,21 @@ TEST(Wire, IllegalFieldsWithAValidChecksum) {
             ParseError::range);
 }
 
+TEST(Wire, APartialSumCarriesItsExactWeight) {
+  DataHeader header = sample(MessageType::contribution);
+  header.flags = kOfHost | kFromRelay;
+  header.contributors = ContributorSet::firstN(3);
+  header.weight_sum = 0.1;
+  EncodedHeader encoded;
+  encode(header, encoded);
+  DataHeader out;
+  ASSERT_EQ(parse(encoded.view(), out), ParseError::none);
+  EXPECT_EQ(out, header);
+  for (std::uint32_t size = 0; size < encoded.size; ++size) {
+    ASSERT_NE(parse(encoded.view().first(size), out), ParseError::none) << size;
+  }
+}
+
 // Who speaks for a host says for whom, behind the shape; only a contribution may.
 TEST(Wire, AContributionOfAHostSaysWhoseDataItIs) {
   DataHeader header = sample(MessageType::contribution);
@@ -126,7 +141,7 @@ TEST(Wire, AContributionOfAHostSaysWhoseDataItIs) {
   for (std::uint32_t size = 0; size < encoded.size; ++size) {
     ASSERT_NE(parse(encoded.view().first(size), out), ParseError::none) << size;
   }
-  for (const std::uint16_t flag : {kOfHost, kListens, kMarked}) {
+  for (const std::uint16_t flag : {kOfHost, kListens, kMarked, kToRelay, kFromRelay}) {
     DataHeader result = sample(MessageType::result);
     result.flags = flag;
     encode(result, encoded);
