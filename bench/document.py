@@ -90,6 +90,8 @@ A range covers the tensor sizes, and *baseline* is the same figure for a
 [simple backend](#collectives) without fault tolerance. A result near its target can fall on either
 side from run to run. These cases have known limits:
 
+- An asynchronous call passes from the caller to the engine, to the thread that completes its
+  future, and back. At 1 MiB, these thread switches take a large part of an MPI call's time.
 - With 2 ranks and up to 256 KiB, torch's overhead alone is a large part of an MPI call's time.
 - From 1 MiB, strict calls are limited by the extra copy that leaves the tensor unchanged on
   failure. The row is for 4 ranks; with 2 ranks, the gap is larger than the baseline's.

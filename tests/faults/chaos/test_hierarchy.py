@@ -93,9 +93,7 @@ def test_half_of_the_bytes_cross_the_link(net):
                 algorithm = "butterfly" if hierarchy else "hierarchical"
                 assert {answer["report"]["algorithm"] for answer in answers} == {algorithm}
     share = crossed[None] / crossed["off"]
-    print(
-        f"bytes between the hosts: flat {crossed['off']}, by hosts {crossed[None]}: {share:.1%}"
-    )
+    print(f"bytes between the hosts: flat {crossed['off']}, by hosts {crossed[None]}: {share:.1%}")
     assert share <= 0.55
     assert crossed["off"] > ROUNDS * 4 * NUMEL * 4  # it was really measured
 

@@ -136,3 +136,10 @@ result = [torch.equal(tensor, 9 * ramp), second.unique().tolist()]
         wait_until((tmp_path / "end-called").exists, what="the second thread")
         hook.release()
         assert [rank.receive()["result"] for rank in ranks] == [[True, [2]]] * 2
+
+
+def test_an_asynchronous_call_keeps_the_finished_part_after_a_kill(tmp_path):
+    calls = CALLS.replace("(tensor)", "(tensor, async_op=True).get_future().wait()")
+    with halfway(tmp_path, 1, calls) as (ranks, _):
+        ranks[1].kill()
+        half_done(ranks[0], 2)

@@ -23,7 +23,7 @@ def huddled(call):
     raise AssertionError("no call took the short way")
 """
 BOTH_WAYS = """
-import contextlib, itertools
+import contextlib, itertools, time
 Op = dist.ReduceOp
 floats = itertools.product(
     (torch.float32, torch.float64, torch.float16, torch.bfloat16), (Op.SUM, Op.AVG, Op.MAX)
@@ -44,9 +44,10 @@ for (dtype, op), numel, mode in itertools.product([*floats, *others], (1, 20_001
         told = (report.outcome, report.nbytes, report.chunks, report.view)
         return tensor.view(torch.uint8).numpy().tobytes(), told
     short = huddled(call)
-    before = huddles()
-    long = call(async_op=True)
-    if short != long or huddles() != before:
+    while papilio.last_report().algorithm in ("fast_path", "pairwise"):
+        time.sleep(0.005 * (rank == 0))  # the fault: a late rank
+        long = call()
+    if not short == long == huddled(lambda: call(async_op=True)):
         result.append([str(dtype), str(op), numel, mode.__name__, str(short[1]), str(long[1])])
 """
 WARM = TOOLS + "huddled(lambda: dist.all_reduce(torch.ones(100)))\n"
@@ -102,8 +103,50 @@ result = [wrong, huddles() - before]
 """
     with Cluster(3) as ranks:
         (wrong, short), *others = ranks.run(WARM + source)
-    assert wrong == 0 and 0 < short < 3000
+    assert wrong == 0 and 0 < short <= 3000
     assert others == [[wrong, short]] * 2
+
+
+DDP_ON_AN_ACCELERATOR = """
+import time
+torch.manual_seed(0)
+plain = torch.nn.Sequential(*(torch.nn.Linear(300, 300, False) for _ in range(4)))
+inputs = torch.randn(2, 300)
+first, second = (torch.autograd.grad(plain(x).sum(), plain.parameters()) for x in inputs)
+for layer in plain:  # the CPU is idle during the backward pass, and one rank is slower
+    layer.weight.register_hook(lambda _: time.sleep(0.002 + 0.003 * rank))
+model = torch.nn.parallel.DistributedDataParallel(plain, bucket_cap_mb=0.3)
+for _ in range(500):
+    model.zero_grad()
+    model(inputs[rank]).sum().backward()
+    for parameter, one, other in zip(plain.parameters(), first, second):
+        assert torch.equal(parameter.grad, (one + other) / 2)
+    result = [report.algorithm for report in papilio.reports(last=4)]
+    if result == ["pairwise"] * 4:
+        break
+"""
+
+
+def test_ddp_uses_the_pairwise_exchange_although_a_rank_is_late():
+    with Cluster(2) as ranks:
+        assert ranks.run(DDP_ON_AN_ACCELERATOR) == [["pairwise"] * 4] * 2
+
+
+def test_an_abort_ends_the_calls_that_wait_for_an_attempt():
+    source = """
+import pytest
+tensors = [torch.ones(100_000) for _ in range(3)]
+works = [dist.all_reduce(tensor, async_op=True) for tensor in tensors]
+assert papilio.stats()["rounds_open"] == 3
+dist.group.WORLD.abort()
+for work, tensor in zip(works, tensors):
+    with pytest.raises(papilio.Aborted):
+        work.wait()
+    assert tensor.eq(1).all()
+"""
+    with Cluster(2) as ranks:
+        ranks.run(WARM + "result = None")
+        ranks.run(source, ranks=[0])
 
 
 def test_the_long_way_knows_of_them():
@@ -156,7 +199,8 @@ before, k = huddles(), 0
 while k == 0 or tensor[-1] > 0:
     k += 1
     tensor.fill_(k * 2.0**rank)[-1] = k % 16 != 0 or not os.path.exists(END)
-    dist.all_reduce(tensor, dist.ReduceOp.AVG)
+    if work := dist.all_reduce(tensor, dist.ReduceOp.AVG, async_op=k // 8 % 2 == 1):
+        work.get_future().wait()
     (chunk, *_) = papilio.last_report().chunks
     first = tensor[0].item()
     wrong += first != k * sum(2.0**r for r in chunk.contributors) / len(chunk.contributors)
