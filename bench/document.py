@@ -2,7 +2,7 @@
 
 import itertools
 
-import job
+import launch
 from tables import page as _page
 
 from papilio.bench.flags import CODECS
@@ -40,11 +40,11 @@ with equal weights. Restarting ranks compete with the others for the CPUs.
 - Papilio runs under `papilio run` with `attach()` and default options.
 - torchft runs four replicas, each under its own torchrun. As in its DDP example, it uses Gloo with
   a timeout of 5 s, `PGTransport` and an asynchronous quorum. Its lighthouse has the default
-  heartbeat timeout and the flags of its README: `{job.LIGHTHOUSE_FLAGS}`.
+  heartbeat timeout and the flags of its README: `{launch.LIGHTHOUSE_FLAGS}`.
   We replace its DDP hook with an equivalent one, because the original fails an assertion on every
   surviving replica when a Gloo all-reduce fails.
 - Gloo runs under torchrun, which restarts all ranks. Rank 0 saves a local checkpoint every
-  {job.CHECKPOINT_SECONDS} s.
+  {launch.CHECKPOINT_SECONDS} s.
 """,
     "scale": """## Many ranks
 

@@ -1,4 +1,4 @@
-"""One rank of a job.Job: it trains a GPT with Papilio, with torchft, or with Gloo and checkpoints.
+"""One rank of a job: it trains a GPT with Papilio, with torchft, or with Gloo and checkpoints.
 
 The rank appends its events to FOLDER/events.jsonl, and ends after the step that FOLDER/last names.
 """
@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-import job
+import launch
 import torch
 from faulted_training import Checkpoints, start_group
 from torch.distributed import GradBucket
@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import papilio
 
-sys.path.append(str(job.ROOT / "examples"))
+sys.path.append(str(launch.ROOT / "examples"))
 
 import train_gpt  # noqa: E402
 
@@ -79,7 +79,7 @@ def with_gloo(model: Model, optimizer: torch.optim.Adam, folder: pathlib.Path) -
     saved = time.monotonic()
     for step in itertools.count(checkpoints.load()):
         train(replica, optimizer, step << 8 | RANK)
-        if time.monotonic() - saved >= job.CHECKPOINT_SECONDS:
+        if time.monotonic() - saved >= launch.CHECKPOINT_SECONDS:
             checkpoints.save(step + 1)
             saved = time.monotonic()
         yield step + 1
@@ -113,7 +113,7 @@ def with_torchft(model: Model, optimizer: torch.optim.Adam, _: pathlib.Path) -> 
         min_replica_size=1,
         timeout=30 * second,
         replica_id=f"replica{RANK}",
-        hostname=job.LOOPBACK,
+        hostname=launch.LOOPBACK,
         checkpoint_transport=transport(group, 10 * second, torch.device("cpu")),
     )
     replica = Replica(manager, model)
@@ -150,7 +150,7 @@ def main() -> None:
     optimizer.register_step_pre_hook(model.count)
     for seed in range(options.steps_alone):
         train(model, optimizer, seed)
-    log(folder, "ready", memory=job.memory(os.getpid()))
+    log(folder, "ready", memory=launch.memory(os.getpid()))
     last = folder / "last"
     for step in systems[options.system](model, optimizer, folder):
         log(folder, "step", step=step, samples=model.samples.tolist())

@@ -13,7 +13,7 @@ import statistics
 import sys
 import time
 
-import job
+import launch
 import tables
 
 from papilio.bench import environment, hosts
@@ -28,7 +28,7 @@ def rate(steps: list[dict], begin: float, end: float) -> float:
     return (sum(last["samples"]) - sum(first["samples"])) / (last["at"] - first["at"])
 
 
-def measure(training: job.Job, victim: int, period: float) -> dict:
+def measure(training: launch.Job, victim: int, period: float) -> dict:
     """Measures one period, with a kill after a quarter of it."""
     begin = time.monotonic()
     time.sleep(period / 4)
@@ -42,10 +42,12 @@ def measure(training: job.Job, victim: int, period: float) -> dict:
 
 
 def train(system: str, options: argparse.Namespace) -> list[dict]:
-    spec = job.Spec(system, RANKS, width=256, layers=4)
+    spec = launch.Spec(system, RANKS, width=256, layers=4)
     with (
         contextlib.closing(hosts.Hosts(1)) as network,
-        job.running(spec, options.output_dir / system, options.kills, network.names[0]) as training,
+        launch.running(
+            spec, options.output_dir / system, options.kills, network.names[0]
+        ) as training,
     ):
         training.train(2)
         periods = [measure(training, kill % RANKS, options.period) for kill in range(options.kills)]
@@ -68,14 +70,14 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--kills", type=int, default=2, help="per system (2)")
     parser.add_argument("--period", type=float, default=60, help="seconds per kill (60)")
-    parser.add_argument("--output-dir", type=pathlib.Path, default=job.ROOT / "build/restarts")
+    parser.add_argument("--output-dir", type=pathlib.Path, default=launch.ROOT / "build/restarts")
     options = parser.parse_args()
     if options.kills < 1 or options.period < 10:
         parser.error("--kills must be at least 1, and --period at least 10")
     if why := hosts.unavailable():
         parser.error(why)
-    if "torchft" in options.only and not job.TORCHFT.exists():
-        parser.error(f"there is no {job.TORCHFT}; tools/peers.sh installs it")
+    if "torchft" in options.only and not launch.TORCHFT.exists():
+        parser.error(f"there is no {launch.TORCHFT}; tools/peers.sh installs it")
     return options
 
 
@@ -84,10 +86,10 @@ def main() -> int:
     facts = environment.collect()
     try:
         periods = {system: train(system, options) for system in options.only}
-    except (job.Failed, OSError) as error:
+    except (launch.Failed, OSError) as error:
         print(f"restarts: {error}", file=sys.stderr)
         return 1
-    versions = [path.stem.replace("-", " ") for path in job.TORCHFT.glob("torchft-*.dist-info")]
+    versions = [path.stem.replace("-", " ") for path in launch.TORCHFT.glob("torchft-*.dist-info")]
     place = ", ".join([f"{RANKS} ranks on one host", *versions])
     tables.keep(options.output_dir, facts, place, table(periods), periods=periods)
     return 0

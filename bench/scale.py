@@ -11,7 +11,7 @@ import pathlib
 import sys
 from statistics import fmean
 
-import job
+import launch
 import tables
 
 from papilio.bench import environment
@@ -29,11 +29,11 @@ ROWS = {
 }
 
 
-def measure(training: job.Job) -> dict:
+def measure(training: launch.Job) -> dict:
     training.train(STEPS)
     ready = training.latest("ready")
     first = {event["rank"]: event for event in reversed(training.events("step"))}
-    memory = {rank: job.memory(event["pid"]) for rank, event in ready.items()}
+    memory = {rank: launch.memory(event["pid"]) for rank, event in ready.items()}
     back = training.kill(0)
     training.finish(STEPS)
     training.wait("the launcher ended", lambda: training.launchers[0].poll() == 0)
@@ -60,16 +60,16 @@ def table(jobs: list[dict]) -> list[list[str]]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
     parser.add_argument("--ranks", type=int, nargs="+", default=[4, 32])
-    parser.add_argument("--output-dir", type=pathlib.Path, default=job.ROOT / "build/scale")
+    parser.add_argument("--output-dir", type=pathlib.Path, default=launch.ROOT / "build/scale")
     options = parser.parse_args()
     facts = environment.collect()
     jobs = []
     try:
         for ranks in options.ranks:
-            spec = job.Spec("papilio", ranks, width=128, layers=2, steps_alone=2)
-            with job.running(spec, options.output_dir / f"ranks-{ranks}", kills=1) as training:
+            spec = launch.Spec("papilio", ranks, width=128, layers=2, steps_alone=2)
+            with launch.running(spec, options.output_dir / f"ranks-{ranks}", kills=1) as training:
                 jobs.append(measure(training))
-    except (job.Failed, OSError) as error:
+    except (launch.Failed, OSError) as error:
         print(f"scale: {error}", file=sys.stderr)
         return 1
     tables.keep(options.output_dir, facts, "all ranks on one host", table(jobs), jobs=jobs)

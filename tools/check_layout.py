@@ -28,6 +28,7 @@ LANE_INTERFACES = {
 DEVICE_INTERFACE = {"engine/device_memory.hpp"}
 VALUES = {"fault/options.hpp", "fault/report.hpp"}
 MEMBERSHIP = {f"fault/membership/{name}.hpp" for name in ("admission", "rules", "stragglers")}
+MEMBERSHIP |= {"fault/host_vote.hpp"}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},

@@ -183,7 +183,8 @@ class Programs:
 
 def run_python(timeout: float, out: pathlib.Path) -> Tally:
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=300", "--durations=15"]
-    rest = [f"--ignore={path}" for path in BESIDE + ALONE]
+    # --ignore has no effect on a folder that `testpaths` names.
+    rest = [f"--ignore-glob={path}*" for path in BESIDE + ALONE]
     # Without cached bytecode, every rank of every test compiles the modules that it imports.
     environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
 

@@ -52,6 +52,8 @@ class Job:
         self.backend = backend = _backend(group)
         self.settings = settings
         mesh = fsdp.mesh_of(model, optimizers, group)
+        if backend._alone:
+            fsdp.clear_uninitialized(model)
         self.replica = Replica(
             model,
             optimizers,

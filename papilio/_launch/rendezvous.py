@@ -64,6 +64,11 @@ class Rendezvous(contextlib.ExitStack):
         placement = self._placement
         if placement.node_rank == 0:
             self._open_store()
+            if not _is_local(placement.address):
+                say(
+                    f"node 0 hosts the store, but {placement.address} is not an address of this "
+                    "host; unless it leads here, correct --node-rank or --master-addr"
+                )
         elif placement.node_rank is None and _is_local(placement.address):
             with contextlib.suppress(CannotStart):  # another launcher on this host was first
                 self._open_store()

@@ -87,6 +87,8 @@ class Rank(Training):
         override = {1: program.shard_backend} if program.shard_backend else None
         self.mesh = mesh_of(program.shape, program.names, backend_override=override)
         super().__init__(self.build)
+        if os.environ.get("PAPILIO_REJOIN") == "1":  # as after to_empty() and a lone broadcast
+            self.model[0].weight.detach().to_local().fill_(torch.nan)
         self.job = papilio.attach(self.model, self.optimizer, self.scheduler, **program.options)
         for owner, name in ((dcp.FileSystemWriter, "write_data"), (Received, "write")):
             self.fault_in(owner, name)
@@ -144,7 +146,9 @@ class Rank(Training):
         if self.job.counts:
             self.log("batch", step, ids=ids, epoch=self.job.epoch)
         self.model.set_requires_gradient_sync(last or step % 2 == 0)
-        (loss_of(self.model, ids) * self.factor).backward()
+        loss = loss_of(self.model, ids)
+        assert joined or loss.isfinite()
+        (loss * self.factor).backward()
         if not last:
             return
         averaged = papilio.last_report(self.mesh.get_group(0)).chunks[-1].contributors

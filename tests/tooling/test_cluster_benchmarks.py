@@ -13,7 +13,7 @@ from papilio.bench import cases, hosts
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "bench"))
 
 import benchmarks  # noqa: E402
-import job  # noqa: E402
+import launch  # noqa: E402
 import restarts  # noqa: E402
 import runs  # noqa: E402
 import targets  # noqa: E402
@@ -60,8 +60,8 @@ def test_an_invalid_job_gives_no_figure(tmp_path, weights, starts, error):
     events = [{"kind": "ready"}] * starts + [{"kind": "step", "step": 1}]
     events += [{"kind": "end", "rank": rank, "weights": w} for rank, w in enumerate(weights)]
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
-    with pytest.raises(job.Failed, match=error):
-        job.Job(job.Spec("torchft", 2, 8, 1), tmp_path).finish(1)
+    with pytest.raises(launch.Failed, match=error):
+        launch.Job(launch.Spec("torchft", 2, 8, 1), tmp_path).finish(1)
 
 
 def test_targets_take_the_worst_host_and_the_better_mpi():

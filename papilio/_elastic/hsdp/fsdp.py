@@ -12,6 +12,8 @@ from papilio._elastic import dtensors
 from papilio._elastic.parts import parameters_of
 from papilio._groups import _backend
 
+_LARGEST_WEIGHT = 1e3
+
 
 def classes(name: str = "FSDPModule") -> tuple[type, ...]:
     """Empty in a process that has not imported FSDP."""
@@ -33,6 +35,15 @@ def reshard(things: Iterable) -> None:
     """
     for unit in _units(things):
         unit.reshard()
+
+
+@torch.no_grad()
+def clear_uninitialized(model: torch.nn.Module) -> None:
+    """A restarted rank has run the broadcasts of its setup alone, so its shards may hold arbitrary
+    bits until it joins. A script that checks its loss for NaN would never get that far."""
+    for shard in (dtensors.local(p) for p in model.parameters() if dtensors.is_sharded(p)):
+        if shard.is_floating_point() and not shard.float().abs().lt(_LARGEST_WEIGHT).all():
+            shard.zero_()
 
 
 def on_unshard(model: torch.nn.Module, hook: Callable[[list[torch.Tensor]], None]) -> None:

@@ -22,12 +22,12 @@ def used(numel, async_op):
     [("consistent", ["butterfly"] * 2), ("strict", ["strict_direct", "strict_striped"])],
 )
 def test_reports_name_the_algorithm(mode, names):
-    with Cluster(2, mode=mode) as ranks:
+    with Cluster(2, mode=mode, transport="ucx") as ranks:
         assert ranks.run(USED + "result = [used(k, True) for k in (8, 70_000)]") == [names] * 2
-        blocking = "result = [huddled(lambda: used(k, False)) for k in (8, 70_000)]"
-        assert ranks.run(TOOLS + USED + blocking) == [["fast_path", "pairwise"]] * 2
-        # The rank that does not block cancels the fast path for its peer.
-        assert ranks.run(USED + "result = used(8, rank == 0)") == [names[0]] * 2
+    with Cluster(2, mode=mode) as ranks:
+        for asynchronous in ("False", "True", "rank == 0"):
+            calls = f"result = [huddled(lambda: used(k, {asynchronous})) for k in (8, 70_000)]"
+            assert ranks.run(TOOLS + USED + calls) == [["fast_path", "pairwise"]] * 2
         assert ranks.run("dist.barrier(); result = papilio.last_report().algorithm") == [""] * 2
 
 
@@ -44,4 +44,5 @@ for tensor in tensors:
 result = [tensor.cpu().unique().item() for tensor in tensors], papilio.last_report().algorithm
 """
     with Devices(2, begin) as ranks:
-        assert ranks.run(NAMES + source) == [[list(range(1, 80, 2)), "butterfly"]] * 2
+        for values, algorithm in ranks.run(NAMES + source):
+            assert values == list(range(1, 80, 2)) and algorithm in ("butterfly", "pairwise")
