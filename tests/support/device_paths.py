@@ -1,6 +1,14 @@
 """The program that every path of device tensors must pass, here and in `make gpu-check`."""
 
-from device_ranks import LIMIT, NAMES, contributors, require_same_training, require_whole
+from device_ranks import (
+    LIMIT,
+    NAMES,
+    contributors,
+    path_of,
+    paths,
+    require_same_training,
+    require_whole,
+)
 
 # More calls than torch has streams. Rank 1 starts after a sum's time limit, half of patience.
 LATE_LOOP = """
@@ -23,8 +31,9 @@ def require_path(ranks, algorithm):
     for call in ("1", "2, op='avg'", "3, dtype='float64'", "4, 100_003, 'avg', 'bfloat16'"):
         answers = ranks.reduced(call)
         require_whole(answers)
-        assert {answer["report"]["algorithm"] for answer in answers} == {algorithm}
-    assert ranks.run(NAMES + LATE_LOOP, timeout=LIMIT) == [[algorithm] * 120] * ranks.n
+        assert paths(answers) == {algorithm}
+    for used in ranks.run(NAMES + LATE_LOOP, timeout=LIMIT):
+        assert list(map(path_of, used)) == [algorithm] * 120
     require_same_training(ranks)
 
     ranks[1].kill()

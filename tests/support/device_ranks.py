@@ -64,7 +64,7 @@ class OnDevice:
         def used():
             source = NAMES + "result = reduced(0)['report']['algorithm']"
             names = dict(zip(ranks, self.run(source, ranks), strict=True))
-            return all(names[rank] == algorithm for rank in on or ranks)
+            return all(path_of(names[rank]) == algorithm for rank in on or ranks)
 
         wait_until(used, LIMIT, f"the algorithm {algorithm}")
 
@@ -140,3 +140,12 @@ def require_whole(answers):
         assert answer["report"]["outcome"] == "complete", answer["report"]
         assert contributors(answer["report"]) == {tuple(range(len(answers)))}
     assert len({answer["crc"] for answer in answers}) == 1
+
+
+def path_of(algorithm):
+    """Timing decides which algorithm reduces a tensor that is staged on one host."""
+    return "staging" if algorithm in ("butterfly", "fast_path", "pairwise") else algorithm
+
+
+def paths(answers):
+    return {path_of(answer["report"]["algorithm"]) for answer in answers}

@@ -15,7 +15,7 @@ OTHERS = [0, 2, 3]
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("phase", ["contributing", "reducing", "returning"])
 def test_costs_nothing_but_what_it_had(phase, how, tmp_path):
-    hook = Hook(str(tmp_path), VICTIM, phase, 2)
+    hook = Hook(str(tmp_path), VICTIM, phase, 3)  # the ranks choose their devices in round 1
     mode = {"PAPILIO_MODE": "bounded"} if how == signal.SIGSTOP else {}  # nobody waits for it
     environments = [mode | (hook.environment if rank == VICTIM else {}) for rank in range(4)]
     with Direct(4, environments=environments) as ranks:

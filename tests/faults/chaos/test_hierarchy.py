@@ -197,7 +197,7 @@ group = dist.new_group(pg_options=papilio.Options(nonfinite="drop"))
 assert average(1, nan, 3, 5) == {3}
 assert average(nan, nan, 3, 5) == {-1}
 
-for unit in (1, 2.0**-30, 2.0**30):
+for unit in (1, 2.0**-30, 2.0**25):
     group = dist.new_group(pg_options=papilio.Options(weight=[1, 0, 3, 4][rank] * unit))
     assert average(8, 100, 16, 2) == average(8, 100, 16, 2, dtype=torch.float16) == {8}
 

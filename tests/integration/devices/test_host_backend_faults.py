@@ -2,13 +2,9 @@
 
 import pytest
 from cluster import wait_until
-from device_ranks import NAMES, OneHost, contributors, require_whole
+from device_ranks import NAMES, OneHost, contributors, paths, require_whole
 
 BACKEND = "host_backend=dev.HOST_BACKEND"
-
-
-def algorithms(answers):
-    return {answer["report"]["algorithm"] for answer in answers}
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +48,7 @@ def test_a_ban_holds(three):
     assert all(contributors(answer["report"]) == {(0, 2)} for answer in three.reduced("1"))
     three.run("papilio.unban(1)", [0, 2])
     require_whole(answers := three.reduced("2"))
-    assert algorithms(answers) == {"host_backend"}
+    assert paths(answers) == {"host_backend"}
 
 
 def test_a_message_passes_a_sum_that_waits_for_its_receiver(three):
@@ -90,7 +86,7 @@ def test_a_sum_that_completes_on_some_ranks_counts_on_none(fault):
         if 1 not in alive:
             ranks[1].send("collective", source=NAMES + "reduced(1)")
         answers = ranks.reduced("1", alive)
-        assert algorithms(answers) == {"butterfly"}
+        assert paths(answers) == {"staging"}
         assert len({answer["crc"] for answer in answers}) == 1
         ranks.reach("host_backend", alive)
         for answer in answers + ranks.reduced("2", alive):
@@ -113,7 +109,7 @@ fake_device.before_start = hang
         ranks[1].run(source)
         for salt in range(3):
             require_whole(answers := ranks.reduced(str(salt)))
-            assert algorithms(answers) == {"butterfly"}
+            assert paths(answers) == {"staging"}
         ranks[1].run("import fake_device; fake_device.release.set()")
         ranks.reach("host_backend")
         wait_until(lambda: any("injected failure" in line for line in ranks[1].errors))
@@ -123,7 +119,7 @@ fake_device.before_start = hang
 def test_weights_count_and_a_dropped_nan_does_not():
     with OneHost(3, BACKEND + ", nonfinite='drop', weight=rank + 1.0") as ranks:
         ranks.reach("host_backend")
-        assert algorithms(ranks.reduced("1, weights=[1, 2, 3]")) == {"host_backend"}
+        assert paths(ranks.reduced("1, weights=[1, 2, 3]")) == {"host_backend"}
         for answer in ranks.reduced("2, spoil=rank == 1, weights=[1, 2, 3]"):
             assert answer["report"]["blamed"] == {"1": "nonfinite"}
 

@@ -8,7 +8,7 @@ from device_ranks import NAMES, OneHost
 
 def test_host_staging():
     with OneHost(3) as ranks:
-        require_path(ranks, "butterfly")
+        require_path(ranks, "staging")
 
 
 def test_host_backend():

@@ -13,6 +13,8 @@ namespace {
 using enum Failover::Action;
 
 struct Simulation {
+  explicit Simulation(unsigned seed) : random(seed) {}
+
   struct Packet {
     unsigned from;
     Failover::Effect effect;
@@ -74,8 +76,7 @@ struct Simulation {
 TEST(Failover, DeliversAndCompletesEveryMessageOnce) {
   int repeats = 0;
   for (unsigned seed = 0; seed < 500; ++seed) {
-    Simulation run;
-    run.random.seed(seed);
+    Simulation run(seed);
     run.sides[0].onReceive({});
     for (int step = 0; step < 3000; ++step) run.step(step < 1000);
     for (const auto& count : run.counts) {

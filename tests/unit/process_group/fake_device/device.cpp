@@ -27,10 +27,14 @@ namespace {
 constexpr auto kType = c10::DeviceType::PrivateUse1;
 // The devices differ only in their index: they share memory and streams.
 constexpr c10::DeviceIndex kDevices = 2;
-thread_local c10::Device current_device(kType, 0);
+
+c10::Device& currentDevice() {
+  thread_local c10::Device device(kType, 0);
+  return device;
+}
 
 c10::Stream asStream(c10::Device device, std::int64_t number) {
-  return c10::Stream(c10::Stream::UNSAFE, device.has_index() ? device : current_device, number);
+  return c10::Stream(c10::Stream::UNSAFE, device.has_index() ? device : currentDevice(), number);
 }
 using EventPtr = std::shared_ptr<Event>;
 EventPtr& asEvent(void* event) { return *static_cast<EventPtr*>(event); }
@@ -40,11 +44,11 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   explicit Guard(c10::DeviceType) {}
   c10::DeviceType type() const override { return kType; }
   c10::Device exchangeDevice(c10::Device device) const override {
-    return std::exchange(current_device, device);
+    return std::exchange(currentDevice(), device);
   }
-  c10::Device getDevice() const override { return current_device; }
-  void setDevice(c10::Device device) const override { current_device = device; }
-  void uncheckedSetDevice(c10::Device device) const noexcept override { current_device = device; }
+  c10::Device getDevice() const override { return currentDevice(); }
+  void setDevice(c10::Device device) const override { currentDevice() = device; }
+  void uncheckedSetDevice(c10::Device device) const noexcept override { currentDevice() = device; }
   c10::Stream getStream(c10::Device device) const override {
     return asStream(device, Device::instance().current());
   }
@@ -95,7 +99,7 @@ struct Allocator final : at::Allocator {
   explicit Allocator(bool pinned) : pinned_(pinned) {}
   at::DataPtr allocate(std::size_t bytes) override {
     void* data = Device::instance().allocate(bytes, pinned_);
-    return {data, data, &release, pinned_ ? c10::Device(c10::kCPU) : current_device};
+    return {data, data, &release, pinned_ ? c10::Device(c10::kCPU) : currentDevice()};
   }
   at::DeleterFnPtr raw_deleter() const override { return &release; }
   void copy_data(void* to, const void* from, std::size_t bytes) const override {
@@ -117,7 +121,7 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   at::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
   bool isPinnedPtr(const void* data) const override { return Device::instance().pinned(data); }
   c10::DeviceIndex deviceCount() const override { return kDevices; }
-  c10::DeviceIndex getCurrentDevice() const override { return current_device.index(); }
+  c10::DeviceIndex getCurrentDevice() const override { return currentDevice().index(); }
 };
 
 // torch's CUDA build has a kernel that spins.
