@@ -26,6 +26,17 @@ def sample(seed, step, rank):
     return values[:COLUMNS], values[COLUMNS:]
 
 
+def add_ballast(layer):
+    """Makes the gradient large enough for relays, without changing the layer's output."""
+    layer.ballast = torch.nn.Parameter(torch.zeros(100_000, dtype=torch.float64))
+
+    def hook(_, inputs, output):
+        total = (layer.ballast * torch.rand_like(layer.ballast)).sum()
+        return output + (total - total.detach())
+
+    layer.register_forward_hook(hook)
+
+
 def parallelize(kind, layer):
     """Returns the model, and the first row of the weight that this rank holds."""
     if kind == "ddp":
@@ -46,6 +57,7 @@ def main(kind, folder):
     dist.broadcast(drawn, 0)  # a returning rank must get the job's seed, rank 0 too
     layer = torch.nn.Linear(COLUMNS, ROWS, bias=False)
     layer.weight = torch.nn.Parameter(initial_weight())
+    add_ballast(layer)
     model, row = parallelize(kind, layer)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=MOMENTUM)
     job = papilio.attach(model, optimizer)
@@ -62,8 +74,8 @@ def main(kind, folder):
         (model(inputs[None]) - targets).square().sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-        weight = layer.weight if kind == "ddp" else layer.weight.to_local()
-        log(step=step, row=row, weight=weight.tolist())
+        weight, ballast = (p if kind == "ddp" else p.to_local() for p in layer.parameters())
+        log(step=step, row=row, weight=weight.tolist(), ballast=ballast.sum().item())
         if last.exists() and step >= int(last.read_text()):
             break
         threading.Event().wait(0.2)  # stands for a larger model

@@ -69,6 +69,8 @@ def replay(steps):
             rows = logged[entry["row"] : entry["row"] + len(theirs)]
             assert rows.isnan().all() or torch.equal(rows, theirs), f"replicas differ at {step}"
             rows.copy_(theirs)
+        ballast = {(entry["row"], entry["ballast"]) for entry in steps.ended[step].values()}
+        assert len(ballast) == len(dict(ballast)), f"replicas differ at {step}"
         interrupted = steps.begun[step].keys() != steps.ended[step].keys()
         if sharded and interrupted and (weight - logged).abs().max() < 1e-9:
             continue
