@@ -107,11 +107,15 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
     group = None if state.mesh is None else state.mesh.get_group(1)
     with _dcp() as dcp:
         writer = dcp.FileSystemWriter(partial)
-        metadata = dcp.save(
-            named, storage_writer=writer, process_group=group, no_dist=group is None
-        )
-    files = {entry.relative_path for entry in metadata.storage_data.values()}
-    if not all(on_all_shards(state.mesh, lambda: all((partial / f).exists() for f in files))):
+        dcp.save(named, storage_writer=writer, process_group=group, no_dist=group is None)
+
+        def sees_all_files() -> bool:
+            if not (partial / ".metadata").exists():
+                return False
+            entries = dcp.FileSystemReader(partial).read_metadata().storage_data.values()
+            return all((partial / name).exists() for name in {e.relative_path for e in entries})
+
+    if group is not None and not all(on_all_shards(state.mesh, sees_all_files)):
         raise OSError("the ranks of a replica must share the checkpoint folder")
 
 
@@ -148,7 +152,14 @@ def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
     received = Received(description, own)
     named = {names[0]: t for t, names in zip(received.tensors, received.paths, strict=True)}
     with _dcp() as dcp:
-        dcp.load(named, storage_reader=dcp.FileSystemReader(path), no_dist=True)
+        reader = dcp.FileSystemReader(path)
+        try:
+            reader.read_metadata()  # load() hides the cause
+        except Exception as error:
+            raise ValueError(
+                f"torch cannot read its metadata ({error}), which a newer torch may have written"
+            ) from None
+        dcp.load(named, storage_reader=reader, no_dist=True)
     return received, description, manifest["checksum"]
 
 

@@ -193,8 +193,7 @@ class Case:
         work = issue(async_op=True)
         (work.get_future() if self.asynchronous else work).wait()
         self.finish()
-        if (error := work.exception()) is not None:  # it failed after wait() had returned
-            raise error
+        work.wait()  # raises if the call failed after the first wait
 
     def finish(self) -> None:
         """Until the device has done all that was enqueued."""

@@ -29,7 +29,7 @@ def reduced(
     work.wait()  # the stream waits
     out = x.cpu()
     seconds = time.monotonic() - begin
-    if (error := work.exception()) is not None: raise error
+    work.wait()  # raises if the call failed after the first wait()
     report = papilio.report(work)
     return {
         "wrong": oracle.count_wrong(out, report, n, rank, salt, op, dtype, weights),

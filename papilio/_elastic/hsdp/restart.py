@@ -121,7 +121,7 @@ def _store_for(store: dist.Store, backend: str, ranks: list[int], description: s
         return store
     if not world._alone or len(ranks) == world.size():
         return store
-    meeting = _meet(world, ranks, world.options._timeout.total_seconds())
+    meeting = _meet(world, ranks, dist.constants.default_pg_timeout.total_seconds())
     return dist.PrefixStore(f"papilio-restart-{meeting.identity}", store)
 
 
