@@ -88,7 +88,11 @@ void AsioControlPlane::gotGreeting(Pending& pending, std::span<const std::byte> 
   pending.greeted = true;
   const bool dialer = pending.role == Role::dialer;
   pending.session = dialer ? Session{pending.nonce, *theirs} : Session{*theirs, pending.nonce};
-  if (dialer) sayHello(pending);
+  if (!dialer) return;
+  sayHello(pending);
+  // The listener may need seconds to open its RDMA cards. It adopts the connection when it replies,
+  // so it would take a hang-up before then for the death of this process.
+  expireAt(pending, config_.parking_time, "the handshake took too long");
 }
 
 // Data follows the control connection, whose addresses are known to work. Only a peer that this

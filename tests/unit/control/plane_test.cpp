@@ -22,6 +22,18 @@ TEST(Plane, BothSidesComeUpOnceAndKnowEachOther) {
   EXPECT_EQ(low.seen.ups[0].second.address, "127.0.0.1:" + std::to_string(high.port()));
 }
 
+TEST(Plane, AListenerThatIsSlowToAnswerAHelloStillConnects) {
+  Plane low(1, "job secret", [](Config& config) { config.handshake_timeout = 100ms; });
+  Plane high(2);
+  low.connect(0, high);
+  high.connect(0, low);
+  ASSERT_TRUE(pump({&high, &low}, [&] { return low.seen.routes > 0; }));
+  ASSERT_FALSE(pump({&low}, [&] { return !low.seen.ups.empty(); }, 300ms));
+  ASSERT_TRUE(
+      pump({&high, &low}, [&] { return low.seen.ups.size() + high.seen.downs.size() > 0; }));
+  EXPECT_TRUE(high.seen.downs.empty());
+}
+
 TEST(Plane, FramesArriveWholeAndInOrder) {
   Plane a(1), b(2);
   join(a, b);

@@ -34,7 +34,9 @@ struct Recorder final : engine::ControlObserver {
   std::vector<engine::LaneNote> pings;
   std::vector<Duration> pongs;
   std::function<void()> on_up;
+  int routes = 0;
 
+  void onRoute(ProcessId, const engine::Route&, PeerHello&) override { ++routes; }
   void onPeerUp(PeerId peer, const PeerHello& hello) override;
   void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;
