@@ -90,7 +90,7 @@ void AsioControlPlane::gotGreeting(Pending& pending, std::span<const std::byte> 
   pending.session = dialer ? Session{pending.nonce, *theirs} : Session{*theirs, pending.nonce};
   if (!dialer) return;
   sayHello(pending);
-  // The listener may need seconds to open its RDMA cards. It adopts the connection when it replies,
+  // The listener may need seconds to open a UCX context. It adopts the connection when it replies,
   // so it would take a hang-up before then for the death of this process.
   expireAt(pending, config_.parking_time, "the handshake took too long");
 }

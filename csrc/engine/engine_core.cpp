@@ -381,7 +381,8 @@ void EngineCore::meet(const std::string& record) {
 
 std::pair<std::size_t, std::size_t> EngineCore::reachable(const std::vector<std::string>& records) {
   using Counts = std::pair<std::size_t, std::size_t>;
-  return ask<Counts>([this, records] { return peers_.reachable(records); }, {});
+  // A progress thread that is too busy to reply is no evidence that the peers are gone.
+  return ask<Counts>([this, records] { return peers_.reachable(records); }, {0, records.size()});
 }
 
 BlockRef EngineCore::refer(std::span<const std::byte> payload) {
