@@ -33,6 +33,9 @@ std::vector<Setting> rdmaSettingsFor(const Config& config) {
       {"ZCOPY_THRESH", "inf"},
       {"RCACHE_ENABLE", "n", /*optional=*/true},
       {"RNDV_THRESH", "inf"},
+      // With these events, UCX 1.22 can crash while it releases the queue pair of a dead peer.
+      // Without them, it keeps that queue pair until the worker ends.
+      {"IB_ASYNC_EVENTS", "n", /*optional=*/true},
       {"RNDV_SCHEME", "get_zcopy"},
       {"KEEPALIVE_INTERVAL", "inf"},
   };

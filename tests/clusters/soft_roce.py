@@ -230,6 +230,21 @@ def test_a_rank_is_killed_during_an_all_reduce_and_replaced():
         assert not any(map(warnings, ranks))
 
 
+def test_survivors_close_the_endpoints_of_one_dead_peer_after_another():
+    with hosts(3) as ranks:
+        await_rdma(ranks)
+        reduce(ranks, 1)
+        for victim in (2, 1):
+            port = f"port{victim}"
+            enough = received(port) + 3 * NUMEL
+            for rank in range(victim + 1):
+                ranks[rank].send("allreduce", numel=6 * NUMEL, salt=2)
+            wait_until(lambda port=port, enough=enough: received(port) > enough, 60)
+            ranks[victim].kill()
+            for answer in [ranks[rank].receive() for rank in range(victim)]:
+                assert answer["wrong"] == 0 and answer["report"]["blamed"][str(victim)] == "dead"
+
+
 class ForkedZygote(Zygote):
     """Shares this process's import of torch, which is slow under emulation."""
 

@@ -111,7 +111,7 @@ void SendScheduler::give(SendToken token) {
 
 void SendScheduler::onSendQueued(SendToken token) {
   context_.moved = context_.clock.now();
-  context_.pool.unstage(slots_[token].message.payload);
+  if (const BlockRef& payload = slots_[token].message.payload) context_.pool.unstage(payload);
   makeRoom(slots_[token]);
 }
 
