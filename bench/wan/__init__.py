@@ -1,0 +1,1 @@
+"""An emulated internet, and the measurements and the demo that run on it."""
