@@ -61,7 +61,11 @@ def report(work) -> Report | typing.Any:
 
 def peers(group=None) -> list[Peer]:
     """Returns all members as this rank sees them, in rank order."""
-    return [Peer(**raw) for raw in _backend(group)._peers()]
+    backend = _backend(group)
+    found = [Peer(**raw) for raw in backend._peers()]
+    for rank, (bandwidth, share) in backend._plan().items():
+        found[rank].bandwidth, found[rank].share = bandwidth, share
+    return found
 
 
 def blacklist(group=None) -> list[BlacklistEntry]:

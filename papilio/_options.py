@@ -20,6 +20,11 @@ _OTHER_VARIABLES = {
     "PAPILIO_RDMA",
     "PAPILIO_REJOIN",
     "PAPILIO_LAUNCH",
+    "PAPILIO_INVITATION",
+    "PAPILIO_HOME",
+    "PAPILIO_PEERS",
+    "PAPILIO_WAIT_FOR",
+    "PAPILIO_CONGESTION",
     "PAPILIO_TRACE",
     "PAPILIO_TRACE_MB",
     "PAPILIO_TEST_HOOK",
@@ -60,7 +65,8 @@ _RULES = {
     "substitute": _Rule(choices=("warn", "raise")),
     "codec": _Rule(choices=("raw", "bf16", "fp16", "int8")),
     "integrity": _Rule(choices=("payload", "header")),
-    "transport": _Rule(choices=("auto", "ucx", "shm")),
+    "transport": _Rule(choices=("auto", "ucx", "shm", "tls")),
+    "encryption": _Rule(choices=("auto", "on", "off")),
     "gpu_direct": _Rule(choices=("off", "auto", "on")),
     "hierarchy": _Rule(choices=("auto", "off", "host")),
     "report_history": _Rule(low=1, high=1_000_000),
@@ -88,7 +94,7 @@ class Options:
     nonfinite: typing.Literal["drop", "propagate"] | None = None
     codec: typing.Literal["raw", "bf16", "fp16", "int8"] | None = None
     integrity: typing.Literal["payload", "header"] | None = None
-    transport: typing.Literal["auto", "ucx", "shm"] | None = None
+    transport: typing.Literal["auto", "ucx", "shm", "tls"] | None = None
     gpu_direct: typing.Literal["off", "auto", "on"] | None = None
     interface: str | None = None
     hierarchy: typing.Literal["auto", "off", "host"] | None = None
@@ -97,6 +103,7 @@ class Options:
     listen: str | None = None
     announce: str | None = None
     substitute: typing.Literal["warn", "raise"] | None = None
+    encryption: typing.Literal["auto", "on", "off"] | None = None
 
     def validate(self) -> "Options":
         """Returns a copy with every field filled in. Raises ValueError for an invalid value."""
@@ -112,6 +119,8 @@ class Options:
                 f"papilio: Options.host_backend={filled['host_backend']!r} needs hierarchy='host'"
                 " or 'auto', but it is 'off'"
             )
+        if filled["transport"] == "tls" and filled["encryption"] == "off":
+            raise ValueError("papilio: transport='tls' contradicts encryption='off'; unset one")
         return Options(**filled)
 
 
@@ -130,6 +139,7 @@ _DEFAULTS = {
     "codec": "raw",
     "integrity": "payload",
     "transport": "auto",
+    "encryption": "auto",
     "gpu_direct": "off",
     "interface": "",
     "listen": "",
@@ -163,6 +173,8 @@ def _choice(value: str, choices: tuple) -> str:
     word = value.strip().lower()
     if "off" in choices and word in _environment.OFF:
         return "off"
+    if "on" in choices and word in _environment.ON:
+        return "on"
     return word if word in choices else value
 
 
@@ -240,6 +252,7 @@ def to_settings(options: Options, native):
     settings.listen = options.listen
     settings.announce = options.announce
     settings.transport = options.transport
+    settings.encryption = options.encryption
     settings.gpu_direct = options.gpu_direct
     settings.log_level = log_level()
     settings.substitute = options.substitute

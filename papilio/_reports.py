@@ -57,7 +57,7 @@ class Report:
 
 @dataclasses.dataclass
 class Peer:
-    """One member as this rank sees it. Times are in seconds, and ``goodput`` is in bytes/s."""
+    """One member as this rank sees it. Times are in seconds, and rates in bytes/s."""
 
     rank: int
     state: str
@@ -69,6 +69,8 @@ class Peer:
     lag: float
     last_seen: float
     norm: float
+    bandwidth: float = 0.0
+    share: float | None = None
 
 
 @dataclasses.dataclass

@@ -36,7 +36,8 @@ ARROWS = {
     "engine": {"core", "fault", "trace", "engine"},
     "tcp_transport": {"core", "tcp_transport"} | LANE_INTERFACES,
     "ucx_transport": {"core", "tcp_transport", "ucx_transport"} | LANE_INTERFACES,
-    "control": {"core", "control"} | LANE_INTERFACES,
+    "tls": {"core", "tls"},
+    "control": {"core", "control", "tls"} | LANE_INTERFACES,
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
     | {"process_group", "cuda/cuda_memory.hpp"}
@@ -55,7 +56,7 @@ OWNERS = {
     "ucs": {"ucx_transport"},
     "asio": {"control"},
     "asio.hpp": {"control"},
-    "openssl": {"control"},
+    "openssl": {"control", "tls"},
     "cuda_runtime.h": {"cuda"},
     "cuda_runtime_api.h": {"cuda"},
 }

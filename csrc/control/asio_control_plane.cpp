@@ -10,6 +10,7 @@
 #include <cstring>
 
 #include "control/addresses.hpp"
+#include "control/ping.hpp"
 #include "core/control_message.hpp"
 #include "core/hash.hpp"
 #include "engine/own_sockets.hpp"
@@ -20,11 +21,8 @@ namespace {
 
 constexpr std::size_t kMaxDataFrame = kMaxControlBytes;
 
-struct Ping {  // comes back as it was sent
-  std::int64_t sent_ns = 0;
-  std::int64_t quiet_ns = 0;
-  std::uint64_t messages = 0;
-};
+// A lost goodbye costs the peers of a link a whole patience.
+constexpr Duration kGoodbyeTime = 700ms;
 
 void setKeepalive(int fd, bool same_host) {
   const auto set = [&](int option, int value) {
@@ -45,6 +43,7 @@ void setKeepalive(int fd, bool same_host) {
 AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& observer,
                                    engine::DriveLock& drive_lock)
     : config_(std::move(config)),
+      tls_(config_.identity ? *config_.identity : tls::identityFromSecret(config_.secret)),
       observer_(observer),
       drive_lock_(drive_lock),
       work_(asio::make_work_guard(io_)),
@@ -53,10 +52,13 @@ AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& obser
   listen();
   own_.process = config_.self.process;
   own_.host = hashBytes(config_.self.host_id);
-  own_.network = static_cast<std::uint32_t>(hashBytes(networkIdentity()));
+  own_.network = static_cast<std::uint32_t>(hashBytes(config_.network));
   config_.self.network = own_.network;
   own_.devices = config_.self.reaches_devices;
   own_.apart = config_.apart;
+  own_.encrypted = config_.encrypted;
+  own_.exposed = config_.exposed;
+  own_.key = tls::hashOf(tls_.key());
   if (!config_.announce.empty()) {
     const auto announced = parseEndpoint(config_.announce);
     if (!announced) throw std::runtime_error("papilio can not announce " + config_.announce);
@@ -131,12 +133,7 @@ void AsioControlPlane::accept() {
           return;
         }
         accept_failing_ = false;
-        if (makeRoom()) {
-          begin(std::make_shared<Connection>(std::move(socket), drive_lock_), Role::listener,
-                std::nullopt, 0);
-        } else {
-          ++counters_.rejected_garbage;
-        }
+        admit(std::make_shared<Connection>(std::move(socket), drive_lock_));
         accept();
       }));
 }
@@ -155,6 +152,7 @@ void AsioControlPlane::adopt(Peer& peer, Pending& pending) {
   peer.hello = std::move(pending.hello);
   peer.connection = std::move(pending.connection);
   peer.hello.address = addressOf(peer, pending.dialed ? std::optional(pending.way) : std::nullopt);
+  if (pending.dialed) peer.dialed = peer.ways[pending.way];
   pending_.erase(pending.id);
   while (Pending* other = handshakeWith(peer)) {
     other->connection->close();
@@ -297,11 +295,13 @@ bool AsioControlPlane::send(PeerId id, std::span<const std::byte> frame) {
   if (up && frame.size() <= kMaxDataFrame && it->second.connection->send(Kind::data, frame)) {
     return true;
   }
+  if (links_.peers().sendFrame(id, frame)) return true;
   ++counters_.frames_dropped;
   return false;
 }
 
 void AsioControlPlane::ping(PeerId id, const engine::LaneNote& note) {
+  if (links_.peers().carries(id)) return links_.peers().ping(id, note);
   const auto it = peers_.find(id);
   if (it == peers_.end() || it->second.state != Peer::State::up) return;
   Peer& peer = it->second;
@@ -314,6 +314,7 @@ void AsioControlPlane::ping(PeerId id, const engine::LaneNote& note) {
 // A host that has vanished leaves pings and keep-alives unacknowledged. A stopped process does not:
 // its kernel goes on acknowledging.
 Duration AsioControlPlane::hostSilence(PeerId id) const {
+  if (const Link* link = links_.peers().find(id)) return link->silence(realTime());
   const auto it = peers_.find(id);
   if (it == peers_.end() || it->second.state != Peer::State::up) return {};
   tcp_info info{};
@@ -332,6 +333,7 @@ void AsioControlPlane::shutdown(std::uint32_t limit_ms) {
   for (auto& [id, peer] : peers_) {
     if (peer.state == Peer::State::up) peer.connection->send(Kind::bye, {});
   }
+  links_.sayGoodbye();
   const auto end = std::chrono::steady_clock::now() + std::chrono::milliseconds(limit_ms);
   const auto flushed = [&] {
     for (const auto& [id, peer] : peers_) {
@@ -341,11 +343,13 @@ void AsioControlPlane::shutdown(std::uint32_t limit_ms) {
     }
     return true;
   };
-  while (!flushed() && std::chrono::steady_clock::now() < end) {
+  const auto before = [](auto moment) { return std::chrono::steady_clock::now() < moment; };
+  while ((!flushed() && before(end)) || (links_.lingers() && before(end + kGoodbyeTime))) {
     io_.restart();
     io_.run_one_for(std::chrono::milliseconds(5));
   }
   for (auto& [id, peer] : peers_) down(peer, DownCause::bye, "");
+  links_.closeAll();
   if (watched_) watched_->release();
   watched_.reset();
   accept_retry_.cancel();

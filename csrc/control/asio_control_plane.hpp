@@ -1,5 +1,5 @@
 // The control plane: listens, dials, authenticates, keeps one connection per peer process, watches
-// same-host processes by pidfd.
+// same-host processes by pidfd. Peers that need encryption or cross the internet go to Links.
 #pragma once
 
 #include <poll.h>
@@ -15,7 +15,7 @@
 #include "control/connection.hpp"
 #include "control/control_plane.hpp"
 #include "control/handler_room.hpp"
-#include "control/handshake.hpp"
+#include "control/link/links.hpp"
 #include "control/record.hpp"
 
 namespace papilio::control {
@@ -23,6 +23,7 @@ namespace papilio::control {
 using engine::DownCause;
 using engine::PeerHello;
 using engine::PeerId;
+using tls::Role;
 
 class AsioControlPlane final : public engine::ControlPlane {
  public:
@@ -42,10 +43,11 @@ class AsioControlPlane final : public engine::ControlPlane {
   Duration hostSilence(PeerId id) const override;
   bool endsUnheard() override;
   bool endUnheard(PeerId id) override;
+  void openStream(PeerId id) override;
+  engine::LinkLane* links() override { return &links_.peers(); }
   engine::ControlCounters counters() const override { return counters_; }
 
  private:
-  using ConnectionPtr = std::shared_ptr<Connection>;
   using Timer = asio::steady_timer;
 
   // A connection before it belongs to a peer. Handlers know it by number: one that is already due
@@ -58,9 +60,7 @@ class AsioControlPlane final : public engine::ControlPlane {
     Role role;                     // of this side
     std::optional<PeerId> dialed;  // the peer this side called
     std::size_t way = 0;           // by this one of its endpoints
-    Nonce nonce{};
-    Session session{};
-    bool greeted = false;
+    bool secured = false;
     bool authenticated = false;  // parked: waits for connect()
     PeerHello hello;
   };
@@ -83,6 +83,7 @@ class AsioControlPlane final : public engine::ControlPlane {
     Timer retry;  // the next call; after the end of the connection, until its reason is known
     Duration backoff{};
     std::optional<asio::posix::stream_descriptor> pidfd;
+    std::optional<Endpoint> dialed;  // where this process has reached it
     bool ping_outstanding = false;
     Peer(PeerId peer_id, asio::io_context& io) : id(peer_id), limit(io), reach(io), retry(io) {}
   };
@@ -114,8 +115,13 @@ class AsioControlPlane final : public engine::ControlPlane {
   void begin(ConnectionPtr connection, Role role, std::optional<PeerId> dialed, std::size_t way);
   void expireAt(Pending& pending, Duration limit, const char* why);
   void onPendingFrame(Pending& pending, Kind kind, std::span<const std::byte> body);
-  void gotGreeting(Pending& pending, std::span<const std::byte> body);
+  void onSecured(Pending& pending);
+  void onPendingEnd(Pending& pending, std::error_code error, bool broken_rules);
+  bool needsLink(const PeerHello& hello) const;
+  void admit(ConnectionPtr connection);
   void gotHello(Pending& pending, std::span<const std::byte> body);
+  void gotStream(Pending& pending, std::span<const std::byte> body);
+  bool isOf(const Peer& peer, const Connection& connection) const;
   void park(Pending& pending);
   void takeParked(Peer& peer);
   engine::PeerHello helloOver(Pending& pending);
@@ -138,6 +144,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   static constexpr Duration kKnockTime = 1s;  // a packet may get lost
 
   Config config_;
+  const tls::Context tls_;
   Record own_;  // what others are told
   engine::ControlObserver& observer_;
   engine::DriveLock& drive_lock_;
@@ -160,6 +167,9 @@ class AsioControlPlane final : public engine::ControlPlane {
   std::vector<pollfd> processes_;  // of endsUnheard()
   std::atomic<bool> woken_{false};
   bool closing_ = false;
+  Site site_{io_, drive_lock_, tls_, config_, own_, counters_};
+  Links links_{site_, observer_,
+               [this](ConnectionPtr connection) { admit(std::move(connection)); }};
 };
 
 }  // namespace papilio::control

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "control/addresses.hpp"
+#include "control/link/service.hpp"
 #include "core/time.hpp"
 #include "engine/control_plane.hpp"
 
@@ -23,6 +24,14 @@ struct Config {
   std::string announce;                // "address:port" by which they reach it, before those
   std::vector<std::byte> secret;       // equal for all processes of the job
   bool apart = false;                  // for the record: keepsApart()
+  std::string network = networkIdentity();
+  std::optional<tls::Identity> identity;  // of an invitation; it replaces the secret
+  bool encrypted = false;                 // see Record
+  bool exposed = false;
+  std::string version;             // must be equal at both ends of a link
+  std::string congestion = "bbr";  // of links over the internet, if the system allows it
+  Duration resume_limit = 30min;   // a link ends after so long without a connection
+  std::shared_ptr<LinkAccess> access = std::make_shared<LinkAccess>();
   Duration handshake_timeout = 5s;
   // A peer that no address leads to for so long, and that does not call either, is unreachable. One
   // whose system answers though it does not is not.
@@ -48,6 +57,16 @@ std::uint64_t hostOf(const std::string& record);
 bool reachesDevices(const std::string& record);
 // Was that process told to share no memory? Throws as above.
 bool keepsApart(const std::string& record);
+
+// Takes an IP address, with or without a port. Anything else is not public.
+bool isPublic(const std::string& address);
+
+struct LinkUse {
+  bool any = false;
+  bool internet = false;
+};
+// Which links these processes use among themselves. Empty records are ignored.
+LinkUse linkUseOf(const std::vector<std::string>& records);
 
 // The addresses in a record, for people. Throws as above.
 std::string placesIn(const std::string& record);

@@ -18,6 +18,7 @@ constexpr Duration kRingTime = 3s;    // of the last one: a packet may get lost
 
 void AsioControlPlane::connect(PeerId id, const std::string& record, Duration limit) {
   const Record parsed = parseRecord(record);
+  if (usesLink(own_, parsed)) return links_.connect(id, record);
   Peer& peer = peers_.try_emplace(id, id, io_).first->second;
   peer.process = parsed.process;
   peer.network = parsed.network;
@@ -117,7 +118,7 @@ void AsioControlPlane::hangUp(Peer& peer) {
 }
 
 // A connection was reset, or nothing came through any more. Has the process ended, or has something
-// on the way cut it off? Whoever lives greets a caller.
+// on the way cut it off? A process that lives answers the first message of TLS.
 void AsioControlPlane::knock(Peer& peer, const std::string& why) {
   const auto door = parseEndpoint(peer.hello.address);
   if (!door) return down(peer, DownCause::connection_reset, why);
@@ -145,9 +146,34 @@ void AsioControlPlane::knock(Peer& peer, const std::string& why) {
   const auto greeted = [this, tell, ended, heard, call, greeting](std::error_code error) {
     if (error == asio::error::connection_refused) return ended();
     if (error) return tell(DownCause::connection_reset, "; reconnect failed: " + error.message());
+    tls::Bytes first;
+    tls::Session(tls_, Role::dialer).encrypt({}, first);
+    asio::write(*call, asio::buffer(first), error);  // it fits the socket's buffer
     call->async_read_some(asio::buffer(greeting.get(), 1), drive_lock_.guarding(heard));
   };
   call->async_connect(*door, drive_lock_.guarding(greeted));
+}
+
+bool AsioControlPlane::isOf(const Peer& peer, const Connection& connection) const {
+  return !closing_ && peer.state == Peer::State::up &&
+         connection.session().peer().key == peer.connection->session().peer().key;
+}
+
+void AsioControlPlane::openStream(PeerId id) {
+  const auto found = peers_.find(id);
+  if (found == peers_.end()) return;
+  const Peer& peer = found->second;
+  const auto on_secured = [this, &peer](Call& call, Kind, ByteView) {
+    if (!isOf(peer, call.connection())) return call.cancel();
+    const ConnectionPtr connection = call.release();
+    connection->handOver(nullptr, nullptr);
+    connection->pause();  // the answer is for the transport
+    connection->onWritten([this, &peer, &stream = *connection] {
+      if (stream.flushed() && !closing_) observer_.onStream(peer.id, stream.releaseSocket(), true);
+    });
+    connection->send(Kind::stream, bytesOfValue(own_.process.value));
+  };
+  if (peer.dialed) Call::start(site_, {*peer.dialed}, on_secured, [](auto&&...) {});
 }
 
 // Where a peer that is up was reached, or can be: it called from a port that nobody listens on.

@@ -1,4 +1,4 @@
-// HMAC-SHA256, for the handshake and for entries in the store.
+// HMAC-SHA256, for entries in the store.
 #pragma once
 
 #include <array>

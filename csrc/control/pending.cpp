@@ -1,21 +1,25 @@
-// Connections before they belong to a peer: greeting, hello, parking.
+// Connections before they belong to a peer: TLS handshake, hello, parking.
 #include <algorithm>
 
 #include "control/asio_control_plane.hpp"
 #include "control/reach.hpp"
 #include "core/control_message.hpp"
+#include "core/hash.hpp"
 
 namespace papilio::control {
+
+void AsioControlPlane::admit(ConnectionPtr connection) {
+  if (!closing_ && makeRoom()) return begin(std::move(connection), Role::listener, std::nullopt, 0);
+  ++counters_.rejected_garbage;
+  connection->close();
+}
 
 void AsioControlPlane::begin(ConnectionPtr connection, Role role, std::optional<PeerId> dialed,
                              std::size_t way) {
   const PendingId id = ++last_pending_;
   Pending& pending =
       pending_
-          .try_emplace(
-              id,
-              Pending{
-                  id, connection, Timer(io_), role, dialed, way, makeNonce(), {}, false, false, {}})
+          .try_emplace(id, Pending{id, connection, Timer(io_), role, dialed, way, false, false, {}})
           .first->second;
   expireAt(pending, config_.handshake_timeout, "the handshake took too long");
   connection->start(
@@ -23,12 +27,23 @@ void AsioControlPlane::begin(ConnectionPtr connection, Role role, std::optional<
         if (Pending* found = find(id)) onPendingFrame(*found, kind, body);
       },
       [this, id](std::error_code error, bool broken_rules) {
-        Pending* found = find(id);
-        if (found == nullptr) return;
-        reject(*found, counters_.rejected_garbage,
-               broken_rules ? "it sent no valid frame" : "connection ended: " + error.message());
+        if (Pending* found = find(id)) onPendingEnd(*found, error, broken_rules);
       });
-  connection->send(Kind::greeting, greeting(pending.nonce));
+  connection->secure(tls_, role);
+}
+
+void AsioControlPlane::onPendingEnd(Pending& pending, std::error_code error, bool broken_rules) {
+  if (pending.connection->session().foreign()) {
+    if (pending.dialed) peers_.at(*pending.dialed).refused = true;
+    return reject(pending, counters_.rejected_secret, "wrong job secret");
+  }
+  // A member hangs up here if another of its calls was faster.
+  if (pending.secured && !pending.dialed && !pending.authenticated && !broken_rules) {
+    pending_.erase(pending.id);
+    return;
+  }
+  reject(pending, counters_.rejected_garbage,
+         broken_rules ? "it sent no valid frame" : "connection ended: " + error.message());
 }
 
 void AsioControlPlane::expireAt(Pending& pending, Duration limit, const char* why) {
@@ -67,28 +82,25 @@ AsioControlPlane::Pending* AsioControlPlane::parked(ProcessId process) {
 
 void AsioControlPlane::onPendingFrame(Pending& pending, Kind kind,
                                       std::span<const std::byte> body) {
-  if (kind == Kind::greeting && !pending.greeted) {
-    gotGreeting(pending, body);
-  } else if (kind == Kind::hello && pending.greeted && !pending.authenticated) {
+  const bool for_links = kind == Kind::link_hello || kind == Kind::forward || kind == Kind::pick_up;
+  if (kind == Kind::secured) {
+    onSecured(pending);
+  } else if (kind == Kind::hello && !pending.authenticated) {
     gotHello(pending, body);
-  } else if (kind == Kind::bye && pending.greeted && pending.dialed) {
-    peers_.at(*pending.dialed).refused = true;
-    reject(pending, counters_.rejected_secret, "wrong job secret");
+  } else if (kind == Kind::stream && !pending.dialed) {
+    gotStream(pending, body);
+  } else if (for_links && !pending.dialed) {
+    const ConnectionPtr connection = pending.connection;
+    pending_.erase(pending.id);
+    links_.answer(connection, kind, body);
   } else {
     reject(pending, counters_.rejected_garbage, "it broke the order of the handshake");
   }
 }
 
-void AsioControlPlane::gotGreeting(Pending& pending, std::span<const std::byte> body) {
-  const auto theirs = parseGreeting(body);
-  if (!theirs) {
-    reject(pending, counters_.rejected_garbage, "it does not use this protocol");
-    return;
-  }
-  pending.greeted = true;
-  const bool dialer = pending.role == Role::dialer;
-  pending.session = dialer ? Session{pending.nonce, *theirs} : Session{*theirs, pending.nonce};
-  if (!dialer) return;
+void AsioControlPlane::onSecured(Pending& pending) {
+  pending.secured = true;
+  if (pending.role != Role::dialer) return;
   sayHello(pending);
   // The listener may need seconds to open a UCX context. It adopts the connection when it replies,
   // so it would take a hang-up before then for the death of this process.
@@ -114,8 +126,12 @@ engine::PeerHello AsioControlPlane::helloOver(Pending& pending) {
 }
 
 void AsioControlPlane::sayHello(Pending& pending) {
-  const auto hello = sealHello(helloOver(pending), pending.role, pending.session, config_.secret);
-  pending.connection->send(Kind::hello, hello);
+  pending.connection->send(Kind::hello, encodeHello(helloOver(pending)));
+}
+
+// Answering such a hello would open UCX's port towards the caller.
+bool AsioControlPlane::needsLink(const PeerHello& hello) const {
+  return usesLink(own_, {{}, hello.process, hashBytes(hello.host_id), hello.network});
 }
 
 // Whoever was called answers only who has proved to know the secret. Both sides may have called
@@ -123,18 +139,12 @@ void AsioControlPlane::sayHello(Pending& pending) {
 // has two under way on which it has said hello, and the other one takes that on which it hears it.
 void AsioControlPlane::gotHello(Pending& pending, std::span<const std::byte> body) {
   const bool dialer = pending.role == Role::dialer;
-  const Role theirs = dialer ? Role::listener : Role::dialer;
-  const auto error = openHello(body, theirs, pending.session, config_.secret, pending.hello);
-  if (error == HelloError::secret) {
-    pending.connection->send(Kind::bye, {});
-    if (pending.dialed) peers_.at(*pending.dialed).refused = true;
-    reject(pending, counters_.rejected_secret, "wrong job secret");
-    return;
-  }
-  if (error != HelloError::none) {
+  auto hello = parseHello(body);
+  if (!hello || needsLink(*hello)) {
     reject(pending, counters_.rejected_garbage, "its hello is malformed");
     return;
   }
+  pending.hello = std::move(*hello);
   Peer* peer = byProcess(pending.hello.process);
   if (pending.dialed && (peer == nullptr || peer->id != *pending.dialed)) {
     reject(pending, counters_.rejected_garbage, "another process answers at that address");
@@ -146,7 +156,7 @@ void AsioControlPlane::gotHello(Pending& pending, std::span<const std::byte> bod
   }
   if (!dialer && peer != nullptr && config_.self.process < peer->process) {
     const Pending* mine = handshakeWith(*peer);
-    if (mine != nullptr && mine->greeted) {
+    if (mine != nullptr && mine->secured) {
       reject(pending, counters_.rejected_duplicate, "already connecting to that process");
       return;
     }
@@ -157,6 +167,15 @@ void AsioControlPlane::gotHello(Pending& pending, std::span<const std::byte> bod
   } else {
     adopt(*peer, pending);
   }
+}
+
+void AsioControlPlane::gotStream(Pending& pending, std::span<const std::byte> body) {
+  const Peer* peer = byProcess(ProcessId{takeValue<std::uint64_t>(body).value_or(0)});
+  if (peer == nullptr || !isOf(*peer, *pending.connection)) {
+    return reject(pending, counters_.rejected_garbage, "it has no control connection");
+  }
+  observer_.onStream(peer->id, pending.connection->releaseSocket(), false);
+  pending_.erase(pending.id);
 }
 
 // Known to the job, not yet to this process: it waits for connect(). Its side is up already and may
@@ -196,15 +215,17 @@ void AsioControlPlane::reject(Pending& pending, std::uint64_t& counter, const st
   note("refused a connection: " + why);
 }
 
-// Callers that said nothing yet give way, the oldest first; those in the middle of a handshake do
-// not.
+// Callers that said nothing yet give way, the oldest first; those in the middle of a handshake
+// only after a fifth of their time.
 bool AsioControlPlane::makeRoom() {
   std::size_t strangers = 0;
   Pending* silent = nullptr;
+  const auto overdue = std::chrono::steady_clock::now() + config_.handshake_timeout * 4 / 5;
   for (auto& [id, pending] : pending_) {
     if (pending.role != Role::listener || pending.authenticated) continue;
     ++strangers;
-    if (silent == nullptr && !pending.greeted) silent = &pending;
+    const bool idle = pending.connection->bytesRead() == 0 || pending.timer.expiry() < overdue;
+    if (silent == nullptr && !pending.secured && idle) silent = &pending;
   }
   if (strangers < kMaxPending) return true;
   if (silent == nullptr) return false;

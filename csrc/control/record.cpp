@@ -16,7 +16,7 @@ namespace papilio::control {
 
 namespace {
 
-constexpr std::string_view kRecordWord = "papilio4 ";
+constexpr std::string_view kRecordWord = "papilio5 ";
 
 template <class Number>
 bool parseNumber(std::string_view text, int base, Number& out) {
@@ -27,7 +27,8 @@ bool parseNumber(std::string_view text, int base, Number& out) {
 // So much fits: records travel in control messages too, where they are limited.
 constexpr std::size_t kMostBytes = (kMaxRecordBytes - kRecordWord.size()) / 4 * 3;
 constexpr std::uint8_t kDevices = 0x80, kApart = 0x40;  // in the byte that counts the endpoints
-static_assert(kMostBytes / 6 < kApart, "each has an address and a port at least");
+constexpr std::uint8_t kEncrypted = 0x20, kExposed = 0x10;
+static_assert(kMostBytes / 6 < kExposed, "each has an address and a port at least");
 
 std::vector<std::byte> bytesOf(const Endpoint& endpoint) {
   ByteWriter writer;
@@ -64,10 +65,13 @@ std::optional<Record> tryParse(const std::string& text) {
   out.process = ProcessId{reader.read<std::uint64_t>()};
   out.host = reader.read<std::uint64_t>();
   out.network = reader.read<std::uint32_t>();
+  out.key = reader.read<tls::KeyHash>();
   const auto count = reader.read<std::uint8_t>();
   out.devices = (count & kDevices) != 0;
   out.apart = (count & kApart) != 0;
-  for (int i = 0; i < (count & ~(kDevices | kApart)) && i < static_cast<int>(kMostBytes); ++i) {
+  out.encrypted = (count & kEncrypted) != 0;
+  out.exposed = (count & kExposed) != 0;
+  for (int i = 0; i < count % kExposed; ++i) {
     out.endpoints.push_back(readEndpoint(reader));
     if (out.endpoints.back().port() == 0) return std::nullopt;
   }
@@ -109,7 +113,7 @@ std::string textOf(const std::vector<Endpoint>& endpoints) { return joined(endpo
 std::string formatRecord(const Record& record) {
   std::vector<std::byte> places;
   std::uint8_t count = 0;
-  constexpr std::size_t kHead = 8 + 8 + 4 + 1;
+  constexpr std::size_t kHead = 8 + 8 + 4 + sizeof(tls::KeyHash) + 1;
   for (const auto& endpoint : record.endpoints) {
     const auto bytes = bytesOf(endpoint);
     if (kHead + places.size() + bytes.size() > kMostBytes) continue;
@@ -120,8 +124,10 @@ std::string formatRecord(const Record& record) {
   writer.write(record.process.value);
   writer.write(record.host);
   writer.write(record.network);
-  writer.write(static_cast<std::uint8_t>(count | (record.devices ? kDevices : 0) |
-                                         (record.apart ? kApart : 0)));
+  writer.write(record.key);
+  writer.write(static_cast<std::uint8_t>(
+      count | (record.devices ? kDevices : 0) | (record.apart ? kApart : 0) |
+      (record.encrypted ? kEncrypted : 0) | (record.exposed ? kExposed : 0)));
   auto all = writer.take();
   all.insert(all.end(), places.begin(), places.end());
   std::array<unsigned char, kMaxRecordBytes + 4> code{};
@@ -149,6 +155,48 @@ std::vector<Endpoint> waysTo(const Record& record, std::uint32_t network) {
     std::stable_partition(out.begin(), out.end(), loopback);
   } else {
     std::erase_if(out, loopback);
+  }
+  return out;
+}
+
+bool usesLink(const Record& a, const Record& b) {
+  if (a.host == b.host && !a.apart && !b.apart) return false;  // they share memory
+  return a.encrypted || b.encrypted || ((a.exposed || b.exposed) && a.network != b.network);
+}
+
+bool isPrivate(const asio::ip::address& address) {
+  const auto plain = unmapped(address);
+  if (plain.is_loopback() || plain.is_unspecified()) return true;
+  if (plain.is_v6()) {
+    const auto six = plain.to_v6();
+    return six.is_link_local() || six.is_site_local() || (six.to_bytes()[0] & 0xfe) == 0xfc;
+  }
+  const auto within = [four = plain.to_v4().to_uint()](unsigned a, unsigned b, int bits) {
+    return four >> (32 - bits) == (a << 8 | b) >> (16 - bits);
+  };
+  // Container networks also use the last two, which the internet does not route.
+  return within(10, 0, 8) || within(172, 16, 12) || within(192, 168, 16) || within(169, 254, 16) ||
+         within(100, 64, 10) || within(198, 18, 15) || within(240, 0, 4);
+}
+
+bool isPublic(const std::string& address) {
+  if (const auto endpoint = parseEndpoint(address)) return !isPrivate(endpoint->address());
+  std::error_code error;
+  const auto parsed = asio::ip::make_address(address, error);
+  return !error && !isPrivate(parsed);
+}
+
+LinkUse linkUseOf(const std::vector<std::string>& records) {
+  std::vector<Record> known;
+  for (const auto& text : records) {
+    if (auto record = tryParse(text)) known.push_back(std::move(*record));
+  }
+  LinkUse out;
+  for (const Record& a : known) {
+    for (const Record& b : known) {
+      out.any = out.any || usesLink(a, b);
+      out.internet = out.internet || (usesLink(a, b) && a.exposed && a.network != b.network);
+    }
   }
   return out;
 }

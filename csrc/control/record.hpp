@@ -1,5 +1,5 @@
 // The text that a process publishes so that others can dial it: who it is, on which host, and the
-// addresses of its control listener, best first, as many as fit into 96 characters.
+// addresses of its control listener, best first, as many as fit into 120 characters.
 #pragma once
 
 #include <asio/ip/tcp.hpp>
@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "core/ids.hpp"
+#include "tls/keys.hpp"
 
 namespace papilio::control {
 
@@ -22,7 +23,15 @@ struct Record {
   std::uint32_t network = 0;  // hash of networkIdentity()
   bool devices = false;       // data can go from one there to one of another process that says this
   bool apart = false;         // it shares no memory, not within its host either
+  bool encrypted = false;     // it wants links even on a private network
+  bool exposed = false;       // its traffic may cross the internet
+  tls::KeyHash key{};
 };
+
+// Whether the two processes exchange everything over a link (link/links.hpp).
+bool usesLink(const Record& a, const Record& b);
+// Loopback, link-local, and the ranges for private networks and carrier-grade NAT.
+bool isPrivate(const asio::ip::address& address);
 
 std::string formatRecord(const Record& record);
 // Throws std::invalid_argument for anything that formatRecord() can not have made.

@@ -26,7 +26,8 @@ class CreditQueue {
   using Key = std::pair<Seq, ChunkIndex>;
 
   CreditQueue() = default;
-  explicit CreditQueue(std::pmr::memory_resource* memory) : queue_(memory), unanswered_(memory) {}
+  explicit CreditQueue(std::pmr::memory_resource* memory, std::uint32_t credits = kCredits)
+      : queue_(memory), unanswered_(memory), credits_(credits) {}
 
   void push(const Item& item) {
     // A repeat after damage goes first: it holds a credit, and when all credits are held by chunks
@@ -34,26 +35,26 @@ class CreditQueue {
     if (unanswered_.count(keyOf(item)) != 0) return queue_.push_front(item);
     // A chunk is pushed again when its partial sum is ready, near the front, or its route changes.
     const auto same = [&](const Item& other) { return keyOf(other) == keyOf(item); };
-    const auto front = std::min<std::ptrdiff_t>(kCredits, std::ssize(queue_));
+    const auto front = std::min<std::ptrdiff_t>(credits_, std::ssize(queue_));
     if (std::any_of(queue_.begin(), queue_.begin() + front, same)) return;
     auto at = queue_.end();
     while (at != queue_.begin() && keyOf(item) < keyOf(*std::prev(at))) --at;
     if (at == queue_.begin() || !same(*std::prev(at))) queue_.insert(at, item);
   }
 
-  // The next one, if it may go now with so many credits, kCredits at most.
+  // The next one, if it may go now with so many credits, its own at most.
   //
   // A reducer that takes over a shard in the middle of a round may get its parts from everybody in
   // another order. If the credits of two senders are spent on different chunks there, each of these
   // waits for the other sender. So the lowest chunk needs no credit: all senders reach the lowest
   // one that is open at the reducer, and it closes.
-  const Item* next(std::uint32_t credits = kCredits) const {
+  const Item* next(std::uint32_t credits = kInternetCredits) const {
     if (queue_.empty()) return nullptr;
     const Item& item = queue_.front();
     const Key key = keyOf(item);
     if (unanswered_.empty() || key < unanswered_.begin()->first) return &item;
     if (unanswered_.count(key) != 0) return &item;
-    return unanswered_.size() < credits && inWindow(item) ? &item : nullptr;
+    return unanswered_.size() < std::min(credits, credits_) && inWindow(item) ? &item : nullptr;
   }
 
   // It goes, and takes a credit; or nobody wants it any more.
@@ -84,13 +85,14 @@ class CreditQueue {
          ++it) {
       const auto& [key, owner] = *it;
       if (key.first != item.seq) break;
-      if (owner == item.owner) return item.chunk.value < key.second.value + kCredits;
+      if (owner == item.owner) return item.chunk.value < key.second.value + credits_;
     }
     return true;
   }
 
   std::pmr::deque<Item> queue_;          // in ascending order, but for repeats
   std::pmr::map<Key, Rank> unanswered_;  // and the owner of the shard
+  std::uint32_t credits_ = kCredits;
 };
 
 }  // namespace papilio

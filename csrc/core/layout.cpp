@@ -62,9 +62,13 @@ void Layout::cut(std::uint64_t shard, std::uint64_t align, bool near) {
 }
 
 Layout Layout::of(const RoundShape& shape, std::uint32_t n, Seq seq, const ContributorSet& absent,
-                  bool near) {
+                  bool near, const LinkPlan* plan) {
   const std::size_t element = papilio::elementSize(shape.dtype);
-  if (sums(shape.kind)) return {shape.numel, element, n, seq, absent, shape.codec, near};
+  if (sums(shape.kind)) {
+    Layout out(shape.numel, element, n, seq, absent, shape.codec, near);
+    if (plan != nullptr) out.follow(*plan, seq);
+    return out;
+  }
   const bool pieces = shape.kind != OpKind::broadcast;
   Layout out;
   out.numel_ = pieces ? shape.numel * n : shape.numel;
@@ -79,6 +83,35 @@ Layout Layout::of(const RoundShape& shape, std::uint32_t n, Seq seq, const Contr
   return out;
 }
 
+// All chunks are equally large, and each belongs to the share in which it begins.
+void Layout::follow(const LinkPlan& plan, Seq seq) {
+  if (small_) {
+    constexpr std::uint64_t kGoldenStep = 40503;  // visits the shares evenly
+    sole_owner_ = plan.ownerAt(seq.value * kGoldenStep % LinkPlan::kWhole);
+    return;
+  }
+  shares_ = &plan;
+  chunk_elems_ = elementsWithin(codec_, element_size_, plan.chunk_bytes);
+  chunk_count_ = static_cast<std::uint32_t>((numel_ + chunk_elems_ - 1) / chunk_elems_);
+}
+
+std::uint32_t Layout::firstChunkAt(std::uint64_t position) const {
+  return static_cast<std::uint32_t>((position * chunk_count_ + LinkPlan::kWhole - 1) /
+                                    LinkPlan::kWhole);
+}
+
+// The other reducers divide a lost shard in proportion to their shares.
+Succession Layout::successionByShare(ChunkIndex chunk) const {
+  const Rank owner = this->owner(chunk);
+  const Span shard = shardChunks(owner);
+  const std::uint64_t end = shares_->ends[owner.value];
+  const std::uint64_t others = LinkPlan::kWhole - (end - shares_->start(owner));
+  if (others == 0) return {owner, 0, n_};
+  const std::uint64_t offset = others * (chunk.value - shard.first) / shard.count;
+  const Rank next = shares_->ownerAt((end + offset) % LinkPlan::kWhole);
+  return {owner, (next.value + n_ - owner.value - 1) % n_, n_};
+}
+
 // The member that is the part-th of those present.
 Rank Layout::ownerOf(std::uint32_t part) const {
   if (all_present_) return Rank{part};
@@ -88,10 +121,15 @@ Rank Layout::ownerOf(std::uint32_t part) const {
 }
 
 Rank Layout::owner(ChunkIndex chunk) const {
+  if (shares_ != nullptr) {
+    const std::uint64_t index = chunk.value % chunk_count_;
+    return shares_->ownerAt(index * LinkPlan::kWhole / chunk_count_);
+  }
   return sole_ ? sole_owner_ : ownerOf(chunk.value / chunks_per_shard_);
 }
 
 Succession Layout::succession(ChunkIndex chunk) const {
+  if (shares_ != nullptr) return successionByShare(chunk);
   const Rank owner = this->owner(chunk);
   if (small_) return {owner, 0, n_};
   if (second_) {
@@ -104,6 +142,7 @@ Succession Layout::succession(ChunkIndex chunk) const {
 
 ElementRange Layout::range(ChunkIndex chunk) const {
   if (small_) return {0, numel_};
+  if (shares_ != nullptr) return partOf(numel_, chunk_elems_, chunk.value);
   const ElementRange shard =
       partOf(numel_, shard_elems_, sole_ ? 0 : chunk.value / chunks_per_shard_);
   const ElementRange within = partOf(shard.size(), chunk_elems_, chunk.value % chunks_per_shard_);
@@ -111,6 +150,10 @@ ElementRange Layout::range(ChunkIndex chunk) const {
 }
 
 Layout::Span Layout::shardChunks(Rank rank) const {
+  if (shares_ != nullptr) {
+    const std::uint32_t first = firstChunkAt(shares_->start(rank));
+    return {first, firstChunkAt(shares_->ends[rank.value]) - first};
+  }
   if (sole_) {
     return rank == sole_owner_ ? Span{0, small_ ? chunk_count_ : chunks_per_shard_} : Span{0, 0};
   }

@@ -12,6 +12,7 @@
 #include "core/codec.hpp"
 #include "core/contributor_set.hpp"
 #include "core/ids.hpp"
+#include "core/link_plan.hpp"
 #include "core/round_shape.hpp"
 
 namespace papilio {
@@ -47,6 +48,9 @@ inline constexpr std::uint32_t kMaxChunkBytes = 256 * 1024;  // of any group
 // contributes to a chunk has the result of the one that lies so many before it in the shard. Few
 // keep what is on its way in the processors' caches (docs/adr/0025).
 inline constexpr std::uint32_t kCredits = 4;
+// On the internet, the credits must also cover the round trip.
+inline constexpr std::uint32_t kInternetCredits = 32;
+constexpr std::uint32_t creditsFor(bool internet) { return internet ? kInternetCredits : kCredits; }
 
 // Who reduces a chunk, and who does when that rank is out: its owner, then all others in ring
 // order. Each part of a shard begins with another one, so that they share the owner's work.
@@ -83,9 +87,10 @@ class Layout {
   // early, and a shard has two chunks instead of four.
   Layout(std::uint64_t numel, std::size_t element_size, std::uint32_t n, Seq seq,
          const ContributorSet& absent = {}, Codec codec = Codec::raw, bool near = false);
-  // As that kind of collective needs it.
+  // As that kind of collective needs it. A `plan` sets shards and chunks, and must outlive the
+  // layout.
   static Layout of(const RoundShape& shape, std::uint32_t n, Seq seq, const ContributorSet& absent,
-                   bool near);
+                   bool near, const LinkPlan* plan = nullptr);
 
   std::uint32_t chunkCount() const { return chunk_count_; }
   // A broadcast begins anew for each rank that is lost while it gives; its chunks are numbered on.
@@ -103,6 +108,7 @@ class Layout {
   std::uint64_t totalPayload() const { return payloadBytes(codec_, element_size_, numel_); }
   std::uint64_t numel() const { return numel_; }
   std::size_t elementSize() const { return element_size_; }
+  const LinkPlan* shares() const { return shares_; }  // null if all shards are equal
   std::uint32_t groupSize() const { return n_; }
   // Chunks of the shard of `rank`: [first, first + count). Shards at the end may be shorter or
   // empty.
@@ -115,6 +121,9 @@ class Layout {
  private:
   Rank ownerOf(std::uint32_t part) const;
   void cut(std::uint64_t shard, std::uint64_t align, bool near);
+  void follow(const LinkPlan& plan, Seq seq);
+  std::uint32_t firstChunkAt(std::uint64_t position) const;
+  Succession successionByShare(ChunkIndex chunk) const;
 
   std::uint64_t numel_ = 0;
   std::size_t element_size_ = 1;
@@ -126,6 +135,7 @@ class Layout {
   bool small_ = true;           // one chunk
   bool sole_ = true;            // all is one rank's
   std::optional<Rank> second_;  // the first who stands in for any owner
+  const LinkPlan* shares_ = nullptr;
   std::uint64_t shard_elems_ = 0;
   std::uint64_t chunk_elems_ = 0;
   std::uint32_t chunks_per_shard_ = 0;

@@ -21,7 +21,7 @@ struct Joiner {
 
 // Limits of a decided view: it must fit one control message.
 inline constexpr std::size_t kMaxJoiners = 3;
-inline constexpr std::size_t kMaxRecordBytes = 96;
+inline constexpr std::size_t kMaxRecordBytes = 120;
 
 struct NextView {
   // The view begins when its members reach their boundary with this number (the end of a training

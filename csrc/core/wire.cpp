@@ -11,7 +11,6 @@ namespace papilio {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x4c495050;  // "PPIL"
-constexpr std::uint8_t kVersion = 21;
 constexpr std::uint16_t kOfResult = kPassedOn | kNonFiniteDropped;
 constexpr std::uint16_t kOfContribution = kOfHost | kListens | kBansReducer | kToRelay | kFromRelay;
 
@@ -123,7 +122,7 @@ bool readExtension(std::span<const std::byte> bytes, DataHeader& out) {
 void encode(const DataHeader& header, EncodedHeader& out) {
   Fixed fixed{};
   fixed.magic = kMagic;
-  fixed.version = kVersion;
+  fixed.version = kWireVersion;
   fixed.type = static_cast<std::uint8_t>(header.type);
   fixed.flags = header.flags;
   fixed.group = header.group.value;
@@ -150,7 +149,7 @@ ParseError parse(std::span<const std::byte> bytes, DataHeader& out) {
   Fixed fixed{};
   std::memcpy(&fixed, bytes.data(), kFixedBytes);
   if (fixed.magic != kMagic) return ParseError::magic;
-  if (fixed.version != kVersion) return ParseError::version;
+  if (fixed.version != kWireVersion) return ParseError::version;
   if (fixed.type < 1 || fixed.type > 4) return ParseError::type;
   const auto type = static_cast<MessageType>(fixed.type);
   if (bytes.size() != kHeaderBytes + extensionBytes(type, fixed.flags)) return ParseError::length;

@@ -16,6 +16,8 @@
 
 namespace papilio {
 
+inline constexpr std::uint8_t kWireVersion = 22;
+
 enum class MessageType : std::uint8_t {
   contribution = 1,  // x_i of one chunk, to its reducer
   result = 2,        // averaged chunk, from a reducer or a holder

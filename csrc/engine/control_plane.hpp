@@ -61,6 +61,31 @@ struct ControlObserver {
   virtual void onPing(PeerId peer, const LaneNote& note) = 0;
   // A ping was answered: round-trip time. Also proof of life of the peer's progress thread.
   virtual void onPong(PeerId peer, Duration rtt) = 0;
+  // The result of ControlPlane::openStream(), at either end.
+  virtual void onStream(PeerId, Descriptor&&, bool /*dialed*/) {}
+  // A link to this process is about to begin. The observer calls connect() for it.
+  virtual void onNewPeer(const std::string& /*record*/) {}
+  // As TransportObserver::onMessage(), from within LinkLane::deliver().
+  virtual void onLinkMessage(PeerId, std::span<const std::byte> /*header*/,
+                             std::span<const std::byte> /*payload*/) {}
+  // LinkLane::hasRoom() has returned false, and would now return true.
+  virtual void onLinkRoom(PeerId) {}
+};
+
+// Some peers have an encrypted link, which carries their data instead of the Transport.
+class LinkLane {
+ public:
+  virtual ~LinkLane() = default;
+  virtual bool carries(PeerId peer) const = 0;  // known after ControlPlane::connect()
+  virtual bool hasRoom(PeerId peer) = 0;
+  // Copies the message. `pace` is in bytes per second; zero means no limit.
+  virtual void send(PeerId peer, std::span<const std::byte> header,
+                    std::span<const std::byte> payload, double pace) = 0;
+  // Reports the messages that wait() has read. They are not reported earlier, because the engine
+  // must first check whether its process was paused. Returns false if there were none.
+  virtual bool deliver() = 0;
+  virtual std::string name(PeerId peer) const = 0;     // as Transport::laneName()
+  virtual std::string trouble(PeerId peer) const = 0;  // why the last call to it failed
 };
 
 // Counters of what strangers and broken peers did; monotonic.
@@ -70,6 +95,8 @@ struct ControlCounters {
   std::uint64_t rejected_timeout = 0;  // half a handshake
   std::uint64_t rejected_duplicate = 0;
   std::uint64_t frames_dropped = 0;  // to a peer whose queue was full
+  std::uint64_t resumed = 0;
+  std::uint64_t forwarded_bytes = 0;
 };
 
 class ControlPlane {
@@ -110,6 +137,10 @@ class ControlPlane {
   // Ends a wait() or nap() from any thread. Signal-safe it need not be.
   virtual void wake() = 0;
 
+  // Opens a second connection to the peer's port, if this end has dialed the first one. It is
+  // authenticated with TLS and then continues in clear. A failure is not reported.
+  virtual void openStream(PeerId) {}
+  virtual LinkLane* links() { return nullptr; }
   virtual ControlCounters counters() const = 0;
 };
 

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "core/ids.hpp"
+#include "core/link_plan.hpp"
 #include "core/round_shape.hpp"
 #include "core/time.hpp"
 #include "core/view.hpp"
@@ -213,6 +214,8 @@ class Engine {
   // How many of these processes are connected, and how many are that or may still be.
   virtual std::pair<std::size_t, std::size_t> reachable(
       const std::vector<std::string>& records) = 0;
+  // Runs `action` with the drive lock, later. Returns false if the engine has stopped.
+  virtual bool execute(std::function<void()> action) = 0;
   // Ends all groups (their rounds fail with `aborted`), says goodbye, joins the thread; < 2 s. Not
   // on the progress thread, so callbacks must not hold the last reference.
   virtual void shutdown() = 0;
@@ -263,6 +266,8 @@ class Group {
   virtual void want(const Joiner& joiner) = 0;
   // Evicted ranks can return. Later collectives wait `limit` for a member that is only busy.
   virtual void setBusyLimit(Duration limit) = 0;
+  // All members must set the same plan before any of them begins the collective `from`.
+  virtual void setPlan(Seq from, const LinkPlan& plan) = 0;
 
   // Blocking queries answered by the progress thread.
   virtual std::vector<PeerInfo> peers() = 0;

@@ -109,6 +109,7 @@ bool EngineCore::step() {
   bool busy = runCommands();
   // What others wait for goes out before anything else is done.
   sends_.pumpDirty();
+  if (context_.links != nullptr) busy = context_.links->deliver() || busy;
   for (int round = 0; round < 8; ++round) {
     if (context_.transport->progress() == 0) {
       ++context_.emptied;
@@ -408,6 +409,8 @@ StatsMap EngineCore::collectStats() {
   out["rejected.secret"] = static_cast<double>(control.rejected_secret);
   out["rejected.handshake_timeout"] = static_cast<double>(control.rejected_timeout);
   out["rejected.duplicate_connection"] = static_cast<double>(control.rejected_duplicate);
+  out["link.resumed"] = static_cast<double>(control.resumed);
+  out["link.forwarded_bytes"] = static_cast<double>(control.forwarded_bytes);
   out["control.frames_dropped"] = static_cast<double>(control.frames_dropped);
   out["staging.bytes_in_use"] = static_cast<double>(context_.pool.bytesInUse());
   out["staging.bytes_held"] = static_cast<double>(context_.pool.bytesResident());

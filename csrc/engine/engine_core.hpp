@@ -38,6 +38,7 @@ class EngineCore final : public Engine,
   std::shared_ptr<Group> createGroup(GroupConfig config) override;
   void meet(const std::string& record) override;
   std::pair<std::size_t, std::size_t> reachable(const std::vector<std::string>& records) override;
+  bool execute(std::function<void()> action) override { return post(std::move(action)); }
   void shutdown() override;
   StatsMap stats() const override;
 

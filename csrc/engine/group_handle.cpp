@@ -194,6 +194,12 @@ void GroupHandle::setBusyLimit(Duration limit) {
   });
 }
 
+void GroupHandle::setPlan(Seq from, const LinkPlan& plan) {
+  withGroup([from, plan](GroupRuntime& group) {
+    group.collectives().tell<&fault::Machine::onPlan>(from, plan);
+  });
+}
+
 void GroupHandle::want(const Joiner& joiner) {
   engine_->post([engine = engine_.get(), id = id_, joiner] { engine->groups().want(id, joiner); });
 }

@@ -28,6 +28,7 @@ class GroupHandle final : public Group {
   bool aborted() const override;
   Boundary boundary() override;
   void setBusyLimit(Duration limit) override;
+  void setPlan(Seq from, const LinkPlan& plan) override;
   void want(const Joiner& joiner) override;
   std::vector<PeerInfo> peers() override;
   std::vector<BlacklistInfo> blacklist() override;

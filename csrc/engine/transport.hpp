@@ -12,6 +12,7 @@
 
 #include "core/ids.hpp"
 #include "core/time.hpp"
+#include "engine/descriptor.hpp"
 #include "engine/device_memory.hpp"
 
 namespace papilio::engine {
@@ -91,6 +92,8 @@ struct TransportObserver {
   virtual void onPeerError(PeerId peer, const std::string& why) = 0;
   // Its process has ended, though the kernel may not be through with it (once per peer).
   virtual void onPeerEnded(PeerId peer) = 0;
+  // Large payloads go to that peer or come from it, so Transport::adoptStream() would help.
+  virtual void onStreamWanted(PeerId) {}
 };
 
 // The local end of the route to a peer. Both fields are empty for a peer that loopback reaches.
@@ -153,6 +156,8 @@ class Transport {
   // What is sent to the peer from now on takes another way to it than what is under way. False:
   // there is none, or it is not connected yet and a later call may succeed.
   virtual bool detour(PeerId) { return false; }
+  // Takes an authenticated TCP connection to the peer. One of its two ends has `dialed`.
+  virtual void adoptStream(PeerId, Descriptor&&, bool /*dialed*/) {}
   // Runs what is ready, bounded; returns how many events it handled.
   virtual std::uint32_t progress() = 0;
   // Readable when progress() has work. Constant for the transport's life.

@@ -7,12 +7,13 @@ namespace papilio::fault {
 
 namespace {
 
-roster::Settings settingsOf(const MachineConfig& config) {
+roster::Settings settingsOf(const MachineConfig& config, const LinkPlans& plans) {
   roster::Settings out;
   out.group = config.group;
   out.view = config.view;
   out.me = config.me;
   out.ground = {config.size, config.absent, config.options.near, config.options.hierarchical};
+  if (config.options.internet) out.ground.plans = &plans;
   out.patience = config.options.patience;
   out.returns = config.options.mode == Mode::bounded;
   out.first_rounds = config.first_rounds;
@@ -25,7 +26,7 @@ roster::Settings settingsOf(const MachineConfig& config) {
 Machine::Machine(const MachineConfig& config)
     : config_(config),
       members_(config.size, config.me, config.options),
-      core_(settingsOf(config), &memory_) {
+      core_(settingsOf(config, members_.plans()), &memory_) {
   members_.leaveOut(config.absent, config.absent_because);
   members_.setReturned(config.returned);
 }
@@ -44,6 +45,20 @@ void Machine::onBusyLimit(Time now, Duration limit) {
   now_ = now;
   onAttached();
   core_.setBusyLimit(limit > config_.options.patience ? limit : Duration{});
+}
+
+void Machine::onPlan(Time now, Seq from, const LinkPlan& plan) {
+  now_ = now;
+  members_.plans().add(from, plan);
+  core_.setPatience(config_.options.patience + 4 * plan.round_trip);
+}
+
+// Successors and the relays of a host move other amounts than the plan expects.
+double Machine::paceTo(Rank to, Seq seq) const {
+  if (config_.options.hierarchical || members_.present() != members_.all()) return 0;
+  const roster::Round* round = core_.mine(seq);
+  const LinkPlan* plan = round != nullptr ? round->layout().shares() : nullptr;
+  return plan != nullptr ? plan->pace(config_.me, to) : 0;
 }
 
 // The local rank.

@@ -88,6 +88,8 @@ class Machine {
   void onAttached();
   // The same, but this rank waits at least `limit` for a member that responds.
   void onBusyLimit(Time now, Duration limit);
+  // The collectives from `from` on follow this plan.
+  void onPlan(Time now, Seq from, const LinkPlan& plan);
   // Whether the job can do without a rank that never comes back.
   void onExpendable(bool yes) { core_.setExpendable(yes); }
 
@@ -147,6 +149,7 @@ class Machine {
   std::optional<Rank> nextHop(Seq seq, ChunkIndex chunk) const {
     return core_.mine(seq)->nextHop(chunk);
   }
+  double paceTo(Rank to, Seq seq) const;  // see LinkPlan::pace()
   const roster::Relays& relays() const { return core_.roster().relays(); }
   // Does the local tensor still hold this rank's input of the chunk? (Nothing was written to it.)
   bool holdsInput(Seq seq, ChunkIndex chunk) const;

@@ -34,8 +34,9 @@ class Members {
 
   // How the members cut a tensor of that round.
   Layout layoutOf(const RoundShape& shape, Seq seq) const {
-    return Layout::of(shape, n_, seq, absent_, near_);
+    return Layout::of(shape, n_, seq, absent_, near_, plans_.at(seq));
   }
+  LinkPlans& plans() { return plans_; }
   std::uint32_t size() const { return n_; }
   Rank me() const { return me_; }
   ContributorSet slots() const { return ContributorSet::firstN(n_); }
@@ -61,6 +62,7 @@ class Members {
   ContributorSet returned_;
   std::array<Member, kMaxRanks> members_;
   Blacklist blacklist_;
+  LinkPlans plans_;
 };
 
 }  // namespace papilio::fault

@@ -42,6 +42,8 @@ struct GroupOptions {
   bool near = false;
   // Large averages cross the network as one partial sum per host (roster/relays.hpp).
   bool hierarchical = false;
+  // Some links cross the internet, so the group follows a plan (core/link_plan.hpp).
+  bool internet = false;
 };
 
 }  // namespace papilio::fault

@@ -59,6 +59,9 @@ BackendPapilio::BackendPapilio(std::shared_ptr<Process> process, int rank, int s
         setRankAndSize(static_cast<int>(now.rank), static_cast<int>(now.size));
         policy_.partsSeen().forget();
       }) {
+  TORCH_CHECK_VALUE(settings().encryption != "on" || members_.process()->encryption() == "on",
+                    "papilio: encryption='on' must be set for the first group of rank ", rank,
+                    ", because all its groups share their connections; set PAPILIO_ENCRYPTION=on");
   std::lock_guard lock(living_mutex);
   living.insert(this);
 }
@@ -68,9 +71,9 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
                                                            bool deferred, bool rejoin) try {
   const Settings& settings = spec.settings;
   auto process = Process::acquire(settings.transport, [&] {
-    return ProcessSettings{settings.interface, settings.listen,    settings.announce,
-                           hostOf(store),      JobSecret(store),   settings.log_level,
-                           settings.transport, settings.gpu_direct};
+    return ProcessSettings{settings.interface, settings.listen,     settings.announce,
+                           hostOf(store),      JobSecret(store),    settings.log_level,
+                           settings.transport, settings.gpu_direct, settings.encryption};
   });
   auto backend = c10::make_intrusive<BackendPapilio>(std::move(process), rank, size, spec, timeout);
   if (!deferred) backend->members_.startAt(store, rejoin);
@@ -168,6 +171,11 @@ engine::StatsMap BackendPapilio::engineStats() {
 Boundary BackendPapilio::boundary() {
   submitter_.settleDevice();
   return group()->boundary();
+}
+
+void BackendPapilio::measureLinks() {
+  submitter_.settleDevice();
+  members_.plan(Measure::always);
 }
 
 void BackendPapilio::withdraw() {

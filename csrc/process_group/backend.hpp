@@ -135,6 +135,7 @@ class BackendPapilio final : public compat::Backend {
   engine::StatsMap engineStats();
   // Both first wait for the collectives on a device.
   Boundary boundary();  // engine::Group::boundary()
+  void measureLinks();  // a collective; see GroupMembership::plan()
   void withdraw();      // GroupMembership::withdraw()
   // A new group of some members, which starts like a view. `rank` is this rank's place in it.
   c10::intrusive_ptr<BackendPapilio> subgroup(const std::string& name, const Meeting& met,

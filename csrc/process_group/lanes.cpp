@@ -36,6 +36,8 @@ ucx::Config networkConfig(const LaneSettings& settings, const Log& log, Log warn
   const char* rank = std::getenv("RANK");
   network.name = (rank != nullptr ? "rank " + std::string(rank) : "a rank") + " on " + hostName();
   network.rdma = ucx::rdmaOfThisProcess();
+  const bool linked = settings.encrypted || settings.exposed;
+  if (linked) network.rdma.expects_other_hosts = false;
   const bool ucx_within_host = settings.transport == "ucx" || settings.devices;
   if (ucx_within_host && network.rdma.use != ucx::RdmaUse::off) {
     network.rdma.use = ucx::RdmaUse::all_peers;
@@ -49,9 +51,9 @@ std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, ucx::
   shm::Config host;
   host.self = self;
   host.host_id = control::hostIdentity();
-  host.use = settings.transport == "ucx"   ? shm::Use::never
-             : settings.transport == "shm" ? shm::Use::only
-                                           : shm::Use::near;
+  host.use = settings.transport == "ucx"    ? shm::Use::never
+             : settings.transport == "auto" ? shm::Use::near
+                                            : shm::Use::only;
   host.log = network.log;
   return shm::makeTransport(std::move(host), observer, [&](engine::TransportObserver& behind) {
     return ucx::makeTransport(std::move(network), behind);
@@ -73,12 +75,23 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
   lane.port = settings.ports.listen;
   lane.announce = settings.ports.control;
   lane.secret = bytesOf(settings.secret);
-  lane.apart = settings.transport == "ucx";
+  lane.apart = settings.transport == "ucx" || settings.transport == "tls";
+  lane.encrypted = settings.encrypted;
+  lane.exposed = settings.exposed;
+  lane.identity = settings.identity;
+  lane.version = settings.version;
+  lane.congestion = wantedCongestion();
+  lane.access = settings.access;
   lane.log = log;
   return control::makeControlPlane(std::move(lane), observer, drive_lock);
 }
 
 }  // namespace
+
+std::string wantedCongestion() {
+  const char* name = std::getenv("PAPILIO_CONGESTION");
+  return name != nullptr && *name != '\0' ? name : "bbr";
+}
 
 engine::LaneFactory lanes(LaneSettings settings, Log log, Log warn) {
   engine::LaneFactory out;

@@ -5,6 +5,7 @@
 #include <optional>
 #include <string>
 
+#include "control/link/service.hpp"
 #include "control/reach.hpp"
 #include "engine/device_memory.hpp"
 #include "engine/engine.hpp"
@@ -13,13 +14,22 @@
 namespace papilio::pg {
 
 struct LaneSettings {
-  std::string transport = "auto";  // auto; ucx: also within a host; shm: only within a host
+  std::string transport = "auto";  // auto; ucx, tls: also within a host; shm: only there
   control::Reach reach;            // of this host
   Ports ports;                     // that the user chose
   std::string secret;              // job secret for the control handshake
   // Data of tensors there goes from device to device; nullopt: through host memory.
   std::optional<device::Kind> devices = std::nullopt;
+  // See control::Config.
+  bool encrypted = false;
+  bool exposed = false;
+  std::optional<tls::Identity> identity{};
+  std::string version{};
+  std::shared_ptr<control::LinkAccess> access = std::make_shared<control::LinkAccess>();
 };
+
+// The congestion control that links ask for: PAPILIO_CONGESTION, or BBR.
+std::string wantedCongestion();
 
 // `log` and `warn` get lines for people, on the progress thread.
 engine::LaneFactory lanes(LaneSettings settings, std::function<void(const std::string&)> log,

@@ -43,7 +43,13 @@ std::optional<std::uint16_t> portOfRank(std::string_view text) {
   return static_cast<std::uint16_t>(own);
 }
 
-// An address, or what this host takes the name for.
+std::string place(const std::string& address, std::uint16_t port) {
+  const bool six = address.find(':') != std::string::npos;
+  return (six ? "[" + address + "]" : address) + ":" + std::to_string(port);
+}
+
+}  // namespace
+
 std::string resolved(const std::string& name) {
   addrinfo hints{};
   hints.ai_socktype = SOCK_STREAM;
@@ -52,13 +58,6 @@ std::string resolved(const std::string& name) {
   const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> owner(found, &freeaddrinfo);
   return control::textOf(found->ai_addr);
 }
-
-std::string place(const std::string& address, std::uint16_t port) {
-  const bool six = address.find(':') != std::string::npos;
-  return (six ? "[" + address + "]" : address) + ":" + std::to_string(port);
-}
-
-}  // namespace
 
 std::string hostName() {
   std::array<char, 256> name{};

@@ -7,6 +7,8 @@
 namespace papilio::pg {
 
 std::string hostName();
+// An address, or what this host takes the name for.
+std::string resolved(const std::string& name);
 
 struct Ports {
   std::uint16_t listen = 0;  // for the control connection; the next one is the data lane's. 0: any

@@ -22,6 +22,7 @@ struct Settings {
   std::string listen;    // port of the control listener; the data lane's is the next one
   std::string announce;  // where the others reach it, if elsewhere
   std::string transport = "auto";
+  std::string encryption = "auto";
   std::string gpu_direct = "off";
   std::string log_level = "warn";
   std::string substitute = "warn";

@@ -8,6 +8,8 @@
 #include <optional>
 #include <stdexcept>
 
+#include "control/control_plane.hpp"
+#include "core/wire.hpp"
 #include "engine/origin.hpp"
 #include "process_group/device/direct.hpp"
 #include "process_group/lanes.hpp"
@@ -30,6 +32,17 @@ engine::LogLevel parseLevel(const std::string& text) {
   return LogLevel::warn;
 }
 
+// A host behind NAT has only private addresses, and finds out from that of the store.
+bool isExposed(const ProcessSettings& settings, const control::Reach& reach, const Ports& ports) {
+  if (settings.encryption == "off") return false;
+  const bool own = !reach.addresses.empty() && control::isPublic(reach.addresses.front());
+  // A cluster may keep its store on a public network and name a private one for the ranks.
+  const bool store = !reach.addresses.empty() &&
+                     control::addressTowards(settings.store) == reach.addresses.front() &&
+                     control::isPublic(resolved(settings.store));
+  return settings.exposed || own || store || control::isPublic(ports.control);
+}
+
 }  // namespace
 
 std::string versions() {
@@ -38,6 +51,7 @@ std::string versions() {
 
 Process::Process(const ProcessSettings& settings)
     : transport_(settings.transport),
+      encryption_(settings.transport == "tls" ? "on" : settings.encryption),
       secret_(settings.secret),
       callbacks_(std::make_shared<CallbackThreads>()) {
   const auto callbacks = callbacks_;
@@ -61,9 +75,12 @@ Process::Process(const ProcessSettings& settings)
     log(engine::LogLevel::warn, "papilio: " + line);
   };
   const auto devices = directKind(settings.gpu_direct, log_line);
-  config.lanes =
-      lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(), devices},
-            log_line, warn);
+  const bool exposed = isExposed(settings, reach, ports);
+  config.lanes = lanes(
+      {settings.transport, std::move(reach), std::move(ports), secret_.value(), devices,
+       encryption_ == "on", exposed, settings.identity,
+       "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")", link_access_},
+      log_line, warn);
   engine_ = engine::Engine::start(std::move(config));
 }
 

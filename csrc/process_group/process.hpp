@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "engine/engine.hpp"
+#include "process_group/links.hpp"
 #include "process_group/membership/job_secret.hpp"
 #include "process_group/work/callback_threads.hpp"
 
@@ -24,8 +25,11 @@ struct ProcessSettings {
   std::string store;  // host that the ranks meet at; empty: there is none
   JobSecret secret;
   std::string log_level = "warn";  // debug, info, warn, error, off
-  std::string transport = "auto";  // auto, ucx, shm
+  std::string transport = "auto";  // auto, ucx, shm, tls
   std::string gpu_direct = "off";  // off, auto, on
+  std::string encryption = "auto";
+  std::optional<tls::Identity> identity{};  // of an invitation
+  bool exposed = false;                     // the invitation has a public address
 };
 
 class Process {
@@ -44,6 +48,11 @@ class Process {
   const std::string& transport() const { return transport_; }
   const JobSecret& secret() const { return secret_; }
   engine::Engine& engine() { return *engine_; }
+  const std::string& encryption() const { return encryption_; }
+  LinkClient links() const { return {engine_, link_access_}; }
+  // The last measurement of this process's connection, in bytes per second; 0 if there was none.
+  double linkRate() const { return link_rate_; }
+  void setLinkRate(double rate) { link_rate_ = rate; }
   CallbackThreads& callbacks() { return *callbacks_; }
   // Groups that began on all of their ranks: those of their members can talk to each other, and
   // know that of each other. By the members' records.
@@ -59,6 +68,9 @@ class Process {
 
  private:
   std::string transport_;
+  std::string encryption_;
+  std::shared_ptr<control::LinkAccess> link_access_ = std::make_shared<control::LinkAccess>();
+  std::atomic<double> link_rate_{0};
   JobSecret secret_;
   std::shared_ptr<CallbackThreads> callbacks_;
   std::shared_ptr<engine::Engine> engine_;

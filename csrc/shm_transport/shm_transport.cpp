@@ -127,8 +127,10 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   std::uint64_t window(PeerId peer) const override {
     return readsInPlace(peer) ? 4ULL << 20 : other_->window(peer);
   }
-
   bool detour(PeerId peer) override { return !links_.contains(peer) && stirOther().detour(peer); }
+  void adoptStream(PeerId peer, engine::Descriptor&& socket, bool dialed) override {
+    stirOther().adoptStream(peer, std::move(socket), dialed);
+  }
 
   std::shared_ptr<const void> hold(std::span<const std::byte> payload) override {
     const bool current = reported_ != nullptr && payload.data() == reported_payload_;
@@ -240,6 +242,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     observer_.onLaneFrame(from, frame);
   }
   void onPeerEnded(PeerId peer) override { observer_.onPeerEnded(peer); }
+  void onStreamWanted(PeerId peer) override { observer_.onStreamWanted(peer); }
   void onSendQueued(SendToken token) override {
     lent_.erase(token);  // it may arrive, so it is not sent again
     observer_.onSendQueued(token);

@@ -1,6 +1,5 @@
 #include "tcp_transport/sockets.hpp"
 
-#include <ifaddrs.h>
 #include <netdb.h>
 
 #include <array>
@@ -97,36 +96,17 @@ void adoptConnections() {
   }
 }
 
-Descriptor openSocket(sa_family_t family) {
-  if (family != AF_INET && family != AF_INET6) return {};
-  Descriptor out(socket(family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
+void prepareStream(int fd) {
   const auto set = [&](int level, int name, int value) {
-    setsockopt(out.get(), level, name, &value, sizeof value);
+    setsockopt(fd, level, name, &value, sizeof value);
   };
-  engine::makeOwnSocket(out.get());
-  repeatSooner(out.get());
+  fcntl(fd, F_SETFL, O_NONBLOCK);
+  engine::makeOwnSocket(fd);
+  repeatSooner(fd);
   set(IPPROTO_TCP, TCP_NODELAY, 1);
   set(SOL_SOCKET, SO_KEEPALIVE, 1);
   set(IPPROTO_TCP, TCP_KEEPIDLE, kKeepaliveAfter);
   set(IPPROTO_TCP, TCP_KEEPCNT, engine::kKeepalives);
-  return out;
-}
-
-std::optional<sockaddr_storage> addressOf(const std::string& interface,
-                                          std::span<const sockaddr_storage> listening) {
-  ifaddrs* first = nullptr;
-  if (getifaddrs(&first) != 0) return std::nullopt;
-  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> all(first, freeifaddrs);
-  for (const ifaddrs* one = first; one != nullptr; one = one->ifa_next) {
-    const std::string_view device(one->ifa_name, std::strcspn(one->ifa_name, ":"));
-    if (one->ifa_addr == nullptr || interface != device) continue;
-    const sockaddr_storage host = hostOf(*one->ifa_addr);
-    for (const sockaddr_storage& socket : listening) {
-      const sockaddr_storage other = hostOf(reinterpret_cast<const sockaddr&>(socket));
-      if (std::memcmp(&host, &other, sizeof host) == 0) return host;
-    }
-  }
-  return std::nullopt;
 }
 
 std::string textOf(const sockaddr& socket) {

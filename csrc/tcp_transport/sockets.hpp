@@ -38,13 +38,8 @@ void adoptConnections();
 
 inline constexpr int kKeepaliveAfter = 5;  // seconds in which a connection was idle
 
-// A TCP socket that is set as those of UCX are, and does not block. None: not of that family, or
-// there is no descriptor left.
-Descriptor openSocket(sa_family_t family);
-
-// The one of `listening` that is of that interface, without its port.
-std::optional<sockaddr_storage> addressOf(const std::string& interface,
-                                          std::span<const sockaddr_storage> listening);
+// Gives a TCP socket the options of UCX's sockets, and makes it non-blocking.
+void prepareStream(int fd);
 
 // The IP address without the port; empty for other families.
 std::string textOf(const sockaddr& socket);

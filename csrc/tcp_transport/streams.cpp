@@ -1,10 +1,8 @@
 #include "tcp_transport/streams.hpp"
 
-#include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <sys/epoll.h>
-#include <sys/random.h>
 
+#include <array>
 #include <cerrno>
 #include <cstring>
 #include <system_error>
@@ -16,20 +14,7 @@ namespace papilio::ucx {
 namespace {
 
 constexpr int kBatch = 32;
-constexpr int kSpeaksWithin = 10;  // seconds; a caller that does not is turned away
-
-bool says(int socket, const Streams::Word& word) {
-  Streams::Word heard{};
-  return recv(socket, heard.data(), heard.size(), 0) == std::ssize(heard) && heard == word;
-}
-
-bool say(int socket, const Streams::Word& word) {
-  return send(socket, word.data(), word.size(), MSG_NOSIGNAL) == std::ssize(word);
-}
-
-bool invent(Streams::Word& word) {
-  return getrandom(word.data(), word.size(), 0) == std::ssize(word);
-}
+constexpr char kAccepted = 1;
 
 }  // namespace
 
@@ -48,62 +33,28 @@ Streams::Way& Streams::wayTo(PeerId peer) {
 
 // How one comes to be.
 
-void Streams::offer(PeerId peer, const sockaddr_storage& address) {
+void Streams::adopt(PeerId peer, Descriptor socket, bool dialed) {
   Way& way = wayTo(peer);
   if (way.state != State::none) return;
-  way.state = State::listening;
-  way.offer.place = address;
-  way.socket = openSocket(address.ss_family);
+  way.state = State::asking;
+  way.socket = std::move(socket);
   const int fd = way.socket.get();
-  auto* place = reinterpret_cast<sockaddr*>(&way.offer.place);
-  socklen_t size = sizeof address;
-  // A caller shows only with its word, so there is nobody to wait for or to remember.
-  if (setsockopt(fd, IPPROTO_TCP, TCP_DEFER_ACCEPT, &kSpeaksWithin, sizeof kSpeaksWithin) == 0 &&
-      invent(way.offer.call) && invent(way.offer.answer) && bind(fd, place, size) == 0 &&
-      listen(fd, kBatch) == 0 && getsockname(fd, place, &size) == 0 && watch(way, fd, EPOLLIN)) {
-    return tell_(peer, std::as_bytes(std::span(&way.offer, 1)));
-  }
-  end(way);
+  prepareStream(fd);
+  if (!watch(way, fd, EPOLLIN)) return end(way);
+  if (!dialed) ::send(fd, &kAccepted, 1, MSG_NOSIGNAL) == 1 ? stand(way) : end(way);
 }
 
 void Streams::hear(PeerId peer, std::span<const std::byte> told) {
-  Way& way = wayTo(peer);
-  if (way.state == State::none && told.size() == sizeof(Offer)) {
-    std::memcpy(&way.offer, told.data(), told.size());
-    call(way);
-  } else if (std::uint64_t taken = 0; way.stream && told.size() == sizeof taken) {
+  const Way& way = wayTo(peer);
+  if (std::uint64_t taken = 0; way.stream && told.size() == sizeof taken) {
     std::memcpy(&taken, told.data(), told.size());
     way.stream->onTaken(taken);
   }
 }
 
-void Streams::call(Way& way) {
-  way.state = State::calling;
-  way.socket = openSocket(way.offer.place.ss_family);
-  const auto* place = reinterpret_cast<const sockaddr*>(&way.offer.place);
-  const int fd = way.socket.get();
-  const bool begun = connect(fd, place, sizeof way.offer.place) == 0 || errno == EINPROGRESS;
-  if (!begun || !watch(way, fd, EPOLLOUT)) end(way);
-}
-
-void Streams::ask(Way& way) {
-  way.state = State::asking;
-  if (!say(way.socket.get(), way.offer.call) || !watch(way, way.socket.get(), EPOLLIN)) end(way);
-}
-
-void Streams::answer(Way& way) {
-  Descriptor caller(accept4(way.socket.get(), nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK));
-  if (!caller && errno != EAGAIN && errno != ECONNABORTED) return end(way);
-  if (!caller || !says(caller.get(), way.offer.call)) return;
-  epoll_ctl(events_.get(), EPOLL_CTL_DEL, way.socket.get(), nullptr);
-  way.watched = 0;
-  way.socket = std::move(caller);
-  const int fd = way.socket.get();
-  watch(way, fd, EPOLLIN) && say(fd, way.offer.answer) ? stand(way) : end(way);
-}
-
 void Streams::hearAnswer(Way& way) {
-  says(way.socket.get(), way.offer.answer) ? stand(way) : end(way);
+  char answer = 0;
+  recv(way.socket.get(), &answer, 1, 0) == 1 && answer == kAccepted ? stand(way) : end(way);
 }
 
 void Streams::stand(Way& way) {
@@ -160,8 +111,6 @@ std::uint32_t Streams::progress(std::vector<std::pair<PeerId, std::string>>& bro
     ++events;
     Way& way = *static_cast<Way*>(event.data.ptr);
     switch (way.state) {
-      case State::listening: answer(way); break;
-      case State::calling: ask(way); break;
       case State::asking: hearAnswer(way); break;
       case State::standing: serve(way, event.events, broken); break;
       case State::none:

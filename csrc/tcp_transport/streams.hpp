@@ -1,13 +1,10 @@
 // The streams of this process (docs/adr/0033): how one comes to be, and which pair has one.
 //
-// One side listens for the other alone, and says where in an offer that goes over UCX. The caller
-// says the offer's first word and is answered with its second. From then on the stream carries
-// every message of that side; until then, and if it never comes about, UCX does.
+// The control plane opens and authenticates the connection. The end that was dialed sends one byte
+// if it accepts the stream. From then on the stream carries every message of that side; until then,
+// and if it never comes about, UCX does.
 #pragma once
 
-#include <sys/socket.h>
-
-#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -26,13 +23,6 @@ using engine::PeerId;
 
 class Streams {
  public:
-  using Word = std::array<std::byte, 16>;
-  struct Offer {
-    Word call;
-    Word answer;
-    sockaddr_storage place;
-  };
-
   // Brings the bytes to the peer's hear(), if it can. They stay valid.
   using Tell = std::function<void(PeerId, std::span<const std::byte>)>;
 
@@ -42,9 +32,8 @@ class Streams {
   // An epoll, readable when progress() has work. Others may add to it, with null as their data.
   int eventFd() const { return events_.get(); }
 
-  // Listens at that address of this host, and tells the peer. Only the first offer between two
-  // counts.
-  void offer(PeerId peer, const sockaddr_storage& address);
+  // As Transport::adoptStream(). Only the first connection between two processes counts.
+  void adopt(PeerId peer, Descriptor socket, bool dialed);
   void hear(PeerId peer, std::span<const std::byte> told);
 
   // False: no stream carries that peer's messages.
@@ -68,13 +57,12 @@ class Streams {
   const StreamCommons& counts() const { return commons_; }
 
  private:
-  enum class State : std::uint8_t { none, listening, calling, asking, standing, over };
+  enum class State : std::uint8_t { none, asking, standing, over };
   struct Way {
     PeerId peer;
     State state = State::none;
     bool carries = false;
     bool retired = false;
-    Offer offer{};
     std::uint64_t taken = 0;    // as told
     Descriptor socket;          // before there is a stream
     std::uint32_t watched = 0;  // events
@@ -84,9 +72,6 @@ class Streams {
   Way& wayTo(PeerId peer);
   bool watch(Way& way, int fd, std::uint32_t events);
   void watchStream(Way& way);
-  void call(Way& way);
-  void answer(Way& way);
-  void ask(Way& way);
   void hearAnswer(Way& way);
   void stand(Way& way);
   void serve(Way& way, std::uint32_t events, std::vector<std::pair<PeerId, std::string>>& broken);

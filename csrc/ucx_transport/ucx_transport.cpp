@@ -82,9 +82,8 @@ class UcxTransport final : public engine::Transport {
         open(peer, to.announced.empty() ? to.own : to.announced);
       } else {
         expected_.push_back({peer, process, std::move(to), Clock::now() + kCallsWithin});
-        // Who has chosen its ports is to be reached at no other.
-        if (uses_streams_ && config_.port == 0 && config_.announce.empty()) unoffered_.insert(peer);
       }
+      if (uses_streams_) streamless_.insert(peer);
     } catch (const std::exception& error) {
       broken_.emplace_back(peer, error.what());
     }
@@ -125,6 +124,10 @@ class UcxTransport final : public engine::Transport {
                       std::span<const std::byte> payload, const DeviceArena& memory,
                       SendToken token) override {
     return dispatch(peer, {header, payload, token, &memory});
+  }
+
+  void adoptStream(PeerId peer, Descriptor&& socket, bool dialed) override {
+    if (uses_streams_) streams_.adopt(peer, std::move(socket), dialed);
   }
 
   bool detour(PeerId peer) override {
@@ -269,7 +272,7 @@ class UcxTransport final : public engine::Transport {
     if (!rdma_.send(peer, message)) {
       if (message.memory == nullptr) {
         if (streams_.send(peer, message.header, message.payload, message.token)) return true;
-        if (message.payload.size() >= kWorthHolding) offerStream(peer);
+        if (message.payload.size() >= kWorthHolding) wantStream(peer);
       }
       if (!post(peer, message)) return false;
     }
@@ -332,13 +335,11 @@ class UcxTransport final : public engine::Transport {
     }
   }
 
-  // On the interface that UCX has chosen, and only where that is no better than TCP.
-  void offerStream(PeerId peer) {
-    if (endpoints_.get(peer) == nullptr || unoffered_.erase(peer) == 0) return;
+  // Only where UCX has nothing better than TCP.
+  void wantStream(PeerId peer) {
+    if (endpoints_.get(peer) == nullptr || streamless_.erase(peer) == 0) return;
     const auto way = endpoints_.wayTo(peer);
-    if (!way || way->transport != "tcp") return;
-    const auto address = addressOf(way->device, worker_of_.at(peer)->sockets());
-    if (address) streams_.offer(peer, *address);
+    if (way && way->transport == "tcp") observer_.onStreamWanted(peer);
   }
 
   void onSendDone(PeerId peer, Tag tag, SendToken token, bool delivered) noexcept {
@@ -389,7 +390,7 @@ class UcxTransport final : public engine::Transport {
     }
     received_ += size;
     runGuarded([&] {
-      if (size >= kWorthHolding && preamble.tag.kind == Kind::plain) offerStream(*peer);
+      if (size >= kWorthHolding && preamble.tag.kind == Kind::plain) wantStream(*peer);
       observer_.onMessage(*peer, header, payload);
     });
     return UCS_OK;
@@ -414,8 +415,10 @@ class UcxTransport final : public engine::Transport {
 
   Config config_;
   engine::TransportObserver& observer_;
-  // Payloads of devices go by UCX, so there its endpoint is what counts.
-  const bool uses_streams_ = !config_.devices && !userHasSetTcp();
+  // Payloads of devices go by UCX, so there its endpoint is what counts. A stream follows the
+  // control connection, which may not use the devices that the user has chosen.
+  const bool uses_streams_ =
+      !config_.devices && !userHasSetTcp() && !userHasSetDevices(config_.rdma.host);
   Streams streams_;  // before the workers, which use its epoll
   Sends sends_;
   RdmaLinks rdma_;
@@ -428,8 +431,8 @@ class UcxTransport final : public engine::Transport {
   std::uint64_t sent_ = 0;  // payload bytes
   std::uint64_t received_ = 0;
   std::vector<std::pair<PeerId, std::string>> broken_;
-  std::unordered_set<PeerId> reported_;   // as broken
-  std::unordered_set<PeerId> unoffered_;  // are to get the offer of a stream, when it is of use
+  std::unordered_set<PeerId> reported_;    // as broken
+  std::unordered_set<PeerId> streamless_;  // have not needed a stream yet
   std::vector<Expected> expected_;
   std::vector<Early> early_;
 };

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import socket
-import struct
+import ssl
 import time
 
 import pytest
@@ -20,26 +20,25 @@ def addresses(ranks) -> list:
     return [(host, int(port)) for host, port in (text.rsplit(":", 1) for text in out)]
 
 
-def greeting(address) -> bytes:
-    """What a listener says first, read from it: a frame of u32 length, u8 kind, body."""
-    with socket.create_connection(address, timeout=5) as connection:
-        return connection.recv(4096)
+def client_hello() -> bytes:
+    sent = ssl.MemoryBIO()
+    session = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), sent, False, "x")
+    with contextlib.suppress(ssl.SSLWantReadError):
+        session.do_handshake()
+    return sent.read()
 
 
 def strangers(address) -> list:
     """One of every kind; the sockets stay open until the caller closes them."""
-    theirs = greeting(address)
-    length, kind = struct.unpack_from("<IB", theirs)
-    half = theirs[: 5 + length // 2]
-    forged = struct.pack("<IB", 64, kind + 1) + os.urandom(64)  # a hello without the secret
+    hello = client_hello()
     messages = [
         os.urandom(4096),
         b"GET / HTTP/1.1\r\nHost: papilio\r\n\r\n",
         b"",
-        struct.pack("<IB", 0xFFFFFFFF, 3),
-        half,
-        theirs + forged,
-        theirs + struct.pack("<IB", 8, 3) + b"8 bytes.",  # data before the handshake
+        b"\x16\x03\x01\xff\xff",  # an oversized record
+        hello[: len(hello) // 2],
+        hello + os.urandom(64),
+        hello + b"\x17\x03\x03\x00\x20" + os.urandom(32),  # data before the handshake's end
         b"\0" * 100000,
     ]
     connections = []
@@ -100,7 +99,7 @@ def test_silent_strangers_are_thrown_out():
             connection.settimeout(max(0.1, deadline - time.monotonic()))
             try:
                 while connection.recv(4096):
-                    pass  # its greeting, then the end
+                    pass
             except ConnectionError:
                 pass
             connection.close()

@@ -71,6 +71,7 @@ struct GroupShared {
 struct Outgoing {
   EncodedHeader header;
   BlockRef payload;
+  double pace = 0;  // see LinkLane::send()
 };
 
 // The payload of a message that is being handled.

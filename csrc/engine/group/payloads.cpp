@@ -26,7 +26,8 @@ Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier, std::funct
 // begins to stand in for others, lower chunks come after higher ones. Twice that, because it may
 // give a chunk up before it is reduced.
 bool Payloads::makeRoom(Rank from, Seq seq) {
-  if (buffers_.keptOf(from) < 2 * kCredits * group_.config.size) return true;
+  if (buffers_.keptOf(from) < 2 * creditsFor(group_.config.options.internet) * group_.config.size)
+    return true;
   ++flooded_;
   return buffers_.dropLater(from, seq);  // what is needed first stays
 }
@@ -75,9 +76,9 @@ namespace {
 
 // Without a fault nobody can ask for it by the end of the call (core/layout.hpp, kCredits). Never
 // so in a later pass of a broadcast, at which letGoOf() does not look.
-bool isReleasedEarly(const Layout& layout, ChunkIndex chunk) {
+bool isReleasedEarly(const Layout& layout, ChunkIndex chunk, bool internet) {
   const Layout::Span shard = layout.shardChunks(layout.owner(chunk));
-  return chunk.value + kCredits < shard.first + shard.count;
+  return chunk.value + creditsFor(internet) < shard.first + shard.count;
 }
 
 }  // namespace
@@ -96,7 +97,7 @@ void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Cal
         group_.checksums() && group_.host.lane().readsInPlace(group_.peers[header.src.value]);
     if (!with_maker && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
         (group_.checksums() || applied_to->shape.kind != OpKind::broadcast) &&
-        isReleasedEarly(applied_to->layout, header.chunk)) {
+        isReleasedEarly(applied_to->layout, header.chunk, group_.config.options.internet)) {
       kept.block = pool.refer({applied_to->output(header.chunk), bytes.size()}, nullptr);
       applied_to->keeps_results = true;
     } else if (group_.checksums()) {

@@ -11,7 +11,8 @@ Sender::Sender(GroupContext& group, Calls& calls, Payloads& payloads)
       payloads_(payloads),
       damage_(std::getenv("PAPILIO_TEST_DAMAGE")) {
   outboxes_.reserve(group.config.size);  // to move one would take it out of that memory
-  for (std::uint32_t r = 0; r < group.config.size; ++r) outboxes_.emplace_back(&group.memory);
+  for (std::uint32_t r = 0; r < group.config.size; ++r)
+    outboxes_.emplace_back(&group.memory, group.config.options.internet);
   for (Rank reducer{0}; reducer.value < group.config.size; ++reducer.value) {
     const Rank via = group.machine->relays().between(group.config.rank, reducer);
     if (via != reducer) outboxes_[via.value].relayed.push_back(reducer);
@@ -54,6 +55,7 @@ void Sender::queueAgain(Rank to, const DataHeader& sent) {
 Produced Sender::seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out) {
   damage_.onSend(phase, header, to, group_.host.pool(), out.payload);
   group_.hook.whenPosted(phase, header.seq);
+  if (group_.config.options.internet) out.pace = group_.machine->paceTo(to, header.seq);
   group_.seal(header, out);
   return Produced::message;
 }
@@ -172,7 +174,9 @@ void Sender::dropCall(Seq seq) {
   }
 }
 
-void Sender::dropRank(Rank rank) { outboxes_[rank.value] = Outbox(&group_.memory); }
+void Sender::dropRank(Rank rank) {
+  outboxes_[rank.value] = Outbox(&group_.memory, group_.config.options.internet);
+}
 
 void Sender::addStats(StatsMap& stats) const {
   if (damage_.on()) stats["test.damaged_bytes"] = static_cast<double>(damage_.bytes());

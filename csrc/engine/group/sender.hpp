@@ -52,8 +52,8 @@ class Sender {
     std::uint32_t next = 0;  // block
   };
   struct Outbox {
-    explicit Outbox(std::pmr::memory_resource* memory)
-        : results(memory), pieces(memory), contributions(memory) {}
+    Outbox(std::pmr::memory_resource* memory, bool internet)
+        : results(memory), pieces(memory), contributions(memory, creditsFor(internet)) {}
     std::pmr::deque<Result> results;
     std::pmr::deque<Piece> pieces;
     CreditQueue contributions;  // to this reducer, by whichever route

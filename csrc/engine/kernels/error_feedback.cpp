@@ -64,7 +64,9 @@ const std::vector<std::byte>* ErrorFeedback::find(const Source& source) {
   const auto tensor = residuals_.find(tensorOf(source));
   if (tensor == residuals_.end()) return nullptr;
   const auto chunk = tensor->second.chunks.find(source.chunk);
-  return chunk == tensor->second.chunks.end() || chunk->second.empty() ? nullptr : &chunk->second;
+  const auto size = payloadBytes(Codec::int8, elementSize(source.shape->dtype), source.numel);
+  const bool fits = chunk != tensor->second.chunks.end() && chunk->second.size() == size;
+  return fits ? &chunk->second : nullptr;
 }
 
 void ErrorFeedback::dropStale(Seq now) {
@@ -81,7 +83,12 @@ void ErrorFeedback::dropStale(Seq now) {
 std::vector<std::byte>* ErrorFeedback::room(const Source& source) {
   const auto size = payloadBytes(Codec::int8, elementSize(source.shape->dtype), source.numel);
   const auto found = residuals_.find(tensorOf(source));
-  const bool known = found != residuals_.end() && found->second.chunks.count(source.chunk) != 0;
+  bool known = found != residuals_.end() && found->second.chunks.count(source.chunk) != 0;
+  if (known && find(source) == nullptr) {  // a new LinkPlan has changed the size of chunks
+    bytes_ -= found->second.bytes;
+    residuals_.erase(found);
+    known = false;
+  }
   if (!known) {
     if (bytes_ + size > kMostBytes) dropStale(source.seq);
     if (bytes_ + size > kMostBytes) return nullptr;

@@ -200,7 +200,9 @@ bool GroupTable::advanceLeaving(GroupId id) {
       entry.leaving->onReleased(*rank);
       continue;
     }
-    const fault::Departure::Sight sight{group.flushed(*rank), peer.last_seen, peer.got};
+    // A link may need some seconds to resume, or to empty a modem's queue.
+    const Duration grace = peer.linked ? 3s + 4 * peer.rtt.least() : Duration{};
+    const fault::Departure::Sight sight{group.flushed(*rank), peer.last_seen + grace, peer.got};
     const auto step = entry.leaving->look(now, *rank, sight);
     if (step == fault::Departure::Step::say_leave) sayLeave(peer, id, entry.for_next_view);
     if (!entry.leaving->waitsFor(*rank)) {
@@ -298,7 +300,7 @@ void GroupTable::onBye(PeerLink& peer) {
 void GroupTable::endInGoodOrder(PeerId id) {
   PeerLink& peer = peers_[id];
   if (peer.state == PeerLink::State::down) return;
-  context_.transport->disconnect(id, false);
+  if (!peer.linked) context_.transport->disconnect(id, false);
   onLost(peer, Reason::left, "it shut down cleanly");
 }
 

@@ -20,6 +20,9 @@ PeerId PeerTable::peerFor(const std::string& record) {
   peer.record = record;
   try {
     context_.control->connect(peer.id, record, kConnectLimit);
+    LinkLane* links = context_.control->links();
+    peer.linked = links != nullptr && links->carries(peer.id);
+    if (peer.linked) context_.links = links;
   } catch (const std::exception& error) {
     peer.markDown(Reason::unreachable, error.what());
   }
@@ -84,6 +87,7 @@ std::vector<PeerInfo> PeerTable::peersOf(const GroupRuntime& group) const {
     const PeerLink& peer = peers_[group.peerOf(Rank{r}).value];
     info.incarnation = peer.hello.incarnation;
     info.lane = peer.lane_open ? context_.transport->laneName(peer.id) : "none";
+    if (peer.lane_open && peer.linked) info.lane = context_.links->name(peer.id);
     info.address = peer.hello.address;
     info.rtt = toSeconds(peer.rtt.least());
     info.goodput = peer.goodput.bytesPerSecond();

@@ -81,7 +81,7 @@ void Receiver::onPeerUp(PeerId id, const PeerHello& hello) {
   peer.hello = hello;
   peer.last_seen = context_.clock.now();
   peer.lane_open = true;
-  context_.transport->connect(id, hello.process, hello.data_address);
+  if (!peer.linked) context_.transport->connect(id, hello.process, hello.data_address);
   groups_.onPeerUp(peer);
 }
 
@@ -90,7 +90,7 @@ void Receiver::onPeerDown(PeerId id, DownCause cause, const std::string& detail)
   const std::string evidence = std::string(name(cause)) + (detail.empty() ? "" : ", " + detail);
   if (cause == DownCause::bye) return groups_.onBye(peer);
   const bool unreachable = cause == DownCause::unreachable || cause == DownCause::rejected;
-  context_.transport->disconnect(id, cause == DownCause::process_exit);
+  if (!peer.linked) context_.transport->disconnect(id, cause == DownCause::process_exit);
   groups_.onLost(peer, unreachable ? Reason::unreachable : Reason::dead, evidence,
                  cause != DownCause::connection_reset);
 }
@@ -100,10 +100,17 @@ void Receiver::checkWay(const PeerLink& peer) {
   const bool news = std::ranges::any_of(peer.groups, [](const auto& entry) {
     return !entry.first->machine().members().gone(entry.second);
   });
-  if (!news || context_.control->hostSilence(peer.id) < kHostSilence) return;
-  groups_.tellGroups(
-      peer, Reason::unreachable,
-      "its host has acknowledged nothing for " + std::to_string(kHostSilence.count()) + " s");
+  if (!news) return;
+  Duration limit = kHostSilence;
+  for (const auto& [group, rank] : peer.groups) {
+    if (peer.linked) limit = std::max(limit, group->config().options.patience);
+  }
+  if (context_.control->hostSilence(peer.id) < limit) return;
+  const std::string time = std::to_string(limit / 1s) + " s";
+  groups_.tellGroups(peer, Reason::unreachable,
+                     peer.linked
+                         ? "no connection for " + time + ": " + context_.links->trouble(peer.id)
+                         : "its host has acknowledged nothing for " + time);
 }
 
 void Receiver::onPeerError(PeerId id, const std::string& why) {
@@ -159,6 +166,7 @@ void Receiver::onPing(PeerId id, const LaneNote& theirs) {
   PeerLink& peer = peers_[id];
   peer.last_seen = context_.clock.now();
   peer.got = theirs.messages;
+  if (peer.linked) return;  // a link replaces a stalled connection itself
   if (!peer.lane_open || context_.clock.now() - context_.moved < LaneLog::kStall) return;
   const auto lacking = peer.lane.lacking(context_.clock.now(), theirs);
   if (lacking.empty() || !context_.transport->detour(id)) return;
@@ -203,6 +211,7 @@ void Receiver::pingPeers(Time now, bool quiet) {
   const bool misses = !quiet && now - context_.moved >= LaneLog::kStall;
   next_ping_ = (quiet || misses ? now : context_.moved) + LaneLog::kStall;
   for (PeerLink& peer : peers_) {
+    if (peer.linked && peer.state == PeerLink::State::connecting) checkWay(peer);
     if (peer.state != PeerLink::State::up) continue;
     // One that leaves goes by what this rank says that it has got.
     if (!misses && peer.leaves.empty() && now < peer.pinged + kPingEvery) continue;

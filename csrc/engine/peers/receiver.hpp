@@ -43,6 +43,17 @@ class Receiver final : public TransportObserver, public ControlObserver {
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;
   void onPing(PeerId peer, const LaneNote& theirs) override;
   void onPong(PeerId peer, Duration rtt) override;
+  void onStreamWanted(PeerId peer) override { context_.control->openStream(peer); }
+  void onStream(PeerId peer, Descriptor&& socket, bool dialed) override {
+    context_.transport->adoptStream(peer, std::move(socket), dialed);
+  }
+  void onNewPeer(const std::string& record) override { peers_.peerFor(record); }
+  void onLinkMessage(PeerId from, std::span<const std::byte> header,
+                     std::span<const std::byte> payload) override {
+    context_.count("bytes.tls.received", static_cast<double>(payload.size()));
+    onMessage(from, header, payload);
+  }
+  void onLinkRoom(PeerId peer) override { sends_.schedule(peer); }
   void onLaneBroke(PeerId id, const std::string& why);
   void takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way);
   void checkWay(const PeerLink& peer);

@@ -38,6 +38,11 @@ std::uint64_t SendScheduler::windowOf(const PeerLink& peer) const {
 }
 
 void SendScheduler::pump(PeerLink& peer, bool idle) {
+  if (peer.linked) {
+    while (peer.lane_open && context_.links->hasRoom(peer.id) && sendOne(peer, true)) {
+    }
+    return;
+  }
   const std::uint64_t window = peer.lane_open ? windowOf(peer) : 0;
   while (peer.lane_open && peer.in_flight < kWindowMessages && peer.in_flight_bytes < window) {
     if (!sendOne(peer, std::exchange(idle, false))) return;
@@ -81,6 +86,12 @@ void SendScheduler::dispatch(PeerLink& peer, Outgoing message) {
   peer.in_flight_bytes += bytes;
   context_.count("bytes.sent", static_cast<double>(bytes));
   peer.lane.onSent(context_.clock.now(), slot.message.header);
+  if (peer.linked) {
+    const auto payload = bytes != 0 ? slot.message.payload.view() : std::span<const std::byte>{};
+    context_.count("bytes.tls.sent", static_cast<double>(bytes));
+    context_.links->send(peer.id, slot.message.header.view(), payload, slot.message.pace);
+    return onSendDone(token, true);
+  }
   DeviceWork* device = bytes != 0 ? slot.message.payload.device() : nullptr;
   if (device == nullptr) return give(token);
   context_.count("payloads_from_device");

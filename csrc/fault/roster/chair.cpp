@@ -93,12 +93,23 @@ void Machine::look(Time now) {
   if (!slow(now).empty()) appeal_at_ = std::min(appeal_at_, now);
 }
 
+Duration Machine::plannedTime(Seq seq) const {
+  const LinkPlan* plan = settings_.ground.planAt(seq);
+  if (plan == nullptr) return {};
+  const Round& round = *mine(seq);
+  const double copies = round.shape().kind == OpKind::broadcast ? roster_.in().count() : 1;
+  return fromSeconds(plan->seconds_per_byte * copies *
+                     static_cast<double>(round.layout().totalPayload()));
+}
+
+// A member on the internet is slow only if it stays far below its measured rate.
 ContributorSet Machine::slow(Time now) const {
   ContributorSet out;
   if (open_.empty() || looked_in_ != *open_.begin()) return out;
+  const Duration limit = settings_.patience + 3 * plannedTime(looked_in_);
   roster_.in().forEach([&](Rank rank) {
     const Duration time = peers_[rank.value].awaited;
-    if (time > settings_.patience && 2 * time > now - looks_since_) out.insert(rank);
+    if (time > limit && 2 * time > now - looks_since_) out.insert(rank);
   });
   return out;
 }

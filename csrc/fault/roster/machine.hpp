@@ -52,6 +52,7 @@ class Machine {
   void mute(const ContributorSet& ranks) { roster_.mute(ranks); }
   void letReturn() { settings_.returns = true; }  // Settings
   void setBusyLimit(Duration limit) { settings_.busy_limit = limit; }
+  void setPatience(Duration patience) { settings_.patience = patience; }
   void setExpendable(bool yes) { settings_.expendable = yes; }
   // Where else it waits for others: the chair has to know.
   void enterStrict(Seq seq, const RoundShape& shape) {
@@ -157,6 +158,7 @@ class Machine {
   void sayWaits(Time now);
   void look(Time now);
   ContributorSet slow(Time now) const;
+  Duration plannedTime(Seq seq) const;
   bool served(Time now, Rank than) const;
   void preside(Time now, const ContributorSet& told);
   Answers answersAt(Time now, const ContributorSet& of) const;

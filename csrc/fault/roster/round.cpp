@@ -10,10 +10,11 @@ Round::Round(const Roster& roster, const Ground& ground, Seq seq, const RoundSha
       seq_(seq),
       shape_(shape),
       schema_(schema),
-      layout_(Layout::of(shape, ground.size, seq, ground.absent, ground.near)),
+      layout_(Layout::of(shape, ground.size, seq, ground.absent, ground.near, ground.planAt(seq))),
       parts_(layout_.chunkCount(), memory),
       partials_(memory),
-      hierarchical_(!roster.relays().empty() && usesRelays(shape)) {}
+      hierarchical_(!roster.relays().empty() && usesRelays(shape)),
+      credits_(creditsFor(ground.plans != nullptr)) {}
 
 // This rank.
 
@@ -156,8 +157,8 @@ void Round::onReduced(ChunkIndex index, const Made& made, Effects& out) {
 // credit_queue.hpp). All have given theirs to this one, so nobody will ask for that result. Of one
 // that stands in for the owner that holds if the two parts have always had the same maker.
 void Round::release(ChunkIndex index, Effects& out) {
-  const ChunkIndex before{index.value - kCredits};
-  if (index.value < kCredits) return;
+  const ChunkIndex before{index.value - credits_};
+  if (index.value < credits_) return;
   const Rank owner = layout_.owner(index);
   const Rank by = parts_[index.value].made.by;
   Part& part = parts_[before.value];

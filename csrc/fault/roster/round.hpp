@@ -41,6 +41,9 @@ struct Ground {
   ContributorSet absent{};
   bool near = false;
   bool hierarchical = false;
+  const LinkPlans* plans = nullptr;  // of a group on the internet
+
+  const LinkPlan* planAt(Seq seq) const { return plans != nullptr ? plans->at(seq) : nullptr; }
 };
 
 class Round {
@@ -170,6 +173,7 @@ class Round {
   std::pmr::vector<Part> parts_;
   std::pmr::map<ChunkIndex, Partial> partials_;
   bool hierarchical_;
+  std::uint32_t credits_;
   Shares shares_;
   ContributorSet quit_;
   std::uint32_t left_ = 0;  // answers that this rank waits for

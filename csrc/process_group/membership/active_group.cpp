@@ -34,7 +34,7 @@ std::shared_ptr<HostBackend> hostBackendFor(const GroupSpec& spec,
 bool usesGpuDirect(const Settings& settings, const Meeting& met) {
   const bool wanted = settings.gpu_direct != "off" && settings.hierarchy != "host" &&
                       settings.host_backend.empty() && settings.group.codec == Codec::raw &&
-                      met.view != ViewNumber{0};
+                      met.view != ViewNumber{0} && !control::linkUseOf(met.records).any;
   for (std::uint32_t r = 0; r < met.records.size() && wanted; ++r) {
     if (met.absent.contains(Rank{r})) continue;
     if (!control::reachesDevices(met.records[r])) return false;
@@ -62,6 +62,7 @@ engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Mee
     config.options.min_peers = 1;
   } else {
     config.options.near = areNear(met);
+    config.options.internet = control::linkUseOf(met.records).internet;
     config.places = hostsOf(met);
   }
   if (!spec.settings.fingerprint.empty()) {
@@ -101,6 +102,7 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
   const bool by_host = settings.hierarchy != "off" && met.view != ViewNumber{0};
   config.options.hierarchical = by_host && gainsFromHierarchy(met, rank);
   ActiveGroup out;
+  out.internet = config.options.internet;
   out.ring = {rank.value, config.size};
   out.host_backend = hostBackendFor(spec, config);
   out.callbacks = process.sharedCallbacks();

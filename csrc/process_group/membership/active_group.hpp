@@ -37,6 +37,7 @@ struct GroupSpec {
 struct ActiveGroup {
   Ring ring;
   Topology topology;
+  bool internet = false;  // see fault::GroupOptions
   // For gpu_direct: every member has chosen its device. Only the device thread uses it.
   std::shared_ptr<bool> devices_chosen = std::make_shared<bool>(false);
   std::shared_ptr<HostBackend> host_backend;  // null unless the topology has one

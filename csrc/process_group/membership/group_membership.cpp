@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "control/control_plane.hpp"
 #include "core/hash.hpp"
 #include "fault/membership/rules.hpp"
 #include "process_group/membership/arrival.hpp"
@@ -92,6 +93,7 @@ bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Pre
     active_ = next;
     ring_ = next->ring;
     met_ = met;
+    planned_.reset();
     *standing_ = alone ? Standing::alone : Standing::member;
     on_change_(ring_);
   }
@@ -107,14 +109,22 @@ void GroupMembership::startAt(c10d::Store& store, bool rejoin) {
                         timeout_, rejoin);
   if (met.view == ViewNumber{0}) return beAlone(met);
   if (process()->haveTalked(met.records)) return enter(met);
+  if (rank == 0 && !onOneHost(met) && secret_.weak() && control::linkUseOf(met.records).any) {
+    TORCH_WARN(
+        "papilio: the hosts use encrypted links, but their keys derive from a secret that is "
+        "short or has passed through the store in clear; give all ranks a long random "
+        "PAPILIO_SECRET. On a trusted network with public addresses, set PAPILIO_ENCRYPTION=off");
+  }
   replace(met, Rank{rank}, timeout_, Previous::leave, [&](const ActiveGroup& next) {
     Readiness(store, secret_, met, next.group, Rank{next.ring.rank}, timeout_).await(label());
     return true;
   });
   process()->onBegan(met.records);
+  plan(Measure::if_unknown);
 }
 
 void GroupMembership::enter(const Meeting& met) {
+  if (met.view == ViewNumber{0}) return beAlone(met);
   std::map<Rank, std::string> missing;
   replace(met, Rank{ring().rank}, timeout_, Previous::leave, [&](const ActiveGroup& next) {
     missing = next.group->waitReady(timeout());
@@ -124,6 +134,19 @@ void GroupMembership::enter(const Meeting& met) {
                    " could not connect within ", timeout().count() / 1000,
                    " s: ", describeMissing(met, missing),
                    "; is the address reachable from this host?");
+  plan(Measure::if_unknown);
+}
+
+void GroupMembership::plan(Measure measure) {
+  const auto now = active("measuring links");
+  auto agreed = agreeOnPlan(*process(), *now, meeting(), measure, timeout());
+  std::lock_guard lock(state_mutex_);
+  if (agreed) planned_ = std::move(agreed);
+}
+
+std::optional<Planned> GroupMembership::planned() const {
+  std::lock_guard lock(state_mutex_);
+  return planned_;
 }
 
 void GroupMembership::install(const Meeting& next) {
@@ -138,6 +161,7 @@ void GroupMembership::install(const Meeting& next) {
   TORCH_CHECK_WITH(DistBackendError, started, "papilio: group ", spec_.name,
                    " was aborted while its members changed");
   ++generation_;
+  plan(Measure::never);  // a measurement would lengthen the step that also transfers the state
 }
 
 void GroupMembership::beAlone(Meeting met) {

@@ -8,7 +8,7 @@
 #include <set>
 
 #include "engine/origin.hpp"
-#include "process_group/membership/active_group.hpp"
+#include "process_group/membership/planning.hpp"
 
 namespace papilio::pg {
 
@@ -40,7 +40,11 @@ class GroupMembership {
   // The first members. Both throw DistBackendError, which names the ranks that are missing.
   // With `rejoin`, the rank may replace a process that died, and is then alone until install().
   void startAt(c10d::Store& store, bool rejoin);
-  void enter(const Meeting& met);
+  void enter(const Meeting& met);  // in view 0, the rank is alone
+
+  // A collective that renews the plan of a group on the internet. Other groups do nothing.
+  void plan(Measure measure);
+  std::optional<Planned> planned() const;
 
   // Changes to the next view. It starts without members that arrive a patience later than most.
   void install(const Meeting& next);
@@ -122,6 +126,7 @@ class GroupMembership {
   std::shared_ptr<engine::Group> forming_;  // of a change under way, so that abort() reaches it
   Ring ring_;
   Meeting met_;
+  std::optional<Planned> planned_;
   const char* no_group_ = "it has no members yet; call reconfigure() first";  // why active_ is null
   std::map<std::string, std::uint64_t> derived_;  // groups made of this one, by name and ranks
 };

@@ -41,6 +41,10 @@ std::string drawnSecret(c10d::Store& store) {
 
 }  // namespace
 
+JobSecret::JobSecret() : value_(randomHex()) {}
+
+bool JobSecret::weak() const { return origin_ == "the store" || value_.size() < 20; }
+
 JobSecret::JobSecret(c10d::Store& store) : value_(givenSecret()) {
   if (!value_.empty()) return;
   value_ = drawnSecret(store);
@@ -48,7 +52,6 @@ JobSecret::JobSecret(c10d::Store& store) : value_(givenSecret()) {
 }
 
 std::string JobSecret::sign(const std::string& key, const std::string& content) const {
-  // The prefix keeps these messages apart from those of the handshake, which use the same secret.
   const std::string message = "store " + std::to_string(key.size()) + " " + key + content;
   std::string signature;
   for (const std::byte byte :

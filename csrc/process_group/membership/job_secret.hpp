@@ -13,6 +13,8 @@ class JobSecret {
   // Takes the secret from the environment. If there is none, the first process to come draws one
   // and leaves it in the store. Throws Python's ValueError for a file that cannot be read.
   explicit JobSecret(c10d::Store& store);
+  JobSecret();        // a random one, for a process that shares no store with its peers
+  bool weak() const;  // it has passed through the store, or is short enough to be guessed
 
   const std::string& value() const { return value_; }
   const std::string& origin() const { return origin_; }  // for error messages

@@ -53,7 +53,6 @@ Meeting meetingOf(const py::dict& view, std::size_t size) {
   out.fresh = ranksOf(view["fresh"], size);
   out.returned = ranksOf(view["returned"], size);
   out.place = view["place"].cast<std::string>();
-  if (out.view == ViewNumber{0}) throw py::value_error("papilio: view 0 cannot be installed");
   return out;
 }
 
@@ -80,8 +79,15 @@ py::tuple boundary(BackendPapilio& backend) {
 
 void install(BackendPapilio& backend, const py::dict& view) {
   Meeting next = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
+  if (next.view == ViewNumber{0}) throw py::value_error("papilio: view 0 cannot be installed");
   py::gil_scoped_release unlocked;
   backend.members().install(next);
+}
+
+void beginWith(BackendPapilio& backend, const py::dict& view) {
+  const Meeting first = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
+  py::gil_scoped_release unlocked;
+  backend.members().enter(first);
 }
 
 c10::intrusive_ptr<BackendPapilio> subgroup(BackendPapilio& backend, const std::string& name,
@@ -224,6 +230,7 @@ void bindMembership(
           },
           py::arg("records"), Unlocked())
       .def("_boundary", &boundary)
+      .def("_begin", &beginWith, py::arg("view"))
       .def("_install", &install, py::arg("view"))
       .def("_send_state", &Backend::sendState, py::arg("tensor"), py::arg("to"), py::arg("channel"),
            Unlocked())

@@ -14,6 +14,7 @@
 #include "process_group/device/device_registry.hpp"
 #include "process_group/device/direct.hpp"
 #include "process_group/network.hpp"
+#include "process_group/python/links_python.hpp"
 #include "process_group/python/membership_python.hpp"
 #include "process_group/python/to_python.hpp"
 #include "process_group/work/work_done.hpp"
@@ -37,6 +38,7 @@ void bindSettings(py::module_& m) {
       .def_readwrite("fingerprint", &Settings::fingerprint)
       .def_readwrite("interface", &Settings::interface)
       .def_readwrite("listen", &Settings::listen)
+      .def_readwrite("encryption", &Settings::encryption)
       .def_readwrite("announce", &Settings::announce)
       .def_readwrite("transport", &Settings::transport)
       .def_readwrite("gpu_direct", &Settings::gpu_direct)
@@ -285,7 +287,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   });
   bindSettings(m);
   bindOptions(m);
-  bindMembership(bindBackend(m));
+  auto backend = bindBackend(m);
+  bindMembership(backend);
+  bindLinks(m, backend);
   bindMembershipRules(m);
   m.def("seconds_waited", [] { return toSeconds(timeWaitedByThread()); });
   m.def("create", &create, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("name"),

@@ -41,6 +41,7 @@ py::dict toDict(const Settings& settings) {
   out["gpu_direct"] = settings.gpu_direct;
   out["interface"] = settings.interface;
   out["listen"] = settings.listen;
+  out["encryption"] = settings.encryption;
   out["announce"] = settings.announce;
   out["substitute"] = settings.substitute;
   out["hierarchy"] = settings.hierarchy;

@@ -22,6 +22,7 @@ fault::MachineConfig configFor(const Workload& work, Rank me) {
   config.size = work.size();
   config.options = work.ranks[me.value].options;
   config.options.hierarchical = !work.hosts.empty();
+  config.options.internet = !work.plans.empty();
   config.first_rounds = work.first_rounds;
   return config;
 }
@@ -42,6 +43,12 @@ Node::Node(Surroundings world, Rank me)
       others_(world.work.size()),
       active_(plan_.clock_start) {
   machine_->begin(Time{plan_.clock_start}, work_.hosts);
+  for (const auto& [from, plan] : work_.plans)
+    machine_->onPlan(Time{plan_.clock_start}, from, plan);
+  for (Outbox& outbox : outboxes_) {
+    outbox.contributions =
+        CreditQueue(std::pmr::get_default_resource(), creditsFor(!work_.plans.empty()));
+  }
   network_.attach(me, this);
 }
 

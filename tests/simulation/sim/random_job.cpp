@@ -90,6 +90,18 @@ void share(Random& random, Workload& work) {
   }
 }
 
+// Small chunks make shards that are longer than the credits.
+void planShares(Random random, Workload& work) {
+  for (Seq from{1}; from.value <= work.ops.size(); from.value += random.between(3, 15)) {
+    std::vector<MemberRate> rates(work.size());
+    for (MemberRate& rate : rates) {
+      rate = {true, random.chance(0.7), 1e7 * static_cast<double>(random.between(1, 10))};
+    }
+    work.plans[from] = makePlan(rates, {});
+    work.plans[from].chunk_bytes = 4096U << random.between(0, 3);
+  }
+}
+
 }  // namespace
 
 RandomJob randomJob(std::uint64_t seed, Trouble trouble, bool tracing, Places places) {
@@ -97,6 +109,7 @@ RandomJob randomJob(std::uint64_t seed, Trouble trouble, bool tracing, Places pl
   RandomJob job;
   Workload work = randomWork(random);
   if (places == Places::shared) share(random, work);
+  if (seed % 5 == 0) planShares(Random(~seed), work);
   std::optional<Faults> faults;
   if (trouble == Trouble::some) faults.emplace(random, work, Faults::Mix::few);
   std::optional<Calm> calm;

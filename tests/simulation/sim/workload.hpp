@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "core/hash.hpp"
+#include "core/link_plan.hpp"
 #include "core/round_shape.hpp"
 #include "core/time.hpp"
 #include "fault/options.hpp"
@@ -32,7 +33,8 @@ struct RankPlan {
 };
 
 struct Workload {
-  std::vector<RoundShape> ops;  // collective seq is ops[seq - 1]
+  std::map<Seq, LinkPlan> plans;  // of a job on the internet, by their first collective
+  std::vector<RoundShape> ops;    // collective seq is ops[seq - 1]
   std::vector<RankPlan> ranks;
   bool host_backend = false;         // sums the tensors of a host before the round
   std::vector<std::uint32_t> hosts;  // by rank; empty: everybody has its own

@@ -109,26 +109,10 @@ TEST(Death, ElsewhereIsToldFromACutByACall) {
       << parent.seen.downs[0].detail;
 }
 
-// As a router does that has forgotten the connection: both sides get a reset.
-void resetConnectionsTo(std::uint16_t port) {
-  int found = 0;
-  for (int fd = 3; fd < 1024; ++fd) {
-    sockaddr_in6 own{}, other{};
-    socklen_t size = sizeof own;
-    if (getsockname(fd, reinterpret_cast<sockaddr*>(&own), &size) != 0) continue;
-    if (ntohs(own.sin6_port) != port) continue;
-    size = sizeof other;
-    if (getpeername(fd, reinterpret_cast<sockaddr*>(&other), &size) != 0) continue;
-    const sockaddr nobody{AF_UNSPEC, {}};
-    found += connect(fd, &nobody, sizeof nobody) == 0 ? 1 : 0;
-  }
-  ASSERT_EQ(found, 1);
-}
-
 TEST(Death, IsNotWhatAResetConnectionMeans) {
   Plane a(1), b(2);
   join(a, b);
-  resetConnectionsTo(b.port());
+  ASSERT_EQ(resetConnectionsTo(b.port()), 1);
   ASSERT_TRUE(pump({&a, &b}, [&] { return !a.seen.downs.empty() && !b.seen.downs.empty(); }));
   for (const Plane* plane : {&a, &b}) {
     EXPECT_EQ(plane->seen.downs[0].cause, DownCause::unreachable) << plane->seen.downs[0].detail;

@@ -50,6 +50,22 @@ TEST(Plane, FramesArriveWholeAndInOrder) {
   EXPECT_EQ(a.plane->counters().frames_dropped, 2u);
 }
 
+TEST(Plane, AStreamUsesTheSamePortAndContinuesInClear) {
+  Plane a(1), b(2);
+  join(a, b);
+  a.plane->openStream(PeerId{0});
+  b.plane->openStream(PeerId{0});
+  ASSERT_TRUE(pump({&a, &b}, [&] { return a.seen.streams.size() * b.seen.streams.size() == 1; }));
+  for (const auto& [from, to] : {std::pair{&a, &b}, {&b, &a}}) {
+    ASSERT_EQ(write(from->seen.streams[0].get(), "plain", 5), 5);
+    std::array<char, 64> text{};
+    const int socket = to->seen.streams[0].get();
+    ASSERT_TRUE(pump({&a, &b}, [&] { return read(socket, text.data(), 63) > 0; }));
+    EXPECT_STREQ(text.data(), "plain");
+  }
+  EXPECT_EQ(resetConnectionsTo(b.port()), 2);
+}
+
 TEST(Plane, APingIsAnsweredAndOnlyOneIsOut) {
   Plane a(1), b(2);
   join(a, b);

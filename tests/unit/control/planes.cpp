@@ -43,12 +43,14 @@ Plane::Plane(std::uint64_t process, const std::string& secret,
   config.secret = bytesOf(secret);
   config.log = [this](const std::string& line) { log.push_back(line); };
   if (change) change(config);
+  access = config.access;
   plane = makeControlPlane(std::move(config), seen, drive_lock);
 }
 
 void Plane::wait(Duration limit) {
   const std::lock_guard held(drive_lock);
   plane->wait(limit);
+  plane->links()->deliver();
 }
 
 void Plane::nap(Duration limit) {
@@ -100,7 +102,9 @@ void Stranger::send(Kind kind, std::span<const std::byte> body) {
   std::memcpy(frame.data(), &length, sizeof length);
   frame[4] = static_cast<std::byte>(kind);
   if (!body.empty()) std::memcpy(frame.data() + 5, body.data(), body.size());
-  send(frame);
+  tls::Bytes wire;
+  session_->encrypt(frame, wire);
+  send(wire);
 }
 
 void Stranger::receive() {
@@ -116,23 +120,39 @@ void Stranger::receive() {
   }
 }
 
-std::optional<std::vector<std::byte>> Stranger::take(Kind kind) {
-  receive();
-  while (input_.size() >= 5) {
-    std::uint32_t length;
-    std::memcpy(&length, input_.data(), sizeof length);
-    if (input_.size() < 5 + length) return std::nullopt;
-    const auto got = static_cast<Kind>(input_[4]);
-    std::vector<std::byte> body(input_.begin() + 5, input_.begin() + 5 + length);
-    input_.erase(input_.begin(), input_.begin() + 5 + length);
-    if (got == kind) return body;
-  }
-  return std::nullopt;
+tls::Bytes Stranger::authenticate(Plane& plane) {
+  const tls::Context context(tls::identityFromSecret(bytesOf("job secret")));
+  session_ = std::make_unique<tls::Session>(context, tls::Role::dialer);
+  tls::Bytes sent, ignored;
+  EXPECT_TRUE(pump({&plane}, [&] {
+    receive();
+    session_->decrypt(std::exchange(input_, {}), ignored);
+    const std::size_t before = sent.size();
+    session_->encrypt({}, sent);
+    send(std::span(sent).subspan(before));
+    return session_->established();
+  }));
+  return sent;
 }
 
 bool Stranger::closed() {
   receive();
   return ended_;
+}
+
+int resetConnectionsTo(std::uint16_t port) {
+  int found = 0;
+  for (int fd = 3; fd < 1024; ++fd) {
+    sockaddr_in6 own{}, other{};
+    socklen_t size = sizeof own;
+    if (getsockname(fd, reinterpret_cast<sockaddr*>(&own), &size) != 0) continue;
+    if (ntohs(own.sin6_port) != port) continue;
+    size = sizeof other;
+    if (getpeername(fd, reinterpret_cast<sockaddr*>(&other), &size) != 0) continue;
+    const sockaddr nobody{AF_UNSPEC, {}};
+    found += connect(fd, &nobody, sizeof nobody) == 0 ? 1 : 0;
+  }
+  return found;
 }
 
 std::size_t openDescriptors() {

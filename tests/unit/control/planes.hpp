@@ -10,7 +10,7 @@
 
 #include "control/connection.hpp"
 #include "control/control_plane.hpp"
-#include "control/handshake.hpp"
+#include "control/hello.hpp"
 #include "engine/control_plane.hpp"
 
 namespace papilio::control::testing {
@@ -35,7 +35,17 @@ struct Recorder final : engine::ControlObserver {
   std::vector<Duration> pongs;
   std::function<void()> on_up;
   int routes = 0;
+  std::vector<std::vector<std::byte>> payloads;
+  std::vector<engine::Descriptor> streams;
+  std::function<void(const std::string&)> on_new_peer;
 
+  void onNewPeer(const std::string& record) override { on_new_peer(record); }
+  void onLinkMessage(PeerId, tls::ByteView, tls::ByteView payload) override {
+    payloads.emplace_back(payload.begin(), payload.end());
+  }
+  void onStream(PeerId, engine::Descriptor&& socket, bool) override {
+    streams.push_back(std::move(socket));
+  }
   void onRoute(ProcessId, const engine::Route&, PeerHello&) override { ++routes; }
   void onPeerUp(PeerId peer, const PeerHello& hello) override;
   void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
@@ -53,6 +63,7 @@ struct Plane {
 
   Recorder seen;
   std::vector<std::string> log;
+  std::shared_ptr<LinkAccess> access;
   engine::DriveLock drive_lock;
   std::unique_ptr<ControlPlane> plane;
 
@@ -82,9 +93,9 @@ class Stranger {
   ~Stranger();
 
   void send(std::span<const std::byte> bytes);
-  void send(Kind kind, std::span<const std::byte> body);
-  // Body of the next frame of this kind, once all its bytes are here.
-  std::optional<std::vector<std::byte>> take(Kind kind);
+  // Completes the TLS handshake with the job's secret. Returns the bytes that it sent.
+  tls::Bytes authenticate(Plane& plane);
+  void send(Kind kind, std::span<const std::byte> body);  // after authenticate()
   // The other side ended the connection.
   bool closed();
 
@@ -93,8 +104,11 @@ class Stranger {
   int fd_ = -1;
   bool ended_ = false;
   std::vector<std::byte> input_;
+  std::unique_ptr<tls::Session> session_;
 };
 
 std::size_t openDescriptors();
+// As a router does that has forgotten them: both sides get a reset. Returns their number.
+int resetConnectionsTo(std::uint16_t port);
 
 }  // namespace papilio::control::testing

@@ -76,6 +76,31 @@ TEST(Record, FitsIntoAControlMessage) {
   EXPECT_EQ(back[1], places[1]);
 }
 
+TEST(Record, PublicAddresses) {
+  for (const auto* text : {"198.51.100.1", "172.32.0.1:5", "100.128.0.1", "[2001:db8::1]:5"}) {
+    EXPECT_TRUE(isPublic(text)) << text;
+  }
+  for (const auto* text : {"", "host", "10.1.2.3:5", "172.31.0.1", "192.168.7.2", "100.64.0.1",
+                           "127.0.1.1", "::1", "fd00::3", "::ffff:10.0.0.1"}) {
+    EXPECT_FALSE(isPublic(text)) << text;
+  }
+}
+
+TEST(Record, OneEndIsEnoughToRequireALinkBetweenHosts) {
+  const Record plain{{endpoint("10.0.0.3:5")}, ProcessId{1}, 1, 1};
+  const Record remote{{endpoint("10.0.0.4:5")}, ProcessId{2}, 2, 2};
+  EXPECT_FALSE(usesLink(plain, remote));
+  for (const auto flag : {&Record::encrypted, &Record::exposed}) {
+    Record flagged = plain;
+    flagged.*flag = true;
+    flagged = parseRecord(formatRecord(flagged));
+    EXPECT_TRUE(usesLink(flagged, remote) && usesLink(remote, flagged));
+    EXPECT_FALSE(usesLink(flagged, plain));
+    EXPECT_EQ(linkUseOf({formatRecord(flagged), "", formatRecord(remote)}).internet,
+              flagged.exposed);
+  }
+}
+
 TEST(Record, Endpoints) {
   for (const auto* text : {"10.0.0.3:5", "[fd00::3]:65535"})
     EXPECT_EQ(textOf(endpoint(text)), text);

@@ -36,7 +36,7 @@ TEST(Stranger, GarbageOfManySizes) {
     for (unsigned seed = 0; seed < 5; ++seed) {
       Stranger stranger(plane.port());
       auto bytes = noise(size, seed);
-      bytes[4] |= std::byte{0x80};  // no kind of ours, whatever the length says
+      bytes[1] |= std::byte{0x80};  // no version of TLS, whatever the length says
       stranger.send(bytes);
       ++expected;
       ASSERT_TRUE(pump({&plane}, [&] { return stranger.closed(); }));
@@ -48,43 +48,31 @@ TEST(Stranger, GarbageOfManySizes) {
 
 TEST(Stranger, FramesOfTheRightFormOutOfOrder) {
   Plane plane(5);
-  const auto body = greeting(makeNonce());
-  for (const auto kind : {Kind::hello, Kind::data, Kind::ping, Kind::pong, Kind::bye}) {
+  for (const auto kind : {Kind::hello, Kind::data, Kind::ping, Kind::stream, Kind::secured}) {
     Stranger stranger(plane.port());
-    stranger.send(kind, body);
+    stranger.authenticate(plane);
+    stranger.send(kind, noise(40, 1));
     ASSERT_TRUE(pump({&plane}, [&] { return stranger.closed(); }));
   }
-  {
-    Stranger twice(plane.port());
-    twice.send(Kind::greeting, body);
-    twice.send(Kind::greeting, body);
-    ASSERT_TRUE(pump({&plane}, [&] { return twice.closed(); }));
-  }
-  EXPECT_EQ(plane.plane->counters().rejected_garbage, 6u);
+  EXPECT_EQ(plane.plane->counters().rejected_garbage, 5u);
   expectStillWorks(plane, 6);
 }
 
 TEST(Stranger, AnOversizedFrameIsNotWaitedFor) {
   Plane plane(5);
   Stranger stranger(plane.port());
-  const std::uint32_t length = 0x7fffffff;
-  std::vector<std::byte> prefix(5);
-  std::memcpy(prefix.data(), &length, sizeof length);
-  prefix[4] = static_cast<std::byte>(Kind::greeting);
-  stranger.send(prefix);
+  stranger.send(bytesOf("\x16\x03\x01\xff\xff"));
   ASSERT_TRUE(pump({&plane}, [&] { return stranger.closed(); }));
   EXPECT_EQ(plane.plane->counters().rejected_garbage, 1u);
 }
 
 TEST(Stranger, HalfAHandshakeTimesOut) {
-  Plane plane(5, "job secret", [](Config& config) { config.handshake_timeout = 50ms; });
+  Plane plane(5, "job secret", [](Config& config) { config.handshake_timeout = 300ms; });
   Stranger silent(plane.port());
   Stranger slow(plane.port());
-  std::vector<std::byte> begun{std::byte{kGreetingBytes}, {}, {}, {}, std::byte{1}};
-  begun.resize(20);  // a greeting's prefix and less than half of it
-  slow.send(begun);
+  slow.send(bytesOf("\x16\x03\x01\x01\x01 less than half of a record"));
   Stranger greeted(plane.port());
-  greeted.send(Kind::greeting, greeting(makeNonce()));
+  greeted.authenticate(plane);
   ASSERT_TRUE(pump({&plane}, [&] { return silent.closed() && slow.closed() && greeted.closed(); }));
   EXPECT_EQ(plane.plane->counters().rejected_timeout, 3u);
   EXPECT_EQ(plane.plane->counters().rejected_garbage, 0u);
@@ -111,51 +99,21 @@ TEST(Stranger, AWrongSecretIsSaidToTheUserAndCounted) {
 TEST(Stranger, AReplayedHelloDoesNotOpen) {
   Plane plane(5);
   Stranger first(plane.port());
-  const Nonce nonce = makeNonce();
-  first.send(Kind::greeting, greeting(nonce));
-  std::optional<std::vector<std::byte>> theirs;
-  ASSERT_TRUE(pump({&plane}, [&] {
-    theirs = first.take(Kind::greeting);
-    return theirs.has_value();
-  }));
-  const Session session{nonce, *parseGreeting(*theirs)};
-  PeerHello hello;
-  hello.process = ProcessId{6};
-  const auto sealed = sealHello(hello, Role::dialer, session, bytesOf("job secret"));
-
   Stranger replay(plane.port());
-  replay.send(Kind::greeting, greeting(nonce));
-  replay.send(Kind::hello, sealed);
+  replay.send(first.authenticate(plane));
   ASSERT_TRUE(pump({&plane}, [&] { return replay.closed(); }));
-  EXPECT_EQ(plane.plane->counters().rejected_secret, 1u);
-
-  first.send(Kind::hello, sealed);  // the real one opens, and its answer proves the plane's secret
-  std::optional<std::vector<std::byte>> answer;
-  ASSERT_TRUE(pump({&plane}, [&] {
-    if (!answer) answer = first.take(Kind::hello);
-    return answer.has_value();
-  }));
-  PeerHello out;
-  EXPECT_EQ(openHello(*answer, Role::listener, session, bytesOf("job secret"), out),
-            HelloError::none);
-  EXPECT_EQ(out.process, ProcessId{5});
+  EXPECT_EQ(plane.plane->counters().rejected_garbage, 1u);
+  EXPECT_FALSE(first.closed());
 }
 
 TEST(Stranger, ASecondConnectionOfAConnectedProcessIsRefused) {
   Plane a(1), b(2);
   join(a, b);
   Stranger twin(b.port());
-  const Nonce nonce = makeNonce();
-  twin.send(Kind::greeting, greeting(nonce));
-  std::optional<std::vector<std::byte>> theirs;
-  ASSERT_TRUE(pump({&a, &b}, [&] {
-    theirs = twin.take(Kind::greeting);
-    return theirs.has_value();
-  }));
+  twin.authenticate(b);
   PeerHello hello;
   hello.process = ProcessId{1};
-  twin.send(Kind::hello, sealHello(hello, Role::dialer, {nonce, *parseGreeting(*theirs)},
-                                   bytesOf("job secret")));
+  twin.send(Kind::hello, encodeHello(hello));
   ASSERT_TRUE(pump({&a, &b}, [&] { return twin.closed(); }));
   EXPECT_EQ(b.plane->counters().rejected_duplicate, 1u);
   a.send(0, "still here");
@@ -186,6 +144,28 @@ TEST(Stranger, ACrowdOfSilentOnes) {
   EXPECT_EQ(openDescriptors(), before);
 }
 
+TEST(Stranger, AMemberCannotOpenAStreamInAnotherOnesName) {
+  Plane a(1), b(2);
+  join(a, b);
+  Stranger third(b.port());
+  third.authenticate(b);
+  const std::array<std::uint64_t, 1> process{1};
+  third.send(Kind::stream, std::as_bytes(std::span(process)));
+  ASSERT_TRUE(pump({&b}, [&] { return third.closed(); }));
+  EXPECT_TRUE(b.seen.streams.empty());
+}
+
+TEST(Stranger, AnEncryptingProcessOpensNoUcxRouteForACaller) {
+  Plane plane(5, "job secret", [](Config& config) { config.encrypted = true; });
+  Stranger caller(plane.port());
+  caller.authenticate(plane);
+  PeerHello hello;
+  hello.host_id = "elsewhere";
+  caller.send(Kind::hello, encodeHello(hello));
+  ASSERT_TRUE(pump({&plane}, [&] { return caller.closed(); }));
+  EXPECT_EQ(plane.seen.routes, 0);
+}
+
 // Known by the secret, bad manners afterwards.
 TEST(Stranger, APeerThatBreaksTheRulesLater) {
   for (const int breach : {0, 1, 2}) {
@@ -193,20 +173,13 @@ TEST(Stranger, APeerThatBreaksTheRulesLater) {
     Plane shadow(4);  // only lends its record
     Stranger peer(plane.port());
     plane.connect(0, shadow);
-    const Nonce nonce = makeNonce();
-    peer.send(Kind::greeting, greeting(nonce));
-    std::optional<std::vector<std::byte>> theirs;
-    ASSERT_TRUE(pump({&plane}, [&] {
-      theirs = peer.take(Kind::greeting);
-      return theirs.has_value();
-    }));
+    peer.authenticate(plane);
     PeerHello hello;
     hello.process = ProcessId{4};
-    peer.send(Kind::hello, sealHello(hello, Role::dialer, {nonce, *parseGreeting(*theirs)},
-                                     bytesOf("job secret")));
+    peer.send(Kind::hello, encodeHello(hello));
     ASSERT_TRUE(pump({&plane}, [&] { return plane.seen.ups.size() == 1; }));
     if (breach == 0) peer.send(Kind::data, std::vector<std::byte>(513));
-    if (breach == 1) peer.send(Kind::greeting, greeting(nonce));
+    if (breach == 1) peer.send(Kind::hello, encodeHello(hello));
     if (breach == 2) peer.send(noise(100'000, 1));
     ASSERT_TRUE(pump({&plane}, [&] { return plane.seen.downs.size() == 1; }));
     EXPECT_EQ(plane.seen.downs[0].cause, DownCause::connection_reset);

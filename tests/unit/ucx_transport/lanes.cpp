@@ -1,6 +1,7 @@
 #include "ucx_transport/lanes.hpp"
 
 #include <fcntl.h>
+#include <netinet/in.h>
 #include <poll.h>
 #include <signal.h>
 #include <sys/wait.h>
@@ -41,7 +42,33 @@ Config overLoopback(std::uint64_t process) {
   return out;
 }
 
+std::array<engine::Descriptor, 2> connectedSockets() {
+  const engine::Descriptor listener(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  engine::Descriptor dialer(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  sockaddr_in address{AF_INET, 0, {htonl(INADDR_LOOPBACK)}, {}};
+  auto* place = reinterpret_cast<sockaddr*>(&address);
+  socklen_t size = sizeof address;
+  if (bind(listener.get(), place, size) != 0 || listen(listener.get(), 1) != 0 ||
+      getsockname(listener.get(), place, &size) != 0 || connect(dialer.get(), place, size) != 0) {
+    throw std::runtime_error("no connection over loopback");
+  }
+  return {std::move(dialer),
+          engine::Descriptor(accept4(listener.get(), nullptr, nullptr, SOCK_CLOEXEC))};
+}
+
 }  // namespace
+
+void Lane::connect(std::uint32_t peer, Lane& other) {
+  transport->connect(PeerId{peer}, other.process, other.transport->localAddress());
+  peers_[other.process] = PeerId{peer};
+  if (process > other.process) return;
+  seen.on_stream_wanted[PeerId{peer}] = [this, peer, &other] {
+    if (!other.transport || !other.peers_.contains(process)) return;
+    auto ends = connectedSockets();
+    transport->adoptStream(PeerId{peer}, std::move(ends[0]), true);
+    other.transport->adoptStream(other.peers_[process], std::move(ends[1]), false);
+  };
+}
 
 Lane::Lane(std::uint64_t id) : Lane(overLoopback(id)) {}
 
@@ -108,6 +135,9 @@ void writeAll(int fd, const Bytes& bytes) {
   writeAll(STDOUT_FILENO, lane.transport->localAddress());
   close(STDOUT_FILENO);
   lane.transport->connect(PeerId{0}, ProcessId{1}, parent);
+  lane.seen.on_stream_wanted[PeerId{0}] = [&] {
+    lane.transport->adoptStream(PeerId{0}, engine::Descriptor(STDIN_FILENO), true);
+  };
   SendToken token = 0;
   lane.seen.on_done = [&](SendToken done) { lane.forget(done); };
   const Bytes payload = pattern(256 * 1024, 1);
@@ -121,12 +151,18 @@ void writeAll(int fd, const Bytes& bytes) {
 
 }  // namespace
 
-Child::Child(const Lane& parent) {
+Child::Child(Lane& parent) {
   const std::string hex = hexOf(parent.transport->localAddress());
   std::array<int, 2> ends{};
   if (pipe2(ends.data(), O_CLOEXEC) != 0) throw std::runtime_error("pipe");
+  auto stream = connectedSockets();
+  const auto own = std::make_shared<engine::Descriptor>(std::move(stream[1]));
+  parent.seen.on_stream_wanted[PeerId{0}] = [&parent, own] {
+    parent.transport->adoptStream(PeerId{0}, std::move(*own), false);
+  };
   pid_ = fork();
   if (pid_ == 0) {
+    dup2(stream[0].get(), STDIN_FILENO);
     dup2(ends[1], STDOUT_FILENO);
     execl("/proc/self/exe", "ucx_transport_test", kChildWord, hex.c_str(), nullptr);
     _exit(4);

@@ -43,6 +43,7 @@ struct Recorder final : engine::TransportObserver {
   std::function<void()> on_message;
   std::span<const std::byte> current;  // its payload, meanwhile
   std::function<void(SendToken)> on_done;
+  std::map<PeerId, std::function<void()>> on_stream_wanted;  // in place of the control plane
   engine::DeviceArena* arena = nullptr;
   std::vector<engine::DevicePayload> on_device;
 
@@ -54,6 +55,9 @@ struct Recorder final : engine::TransportObserver {
   }
   void onMessage(PeerId from, std::span<const std::byte> header,
                  std::span<const std::byte> payload) override;
+  void onStreamWanted(PeerId peer) override {
+    if (const auto wanted = on_stream_wanted.extract(peer)) wanted.mapped()();
+  }
   void onLaneFrame(PeerId, std::span<const std::byte>) override {}
   void onSendQueued(SendToken token) override { queued.insert(token); }
   void onSendDone(SendToken token, bool ok) override;
@@ -70,9 +74,7 @@ struct Lane {
   ProcessId process;
   std::unique_ptr<engine::Transport> transport;
 
-  void connect(std::uint32_t peer, const Lane& other) {
-    transport->connect(PeerId{peer}, other.process, other.transport->localAddress());
-  }
+  void connect(std::uint32_t peer, Lane& other);
   bool send(std::uint32_t peer, Bytes header, Bytes payload, SendToken token);
   void forget(SendToken token) { buffers_.erase(token); }
   std::size_t open() const;  // sends accepted, and neither done nor queued
@@ -81,6 +83,7 @@ struct Lane {
  private:
   std::map<SendToken, std::pair<Bytes, Bytes>> buffers_;
   std::size_t accepted_ = 0;
+  std::map<ProcessId, PeerId> peers_;
 };
 
 std::size_t openDescriptors();
@@ -98,7 +101,7 @@ inline bool pump(const std::vector<Lane*>& lanes, const std::function<bool()>& d
 // UCX does not survive a fork.
 class Child {
  public:
-  explicit Child(const Lane& parent);
+  explicit Child(Lane& parent);
   ~Child();
   void kill(int signal);
   const Bytes& address() const { return address_; }

@@ -30,11 +30,10 @@ std::set<int> connections() {
   return out;
 }
 
-Config overLoopback(std::uint64_t process, std::uint16_t port = 0) {
+Config overLoopback(std::uint64_t process) {
   Config out;
   out.self = ProcessId{process};
   out.net_devices = "lo";
-  out.port = port;
   return out;
 }
 
@@ -63,7 +62,7 @@ struct Two {
     return from.stat("bytes.stream.sent") > before;
   }
 
-  // Each of these gives the offer, the call and its answer a turn.
+  // Each of these gives the stream and its answer a turn.
   bool getStream(Lane& from, Lane& to) {
     pass(from, to, kWorthHolding);
     for (int i = 0; i < 20; ++i) {
@@ -111,31 +110,13 @@ TEST(Streams, NoneWhereTheUserHasSetUcxsTcp) {
   }
 }
 
-sockaddr_storage loopback() {
-  sockaddr_storage out{};
-  reinterpret_cast<sockaddr_in&>(out) = {AF_INET, 0, {htonl(INADDR_LOOPBACK)}, {}};
-  return out;
-}
-
-// A socket that is bound there, at a free port, which `place` then has.
-Descriptor boundTo(sockaddr_storage& place) {
-  Descriptor out(socket(AF_INET, SOCK_STREAM, 0));
-  socklen_t size = sizeof place;
-  EXPECT_EQ(bind(out.get(), reinterpret_cast<sockaddr*>(&place), size), 0);
-  EXPECT_EQ(getsockname(out.get(), reinterpret_cast<sockaddr*>(&place), &size), 0);
-  return out;
-}
-
-TEST(Streams, WhoHasChosenItsPortOpensNoOther) {
-  std::array places{loopback(), loopback()};
-  {
-    const std::array taken{boundTo(places[0]), boundTo(places[1])};
-  }
-  const auto port = [&](int k) {
-    return ntohs(reinterpret_cast<sockaddr_in&>(places[k]).sin_port);
-  };
-  Two two(overLoopback(1, port(0)), overLoopback(2, port(1)));
+TEST(Streams, APeerThatWantsNoneCostsNothing) {
+  Config with_devices = overLoopback(2);
+  with_devices.devices = device::Kind::host;
+  Two two(overLoopback(1), with_devices);
   EXPECT_FALSE(two.getStream(two.a, two.b));
+  EXPECT_EQ(connections(), two.of_ucx);
+  EXPECT_TRUE(two.a.seen.errors.empty());
 }
 
 TEST(Streams, WhatGoesOneWayIsLentAllAlong) {
@@ -240,79 +221,6 @@ TEST(Streams, ALivePeerThatIsDisconnectedIsStillHeard) {
   EXPECT_FALSE(two.a.send(0, Bytes(64), Bytes(10), ++two.next));
   EXPECT_TRUE(two.pass(two.b, two.a, kChunk));
   EXPECT_TRUE(two.a.seen.errors.empty() && two.b.seen.errors.empty());
-}
-
-// Without UCX: the test carries the offer.
-struct Side {
-  Recorder seen;
-  Bytes told;
-  std::vector<std::pair<PeerId, std::string>> broken;
-  Streams streams{seen, kChunk,
-                  [this](PeerId, auto bytes) { told.assign(bytes.begin(), bytes.end()); }};
-
-  void step() {
-    pollfd events{streams.eventFd(), POLLIN, 0};
-    ASSERT_EQ(poll(&events, 1, 20'000), 1);
-    streams.progress(broken);
-  }
-};
-
-TEST(Offer, StrangersAreTurnedAwayAndThePeerStillGetsIn) {
-  Side host, guest;
-  host.streams.offer(kPeer, loopback());
-  Streams::Offer offer;
-  ASSERT_EQ(host.told.size(), sizeof offer);
-  std::memcpy(&offer, host.told.data(), sizeof offer);
-  const auto dial = [&] {
-    Descriptor out(socket(AF_INET, SOCK_STREAM, 0));
-    const auto* place = reinterpret_cast<sockaddr*>(&offer.place);
-    return connect(out.get(), place, sizeof offer.place) == 0 ? std::move(out) : Descriptor();
-  };
-  const Descriptor silent = dial();
-  for (const std::size_t size : {1u, 16u, 1000u}) {
-    const Descriptor stranger = dial();
-    Bytes said = pattern(size, 1);
-    ASSERT_EQ(send(stranger.get(), said.data(), size, 0), size);
-    host.step();
-    EXPECT_LE(recv(stranger.get(), said.data(), 1, 0), 0) << "it is told nothing";
-    EXPECT_FALSE(host.streams.stands(kPeer));
-  }
-  guest.streams.hear(kPeer, host.told);
-  guest.step();
-  host.step();
-  guest.step();
-  EXPECT_TRUE(host.streams.carries(kPeer) && guest.streams.carries(kPeer));
-  EXPECT_FALSE(dial()) << "nobody listens any more";
-}
-
-// The address of a peer behind a router may be somebody else's here.
-TEST(Offer, ThatLeadsNowhereOrToAStrangerCostsNothing) {
-  for (const bool somebody : {false, true}) {
-    Side guest;
-    Streams::Offer offer{{std::byte{1}}, {std::byte{2}}, loopback()};
-    const Descriptor place = boundTo(offer.place);
-    ASSERT_TRUE(!somebody || listen(place.get(), 1) == 0);
-    const std::size_t before = openDescriptors();
-    guest.streams.hear(kPeer, std::as_bytes(std::span(&offer, 1)));
-    if (openDescriptors() != before) guest.step();
-    if (somebody) {
-      const Descriptor echo(accept(place.get(), nullptr, nullptr));
-      ASSERT_EQ(send(echo.get(), offer.call.data(), offer.call.size(), 0), offer.call.size());
-      guest.step();
-    }
-    EXPECT_FALSE(guest.streams.stands(kPeer));
-    EXPECT_TRUE(guest.broken.empty());
-    EXPECT_EQ(openDescriptors(), before);
-  }
-}
-
-TEST(Offer, ThatIsDamagedIsIgnored) {
-  Side guest;
-  const std::size_t before = openDescriptors();
-  const Streams::Offer local{{}, {}, {AF_UNIX, {}, {}}};
-  guest.streams.hear(PeerId{0}, std::as_bytes(std::span(&local, 1)));
-  for (const std::size_t size : {1u, 8u, 159u, 161u}) guest.streams.hear(PeerId{1}, Bytes(size));
-  EXPECT_EQ(openDescriptors(), before);
 }
 
 }  // namespace

@@ -1,0 +1,55 @@
+// Runs a Resumption over whichever connection its link gives it.
+#pragma once
+
+#include "control/link/site.hpp"
+#include "control/link/tcp.hpp"
+#include "core/resumption.hpp"
+
+namespace papilio::control {
+
+class Channel {
+ public:
+  struct Handlers {
+    std::function<void(Kind, ByteView)> on_message;
+    std::function<void()> on_room;  // hasRoom() is true
+    std::function<void()> on_closed;
+  };
+  Channel(bool odd, Handlers handlers) : state_(odd), handlers_(std::move(handlers)) {}
+  Channel(const Channel&) = delete;
+  Channel& operator=(const Channel&) = delete;
+
+  const Resumption& state() const { return state_; }
+  std::uint64_t propose() { return state_.propose(); }
+  // Returns false if the channel has a newer connection. Otherwise, call write() next.
+  bool adopt(const ConnectionPtr& connection, const LinkHello& theirs);
+  void close();  // and drop what is retained
+
+  void send(Kind kind, std::initializer_list<ByteView> parts);
+  void write();
+  bool hasRoom() const { return state_.unsentBytes() == 0; }
+  void pace(double bytes_per_second);
+  void flood(Duration duration);
+  void tick(Time now);
+
+  bool connected() const { return connection_ != nullptr; }
+  bool relayed() const { return connection_ && connection_->nested(); }
+  bool healthy(Time now) const;
+  TcpState tcp() const;
+  std::uint64_t delivered() const { return delivered_before_ + tcp().delivered; }
+
+ private:
+  void onFrame(Kind kind, ByteView body);
+  void onEnd();
+  void hangUp();
+  void acknowledge(Time now);
+
+  Resumption state_;
+  const Handlers handlers_;
+  ConnectionPtr connection_;
+  std::uint64_t bytes_read_ = 0;        // as of the last tick
+  std::uint64_t delivered_before_ = 0;  // by earlier connections
+  double pace_ = 0;
+  Time flood_until_{};
+};
+
+}  // namespace papilio::control

@@ -1,0 +1,230 @@
+#include "control/link/link.hpp"
+
+#include <algorithm>
+
+namespace papilio::control {
+
+namespace {
+
+constexpr Duration kBetweenWays = 150ms;
+
+Redial::Path pathOf(const Channel& channel, Time now) {
+  if (!channel.healthy(now)) return Redial::Path::none;
+  return channel.relayed() ? Redial::Path::relayed : Redial::Path::direct;
+}
+
+}  // namespace
+
+Link::Link(Site& site, Observer& observer, const std::string& record)
+    : site_(site),
+      observer_(observer),
+      text_(record),
+      record_(parseRecord(record)),
+      control_(makeLane(Purpose::control)),
+      data_(makeLane(Purpose::data)) {}
+
+Link::Lane Link::makeLane(Purpose purpose) {
+  const bool lower = site_.own.process < record_.process;
+  return {
+      purpose,
+      Channel(lower, {[this](Kind kind, ByteView body) { observer_.onMessage(*this, kind, body); },
+                      [this] { observer_.onRoom(*this); }, [this] { observer_.onInterrupted(); }}),
+      Redial(lower),
+      {},
+      site_.own.process.value ^ record_.process.value};
+}
+
+bool Link::crossesInternet() const {
+  return (site_.own.exposed || record_.exposed) && site_.own.network != record_.network;
+}
+
+bool Link::direct(Time now) const { return pathOf(control_.channel, now) == Redial::Path::direct; }
+
+std::vector<Endpoint> Link::ways() const {
+  std::vector<Endpoint> out;
+  const auto add = [&](const Endpoint& way) {
+    if (std::ranges::find(out, way) == out.end()) out.push_back(way);
+  };
+  if (reached_) add(*reached_);
+  // A private address of another household would lead to some device in this one.
+  const bool neighbour =
+      !crossesInternet() || isPrivate(site_.seen_as) || claimed_ == site_.seen_as;
+  for (const Endpoint& way : waysTo(record_, site_.own.network)) {
+    if (neighbour || !isPrivate(way.address()) || way.address() == observed_) add(way);
+  }
+  // The peer's address may have changed, or its router may forward the port.
+  if (!isPrivate(claimed_)) add({claimed_, record_.endpoints.front().port()});
+  return out;
+}
+
+Duration Link::silence(Time now) const {
+  const Channel& channel = control_.channel;
+  if (channel.connected() && !channel.relayed() && !channel.tcp().unanswered) return {};
+  return now - std::max(begun_, channel.state().heard());
+}
+
+LinkInfo Link::info() const {
+  LinkInfo out;
+  out.record = text_;
+  const char* living = control_.channel.healthy(realTime()) ? "up" : "interrupted";
+  out.state = ended_ ? "ended" : member_ ? living : "connecting";
+  out.why = why_;
+  out.relayed = data_.channel.connected() ? data_.channel.relayed() : control_.channel.relayed();
+  if (reached_) out.address = textOf(*reached_);
+  if (!observed_.is_unspecified()) out.observed = observed_.to_string();
+  for (const Endpoint& way : ways()) out.addresses.push_back(textOf(way));
+  out.round_trip = round_trip_;
+  out.delivered = data_.channel.delivered();
+  out.member = member_;
+  return out;
+}
+
+void Link::onRoundTrip(Duration took) {
+  round_trip_ = round_trip_ == Duration{} ? took : std::min(round_trip_, took);
+}
+
+void Link::onReachedAt(const Endpoint& endpoint) {
+  if (std::exchange(reached_, endpoint) != endpoint) hurry();
+}
+
+void Link::hurry() {
+  control_.redial.hurry();
+  data_.redial.hurry();
+}
+
+void Link::tick(Time now, const std::vector<Endpoint>& forwarders, bool isolated) {
+  control().tick(now);
+  data().tick(now);
+  const Duration unheard = now - std::max(begun_, control().state().heard());
+  if (unheard > site_.config.resume_limit && silence(now) > Duration{}) {
+    return end(engine::DownCause::unreachable, "reconnecting timed out: " + why_);
+  }
+  dial(control_, control_.redial.look(now, pathOf(control(), now), isolated), forwarders);
+  // After a while, one channel is enough to find out when the peer is back.
+  if (unheard > 5s) return data_.redial.hurry();
+  dial(data_, data_.redial.look(now, pathOf(data(), now), isolated), forwarders);
+}
+
+void Link::dial(Lane& lane, Redial::Due due, const std::vector<Endpoint>& forwarders) {
+  std::erase_if(lane.calls, [](const auto& call) { return call->over(); });
+  if (due.direct) {
+    int before = 0;
+    for (const Endpoint& way : ways()) place(lane, {way, {}, kBetweenWays * before++});
+  }
+  if (due.relayed && !forwarders.empty()) {
+    place(lane, {forwarders[lane.turn++ % forwarders.size()], record_.process});
+  }
+}
+
+void Link::place(Lane& lane, const Call::Target& target) {
+  const auto same = [&](const auto& call) { return call->target().endpoint == target.endpoint; };
+  if (std::ranges::any_of(lane.calls, same)) return;
+  const auto on_frame = [this, &lane](Call& call, Kind kind, ByteView body) {
+    kind == Kind::secured ? onSecured(lane, call) : onAnswer(lane, call, kind, body);
+  };
+  lane.calls.push_back(
+      Call::start(site_, target, on_frame, std::bind_front(&Link::onFailure, this)));
+}
+
+void Link::onSecured(Lane& lane, Call& call) {
+  if (tls::hashOf(call.connection().session().peer().key) != record_.key) {
+    call.cancel();
+    return onFailure(call, Call::Failure::nobody_listens, "another process answers there");
+  }
+  const bool relayed = call.connection().nested();
+  if (!relayed && !reached_) reached_ = call.target().endpoint;
+  const Time now = realTime();
+  lane.channel.tick(now);
+  const auto offered = relayed ? Redial::Path::relayed : Redial::Path::direct;
+  if (pathOf(lane.channel, now) >= offered) return call.cancel();
+  sayHello(lane, call.connection(), lane.channel.propose());
+}
+
+void Link::sayHello(Lane& lane, Connection& connection, std::uint64_t number) {
+  LinkHello hello = site_.helloOver(connection);
+  hello.purpose = lane.purpose;
+  hello.addressee = record_.process;
+  hello.connection = number;
+  hello.received = lane.channel.state().received();
+  connection.send(Kind::link_hello, encodeLinkHello(hello));
+}
+
+void Link::onAnswer(Lane& lane, Call& call, Kind kind, ByteView body) {
+  if (kind == Kind::refusal) return end(engine::DownCause::rejected, printable(body));
+  const auto hello =
+      kind == Kind::link_hello ? site_.readHello(call.connection(), body) : std::nullopt;
+  if (!hello) return call.cancel();
+  if (hello->record != text_) {
+    call.cancel();
+    // The same key on the same host now has the port, so the old process cannot be alive.
+    const Record now = parseRecord(hello->record);
+    if (now.network == record_.network && now.endpoints == record_.endpoints) {
+      end(engine::DownCause::connection_closed, "its process was restarted");
+    }
+    return;
+  }
+  if (!call.target().behind) reached_ = call.target().endpoint;
+  adopt(lane, call.release(), *hello, tls::Role::dialer);
+}
+
+bool Link::listenedAt(const Call::Target& target) const {
+  const auto address = target.endpoint.address();
+  return !target.behind && (target.endpoint == reached_ || address.is_loopback() ||
+                            (address == observed_ && !reached_));
+}
+
+// On the internet, routers and proxies also refuse calls. If that counted as a death, both ends
+// would continue alone.
+void Link::onFailure(const Call& call, Call::Failure failure, const std::string& why) {
+  why_ =
+      (call.target().behind ? "through " : "") + textOf(call.target().endpoint) + " (" + why + ")";
+  if (failure == Call::Failure::nobody_listens && !crossesInternet() && !control().connected() &&
+      listenedAt(call.target())) {
+    end(member_ ? engine::DownCause::connection_closed : engine::DownCause::unreachable, why_);
+  }
+}
+
+void Link::answer(const ConnectionPtr& connection, const LinkHello& theirs) {
+  adopt(theirs.purpose == Purpose::control ? control_ : data_, connection, theirs,
+        tls::Role::listener);
+}
+
+void Link::adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& theirs,
+                 tls::Role role) {
+  const bool resumes = !lane.channel.healthy(realTime()) && lane.channel.state().received() > 0;
+  if (!lane.channel.adopt(connection, theirs)) return connection->close();
+  if (crossesInternet()) {
+    tuneForInternet(connection->socket().native_handle(), site_.config.congestion);
+  }
+  if (role == tls::Role::listener) sayHello(lane, *connection, theirs.connection);
+  std::error_code invalid;
+  claimed_ = asio::ip::make_address(theirs.my_address, invalid);
+  if (!connection->nested()) {
+    observed_ = peerAddress(*connection);
+    if (!isPrivate(observed_)) claimed_ = observed_;
+    onRoundTrip(lane.channel.tcp().round_trip);
+  }
+  why_.clear();
+  site_.counters.resumed += resumes ? 1 : 0;
+  if (resumes && site_.config.log) {
+    site_.config.log("the link to " + theirs.process.host + " has resumed on a new connection");
+  }
+  if (!std::exchange(member_, connection->session().peer())) {
+    engine::PeerHello hello = theirs.process;
+    hello.address = textOf(reached_.value_or(record_.endpoints.front()));
+    observer_.onUp(*this, hello);
+  }
+  lane.channel.write();
+}
+
+void Link::end(engine::DownCause cause, const std::string& why) {
+  if (std::exchange(ended_, true)) return;
+  why_ = why;
+  for (Lane* lane : {&control_, &data_}) {
+    for (const auto& call : std::exchange(lane->calls, {})) call->cancel();
+    lane->channel.close();
+  }
+  observer_.onEnded(*this, cause);
+}
+
+}  // namespace papilio::control

@@ -1,0 +1,83 @@
+// The link to one process: two channels, and the calls that keep them connected. Control messages
+// have a channel of their own, so that they never wait behind tensors.
+#pragma once
+
+#include "control/link/call.hpp"
+#include "control/link/channel.hpp"
+#include "core/redial.hpp"
+
+namespace papilio::control {
+
+class Link {
+ public:
+  struct Observer {
+    virtual ~Observer() = default;
+    virtual void onUp(Link& link, const engine::PeerHello& hello) = 0;  // at most once
+    virtual void onEnded(Link& link, engine::DownCause cause) = 0;      // at most once
+    virtual void onMessage(Link& link, Kind kind, ByteView body) = 0;
+    virtual void onRoom(Link& link) = 0;
+    virtual void onInterrupted() = 0;  // asks for a tick()
+  };
+
+  Link(Site& site, Observer& observer, const std::string& record);
+
+  const std::string& text() const { return text_; }
+  const Record& record() const { return record_; }
+  const std::optional<tls::Member>& member() const { return member_; }
+  const std::string& why() const { return why_; }
+  bool ended() const { return ended_; }
+  Channel& control() { return control_.channel; }
+  Channel& data() { return data_.channel; }
+  bool direct(Time now) const;  // and healthy
+  // The addresses to dial, starting with one that has worked.
+  std::vector<Endpoint> ways() const;
+  bool reached() const { return reached_.has_value(); }
+  // How long the peer's host has been out of reach. A stopped process does not count.
+  Duration silence(Time now) const;
+  LinkInfo info() const;
+
+  // `forwarders` are the addresses of members that could forward a connection.
+  void tick(Time now, const std::vector<Endpoint>& forwarders, bool isolated);
+  void hurry();
+  void onReachedAt(const Endpoint& endpoint);
+  void onRoundTrip(Duration took);
+  void answer(const ConnectionPtr& connection, const LinkHello& theirs);
+  void end(engine::DownCause cause, const std::string& why);
+
+ private:
+  struct Lane {
+    Purpose purpose;
+    Channel channel;
+    Redial redial;
+    std::vector<std::shared_ptr<Call>> calls{};
+    std::uint64_t turn = 0;  // among the forwarders
+  };
+
+  Lane makeLane(Purpose purpose);
+  bool crossesInternet() const;
+  void dial(Lane& lane, Redial::Due due, const std::vector<Endpoint>& forwarders);
+  void place(Lane& lane, const Call::Target& target);
+  void onSecured(Lane& lane, Call& call);
+  void onAnswer(Lane& lane, Call& call, Kind kind, ByteView body);
+  void onFailure(const Call& call, Call::Failure failure, const std::string& why);
+  bool listenedAt(const Call::Target& target) const;
+  void sayHello(Lane& lane, Connection& connection, std::uint64_t number);
+  void adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& theirs, tls::Role role);
+
+  Site& site_;
+  Observer& observer_;
+  const std::string text_;
+  const Record record_;
+  const Time begun_ = realTime();
+  Lane control_;
+  Lane data_;
+  std::optional<tls::Member> member_;  // once the link has been up
+  std::optional<Endpoint> reached_;
+  asio::ip::address observed_;  // on the last direct connection
+  asio::ip::address claimed_;   // LinkHello::my_address
+  Duration round_trip_{};
+  std::string why_;
+  bool ended_ = false;
+};
+
+}  // namespace papilio::control

@@ -1,0 +1,68 @@
+// All links of this process (docs/adr/0042-links.md). It answers calls and drives the links'
+// timers.
+#pragma once
+
+#include "control/link/forwarder.hpp"
+#include "control/link/linked_peers.hpp"
+
+namespace papilio::control {
+
+class Links final : public LinkService, private Link::Observer {
+ public:
+  // `accept` takes a forwarded connection as if the listening socket had accepted it.
+  Links(Site& site, engine::ControlObserver& observer, std::function<void(ConnectionPtr)> accept);
+  ~Links() override;
+  Links(const Links&) = delete;
+  Links& operator=(const Links&) = delete;
+
+  LinkedPeers& peers() { return peers_; }
+  const LinkedPeers& peers() const { return peers_; }
+  void connect(engine::PeerId peer, const std::string& record);
+  // Takes an authenticated connection, with its first frame.
+  void answer(const ConnectionPtr& connection, Kind kind, ByteView body);
+
+  void sayGoodbye();
+  bool lingers() const;  // a peer that can be reached has not received the goodbye
+  void closeAll();
+
+  void introduce(const std::string& address,
+                 std::function<void(const Introduction&)> done) override;
+  void meet(const std::string& record) override { linkTo(record); }
+  std::vector<LinkInfo> list() const override;
+  std::string seenAs() const override;
+  bool post(const std::string& record, ByteView mail) override;
+  void revoke(const std::vector<std::uint64_t>& serials) override;
+  void declareEnded(const std::string& record) override;
+  void flood(const std::string& record, Duration duration) override;
+
+ private:
+  Link& create(const std::string& record);
+  Link* linkTo(const std::string& record);  // null for this process, and if there are too many
+  void tickIn(Duration delay);
+  void tick();
+  void onHello(const ConnectionPtr& connection, ByteView body);
+  void onForward(const ConnectionPtr& connection, ProcessId callee);
+  void onRing(const Link& forwarder, std::uint64_t token);
+  Introduction onIntroduced(Call& call, Kind kind, ByteView body);
+  void refuse(Connection& connection, const std::string& why);
+
+  void onUp(Link& link, const engine::PeerHello& hello) override { peers_.onUp(link, hello); }
+  void onEnded(Link& link, engine::DownCause cause) override { peers_.onEnded(link, cause); }
+  void onMessage(Link& link, Kind kind, ByteView body) override;
+  void onRoom(Link& link) override { peers_.onRoom(link); }
+  void onInterrupted() override { tickIn({}); }
+
+  Site& site_;
+  engine::ControlObserver& observer_;
+  const std::function<void(ConnectionPtr)> accept_;
+  std::map<std::string, Link> links_;  // by record; ended links stay, so that they cannot resume
+  std::vector<Link*> open_;
+  std::vector<std::shared_ptr<Call>> calls_;  // that belong to no link
+  LinkedPeers peers_{observer_};
+  Forwarder forwarder_{site_};
+  asio::steady_timer timer_{site_.io};
+  bool isolated_ = true;
+  bool closing_ = false;
+};
+
+}  // namespace papilio::control

@@ -1,0 +1,144 @@
+#include "process_group/membership/planning.hpp"
+
+#include <algorithm>
+
+#include "process_group/collectives/agreed_requests.hpp"
+#include "process_group/collectives/fault_policy.hpp"
+
+namespace papilio::pg {
+
+namespace {
+
+constexpr Duration kLocalRoundTrip = 1ms;  // such members share a site, and divide tensors equally
+constexpr double kSlowestRate = 12'500;    // bytes per second; other ranks' figures are clamped
+constexpr double kFastestRate = 1e11;
+
+// Also turns a NaN into zero.
+double atMost(double value, double most) { return value > 0 ? std::min(value, most) : 0; }
+
+class Planning {
+ public:
+  Planning(Process& process, const ActiveGroup& active, const Meeting& met, Millis timeout)
+      : process_(process),
+        active_(active),
+        met_(met),
+        timeout_(timeout),
+        rates_(active.ring.size) {}
+
+  std::optional<Planned> run(Measure measure) {
+    if (!shareLinks() || round_trip_ < kLocalRoundTrip) return std::nullopt;
+    const bool unknown = std::ranges::any_of(
+        rates_, [](const MemberRate& one) { return one.present && one.bytes_per_second == 0; });
+    const bool measures = measure == Measure::always || (measure == Measure::if_unknown && unknown);
+    if (measures && !measureRates()) return std::nullopt;
+    const LinkPlan plan = makePlan(rates_, round_trip_);
+    active_.group->setPlan(Seq{last_.value + 2}, plan);
+    // After this barrier, all members can validate chunks of the new plan.
+    if (!complete(agreedBarrier())) return std::nullopt;
+    return Planned{rates_, plan};
+  }
+
+ private:
+  using Row = std::vector<float>;
+
+  // A member that continued with another plan than the others would misplace their chunks.
+  bool complete(engine::AllreduceRequest request) {
+    request.shape.fingerprint = kInternalFingerprint;
+    const auto outcome = std::make_shared<std::promise<fault::RoundError>>();
+    last_ = active_.group->submit(
+        std::move(request), timeout_,
+        [outcome](const engine::Completion& completion) { outcome->set_value(completion.error); });
+    const fault::RoundError error = outcome->get_future().get();
+    if (error.kind == fault::ErrorKind::deadline_exceeded) {
+      active_.group->abort("the members did not exchange their link rates: " + error.text);
+    }
+    return !error;
+  }
+
+  // Returns the rows of the ranks that took part, or none after an error.
+  std::map<std::uint32_t, Row> gather(Row own) {
+    own.push_back(static_cast<float>(active_.ring.rank));  // tells a real row from a substitute
+    std::vector<Row> rows(active_.ring.size, own);
+    const auto bufferOf = [](Row& row) {
+      return Buffer{reinterpret_cast<std::byte*>(row.data()), row.size() * sizeof(float)};
+    };
+    std::vector<Buffer> outputs(rows.size());
+    std::ranges::transform(rows, outputs.begin(), bufferOf);
+    const RoundShape shape{.kind = OpKind::allgather, .numel = own.size()};
+    std::map<std::uint32_t, Row> out;
+    if (!complete(agreedGather(active_.ring, shape, bufferOf(own), outputs))) return out;
+    for (std::uint32_t r = 0; r < rows.size(); ++r) {
+      rates_[r].present = rows[r].back() == static_cast<float>(r) && !met_.absent.contains(Rank{r});
+      if (rates_[r].present) out.emplace(r, rows[r]);
+    }
+    return out;
+  }
+
+  bool shareLinks() {
+    const auto links = process_.links().byRecord();
+    const auto hosts = hostsOf(met_);
+    bool direct = true;
+    Duration longest{};
+    for (std::uint32_t r = 0; r < met_.records.size(); ++r) {
+      const auto link = links.find(met_.records[r]);
+      if (link == links.end() || met_.absent.contains(Rank{r})) continue;
+      if (hosts[r] == hosts[active_.ring.rank]) continue;
+      direct = direct && !link->second.relayed;
+      longest = std::max(longest, link->second.round_trip);
+      if (!link->second.relayed) neighbours_.push_back(r);
+    }
+    const auto rows = gather({direct ? 1.0F : 0.0F, static_cast<float>(toSeconds(longest)),
+                              static_cast<float>(process_.linkRate())});
+    for (const auto& [rank, row] : rows) {
+      rates_[rank].direct = row[0] != 0;
+      round_trip_ = std::max(round_trip_, fromSeconds(atMost(row[1], 1)));
+      setRate(rank, row[2]);
+    }
+    return !rows.empty();
+  }
+
+  // All members send to all others at once, as they do in an all-reduce.
+  bool measureRates() {
+    std::vector<std::string> records(neighbours_.size());
+    std::ranges::transform(neighbours_, records.begin(), [&](auto r) { return met_.records[r]; });
+    const auto sent =
+        process_.links().measure(records, std::clamp<Duration>(20 * round_trip_, 2s, 4s));
+    Row own(rates_.size());
+    for (std::size_t i = 0; i < sent.size(); ++i) own[neighbours_[i]] = static_cast<float>(sent[i]);
+    const auto rows = gather(own);
+    for (const auto& [rank, row] : rows) {
+      double up = 0;
+      double down = 0;
+      for (const auto& [other, theirs] : rows) {
+        up += atMost(row[other], kFastestRate);
+        down += atMost(theirs[rank], kFastestRate);
+      }
+      setRate(rank, std::min(up, down));
+    }
+    process_.setLinkRate(rates_[active_.ring.rank].bytes_per_second);
+    return !rows.empty();
+  }
+
+  void setRate(std::uint32_t rank, double rate) {
+    rates_[rank].bytes_per_second = rate > 0 ? std::clamp(rate, kSlowestRate, kFastestRate) : 0;
+  }
+
+  Process& process_;
+  const ActiveGroup& active_;
+  const Meeting& met_;
+  const Millis timeout_;
+  std::vector<MemberRate> rates_;
+  std::vector<std::uint32_t> neighbours_;  // on other hosts, with a direct link
+  Duration round_trip_{};
+  Seq last_;
+};
+
+}  // namespace
+
+std::optional<Planned> agreeOnPlan(Process& process, const ActiveGroup& active, const Meeting& met,
+                                   Measure measure, Millis timeout) {
+  if (!active.internet) return std::nullopt;
+  return Planning(process, active, met, timeout).run(measure);
+}
+
+}  // namespace papilio::pg

@@ -1,0 +1,196 @@
+// Links over loopback. Each member claims a network of its own, so it can dial only the members to
+// which it was introduced, as if all others were behind NAT.
+#include <gmock/gmock.h>
+
+#include "control/planes.hpp"
+#include "control/record.hpp"
+#include "lane_tools.hpp"
+
+namespace papilio::control::testing {
+namespace {
+
+using papilio::testing::pattern;
+using ::testing::HasSubstr;
+
+tls::Identity invitation(std::uint64_t serial, std::byte job = {}) {
+  const tls::Key owner{job}, ticket = tls::randomSeed();
+  return tls::makeIdentity(tls::publicKey(owner),
+                           tls::issueTicket(owner, {tls::publicKey(ticket), serial, 0, 1}), ticket,
+                           tls::randomSeed());
+}
+
+// A member's number is its process, its serial number, and its PeerId everywhere.
+struct Volunteer : Plane {
+  explicit Volunteer(std::uint32_t number, const std::function<void(Config&)>& change = {})
+      : Plane(number, "",
+              [&](Config& config) {
+                config.network = config.self.host_id = std::to_string(number);
+                config.encrypted = config.exposed = true;
+                config.identity = invitation(number);
+                config.version = "1.0";
+                if (change) change(config);
+              }),
+        id{number} {
+    seen.on_new_peer = [this](const std::string& text) {
+      plane->connect(PeerId{static_cast<std::uint32_t>(parseRecord(text).process.value)}, text, {});
+    };
+  }
+
+  LinkService& service() const { return *access->service; }
+  LinkInfo linkTo(const Volunteer& other) const {
+    const auto all = service().list();
+    const auto found = std::ranges::find(all, other.record(), &LinkInfo::record);
+    return found == all.end() ? LinkInfo{} : *found;
+  }
+  Introduction dial(Volunteer& other) {
+    Introduction out;
+    service().introduce("127.0.0.1:" + std::to_string(other.port()),
+                        [&](const Introduction& result) { out = result; });
+    EXPECT_TRUE(
+        pump({this, &other}, [&] { return !out.why.empty() || linkTo(other).state == "up"; }));
+    return out;
+  }
+
+  PeerId id;
+};
+
+// Sends tensors and frames in both directions, and calls `fault` while they are under way.
+void expectTransfer(Volunteer& a, Volunteer& b, const std::vector<Plane*>& running,
+                    const std::function<void()>& fault) {
+  std::vector<tls::Bytes> tensors, frames;
+  for (unsigned k = 0; k < 60; ++k) {
+    tensors.push_back(pattern(100'000 + k, k));
+    frames.push_back(pattern(100, k));
+    for (const auto& [from, to] : {std::pair{&a, &b}, {&b, &a}}) {
+      from->plane->links()->send(to->id, tls::Bytes(64), tensors.back(), 0);
+      ASSERT_TRUE(from->plane->send(to->id, frames.back()));
+    }
+    if (k != 40) continue;
+    ASSERT_TRUE(pump(running, [&] { return !b.seen.payloads.empty(); }));
+    fault();
+  }
+  for (Volunteer* end : {&a, &b}) {
+    ASSERT_TRUE(
+        pump(running, [&] { return end->seen.payloads.size() + end->seen.frames.size() >= 120; }));
+    EXPECT_TRUE(std::exchange(end->seen.payloads, {}) == tensors);
+    EXPECT_TRUE(std::exchange(end->seen.frames, {}) == frames);
+    EXPECT_TRUE(end->seen.downs.empty());
+  }
+}
+
+TEST(Links, EverythingArrivesOnceAndInOrderAcrossResets) {
+  for (const unsigned number : {1, 3}) {
+    Volunteer home(number), server(2);
+    ASSERT_EQ(home.dial(server).record, server.record());
+    for (int i = 0; i < 3; ++i) {
+      expectTransfer(home, server, {&home, &server},
+                     [&] { EXPECT_GE(resetConnectionsTo(server.port()), 2); });
+    }
+    EXPECT_GE(server.plane->counters().resumed, 3u);
+    EXPECT_EQ(home.seen.ups.size() + server.seen.ups.size(), 2u);
+  }
+}
+
+TEST(Links, TwoHomesContinueThroughAnotherMemberWhenTheirForwarderFails) {
+  for (const bool dies : {true, false}) {
+    Volunteer a(1), b(2), first(3), second(4);
+    a.dial(first);
+    b.dial(first);
+    b.service().meet(a.record());
+    ASSERT_TRUE(pump({&a, &b, &first}, [&] { return b.linkTo(a).state == "up"; }));
+    std::vector<Plane*> running{&a, &b, &second, &first};
+    expectTransfer(a, b, running, [&] {
+      a.dial(second);
+      b.dial(second);
+      running.pop_back();
+      if (dies) first.plane.reset();
+    });
+    EXPECT_EQ(a.plane->links()->name(b.id), "tls relayed");
+    EXPECT_TRUE(
+        pump(running, [&] { return second.plane->counters().forwarded_bytes > 1'000'000; }));
+    EXPECT_TRUE(first.seen.payloads.empty() && second.seen.payloads.empty());
+    a.dial(b);
+    EXPECT_TRUE(pump(running, [&] { return !a.linkTo(b).relayed; })) << "a direct route is better";
+  }
+}
+
+TEST(Links, ARefusedCallProvesADeathOnlyOnAPrivateNetwork) {
+  for (const bool exposed : {false, true}) {
+    const auto change = [&](Config& config) {
+      config.exposed = exposed;
+      config.resume_limit = 1s;
+    };
+    Volunteer a(1, change), b(2, change);
+    a.dial(b);
+    b.plane.reset();
+    ASSERT_TRUE(pump({&a}, [&] { return !a.seen.downs.empty(); }));
+    EXPECT_EQ(a.seen.downs[0].cause,
+              exposed ? DownCause::unreachable : DownCause::connection_closed);
+    EXPECT_THAT(a.seen.downs[0].detail, HasSubstr("refused"));
+  }
+}
+
+TEST(Links, ARestartOnTheSamePortProvesADeath) {
+  std::uint16_t port = Plane(9).port();
+  const auto same_member = [&, identity = invitation(2)](Config& config) {
+    config.identity = identity;
+    config.network = "its host";
+    config.port = port;
+  };
+  Volunteer a(1), b(2, same_member);
+  a.dial(b);
+  b.plane.reset();
+  Volunteer restarted(3, same_member);
+  ASSERT_TRUE(pump({&a, &restarted}, [&] { return !a.seen.downs.empty(); }));
+  EXPECT_EQ(a.seen.downs[0].cause, DownCause::connection_closed);
+}
+
+TEST(Links, RefusalsGiveTheirReason) {
+  Volunteer server(1), anna(2);
+  Volunteer outsider(3, [](Config& config) { config.identity = invitation(3, std::byte{1}); });
+  Volunteer newer(4, [](Config& config) { config.version = "2.0"; });
+  EXPECT_THAT(outsider.dial(server).why, HasSubstr("another job"));
+  EXPECT_THAT(newer.dial(server).why, HasSubstr("the job runs 1.0, but this host has 2.0"));
+  EXPECT_TRUE(server.seen.ups.empty());
+  anna.dial(server);
+  server.service().revoke({2});
+  ASSERT_TRUE(pump({&anna, &server}, [&] { return !anna.seen.downs.empty(); }));
+  EXPECT_EQ(anna.seen.downs[0].cause, DownCause::rejected);
+  EXPECT_THAT(anna.dial(server).why, HasSubstr("revoked"));
+  EXPECT_THAT(server.dial(anna).why, HasSubstr("no longer invited"));
+  EXPECT_EQ(server.seen.downs.size(), 1u);
+}
+
+TEST(Links, AMemberCannotUseAnotherOnesRecord) {
+  const auto by_secret = [](Config& config) {
+    config.identity.reset();
+    config.secret = bytesOf("job secret");
+  };
+  Volunteer server(1, by_secret), anna(2, by_secret);
+  Stranger third(server.port());
+  third.authenticate(server);
+  third.send(
+      Kind::link_hello,
+      encodeLinkHello({"1.0", Purpose::control, anna.record(), ProcessId{1}, 2, 0, "", "", {}}));
+  ASSERT_TRUE(pump({&server}, [&] { return third.closed(); }));
+  EXPECT_EQ(server.plane->counters().rejected_garbage, 1u);
+  EXPECT_TRUE(server.service().list().empty());
+}
+
+TEST(Links, MailToAStoppedPeerIsBoundedAndArrivesBeforeTheGoodbye) {
+  Volunteer a(1), b(2);
+  a.dial(b);
+  int posted = 0;
+  for (; posted < 100 && a.service().post(b.record(), tls::Bytes(kMaxMailBytes)); ++posted)
+    a.wait({});
+  EXPECT_LT(posted, 20);
+  ASSERT_TRUE(pump({&a, &b}, [&] { return b.access->mailbox.take({}) && --posted == 0; }));
+  ASSERT_TRUE(a.service().post(b.record(), bytesOf("last")));
+  a.plane->shutdown(0);
+  ASSERT_TRUE(pump({&b}, [&] { return !b.seen.downs.empty(); }));
+  EXPECT_EQ(b.seen.downs[0].cause, DownCause::bye);
+  EXPECT_EQ(b.access->mailbox.take({}).value_or(Mailbox::Mail{}).content, "last");
+}
+
+}  // namespace
+}  // namespace papilio::control::testing
