@@ -30,7 +30,7 @@ class Members:
         self._lines_read: dict[Process, int] = {}
         self._steps: list[Step] = []
 
-    def _add(self, host: int, process: Process) -> Process:
+    def add(self, host: int, process: Process) -> Process:
         self.processes[host] = process
         self._started.append((host, process))
         self._lines_read[process] = 0
@@ -53,7 +53,7 @@ class Members:
         return [host for host, process in self.processes.items() if process.poll() is not None]
 
     def wait(self, condition: Callable[[], object], seconds: float, what: str) -> None:
-        """Raises TimeoutError if the time passes or all processes end before the condition holds."""
+        """Waits for the condition. Raises TimeoutError if the time passes or all processes end."""
         deadline = time.monotonic() + seconds
         while True:
             over = time.monotonic() > deadline or len(self.ended()) == len(self.processes)
@@ -113,4 +113,4 @@ class Job(Members):
 
     def start(self, rank: int, **env: str) -> Process:
         env = {**self._env, "RANK": str(rank), **env}
-        return self._add(rank, self.bed.python(rank, self._program, env))
+        return self.add(rank, self.bed.python(rank, self._program, env))

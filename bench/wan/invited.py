@@ -1,0 +1,54 @@
+"""A job with invitations on a test bed, run with the commands that its members would type."""
+
+import pathlib
+from collections.abc import Sequence
+
+from bench.wan.bed import Bed
+from bench.wan.job import Members
+from bench.wan.processes import Process
+
+PORT = 29600
+
+
+class InvitedJob(Members):
+    """Host 0 owns the job. ``folder`` receives the invitations and each host's keys."""
+
+    def __init__(self, bed: Bed, folder: pathlib.Path, script: Sequence[str]) -> None:
+        super().__init__(bed)
+        self.folder, self._script = folder, script
+
+    def papilio(self, host: int, *arguments: str) -> Process:
+        env = {"PAPILIO_HOME": str(self.folder / f"home{host}")}
+        return self.bed.python(host, ["-m", "papilio", *arguments], env)
+
+    def _as_owner(self, *arguments: str) -> str:
+        process = self.papilio(0, *arguments)
+        if process.wait(60) != 0:
+            raise OSError(f"papilio {' '.join(arguments)} failed:\n{process.text()}")
+        return process.text()
+
+    def _run(self, host: int, *flags: str) -> Process:
+        process = self.papilio(host, "run", *flags, "--listen", str(PORT), *self._script)
+        return self.add(host, process)
+
+    def start(self, members: int, slots: int = 8) -> None:
+        """Founds the job, which the first ``members`` hosts begin together."""
+        founder = self._run(0, "--start", "--slots", str(slots), "--wait-for", str(members))
+        self.wait(lambda: "papilio invite" in founder.text(), 60, "the founder's start")
+        for host in range(1, members):
+            self.invite(host)
+        for host in range(1, members):
+            self.join(host)
+
+    def invitation(self, host: int) -> pathlib.Path:
+        return self.folder / f"host{host}.invite"
+
+    def invite(self, host: int) -> None:
+        self.invitation(host).touch(0o600)
+        self.invitation(host).write_text(self._as_owner("invite", "--name", f"host{host}"))
+
+    def join(self, host: int) -> Process:
+        return self._run(host, "--join", str(self.invitation(host)))
+
+    def revoke(self, host: int) -> None:
+        self._as_owner("revoke", f"host{host}")
