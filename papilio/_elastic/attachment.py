@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from papilio._elastic import link_discovery
 from papilio._elastic.companions import innermost
 from papilio._elastic.job import Job, Settings
 from papilio._elastic.loop import Loop
@@ -196,6 +197,11 @@ def attach(
         raise ValueError(
             "papilio: attach() is for a group made by init_process_group or new_group; one "
             "that was split, shrunk or merged has no store to meet at"
+        )
+    if (links := link_discovery.of(backend)) and links.invited and backend._group_name != "world":
+        raise ValueError(
+            "papilio: members with an invitation join through the default group; call attach() "
+            "without `group`"
         )
     job = Job(model, optimizers, others, group, settings)
     try:

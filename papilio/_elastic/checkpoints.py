@@ -1,5 +1,6 @@
 """Which member saves and which loads. Hosts need no shared file system."""
 
+import contextlib
 import dataclasses
 import pathlib
 from typing import Any
@@ -44,6 +45,8 @@ class Checkpoints:
         self._replica.reshard()
         own_states = exchange.gather_bytes(membership.backend, self._replica.own_state())
         position.saved_step = position.step
+        if membership.links:
+            self._skip_used_numbers(self._folder)
         failures = {}
         for writer in membership.layout.by_replica(own_states) or own_states:
             if not membership.joined:
@@ -70,6 +73,15 @@ class Checkpoints:
         )
         error.ranks = tuple(failures)
         raise error
+
+    def _skip_used_numbers(self, folder: pathlib.Path) -> None:
+        """A member that joined late may have higher numbers from an earlier run of the job. It
+        would delete a new checkpoint with a lower one as its oldest."""
+        newest = self._position.checkpoints
+        with contextlib.suppress(OSError):
+            newest = max([newest, *checkpoint_files.numbered(folder)])
+        table = exchange.gather(self._membership.backend, [newest])
+        self._position.checkpoints = int(max(number for (number,) in table.values()))
 
     def _write(self, path: pathlib.Path, position: Position) -> str:
         facts = {
@@ -139,7 +151,12 @@ class Checkpoints:
         own_states, self._position.own_states = self._position.own_states, {}
         if membership.rank in own_states:
             replica.load_own_state(own_states[membership.rank])
-        if replica.per_rank and list(own_states) != list(range(membership.backend.size())):
+        ranks = set(range(membership.backend.size()))
+        if membership.links and membership.links.invited:
+            ranks &= {*own_states, *membership.members}
+            for rank in ranks - set(membership.members):
+                membership.links.backups.hold(rank, own_states[rank])
+        if replica.per_rank and own_states.keys() != ranks:
             membership.say(
                 f"the checkpoint has {', '.join(sorted(replica.per_rank))} for the ranks "
                 f"{list(own_states)}, which are not this job's ranks, so data may be repeated or "

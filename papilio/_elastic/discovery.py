@@ -1,5 +1,6 @@
 """How ranks outside the view and the members find each other. Training itself does not need it.
 
+Groups with links use ``link_discovery``, and all others use the store at which they met.
 The store's keys below the group's place are ``joins`` (a counter), ``join/N`` (a request), ``view``
 (the newest view), ``admit/RANK/RECORD`` (the view that admits a process), ``progress``,
 ``own/RANK`` (per-rank state), ``beat/RANK`` (a counter) and ``over/RANK`` (a script has ended
@@ -14,6 +15,7 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 
+from papilio._elastic import link_discovery
 from papilio._elastic.exchange import say
 from papilio._runtime import _signed
 from papilio._store import keeper
@@ -64,6 +66,13 @@ def own_connection(store: dist.Store) -> dist.Store:
     own = clone() if clone is not None else store
     own.set_timeout(_STORE_TIMEOUT)
     return own
+
+
+def connect(backend: Any, store: dist.Store | None = None) -> Discovery:
+    """A group without links uses ``store``, or else a new connection to its own."""
+    if linked := link_discovery.of(backend):
+        return linked
+    return StoreDiscovery(backend, own_connection(backend._store) if store is None else store)
 
 
 class StoreDiscovery:

@@ -15,12 +15,15 @@ Table = dict[int, list[float]]  # a row for each rank that took part, in rank or
 _INTERNAL = 3  # ModeOverride::internal
 
 
+def group_ranks(name: str) -> dict[int, int]:
+    """The ranks of the named group by their global ranks. It is empty for the default group."""
+    groups = list(_world.pg_group_ranks.items())
+    return next((ranks for group, ranks in groups if _world.pg_names.get(group) == name), {})
+
+
 def _global_ranks_note(name: str) -> str:
     """The same suffix as globalRanksNote() adds to the engine's log lines."""
-    groups = list(_world.pg_group_ranks.items())
-    ranks: dict[int, int] = next(
-        (r for group, r in groups if _world.pg_names.get(group) == name), {}
-    )
+    ranks = group_ranks(name)
     pairs = ", ".join(f"{local}={rank}" for rank, local in ranks.items() if local != rank)
     return f" [global ranks: {pairs}]" if pairs else ""
 

@@ -6,17 +6,18 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from papilio._elastic import companions, exchange, live, start
+from papilio._elastic import backups, companions, discovery, early, exchange, live, start
 from papilio._elastic.check import Check, why_replicas_may_differ
 from papilio._elastic.checkpoints import Checkpoints
-from papilio._elastic.discovery import StoreDiscovery, own_connection
 from papilio._elastic.followers import Followers
 from papilio._elastic.gradients import Gradients
 from papilio._elastic.hsdp import fsdp
 from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.layout import Layout
 from papilio._elastic.membership import POLL, Membership
+from papilio._elastic.planner import Planner
 from papilio._elastic.replica import Replica
+from papilio._elastic.snapshot import Snapshot
 from papilio._elastic.step_hooks import StepHooks
 from papilio._elastic.stragglers import Stragglers
 from papilio._elastic.sync import synchronize
@@ -28,7 +29,6 @@ from papilio._groups import _backend
 WARM_UP_STEP = 1
 _TRIES = 8  # of joining
 _BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
-_LARGEST_BACKUP = 4 << 20  # bytes; the store refuses values of 8 MiB
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,6 +70,8 @@ class Job:
         self.driven = False  # a job-driven loop runs
         self.attempted = False  # an optimizer step, since the last boundary
         self._steps = 0  # of this process
+        self._updates = 0  # calls of the last optimizer that have begun
+        self._catching_up = False  # it has the state, and runs to the place of the members
         self._prepared = self._skips = False
         self._next_backup = 0.0
         options = backend._settings.as_dict()
@@ -79,7 +81,7 @@ class Job:
         backend._train_alone(replicas=True)
         arguments = (
             backend,
-            lambda: StoreDiscovery(backend, own_connection(backend._store)),
+            lambda: discovery.connect(backend),
             settings.wait,
             Followers(group, busy_limit, live.busy_limits),
         )
@@ -96,7 +98,16 @@ class Job:
         self.checkpoints = Checkpoints(
             self.membership, self.replica, settings.checkpoint, settings.keep
         )
+        self._planner = Planner(self.membership)
+        self._offer = None
+        # The ranks of a sharded replica must ask together, which downloads would prevent.
+        if self.membership.links and mesh is None:
+            contacts = self.membership.links.contacts
+            self._offer = early.Offer(contacts, self._snapshot, lambda: self._updates)
         self._hooks = StepHooks(optimizers, self._before_update)
+
+    def _snapshot(self) -> Snapshot:
+        return self.replica.snapshot(self.replica.parts())
 
     def begin(self) -> None:
         self.stragglers.be_patient()
@@ -110,16 +121,24 @@ class Job:
         if trainer := companions.running_trainer(self.replica.optimizers):
             self.position.step = trainer.state.global_step  # it may have resumed
         self.checkpoints.resume()
+        unknown = sorted(set(self.replica.undecided) - self.replica.per_rank)
+        if unknown and len(self.membership.members) == 1 < self.backend.size():
+            self.membership.say(
+                f"members that join take over this rank's {', '.join(unknown)}. If each rank needs "
+                "its own, as for a position in its data, pass the object to attach() in `local`"
+            )
 
     def close(self, well: bool) -> None:
         self._hooks.close()
         self.gradients.close()
+        if self._offer:
+            self._offer.close()
         self.membership.close(well)
 
     def _publish_start(self) -> None:
         try:
             if self._first_attachment:
-                start.leave(self.backend, self.backend._store)
+                start.leave(self.backend, complete=self.warmed_up)
         except RuntimeError as error:
             self.membership.say(
                 f"the store does not accept the record of how the job began "
@@ -158,6 +177,10 @@ class Job:
         return self._steps >= 2 + any(ddp.static_graph for ddp in self.replica.wrappers)
 
     @property
+    def _in_ddp_join(self) -> bool:
+        return any(ddp._join_config.enable for ddp in self.replica.wrappers)
+
+    @property
     def excluded(self) -> set[int]:
         """The ranks whose gradients do not count."""
         return self.membership.layout.expand({*self.check.judge.excluded, *self.membership.banned})
@@ -179,9 +202,10 @@ class Job:
         self.prepare()
         last = optimizer is self.replica.optimizers[-1]
         self.attempted |= last
+        self._updates += last
         self.work += 1
         norm = self.gradients.take_norm()
-        if any(ddp._join_config.enable for ddp in self.replica.wrappers):
+        if self._in_ddp_join:
             self.replica.say_once("the continuous check is off, because ranks in join() skip steps")
         elif self.membership.joined and (self.gradients.measures or self.driven or self._hsdp):
             self._skips |= self._compare(norm, scaler, last and self.driven)
@@ -225,7 +249,7 @@ class Job:
         was_warm = self.warmed_up
         self._steps += 1
         if self._steps == 1:
-            self.replica.snapshot(self.replica.parts())  # names optimizer state that cannot travel
+            self._snapshot()  # names optimizer state that cannot travel
             if self.replica.undecided:
                 self.replica.classify(self.membership.gather(self.replica.fingerprints()).values())
         self.membership.followers.discover(late=was_warm)
@@ -244,12 +268,12 @@ class Job:
         if began < self._next_backup or not self.membership.joined:
             return
         cpu = time.thread_time()
-        if len(state := self.replica.own_state()) <= _LARGEST_BACKUP:
+        if len(state := self.replica.own_state()) <= backups.LARGEST:
             self.membership.watch.backups[:] = [state]
         else:
             names = ", ".join(sorted(self.replica.per_rank))
             self.replica.say_once(f"a restarted rank starts {names} anew, because it exceeds 4 MiB")
-        if self.replica.per_rank and len(state) <= _LARGEST_BACKUP:
+        if self.replica.per_rank and len(state) <= backups.LARGEST:
             self.membership.watch.wake()  # an older data position would repeat samples
         else:
             self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
@@ -267,7 +291,11 @@ class Job:
         self.position.place = place
         self.states_received += self.check.repair()
         evicted = False
+        if self._offer:
+            self._offer.on_boundary()
         try:
+            if membership.joined and not self._in_ddp_join and self._planner.on_boundary():
+                self.stragglers.restart_clock()
             if membership.joined and membership.boundary():
                 self._enter_view(place, joining=False)
         except Evicted:  # after its last collective, for example in the optimizer
@@ -279,6 +307,10 @@ class Job:
     def join(self, place: str) -> bool:
         """A rank may be evicted again before it has the state, or its donors may die."""
         error = PeerFailed(f"papilio: rank {self.membership.rank} was evicted each time it joined")
+        if self._offer and self.membership.links and not self._catching_up:
+            self.membership.withdraw()
+            download = early.Download(self.membership.links, self.settings.wait)
+            self.replica.early = download.run(self._snapshot())
         for _ in range(_TRIES):
             self.membership.withdraw()
             self.membership.join()
@@ -292,7 +324,8 @@ class Job:
                 self.membership.was_member = True
                 self.joins += 1
                 self.replica.restore_random()
-                if self.position.place != place:
+                self._catching_up = self.position.place != place
+                if self._catching_up:
                     self.membership.withdraw()
                 else:
                     self.membership.say(f"has rejoined at step {self.position.step}")
@@ -306,6 +339,7 @@ class Job:
         self._apply_exclusions()
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
+        self._planner.on_view()
 
     def equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""

@@ -8,8 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _register_process_group, _world
 
-from papilio._elastic import exchange
-from papilio._elastic.discovery import StoreDiscovery
+from papilio._elastic import discovery, exchange
 from papilio._groups import _backend
 
 DESCRIPTION = "papilio_live"
@@ -40,7 +39,7 @@ def leader(group=None) -> int:
     ranks = set(range(backend.size()))
     if not _is_member(backend):
         ranks = set(_in_complete_replicas(backend, ranks - {backend.rank()}))
-        view = StoreDiscovery(backend, backend._store).newest_view() or {"absent": []}
+        view = discovery.connect(backend, backend._store).newest_view() or {"absent": []}
     else:
         gone = ("dead", "left", "suspect")
         ranks -= {peer["rank"] for peer in backend._peers() if peer["state"] in gone}

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 from papilio import _native
-from papilio._elastic import bans, exchange, live
+from papilio._elastic import bans, exchange, link_discovery, live
 from papilio._elastic.discovery import Discovery
 from papilio._elastic.followers import Followers
 from papilio._elastic.layout import Layout
@@ -33,7 +33,10 @@ class Membership:
         self.discovery = connect()
         self.followers = followers
         self.layout = layout
-        self.members = list(range(backend.size()))  # as of the latest gather()
+        self.links = link_discovery.of(backend)
+        absent = self.links.contacts.view["absent"] if self.links else []
+        # The members as of the latest gather().
+        self.members = [r for r in range(backend.size()) if r == self.rank or r not in absent]
         self.banned: set[int] = set()  # by any of them
         self.returned: list[int] = []  # the members that have missed steps
         self.was_member: bool = not backend._alone
@@ -41,7 +44,8 @@ class Membership:
             backend, connect(), lambda: set(range(backend.size())) - set(self.members)
         )
         self._wait = wait
-        self._applicant = _native.load().Applicant(backend._settings, wait, _MEET)
+        meet = max(wait, _MEET) if self.links else _MEET  # links come back after an outage
+        self._applicant = _native.load().Applicant(backend._settings, wait, meet)
         self._view = 0  # the newest one that this process has installed
         self.watch.start()
 
@@ -169,6 +173,8 @@ class Membership:
             # This comes first, because a member publishes its end before it exits.
             reachable = meet_members(self.backend, self.discovery)
             over = _native.load().job_is_over(self.discovery.finished())
+            if self.links and not reachable[1]:  # finished() may have found a newer view
+                reachable = meet_members(self.backend, self.discovery)
             _, finishing = self.discovery.progress()
             match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
                 case "enter" if view is not None:

@@ -35,6 +35,7 @@ class Replica:
         self.things: dict[str, Any] = {}  # the user's other objects
         self.runtime: dict[str, Any] = {}  # shared with ranks that join, but not saved
         self.per_rank: set[str] = set()  # names of things
+        self.early: dict[bytes, bytes] = {}  # pieces of the members' state, until it is loaded
         self._say = say
         self._said: set[str] = set()
         self._random: dict[str, Any] = {}  # generator states that are not restored yet

@@ -5,6 +5,8 @@ Tensors are referenced and never copied as a whole, and a receiver writes into i
 A DTensor is described with its full shape, but only this rank's shard is read or written.
 """
 
+import bisect
+import itertools
 import json
 import math
 import zlib
@@ -17,8 +19,9 @@ from papilio import _native
 from papilio._elastic import dtensors, tree
 
 
-def _nbytes(tensors: list[torch.Tensor]) -> int:
-    return sum(dtensors.local(tensor).nbytes for tensor in tensors)
+def _offsets(tensors: list[torch.Tensor]) -> list[int]:
+    """Where each tensor begins among all bytes, and where the last one ends."""
+    return [0, *itertools.accumulate(dtensors.local(tensor).nbytes for tensor in tensors)]
 
 
 def checksum(tensors: list[torch.Tensor]) -> int:
@@ -33,16 +36,25 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
 
 
+def _bytes_within(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
+    """Of a tensor that is not contiguous, only the rows in that range are copied."""
+    if tensor.is_contiguous():
+        return bytes_of(tensor)[start:stop]
+    row = tensor.nbytes // len(tensor)
+    return bytes_of(tensor[start // row : -(-stop // row)])[start % row :][: stop - start]
+
+
 def _overlaps(
-    tensors: list[torch.Tensor], start: int, stop: int
+    tensors: list[torch.Tensor], offsets: list[int], start: int, stop: int
 ) -> Iterator[tuple[torch.Tensor, slice]]:
     """Yields the bytes of each tensor within that range of all bytes, and their place in it."""
-    offset = 0
-    for tensor in map(dtensors.local, tensors):
-        low, high = max(start, offset), min(stop, offset + tensor.nbytes)
+    first = bisect.bisect_right(offsets, start) - 1
+    for index in range(first, min(bisect.bisect_left(offsets, stop), len(tensors))):
+        offset = offsets[index]
+        low, high = max(start, offset), min(stop, offsets[index + 1])
         if low < high:
-            yield bytes_of(tensor)[low - offset : high - offset], slice(low - start, high - start)
-        offset += tensor.nbytes
+            data = _bytes_within(dtensors.local(tensors[index]), low - offset, high - offset)
+            yield data, slice(low - start, high - start)
 
 
 class Snapshot:
@@ -58,7 +70,8 @@ class Snapshot:
         encoder = tree.Encoder(self._add)
         self.nodes = encoder.encode(state)
         self.skipped = encoder.skipped
-        self.nbytes = _nbytes(self.tensors)
+        self._offsets = _offsets(self.tensors)
+        self.nbytes = self._offsets[-1]
 
     def _add(self, tensor: torch.Tensor, path: str) -> int:
         while path in self._taken:  # the keys 1 and "1", for example
@@ -87,7 +100,7 @@ class Snapshot:
 
     def read(self, start: int, stop: int) -> torch.Tensor:
         piece = torch.empty(stop - start, dtype=torch.uint8, device="cpu")
-        for data, place in _overlaps(self.tensors, start, stop):
+        for data, place in _overlaps(self.tensors, self._offsets, start, stop):
             piece[place].copy_(data)
         return piece
 
@@ -145,10 +158,11 @@ class Received:
             mine[slot] if slot in mine else torch.empty(slot[1], dtype=slot[0], device="cpu")
             for slot in slots
         ]
-        self.nbytes = _nbytes(self.tensors)
+        self._offsets = _offsets(self.tensors)
+        self.nbytes = self._offsets[-1]
 
     def write(self, start: int, piece: torch.Tensor) -> None:
-        for data, place in _overlaps(self.tensors, start, start + piece.numel()):
+        for data, place in _overlaps(self.tensors, self._offsets, start, start + piece.numel()):
             data.copy_(piece[place])
 
     def keys(self) -> list[str]:

@@ -75,7 +75,9 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
 
 
 def _take_over(membership: Membership, replica: Replica, donors: list[int], digest: float) -> None:
-    received = receive(membership.backend, donors, replica.snapshot(replica.parts()))
+    early = replica.early if membership.links else None
+    received = receive(membership.backend, donors, replica.snapshot(replica.parts()), early)
+    replica.early = {}
     replica.per_rank |= set(replica.undecided) - set(received.keys())
     try:
         replica.load(received, replica.parts(), f"rank {donors[0]}")

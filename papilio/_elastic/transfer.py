@@ -2,27 +2,32 @@
 
 The receiver asks (REQUEST), each donor answers from its live tensors. One thread per donor takes
 pieces from a common list, so a faster donor gives more, and the others give what a dying one owed.
+In a group with links, the receiver first compares hashes and selects the pieces that it lacks.
 """
 
+import collections
 import contextlib
+import itertools
 import pathlib
-import queue
 import re
 import sys
 import threading
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 
+from papilio._elastic import pieces
 from papilio._elastic.snapshot import Received, Snapshot
 from papilio._elastic.tree import as_tensor
 from papilio._errors import PapilioError, PeerFailed
 
 MOST_DONORS = 3
 _PIECE = 8 << 20  # bytes
+_TURNS = 4  # requests per donor at least, where links may differ in speed
 _LARGEST_SKELETON = 256 << 20  # bytes; a model with 100,000 tensors needs about 20 MiB
 _REQUEST, _ANSWER = 0, 1  # channels
-_SKELETON, _RANGE, _DONE = 0, 1, 2
+_SKELETON, _RANGE, _DONE, _NAMES, _SELECT = range(5)
 
 
 class Donor:
@@ -33,6 +38,7 @@ class Donor:
         self._receiver = receiver
         self._skeleton = as_tensor(state.description())
         self._state = state
+        self._selected: Snapshot | pieces.Selection = state  # what the ranges refer to
         self.thread = threading.Thread(
             target=self._serve, name=f"papilio-donor-{receiver}", daemon=True
         )
@@ -55,16 +61,26 @@ class Donor:
             size = torch.tensor([self._skeleton.numel()])
             self._backend._send_state(size, self._receiver, _ANSWER).wait()
             self._backend._send_state(self._skeleton, self._receiver, _ANSWER).wait()
-        elif kind == _RANGE and 0 <= start < stop <= min(self._state.nbytes, start + _PIECE):
-            self._backend._send_state(self._state.read(start, stop), self._receiver, _ANSWER).wait()
-        return kind in (_SKELETON, _RANGE)
+        elif kind == _NAMES:
+            names = as_tensor(b"".join(pieces.named(self._state)))
+            self._backend._send_state(names, self._receiver, _ANSWER).wait()
+        elif kind == _SELECT:
+            every = pieces.split(self._state)
+            wanted = torch.zeros(len(every), dtype=torch.uint8)
+            self._backend._recv_state(wanted, self._receiver, _REQUEST).wait()
+            chosen = list(itertools.compress(every, wanted.tolist()))
+            self._selected = pieces.Selection(self._state, chosen)
+        elif kind == _RANGE and 0 <= start < stop <= min(self._selected.nbytes, start + _PIECE):
+            part = self._selected.read(start, stop)
+            self._backend._send_state(part, self._receiver, _ANSWER).wait()
+        return kind in (_SKELETON, _RANGE, _NAMES, _SELECT)
 
 
 def _ask(backend, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
     backend._send_state(torch.tensor([kind, start, stop]), donor, _REQUEST).wait()
 
 
-def _available_memory() -> int:
+def available_memory() -> int:
     """The bytes that this host can still provide, or its container's limit if that is lower."""
     text = pathlib.Path("/proc/meminfo").read_text()
     available = 1024 * sum(map(int, re.findall(r"(?:MemAvailable|SwapFree): +(\d+)", text)))
@@ -87,49 +103,81 @@ def _skeleton_of(backend, donor: int) -> bytes:
     return skeleton.numpy().tobytes()
 
 
-class _Fetch:
-    """The pieces that are missing, and the donors that still give some."""
+def fetch(parts: Iterable, donors: list, take: Callable[[Any, Any], None]) -> None:
+    """Calls ``take(donor, part)`` until it has succeeded for each part, on a thread per entry of
+    ``donors``. A donor that fails is not asked again; the first error is raised if all have."""
+    missing = collections.deque(parts)
+    lost: dict[Any, Exception] = {}
 
-    def __init__(self, backend, state: Received):
-        self.backend = backend
-        self.state = state
-        self.pieces: queue.SimpleQueue = queue.SimpleQueue()
-        self.lost: dict = {}  # donor -> error
-        self.missing = state.nbytes  # bytes
-        self._lock = threading.Lock()
-        for start in range(0, state.nbytes, _PIECE):
-            self.pieces.put((start, min(start + _PIECE, state.nbytes)))
+    def take_from(donor: Any) -> None:
+        while donor not in lost:
+            try:
+                part = missing.popleft()
+            except IndexError:
+                return
+            try:
+                take(donor, part)
+            except Exception as error:  # noqa: BLE001 - whatever it is, the part did not come
+                lost[donor] = error
+                missing.append(part)
 
-    def take_from(self, donor: int) -> None:
-        piece = None
-        try:
-            while True:
-                try:
-                    piece = self.pieces.get_nowait()
-                except queue.Empty:
-                    break
-                _ask(self.backend, donor, _RANGE, *piece)
-                part = torch.empty(piece[1] - piece[0], dtype=torch.uint8)
-                self.backend._recv_state(part, donor, _ANSWER).wait()
-                self.state.write(piece[0], part)
-                piece = None
-                with self._lock:
-                    self.missing -= part.numel()
-        except Exception as error:  # noqa: BLE001 - whatever it is, the piece did not come
-            self.lost[donor] = error
-            if piece is not None:
-                self.pieces.put(piece)
-
-    def run(self, donors: list) -> None:
-        while self.missing:
-            alive = [donor for donor in donors if donor not in self.lost]
-            if not alive:
-                raise next(iter(self.lost.values()))
-            threads = [threading.Thread(target=self.take_from, args=(d,)) for d in alive]
+    try:
+        while missing:
+            if not (alive := [donor for donor in donors if donor not in lost]):
+                raise next(iter(lost.values()))
+            threads = [threading.Thread(target=take_from, args=(donor,)) for donor in alive]
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
+    finally:
+        missing.clear()  # after Ctrl-C, the exit would wait for the whole download
+
+
+def _fill(backend: Any, donors: list[int], target: Received | pieces.Selection, step: int) -> None:
+    def take(donor: int, start: int) -> None:
+        stop = min(start + step, target.nbytes)
+        _ask(backend, donor, _RANGE, start, stop)
+        part = torch.empty(stop - start, dtype=torch.uint8)
+        backend._recv_state(part, donor, _ANSWER).wait()
+        target.write(start, part)
+
+    fetch(range(0, target.nbytes, step), donors, take)
+
+
+def _select(
+    backend: Any, donors: list[int], received: Received, own: Snapshot, early: Mapping[bytes, bytes]
+) -> pieces.Selection:
+    """Fills in the pieces that this rank has, and tells the donors which ones remain.
+
+    A donor that fails to hear it is removed from ``donors``.
+    """
+    every = pieces.split(received)
+    names = torch.zeros(len(every) * pieces.NAME, dtype=torch.uint8)
+    _ask(backend, donors[0], _NAMES)
+    answer = backend._recv_state(names, donors[0], _ANSWER)
+    mine = pieces.named(own)
+    answer.wait()
+    wanted = []
+    for piece, row in zip(every, names.numpy().reshape(-1, pieces.NAME), strict=True):
+        name = row.tobytes() if row.tobytes().startswith(piece.label) else b""
+        fetched = len(early.get(name, b"")) == piece.size
+        if same := mine.get(name):
+            if received.tensors[piece.tensor] is not own.tensors[same.tensor]:
+                received.write(piece.start, own.read(same.start, same.stop))
+        elif fetched:
+            received.write(piece.start, as_tensor(early[name]))
+        wanted.append(not (same or fetched))
+
+    for donor in list(donors):
+        try:
+            _ask(backend, donor, _SELECT)
+            backend._send_state(torch.tensor(wanted, dtype=torch.uint8), donor, _REQUEST).wait()
+        except PeerFailed:
+            donors.remove(donor)
+            if not donors:
+                raise
+    return pieces.Selection(received, list(itertools.compress(every, wanted)))
 
 
 def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, list[int]]:
@@ -139,7 +187,7 @@ def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, l
     for donor in donors:
         try:
             skeleton = _skeleton_of(backend, donor)
-            received = received or Received(skeleton, own, _available_memory())
+            received = received or Received(skeleton, own, available_memory())
             skeletons[donor] = skeleton
         except PeerFailed as failure:
             error = failure
@@ -155,12 +203,22 @@ def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, l
     return received, [donor for donor, skeleton in skeletons.items() if skeleton == first]
 
 
-def receive(backend: Any, donors: list[int], own: Snapshot) -> Received:
-    """Overwrites ``own`` with the donors' state. After PeerFailed it is partly overwritten."""
+def receive(
+    backend: Any, donors: list[int], own: Snapshot, early: Mapping[bytes, bytes] | None = None
+) -> Received:
+    """Overwrites ``own`` with the donors' state. After PeerFailed it is partly overwritten.
+
+    Unless ``early`` is None, pieces that it or ``own`` holds under the same name are not fetched.
+    """
     try:
         with torch.device("cpu"):
             received, alike = _offers(backend, donors, own)
-        _Fetch(backend, received).run(alike)
+            if early is None or not received.nbytes:
+                _fill(backend, alike, received, _PIECE)
+            else:
+                rest = _select(backend, alike, received, own, early)
+                step = max(rest.nbytes // (_TURNS * len(alike)), pieces.SIZE)
+                _fill(backend, alike, rest, min(step, _PIECE))
         return received
     finally:
         for donor in donors:

@@ -1,5 +1,6 @@
 """The thread that shows starting ranks that the job is running, and refills a restarted store."""
 
+import concurrent.futures
 import contextlib
 import os
 import sys
@@ -15,6 +16,7 @@ from papilio._store.mirror import Mirror
 from papilio._store.node import Node, address_of, root_of
 
 _PERIOD = 0.2  # seconds between heartbeats
+_FAREWELL = 0.5  # seconds that a rank with links waits for the store at its exit
 _MIRRORS = 2  # ranks per node that copy the store
 
 _keeper: "_Keeper | None" = None
@@ -29,6 +31,7 @@ class _Keeper(threading.Thread):
         self.link = Link(Client(*node.store))
         self.attached: list[Any] = []  # backends
         self._backend = backend
+        self._linked: bool = backend._linked
         self._job: str = backend._membership()["place"]
         self._mirror = Mirror(node)
         self._agents: Agents | None = None
@@ -108,10 +111,13 @@ class _Keeper(threading.Thread):
         self._ending.set()
         if self._is_member() and not hasattr(sys, "last_value"):
             self.link.set(keys.ended(self._job), "1")
-        with contextlib.suppress(Unreachable):
-            self.link.check([keys.JOB])  # waits for the writes before it
+        if self._linked:  # such a job goes on without its store, and must also end without it
+            concurrent.futures.wait([self.link.client.post("check", [keys.JOB])], _FAREWELL)
+        else:
+            with contextlib.suppress(Unreachable):
+                self.link.check([keys.JOB])  # waits for the writes before it
         self.link.client.close()
-        self.join(2.0)
+        self.join(_FAREWELL if self._linked else 2.0)
 
 
 def before_default_group(node: Node, timeout: float) -> None:

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from papilio import _native, _torch_compat
 from papilio._elastic import exchange, membership
-from papilio._elastic.discovery import StoreDiscovery, own_connection
+from papilio._elastic.discovery import Discovery, connect, own_connection
 from papilio._elastic.hsdp import guard
 from papilio._errors import DeadlineExceeded, QuorumLost
 from papilio._groups import _backend
@@ -42,7 +42,7 @@ class _Meeting:
 
     def _await_all(self, wait: float) -> dict[int, str]:
         world, rank = self._world, self._rank
-        discovery = StoreDiscovery(world, self._store)
+        discovery = connect(world, self._store)
         began = reported = time.monotonic()
         while True:
             records = self._registered(self._attempt)
@@ -66,7 +66,7 @@ class _Meeting:
             else:
                 return records
 
-    def _require_job(self, discovery: StoreDiscovery) -> None:
+    def _require_job(self, discovery: Discovery) -> None:
         _, possible = membership.meet_members(self._world, discovery)
         if _native.load().job_is_over(discovery.finished()):
             membership.end(self._world, "the others have finished the job")
