@@ -15,6 +15,8 @@ _EXIT_USAGE = 64
 _EXIT_CANNOT_START = 69
 _COMMANDS = {
     "run": ("papilio.run", "starts n ranks of a training script; one that fails stops nobody"),
+    "invite": ("papilio.invite", "writes an invitation to a job that `run --start` has founded"),
+    "revoke": ("papilio.revoke", "revokes an invitation and removes its machine from the job"),
     "top": ("papilio.top", "live view of this host's jobs, one row per rank"),
     "doctor": ("papilio.doctor.__main__", "what is wrong with this machine, and what to do"),
     "bench": ("papilio.bench.__main__", "collectives measured, beside other backends"),
@@ -52,7 +54,7 @@ def _torch_needed() -> str:
 
 
 def command() -> int:
-    """``papilio run|top|doctor|bench …``: the same as ``python -m papilio.run …`` and so on."""
+    """``papilio COMMAND …``: the same as ``python -m papilio.run …`` and so on."""
     word = sys.argv[1] if len(sys.argv) > 1 else ""
     if word in ("-h", "--help", "help"):
         print(_usage())

@@ -5,6 +5,7 @@ entry point); import it for options, reports and peers.
 """
 
 import atexit
+import functools
 import hashlib
 import sys
 
@@ -12,6 +13,7 @@ import torch.distributed as dist
 
 from papilio import _environment, _native, _torch_compat
 from papilio._elastic import attachment as _attachment
+from papilio._elastic import link_discovery as _link_discovery
 from papilio._elastic import start as _start
 from papilio._elastic.attachment import Attachment, attach, rejoin, step_boundary
 from papilio._elastic.hsdp import restart as _restart
@@ -42,6 +44,7 @@ from papilio._groups import (
     tolerant,
     unban,
 )
+from papilio._internet import member as _member
 from papilio._monitoring import _events, _glance, _record
 from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
@@ -146,25 +149,30 @@ def _create(dist_options, pg_options):
     settings = _settings_of(pg_options, native)
     _kernels.check(settings.as_dict())
     name = dist_options.group_id or "world"
+    invited, reconfigures = _member.is_invited(), _torch_compat.reconfigures(dist_options)
     node = None
-    if not dist.is_initialized() and not _torch_compat.reconfigures(dist_options):
+    if not dist.is_initialized() and not reconfigures:
         node = _Node.of(dist_options.store, dist_options.group_rank, dist_options.group_size)
     if node is not None:
         _keeper.before_default_group(node, dist_options.timeout.total_seconds())
-    backend = native.create(
+    create = functools.partial(
+        native.create,
         _meeting_place(dist_options),
         dist_options.group_rank,
         dist_options.group_size,
         "world" if name == "0" else name,
         settings,
         dist_options.timeout,
-        _torch_compat.reconfigures(dist_options),
+        reconfigures or invited,
         _environment.switch("PAPILIO_REJOIN"),
         publish,
         recorder.add if recorder is not None else None,
         _host_backend.maker(settings.as_dict()),
     )
+    backend = _member.begin_group(dist_options, settings, create) if invited else create()
     _keeper.on_group(backend, node)
+    if invited or not reconfigures:
+        _link_discovery.on_group(backend)
     if backend._alone:
         _start.recall(backend)
         _restart.isolate_mesh_groups()
@@ -192,9 +200,12 @@ def _shutdown_all() -> None:
     if _native.load.cache_info().currsize:
         _deliver.finish()
         _native.load().shutdown_all()
+    _member.stop()
     _events.flush(timeout=1.0)
     _record.finish()
     _anew.finish()
 
 
 _register()
+if _member.is_invited():
+    _member.prepare_torch()

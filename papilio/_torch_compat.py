@@ -101,3 +101,21 @@ def receive_own_objects(wanted: Callable[[Any, int], bool]) -> None:
         return (rank + 1) % group.size() if receives else rank
 
     vars(dist.distributed_c10d)["_canonicalize_group_rank"] = source
+
+
+def use_private_store() -> None:
+    """Makes ``env://`` and ``tcp://`` return a store inside this process, which opens no port."""
+    module = sys.modules["torch.distributed.rendezvous"]  # a function hides it in its package
+    vars(module)["_create_c10d_store"] = lambda *_, **__: dist.HashStore()
+
+
+def before_pickling(check: Callable[[], None]) -> None:
+    """Calls ``check`` before an object collective pickles or unpickles anything."""
+
+    def guarded(convert: Callable, *arguments: Any, **named: Any) -> Any:
+        check()
+        return convert(*arguments, **named)
+
+    functions = vars(dist.distributed_c10d)
+    for name in ("_object_to_tensor", "_tensor_to_object"):
+        functions[name] = functools.partial(guarded, functions[name])

@@ -7,6 +7,7 @@ import signal
 import sys
 
 from papilio._launch.arguments import parse
+from papilio._launch.invited import InvitedJob
 from papilio._launch.ranks import Launcher
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.status import (
@@ -24,8 +25,9 @@ def main(arguments=None) -> int:
     options, placement = parse(arguments)
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(errors="backslashreplace")  # ranks may print what the locale cannot
+    rendezvous = InvitedJob(options) if placement is None else Rendezvous(placement)
     try:
-        with Rendezvous(placement) as rendezvous:
+        with rendezvous:
             rendezvous.join(options.join_timeout)
             return Launcher(options, rendezvous).run()
     except KeyboardInterrupt:  # before the ranks were started

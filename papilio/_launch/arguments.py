@@ -3,14 +3,20 @@
 import argparse
 import os
 import re
-import sys
 from collections.abc import Sequence
 from typing import Any
 
 from torch.distributed.run import determine_local_world_size
 
+from papilio._launch import invited_flags
 from papilio._launch.placement import MAX_RANKS, Placement, place
-from papilio._launch.status import EXIT_ALL_FAILED, EXIT_CANNOT_START, EXIT_SOME_FAILED, EXIT_USAGE
+from papilio._launch.status import (
+    EXIT_ALL_FAILED,
+    EXIT_CANNOT_START,
+    EXIT_SOME_FAILED,
+    EXIT_USAGE,
+    Parser,
+)
 
 GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 
@@ -28,6 +34,11 @@ several nodes:
   Kubernetes Indexed Job, the node rank is JOB_COMPLETION_INDEX. The exit status covers the ranks
   of this node. Flags may be spelled with underscores, as for torchrun.
 
+over the internet:
+  papilio run --start --announce home.example.org train.py    (the owner)
+  papilio invite --name anna > anna.invite                    (the owner, once for each machine)
+  papilio run --join anna.invite train.py                     (the volunteer, at any time)
+
 signals:
   SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
   --grace seconds to save their work; who is still there then, or at a second signal, is killed.
@@ -43,14 +54,6 @@ exit status:
   {EXIT_CANNOT_START}       the store or a rank could not be started
   128 + N  the launcher was told to stop by signal N
 """
-
-
-class _Parser(argparse.ArgumentParser):
-    """argparse with this program's exit status for wrong arguments."""
-
-    def error(self, message):
-        self.print_usage(sys.stderr)
-        self.exit(EXIT_USAGE, f"{self.prog}: error: {message}\n")
 
 
 def _process_count(value: str) -> int:
@@ -99,7 +102,7 @@ def _add_node_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(
+    parser = Parser(
         prog="papilio run",
         description="Starts this node's ranks of a training script.",
         epilog=_EPILOG,
@@ -128,16 +131,18 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("-m", "--module", action="store_true", help="the script is a module name")
     parser.add_argument("script", help="training script")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
+    invited_flags.add_run_flags(parser)
     _add_node_flags(parser)
     return parser
 
 
-def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placement]:
-    """Exits with EXIT_USAGE if the arguments are invalid."""
+def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placement | None]:
+    """Exits with EXIT_USAGE for invalid arguments. A job with invitations has no placement."""
     parser = _parser()
     options = parser.parse_args(arguments)
+    invited = invited_flags.check(parser, options)
     counts = {options.nproc, options.nproc_per_node} - {None}
-    if not counts and options.nnodes is None and not options.standalone:
+    if not counts and options.nnodes is None and not options.standalone and not invited:
         parser.error("-n/--nproc or --nproc-per-node is required")
     if len(counts) > 1:
         parser.error("-n contradicts --nproc-per-node; pass one")
@@ -152,6 +157,6 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
     if not options.module and not os.path.isfile(options.script):
         parser.error(f"script {options.script!r} does not exist")
     try:
-        return options, place(options, os.environ)
+        return options, None if invited else place(options, os.environ)
     except ValueError as error:
         parser.error(str(error))

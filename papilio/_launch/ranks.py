@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 
+from papilio._launch.invited import InvitedJob
 from papilio._launch.output import Pipe, ready, say
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.status import EXIT_ALL_FAILED, EXIT_SOME_FAILED, CannotStart
@@ -48,7 +49,7 @@ class _Child:
 class Launcher:
     """Starts and watches the ranks. ``run()`` returns the exit status; main thread only."""
 
-    def __init__(self, options: argparse.Namespace, rendezvous: Rendezvous) -> None:
+    def __init__(self, options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob) -> None:
         self.options = options
         self.children: dict[int, _Child] = {}
         self.signals: list[int] = []  # SIGINT and SIGTERM received so far
@@ -121,6 +122,7 @@ class Launcher:
             while ready(pipe.file) and pipe.read():
                 pass
             self._close(pipe)
+        self._rendezvous.on_rank_ended(child.rank)
         if status == 0:
             return
         again = child.restarts < self.options.restarts and not self.signals
@@ -208,7 +210,7 @@ class Launcher:
                 for rank in self._rendezvous.ranks:
                     self._start(rank)
                 pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
-                say(f"store on port {self._rendezvous.port}, ranks {', '.join(pids)}")
+                say(f"{self._rendezvous.summary}, ranks {', '.join(pids)}")
                 self._watch()
             finally:
                 for child in self._running():

@@ -59,6 +59,13 @@ class Rendezvous(contextlib.ExitStack):
         nproc = self._placement.nproc
         return range(self._node_rank * nproc, (self._node_rank + 1) * nproc)
 
+    @property
+    def summary(self) -> str:
+        return f"store on port {self.port}"
+
+    def on_rank_ended(self, rank: int) -> None:
+        """The other ranks find that out by themselves."""
+
     def join(self, timeout: float) -> None:
         """Raises CannotStart."""
         placement = self._placement

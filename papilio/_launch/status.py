@@ -1,9 +1,21 @@
-"""How the launcher ends."""
+"""How the launcher and its related commands end."""
+
+import argparse
+import sys
+from typing import NoReturn
 
 EXIT_SOME_FAILED = 1
 EXIT_ALL_FAILED = 2
 EXIT_USAGE = 64
 EXIT_CANNOT_START = 69
+
+
+class Parser(argparse.ArgumentParser):
+    """argparse with this program's exit status for wrong arguments."""
+
+    def error(self, message: str) -> NoReturn:
+        self.print_usage(sys.stderr)
+        self.exit(EXIT_USAGE, f"{self.prog}: error: {message}\n")
 
 
 class CannotStart(Exception):

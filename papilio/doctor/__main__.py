@@ -8,7 +8,8 @@ import sys
 import textwrap
 
 from papilio import _native, _options
-from papilio.doctor import facts, trial
+from papilio._launch import invited_flags
+from papilio.doctor import facts, join, trial
 
 _WIDTH = 110
 _INDENT = 13
@@ -16,6 +17,9 @@ _INDENT = 13
 _EPILOG = """\
 The trial starts two ranks of this host per lane and lets them average 4 KiB and 4 MiB; it takes
 some seconds, most of them to import torch. Nothing else is started or changed.
+
+With --join, it instead connects to the members of a job and exchanges test data with one of them
+for four seconds. It does not join the job.
 
 exit status: 0 nothing is wrong; 1 something is, and the lines that begin with !! say what
 """
@@ -80,12 +84,18 @@ def main(arguments=None) -> int:
     )
     parser.add_argument("--no-trial", action="store_true", help="start no ranks")
     parser.add_argument("--json", action="store_true", help="the same as JSON")
+    parser.add_argument("--join", metavar="FILE", help="examine the way into this invitation's job")
+    invited_flags.add_member_flags(parser)
     options = parser.parse_args(arguments)
-    lines = facts.versions() + facts.host() + _settings() + facts.limits()
-    lines += facts.interfaces() + facts.devices()
-    lines += facts.tools()
-    if not options.no_trial and not lines[0].problem:
-        lines += [_trial(lane) for lane in ("shm", "ucx")]
+    joins = invited_flags.check(parser, options)
+    lines = facts.versions()
+    if joins:
+        lines += [] if lines[0].problem else join.examine(options)
+    else:
+        lines += facts.host() + _settings() + facts.limits()
+        lines += facts.interfaces() + facts.devices() + facts.tools()
+        if not options.no_trial and not lines[0].problem:
+            lines += [_trial(lane) for lane in ("shm", "ucx")]
     problems = sum(line.problem for line in lines)
     if options.json:
         print(json.dumps([dataclasses.asdict(line) for line in lines], indent=1))

@@ -1,0 +1,1 @@
+"""Jobs whose members join over the internet with an invitation."""

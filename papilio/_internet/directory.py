@@ -1,0 +1,208 @@
+"""Finds the processes of a job, and exchanges addresses, revocations and deaths with them."""
+
+import contextlib
+import dataclasses
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from papilio import _native
+from papilio._internet import addresses, mail, revocations
+from papilio._internet.dialer import Dialer
+from papilio._internet.folder import JobFolder
+from papilio._internet.greeting import Greeting
+from papilio._internet.invitation import Invitation
+
+CALL_TIMEOUT = 12.0  # seconds that cover one call and the greetings after it
+REDIAL = 2.0  # seconds between calls, as in the next line
+_SLOW_REDIAL = 30.0  # for old addresses, once nobody has answered for that long
+_TICK = 0.25
+_POLL = 0.05
+_GREETING, _ENDED = "contact/greeting", "contact/ended"
+_ENDED_PURPOSE = b"papilio process ended 1\0"
+_SIGNATURE = 64  # bytes
+
+
+@dataclasses.dataclass
+class Peer:
+    link: dict
+    probes: Dialer  # calls the peer back, to learn whether it can be dialled
+    heard: Greeting | None = None
+    told: Greeting | None = None
+
+
+class Directory:
+    """Starts this process's engine, and a thread that runs until the engine ends."""
+
+    def __init__(
+        self, invitation: Invitation, settings: Any, seed: bytes, extra: Sequence[str] = ()
+    ) -> None:
+        self.invitation = invitation
+        self.known, stored = JobFolder(invitation.owner).recall()
+        self.revoked = revocations.newest(stored, invitation.revoked)
+        serials = revocations.verify(invitation.owner, self.revoked)
+        self.is_revoked = invitation.serial in serials
+        self.own = Greeting()
+        self.network = _native.load().open_network(
+            settings, invitation.owner, invitation.ticket, invitation.seed, seed, True
+        )
+        self.network.revoke(serials)
+        self.record: str = self.network.record
+        self.mail = mail.of(self.network)
+        self.dialer = Dialer(self.network)
+        self._seed = seed
+        self._given = [*extra, *invitation.founder]
+        self._peers: dict[str, Peer] = {}  # by record, in the order of their arrival
+        self._own_notices: list[bytes] = []
+        self._ended: set[str] = set()
+        self._last_member = time.monotonic()
+        self._lock = threading.RLock()
+        self._wake = threading.Event()
+
+    def start(self, on_tick: Callable[[], None] = lambda: None) -> None:
+        self.mail.serve(_GREETING, self._on_greeting)
+        self.mail.serve(_ENDED, self._on_ended)
+        self.mail.spawn(self._run, on_tick)
+
+    def close(self) -> None:
+        self.wake()
+        with contextlib.suppress(RuntimeError):
+            self.network.close()
+        self.mail.close()
+
+    def wake(self) -> None:
+        self._wake.set()
+
+    def targets(self) -> list[str]:
+        with self._lock:
+            known = [address for some in self.known.values() for address in some]
+        return list(dict.fromkeys([*self._given, *self.invitation.members, *known]))
+
+    def ranks(self) -> dict[str, Greeting]:
+        """Returns the connected processes that run a rank, by record and oldest first."""
+        with self._lock:
+            return {
+                record: peer.heard
+                for record, peer in self._peers.items()
+                if peer.heard and peer.heard.rank is not None and peer.link["state"] == "up"
+            }
+
+    def members(self) -> dict[str, Greeting]:
+        """Returns those of ``ranks()`` that are in a running job."""
+        return {record: heard for record, heard in self.ranks().items() if heard.place}
+
+    def has_dialled_all(self) -> bool:
+        """Whether every address has failed or answered, and every peer has sent its greeting."""
+        outcomes = self.dialer.outcomes()
+        with self._lock:
+            if any(p.link["state"] == "up" and not p.heard for p in self._peers.values()):
+                return False
+            settled = {"", self.record, *(r for r, peer in self._peers.items() if peer.heard)}
+        return all(one in outcomes and outcomes[one].record in settled for one in self.targets())
+
+    def report_ended(self, record: str) -> None:
+        """Tells all peers that this process, which had our key, is dead. Call it before start()."""
+        signature = _native.load().sign(self._seed, _ENDED_PURPOSE + record.encode())
+        self._own_notices.append(signature + record.encode())
+        self.network.declare_ended(record)
+
+    def _run(self, on_tick: Callable[[], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # the engine has ended
+            while not self.mail.closed:
+                self._wake.clear()
+                on_tick()
+                with self._lock:
+                    self._refresh()
+                    self._redial()
+                    for record, peer in self._peers.items():
+                        self._greet(record, peer)
+                self._wake.wait(_TICK if self.own.place else _POLL)
+
+    def _refresh(self) -> None:
+        for link in self.network.links():
+            record = link["record"]
+            if link["state"] == "ended":
+                self._peers.pop(record, None)
+                self.is_revoked |= "revoked" in link["why"]
+            elif record in self._peers:
+                self._peers[record].link = link
+            elif link["state"] != "connecting":
+                self._peers[record] = Peer(link, Dialer(self.network))
+
+    def _redial(self) -> None:
+        members, now = self.members(), time.monotonic()
+        if members:
+            self._last_member = now
+        # A restarted founder cannot dial members behind NAT, so they keep calling it.
+        if not members or all(one.rank != 0 for one in [self.own, *members.values()]):
+            connected = {self.record, *self.ranks()}
+            done = {a for a, last in self.dialer.outcomes().items() if last.record in connected}
+            self.dialer.start(set(self._given) - done, REDIAL)
+            if not members:
+                pause = REDIAL if now - self._last_member < _SLOW_REDIAL else _SLOW_REDIAL
+                self.dialer.start(set(self.targets()) - done, pause)
+
+    def _greet(self, record: str, peer: Peer) -> None:
+        reached = self._probe(peer)
+        if peer.heard and peer.heard.rank is not None and peer.link["state"] == "up":
+            usable = sorted({reached, peer.heard.announced} - {""}) if reached else []
+            self.known = self.known | {peer.heard.rank: usable}
+        greeting = dataclasses.replace(self.own, reached=reached, revoked=self.revoked)
+        if peer.told is None:
+            for notice in self._own_notices:
+                self.mail.notify(record, _ENDED, notice)
+        if peer.told != greeting:
+            peer.told = greeting
+            self.mail.notify(record, _GREETING, greeting.encode())
+
+    def _probe(self, peer: Peer) -> str | None:
+        """Dials only the IP address that the peer has called from, never one that it names."""
+        link = peer.link
+        host = addresses.join(link["observed"], 0).removesuffix("0")
+        if link["address"].startswith(host) or self.own.rank is None:
+            return link["address"]
+        targets = {one for one in link["addresses"] if one.startswith(host)}
+        peer.probes.start(targets, math.inf)
+        failed = {a for a, last in peer.probes.outcomes().items() if last.record != link["record"]}
+        return link["address"] or ("" if targets <= failed else None)
+
+    def _on_greeting(self, sender: str, payload: bytes) -> None:
+        with self._lock:
+            self._refresh()
+            if (peer := self._peers.get(sender)) is None:
+                return
+            first, count = peer.link["first_slot"], peer.link["slots"]
+            heard = Greeting.decode(payload, range(first, first + count))
+            serials = revocations.verify(self.invitation.owner, heard.revoked)
+            if peer.heard is None:
+                peer.told = None  # ours may have arrived before the peer served the topic
+            peer.heard = heard
+            if revocations.newest(self.revoked, heard.revoked) != self.revoked:
+                self.revoked = heard.revoked
+                self.is_revoked |= self.invitation.serial in serials
+                self.network.revoke(serials)
+        self.wake()
+
+    def _on_ended(self, sender: str, notice: bytes) -> None:
+        signature, text = notice[:_SIGNATURE], notice[_SIGNATURE:]
+        record = text.decode()
+        key = next(
+            (one.get("key") for one in self.network.links() if one["record"] == record), None
+        )
+        if not key or record in self._ended:
+            return
+        if not _native.load().verify(key, _ENDED_PURPOSE + text, signature):
+            raise ValueError("only its own host can report that a process has ended")
+        self._ended.add(record)
+        self.network.declare_ended(record)
+        for other in self.ranks().keys() - {sender, record}:
+            self.mail.notify(other, _ENDED, notice)
+
+
+def wait_for(condition: Callable[[], object], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not (met := bool(condition())) and time.monotonic() < deadline:
+        time.sleep(_POLL)
+    return met

@@ -1,0 +1,158 @@
+"""Creates the process groups of a rank that ``papilio run --start`` or ``--join`` has started."""
+
+import collections
+import contextlib
+import functools
+import os
+import sys
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+
+from papilio import _environment, _options, _torch_compat
+from papilio._elastic import exchange
+from papilio._internet import addresses, invitation, rates
+from papilio._internet.directory import Directory
+from papilio._internet.entrance import Entrance, Refused, first_view
+from papilio._internet.folder import JobFolder, RankLock
+from papilio._internet.greeting import Greeting
+from papilio._internet.monitor import Monitor
+
+_world: Any = None  # the default group's backend
+_cleanup = contextlib.ExitStack()
+_created: collections.Counter[tuple] = collections.Counter()  # groups, by view and ranks
+
+
+def is_invited() -> bool:
+    return _environment.text("PAPILIO_INVITATION") is not None
+
+
+@functools.cache
+def _invitation() -> invitation.Invitation:
+    return invitation.read(_environment.path("PAPILIO_INVITATION") or "")
+
+
+def prepare_torch() -> None:
+    """Must run before ``init_process_group()``, which would otherwise open a TCPStore."""
+    _torch_compat.use_private_store()
+    _torch_compat.choose_group_stores(_require_supported)
+    _torch_compat.before_pickling(_require_consent)
+
+
+def _require_supported(store: dist.Store, backend: str, ranks: list[int], kind: str) -> dist.Store:
+    if len(ranks) != 1 and any(not part.endswith("papilio") for part in backend.split(",")):
+        raise ValueError(
+            f"papilio: a job with invitations has no shared store, which backend {backend!r} "
+            'needs; create all process groups with the backend "papilio"'
+        )
+    if kind.startswith("mesh_") and 1 < len(ranks) < _invitation().slots:
+        raise ValueError(
+            "papilio: a job with invitations cannot divide its ranks with a device mesh, because "
+            "any slot may be empty; use DDP, or start a fixed set of nodes with --nnodes"
+        )
+    return store
+
+
+def _require_consent() -> None:
+    if not _invitation().allow_pickle:
+        raise dist.DistBackendError(
+            f"papilio: rank {dist.get_rank()} refuses an object collective, because unpickling "
+            "would let any member run code on this host. Send tensors instead, or ask the job's "
+            "owner to start the job with --allow-pickle"
+        )
+
+
+def begin_group(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
+    """``create`` returns a backend that has no members yet. ``options`` are torch's."""
+    settings.transport = "tls"
+    if dist.is_initialized():
+        backend = create()
+        ranks = list(options.global_ranks_in_group or range(options.group_size))
+        backend._begin(_subgroup_view(options.group_id, ranks))
+        return backend
+    try:
+        return _begin_world(options, settings, create)
+    except BaseException as error:
+        stop()
+        if isinstance(error, Refused):
+            raise dist.DistBackendError(
+                f"papilio: rank {options.group_rank} cannot join the job: {error}"
+            ) from None
+        raise
+
+
+def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
+    global _world
+    rank, invited = options.group_rank, _invitation()
+    if _world is not None:
+        raise Refused("a process can join only once; call init_process_group() only once")
+    if rank not in invited.ranks or options.group_size != invited.slots:
+        raise Refused(
+            f"it has {invited.describe()}; pass neither rank nor world_size to init_process_group()"
+        )
+    say = functools.partial(_say, rank)
+    directory = _open_directory(rank, settings)
+    entrance, monitor = Entrance(directory, rank, say), Monitor(directory, say)
+    rates.serve(directory)
+    directory.start(monitor.tick)
+    wanted = int(_environment.text("PAPILIO_WAIT_FOR") or 1)
+    view = entrance.find_view(wanted, options.timeout.total_seconds())
+    backend = create()
+    backend._begin(view)
+    os.environ["PAPILIO_REJOIN"] = str(int(backend._alone))
+    _world = monitor.world = backend
+    directory.wake()
+    if backend._alone:
+        say("has found the job, and joins it after two steps alone (this needs papilio.attach())")
+    return backend
+
+
+def _open_directory(rank: int, settings: Any) -> Directory:
+    invited = _invitation()
+    folder = JobFolder(invited.owner)
+    try:
+        lock = _cleanup.enter_context(contextlib.closing(RankLock(folder, rank)))
+    except BlockingIOError:
+        raise Refused("another process on this host runs this rank; stop it first") from None
+    peers = (_environment.text("PAPILIO_PEERS") or "").split()
+    directory = Directory(invited, settings, folder.member_seed(invited.serial), peers)
+    _cleanup.callback(lock.write, "")
+    _cleanup.callback(directory.close)
+    if predecessor := lock.predecessor():
+        directory.report_ended(predecessor)
+    lock.write(directory.record)
+    announced = ""
+    if settings.announce and rank == invited.ranks.start:
+        announced = addresses.normalize(settings.announce, int(settings.listen))
+    directory.own = Greeting(rank, starts=True, announced=announced)
+    return directory
+
+
+def _subgroup_view(name: str, ranks: list[int]) -> dict:
+    """Every member computes the same view from the default group's, so no store is needed."""
+    world = _world._membership()
+    world["records"][_world.rank()] = _world._record
+    gone = {peer["rank"] for peer in _world._peers() if peer["state"] in ("dead", "left")}
+    records = ["" if r in gone or r in world["absent"] else world["records"][r] for r in ranks]
+    # torch's name for a group counts all earlier ones, some of which a late joiner never created.
+    key = (world["id"], world["view"], *ranks)
+    _created[key] += 1
+    return first_view(f"{world['place']}/{name}-{zlib.crc32(bytes(ranks))}", records) | {
+        "id": zlib.crc32(repr((key, _created[key], records)).encode()),
+        "view": int(exchange.is_member(_world) or len(ranks) == 1),
+    }
+
+
+def _say(rank: int, text: str) -> None:
+    if _options.log_level() not in ("error", "off"):
+        print(f"papilio: rank {rank} {text}", file=sys.stderr, flush=True)
+
+
+def stop() -> None:
+    """Call it after the groups have been shut down."""
+    _cleanup.close()
+
+
+os.register_at_fork(after_in_child=_cleanup.pop_all)  # the lock and the threads are the parent's

@@ -1,0 +1,95 @@
+"""Watches a rank's place in the job: saves what it has learned, warns, and ends a lost rank."""
+
+import dataclasses
+import os
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from papilio._elastic import exchange
+from papilio._internet import addresses
+from papilio._internet.directory import Directory
+from papilio._internet.entrance import REVOKED
+from papilio._internet.folder import JobFolder
+
+_SETTLE = 3.0  # seconds for which a condition must hold, so that a change of view triggers nothing
+
+
+class Monitor:
+    """The thread of Directory calls ``tick()``."""
+
+    def __init__(self, directory: Directory, say: Callable[[str], None]) -> None:
+        self.world: Any = None  # the default group's backend, once it has begun
+        self._directory = directory
+        self._say = say
+        self._saved = directory.known, ""
+        self._due: dict[str, float] = {}
+
+    def tick(self) -> None:
+        directory, world = self._directory, self.world
+        self._save()
+        if world is None:
+            return
+        place = world._membership()["place"]
+        inside = exchange.is_member(world) and not world._is_shut_down
+        directory.own = dataclasses.replace(
+            directory.own, starts=False, place=place if inside else ""
+        )
+        if directory.is_revoked:
+            self._end(REVOKED)
+        runs = {heard.place for heard in directory.members().values()}
+        if self._begins("replaced", not inside and bool(runs) and place not in runs):
+            self._end("the founder has started the job again; run the same command to join it")
+        if self._begins("split", inside and bool(runs - {place})):
+            self._say(
+                "has met members of ANOTHER RUN of this job, because the founder started again "
+                "while it could not reach the first. The runs train separate models; restart the "
+                "members of the one that you do not want to keep"
+            )
+        last = self._only_reachable_rank() if inside else None
+        if self._begins("reachable", last is not None):
+            self._say(
+                f"warns that only the host of rank {last} accepts connections. If it fails, the "
+                "others lose contact; open a port on a second member and pass it as --listen"
+            )
+
+    def _begins(self, name: str, holds: bool) -> bool:
+        """Returns True once for each period in which the condition holds."""
+        if not holds:
+            self._due.pop(name, None)
+        elif time.monotonic() >= self._due.setdefault(name, time.monotonic() + _SETTLE):
+            self._due[name] = float("inf")
+            return True
+        return False
+
+    def _save(self) -> None:
+        known, revoked = current = self._directory.known, self._directory.revoked
+        if current == self._saved:
+            return
+        changed = {rank: some for rank, some in known.items() if self._saved[0].get(rank) != some}
+        self._saved = current
+        try:
+            JobFolder(self._directory.invitation.owner).remember(changed, revoked)
+        except (OSError, ValueError) as error:
+            self._say(f"cannot save addresses and revocations ({error}); check PAPILIO_HOME")
+
+    def _only_reachable_rank(self) -> int | None:
+        directory = self._directory
+        members, own = directory.members(), directory.invitation.ranks.start
+        reached = []  # the first rank of a host, and where another host has dialled it
+        for link in directory.network.links():
+            if (heard := members.get(link["record"])) and link["first_slot"] != own:
+                reached += [(link["first_slot"], link["address"]), (own, heard.reached)]
+        scopes = [(rank, addresses.scope(address)) for rank, address in reached if address]
+        widest = max((scope for _, scope in scopes), default=None)
+        hosts = {rank for rank, scope in scopes if scope == widest}
+        return hosts.pop() if len(hosts) == 1 else None
+
+    def _end(self, why: str) -> NoReturn:
+        """An exception cannot reach the training thread, which would continue alone or wait."""
+        try:
+            print(f"papilio: rank {self._directory.own.rank} exits: {why}", file=sys.stderr)
+            sys.stderr.flush()
+        finally:
+            os._exit(1)

@@ -1,0 +1,29 @@
+"""Connects a command, which runs no rank, to the members of a job."""
+
+import contextlib
+import secrets
+from collections.abc import Iterator, Sequence
+
+from papilio import _native, _options
+from papilio._internet.directory import Directory
+from papilio._internet.invitation import Invitation
+
+
+@contextlib.contextmanager
+def visit(
+    invitation: Invitation,
+    peers: Sequence[str] = (),
+    listen: str = "",
+    announce: str = "",
+    seed: bytes | None = None,
+    ended: Sequence[str] = (),
+) -> Iterator[Directory]:
+    """``ended`` are the records of dead processes that had the member key ``seed``."""
+    options = _options.Options(transport="tls", listen=listen, announce=announce, gpu_direct="off")
+    settings = _options.to_settings(options.validate(), _native.load())
+    directory = Directory(invitation, settings, seed or secrets.token_bytes(32), peers)
+    with contextlib.closing(directory):
+        for record in ended:
+            directory.report_ended(record)
+        directory.start()
+        yield directory

@@ -1,0 +1,57 @@
+"""``papilio invite > anna.invite`` writes an invitation to a job that this host has started."""
+
+import contextlib
+import os
+import stat
+import sys
+from collections.abc import Sequence
+
+from papilio._internet import invitation, owner
+from papilio._launch.status import EXIT_CANNOT_START, Parser
+
+
+def _list(job: owner.Owner) -> None:
+    for serial, entry in enumerate(job.entries):
+        ranks = "revoked" if entry.revoked else invitation.describe_ranks(entry.ranks)
+        print(f"{serial:>4}  {ranks:<18}{entry.name}".rstrip())
+
+
+def _print_privately(text: str) -> None:
+    with contextlib.suppress(OSError):  # some file systems have no permissions
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            os.fchmod(sys.stdout.fileno(), 0o600)
+    print(text, end="", flush=True)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = Parser(
+        prog="papilio invite",
+        description="Prints an invitation for one machine. Anybody who has it can join the job.",
+    )
+    parser.add_argument("--name", default="", help="a name by which you can revoke it")
+    parser.add_argument("--ranks", type=int, default=1, metavar="K", help="slots, one per GPU (1)")
+    parser.add_argument("--list", action="store_true", help="show the invitations so far instead")
+    parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
+    options = parser.parse_args(arguments)
+    if options.ranks < 1:
+        parser.error(f"--ranks {options.ranks}: must be at least 1")
+    try:
+        with owner.edit(options.job) as job:
+            if options.list:
+                _list(job)
+                return 0
+            issued = job.invite(options.name.strip(), options.ranks)
+        _print_privately(issued.text)
+    except (OSError, ValueError) as error:
+        print(f"papilio.invite: {error}", file=sys.stderr)
+        return EXIT_CANNOT_START
+    print(
+        f"papilio.invite: wrote {issued.describe()}, with the addresses "
+        f"{', '.join(issued.founder + issued.members)}. Send it privately, like a password",
+        file=sys.stderr,
+    )
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

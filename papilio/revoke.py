@@ -1,0 +1,65 @@
+"""``papilio revoke anna`` revokes an invitation and tells the running job."""
+
+import sys
+from collections.abc import Sequence
+
+from papilio._internet import owner
+from papilio._internet.directory import CALL_TIMEOUT, wait_for
+from papilio._internet.folder import JobFolder
+from papilio._internet.invitation import FOUNDER, Invitation
+from papilio._internet.visit import visit
+from papilio._launch.invited_flags import add_peer_flag
+from papilio._launch.status import EXIT_CANNOT_START, Parser
+
+EXIT_NOT_DELIVERED = 1
+
+
+def _deliver(invitation: Invitation, peers: Sequence[str]) -> list[int]:
+    """Returns the ranks that have confirmed the revocations. They pass them on to the others."""
+    with visit(invitation, peers) as directory:
+
+        def confirmed() -> list[int]:
+            ranks = directory.ranks().values()
+            return sorted(one.rank or 0 for one in ranks if one.revoked == directory.revoked)
+
+        wait_for(
+            lambda: directory.has_dialled_all() and len(confirmed()) == len(directory.ranks()),
+            CALL_TIMEOUT,
+        )
+        return confirmed()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = Parser(
+        prog="papilio revoke",
+        description="Revokes an invitation, removes its machine from the job and frees its slots.",
+        epilog=f"The exit status is {EXIT_NOT_DELIVERED} if no member could be told.",
+    )
+    parser.add_argument("invitation", help="its name, number or file")
+    parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
+    add_peer_flag(parser)
+    options = parser.parse_args(arguments)
+    try:
+        with owner.edit(options.job) as job:
+            entry = job.entries[serial := job.revoke(options.invitation.strip())]
+        own = job.issue(FOUNDER)
+        # A rank that restarts on this host reads the list here, even if no member hears it now.
+        JobFolder(own.owner).remember({}, own.revoked)
+        told = _deliver(own, options.peer)
+    except (OSError, ValueError, RuntimeError) as error:
+        print(f"papilio.revoke: {error}", file=sys.stderr)
+        return EXIT_CANNOT_START
+    done = f"invitation {serial}{entry.name and f' ({entry.name})'} is revoked"
+    if told:
+        print(f"{done}; ranks {told} have confirmed it and tell the other members")
+        return 0
+    print(
+        f"papilio.revoke: {done} for future runs, but no member answered. If the job is running, "
+        "repeat this command with --peer HOST:PORT of a live member",
+        file=sys.stderr,
+    )
+    return EXIT_NOT_DELIVERED
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,194 @@
+"""Invitations, the owner's files and the flags, without a running job."""
+
+import contextlib
+import shutil
+import textwrap
+
+import pytest
+from cluster import free_port
+from paths import TESTS
+from volunteers import own_job
+
+from papilio import invite, revoke, run
+from papilio._internet import addresses, invitation, owner, revocations
+from papilio._internet.folder import JobFolder, RankLock
+from papilio._internet.greeting import Greeting
+from papilio.doctor.__main__ import main as doctor
+
+RELEASED = TESTS / "released/invitations/format-1"
+SAMPLE = (RELEASED / "ben.invite").read_text()
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
+    return tmp_path / "state"
+
+
+def read(content):
+    with open("given", "wb") as file:
+        file.write(content.encode() if isinstance(content, str) else content)
+    return invitation.read("given")
+
+
+def invited(name, *flags):
+    with open(f"{name}.invite", "w") as file, contextlib.redirect_stdout(file):
+        assert invite.main(["--name", name, *flags]) == 0
+    return invitation.read(f"{name}.invite")
+
+
+def test_the_files_of_format_1_stay_readable(home):
+    ben = read(SAMPLE)
+    assert (ben.serial, ben.ranks, ben.slots, ben.allow_pickle) == (2, range(1, 3), 4, False)
+    assert ben.founder == ["localhost:29600"]
+    shutil.copytree(RELEASED / "state", home)
+    for key in home.rglob("*.key"):
+        key.chmod(0o600)
+    cleo = invited("cleo")
+    assert (cleo.owner, cleo.ranks, cleo.members) == (ben.owner, range(3, 4), ["[::1]:7000"])
+    folder = JobFolder(ben.owner)
+    assert revocations.verify(ben.owner, folder.recall()[1]) == [1]
+    assert folder.member_seed(0).hex() in next(RELEASED.rglob("member-0.key")).read_text()
+
+
+TRIPS = {
+    "notepad": SAMPLE.replace("\n", " \r\n").encode("utf-8-sig"),
+    "powershell": SAMPLE.encode("utf-16"),
+    "one line": SAMPLE.replace("\n", "\u00a0\u200b"),
+    "chat": f"Here it is:\n```\n{SAMPLE.lower()}```\nSee you!",
+    "mail": f"Grüße\n{textwrap.indent(textwrap.fill(SAMPLE, 20), '> ')}\n-- \nBo".encode("cp1252"),
+    "pasted twice": SAMPLE * 2,
+}
+
+
+@pytest.mark.parametrize("trip", TRIPS)
+def test_an_invitation_survives(trip):
+    assert read(TRIPS[trip]).text == SAMPLE
+
+
+def test_every_truncation_and_missing_line_is_named():
+    lines = SAMPLE.splitlines()
+    cuts = [SAMPLE[:length] for length in range(len(lines[0]), len(SAMPLE) - 1)]
+    for text in cuts + ["\n".join(lines[:i] + lines[i + 1 :]) for i in range(len(lines))]:
+        with pytest.raises(ValueError, match="truncated"):
+            read(text)
+
+
+def test_other_faults_are_named():
+    own_job()
+    data = invitation._decode(SAMPLE)
+    for content, words in [
+        ("", "no invitation"),
+        (bytes(range(256)), "no invitation"),
+        (SAMPLE + invited("anna").text, "2 invitations"),
+        (invitation._encode(b"\2" + data[1:]), "format 2, which needs a newer"),
+        (invitation._encode(data.replace(b"false", b"true")), "changed after its owner signed"),
+    ]:
+        with pytest.raises(ValueError, match=words):
+            read(content)
+
+
+@pytest.mark.parametrize("which", ["anna", "1", "anna.invite"])
+def test_a_revocation_frees_the_slots_and_travels_in_later_invitations(which, tmp_path, capsys):
+    own_job(free_port())
+    assert invited("anna", "--ranks", "2").ranks == range(1, 3)
+    assert (tmp_path / "anna.invite").stat().st_mode & 0o777 == 0o600
+    assert invited("ben").ranks == range(3, 4)
+    assert invite.main([]) == 69 and "4 of its 4 slots" in capsys.readouterr().err
+    assert revoke.main([which]) == 1 and "no member answered" in capsys.readouterr().err
+    cleo = invited("cleo")
+    assert cleo.ranks == range(1, 2) and revocations.verify(cleo.owner, cleo.revoked) == [1]
+    assert invite.main(["--list"]) == 0
+    assert capsys.readouterr().out.splitlines()[1].split() == ["1", "revoked", "anna"]
+    assert revoke.main(["0"]) == revoke.main([str(RELEASED / "ben.invite")]) == 69
+
+
+def test_only_the_owner_can_revoke():
+    ben = read(SAMPLE)
+    for forged in (revocations.sign(ben.seed, [0]), ben.revoked + "\n" * 40, "AAAA", "é"):
+        with pytest.raises(ValueError):
+            revocations.verify(ben.owner, forged)
+
+
+def test_invitations_to_a_public_job_have_no_private_addresses():
+    JobFolder(own_job().public_key).remember({1: ["192.168.0.5:1", "anna.example.org:1"]}, "")
+    with owner.edit("default") as job:
+        job.announced = ["owner.example.org:1"]
+    invited("anna")
+    assert invited("ben").members == ["anna.example.org:1"]
+
+
+def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
+    def refusal():
+        assert invite.main([]) == 69
+        return capsys.readouterr().err
+
+    assert "papilio run --start" in refusal()
+    own_job()
+    key = home / "owner/default.key"
+    text = key.read_text()
+    for changed, words in [
+        (text[:50], "corrupted"),
+        (text.replace('"slots": 4', '"slots": 5'), "corrupted"),
+        (text.replace('"format": 1', '"format": 2'), "newer Papilio"),
+    ]:
+        key.write_text(changed)
+        assert words in refusal()
+    key.chmod(0o644)
+    assert "chmod 600" in refusal()
+
+
+@pytest.mark.parametrize(
+    "flags, status, words",
+    [
+        ("--start --join x", 64, "not allowed with"),
+        ("--join x --allow-pickle", 64, "needs --start"),
+        ("-n 2 --listen 7000", 64, "needs --start or --join"),
+        ("--start --nnodes 2", 64, "fixed set of nodes"),
+        ("--start --slots 257", 64, "from 1 to 256"),
+        ("--start --listen 0", 64, "must be a port"),
+        ("--start --announce http://x", 64, "not an address"),
+        ("--start --job ../x", 69, "letters"),
+        ("--start --slots 8", 69, "written for --slots 4"),
+        ("--start --allow-pickle", 69, "without --allow-pickle"),
+        ("--start -n 2", 69, "only 1 of the 4 slots"),
+        ("--start --wait-for 5", 69, "exceeds --slots 4"),
+        ("--join missing", 69, "cannot be read"),
+        ("--join anna.invite -n 2", 69, "invite --ranks 2"),
+    ],
+)
+def test_wrong_flags_start_nothing(flags, status, words, capsys):
+    own_job()
+    invited("anna")
+    with pytest.raises(SystemExit) as ended:
+        raise SystemExit(run.main([*flags.split(), "-m", "this"]))
+    assert ended.value.code == status and words in capsys.readouterr().err
+
+
+def test_the_doctor_names_the_address_that_does_not_answer(capsys):
+    own_job(port := free_port())
+    invited("anna")
+    assert doctor(["--join", "anna.invite"]) == 1
+    report = capsys.readouterr().out
+    assert f"localhost:{port}: " in report and "!! no member answers" in report
+
+
+def test_a_copied_lock_file_proves_no_death():
+    folder = JobFolder(bytes(32))
+    with contextlib.closing(RankLock(folder, 1)) as lock:
+        lock.write("record")
+    shutil.copy(folder.path / "rank-1.lock", folder.path / "rank-2.lock")
+    for rank, expected in ((1, "record"), (2, "")):
+        with contextlib.closing(RankLock(folder, rank)) as lock:
+            assert lock.predecessor() == expected
+
+
+def test_greetings_are_validated():
+    good = Greeting(2, place="papilio/" + "0" * 16, announced=addresses.normalize("::1", 7))
+    assert Greeting.decode(good.encode(), range(2, 3)) == good
+    bad = [Greeting(0), Greeting(2.0), Greeting(2, place="x"), Greeting(2, reached="\x1b:1")]
+    for payload in [b"", b"[]", b"\xff", *(one.encode() for one in bad)]:
+        with pytest.raises(ValueError):
+            Greeting.decode(payload, range(2, 3))
