@@ -68,23 +68,27 @@ def _ask_members(links: LinkDiscovery) -> Entries | None:
     """An invited rank may come before the founder has made its first broadcasts, so it waits."""
     contacts, backend = links.contacts, links.contacts.backend
     began = heard = reported = time.monotonic()
-    while not (_native.load().job_is_over(links.finished()) or links.deserted()):
+    while True:
+        deserted = links.deserted()  # finished() then looks for a newer view at the store
+        if _native.load().job_is_over(links.finished()):
+            return None
+        deserted &= links.deserted()
         for record in contacts.nearest() if links.newest_view()["view"] else []:
             with contextlib.suppress(OSError, ValueError, TypeError):
                 if reply := contacts.call(record, "start", {}):
                     return _decode(parse(reply))
                 heard = time.monotonic()
         now = time.monotonic()
+        if heard > began and not links.invited:
+            return None
         # The known members of a further group may all have been replaced.
-        if (heard > began and not links.invited) or (
-            dist.is_initialized() and now - heard > _REPORT
-        ):
-            break
-        if now - heard > _SILENCE:
+        if dist.is_initialized() and (deserted or now - heard > _REPORT):
+            return None
+        if deserted or now - heard > _SILENCE:
             raise QuorumLost(
-                f"papilio: rank {contacts.rank} cannot join, because none of the ranks "
-                f"{list(contacts.members())} has replied for {_SILENCE:g} s; check the network, or "
-                "start the whole job again if it has ended"
+                f"papilio: rank {contacts.rank} cannot join, because no member of the group "
+                f"replies (ranks {list(contacts.members())}); check the network, or start the "
+                "whole job again if it has ended"
             )
         waited = f"has waited {now - began:.0f} s for a member that trains with papilio.attach()"
         if now - began > backend.options.timeout.total_seconds():
@@ -93,7 +97,6 @@ def _ask_members(links: LinkDiscovery) -> Entries | None:
             reported = now
             say(backend, f"this rank {waited}")
         time.sleep(_POLL)
-    return None
 
 
 def _fetch(links: LinkDiscovery) -> Entries | None:

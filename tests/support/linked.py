@@ -126,7 +126,8 @@ class Training:
         answers = [rank.receive() for rank in ranks]
         assert all(one["ok"] for one in answers), "".join(one.get("trace", "") for one in answers)
         results, steps = [one["result"] for one in answers], self.steps()
-        assert len({(one["digest"], one["first"]) for one in results}) == 1
+        ends = [(one["digest"], one["first"]) for one in results]
+        assert len(set(ends)) == 1, f"{ends}\n{''.join(line for r in ranks for line in r.errors)}"
         samples = [sample for _, batch in steps for sample in batch]
         assert len(samples) == len(set(samples)) == SAMPLES - 2 * lost
         expected, numbers = torch.zeros(SAMPLES), [step for step, _ in steps]
