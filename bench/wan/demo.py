@@ -42,14 +42,14 @@ def play(job: Demo) -> dict[str, float]:
         begin = events[event] = time.monotonic()
         print(f"step {job.steps(OBSERVER)[-1]['step']}: {event}", flush=True)
         # The first step may have been almost complete before the event.
-        seconds = job.reach(25, members, host)[1]["end"] - begin
+        seconds = job.reach(15, members, host)[1]["end"] - begin
         print(
             f"    {members} members have trained two more steps after {seconds:.1f} s", flush=True
         )
 
     print("starting five members with papilio run --start, invite and run --join", flush=True)
     job.start(members=5)
-    job.reach(25, members=5, seconds=120)
+    job.reach(15, members=5, seconds=120)
     job.invite(LATE)  # By now, an invitation also lists the other members' addresses.
 
     job.bed.renumber(MOVER)
@@ -117,7 +117,7 @@ def main() -> None:
     default = ROOT / "docs/img/internet-demo.png"
     parser.add_argument("--plot", type=pathlib.Path, default=default, help="default: %(default)s")
     args = parser.parse_args()
-    script = [str(ROOT / "examples/train_internet.py"), "--epochs", "4"]
+    script = [str(ROOT / "examples/train_internet.py"), "--epochs", "3"]
     with tempfile.TemporaryDirectory() as folder, Bed(LINKS, NAT) as bed:
         job = Demo(bed, pathlib.Path(folder), script)
         events = play(job)

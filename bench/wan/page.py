@@ -68,7 +68,9 @@ def _plot(cells: Cells) -> Figure:
                 axes.plot([c.target for c in column], places, "k|", ms=18, mew=2, label="Target")
         axes.set(title=title, xlim=(0, 100), xlabel="best time / measured time (%)")
         axes.spines[["top", "right"]].set_visible(False)
-    panels[0].set_yticks(list(ROWS), [textwrap.fill(row.name, 28) for row in ROWS.values()])
+    panels[0].set_yticks(
+        list(ROWS), [row.name.replace(", 40 ms", ",\n40 ms") for row in ROWS.values()]
+    )
     panels[0].invert_yaxis()
     legend = panels[0].get_legend_handles_labels()
     figure.legend(*legend, loc="outside lower center", ncols=3, frameon=False)

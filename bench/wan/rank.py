@@ -23,6 +23,7 @@ import papilio
 FLOATS_PER_MIB = 1 << 18
 LEARNING_RATE = 2**-10  # A power of two keeps the weights exact.
 _PERIOD = 1024  # steps
+_BLOCK = 1 << 16  # elements
 
 
 @functools.cache
@@ -36,20 +37,24 @@ def pattern(step: int, size: int) -> torch.Tensor:
     return _integers(size + _PERIOD)[step % _PERIOD :][:size]
 
 
-def _is_mean(result: torch.Tensor, values: torch.Tensor, ranks: Sequence[int]) -> bool:
-    expected = values * (sum(2**rank for rank in ranks) / len(ranks))
-    return torch.equal(result, expected) or torch.allclose(result, expected, rtol=1e-6)
+def is_mean(result: torch.Tensor, values: torch.Tensor, ranks: Sequence[int]) -> bool:
+    # This is part of the measured time. Blocks that fit the cache need no fresh memory.
+    factor = sum(2**rank for rank in ranks) / len(ranks)
+    return all(
+        ((got / given).sub_(factor).abs_().max() <= 1e-6 * factor).item()
+        for got, given in zip(result.split(_BLOCK), values.split(_BLOCK), strict=True)
+    )
 
 
 def _check(gradient: torch.Tensor, values: torch.Tensor) -> dict[str, Any]:
     """Compares the gradient with the mean of all ranks, or else of the reported contributors."""
-    if _is_mean(gradient, values, range(dist.get_world_size())):
+    if is_mean(gradient, values, range(dist.get_world_size())):
         return {"counted": dist.get_world_size(), "wrong": False}
     report = papilio.last_report() if dist.get_backend() == "papilio" else None
     if report is None or report.numel != len(values):
         return {"counted": 0, "wrong": True}
     right = all(
-        _is_mean(gradient[c.start : c.stop], values[c.start : c.stop], c.contributors)
+        is_mean(gradient[c.start : c.stop], values[c.start : c.stop], c.contributors)
         for c in report.chunks
     )
     return {"counted": min(len(c.contributors) for c in report.chunks), "wrong": not right}
@@ -71,7 +76,7 @@ class Model(torch.nn.Module):
         if self.statistics is not None:
             # As in batch normalization, the ranks' buffers differ until DDP's next broadcast.
             self.buffer_checksum = zlib.crc32(self.statistics.numpy())
-            self.statistics += values[: len(self.statistics)]
+            self.statistics += values[: len(self.statistics)] + dist.get_rank()
         return self.weight.dot(values)
 
     def checksum(self) -> int:
@@ -97,7 +102,7 @@ def _training(module: Model, compute: float) -> Iterator[dict[str, Any]]:
             step, states, joined = job.step, job.states_received, job.joined
         values = pattern(step, len(module.weight))
         time.sleep(compute)
-        model(values * 2 ** dist.get_rank()).backward()
+        (model(values) * 2 ** dist.get_rank()).backward()
         record = _check(module.weight.grad, values)
         optimizer.step()
         optimizer.zero_grad()

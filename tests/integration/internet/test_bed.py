@@ -37,3 +37,12 @@ def test_two_members_behind_nat_lose_no_gradient_in_a_reset():
 def test_the_best_time_is_that_of_the_busiest_link(row, mib, mbit):
     frames = mib * 2**20 / 1448
     assert ROWS[row].best_seconds() == pytest.approx(frames * 1538 * 8 / (mbit * 1e6))
+
+
+@pytest.mark.parametrize("error", [0.25, float("nan")])
+def test_ranks_notice_a_single_wrong_element(error):
+    values = rank.pattern(0, rank.FLOATS_PER_MIB)
+    mean = (values + 4 * values) / 2
+    assert rank.is_mean(mean, values, [0, 2])
+    mean[-1] += error
+    assert not rank.is_mean(mean, values, [0, 2])
