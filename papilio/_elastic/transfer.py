@@ -6,6 +6,7 @@ In a group with links, the receiver first compares hashes and selects the pieces
 """
 
 import collections
+import concurrent.futures
 import contextlib
 import itertools
 import pathlib
@@ -78,6 +79,12 @@ class Donor:
 
 def _ask(backend, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
     backend._send_state(torch.tensor([kind, start, stop]), donor, _REQUEST).wait()
+
+
+def _ask_all(donors: list[int], ask: Callable[[int], Any]) -> dict[int, concurrent.futures.Future]:
+    """Asks them at the same time, because all members wait for each round trip."""
+    with concurrent.futures.ThreadPoolExecutor(MOST_DONORS) as pool:
+        return {donor: pool.submit(ask, donor) for donor in donors}
 
 
 def available_memory() -> int:
@@ -169,10 +176,13 @@ def _select(
             received.write(piece.start, as_tensor(early[name]))
         wanted.append(not (same or fetched))
 
-    for donor in list(donors):
+    def tell(donor: int) -> None:
+        _ask(backend, donor, _SELECT)
+        backend._send_state(torch.tensor(wanted, dtype=torch.uint8), donor, _REQUEST).wait()
+
+    for donor, told in _ask_all(donors, tell).items():
         try:
-            _ask(backend, donor, _SELECT)
-            backend._send_state(torch.tensor(wanted, dtype=torch.uint8), donor, _REQUEST).wait()
+            told.result()
         except PeerFailed:
             donors.remove(donor)
             if not donors:
@@ -184,9 +194,9 @@ def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, l
     """Returns room for the first acceptable state, and the donors whose state has its layout."""
     error = PeerFailed("papilio: no member holds a state")
     skeletons, received = {}, None
-    for donor in donors:
+    for donor, answer in _ask_all(donors, lambda donor: _skeleton_of(backend, donor)).items():
         try:
-            skeleton = _skeleton_of(backend, donor)
+            skeleton = answer.result()
             received = received or Received(skeleton, own, available_memory())
             skeletons[donor] = skeleton
         except PeerFailed as failure:
