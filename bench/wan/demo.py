@@ -101,7 +101,7 @@ def plot(job: Demo, events: dict[str, float], path: pathlib.Path) -> None:
         for axes in (losses, members):
             axes.axvline(moment - zero, color=GREY, linestyle=":")
         place, box = losses.get_xaxis_transform(), {"color": "white", "pad": 1}
-        losses.text(moment - zero + 0.5, 0.93 - 0.12 * index, event, transform=place, bbox=box)
+        losses.text(moment - zero + 0.5, 0.29 - 0.12 * index, event, transform=place, bbox=box)
     losses.set(ylabel="loss of each member's batch", ylim=(0, None))
     losses.set_title(f"Equal weights after each of {len(job.steps(OBSERVER))} steps", loc="left")
     members.set_yticks(range(len(LINKS)), labels)
