@@ -10,7 +10,8 @@ namespace papilio {
 namespace {
 
 constexpr double kAssumedRate = 125'000;  // bytes per second of a member that was not measured
-constexpr double kLoad = 0.97;            // of the measured rates, so that queues stay empty
+constexpr double kSimilar = 0.7;
+constexpr double kLoad = 0.97;  // of the measured rates, so that queues stay empty
 
 double rateOf(const MemberRate& member) {
   return member.bytes_per_second > 0 ? member.bytes_per_second : kAssumedRate;
@@ -18,6 +19,23 @@ double rateOf(const MemberRate& member) {
 
 double total(const std::vector<double>& values) {
   return std::accumulate(values.begin(), values.end(), 0.0);
+}
+
+// Shares would amplify the noise of a measurement, so members with similar rates get their median.
+std::vector<MemberRate> levelled(std::span<const MemberRate> measured) {
+  std::vector<MemberRate> members(measured.begin(), measured.end());
+  std::vector<double*> rates;
+  for (MemberRate& member : members) {
+    if (member.present) rates.push_back(&member.bytes_per_second);
+  }
+  std::ranges::sort(rates, [](const double* a, const double* b) { return *a > *b; });
+  for (auto first = rates.begin(), end = first; first != rates.end(); first = end) {
+    end = std::find_if(first, rates.end(),
+                       [&](const double* one) { return *one < kSimilar * **first; });
+    const double median = (*first[(end - first - 1) / 2] + *first[(end - first) / 2]) / 2;
+    std::for_each(first, end, [&](double* one) { *one = median; });
+  }
+  return members;
 }
 
 // Of n members, one with the share x moves 1 + (n - 2) x tensors each way. The result is not
@@ -47,7 +65,7 @@ std::vector<double> sharesOf(std::span<const MemberRate> members, double present
 
 // The credits must cover three round trips. Larger chunks than necessary lengthen the round's end.
 std::uint32_t chunkBytesFor(double rate, Duration round_trip, std::size_t slots) {
-  const double wanted = rate * std::max(3 * toSeconds(round_trip) / kInternetCredits, 0.008);
+  const double wanted = rate * std::max(3 * toSeconds(round_trip) / kInternetCredits, 0.012);
   std::uint32_t bytes = 16 << 10;
   while (bytes < wanted && bytes < kMaxChunkBytes) bytes *= 2;
   return std::min(bytes, maxChunkBytes(static_cast<std::uint32_t>(slots), false));
@@ -63,7 +81,8 @@ double LinkPlan::pace(Rank a, Rank b) const {
   return paced ? kLoad * (share(a) + share(b)) / seconds_per_byte : 0;
 }
 
-LinkPlan makePlan(std::span<const MemberRate> members, Duration round_trip) {
+LinkPlan makePlan(std::span<const MemberRate> measured, Duration round_trip) {
+  const std::vector<MemberRate> members = levelled(measured);
   const auto present = static_cast<double>(std::ranges::count(members, true, &MemberRate::present));
   const std::vector<double> shares = sharesOf(members, present);
   LinkPlan plan{{}, 0, 0, round_trip, true};

@@ -38,7 +38,7 @@ struct LinkPlan {
 };
 
 // At least one member must be present. Equal inputs give equal plans on all processors.
-LinkPlan makePlan(std::span<const MemberRate> members, Duration round_trip);
+LinkPlan makePlan(std::span<const MemberRate> measured, Duration round_trip);
 
 // The plans of one group. They stay in place, because layouts refer to them.
 class LinkPlans {

@@ -1,5 +1,7 @@
 #include "process_group/links.hpp"
 
+#include <algorithm>
+#include <numeric>
 #include <thread>
 
 namespace papilio::pg {
@@ -37,17 +39,34 @@ std::vector<double> LinkClient::measure(const std::vector<std::string>& records,
   call([records, duration](control::LinkService& links) {
     for (const auto& record : records) links.flood(record, duration);
   });
-  std::this_thread::sleep_for(duration / 2);  // TCP needs some round trips to find the rate
-  auto before = byRecord();
-  const auto begin = std::chrono::steady_clock::now();
-  std::this_thread::sleep_for(duration / 2);
-  auto after = byRecord();
-  const double seconds = toSeconds(std::chrono::steady_clock::now() - begin);
-  std::vector<double> rates;
-  for (const auto& record : records) {
-    const std::uint64_t first = before[record].delivered;
-    rates.push_back(static_cast<double>(std::max(after[record].delivered, first) - first) /
-                    seconds);
+  // TCP needs some round trips to fill a link and backs off after losses, so the best period
+  // counts.
+  constexpr int kSamples = 40, kPeriod = 8;
+  struct Sample {
+    std::vector<double> bytes;
+    std::chrono::steady_clock::time_point when;
+  };
+  const auto take = [records](const control::LinkService& links) {
+    Sample sample{std::vector<double>(records.size()), std::chrono::steady_clock::now()};
+    for (const auto& link : links.list()) {
+      const auto place = std::ranges::find(records, link.record);
+      if (place != records.end()) sample.bytes[place - records.begin()] = link.delivered;
+    }
+    return sample;
+  };
+  const auto total = [](const auto& all) { return std::accumulate(all.begin(), all.end(), 0.0); };
+  std::vector<Sample> samples{call(take)};
+  std::vector<double> rates(records.size());
+  while (samples.size() <= kPeriod || samples.back().when < samples.front().when + duration) {
+    std::this_thread::sleep_for(duration / kSamples);
+    samples.push_back(call(take));
+    if (samples.size() <= kPeriod) continue;
+    const Sample &first = samples[samples.size() - 1 - kPeriod], &last = samples.back();
+    std::vector<double> period(records.size());
+    for (std::size_t i = 0; i < period.size(); ++i) {
+      period[i] = std::max(last.bytes[i] - first.bytes[i], 0.0) / toSeconds(last.when - first.when);
+    }
+    if (total(period) > total(rates)) rates = period;
   }
   return rates;
 }

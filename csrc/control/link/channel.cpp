@@ -17,8 +17,18 @@ bool Channel::adopt(const ConnectionPtr& connection, const LinkHello& theirs) {
   connection_->handOver([this](Kind kind, ByteView body) { onFrame(kind, body); },
                         [this](std::error_code, bool) { onEnd(); });
   connection_->onWritten([this] { write(); });
-  pace(std::exchange(pace_, 0));
   return true;
+}
+
+void Channel::tune(const std::string& against_loss) {
+  against_loss_ = congestionControl(against_loss);
+  setCongestion("reno");
+}
+
+void Channel::setCongestion(const std::string& name) {
+  if (!connection_ || name.empty()) return;
+  tuneForInternet(connection_->socket().native_handle(), name);
+  pace(std::exchange(pace_, 0));  // a change of the algorithm can switch pacing off
 }
 
 void Channel::hangUp() {
@@ -86,6 +96,7 @@ void Channel::pace(double bytes_per_second) {
 void Channel::flood(Duration duration) {
   flood_until_ = realTime() + duration;
   pace(0);
+  setCongestion(std::exchange(against_loss_, ""));
   write();
 }
 
@@ -96,6 +107,15 @@ void Channel::tick(Time now) {
     state_.onBytes(now);
   }
   acknowledge(now);
+  if (const TcpState state = against_loss_.empty() ? TcpState{} : tcp();
+      state.has_lost && (pace_ == 0 || state.window_rate < 0.9 * pace_)) {
+    setCongestion(std::exchange(against_loss_, ""));
+  }
+  if (flood_until_ == Time{} || now < flood_until_) return;
+  flood_until_ = {};
+  // Reno would need hundreds of round trips to recover from the losses that the test data has
+  // caused. A new connection is paced from its start, and reaches its rate without any.
+  onEnd();
 }
 
 bool Channel::healthy(Time now) const {

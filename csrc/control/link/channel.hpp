@@ -22,6 +22,9 @@ class Channel {
   std::uint64_t propose() { return state_.propose(); }
   // Returns false if the channel has a newer connection. Otherwise, call write() next.
   bool adopt(const ConnectionPtr& connection, const LinkHello& theirs);
+  // A paced connection is fastest with Reno, which never pauses to probe the path. It changes to
+  // `against_loss` when lost packets keep it below its pace.
+  void tune(const std::string& against_loss);
   void close();  // and drop what is retained
 
   void send(Kind kind, std::initializer_list<ByteView> parts);
@@ -41,6 +44,7 @@ class Channel {
   void onFrame(Kind kind, ByteView body);
   void onEnd();
   void hangUp();
+  void setCongestion(const std::string& name);
   void acknowledge(Time now);
 
   Resumption state_;
@@ -49,6 +53,7 @@ class Channel {
   std::uint64_t bytes_read_ = 0;        // as of the last tick
   std::uint64_t delivered_before_ = 0;  // by earlier connections
   double pace_ = 0;
+  std::string against_loss_;  // empty once the connection uses it
   Time flood_until_{};
 };
 

@@ -193,9 +193,7 @@ void Link::adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& t
                  tls::Role role) {
   const bool resumes = !lane.channel.healthy(realTime()) && lane.channel.state().received() > 0;
   if (!lane.channel.adopt(connection, theirs)) return connection->close();
-  if (crossesInternet()) {
-    tuneForInternet(connection->socket().native_handle(), site_.config.congestion);
-  }
+  if (crossesInternet()) lane.channel.tune(site_.config.congestion);
   if (role == tls::Role::listener) sayHello(lane, *connection, theirs.connection);
   std::error_code invalid;
   claimed_ = asio::ip::make_address(theirs.my_address, invalid);

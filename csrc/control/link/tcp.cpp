@@ -24,7 +24,8 @@ TcpState tcpStateOf(int socket) {
   std::memcpy(&acknowledged, &raw[kBytesAckedAt], sizeof acknowledged);
   return {std::chrono::microseconds(info.tcpi_rtt),
           acknowledged + std::uint64_t{info.tcpi_sacked} * info.tcpi_snd_mss,
-          info.tcpi_retransmits > 0 || info.tcpi_probes > 1};
+          info.tcpi_retransmits > 0 || info.tcpi_probes > 1, info.tcpi_total_retrans > 0,
+          1e6 * info.tcpi_snd_cwnd * info.tcpi_snd_mss / (info.tcpi_rtt + 1.0)};
 }
 
 void tuneForInternet(int socket, const std::string& congestion) {

@@ -26,6 +26,7 @@ void recordGlobalRanks(const GroupConfig& config) {
   const std::lock_guard lock(mutex);
   std::string pairs;
   for (std::uint32_t rank = 0; rank < config.records.size(); ++rank) {
+    if (config.records[rank].empty()) continue;
     if (config.name == "world") {
       if (!config.absent.contains(Rank{rank})) rank_by_record[config.records[rank]] = rank;
       continue;

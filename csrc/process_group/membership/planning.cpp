@@ -113,7 +113,8 @@ class Planning {
         up += atMost(row[other], kFastestRate);
         down += atMost(theirs[rank], kFastestRate);
       }
-      setRate(rank, std::min(up, down));
+      // `down` adds up different periods of the senders, so only a clear difference counts.
+      setRate(rank, down < 0.7 * up ? down : up);
     }
     process_.setLinkRate(rates_[active_.ring.rank].bytes_per_second);
     return !rows.empty();

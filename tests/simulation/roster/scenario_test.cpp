@@ -120,6 +120,24 @@ TEST(Scenario, WhoseDataTricklesIsLeftBehind) {
   for (const std::uint32_t other : {0U, 1U, 3U}) EXPECT_TRUE(world.in(Rank{other}));
 }
 
+TEST(Scenario, ASlowLinkIsBlamedOnlyIfThePlanExpectedMore) {
+  for (const double rate : {1e5, 1e9}) {
+    const MemberRate fast{true, true, 1e9};
+    LinkPlans plans;
+    plans.add(Seq{1}, makePlan(std::array{fast, fast, MemberRate{true, true, rate}, fast}, {}));
+    Job job = four(true);
+    job.plans = &plans;
+    job.rounds = 2;
+    job.numel = rate < 1e9 ? 250'000 : 4'000'000;  // equally many chunks
+    World world(job, 10);
+    world.blame(Rank{2});
+    for (const std::uint32_t other : {0U, 1U, 3U}) world.slow(Rank{2}, Rank{other}, 90ms);
+    world.run();
+    expectGood(world);
+    EXPECT_EQ(world.in(Rank{2}), rate < 1e9);
+  }
+}
+
 // A chunk takes ten patiences there, and any message up to one. If that rank is the chair, the
 // answers to one question never come together, and its questions keep others from being the chair.
 TEST(Scenario, WhoseLinkIsFullGoesAlone) {

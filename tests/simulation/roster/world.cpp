@@ -42,7 +42,7 @@ World::World(Job job, std::uint64_t seed, bool tells)
   for (std::uint32_t r = 0; r < job_.size; ++r) {
     Settings settings;
     settings.me = Rank{r};
-    settings.ground = {job_.size, {}, false, job_.hierarchical};
+    settings.ground = {job_.size, {}, false, job_.hierarchical, job_.plans};
     settings.patience = job_.patience;
     settings.returns = job_.returns;
     settings.busy_limit = job_.busy_limit;
@@ -90,7 +90,8 @@ ChunkIndex World::inTensor(Rank rank, Seq seq, ChunkIndex part) const {
 }
 
 Layout World::layoutOf(const RoundShape& shape, Seq seq) const {
-  return Layout::of(shape, job_.size, seq, {}, false);
+  return Layout::of(shape, job_.size, seq, {}, false,
+                    job_.plans != nullptr ? job_.plans->at(seq) : nullptr);
 }
 
 std::int64_t World::summed(const ContributorSet& ranks, Seq seq, ChunkIndex part) const {

@@ -36,7 +36,8 @@ struct Job {
   Duration busy_limit{};
   ContributorSet returned{};
   bool views = false;  // a boundary follows each round; the job ends where the next view begins
-  double damage = 0;   // of data messages
+  const LinkPlans* plans = nullptr;
+  double damage = 0;  // of data messages
 };
 
 class World {

@@ -46,8 +46,9 @@ struct Volunteer : Plane {
     Introduction out;
     service().introduce("127.0.0.1:" + std::to_string(other.port()),
                         [&](const Introduction& result) { out = result; });
-    EXPECT_TRUE(
-        pump({this, &other}, [&] { return !out.why.empty() || linkTo(other).state == "up"; }));
+    EXPECT_TRUE(pump({this, &other}, [&] {
+      return !out.why.empty() || (!out.record.empty() && linkTo(other).state == "up");
+    }));
     return out;
   }
 

@@ -30,6 +30,12 @@ TEST(LinkPlan, ForwardedAbsentAndUnmeasuredMembersReduceNothing) {
   EXPECT_EQ(plan.pace(Rank{1}, Rank{2}), 0);
 }
 
+TEST(LinkPlan, NoiseInTheMeasurementDoesNotChangeTheShares) {
+  const LinkPlan plan = makePlan(std::array{mbit(80), mbit(99), mbit(89), mbit(91)}, 40ms);
+  EXPECT_EQ(plan.ends, (std::vector<std::uint32_t>{16384, 32768, 49152, 65536}));
+  EXPECT_DOUBLE_EQ(plan.seconds_per_byte, 1.5 / mbit(90).bytes_per_second);
+}
+
 void expectPartition(const Layout& layout, const LinkPlan& plan) {
   std::uint64_t covered = 0;
   for (Rank rank{0}; rank.value < layout.groupSize(); ++rank.value) {
@@ -55,7 +61,7 @@ TEST(LinkPlan, RandomPlansCoverTheTensorAndOverloadNobody) {
     for (MemberRate& member : members) {
       if (random() % 4 != 0) member = mbit(1 << random() % 12, random() % 3 != 0);
     }
-    members[random() % members.size()] = mbit(10, seed % 2 == 0);
+    members[random() % members.size()] = mbit(8, seed % 2 == 0);
     const auto n = static_cast<std::uint32_t>(members.size());
     const LinkPlan plan = makePlan(members, 1ms * (random() % 300));
     for (Rank a{0}; a.value < n; ++a.value) {

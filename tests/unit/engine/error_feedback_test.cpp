@@ -44,6 +44,20 @@ Bytes tinyBesideLarge(DType dtype, std::uint64_t numel) {
   return out;
 }
 
+TEST(ErrorFeedback, AResidualOfAnotherChunkSizeIsDropped) {
+  const Tensor tensor(4096, DType::float32, tinyBesideLarge(DType::float32, 4096));
+  ErrorFeedback resized, fresh;
+  auto half = tensor.source(1);
+  half.numel /= 2;
+  resized.onCounted(half);
+  for (const std::uint64_t seq : {2, 3}) {
+    EXPECT_EQ(tensor.staged(resized, seq), tensor.staged(fresh, seq));
+    resized.onCounted(tensor.source(seq));
+    fresh.onCounted(tensor.source(seq));
+  }
+  EXPECT_EQ(resized.bytes(), fresh.bytes());
+}
+
 TEST(ErrorFeedback, OverManyRoundsEverythingArrives) {
   constexpr std::uint64_t kNumel = 5003;
   constexpr int kRounds = 200;

@@ -202,7 +202,7 @@ TEST_F(Rdma, ReportsPeersWithoutCardsOnce) {
   std::filesystem::remove_all(root);
   start(first, config(2));
   expectTcp();
-  const Lane third(config(3));
+  Lane third(config(3));
   a->transport->setRoute(third.process, route);
   a->connect(1, third);
   EXPECT_THAT(warnings, ElementsAre(HasSubstr("to reach rank 2: that peer offers no RDMA card")));
