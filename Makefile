@@ -17,6 +17,7 @@ Build
 
 Check
   demo             Train a small GPT through three faults
+  demo-wan         Train with six members on an emulated internet; needs root
   test             Run the tests of CI
   lint             Check format, style, types and layout
   lint-new         Check the C++ lines that are new since c70aba7
@@ -32,6 +33,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   trainings        Run DDP programs through every fault
   programs         Compare 300 generated training programs with their replays
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
+  wan-tests        Test members behind NAT and slow links; needs root
   finetune         Fine-tune distilgpt2 through a kill and a restart
   soak-sim         Simulate a million collectives under random faults
   mutants          Disable each protocol rule and find the test that notices
@@ -42,6 +44,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
 
 Measure
   benchmarks       Measure and write docs/benchmarks.md (30 minutes)
+  wan              Compare with Gloo on emulated internet links; needs root
   bench            Compare collectives with Gloo
   bench-peers      Compare collectives with MPICH and Open MPI
   bench-faults     Measure a kill, a freeze and a straggler
@@ -97,6 +100,17 @@ programs: extension
 clusters: extension
 	@tools/build.sh release papilio_fake_device
 	@$(PY) -m pytest -q tests/clusters $(CLUSTERS_ARGS)
+
+# Hosts behind emulated internet links. WAN_ARGS takes the flags of each program.
+.PHONY: wan wan-tests demo-wan
+wan: extension
+	@$(PY) bench/wan/table.py $(WAN_ARGS)
+
+wan-tests: extension
+	@$(PY) -m pytest -q tests/wan $(WAN_ARGS)
+
+demo-wan: extension
+	@$(PY) bench/wan/demo.py $(WAN_ARGS)
 
 # Every fault in every phase, size and number of ranks; CHAOS_ARGS takes e.g. --only SIGKILL "8 ranks"
 chaos: extension

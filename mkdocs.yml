@@ -59,6 +59,7 @@ nav:
       - Run on several nodes: clusters.md
       - Run on SLURM: slurm.md
       - Run on Kubernetes: kubernetes.md
+      - Train over the internet: internet.md
       - Use RDMA: rdma.md
       - Train on GPUs: gpu.md
       - Operate a job: operations.md
@@ -70,9 +71,11 @@ nav:
       - Commands: commands.md
       - Collectives: collectives.md
       - c10d features: c10d.md
+      - Links: links.md
       - Reports and events: reports.md
       - Messages: messages.md
       - Benchmarks: benchmarks.md
+      - Internet measurements: internet-results.md
       - Fault test results: results.md
   - Design:
       - Algorithms: algorithms.md
