@@ -22,7 +22,11 @@ def test_a_member_behind_nat_survives_the_crash_of_its_only_partner(tmp_path):
         founder = job.start()
         founder.trains_with(0, 1)
         assert "starts the job again" not in founder.text
-        job.finish(founder, anna)
+        assert founder.steps()[0] in anna.steps()
+        anna.crash_rank()
+        founder.says("reported by its host")
+        founder.trains_with(0)
+        job.finish(founder)
 
 
 def test_a_founder_without_members_resumes_from_its_checkpoint(tmp_path):

@@ -16,7 +16,6 @@ import papilio
 
 dist.init_process_group("papilio")
 rank, size = dist.get_rank(), dist.get_world_size()
-print(f"process {os.getpid()}")
 first_three = dist.new_group([0, 1, 2])
 for attempt in (
     lambda: dist.all_gather_object([0] * size, 1),
@@ -49,4 +48,6 @@ for step in job.steps(10**6):
         print(json.dumps(line | {"weights": layer.weight[0].tolist()}))
         if stop:
             break
+dist.all_reduce(own, group=dist.new_group())
+print(f"a new group has {own.nonzero().flatten().tolist()}")
 dist.destroy_process_group()

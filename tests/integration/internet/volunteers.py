@@ -11,7 +11,6 @@ import forked
 import pytest
 from cluster import free_port, wait_until
 
-from bench.wan.processes import CLONE_NEWNET, system_call
 from papilio._internet import owner
 
 SCRIPT = pathlib.Path(__file__).with_name("volunteer_script.py")
@@ -26,29 +25,37 @@ def own_job(port=29600, slots=4, name="default"):
     return job
 
 
-def _main(network, arguments, environment, log):
-    if network:
-        with open(f"/run/netns/{network}") as namespace:
-            system_call("setns", namespace.fileno(), CLONE_NEWNET)
-    forked._main(["papilio", *map(str, arguments)], environment, [log, log])
+class LocalProcess:
+    """Offers the interface of a bed's processes on loopback."""
+
+    def __init__(self, arguments, variables, log):
+        log.touch()
+        environment = os.environ | variables | {"PAPILIO_INTERFACE": "127.0.0.1"}
+        self._child = forked._CONTEXT.Process(
+            target=forked._main, args=(arguments, environment, [log, log])
+        )
+        self._child.start()
+        self.pid, self.kill, self.text = self._child.pid, self._child.kill, log.read_text
+
+    def poll(self):
+        return self._child.exitcode
+
+    def wait(self, seconds):
+        self._child.join(seconds)
+        return self.poll()
 
 
 class Command:
-    def __init__(self, network, arguments, environment, log):
-        self.log = log
-        log.touch()
-        self.process = forked._CONTEXT.Process(
-            target=_main, args=(network, arguments, environment, log)
-        )
-        self.process.start()
+    def __init__(self, process):
+        self.process = process
 
     @property
     def text(self):
-        return self.log.read_text()
+        return self.process.text()
 
     def _wait(self, condition, what):
-        wait_until(lambda: condition() or self.process.exitcode is not None, 70, what)
-        assert condition(), f"{self.log.name} ended before {what}"
+        wait_until(lambda: condition() or self.process.poll() is not None, 70, what)
+        assert condition(), f"the command ended before {what}"
 
     def says(self, words):
         self._wait(lambda: words in self.text, repr(words))
@@ -62,7 +69,11 @@ class Command:
         self._wait(lambda: self.text.count(wanted, start) >= 3, wanted)
 
     def rank_pid(self):
-        return int(re.findall(r"\] process (\d+)", self.text)[-1])
+        for status in pathlib.Path("/proc").glob("[0-9]*/status"):
+            with contextlib.suppress(OSError):
+                if f"PPid:\t{self.process.pid}\n" in status.read_text():
+                    return int(status.parent.name)
+        raise AssertionError("the launcher has no rank")
 
     def crash_rank(self):
         os.kill(self.rank_pid(), signal.SIGKILL)
@@ -71,11 +82,10 @@ class Command:
     def kill(self):
         """The ranks die with their launcher."""
         self.process.kill()
-        self.process.join()
+        self.status()
 
     def status(self):
-        self.process.join(70)
-        return self.process.exitcode
+        return self.process.wait(70)
 
 
 class Volunteers(contextlib.ExitStack):
@@ -88,13 +98,13 @@ class Volunteers(contextlib.ExitStack):
         self.enter_context(pytest.MonkeyPatch.context()).setenv("PAPILIO_HOME", f"{folder}/0")
 
     def command(self, host, *arguments):
-        environment = os.environ | {"PAPILIO_HOME": f"{self.folder}/{host}"}
-        if not self.bed:
-            environment["PAPILIO_INTERFACE"] = "127.0.0.1"
-        log = self.folder / f"{len(self.commands)}-host{host}.log"
-        command = Command(self.bed and self.bed.hosts[host], arguments, environment, log)
+        line, home = ["papilio", *map(str, arguments)], {"PAPILIO_HOME": f"{self.folder}/{host}"}
+        if self.bed:
+            command = Command(self.bed.python(host, ["-m", *line], home))
+        else:
+            command = Command(LocalProcess(line, home, self.folder / f"{len(self.commands)}.log"))
         self.commands.append(command)
-        self.callback(lambda: print(command.log, re.sub(r'.*\{"step".*\n', "", command.text)))
+        self.callback(lambda: print(f"host {host}:", re.sub(r'.*\{"step".*\n', "", command.text)))
         self.callback(command.kill)
         return command
 
@@ -119,6 +129,8 @@ class Volunteers(contextlib.ExitStack):
     def finish(self, *running):
         (self.folder / "stop").touch()
         assert [command.status() for command in running] == [0] * len(running)
+        for command in running:
+            assert f"a new group has {command.steps()[-1]['members']}" in command.text
         weights = {}
         for line in (line for command in running for line in command.steps()):
             assert sum(line["weights"]) == pytest.approx(line["step"] + 1)
