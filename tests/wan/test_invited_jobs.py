@@ -1,5 +1,6 @@
 """Jobs with invitations whose founders and volunteers crash, return and are revoked."""
 
+import pytest
 from cluster import free_port, wait_until
 from volunteers import Volunteers
 
@@ -8,6 +9,7 @@ from papilio._internet import invitation, revocations
 from papilio._internet.folder import JobFolder
 
 LINK = (50, 50, 5)
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_a_member_behind_nat_survives_the_crash_of_its_only_partner(tmp_path):
