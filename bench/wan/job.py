@@ -90,7 +90,9 @@ class Members:
         for host, process in self.processes.items():
             last = [(step["step"], step["counted"]) for step in self.steps(host)[-6:]]
             lines.append(f"host {host}: exit status {process.poll()}, (step, members) {last}")
-            lines += [f"    {line}" for _, line in process.output if not self.parse(line)][-25:]
+            # A forked process that exits prints a long leak report of torch's Triton bindings.
+            messages = process.text().partition("nanobind: leaked")[0].splitlines()
+            lines += [f"    {line}" for line in messages if not self.parse(line)][-25:]
         return "\n".join(lines)
 
 

@@ -40,7 +40,10 @@ def _server() -> tuple[socket.socket, subprocess.Popen]:
     with theirs:
         command = [sys.executable, "-u", __file__]
         env = os.environ | _ONE_THREAD
-        return ours, subprocess.Popen(command, stdin=theirs, env=env, start_new_session=True)
+        # Children write to pipes, so they must not inherit a sys.stdout that expects a file.
+        return ours, subprocess.Popen(
+            command, stdin=theirs, stdout=subprocess.PIPE, env=env, start_new_session=True
+        )
 
 
 def _ask(request: dict[str, Any], *descriptors: int) -> Any:

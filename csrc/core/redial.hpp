@@ -22,7 +22,7 @@ class Redial {
   Due look(Time now, Path path, bool isolated) {
     if (since_ == kNever || path != path_) {
       // A direct call gets a head start, unless the link has needed forwarding before.
-      relayed_at_ = now + (path_ == Path::relayed ? 0ms : 750ms) + (leads_ ? 0ms : 750ms);
+      relayed_at_ = now + (path_ == Path::relayed ? 0ms : 750ms) + (leads_ ? 0ms : 1500ms);
       since_ = direct_at_ = now;
       path_ = path;
     }
@@ -31,7 +31,8 @@ class Redial {
     // A dead peer cannot be told from an absent one, so calls to it must become rare.
     const Duration pause = (now - since_) / 4;
     const Duration longest = path == Path::relayed ? 60s : isolated ? 1s : 5s;
-    if (due.direct) direct_at_ = now + std::clamp<Duration>(pause, 100ms, longest);
+    const Duration shortest = path == Path::relayed ? 2s : 100ms;
+    if (due.direct) direct_at_ = now + std::clamp(pause, shortest, longest);
     if (due.relayed) relayed_at_ = now + std::clamp<Duration>(pause, 500ms, 60s);
     return due;
   }

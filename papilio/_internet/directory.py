@@ -125,7 +125,7 @@ class Directory:
             record = link["record"]
             if link["state"] == "ended":
                 self._peers.pop(record, None)
-                self.is_revoked |= "revoked" in link["why"]
+                self.is_revoked |= "revoked this invitation" in link["why"]
             elif record in self._peers:
                 self._peers[record].link = link
             elif link["state"] != "connecting":

@@ -92,6 +92,7 @@ bool parseOne(std::span<const std::byte> input) {
   asio::ip::tcp::socket socket(io);
   socket.connect(record.endpoints.front());
   socket.set_option(asio::socket_base::linger(true, 0));  // or the ports would run out
+  socket.set_option(asio::ip::tcp::no_delay(true));
   tls::Session session(context, tls::Role::dialer);
   for (bool sent = false; !sent;) {
     Bytes received(socket.available()), wire, ignored;

@@ -24,14 +24,18 @@ Link::Link(Site& site, Observer& observer, const std::string& record)
       data_(makeLane(Purpose::data)) {}
 
 Link::Lane Link::makeLane(Purpose purpose) {
-  const bool lower = site_.own.process < record_.process;
-  return {
-      purpose,
-      Channel(lower, {[this](Kind kind, ByteView body) { observer_.onMessage(*this, kind, body); },
-                      [this] { observer_.onRoom(*this); }, [this] { observer_.onInterrupted(); }}),
-      Redial(lower),
-      {},
-      site_.own.process.value ^ record_.process.value};
+  return {purpose,
+          Channel(leads(),
+                  {[this](Kind kind, ByteView body) { observer_.onMessage(*this, kind, body); },
+                   [this] { observer_.onRoom(*this); }, [this] { observer_.onInterrupted(); }}),
+          Redial(leads()),
+          {},
+          site_.own.process.value ^ record_.process.value};
+}
+
+bool Link::leads() const {
+  const std::uint64_t own = site_.own.process.value, theirs = record_.process.value;
+  return (own < theirs) != ((own + theirs) % 2 == 0);
 }
 
 bool Link::crossesInternet() const {
@@ -92,28 +96,50 @@ void Link::hurry() {
   data_.redial.hurry();
 }
 
-void Link::tick(Time now, const std::vector<Endpoint>& forwarders, bool isolated) {
+void Link::tick(Time now, bool isolated) {
   control().tick(now);
   data().tick(now);
   const Duration unheard = now - std::max(begun_, control().state().heard());
   if (unheard > site_.config.resume_limit && silence(now) > Duration{}) {
     return end(engine::DownCause::unreachable, "reconnecting timed out: " + why_);
   }
-  dial(control_, control_.redial.look(now, pathOf(control(), now), isolated), forwarders);
+  dial(control_, now, isolated);
   // After a while, one channel is enough to find out when the peer is back.
   if (unheard > 5s) return data_.redial.hurry();
-  dial(data_, data_.redial.look(now, pathOf(data(), now), isolated), forwarders);
+  dial(data_, now, isolated);
 }
 
-void Link::dial(Lane& lane, Redial::Due due, const std::vector<Endpoint>& forwarders) {
+void Link::dial(Lane& lane, Time now, bool isolated) {
+  const Redial::Path path = pathOf(lane.channel, now);
+  const Redial::Due due = lane.redial.look(now, path, isolated);
+  lane.needs_forwarder = path == Redial::Path::none && (lane.needs_forwarder || due.relayed);
   std::erase_if(lane.calls, [](const auto& call) { return call->over(); });
   if (due.direct) {
     int before = 0;
     for (const Endpoint& way : ways()) place(lane, {way, {}, kBetweenWays * before++});
   }
-  if (due.relayed && !forwarders.empty()) {
-    place(lane, {forwarders[lane.turn++ % forwarders.size()], record_.process});
+}
+
+bool Link::Lane::callsThrough(const std::vector<Endpoint>& forwarders) const {
+  return std::ranges::any_of(calls, [&](const auto& call) {
+    return !call->over() && call->target().behind &&
+           std::ranges::count(forwarders, call->target().endpoint) > 0;
+  });
+}
+
+int Link::callsThrough(const std::vector<Endpoint>& forwarders) const {
+  return (control_.callsThrough(forwarders) ? 1 : 0) + (data_.callsThrough(forwarders) ? 1 : 0);
+}
+
+int Link::dialThrough(const std::vector<Endpoint>& forwarders) {
+  int started = 0;
+  for (Lane* lane : {&control_, &data_}) {
+    if (ended_ || !lane->needs_forwarder || lane->callsThrough(forwarders)) continue;
+    lane->needs_forwarder = false;
+    place(*lane, {forwarders[lane->turn++ % forwarders.size()], record_.process});
+    ++started;
   }
+  return started;
 }
 
 void Link::place(Lane& lane, const Call::Target& target) {

@@ -36,8 +36,12 @@ class Link {
   Duration silence(Time now) const;
   LinkInfo info() const;
 
-  // `forwarders` are the addresses of members that could forward a connection.
-  void tick(Time now, const std::vector<Endpoint>& forwarders, bool isolated);
+  void tick(Time now, bool isolated);
+  // `forwarders` are the addresses of the members that could forward a connection now.
+  int callsThrough(const std::vector<Endpoint>& forwarders) const;
+  // Starts the forwarded calls that are due, and returns their number.
+  int dialThrough(const std::vector<Endpoint>& forwarders);
+  bool leads() const;  // true at exactly one end, and for about half of a process's links
   void hurry();
   void onReachedAt(const Endpoint& endpoint);
   void onRoundTrip(Duration took);
@@ -51,11 +55,14 @@ class Link {
     Redial redial;
     std::vector<std::shared_ptr<Call>> calls{};
     std::uint64_t turn = 0;  // among the forwarders
+    bool needs_forwarder = false;
+
+    bool callsThrough(const std::vector<Endpoint>& forwarders) const;
   };
 
   Lane makeLane(Purpose purpose);
   bool crossesInternet() const;
-  void dial(Lane& lane, Redial::Due due, const std::vector<Endpoint>& forwarders);
+  void dial(Lane& lane, Time now, bool isolated);
   void place(Lane& lane, const Call::Target& target);
   void onSecured(Lane& lane, Call& call);
   void onAnswer(Lane& lane, Call& call, Kind kind, ByteView body);

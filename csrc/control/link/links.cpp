@@ -9,6 +9,7 @@ namespace {
 constexpr Duration kTick = 100ms;
 constexpr std::size_t kMostOpenLinks = 2048;
 constexpr std::size_t kMostCalls = 256;
+constexpr int kMostForwardedCalls = 4;
 constexpr std::uint64_t kMostUnsentMail = 8 << 20;
 
 }  // namespace
@@ -69,9 +70,22 @@ void Links::tick() {
   }
   for (Link* link : std::vector(open_)) {
     if (was_isolated && !isolated_) link->hurry();
-    if (!link->ended()) link->tick(now, forwarders, isolated_);
+    if (!link->ended()) link->tick(now, isolated_);
   }
+  if (!forwarders.empty()) dialThrough(forwarders);
   forwarder_.tick(now);
+}
+
+// A forwarded call costs three handshakes. Without a limit, members that start together would
+// overload their forwarders, time out and call again.
+void Links::dialThrough(const std::vector<Endpoint>& forwarders) {
+  int room = kMostForwardedCalls;
+  for (const Link* link : open_) room -= link->callsThrough(forwarders);
+  for (const bool leading : {true, false}) {
+    for (Link* link : open_) {
+      if (room > 0 && link->leads() == leading) room -= link->dialThrough(forwarders);
+    }
+  }
 }
 
 void Links::refuse(Connection& connection, const std::string& why) {
@@ -228,7 +242,7 @@ void Links::revoke(const std::vector<std::uint64_t>& serials) {
   site_.revoked.insert(serials.begin(), serials.end());
   for (auto& [record, link] : links_) {
     if (const auto& member = link.member(); member && site_.isRevoked(*member)) {
-      link.end(engine::DownCause::connection_closed, "the owner has withdrawn its invitation");
+      link.end(engine::DownCause::connection_closed, "the owner has revoked its invitation");
     }
   }
 }

@@ -40,6 +40,7 @@ class Links final : public LinkService, private Link::Observer {
   Link* linkTo(const std::string& record);  // null for this process, and if there are too many
   void tickIn(Duration delay);
   void tick();
+  void dialThrough(const std::vector<Endpoint>& forwarders);
   void onHello(const ConnectionPtr& connection, ByteView body);
   void onForward(const ConnectionPtr& connection, ProcessId callee);
   void onRing(const Link& forwarder, std::uint64_t token);
