@@ -25,6 +25,10 @@ class Refused(Exception):
     """This rank cannot enter the job; the text says why and what to do."""
 
 
+class RefusedForGood(Refused):
+    """A restart of the rank would be refused too."""
+
+
 def first_view(place: str, records: list[str]) -> dict:
     return {
         "id": zlib.crc32(repr((place, records)).encode()),
@@ -66,7 +70,7 @@ class Entrance:
     def _look(self, wanted: int) -> dict | None:
         directory = self._directory
         if directory.is_revoked:
-            raise Refused(REVOKED)
+            raise RefusedForGood(REVOKED)
         if members := directory.members():
             self._quiet_since = time.monotonic()
             self._awaited = "the connected members to answer"
@@ -78,7 +82,7 @@ class Entrance:
         settled, outcomes = directory.has_dialled_all(), directory.dialer.outcomes()
         for address, outcome in outcomes.items():
             if outcome.final and settled and not directory.members():
-                raise Refused(f"the member at {address} refuses it: {outcome.why}")
+                raise RefusedForGood(f"the member at {address} refuses it: {outcome.why}")
         if self._rank == 0:
             return self._found(wanted, settled)
         failures = "; ".join(

@@ -15,10 +15,11 @@ from papilio import _environment, _options, _torch_compat
 from papilio._elastic import exchange
 from papilio._internet import addresses, invitation, rates
 from papilio._internet.directory import Directory
-from papilio._internet.entrance import Entrance, Refused, first_view
+from papilio._internet.entrance import Entrance, Refused, RefusedForGood, first_view
 from papilio._internet.folder import JobFolder, RankLock
 from papilio._internet.greeting import Greeting
 from papilio._internet.monitor import Monitor
+from papilio._launch.status import EXIT_REFUSED
 
 _world: Any = None  # the default group's backend
 _cleanup = contextlib.ExitStack()
@@ -76,10 +77,12 @@ def begin_group(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
         return _begin_world(options, settings, create)
     except BaseException as error:
         stop()
+        text = f"papilio: rank {options.group_rank} cannot join the job: {error}"
+        if isinstance(error, RefusedForGood):
+            print(text, file=sys.stderr)
+            raise SystemExit(EXIT_REFUSED) from None
         if isinstance(error, Refused):
-            raise dist.DistBackendError(
-                f"papilio: rank {options.group_rank} cannot join the job: {error}"
-            ) from None
+            raise dist.DistBackendError(text) from None
         raise
 
 
@@ -105,7 +108,7 @@ def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     _world = monitor.world = backend
     directory.wake()
     if backend._alone:
-        say("has found the job, and joins it after two steps alone (this needs papilio.attach())")
+        say("has found the job, and joins it two steps after the script calls papilio.attach()")
     return backend
 
 

@@ -12,6 +12,7 @@ from papilio._internet import addresses
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import REVOKED
 from papilio._internet.folder import JobFolder
+from papilio._launch.status import EXIT_REFUSED
 
 _SETTLE = 3.0  # seconds for which a condition must hold, so that a change of view triggers nothing
 
@@ -37,7 +38,7 @@ class Monitor:
             directory.own, starts=False, place=place if inside else ""
         )
         if directory.is_revoked:
-            self._end(REVOKED)
+            self._end(REVOKED, EXIT_REFUSED)
         runs = {heard.place for heard in directory.members().values()}
         if self._begins("replaced", not inside and bool(runs) and place not in runs):
             self._end("the founder has started the job again; run the same command to join it")
@@ -86,10 +87,10 @@ class Monitor:
         hosts = {rank for rank, scope in scopes if scope == widest}
         return hosts.pop() if len(hosts) == 1 else None
 
-    def _end(self, why: str) -> NoReturn:
+    def _end(self, why: str, status: int = 1) -> NoReturn:
         """An exception cannot reach the training thread, which would continue alone or wait."""
         try:
             print(f"papilio: rank {self._directory.own.rank} exits: {why}", file=sys.stderr)
             sys.stderr.flush()
         finally:
-            os._exit(1)
+            os._exit(status)

@@ -17,7 +17,7 @@ import time
 from papilio._launch.invited import InvitedJob
 from papilio._launch.output import Pipe, ready, say
 from papilio._launch.rendezvous import Rendezvous
-from papilio._launch.status import EXIT_ALL_FAILED, EXIT_SOME_FAILED, CannotStart
+from papilio._launch.status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
 _PR_SET_PDEATHSIG = 1
 
@@ -122,6 +122,8 @@ class Launcher:
             while ready(pipe.file) and pipe.read():
                 pass
             self._close(pipe)
+        if status == EXIT_REFUSED and isinstance(self._rendezvous, InvitedJob):
+            return say(f"rank {child.rank} is not restarted, because the job refuses it")
         self._rendezvous.on_rank_ended(child.rank)
         if status == 0:
             return
@@ -232,6 +234,8 @@ class Launcher:
                 + (f", restarts {child.restarts}" if child.restarts else "")
             )
         if self.signals:
+            if isinstance(self._rendezvous, InvitedJob):
+                say("this host has left the job; run the same command to return")
             return 128 + self.signals[0]
         if failed == 0 or (self.options.keep_going and failed < len(self.children)):
             return 0

@@ -8,6 +8,7 @@ EXIT_SOME_FAILED = 1
 EXIT_ALL_FAILED = 2
 EXIT_USAGE = 64
 EXIT_CANNOT_START = 69
+EXIT_REFUSED = 77  # of a rank with a revoked invitation or another version; it is not restarted
 
 
 class Parser(argparse.ArgumentParser):

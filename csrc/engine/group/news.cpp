@@ -75,7 +75,8 @@ void News::sayWhoLeads(const fault::Event& event) const {
   if (group_.config.name != "world" || event.reason == Reason::left || !leads) return;
   group_.log(LogLevel::warn, event.seq,
              "this rank is now the lowest live rank. If the script saves checkpoints only on rank "
-             "0, none are being saved; save on papilio.leader() instead");
+             "0, none are being saved; save on papilio.leader() instead. Those of attach() now go "
+             "to the disk of this rank");
 }
 
 void News::sayWhoIsLeftOut(const fault::Report& report) {

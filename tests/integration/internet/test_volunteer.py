@@ -13,7 +13,7 @@ def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkey
     with Volunteers(tmp_path) as job:
         founder = job.start("--announce", "localhost")
         invitation = job.invite("anna")
-        anna = job.join(1, invitation)
+        anna = job.join(1, invitation, "--restarts", "3")
         founder.trains_with(0)
         assert doctor(["--join", str(invitation)]) == 0
         report = capsys.readouterr().out
@@ -32,6 +32,7 @@ def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkey
 
         assert revoke.main(["anna"]) == 0
         assert anna.status() == 2 and "has revoked this invitation" in anna.text
+        assert "is not restarted" in anna.text and "restart 1" not in anna.text
         founder.trains_with(0)
         monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "elsewhere"))
         assert doctor(["--join", str(invitation)]) == 1
