@@ -35,7 +35,8 @@ overlaps with compute.
 Each system in turn trains a GPT of 3.3 M parameters for two minutes, and one rank gets SIGKILL in
 each minute. The model itself counts the samples whose gradients it has received, so discarded and
 repeated steps do not count. A run is valid only if each killed rank trains again and all ranks end
-with equal weights. Restarting ranks compete with the others for the CPUs.
+with equal weights. Restarting ranks compete with the others for the CPUs. The runs are not paired,
+and the order of Papilio and torchft has differed between machines.
 
 - Papilio runs under `papilio run` with `attach()` and default options.
 - torchft runs four replicas, each under its own torchrun. As in its DDP example, it uses Gloo with

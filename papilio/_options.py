@@ -173,8 +173,6 @@ def _choice(value: str, choices: tuple) -> str:
     word = value.strip().lower()
     if "off" in choices and word in _environment.OFF:
         return "off"
-    if "on" in choices and word in _environment.ON:
-        return "on"
     return word if word in choices else value
 
 

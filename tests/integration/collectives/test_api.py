@@ -75,7 +75,7 @@ def test_peers(ranks):
         for peer in peers:
             assert set(peer) == {
                 *("rank", "state", "incarnation", "lane", "address"),
-                *("rtt", "goodput", "lag", "last_seen", "norm"),
+                *("rtt", "goodput", "lag", "last_seen", "norm", "bandwidth", "share"),
             }
             assert peer["incarnation"] > 0
             if peer["rank"] == rank:

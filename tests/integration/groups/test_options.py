@@ -65,7 +65,7 @@ def test_every_field_has_its_variable(field, monkeypatch):
     default = _options._DEFAULTS[field]
     other = {"mode": "strict", "fallback": "zero", "nonfinite": "drop"}
     other |= {"integrity": "header", "transport": "ucx", "quorum": "live", "codec": "int8"}
-    other |= {"hierarchy": "host", "gpu_direct": "auto", "substitute": "raise"}
+    other |= {"hierarchy": "host", "gpu_direct": "auto", "substitute": "raise", "encryption": "on"}
     if field == "host_backend":  # means nothing without
         monkeypatch.setenv("PAPILIO_HIERARCHY", "host")
     value = other.get(field, "text" if isinstance(default, str) else 2)

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 from cluster import Cluster, wait_until
-from test_start import BY_VARIABLES, drop, joins, ranks_at
+from test_start import BY_VARIABLES, drop, joins, ranks_at, start
 
 from papilio.bench import hosts
 
@@ -123,6 +123,25 @@ def test_a_rank_that_misses_the_failure_does_not_start_alone(net):
         assert "failed to start" in causes([ranks[1]])[0]
 
 
+def test_one_option_encrypts_a_cluster_which_still_sees_deaths_at_once(net):
+    average = """
+x = torch.full((1 << 20,), float(rank))
+dist.all_reduce(x, dist.ReduceOp.AVG)
+result = [x.unique().tolist(), [peer.lane for peer in papilio.peers()]]
+"""
+    options = {"PAPILIO_ENCRYPTION": "on", "PAPILIO_PATIENCE": "600"}
+    with ranks_at(net, [0, 1], [{}] * 2, **STORE, **options) as ranks:
+        assert all(answer["ok"] for answer in start(ranks, BY_VARIABLES))
+        begin(ranks, average)
+        results = [rank.receive()["result"] for rank in ranks]
+        assert results == [[[0.5], ["self", "tls"]], [[0.5], ["tls", "self"]]]
+        sent = ranks[1].run("result = papilio.stats()['bytes']")
+        assert sent["ucx"]["sent"] == 0 and sent["tls"]["sent"] >= 4 << 20
+        assert "10.213." not in on(net, 1, "ss -Hltn")  # UCX has opened no external port
+        ranks[0].kill()
+        assert ranks[1].run(average)[0] == [1.0]
+
+
 def test_a_stall_towards_a_rank_behind_nat_evicts_nobody(net):
     """Rank 0's data stalls until it tries a second connection, which rank 1 can never accept."""
     drop(net, 1, CALLS)
@@ -136,6 +155,7 @@ for _ in range(25):
     assert x.unique().tolist() == [0.5]
 """
     options = {"PAPILIO_LISTEN": "30000", "PAPILIO_MODE": "bounded", "PAPILIO_PATIENCE": "3"}
+    options["PAPILIO_UCX_TLS"] = "tcp"  # a stream would carry the data past the stalled port
     with ranks_at(net, [0, 1], [{}] * 2, **STORE, **options) as ranks:
         joins(ranks, BY_VARIABLES)
         drop(net, 1, "tcp sport 30001")
