@@ -44,7 +44,7 @@ def _conditions(cells: Cells) -> str:
         f"All hosts shared {host['cpus']} CPUs ({host['cpu']}) at a load of up to "
         f"{max(cell.load for cell in cells.values()):.1f}. In the worst measurement, the emulator "
         f"delivered frames {max(cell.late_ms for cell in cells.values()):.1f} ms late on average. "
-        f"With default options, Papilio chose `{_native.load().congestion_control()}` as its "
+        f"With default options, Papilio could use `{_native.load().congestion_control()}` as its "
         f"congestion control, and Gloo used the machine's default, `{default}`.",
         120,
     )
