@@ -1,7 +1,5 @@
 """The public interface of a training whose ranks may leave and return."""
 
-import math
-import numbers
 import os
 import pathlib
 import sys
@@ -10,33 +8,32 @@ from typing import Any
 
 from papilio._elastic import link_discovery
 from papilio._elastic.companions import innermost
-from papilio._elastic.job import Job, Settings
+from papilio._elastic.job import Job
 from papilio._elastic.loop import Loop
+from papilio._elastic.settings import Settings, checked_integer
 from papilio._groups import _backend
 
-_YEAR = 365 * 24 * 3600.0  # longer waits mean "for ever"
 _attached: dict[int, "Attachment"] = {}  # by the number of the group's backend in this process
-
-
-def _integer(name: str, value: Any, least: int) -> int:
-    if isinstance(value, bool) or not hasattr(value, "__index__") or value < least:
-        raise ValueError(f"papilio: {name}={value!r} must be an integer of at least {least}")
-    return int(value)
-
-
-def _number(name: str, value: Any, least: float) -> float:
-    if not isinstance(value, numbers.Real) or not float(value) >= least:
-        raise ValueError(f"papilio: {name}={value!r} must be a number of at least {least:g}")
-    return float(value)
 
 
 class Attachment:
     """The job that ``attach()`` returns. It owns the step, the epoch and the data position."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, loop: Loop | None = None) -> None:
         self._job = job
-        self._loop = Loop(job)
+        self._loop = loop or Loop(job)
         self._closed = False
+
+    def _begin(self, hook: bool) -> None:
+        job = self._job
+        try:
+            job.begin()
+        except BaseException:
+            job.close(well=False)
+            raise
+        _attached[job.backend._number] = self
+        if hook:
+            job.replica.optimizers[-1].register_step_post_hook(lambda *_: self.step_boundary())
 
     @property
     def step(self) -> int:
@@ -46,7 +43,7 @@ class Attachment:
 
     @step.setter
     def step(self, step: int) -> None:
-        self._loop.set_step(_integer("job.step", step, 0))
+        self._loop.set_step(checked_integer("job.step", step, 0))
 
     @property
     def epoch(self) -> int:
@@ -55,7 +52,7 @@ class Attachment:
 
     @epoch.setter
     def epoch(self, epoch: int) -> None:
-        self._job.position.begin_epoch(_integer("job.epoch", epoch, 0))
+        self._job.position.begin_epoch(checked_integer("job.epoch", epoch, 0))
 
     @property
     def joined(self) -> bool:
@@ -74,11 +71,11 @@ class Attachment:
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields the job's step numbers, from ``step`` to ``total - 1``."""
-        return self._loop.steps(_integer("total", total, 0))
+        return self._loop.steps(checked_integer("total", total, 0))
 
     def epochs(self, total: int) -> Iterator[int]:
         """Yields the job's epoch numbers, from ``epoch`` to ``total - 1``."""
-        return self._loop.epochs(_integer("total", total, 0))
+        return self._loop.epochs(checked_integer("total", total, 0))
 
     def batches(self, loader: Iterable, accumulate: int = 1) -> Iterator[Any]:
         """Yields this rank's share of the rest of the epoch.
@@ -88,7 +85,7 @@ class Attachment:
             accumulate: the number of batches per optimizer step. Placeholders fill the last step
                 of the epoch, so that no gradient is left over.
         """
-        return self._loop.batches(loader, _integer("accumulate", accumulate, 1))
+        return self._loop.batches(loader, checked_integer("accumulate", accumulate, 1))
 
     def save(self) -> pathlib.Path | None:
         """Writes a checkpoint. Call it on all ranks, best at the end of an iteration or an epoch.
@@ -165,20 +162,15 @@ def attach(
     Raises ValueError for any other sharding and for a group that is attached already, and
     CheckpointError if the newest checkpoint cannot be loaded.
     """
-    if save_every is not None and checkpoint is None:
-        raise ValueError("papilio: save_every needs checkpoint=FOLDER")
-    if checkpoint is not None and (not os.fspath(checkpoint) or "://" in os.fspath(checkpoint)):
-        raise ValueError(f"papilio: checkpoint={checkpoint!r} must be a folder of a file system")
-    settings = Settings(
-        wait=min(_number("wait", wait, 0), _YEAR),
-        local=local if isinstance(local, list | tuple) else [local],
-        check=check,
-        norm_limit=math.inf if norm_limit is None else _number("norm_limit", norm_limit, 2),
-        busy_timeout=min(_number("busy_timeout", busy_timeout, 0), _YEAR),
-        checkpoint=checkpoint,
-        save_every=None if save_every is None else _integer("save_every", save_every, 1),
-        keep=_integer("keep", keep, 1),
-    )
+    settings = Settings(wait, local, check, norm_limit, busy_timeout, checkpoint, save_every, keep)
+    optimizers = checked_optimizers(model, optimizer)
+    require_attachable(group)
+    attachment = Attachment(Job(model, optimizers, others, group, settings.checked()))
+    attachment._begin(hook)
+    return attachment
+
+
+def checked_optimizers(model: Any, optimizer: Any) -> list:
     given = list(optimizer) if isinstance(optimizer, list | tuple) else [optimizer]
     optimizers = [innermost(one) for one in given]
     if not (
@@ -190,6 +182,10 @@ def attach(
             "papilio: attach() takes a module and then an optimizer, or a list of them, but got "
             f"{type(model).__name__} and {type(optimizer).__name__}"
         )
+    return optimizers
+
+
+def require_attachable(group: Any) -> None:
     backend = _backend(group)
     if backend._number in _attached and not _attached[backend._number]._closed:
         raise ValueError("papilio: this group is attached already; close() that job first")
@@ -203,16 +199,6 @@ def attach(
             "papilio: members with an invitation join through the default group; call attach() "
             "without `group`"
         )
-    job = Job(model, optimizers, others, group, settings)
-    try:
-        job.begin()
-    except BaseException:
-        job.close(well=False)
-        raise
-    attachment = _attached[backend._number] = Attachment(job)
-    if hook:
-        optimizers[-1].register_step_post_hook(lambda *_: attachment.step_boundary())
-    return attachment
 
 
 def _attachment(group) -> Attachment:

@@ -1,6 +1,5 @@
 """What happens around each optimizer step of an attached training."""
 
-import dataclasses
 import functools
 import time
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from papilio._elastic.layout import Layout
 from papilio._elastic.membership import POLL, Membership
 from papilio._elastic.planner import Planner
 from papilio._elastic.replica import Replica
+from papilio._elastic.settings import Settings
 from papilio._elastic.snapshot import Snapshot
 from papilio._elastic.step_hooks import StepHooks
 from papilio._elastic.stragglers import Stragglers
@@ -31,21 +31,9 @@ _TRIES = 8  # of joining
 _BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
 
 
-@dataclasses.dataclass(frozen=True)
-class Settings:
-    """The keyword arguments of ``attach()``."""
-
-    wait: float
-    local: Sequence
-    check: bool | None
-    norm_limit: float
-    busy_timeout: float
-    checkpoint: Any
-    save_every: int | None
-    keep: int
-
-
 class Job:
+    replica_type = Replica
+
     def __init__(
         self, model: Any, optimizers: list, others: Sequence, group: Any, settings: Settings
     ) -> None:
@@ -54,7 +42,7 @@ class Job:
         mesh = fsdp.mesh_of(model, optimizers, group)
         if backend._alone:
             fsdp.clear_uninitialized(model)
-        self.replica = Replica(
+        self.replica = self.replica_type(
             model,
             optimizers,
             others,
@@ -254,14 +242,17 @@ class Job:
                 self.replica.classify(self.membership.gather(self.replica.fingerprints()).values())
         self.membership.followers.discover(late=was_warm)
         if self.warmed_up and not was_warm:
-            if self.membership.joined:
-                self._publish_start()
-            self.backend._end_first_results()
-            self.membership.watch.admits = True
+            self._end_warm_up()
         if not self.driven:
             self.stragglers.count_stalls()
         self._back_up()
         return self.boundary(place)
+
+    def _end_warm_up(self) -> None:
+        if self.membership.joined:
+            self._publish_start()
+        self.backend._end_first_results()
+        self.membership.watch.admits = True
 
     def _back_up(self) -> None:
         began = time.monotonic()
@@ -290,19 +281,23 @@ class Job:
             membership.on_too_slow()
         self.position.place = place
         self.states_received += self.check.repair()
-        evicted = False
         if self._offer:
             self._offer.on_boundary()
+        if not self.admit(place):
+            membership.on_evicted(self._steps)
+        return membership.joined or not self.warmed_up or self.join(place)
+
+    def admit(self, place: str) -> bool:
+        """A member's part of a boundary. Returns False if this rank has been evicted."""
+        membership = self.membership
         try:
             if membership.joined and not self._in_ddp_join and self._planner.on_boundary():
                 self.stragglers.restart_clock()
             if membership.joined and membership.boundary():
                 self._enter_view(place, joining=False)
         except Evicted:  # after its last collective, for example in the optimizer
-            evicted = True
-        if evicted or self.backend._left_behind:
-            membership.on_evicted(self._steps)
-        return membership.joined or not self.warmed_up or self.join(place)
+            return False
+        return not self.backend._left_behind
 
     def join(self, place: str) -> bool:
         """A rank may be evicted again before it has the state, or its donors may die."""

@@ -11,6 +11,7 @@ import socket
 import struct
 import threading
 import time
+from collections.abc import Callable
 
 from papilio import _native
 
@@ -18,6 +19,7 @@ PREFIX = "papilio-top:"
 _PERIOD = 0.5  # seconds between two looks whether there still are groups
 _PATIENCE = 2.0  # seconds for a reader to take the answer
 
+sections: dict[str, Callable[[], object]] = {}  # further parts of the answer, by their keys
 _lock = threading.Lock()
 _listener: socket.socket | None = None
 _thread: threading.Thread | None = None
@@ -91,6 +93,7 @@ def _answer(link: socket.socket, native) -> None:
         return
     link.settimeout(_PATIENCE)
     head = {"pid": os.getpid(), "rank": int(os.environ.get("RANK", "0")), "when": time.time()}
+    head |= {key: section() for key, section in sections.copy().items()}
     link.sendall(json.dumps(head | {"groups": native.open_groups()}).encode())
 
 
