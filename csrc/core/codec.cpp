@@ -3,17 +3,20 @@
 namespace papilio {
 namespace {
 
-bool hasScales(Codec codec) { return codec == Codec::fp16 || codec == Codec::int8; }
+bool hasScales(Codec codec) {
+  return codec == Codec::fp16 || codec == Codec::int8 || codec == Codec::int4;
+}
 
-std::uint64_t valueBytes(Codec codec, std::size_t element_size) {
+std::uint64_t valueBytes(Codec codec, std::size_t element_size, std::uint64_t numel) {
   switch (codec) {
-    case Codec::raw: return element_size;
     case Codec::bf16:
-    case Codec::fp16: return 2;
-    case Codec::int8: return 1;
+    case Codec::fp16: return 2 * numel;
+    case Codec::int8: return numel;
+    case Codec::int4: return (numel + 1) / 2;
+    case Codec::raw:
     case Codec::device: break;
   }
-  return element_size;
+  return element_size * numel;
 }
 
 }  // namespace
@@ -24,6 +27,7 @@ std::string_view name(Codec codec) {
     case Codec::bf16: return "bf16";
     case Codec::fp16: return "fp16";
     case Codec::int8: return "int8";
+    case Codec::int4: return "int4";
     case Codec::device: return "device";
   }
   return "unknown codec";
@@ -31,20 +35,19 @@ std::string_view name(Codec codec) {
 
 Codec codecFor(Codec wanted, std::size_t element_size, std::uint64_t numel) {
   if (wanted == Codec::device) return wanted;
-  const bool shorter = valueBytes(wanted, element_size) < element_size;
+  const bool shorter = valueBytes(wanted, element_size, 1) < element_size;
   return shorter && element_size <= 4 && numel >= kCodecBlock ? wanted : Codec::raw;
 }
 
 std::uint64_t payloadBytes(Codec wanted, std::size_t element_size, std::uint64_t numel) {
   const Codec codec = codecFor(wanted, element_size, numel);
-  return numel * valueBytes(codec, element_size) + (hasScales(codec) ? scaleBytes(numel) : 0);
+  return valueBytes(codec, element_size, numel) + (hasScales(codec) ? scaleBytes(numel) : 0);
 }
 
 std::uint64_t elementsWithin(Codec wanted, std::size_t element_size, std::uint64_t bytes) {
   const Codec codec = codecFor(wanted, element_size, kCodecBlock);
-  const std::uint64_t each = valueBytes(codec, element_size);
-  if (!hasScales(codec)) return bytes / each;
-  std::uint64_t blocks = bytes / (kCodecBlock * each + sizeof(float));
+  if (!hasScales(codec)) return bytes / valueBytes(codec, element_size, 1);
+  std::uint64_t blocks = bytes / (valueBytes(codec, element_size, kCodecBlock) + sizeof(float));
   // The padding behind the scales may not fit.
   while (payloadBytes(codec, element_size, blocks * kCodecBlock) > bytes) --blocks;
   return blocks * kCodecBlock;

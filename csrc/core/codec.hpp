@@ -16,8 +16,9 @@ enum class Codec : std::uint8_t {
   int8,     // 1 byte, and a scale per block
   // As in the tensor, from one device's memory to the other's. Options.codec cannot select it.
   device,
+  int4,  // half a byte, and a scale per block
 };
-inline constexpr std::uint8_t kCodecLast = 4;
+inline constexpr std::uint8_t kCodecLast = 5;
 std::string_view name(Codec codec);
 
 // Values that share a scale. Counted from the start of a chunk.
@@ -32,7 +33,7 @@ inline constexpr std::uint64_t scaleBytes(std::uint64_t numel) {
 }
 
 // What `numel` elements of `element_size` bytes travel as when `wanted` is asked for: raw where
-// that would not make them shorter (halves, but for int8), for float64, whose users want its
+// that would not make them shorter (halves as halves), for float64, whose users want its
 // digits, and below one block: losses, counters and flags arrive exactly, and gain nothing.
 Codec codecFor(Codec wanted, std::size_t element_size, std::uint64_t numel);
 

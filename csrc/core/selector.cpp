@@ -63,7 +63,8 @@ AllreducePlan selectAllreduce(const RoundShape& shape, bool on_device, const Top
 }
 
 Algorithm selectFastPath(const RoundShape& shape, const Topology& topology) {
-  const bool compressed = averages(shape) && !shape.strict && topology.codec != Codec::raw;
+  const bool coded = topology.codec != Codec::raw || shape.codec != Codec::raw;
+  const bool compressed = averages(shape) && !shape.strict && coded;
   if (!topology.shared_memory || compressed || topology.ranks < 2 ||
       topology.ranks > kMaxFastPathRanks) {
     return Algorithm::none;

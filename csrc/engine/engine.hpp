@@ -99,7 +99,7 @@ struct Places {
 // The memory stays valid until DoneFn has run.
 struct AllreduceRequest {
   void* data = nullptr;
-  RoundShape shape;  // strict false
+  RoundShape shape;  // strict false; a raw codec stands for the group's
   Algorithm algorithm = Algorithm::butterfly;
   // `data` is in the memory of GroupConfig::device, and done there is what it comes from.
   bool on_device = false;
@@ -262,6 +262,8 @@ class Group {
   // The local rank stands between two training steps. Costs nothing while no change of members is
   // under way; else blocks until it is clear what this boundary is, a few times patience at most.
   virtual Boundary boundary() = 0;
+  // Whether a peer has begun this rank's next gather, or a change of members needs a boundary.
+  virtual bool isAwaited() = 0;
   // The process behind the record asks for a slot. It is let in when it is connected.
   virtual void want(const Joiner& joiner) = 0;
   // Evicted ranks can return. Later collectives wait `limit` for a member that is only busy.

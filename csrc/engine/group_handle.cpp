@@ -188,6 +188,11 @@ Boundary GroupHandle::boundary() {
   }
 }
 
+bool GroupHandle::isAwaited() {
+  std::lock_guard lock(order_);
+  return shared_->asks || shared_->begun > last_.value;
+}
+
 void GroupHandle::setBusyLimit(Duration limit) {
   withGroup([limit](GroupRuntime& group) {
     group.collectives().tell<&fault::Machine::onBusyLimit>(limit);

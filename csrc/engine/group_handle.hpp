@@ -27,6 +27,7 @@ class GroupHandle final : public Group {
   void retire() override;
   bool aborted() const override;
   Boundary boundary() override;
+  bool isAwaited() override;
   void setBusyLimit(Duration limit) override;
   void setPlan(Seq from, const LinkPlan& plan) override;
   void want(const Joiner& joiner) override;

@@ -128,6 +128,7 @@ class BackendPapilio final : public compat::Backend {
   // For the Python package.
   GroupMembership& members() { return members_; }
   FaultPolicy& policy() { return policy_; }
+  AllreduceDispatcher& allreduces() { return allreduce_; }
   FirstResults& firstResults() { return submitter_.firstResults(); }
   std::shared_ptr<engine::Group> group() const { return members_.group(); }
   const std::string& name() const { return members_.spec().name; }

@@ -13,6 +13,7 @@ import papilio
 
 # Of the largest magnitude: half a step of each codec, for contributions and for the result.
 BOUND = {"raw": 1e-6, "bf16": 2 * 2**-8, "fp16": 2 * 2**-11, "int8": 2 * 1.001 / 254}
+BOUND["int4"] = 2 * 1.001 / 14
 
 
 def integers(rank: int, numel: int, salt: int = 0) -> np.ndarray:
@@ -73,6 +74,16 @@ def error(numel: int, dtype: str = "float32") -> dict:
         "crc": zlib.crc32(tensor.view(torch.uint8).numpy()),
         "outcome": papilio.last_report().outcome,
     }
+
+
+def error_over_time(numel: int, count: int) -> float:
+    """The largest error of the mean of many averages of the same values."""
+    inputs = [normals(r, numel) for r in range(dist.get_world_size())]
+    tensor, total = torch.empty(numel), np.zeros(numel)
+    for _ in range(count):
+        dist.all_reduce(tensor.copy_(torch.from_numpy(inputs[dist.get_rank()])), dist.ReduceOp.AVG)
+        total += tensor.numpy()
+    return float(np.abs(total / count - np.mean(inputs, axis=0)).max())
 
 
 def training(steps: int) -> dict:

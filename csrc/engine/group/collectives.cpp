@@ -33,7 +33,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
     return ticket.fail(shape, fault::ErrorKind::aborted,
                        "the device of the tensor can not be used; see the log");
   }
-  shape.codec = averages(shape) ? group_.config.options.codec : Codec::raw;
+  if (averages(shape) && shape.codec == Codec::raw) shape.codec = group_.config.options.codec;
   if (request.on_device) shape.codec = Codec::device;
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;
@@ -75,6 +75,8 @@ void Collectives::setExpendable(bool yes) {
 
 void Collectives::receive(Rank from, const DataHeader& header, const Incoming& payload) {
   const Admission how = group_.machine.tell<&Machine::judge>(group_.host.now(), from, header);
+  if (auto& begun = group_.shared->begun; header.seq.value > begun.load(std::memory_order_relaxed))
+    begun.store(header.seq.value, std::memory_order_relaxed);
   if (how == Admission::drop) return drain();
   if (how == Admission::keep && !payloads_.makeRoom(from, header.seq)) return drain();
   const bool intact = payloads_.admit(how, from, header, payload);

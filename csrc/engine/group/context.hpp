@@ -60,6 +60,8 @@ struct GroupShared {
   std::atomic<std::uint64_t> boundaries{0};  // that the local rank has reached
   std::atomic<bool> asks{false};             // it must wait at each for an answer
 
+  std::atomic<std::uint64_t> begun{0};  // the newest collective of which a peer has sent data
+
   // When a member is gone there are no more huddles, and their memory goes back.
   void endHuddles() {
     std::lock_guard lock(mutex);

@@ -99,8 +99,29 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
                                         job.unchecked, {out}, nonfinite);
     return;
   }
-  reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
+  const Codec form = codecFor(shape.codec, elementSize(shape.dtype), job.numel);
+  if (form == Codec::int4 && job.tensor != nullptr) {
+    averageWithFeedback(job, nonfinite);
+  } else {
+    reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
+  }
   if (group_.checksums()) job.result.checksum = checksum(job.result.block.view());
+}
+
+// With 15 values per block, rounding the average would undo the contributors' error feedback.
+// This rank does not encode its own data for the chunk, so the chunk's residual is free.
+void HostChunks::averageWithFeedback(Reduction& job, bool* nonfinite) {
+  const RoundShape& shape = job.shape;
+  unrounded_.resize(job.numel * elementSize(shape.dtype));
+  reduceToElements(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(),
+                   unrounded_.data());
+  const bool bad = hasNonFinite(shape.dtype, unrounded_.data(), job.numel);
+  if (nonfinite != nullptr) *nonfinite = bad;
+  const ErrorFeedback::Source source{
+      job.tensor,        &shape,    fault::roster::chunkOf(job.key.chunk),
+      unrounded_.data(), job.numel, job.key.seq};
+  feedback_.encode(source, job.result.block.data());
+  if (!bad) feedback_.onCounted(source);
 }
 
 // The loop that reads this rank's part puts the sum in its place, and keeps the part: it is wanted

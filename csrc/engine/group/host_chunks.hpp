@@ -27,6 +27,7 @@ class HostChunks final : public Chunks {
   void averageFinite(Reduction& job);
   void average(Reduction& job, bool* nonfinite);
   void averageInTensor(Reduction& job, bool* nonfinite);
+  void averageWithFeedback(Reduction& job, bool* nonfinite);
   std::byte* roomToSave();
   void reduceExactly(Reduction& job);
   bool replace(const Call& call, const DataHeader& header, std::span<const std::byte> result,
@@ -37,6 +38,7 @@ class HostChunks final : public Chunks {
   RoundBuffers& buffers_;
   std::unique_ptr<std::byte, decltype(&std::free)> saved_{nullptr, std::free};  // roomToSave()
   ErrorFeedback feedback_;
+  std::vector<std::byte> unrounded_;  // averageWithFeedback()
 };
 
 }  // namespace papilio::engine

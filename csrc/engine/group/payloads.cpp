@@ -164,6 +164,7 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
       group_.machine->takesResult(what.seq, chunk)) {
     job.output = call->output(chunk);
   }
+  if (call != nullptr) job.tensor = call->data;
   addInputs(what.contributors, call, job);
   chunks(job.shape).reduce(job, reduced_);
 }

@@ -41,6 +41,7 @@ struct Reduction {
   std::uint32_t payload_bytes = 0;
   // The chunk in the tensor, if a result that is made at once is certain to go there.
   std::byte* output = nullptr;
+  const std::byte* tensor = nullptr;  // of this rank's call, unless that has ended
   std::pmr::vector<CodedInput> inputs;
   std::pmr::vector<fault::Term> terms;
   std::pmr::vector<Rank> ranks;

@@ -55,22 +55,30 @@ const float* asFloats(const T* in, std::uint64_t n, Floats& room) {
 }
 
 template <class T>
+void sumTile(Codec codec, std::span<const CodedInput> inputs, std::uint64_t numel, std::uint64_t at,
+             Floats& acc) {
+  const std::uint64_t n = std::min(tile::kSize, numel - at);
+  alignas(64) Floats room;
+  bool first = true;
+  for (const auto& input : inputs) {
+    if (input.coded) {
+      tile::decode(In(codec, input.data, numel, at), n, room.data());
+      tile::add(acc.data(), room.data(), n, input.weight, first);
+    } else {
+      tile::add(acc.data(), reinterpret_cast<const T*>(input.data) + at, n, input.weight, first);
+    }
+    first = false;
+  }
+}
+
+template <class T>
 bool reduceTiles(Codec codec, std::span<const CodedInput> inputs, std::uint64_t numel,
                  Factor factor, std::byte* out) {
-  alignas(64) Floats acc, room;
+  alignas(64) Floats acc;
   alignas(64) std::array<T, tile::kSize> rounded;
   bool bad = false;
   eachTile(numel, [&](std::uint64_t at, std::uint64_t n) {
-    bool first = true;
-    for (const auto& input : inputs) {
-      if (input.coded) {
-        tile::decode(In(codec, input.data, numel, at), n, room.data());
-        tile::add(acc.data(), room.data(), n, input.weight, first);
-      } else {
-        tile::add(acc.data(), reinterpret_cast<const T*>(input.data) + at, n, input.weight, first);
-      }
-      first = false;
-    }
+    sumTile<T>(codec, inputs, numel, at, acc);
     const float* result = acc.data();
     if (!factor.one() || !std::is_same_v<T, float>) {
       tile::store(acc.data(), rounded.data(), n, factor.one() ? 1.0 : factor.times / factor.over);
@@ -141,6 +149,18 @@ void reduceCoded(Codec codec, DType dtype, std::span<const CodedInput> inputs, s
   plain.reserve(inputs.size());
   for (const auto& input : inputs) plain.push_back({input.data, input.weight});
   reduceWeighted(dtype, plain, numel, factor, out, bad);
+}
+
+void reduceToElements(Codec codec, DType dtype, std::span<const CodedInput> inputs,
+                      std::uint64_t numel, Factor factor, std::byte* out) {
+  forElement(dtype, [&](auto element) {
+    using T = decltype(element);
+    alignas(64) Floats acc;
+    eachTile(numel, [&](std::uint64_t at, std::uint64_t n) {
+      sumTile<T>(codec, inputs, numel, at, acc);
+      tile::store(acc.data(), reinterpret_cast<T*>(out) + at, n, factor.times / factor.over);
+    });
+  });
 }
 
 bool codedNonFinite(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel) {

@@ -8,6 +8,7 @@
 //   int8  [scales][codes -127 … 127]: x / scale rounded to nearest. The scale is the block's
 //         largest magnitude / 127, cut to 17 significant bits (and at least 2^-126), so that
 //         code * scale is exact in float32. Code -128 is a NaN.
+//   int4  as int8, with the codes -7 … 7 and -8 for a NaN. The first of two is in the low bits.
 //
 // Largest magnitudes are those of the finite elements; NaN and infinity travel as themselves (int8:
 // both as NaN) and spoil no other element. Decoding what an encoded tensor was decoded to gives the
@@ -43,6 +44,10 @@ struct CodedInput {
 // input. `bad`, unless it is null: whether there is a NaN or an infinity in the result.
 void reduceCoded(Codec codec, DType dtype, std::span<const CodedInput> inputs, std::uint64_t numel,
                  Factor factor, std::byte* out, bool* bad = nullptr);
+
+// The same without the last step: `out` gets elements. The chunk's form must not be raw.
+void reduceToElements(Codec codec, DType dtype, std::span<const CodedInput> inputs,
+                      std::uint64_t numel, Factor factor, std::byte* out);
 
 // Is there a NaN or an infinity in what these bytes decode to?
 bool codedNonFinite(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel);

@@ -1,6 +1,7 @@
 #include "engine/kernels/coded_tiles.hpp"
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cstring>
 
@@ -68,6 +69,30 @@ PAPILIO_CLONES void fromInt8(const std::int8_t* __restrict in, std::uint64_t n, 
   }
 }
 
+// One block goes through the codes of int8, of which the low four bits travel.
+using Codes = std::array<std::int8_t, kCodecBlock>;
+constexpr int kNanNibble = 8;
+
+PAPILIO_CLONES void toInt4(const float* in, std::uint64_t n, float inverse, std::byte* out) {
+  Codes codes{};
+  toInt8(in, n, inverse, codes.data());
+  const auto nibble = [](std::int8_t code) { return code == kNanCode ? kNanNibble : code & 15; };
+  for (std::uint64_t i = 0; i < (n + 1) / 2; ++i) {
+    out[i] = static_cast<std::byte>(nibble(codes[2 * i]) | nibble(codes[2 * i + 1]) << 4);
+  }
+}
+PAPILIO_CLONES void fromInt4(const std::byte* in, std::uint64_t n, float scale, float* out) {
+  Codes codes{};
+  const auto code = [](int nibble) {
+    return static_cast<std::int8_t>(nibble == kNanNibble ? kNanCode : (nibble ^ 8) - 8);
+  };
+  for (std::uint64_t i = 0; i < (n + 1) / 2; ++i) {
+    codes[2 * i] = code(std::to_integer<int>(in[i]) & 15);
+    codes[2 * i + 1] = code(std::to_integer<int>(in[i]) >> 4);
+  }
+  fromInt8(codes.data(), n, scale, out);
+}
+
 template <class Block>
 void eachBlock(std::uint64_t n, Block block) {
   for (std::uint64_t at = 0; at < n; at += kCodecBlock) {
@@ -77,8 +102,9 @@ void eachBlock(std::uint64_t n, Block block) {
 
 }  // namespace
 
-float int8Scale(float largest) {
-  const auto bits = std::bit_cast<std::uint32_t>(largest / 127.0F) & ~0x7fu;
+float integerScale(Codec codec, float largest) {
+  const float steps = codec == Codec::int4 ? 7.0F : 127.0F;
+  const auto bits = std::bit_cast<std::uint32_t>(largest / steps) & ~0x7fu;
   return std::max(std::bit_cast<float>(bits), 0x1p-126F);
 }
 
@@ -102,8 +128,11 @@ void encode(const float* in, std::uint64_t n, const CodedAt<std::byte>& out) {
     if (out.codec == Codec::fp16) {
       scale = fp16Scale(largest);
       toFp16(in + at, size, 1.0F / scale, reinterpret_cast<Float16*>(out.values) + at);
+    } else if (out.codec == Codec::int4) {
+      scale = integerScale(out.codec, std::bit_cast<float>(largest));
+      toInt4(in + at, size, 1.0F / scale, out.values + at / 2);
     } else {
-      scale = int8Scale(std::bit_cast<float>(largest));
+      scale = integerScale(out.codec, std::bit_cast<float>(largest));
       toInt8(in + at, size, 1.0F / scale, reinterpret_cast<std::int8_t*>(out.values) + at);
     }
     std::memcpy(out.scales + offset, &scale, sizeof scale);
@@ -119,6 +148,8 @@ void decode(const CodedAt<const std::byte>& in, std::uint64_t n, float* out) {
     std::memcpy(&scale, in.scales + offset, sizeof scale);
     if (in.codec == Codec::fp16) {
       fromFp16(reinterpret_cast<const Float16*>(in.values) + at, size, scale, out + at);
+    } else if (in.codec == Codec::int4) {
+      fromInt4(in.values + at / 2, size, scale, out + at);
     } else {
       fromInt8(reinterpret_cast<const std::int8_t*>(in.values) + at, size, scale, out + at);
     }

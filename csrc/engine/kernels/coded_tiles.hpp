@@ -15,7 +15,7 @@ struct CodedAt {
       : codec(kind),
         scales(chunk + blocksOf(at) * sizeof(float)),
         values(chunk + (kind == Codec::bf16 ? 0 : scaleBytes(numel)) +
-               at * (kind == Codec::int8 ? 1 : 2)) {}
+               (kind == Codec::int4 ? at / 2 : at * (kind == Codec::int8 ? 1 : 2))) {}
   Codec codec;
   Byte* scales;
   Byte* values;
@@ -24,8 +24,8 @@ struct CodedAt {
 void encode(const float* in, std::uint64_t n, const CodedAt<std::byte>& out);
 void decode(const CodedAt<const std::byte>& in, std::uint64_t n, float* out);
 
-// The scale of int8 for a block with this largest magnitude.
-float int8Scale(float largest);
+// The scale of int8 or int4 for a block with this largest magnitude.
+float integerScale(Codec codec, float largest);
 // The largest finite magnitude of a block.
 float largestFinite(const float* in, std::uint64_t n);
 bool anyNonFinite(const float* in, std::uint64_t n);

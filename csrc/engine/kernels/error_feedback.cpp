@@ -28,13 +28,14 @@ void load(DType dtype, const std::byte* data, std::uint64_t at, std::uint64_t n,
 }
 
 // values += residual, by at most one step of each block.
-void addResidual(const std::byte* residual, std::uint64_t numel, std::uint64_t at, std::uint64_t n,
-                 float* values) {
+void addResidual(const std::byte* residual, const ErrorFeedback::Source& source, std::uint64_t at,
+                 std::uint64_t n, float* values) {
   alignas(64) Floats before;
-  tile::decode(In(Codec::int8, residual, numel, at), n, before.data());
+  tile::decode(In(Codec::int8, residual, source.numel, at), n, before.data());
   for (std::uint64_t first = 0; first < n; first += kCodecBlock) {
     const std::uint64_t end = std::min(first + kCodecBlock, n);
-    const float step = tile::int8Scale(tile::largestFinite(values + first, end - first));
+    const float step =
+        tile::integerScale(source.shape->codec, tile::largestFinite(values + first, end - first));
     for (std::uint64_t i = first; i < end; ++i) {
       values[i] += std::min(std::max(before[i], -step), step);
     }
@@ -49,7 +50,7 @@ void eachTile(const ErrorFeedback::Source& source, const std::vector<std::byte>*
   for (std::uint64_t at = 0; at < source.numel; at += tile::kSize) {
     const std::uint64_t n = std::min(tile::kSize, source.numel - at);
     load(source.shape->dtype, source.data, at, n, values.data());
-    if (residual != nullptr) addResidual(residual->data(), source.numel, at, n, values.data());
+    if (residual != nullptr) addResidual(residual->data(), source, at, n, values.data());
     use(at, n, values.data());
   }
 }
@@ -69,9 +70,12 @@ const std::vector<std::byte>* ErrorFeedback::find(const Source& source) {
   return fits ? &chunk->second : nullptr;
 }
 
-void ErrorFeedback::dropStale(Seq now) {
+void ErrorFeedback::sweepFor(const Source& source) {
+  const auto end = [](const Tensor& t) { return t.address + t.numel * elementSize(t.dtype); };
+  const Tensor next = tensorOf(source);
   for (auto it = residuals_.begin(); it != residuals_.end();) {
-    if (it->second.last.value + kStaleRounds >= now.value) {
+    const bool overlaps = it->first.address < end(next) && next.address < end(it->first);
+    if (!overlaps && it->second.last.value + kStaleRounds >= source.seq.value) {
       ++it;
       continue;
     }
@@ -80,7 +84,7 @@ void ErrorFeedback::dropStale(Seq now) {
   }
 }
 
-std::vector<std::byte>* ErrorFeedback::room(const Source& source) {
+std::vector<std::byte>& ErrorFeedback::room(const Source& source) {
   const auto size = payloadBytes(Codec::int8, elementSize(source.shape->dtype), source.numel);
   const auto found = residuals_.find(tensorOf(source));
   bool known = found != residuals_.end() && found->second.chunks.count(source.chunk) != 0;
@@ -89,40 +93,36 @@ std::vector<std::byte>* ErrorFeedback::room(const Source& source) {
     residuals_.erase(found);
     known = false;
   }
-  if (!known) {
-    if (bytes_ + size > kMostBytes) dropStale(source.seq);
-    if (bytes_ + size > kMostBytes) return nullptr;
-    bytes_ += size;
-  }
+  if (bytes_ > kSweepBytes && !residuals_.contains(tensorOf(source))) sweepFor(source);
+  if (!known) bytes_ += size;
   Residual& residual = residuals_[tensorOf(source)];
   if (!known) residual.bytes += size;
   residual.last = source.seq;
   auto& chunk = residual.chunks[source.chunk];
   // A new one is zero: every scale and every code.
   chunk.resize(size);
-  return &chunk;
+  return chunk;
 }
 
 void ErrorFeedback::encode(const Source& source, std::byte* out) {
   const auto* residual = find(source);
   if (residual == nullptr) {
-    return engine::encode(Codec::int8, source.shape->dtype, source.data, source.numel, out);
+    return engine::encode(source.shape->codec, source.shape->dtype, source.data, source.numel, out);
   }
   eachTile(source, residual, [&](std::uint64_t at, std::uint64_t n, const float* values) {
-    tile::encode(values, n, Out(Codec::int8, out, source.numel, at));
+    tile::encode(values, n, Out(source.shape->codec, out, source.numel, at));
   });
   const auto used = blocksOf(source.numel) * sizeof(float);
   std::fill(out + used, out + scaleBytes(source.numel), std::byte{0});
 }
 
 void ErrorFeedback::onCounted(const Source& source) {
-  auto* residual = room(source);
-  if (residual == nullptr) return;
+  auto* residual = &room(source);
   alignas(64) Floats rounded;
   std::array<std::byte, tile::kSize + tile::kSize / kCodecBlock * sizeof(float) + 16> sent;
   eachTile(source, residual, [&](std::uint64_t at, std::uint64_t n, float* values) {
-    tile::encode(values, n, Out(Codec::int8, sent.data(), n, 0));
-    tile::decode(In(Codec::int8, sent.data(), n, 0), n, rounded.data());
+    tile::encode(values, n, Out(source.shape->codec, sent.data(), n, 0));
+    tile::decode(In(source.shape->codec, sent.data(), n, 0), n, rounded.data());
     for (std::uint64_t i = 0; i < n; ++i) {
       const float rest = values[i] - rounded[i];
       values[i] = std::isfinite(rest) ? rest : 0.0F;

@@ -1,4 +1,4 @@
-// What int8 rounded off of this rank's contributions, added to the next ones: without it, what is
+// What int8 or int4 rounded off of this rank's data, added to the next data: without it, what is
 // smaller than a step of its block's scale never reaches the others.
 //
 // The residual belongs to a tensor: its address, shape and chunk. DDP's buckets keep theirs from
@@ -9,9 +9,9 @@
 // the same bytes: the residual moves on once, when a result says that this rank is in it. A rank
 // that was left out, or filled the chunk with its local values, keeps the residual that it had.
 //
-// Kept in the int8 form itself: 1.02 bytes per element that other ranks reduce. At most kMostBytes
-// of them per group; a tensor that does not fit goes without, unless another has not been seen for
-// kStaleRounds rounds. A new view is a new group: nothing survives a new layout. One thread.
+// Residuals are kept as int8, in 1.02 bytes per element. Above kSweepBytes, a new tensor displaces
+// those whose memory it overlaps, and those that have not been seen for kStaleRounds rounds.
+// A new view is a new group: nothing survives a new layout. One thread.
 #pragma once
 
 #include <compare>
@@ -28,11 +28,11 @@ namespace papilio::engine {
 
 class ErrorFeedback {
  public:
-  static constexpr std::uint64_t kMostBytes = 256ULL << 20;
+  static constexpr std::uint64_t kSweepBytes = 256ULL << 20;
   static constexpr std::uint64_t kStaleRounds = 1024;
 
   // Which codecs round off so much that it matters.
-  static bool applies(Codec form) { return form == Codec::int8; }
+  static bool applies(Codec form) { return form == Codec::int8 || form == Codec::int4; }
 
   // A chunk of a tensor that takes part in round `seq`. `data`: of the chunk.
   struct Source {
@@ -66,8 +66,8 @@ class ErrorFeedback {
   };
   static Tensor tensorOf(const Source& source);
   const std::vector<std::byte>* find(const Source& source);
-  std::vector<std::byte>* room(const Source& source);
-  void dropStale(Seq now);
+  std::vector<std::byte>& room(const Source& source);
+  void sweepFor(const Source& source);
 
   std::map<Tensor, Residual> residuals_;
   std::uint64_t bytes_ = 0;

@@ -8,12 +8,15 @@
 
 namespace papilio::pg {
 
-WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts) {
+WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts,
+                                 Codec codec) {
+  policy_.requireUnreserved("all_reduce");
   RoundShape shape = shapeFor(OpKind::allreduce, tensor);
   const auto operation = operationOf(opts.reduceOp, shape.dtype);
   shape.op = operation.op;
   shape.premul = operation.premul;
   shape.strict = !policy_.agrees(shape) && !policy_.tolerant(shape);
+  if (codec != Codec::raw && policy_.tolerant(shape)) shape.codec = codec;
   const std::string& fingerprint = members_.spec().settings.fingerprint;
   if (!fingerprint.empty() && policy_.tolerant(shape))
     shape.fingerprint = hashBytes(fingerprint) | 1;

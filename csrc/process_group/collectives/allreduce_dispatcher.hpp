@@ -10,7 +10,9 @@ class AllreduceDispatcher {
   AllreduceDispatcher(const GroupMembership& members, FaultPolicy& policy, Submitter& submitter)
       : members_(members), policy_(policy), submitter_(submitter) {}
 
-  WorkPtr run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts);
+  // A `codec` other than raw replaces the group's.
+  WorkPtr run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts,
+              Codec codec = Codec::raw);
 
  private:
   // Returns null if the call has to be submitted. That also cancels the fast path for the peers.

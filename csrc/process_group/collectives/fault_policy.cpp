@@ -36,6 +36,15 @@ bool FaultPolicy::agrees(const RoundShape& shape) const {
          (shape.numel != 0 || shape.kind == OpKind::barrier);
 }
 
+void FaultPolicy::requireUnreserved(const char* op) const {
+  const pthread_t owner = reserved_for_.load(std::memory_order_relaxed);
+  TORCH_CHECK_WITH(DistBackendError, owner == 0 || owner == pthread_self(), "papilio",
+                   members_.label(), " ", op,
+                   " cannot run while DiLoCo trains, because the members are at different steps. "
+                   "Use this rank's own value, or call it after job.finish() or after the end of "
+                   "job.steps() or job.batches()");
+}
+
 bool FaultPolicy::goesOn() const {
   switch (modeOverride()) {
     case ModeOverride::strict: return false;

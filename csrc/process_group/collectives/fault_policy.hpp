@@ -2,6 +2,8 @@
 // whether the program holds replicas or shards.
 #pragma once
 
+#include <pthread.h>
+
 #include <atomic>
 
 #include "process_group/collectives/parts.hpp"
@@ -33,6 +35,10 @@ class FaultPolicy {
   }
   bool trainsAlone() const { return trains_alone_; }
 
+  // Only this thread may issue collectives, until a call with 0.
+  void reserveFor(pthread_t thread) { reserved_for_ = thread; }
+  void requireUnreserved(const char* op) const;
+
   bool goesOn() const;   // without a rank: by the mode of this call
   bool ofParts() const;  // this call
   bool tolerant(const RoundShape& shape) const;
@@ -51,6 +57,7 @@ class FaultPolicy {
   const bool one_ends_all_ = allStartAnew();  // by its exception
   std::atomic<bool> trains_alone_{false};
   std::atomic<bool> holds_replicas_{false};
+  std::atomic<pthread_t> reserved_for_{0};
   PartsSeen parts_seen_;
   ScatteredWork scattered_;
 };

@@ -53,6 +53,7 @@ ErrorContext Submitter::contextFor(const char* op, Ring ring) const {
 
 template <class Make, class Fits>
 WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
+  if (!message) policy_.requireUnreserved(issue.op);
   // An attempted fast path has reserved its place in the order of that group.
   const auto active = issue.tried != nullptr ? issue.tried->active : members_.active(issue.op);
   TORCH_CHECK_WITH(DistBackendError, fits(active->ring.size), "papilio: ", issue.op,

@@ -229,6 +229,9 @@ void bindMembership(
             return b.members().meetMembers(records);
           },
           py::arg("records"), Unlocked())
+      .def(
+          "_is_awaited", [](Backend& b) { return b.group()->isAwaited(); }, Unlocked())
+      .def("_reserve_for", [](Backend& b, pthread_t thread) { b.policy().reserveFor(thread); })
       .def("_boundary", &boundary)
       .def("_begin", &beginWith, py::arg("view"))
       .def("_install", &install, py::arg("view"))

@@ -26,7 +26,7 @@ namespace {
 namespace py = pybind11;
 
 Codec codecNamed(const std::string& wanted) {
-  for (const Codec codec : {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8}) {
+  for (const Codec codec : {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4}) {
     if (wanted == name(codec)) return codec;
   }
   throw py::value_error("papilio: unknown codec " + wanted);
@@ -225,11 +225,18 @@ py::list openGroups() {
   return out;
 }
 
+WorkPtr average(BackendPapilio& backend, const at::Tensor& tensor, const std::string& codec) {
+  c10d::AllreduceOptions options;
+  options.reduceOp = c10d::ReduceOp::AVG;
+  return backend.allreduces().run(tensor, options, codecNamed(codec));
+}
+
 py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> bindBackend(
     py::module_& m) {
   using Backend = BackendPapilio;
   return py::class_<Backend, c10::intrusive_ptr<Backend>, c10d::Backend>(m, "Backend")
       .def("_reports", &lastReports, py::arg("last"), py::arg("internal") = true)
+      .def("_average", &average, py::call_guard<py::gil_scoped_release>())
       .def("_peers",
            [](Backend& b) {
              std::vector<engine::PeerInfo> peers;

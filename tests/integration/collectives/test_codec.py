@@ -5,7 +5,7 @@ import coded
 import pytest
 from cluster import Cluster, RankDied
 
-CODECS = ("raw", "bf16", "fp16", "int8")
+CODECS = ("raw", "bf16", "fp16", "int8", "int4")
 COMPRESSED = CODECS[1:]
 
 
@@ -39,7 +39,7 @@ def test_other_types(dtype):
 
 @pytest.mark.usefixtures("lane")
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("codec", CODECS[:-1])  # int4 cannot represent these means
 def test_exact_through_a_kill(codec):
     count, victim = 40, 2
     with Cluster(4, codec=codec) as ranks:
@@ -62,6 +62,12 @@ def test_exact_through_a_kill(codec):
             assert result["wrong"] == 0, (rank.rank, result)
             assert result["outcomes"]["complete"] >= 10
             assert result["outcomes"]["degraded"] >= 10
+
+
+def test_int4_feeds_back_both_roundings():
+    with Cluster(3, codec="int4") as ranks:
+        assert min(ranks.run("import coded; result = coded.error_over_time(300_001, 1)")) > 0.2
+        assert max(ranks.run("import coded; result = coded.error_over_time(300_002, 100)")) < 0.01
 
 
 @pytest.mark.timeout(60)

@@ -13,7 +13,7 @@
 namespace papilio {
 namespace {
 
-constexpr Codec kCodecs[] = {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8};
+constexpr Codec kCodecs[] = {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4};
 
 TEST(CodecSizes, NothingTravelsLongerThanItIs) {
   for (const auto codec : kCodecs) {
@@ -26,6 +26,7 @@ TEST(CodecSizes, NothingTravelsLongerThanItIs) {
   EXPECT_EQ(payloadBytes(Codec::bf16, 4, 1000), 2000u);
   EXPECT_EQ(payloadBytes(Codec::fp16, 4, 1000), 2016u);
   EXPECT_EQ(payloadBytes(Codec::int8, 4, 1000), 1016u);
+  EXPECT_EQ(payloadBytes(Codec::int4, 4, 1001), 16U + 501U);
   EXPECT_EQ(payloadBytes(Codec::int8, 2, 1025), 32u + 1025u);
 }
 

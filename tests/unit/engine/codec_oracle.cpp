@@ -17,6 +17,13 @@ float scaleAt(const std::byte* in, std::uint64_t block) {
   return out;
 }
 
+double int4At(const std::byte* values, std::uint64_t i) {
+  const int both = std::to_integer<int>(values[i / 2]);
+  const int code = i % 2 == 0 ? both % 16 : both / 16;
+  if (code == 8) return std::nan("");
+  return code < 8 ? code : code - 16;
+}
+
 double largestOf(DType dtype, const std::byte* in, std::uint64_t first, std::uint64_t last) {
   double largest = 0;
   for (std::uint64_t i = first; i < last; ++i) {
@@ -36,8 +43,9 @@ double toBits(double value, int bits, double (*rounding)(double)) {
 
 double scaleFor(Codec codec, double largest) {
   const double least = std::ldexp(1.0, -126);
-  if (codec == Codec::int8) {
-    const auto exact = static_cast<double>(static_cast<float>(largest / 127.0));
+  if (codec == Codec::int8 || codec == Codec::int4) {
+    const auto exact =
+        static_cast<double>(static_cast<float>(largest / (codec == Codec::int8 ? 127 : 7)));
     return std::max(least, toBits(exact, 17, [](double x) { return std::floor(x); }));
   }
   if (largest == 0) return least;
@@ -71,6 +79,10 @@ Bytes encoded(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel
       values[i] = static_cast<std::byte>(
           std::isfinite(value) ? static_cast<int>(std::nearbyint(scaled)) : -128);
     }
+    if (form == Codec::int4) {
+      const int code = std::isfinite(value) ? static_cast<int>(std::nearbyint(scaled)) : -8;
+      values[i / 2] |= static_cast<std::byte>((code + 16) % 16 * (i % 2 == 0 ? 1 : 16));
+    }
   }
   return out;
 }
@@ -79,7 +91,7 @@ Bytes decoded(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel
   const Codec form = codecFor(codec, elementSize(dtype), numel);
   Bytes out(numel * elementSize(as));
   const std::byte* values =
-      in + (form == Codec::fp16 || form == Codec::int8 ? scaleBytes(numel) : 0);
+      in + (form == Codec::raw || form == Codec::bf16 ? 0 : scaleBytes(numel));
   for (std::uint64_t i = 0; i < numel; ++i) {
     double value = 0;
     if (form == Codec::raw) value = loadFloating(dtype, in, i);
@@ -93,6 +105,8 @@ Bytes decoded(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel
       value =
           code == -128 ? std::nan("") : code * static_cast<double>(scaleAt(in, i / kCodecBlock));
     }
+    if (form == Codec::int4)
+      value = int4At(values, i) * static_cast<double>(scaleAt(in, i / kCodecBlock));
     storeFloating(as, out.data(), i, value);
   }
   return out;
@@ -108,6 +122,7 @@ double halfStep(Codec codec, double value, double largest) {
       return std::max({std::ldexp(size, -11), std::ldexp(largest, -39), std::ldexp(1.0, -149)});
     // Half a step, what the scale was cut by, and two roundings on the way to the code.
     case Codec::int8: return std::max(largest / 254 * 1.0002, std::ldexp(1.0, -127));
+    case Codec::int4: return std::max(largest / 14 * 1.0002, std::ldexp(1.0, -127));
   }
   return 0;
 }

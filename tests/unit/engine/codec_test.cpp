@@ -37,9 +37,9 @@ Bytes decoded(Codec codec, DType dtype, const Bytes& in, std::uint64_t numel) {
 void expectSame(Codec codec, DType dtype, const Bytes& a, const Bytes& b, std::uint64_t numel) {
   ASSERT_EQ(a.size(), b.size());
   const Codec form = codecFor(codec, elementSize(dtype), numel);
-  const auto head = form == Codec::fp16 || form == Codec::int8 ? scaleBytes(numel) : 0;
+  const auto head = form == Codec::raw || form == Codec::bf16 ? 0 : scaleBytes(numel);
   ASSERT_TRUE(std::equal(a.data(), a.data() + head, b.data())) << name(codec) << " scales";
-  if (form == Codec::int8) {
+  if (form == Codec::int8 || form == Codec::int4) {
     ASSERT_EQ(a, b) << "codes of " << name(dtype) << ", " << numel << " elements";
     return;
   }
@@ -158,7 +158,7 @@ TEST(Codec, OneBadElementSpoilsNoOther) {
         const double value = testing::loadFloating(DType::float32, back.data(), i);
         if (i == 300) {
           ASSERT_FALSE(std::isfinite(value));
-          if (codec != Codec::int8) {
+          if (codec != Codec::int8 && codec != Codec::int4) {
             ASSERT_EQ(std::isnan(value), std::isnan(bad));
             ASSERT_EQ(std::isnan(bad) || value == bad, true);
           }
@@ -184,7 +184,7 @@ TEST(Codec, ZerosStayZero) {
         for (std::uint64_t i = 0; i < 1000; ++i) {
           const double value = testing::loadFloating(dtype, back.data(), i);
           ASSERT_EQ(value, 0.0);
-          if (codec != Codec::int8) {
+          if (codec != Codec::int8 && codec != Codec::int4) {
             ASSERT_EQ(std::signbit(value), std::signbit(zero));
           }
         }

@@ -143,7 +143,7 @@ TEST(ErrorFeedback, WhatIsNotFiniteLeavesNoTrace) {
   EXPECT_FALSE(codedNonFinite(Codec::int8, DType::float32, after.data(), 1000));
 }
 
-TEST(ErrorFeedback, MemoryIsBoundedAndStaleTensorsMakeRoom) {
+TEST(ErrorFeedback, LargeModelsFitAndUnusedTensorsMakeRoom) {
   constexpr std::uint64_t kNumel = 1'000'000;
   const Tensor tensor(kNumel, DType::float32, Bytes(kNumel * 4));
   const auto each = payloadBytes(Codec::int8, 4, kNumel);
@@ -154,14 +154,14 @@ TEST(ErrorFeedback, MemoryIsBoundedAndStaleTensorsMakeRoom) {
     source.tensor = reinterpret_cast<const std::byte*>(address);
     feedback.onCounted(source);
   };
-  const std::uint64_t fit = ErrorFeedback::kMostBytes / each;
+  const std::uint64_t many = ErrorFeedback::kSweepBytes / each + 20;
+  const std::uint64_t size = kNumel * 4;
   std::uint64_t seq = 0;
-  for (std::uint64_t i = 0; i < fit + 50; ++i) count(i + 1, ++seq);
-  EXPECT_EQ(feedback.bytes(), fit * each);
-  for (std::uint64_t i = 0; i < fit; ++i) count(i + 1, ++seq);
-  EXPECT_EQ(feedback.bytes(), fit * each) << "those that fit stay";
-  seq += ErrorFeedback::kStaleRounds + fit;
-  count(fit + 100, seq);
+  for (std::uint64_t i = 1; i <= many; ++i) count(i * size, ++seq);
+  EXPECT_EQ(feedback.bytes(), many * each);
+  count(size + 64, ++seq);
+  EXPECT_EQ(feedback.bytes(), (many - 1) * each) << "it lies in the memory of the first two";
+  count((many + 1) * size, seq + ErrorFeedback::kStaleRounds + 1);
   EXPECT_EQ(feedback.bytes(), each) << "nobody came back for the others";
 }
 
