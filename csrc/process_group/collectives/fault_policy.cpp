@@ -38,8 +38,8 @@ bool FaultPolicy::agrees(const RoundShape& shape) const {
 
 void FaultPolicy::requireUnreserved(const char* op) const {
   const pthread_t owner = reserved_for_.load(std::memory_order_relaxed);
-  TORCH_CHECK_WITH(DistBackendError, owner == 0 || owner == pthread_self(), "papilio",
-                   members_.label(), " ", op,
+  TORCH_CHECK_WITH(DistBackendError, owner == 0 || owner == pthread_self(), "papilio: ", op,
+                   " of rank ", members_.ring().rank,
                    " cannot run while DiLoCo trains, because the members are at different steps. "
                    "Use this rank's own value, or call it after job.finish() or after the end of "
                    "job.steps() or job.batches()");

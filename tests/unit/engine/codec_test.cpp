@@ -5,6 +5,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <array>
 #include <cmath>
 #include <cstring>
 #include <random>
@@ -15,7 +16,7 @@ namespace papilio::engine {
 namespace {
 
 using testing::Bytes;
-using testing::kCodecs;
+constexpr std::array kCodecs{Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4};
 
 constexpr DType kFloating[] = {DType::float16, DType::bfloat16, DType::float32, DType::float64};
 // Around a block of 256 and the tile of 2048, with tails that no vector width divides.
@@ -95,7 +96,8 @@ TEST(Codec, ErrsByHalfAStepAndKeepsWhatIsNotFinite) {
       // The decoded value is rounded to the tensor's type once more.
       const int digits = dtype == DType::bfloat16 ? 8 : dtype == DType::float16 ? 11 : 60;
       const double tiny = dtype == DType::float16 ? 0x1p-25 : 0.0;
-      const double rounding = std::max(std::ldexp(std::abs(value) + largest / 254, -digits), tiny);
+      const double rounding = std::max(
+          std::ldexp(std::abs(value) + largest / (form == Codec::int4 ? 14 : 254), -digits), tiny);
       const double bound =
           testing::halfStep(form, value, largest) + (form == Codec::raw ? 0 : rounding);
       ASSERT_LE(std::abs(result - value), bound)
@@ -200,7 +202,7 @@ TEST(Codec, SmallIntegersAreExact) {
     const auto value = static_cast<double>(static_cast<int>(i * 37 % 255) - 127);
     testing::storeFloating(DType::float32, in.data(), i, i % 256 == 7 ? 127.0 : value);
   }
-  for (const auto codec : kCodecs) {
+  for (const auto codec : testing::kCodecs) {
     EXPECT_EQ(decoded(codec, DType::float32, encoded(codec, DType::float32, in, 1024), 1024), in)
         << name(codec);
   }
