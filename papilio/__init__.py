@@ -12,6 +12,9 @@ import sys
 import torch.distributed as dist
 
 from papilio import _environment, _native, _torch_compat
+from papilio._diloco.host import host_group
+from papilio._diloco.interface import DiLoCo
+from papilio._diloco.records import Round
 from papilio._elastic import attachment as _attachment
 from papilio._elastic import link_discovery as _link_discovery
 from papilio._elastic import start as _start
@@ -63,6 +66,7 @@ __all__ = [
     "CheckpointError",
     "Chunk",
     "DeadlineExceeded",
+    "DiLoCo",
     "Diverged",
     "Event",
     "Evicted",
@@ -72,11 +76,13 @@ __all__ = [
     "PeerFailed",
     "QuorumLost",
     "Report",
+    "Round",
     "SchemaMismatch",
     "attach",
     "ban",
     "blacklist",
     "fingerprint",
+    "host_group",
     "last_report",
     "leader",
     "live_group",

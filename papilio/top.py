@@ -44,6 +44,7 @@ class _Process:
     pid: int
     when: float = 0.0
     groups: list = dataclasses.field(default_factory=list)
+    rounds: list = dataclasses.field(default_factory=list)  # of DiLoCo
 
 
 def find(job: str | None = None) -> list:
@@ -86,6 +87,7 @@ def look(job: str | None = None) -> list:
         answer = _ask(name)
         if answer is not None:
             process.when, process.groups = answer["when"], answer["groups"]
+            process.rounds = answer.get("rounds", [])
         out.append(process)
     return out
 
@@ -169,7 +171,7 @@ class View:
         for name, size in groups.items():
             out += ["", f"group {name}, {size} ranks", _ROW.format(*_HEAD).rstrip()]
             out += self._group(name, size, processes)
-        return [*out, ""]
+        return [*out, *_rounds(processes), ""]
 
     def _group(self, name: str, size: int, processes: list) -> list:
         opinions = _opinions(name, processes)
@@ -201,6 +203,34 @@ class View:
             ]
             out.append(_ROW.format(*row).rstrip())
         return out + sorted(set(notes))
+
+
+def _rounds(processes: list[_Process]) -> list[str]:
+    """The latest rounds of DiLoCo, and each member's part in the last one."""
+    if not (known := [process for process in processes if process.rounds]):
+        return []
+    process = max(known, key=lambda one: one.rounds[-1]["number"])
+    row = "{:>6} {:>8} {:>8} {:>9} {:>9} {:>8} {:>11} {:>12}".format
+    head = (
+        "round",
+        "step",
+        "members",
+        "samples",
+        "MB sent",
+        "seconds",
+        "transfer s",
+        "update norm",
+    )
+    out = ["", f"DiLoCo, as rank {process.rank} sees it", row(*head)]
+    for one in process.rounds:
+        counts = (f"{len(one['samples'])}/{len(one['members'])}", sum(one["samples"].values()))
+        costs = (
+            f"{x:.2f}" for x in (one["bytes_sent"] / 1e6, one["seconds"], one["transfer_seconds"])
+        )
+        out.append(row(one["number"], one["step"], *counts, *costs, f"{one['update_norm']:.3g}"))
+    last = process.rounds[-1]
+    out.append("samples by rank: " + ", ".join(f"{r}: {n}" for r, n in last["samples"].items()))
+    return out + [f"!! rank {rank} did not count: {why}" for rank, why in last["skipped"].items()]
 
 
 def _silence(rank: int, pid: int, kernel: str) -> str:

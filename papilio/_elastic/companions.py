@@ -123,6 +123,11 @@ def running_trainer(optimizers: list) -> Any:
     return None
 
 
+def is_scheduler(thing: Any) -> bool:
+    """Also true for a wrapper, and for a library's own class that refers to its optimizer."""
+    return any(hasattr(getattr(one, "optimizer", None), "param_groups") for one in _within(thing))
+
+
 def scalers_in(things: Iterable) -> list[torch.amp.GradScaler]:
     found = {id(part): part for thing in things for part in _within(thing)}
     return [s for s in found.values() if isinstance(s, torch.amp.GradScaler) and s.is_enabled()]

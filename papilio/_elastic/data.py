@@ -7,7 +7,7 @@ rank order, so the job's position in the data is one number, whatever the number
 import copy
 import itertools
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -52,6 +52,15 @@ def _variant(loader: data.DataLoader, **attributes: Any) -> data.DataLoader:
     variant = copy.copy(loader)
     vars(variant).update(attributes, _iterator=None, in_order=True, generator=torch.Generator())
     return variant
+
+
+def _length(batch: Any) -> int:
+    """The first dimension of the first tensor, or 1."""
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    if isinstance(batch, list | tuple):
+        return next((size for size in map(_length, batch) if size != 1), 1)
+    return len(batch) if getattr(batch, "ndim", 0) else 1
 
 
 class _Feed:
@@ -104,6 +113,9 @@ class _Indexed:
                 self._order += itertools.islice(self._source, max(missing, _DRAWN_AT_ONCE))
         return item + self._least <= len(self._order)
 
+    def samples(self, item: int, batch: Any) -> int:
+        return _length(batch) if self._batches is None else len(self._indices(item))
+
     def _indices(self, item: int) -> Any:
         item = item if self.has(item) else 0
         return self._order[item : item + self.unit] if self._by_sample else self._order[item]
@@ -149,6 +161,9 @@ class _Streamed:
                 for self._index, self._batch in itertools.islice(self._source, item - self._index):  # noqa: B020
                     pass
         return item <= self._index
+
+    def samples(self, item: int, batch: Any) -> int:
+        return _length(batch)
 
     def load(self, item: int, stride: int) -> Any:
         if stride == 0 or not self.has(item):

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.distributed.distributed_c10d import AllgatherOptions, _world
+from torch.distributed.distributed_c10d import AllgatherOptions, BroadcastOptions, _world
 
-from papilio._groups import _override
+from papilio._groups import _override, report
 from papilio._options import log_level
 
 Table = dict[int, list[float]]  # a row for each rank that took part, in rank order
@@ -64,3 +64,18 @@ def gather_bytes(backend: Any, data: bytes) -> dict[int, bytes]:
     row = bytearray([backend.rank()]) + data.ljust(max(sizes.values()))
     rows = _gather(backend, np.frombuffer(row, np.uint8))
     return {rank: theirs[: sizes[rank]].tobytes() for rank, theirs in rows.items()}
+
+
+def broadcast(backend: Any, tensor: torch.Tensor, root: int) -> None:
+    options = BroadcastOptions()
+    options.rootRank = root
+    with _override(_INTERNAL):
+        backend.broadcast([tensor], options).wait()
+
+
+def average(backend: Any, tensor: torch.Tensor, codec: str) -> list:
+    """Averages in place, and returns the chunks of the report."""
+    with _override(_INTERNAL):
+        work = backend._average(tensor, codec)
+    work.wait()
+    return report(work).chunks

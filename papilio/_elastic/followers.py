@@ -25,6 +25,10 @@ class Followers:
     def ignore(self, groups: list) -> None:
         self._seen.update(groups)
 
+    def release(self, backend: Any) -> None:
+        """The caller manages the members of that group from now on."""
+        self._groups = [one for one in self._groups if one[0]._number != backend._number]
+
     def discover(self, late: bool = False) -> None:
         """Adopts the groups that exist now. A restarted rank would not create a ``late`` one."""
         ours = _world.pg_group_ranks.get(self._group, {})

@@ -17,6 +17,8 @@ from papilio._errors import Diverged
 
 
 class Loop:
+    dealer_type = Dealer
+
     def __init__(self, job: Job) -> None:
         self.counts = True  # the current batch
         self.external = False  # a framework's callback calls the boundaries
@@ -221,7 +223,7 @@ class Loop:
                     "a plain loader, and combine training data with ConcatDataset"
                 )
             if self._dealer is None or self._dealer.loader is not loader:
-                self._dealer = Dealer(loader, self._membership, self._position)
+                self._dealer = self.dealer_type(loader, self._membership, self._position)
             if outer == "batches":
                 self._place = "job.batches()"
             self._job.checkpoints.restore_schedule()
@@ -255,12 +257,15 @@ class Loop:
                 self._count(True)
                 if job.work == work:  # the script has only looked at the batch
                     position.cursor, position.rounds = before
-            if job.work == work:
-                raise RuntimeError(
-                    "papilio: job.batches() was asked for a batch before the backward pass of the "
-                    "previous one, so samples would be lost. Prefetch with the loader's "
-                    "num_workers, and evaluate with a plain loader"
-                )
+            self._require_work_since(work)
             if drives:
                 self._end_iteration()
         self._untrained = None
+
+    def _require_work_since(self, work: int) -> None:
+        if self._job.work == work:
+            raise RuntimeError(
+                "papilio: job.batches() was asked for a batch before the backward pass of the "
+                "previous one, so samples would be lost. Prefetch with the loader's "
+                "num_workers, and evaluate with a plain loader"
+            )

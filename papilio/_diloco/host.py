@@ -1,0 +1,137 @@
+"""DDP within a host. Each of its ranks is a member, and they take all decisions together."""
+
+import contextlib
+import os
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from papilio._diloco.job import OuterJob
+from papilio._elastic import exchange
+from papilio._elastic.transfer import Donor, receive
+from papilio._errors import PapilioError
+from papilio._groups import _backend
+
+
+def group_of(wrappers: list, outer: Any) -> Any:
+    """The process group of these DDP modules, or None."""
+    groups = {ddp.process_group for ddp in wrappers}
+    if not groups:
+        return None
+    group = groups.pop()
+    with contextlib.suppress(ValueError):
+        if not groups and _backend(group)._number != _backend(outer)._number:
+            return group
+    raise ValueError(
+        "papilio: DiLoCo needs a plain model, or one in DDP with a Papilio group for the ranks of "
+        "this host: DistributedDataParallel(model, process_group=papilio.host_group())"
+    )
+
+
+def host_group() -> dist.ProcessGroup:
+    """Creates a process group of the ranks that this host's launcher has started.
+
+    Call it once on every rank. It is meant for DDP within a host, under ``DiLoCo``.
+    """
+    if not {"LOCAL_RANK", "LOCAL_WORLD_SIZE"} <= os.environ.keys():
+        raise ValueError(
+            "papilio: host_group() needs LOCAL_RANK and LOCAL_WORLD_SIZE; start the script with "
+            "`papilio run` or torchrun"
+        )
+    first = dist.get_rank() - int(os.environ["LOCAL_RANK"])
+    ranks = list(range(first, first + int(os.environ["LOCAL_WORLD_SIZE"])))
+    return dist.new_group(ranks, use_local_synchronization=True)
+
+
+class Host:
+    """Without DDP, or until a restarted rank is back in the group, it has only this rank."""
+
+    def __init__(self, job: OuterJob, outer: Any) -> None:
+        self._job = job
+        self._backend: Any = None
+        self._ranks: list[int] = []  # in the job's group
+        group = group_of(job.replica.wrappers, outer)
+        if group is not None:
+            self._backend = _backend(group)
+            self._backend._train_alone(replicas=True)
+            ranks = dist.get_process_group_ranks(group)
+            self._ranks = [dist.get_group_rank(outer or dist.group.WORLD, rank) for rank in ranks]
+            job.membership.followers.release(self._backend)
+
+    def columns(self, row: Sequence[float]) -> list[tuple[float, ...]]:
+        """A collective. Returns all ranks' values for each of these."""
+        rows = exchange.gather(self._backend, row).values() if len(self._ranks) > 1 else [row]
+        return list(zip(*rows, strict=True))
+
+    def any(self, flag: object) -> bool:
+        return any(self.columns([bool(flag)])[0])
+
+    def leave(self) -> None:
+        if len(self._ranks) > 1 and not self._backend._alone:
+            self._backend._withdraw()
+
+    @property
+    def _apart(self) -> bool:
+        return len(self._ranks) > 1 and not exchange.is_member(self._backend)
+
+    @property
+    def _ready(self) -> bool:
+        """DDP regroups its buckets once, with a collective, so a new rank must do that alone."""
+        return self._job._steps >= 3
+
+    def should_regroup(self) -> bool:
+        members = self._job.membership.members
+        return self._apart and self._ready and sum(rank in members for rank in self._ranks) > 1
+
+    def regroup(self) -> bool:
+        """A collective of the job. Returns whether this rank's unsent progress was replaced."""
+        job, rank = self._job, self._job.membership.rank
+        table = job.membership.gather([self._apart, self._ready])
+        present = [one for one in self._ranks if one in table]
+        if len(present) < 2 or not all(table[one][1] for one in present):
+            return False
+        donor = min(present, key=lambda one: table[one][0])
+        if not (takers := [one for one in present if table[one][0] and one != donor]):
+            return False
+        self._install(present)
+        parts = job.replica.local_parts()
+        state = job.replica.snapshot(parts, step=job.replica.step)
+        serving = [
+            Donor(self._backend, self._ranks.index(r), state) for r in takers if rank == donor
+        ]
+        if rank in takers:
+            self._take_over(donor, state, parts)
+        self.columns([])
+        for one in serving:
+            one.thread.join()
+        return rank in takers
+
+    def _install(self, present: list[int]) -> None:
+        view, replica = self._job.backend._membership(), self._job.replica
+        self.leave()
+        view |= {
+            "id": zlib.crc32(f"{self._ranks} {replica.totals.rounds}".encode(), view["id"]),
+            "step": 1,  # lets the group evict a rank that freezes right now
+            "records": [view["records"][rank] for rank in self._ranks],
+            "absent": [i for i, rank in enumerate(self._ranks) if rank not in present],
+            "fresh": [],
+            "returned": [],
+            "place": self._backend._membership()["place"],
+        }
+        self._backend._install(view)
+        self._backend._set_busy_limit(self._job.busy_limit)
+
+    def _take_over(self, donor: int, state: Any, parts: dict[str, Any]) -> None:
+        replica = self._job.replica
+        try:
+            received = receive(self._backend, [self._ranks.index(donor)], state)
+        except PapilioError:  # the state is partly overwritten
+            self.leave()
+            replica.weights.reset()
+            replica.clear_damage()
+        else:
+            replica.load(received, parts, f"rank {donor}")
+            replica.step = received.get("step")
+            self._job.membership.say(f"shares its gradients with rank {donor} from now on")

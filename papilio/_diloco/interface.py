@@ -1,0 +1,150 @@
+"""The public interface of DiLoCo."""
+
+import copy
+import dataclasses
+import math
+import os
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from papilio._diloco.host import Host
+from papilio._diloco.job import OuterJob
+from papilio._diloco.loop import OuterLoop
+from papilio._diloco.member import Member
+from papilio._diloco.records import Round, Rule
+from papilio._elastic import dtensors
+from papilio._elastic.attachment import Attachment, checked_optimizers, require_attachable
+from papilio._elastic.settings import Settings, checked_integer, checked_number
+from papilio._groups import options
+from papilio._monitoring import _glance
+from papilio._options import Options
+
+
+def _checked_rule(every: int, codec: Any, rate: float, momentum: float, group: Any) -> Rule:
+    of_group = options(group).codec
+    codec = codec or ("int8" if of_group == "raw" else of_group)
+    Options(codec=codec).validate()
+    if codec == "raw" != of_group:
+        raise ValueError(f"papilio: codec='raw' needs a group without a codec, not {of_group!r}")
+    if not 0 < checked_number("outer_lr", rate, 0) < math.inf:
+        raise ValueError(f"papilio: outer_lr={rate!r} must be positive and finite")
+    if checked_number("outer_momentum", momentum, 0) >= 1:
+        raise ValueError(f"papilio: outer_momentum={momentum!r} must be below 1")
+    return Rule(checked_integer("every", every, 1), codec, float(rate), float(momentum))
+
+
+def _require_plain(model: Any) -> None:
+    if any(dtensors.is_sharded(p) or p.is_complex() for p in model.parameters()):
+        raise ValueError(
+            "papilio: DiLoCo supports neither sharded nor complex parameters; use attach()"
+        )
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise ValueError("papilio: DiLoCo found no parameter that requires a gradient")
+
+
+class DiLoCo(Attachment):
+    """A job whose members train alone, and average their progress in the background.
+
+    Create it on every rank in place of DDP and ``attach()``. All members start from the weights
+    of the lowest rank. Loop with ``steps()``, or with ``epochs()`` and ``batches()``; after any
+    other loop, call ``finish()``. The arguments that are not listed are those of ``attach()``.
+
+    Args:
+        model: a plain module, or one in DDP over ``host_group()``.
+        every: the number of optimizer steps after which the fastest member starts a round.
+        samples: this member's samples per optimizer step, by which its progress is weighted.
+            ``batches()`` counts them itself.
+        codec: how the progress travels. The default is the group's codec, or else "int8".
+        outer_lr: the factor with which the mean progress is applied.
+        outer_momentum: the Nesterov momentum of the outer step.
+        overlap: if False, this member waits for the result of each round.
+        on_round: called with each ``Round``, between two steps.
+        norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
+            far by this factor.
+    """
+
+    _job: OuterJob
+    _loop: OuterLoop
+
+    def __init__(
+        self,
+        model: Any,
+        optimizer: Any,
+        *others: Any,
+        every: int = 50,
+        samples: int = 1,
+        codec: str | None = None,
+        outer_lr: float = 1.0,
+        outer_momentum: float = 0.0,
+        overlap: bool = True,
+        on_round: Callable[[Round], object] | None = None,
+        group: Any = None,
+        wait: float = 1800.0,
+        local: Sequence = (),
+        checkpoint: str | os.PathLike | None = None,
+        save_every: int | None = None,
+        keep: int = 2,
+        norm_limit: float | None = 10.0,
+        busy_timeout: float = 600.0,
+    ) -> None:
+        settings = Settings(
+            wait, local, False, norm_limit, busy_timeout, checkpoint, save_every, keep
+        )
+        optimizers = checked_optimizers(model, optimizer)
+        rule = _checked_rule(every, codec, outer_lr, outer_momentum, group)
+        samples = checked_integer("samples", samples, 1)
+        if not (on_round is None or callable(on_round)):
+            raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
+        _require_plain(model)
+        require_attachable(group)
+        job = OuterJob(model, optimizers, others, group, settings.checked(), rule)
+        try:
+            self._member = Member(job, Host(job, group), overlap, on_round)
+        except ValueError:
+            job.close(well=False)
+            raise
+        super().__init__(job, OuterLoop(job, self._member, samples))
+        self._begin(hook=True)
+        history = self._member.averaging.history
+        _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
+
+    @property
+    def step(self) -> int:
+        """The number of finished steps. A slower member skips ahead after each round."""
+        return self._job.replica.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._loop.set_step(checked_integer("job.step", step, 0))
+
+    @property
+    def samples(self) -> int:
+        """The samples of all members that have counted so far. It grows with each round."""
+        return self._job.replica.samples
+
+    def finish(self) -> None:
+        """Waits for all members and averages once more, so that their models are equal.
+
+        Call it on all ranks after a loop of your own, or after ``break``. Training may continue.
+        """
+        self._loop.finish()
+
+    def outer_state_dict(self) -> dict[str, Any]:
+        """Returns a copy of the model's state dict with the newest outer weights."""
+        replica = self._job.replica
+        with replica.weights.lock:
+            state = replica.outer_model.state_dict()
+            return {
+                k: v.clone() if hasattr(v, "clone") else copy.deepcopy(v) for k, v in state.items()
+            }
+
+    def close(self, well: bool = False) -> None:
+        """Detaches. A member that is still training leaves the job."""
+        if well and not (self._closed or self._job.replica.settled):
+            self._job.membership.say(
+                "this rank leaves without job.finish(), so its model is NOT the job's, and its "
+                "last steps do not count"
+            )
+        _glance.sections.pop("rounds", None)
+        self._member.close()
+        super().close(well and self._job.replica.settled)

@@ -1,0 +1,172 @@
+"""The training thread's part: between two steps, it merges results and offers its progress."""
+
+import time
+from collections.abc import Callable
+
+from papilio._diloco.averaging import Averaging
+from papilio._diloco.handoff import Handoff, Offer, Outcome, Waits
+from papilio._diloco.host import Host
+from papilio._diloco.job import OuterJob
+from papilio._diloco.records import Round
+from papilio._diloco.rounds import Rounds
+from papilio._elastic.saver import Saver
+
+_POLL = 0.02  # seconds; the ranks of a DDP group wait for each other's threads too
+_EXIT = 5.0  # seconds
+
+
+class Member:
+    def __init__(
+        self, job: OuterJob, host: Host, overlap: bool, on_round: Callable[[Round], object] | None
+    ) -> None:
+        self.handoff = Handoff()
+        self.averaging = Averaging(job)
+        self.host = host
+        self._job = job
+        self._replica = job.replica
+        self._overlap = overlap
+        self._on_round = on_round or (lambda _: None)
+        self._thread: Rounds | None = None
+        self._place = ""
+
+    def start(self, place: str) -> None:
+        """All members call it, with equal parameters."""
+        self._replica.totals.schedule = self._replica.schedule()
+        self._replica.settled = False
+        self._place = self._job.position.place = place
+        self.averaging.restart_clock()
+        self._lend_group()
+
+    def _lend_group(self) -> None:
+        with self.handoff.changed:  # the thread begins with this lock
+            self.handoff.outcome, self.handoff.seen = Outcome.RUNNING, time.monotonic()
+            self._thread = Rounds(self._job, self.handoff, self.averaging, self._place)
+            self._thread.start()
+            self._job.backend._reserve_for(self._thread.ident)
+
+    def _reclaim_group(self) -> None:
+        if self._thread:
+            self._thread.join(_EXIT)
+        self._thread = None
+        self._job.backend._reserve_for(0)
+
+    def close(self) -> None:
+        if self._thread:
+            self.handoff.closed = True
+            self.handoff.call()
+            if not self._job.backend._is_shut_down:
+                self._job.membership.withdraw()
+            self._reclaim_group()
+
+    def count(self, samples: int) -> None:
+        self.handoff.steps += 1
+        self.handoff.samples += samples
+
+    def after_step(self) -> Outcome:
+        """Returns RUNNING or OUTSIDE."""
+        outcome = self._exchange()
+        while not (outcome or self._overlap) and self.host.any(self._expects_result()):
+            self._sleep()
+            outcome = self._exchange()
+        return outcome
+
+    def _expects_result(self) -> bool:
+        with (handoff := self.handoff).changed:
+            return not handoff.free or bool(handoff.rounds)
+
+    def wait(self, why: Waits, ready: Callable[[], bool] = lambda: False) -> Outcome:
+        """Returns RUNNING once ``ready()`` holds, or else SETTLED or OUTSIDE."""
+        self.handoff.waits = why
+        self.handoff.call()
+        while not (outcome := self._exchange()) and not self.host.any(ready()):
+            self._sleep()
+        self.handoff.waits = Waits.NO
+        return outcome
+
+    def _sleep(self) -> None:
+        with self.handoff.changed:
+            self.handoff.changed.wait(_POLL)
+
+    def _exchange(self) -> Outcome:
+        handoff = self.handoff
+        handoff.seen, handoff.regroups = time.monotonic(), self.host.should_regroup()
+        if handoff.outcome == Outcome.OUTSIDE:
+            return self._leave()
+        news = handoff.rounds or handoff.asked or handoff.outcome or self._is_due()
+        # A rank may wait long for its DDP group here, so it must not hold the lock yet.
+        if not self.host.any(handoff.free and news):
+            return Outcome.RUNNING
+        with handoff.changed:
+            rounds, outcome = self._merge_and_offer()
+        if outcome:
+            self._reclaim_group()
+            self._settle() if outcome == Outcome.SETTLED else self._pause(outcome)
+        for one in rounds:
+            self._on_round(one)
+        return Outcome.SETTLED if outcome == Outcome.SETTLED else Outcome.RUNNING
+
+    def _is_due(self) -> bool:
+        return not self.handoff.waits and self.handoff.steps >= self._job.rule.every
+
+    def _merge_and_offer(self) -> tuple[list[Round], Outcome]:
+        handoff, replica = self.handoff, self._replica
+        usable = handoff.free and handoff.outcome != Outcome.OUTSIDE
+        state = [usable, replica.totals.rounds, handoff.outcome]
+        free, numbers, outcomes, rejected, asked, due = self.host.columns(
+            [*state, handoff.rejected, handoff.asked, self._is_due()]
+        )
+        if not all(free) or len(set(numbers)) > 1 or len(set(outcomes)) > 1:
+            return [], Outcome.RUNNING
+        rounds, handoff.rounds, handoff.rejected = handoff.rounds, [], False
+        if any(rejected):
+            replica.weights.reset()
+            replica.clear_damage()
+            self._forget_progress()
+        elif rounds:
+            replica.weights.merge()
+        replica.follow(always=handoff.outcome == Outcome.SETTLED)
+        if not handoff.outcome and (any(asked) or any(due)):
+            self._offer(due=any(due) or not self._overlap)
+        return rounds, handoff.outcome
+
+    def _forget_progress(self) -> None:
+        self.handoff.steps = self.handoff.samples = self.handoff.used = 0
+
+    def _offer(self, due: bool) -> None:
+        handoff, replica = self.handoff, self._replica
+        if set(map(id, replica.trained())) - set(map(id, replica.weights.parameters)):
+            raise RuntimeError(
+                f"papilio: rank {self._job.membership.rank} trains a parameter that was frozen or "
+                "missing when DiLoCo was created, so it would not be averaged. Create DiLoCo "
+                "first, and then freeze the parameters that you will unfreeze later"
+            )
+        replica.weights.stage()
+        progress = (handoff.steps, handoff.samples, handoff.used)
+        handoff.offer = Offer(*progress, replica.step, replica.schedule(), due)
+        handoff.steps = handoff.samples = 0
+        handoff.calls |= due
+        handoff.changed.notify_all()
+
+    def _pause(self, outcome: Outcome) -> None:
+        if outcome == Outcome.SAVE:
+            self.handoff.saves = False
+            Saver(self._job).save_or_log()
+        if self.host.regroup():
+            self._forget_progress()
+        self._lend_group()
+
+    def _settle(self) -> None:
+        saves, self.handoff, self._replica.settled = self.handoff.saves, Handoff(), True
+        self._replica.weights.reset()
+        self._job.share_buffers()
+        if saves:
+            Saver(self._job).save_or_log()
+
+    def _leave(self) -> Outcome:
+        self._reclaim_group()
+        error, self.handoff, self._replica.settled = self.handoff.error, Handoff(), True
+        self.host.leave()
+        if error:
+            self._job.membership.withdraw()
+            raise error
+        return Outcome.OUTSIDE

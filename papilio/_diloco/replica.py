@@ -1,0 +1,168 @@
+"""The state of a DiLoCo job, as the state transfer and the checkpoints see it."""
+
+import dataclasses
+from typing import Any
+
+import torch
+
+from papilio._diloco.shares import Shares
+from papilio._diloco.weights import OuterWeights
+from papilio._elastic import companions, dtensors
+from papilio._elastic.parts import Record
+from papilio._elastic.replica import Replica
+from papilio._elastic.snapshot import Received, unpack
+
+
+@dataclasses.dataclass
+class Totals(Record):
+    rounds: int = 0
+    samples: int = 0
+    longest: int = 0  # the most steps that a member had in the last round
+    schedule: bytes = b""  # of the fastest member, at the step of the job's position
+
+
+class _OuterModel:
+    """The model's state, with the outer weights in place of the trained parameters."""
+
+    def __init__(self, replica: "OuterReplica") -> None:
+        self._replica = replica
+        weights = replica.weights
+        outer = {id(p): one for p, one in zip(weights.parameters, weights.outer, strict=True)}
+        state = replica.model.state_dict(keep_vars=True)
+        self.outer = {name: outer[id(one)] for name, one in state.items() if id(one) in outer}
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._replica.model.state_dict()
+        state.update(self.outer)
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self._replica.settled:
+            self._replica.model.load_state_dict(state)
+        for name, outer in self.outer.items():
+            outer.copy_(state[name])
+
+
+class _OuterRest:
+    """The momentum, and the outer weights of tensors that the model does not hold."""
+
+    def __init__(self, weights: OuterWeights, model: _OuterModel) -> None:
+        named = set(map(id, model.outer.values()))
+        self._outside = [one for one in weights.outer if id(one) not in named]
+        self._momentum = weights.momentum
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"outside": self._outside, "momentum": self._momentum}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for own, theirs in zip(self._outside, state["outside"], strict=True):
+            own.copy_(theirs)
+        if self._momentum is not None and state["momentum"] is not None:
+            self._momentum.copy_(state["momentum"])
+
+
+class OuterReplica(Replica):
+    """Members share the outer state. Their parameters and optimizers differ while they train."""
+
+    def open(self, with_momentum: bool) -> None:
+        self.weights = OuterWeights(self.trained(), with_momentum)
+        self.totals = Totals()
+        self.shares = Shares()
+        self.step = self.samples = 0  # as the script sees them
+        self.settled = True  # the parameters equal the outer weights, and no round can run
+        self.resumes = False  # the transfer includes the optimizers
+        self.compares_frozen = False
+        self.per_rank |= set(self.undecided) - self._schedulers().keys()
+        self.undecided = []
+        self._lazy = [optimizer for optimizer in self.optimizers if not optimizer.state]
+        self.outer_model = _OuterModel(self)
+        self._rest = _OuterRest(self.weights, self.outer_model)
+
+    def trained(self) -> list[torch.Tensor]:
+        frozen = {id(p) for p in self.model.parameters() if not p.requires_grad}
+        return [parameter for parameter in self.parameters() if id(parameter) not in frozen]
+
+    def local_parts(self) -> dict[str, Any]:
+        """The state that the ranks of a DDP group share."""
+        parts = super().parts(runtime=False)
+        del parts["position"]
+        return parts | {name: one for name, one in self.runtime.items() if name.startswith("ddp_")}
+
+    def _addresses(self) -> set[int]:
+        return set(map(dtensors.address, self.snapshot(self.local_parts()).tensors))
+
+    def parts(self, runtime: bool = True) -> dict[str, Any]:
+        parts = super().parts(runtime)
+        if runtime and not self.resumes:
+            for name, part in self.local_parts().items():
+                if not isinstance(part, torch.nn.Module):
+                    del parts[name]
+        if self.settled:
+            self.totals.schedule = self.schedule()
+        outer = {"outer": self._rest, "totals": self.totals, "shares": self.shares}
+        return parts | {"model": self.outer_model} | outer
+
+    def load(self, received: Received, parts: dict[str, Any], source: str) -> None:
+        if "outer" not in parts:
+            return super().load(received, parts, source)
+        if "outer" in (names := received.keys()):
+            super().load(received, parts, source)
+        else:  # a checkpoint of attach()
+            super().load(received, {name: parts[name] for name in parts if name in names}, source)
+            self.weights.capture()
+            self.totals.schedule = self.schedule()
+        self.weights.expected_digest = self.weights.digest()
+        if self.settled:
+            self.weights.reset()
+            self.follow(always=True)
+
+    def digest(self) -> int:
+        trained = set(map(id, self.weights.parameters))
+        frozen = [p for p in self.parameters() if self.compares_frozen and id(p) not in trained]
+        return self.snapshot(
+            {}, outer=self.weights.outer, momentum=self.weights.momentum, frozen=frozen
+        ).digest()
+
+    def clear_damage(self) -> None:
+        """Forgets what the optimizers and norm layers have learned from discarded parameters."""
+        for optimizer in self.optimizers:
+            if optimizer in self._lazy:
+                optimizer.state.clear()
+            for state in optimizer.state.values():
+                for value in state.values() if isinstance(state, dict) else ():
+                    if torch.is_tensor(value):
+                        value.nan_to_num_(0, 0, 0)
+        for module in self.model.modules():
+            resets = hasattr(module, "reset_running_stats")
+            if resets and not all(one.isfinite().all() for one in module.buffers()):
+                module.reset_running_stats()
+
+    # A slower member skips ahead to the step and the learning rate of the fastest one.
+
+    def _schedulers(self) -> dict[str, Any]:
+        return {
+            name: thing
+            for name, thing in self.things.items()
+            if name not in self.per_rank and companions.is_scheduler(thing)
+        }
+
+    def _groups(self) -> list[dict]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def _rates(self) -> list[dict]:
+        """The values that schedulers change. Others, such as ``fused``, depend on the member."""
+        keys = ("lr", "momentum", "betas", "weight_decay")
+        return [{key: group[key] for key in keys if key in group} for group in self._groups()]
+
+    def schedule(self) -> bytes:
+        return self.snapshot(self._schedulers(), rates=self._rates()).pack()
+
+    def follow(self, always: bool = False) -> None:
+        self.samples = self.totals.samples
+        if always or self.position.step > self.step:
+            self.step, received = self.position.step, unpack(self.totals.schedule)
+            self.load(received, self._schedulers(), "the job")
+            for group, rates in zip(
+                self._groups(), received.get("rates", self._rates()), strict=False
+            ):
+                group.update(rates)
