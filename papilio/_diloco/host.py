@@ -85,10 +85,13 @@ class Host:
         members = self._job.membership.members
         return self._apart and self._ready and sum(rank in members for rank in self._ranks) > 1
 
-    def regroup(self) -> bool:
-        """A collective of the job. Returns whether this rank's unsent progress was replaced."""
+    def regroup(self, trains: bool) -> bool:
+        """A collective of the job. Returns whether this rank's unsent progress was replaced.
+
+        A rank that waits for data or for the end is at another place than one that ``trains``.
+        """
         job, rank = self._job, self._job.membership.rank
-        table = job.membership.gather([self._apart, self._ready])
+        table = job.membership.gather([self._apart, self._ready and trains])
         present = [one for one in self._ranks if one in table]
         if len(present) < 2 or not all(table[one][1] for one in present):
             return False

@@ -89,7 +89,8 @@ class Member:
 
     def _exchange(self) -> Outcome:
         handoff = self.handoff
-        handoff.seen, handoff.regroups = time.monotonic(), self.host.should_regroup()
+        handoff.seen = time.monotonic()
+        handoff.regroups = not handoff.waits and self.host.should_regroup()
         if handoff.outcome == Outcome.OUTSIDE:
             return self._leave()
         news = handoff.rounds or handoff.asked or handoff.outcome or self._is_due()
@@ -112,8 +113,9 @@ class Member:
         handoff, replica = self.handoff, self._replica
         usable = handoff.free and handoff.outcome != Outcome.OUTSIDE
         state = [usable, replica.totals.rounds, handoff.outcome]
+        answers = handoff.asked and bool(handoff.steps or handoff.waits)
         free, numbers, outcomes, rejected, asked, due = self.host.columns(
-            [*state, handoff.rejected, handoff.asked, self._is_due()]
+            [*state, handoff.rejected, answers, self._is_due()]
         )
         if not all(free) or len(set(numbers)) > 1 or len(set(outcomes)) > 1:
             return [], Outcome.RUNNING
@@ -151,7 +153,7 @@ class Member:
         if outcome == Outcome.SAVE:
             self.handoff.saves = False
             Saver(self._job).save_or_log()
-        if self.host.regroup():
+        if self.host.regroup(trains=not self.handoff.waits):
             self._forget_progress()
         self._lend_group()
 

@@ -1,0 +1,54 @@
+"""Parts of the DiLoCo tests' scripts, and the oracle for their results."""
+
+import pytest
+import torch
+from scripts import *  # noqa: F403 - the scripts use them
+
+HEAD = "from diloco_scripts import *\nrounds = []\n"
+
+
+class Tally(torch.nn.Module):
+    """With SGD at rate 1, a step adds 1 to the given elements, whatever their values are."""
+
+    def __init__(self, size=8):
+        super().__init__()
+        self.counts = torch.nn.Parameter(torch.zeros(size))
+
+    def forward(self, where):
+        return -self.counts[where].sum()
+
+
+def tally(size=8):
+    model = Tally(size)
+    return model, torch.optim.SGD(model.parameters(), 1.0)
+
+
+def add(model, optimizer, where, factor=1.0):
+    optimizer.zero_grad()
+    (model(where) * factor).backward()
+    optimizer.step()
+
+
+def network(seed):
+    torch.manual_seed(seed)
+    layers = [torch.nn.Linear(8, 64), torch.nn.BatchNorm1d(64), torch.nn.Tanh()]
+    model = torch.nn.Sequential(*layers, torch.nn.Linear(64, 8))
+    return model, torch.optim.AdamW(model.parameters(), 0.01)
+
+
+def state_of(model):
+    return [value.tolist() for value in model.state_dict().values()]
+
+
+def counted(rounds, size):
+    return [[one.samples.get(rank, 0) for rank in range(size)] for one in rounds]
+
+
+def expected(samples, batches, rate=1.0, momentum=0.0):
+    """The first elements of a Tally to which each rank has added at its own index."""
+    outer = torch.zeros(len(batches), dtype=torch.float64)
+    optimizer = torch.optim.SGD([outer], rate, momentum, nesterov=momentum > 0)
+    for row in torch.tensor([row for row in samples if any(row)], dtype=torch.float64):
+        outer.grad = -row / torch.tensor(batches) * row / row.sum()
+        optimizer.step()
+    return pytest.approx(outer.tolist(), rel=1e-4, abs=1e-3)
