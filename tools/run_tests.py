@@ -39,12 +39,14 @@ BESIDE = [
     "tests/integration/training/test_tutorial.py",
     "tests/integration/groups/test_listening.py",
     "tests/integration/commands/test_run.py",
+    "tests/integration/diloco",
     "tests/integration/internet",
     "tests/compatibility",
     "tests/tooling",
 ]
 # These compare paces or are much slower under load, so they run after all other Python tests.
 ALONE = [
+    "tests/integration/commands/test_demo.py",
     "tests/integration/commands/test_bench_faults.py",
     "tests/integration/collectives/test_matrix.py",
 ]

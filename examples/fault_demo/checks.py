@@ -140,7 +140,7 @@ def steps_bounded(h: History, normal: float, patience: float) -> Check:
     stop, back = h.action("stop"), h.action("continue")
     worst, where = 0.0, "no steps"
     for rank in SURVIVORS:
-        for step in h.steps[rank]:
+        for step in h.steps[rank][1:]:  # the first one waits for the rank that starts last
             end = step["start"] + step["seconds"]
             slept = (
                 rank == FROZEN and stop and back and step["start"] < back.when and end > stop.when

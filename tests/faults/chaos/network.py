@@ -96,6 +96,7 @@ class Network(hosts.Hosts):
     def busiest_connection(self, host: int, other: int) -> tuple:
         """Ports here and there of the TCP connection between them that has carried most."""
         text = run("ip", "netns", "exec", self.names[host], "ss", "-tinH", "state", "established")
+        text = re.sub(r"\[::ffff:([\d.]+)\]", r"\1", text)  # accepted by a dual-stack listener
         found = re.findall(rf":(\d+) +10\.213\.0\.{other + 1}:(\d+)[^\n]*\n([^\n]*)", text)
         carried = {
             (int(here), int(there)): sum(
