@@ -50,11 +50,13 @@ class _OuterRest:
         named = set(map(id, model.outer.values()))
         self._outside = [one for one in weights.outer if id(one) not in named]
         self._momentum = weights.momentum
+        self._master_keys = weights.master_keys
 
     def state_dict(self) -> dict[str, Any]:
-        return {"outside": self._outside, "momentum": self._momentum}
+        return {"outside": self._outside, "momentum": self._momentum, "masters": self._master_keys}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._master_keys |= state["masters"]
         for own, theirs in zip(self._outside, state["outside"], strict=True):
             own.copy_(theirs)
         if self._momentum is not None and state["momentum"] is not None:
@@ -65,7 +67,7 @@ class OuterReplica(Replica):
     """Members share the outer state. Their parameters and optimizers differ while they train."""
 
     def open(self, with_momentum: bool) -> None:
-        self.weights = OuterWeights(self.trained(), with_momentum)
+        self.weights = OuterWeights(self.trained(), with_momentum, self.optimizers)
         self.totals = Totals()
         self.shares = Shares()
         self.step = self.samples = 0  # as the script sees them

@@ -2,7 +2,7 @@
 
 import math
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -12,13 +12,27 @@ from papilio._elastic.snapshot import checksum
 _SLICE = 1 << 18  # elements, which bounds the temporary memory
 
 
+def _is_copy(value: object, parameter: torch.Tensor) -> bool:
+    """A parameter with few different values might equal a moment by chance."""
+    if not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != parameter.shape:
+        return False
+    if value.element_size() <= parameter.element_size():  # an average or an initial value
+        return False
+    pairs = ((value.flatten()[:16], parameter.flatten()[:16]), (value, parameter))
+    return all(torch.equal(a.to(b), b) for a, b in pairs) and len(pairs[0][1].unique()) > 8
+
+
 class OuterWeights:
     """The training thread uses the parameters, and the rounds' thread changes the outer weights.
 
     They take turns with ``buffer``. The member's unsent progress is its parameters minus ``_base``.
     """
 
-    def __init__(self, parameters: list[torch.Tensor], with_momentum: bool) -> None:
+    def __init__(
+        self, parameters: list[torch.Tensor], with_momentum: bool, optimizers: Sequence = ()
+    ) -> None:
+        self._optimizers = optimizers
+        self.master_keys: set = set()  # under which their states hold copies of the parameters
         self.parameters = parameters
         wide = any(parameter.dtype == torch.float64 for parameter in parameters)
         size = sum(parameter.numel() for parameter in parameters)
@@ -38,6 +52,17 @@ class OuterWeights:
         own = [parameter.detach() for parameter in self.parameters]
         return zip(own, self._base, self.outer, self._views(self.buffer), strict=True)
 
+    def _each_to_change(self) -> Iterator[tuple[torch.Tensor, ...]]:
+        """Master weights in an optimizer's state follow, or its next step would undo the change."""
+        for parameter, (own, *others) in zip(self.parameters, self._each(), strict=True):
+            states = (optimizer.state.get(parameter, {}) for optimizer in self._optimizers)
+            values = [item for state in states for item in state.items()]
+            known = self.master_keys
+            known |= {key for key, one in values if key not in known and _is_copy(one, own)}
+            yield own, *others
+            for master in (one for key, one in values if key in known and torch.is_tensor(one)):
+                master.detach().copy_(own)
+
     def digest(self) -> int:
         return checksum([self._flat] if self.momentum is None else [self._flat, self.momentum])
 
@@ -52,7 +77,7 @@ class OuterWeights:
 
     def reset(self) -> None:
         """Discards the unsent progress."""
-        for own, base, outer, _ in self._each():
+        for own, base, outer, _ in self._each_to_change():
             own.copy_(base.copy_(outer))
 
     def stage(self) -> None:
@@ -63,7 +88,7 @@ class OuterWeights:
 
     def merge(self) -> None:
         """The parameters become the outer weights plus the unsent progress."""
-        for own, base, outer, buffer in self._each():
+        for own, base, outer, buffer in self._each_to_change():
             own.copy_(buffer.copy_(own).sub_(base).add_(outer))
             base.copy_(outer)
 

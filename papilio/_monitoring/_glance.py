@@ -93,8 +93,8 @@ def _answer(link: socket.socket, native) -> None:
         return
     link.settimeout(_PATIENCE)
     head = {"pid": os.getpid(), "rank": int(os.environ.get("RANK", "0")), "when": time.time()}
-    head |= {key: section() for key, section in sections.copy().items()}
-    link.sendall(json.dumps(head | {"groups": native.open_groups()}).encode())
+    more = {key: section() for key, section in sections.copy().items()}
+    link.sendall(json.dumps(head | more | {"groups": native.open_groups()}).encode())
 
 
 def _forget() -> None:

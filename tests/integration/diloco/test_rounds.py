@@ -118,6 +118,26 @@ result = weights(model)
     assert one == other and one[0] > 1
 
 
+def test_master_weights_in_the_optimizer_do_not_undo_the_rounds():
+    source = """
+class Mastered(torch.optim.SGD):
+    def step(self):
+        master = self.state[model.counts].setdefault("master", model.counts.detach().float())
+        model.counts.data.copy_(master.sub_(model.counts.grad))
+model = Tally(32).half()
+model.counts.data[2:] = torch.arange(30)
+optimizer = Mastered(model.parameters())
+job = papilio.DiLoCo(model, optimizer)
+for _ in range(3):
+    add(model, optimizer, rank)
+    assert model.counts[1 - rank] == job.samples / 4
+    job.finish()
+result = weights(model)[:4]
+"""
+    with Cluster(2) as ranks:
+        assert ranks.run(HEAD + source) == [[1.5, 1.5, 0, 1]] * 2
+
+
 def test_mistakes_get_clear_errors():
     source = """
 with pytest.raises(ValueError, match="host_group"):
