@@ -60,6 +60,7 @@ nav:
       - Run on SLURM: slurm.md
       - Run on Kubernetes: kubernetes.md
       - Train over the internet: internet.md
+      - Train over slow links: diloco.md
       - Use RDMA: rdma.md
       - Train on GPUs: gpu.md
       - Operate a job: operations.md
@@ -76,6 +77,7 @@ nav:
       - Messages: messages.md
       - Benchmarks: benchmarks.md
       - Internet measurements: internet-results.md
+      - DiLoCo measurements: diloco-results.md
       - Fault test results: results.md
   - Design:
       - Algorithms: algorithms.md
