@@ -27,7 +27,8 @@ Check
   gpu-check        Test and measure on a machine with GPUs
 
 Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
-  soak             Run the long versions of the Python tests
+  soak             Run the long versions of the Python tests, then soak-diloco
+  soak-diloco      Kill members of a DiLoCo job of 32 for 30 minutes; needs root
   chaos            Inject every fault in every phase; network faults need root
   bounds           Measure the promised recovery figures
   trainings        Run DDP programs through every fault
@@ -35,6 +36,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
   wan-tests        Test members behind NAT and slow links; needs root
   finetune         Fine-tune distilgpt2 through a kill and a restart
+  finetune-diloco  Fine-tune distilgpt2 on three invited members; needs root
   soak-sim         Simulate a million collectives under random faults
   mutants          Disable each protocol rule and find the test that notices
   model            Explore all orders of events in a view change
@@ -45,6 +47,8 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
 Measure
   benchmarks       Measure and write docs/benchmarks.md (30 minutes)
   wan              Compare with Gloo on emulated internet links; needs root
+  diloco           Compare DiLoCo with torchft and DDP on those links; needs root
+  diloco-sweep     Measure what each setting of DiLoCo costs in loss; needs root
   bench            Compare collectives with Gloo
   bench-peers      Compare collectives with MPICH and Open MPI
   bench-faults     Measure a kill, a freeze and a straggler
@@ -89,6 +93,7 @@ conformance: extension
 # The long versions of the fault tests.
 soak: build
 	@PAPILIO_TEST_SOAK=1 $(PY) tools/run_tests.py --only python --timeout 14400
+	@$(PY) bench/diloco/soak.py $(DILOCO_ARGS)
 
 # 300 generated training programs through faults, each compared with a single-process replay.
 .PHONY: programs
@@ -111,6 +116,22 @@ wan-tests: extension
 
 demo-wan: extension
 	@$(PY) bench/wan/demo.py $(WAN_ARGS)
+
+# Each target writes a section of docs/diloco-results.md. DILOCO_ARGS takes the program's flags.
+.PHONY: diloco diloco-sweep finetune-diloco soak-diloco
+diloco: extension
+	@tools/peers.sh
+	@$(PY) bench/diloco/table.py $(DILOCO_ARGS)
+
+diloco-sweep: extension
+	@$(PY) bench/diloco/table.py --only 'sweep-*' $(DILOCO_ARGS)
+
+finetune-diloco: extension
+	@tests/compatibility/frameworks/environment.sh
+	@build/frameworks/bin/python bench/diloco/finetune.py $(DILOCO_ARGS)
+
+soak-diloco: extension
+	@$(PY) bench/diloco/soak.py $(DILOCO_ARGS)
 
 # Every fault in every phase, size and number of ranks; CHAOS_ARGS takes e.g. --only SIGKILL "8 ranks"
 chaos: extension

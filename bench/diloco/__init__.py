@@ -1,0 +1,1 @@
+"""Measurements of papilio.DiLoCo on the emulated internet of bench/wan."""

@@ -1,0 +1,121 @@
+"""Writes the measured parts of docs/diloco-results.md from the kept results."""
+
+import textwrap
+
+import numpy
+from matplotlib.figure import Figure
+
+from bench.diloco import plots, runs, verdict
+
+PAGE = runs.ROOT / "docs/diloco-results.md"
+Results = dict[str, runs.Result]
+
+
+def _table(head: list[str], rows: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in [head, ["---"] * len(head), *rows])
+
+
+def _image(figure: Figure, name: str, description: str) -> str:
+    for axes in figure.axes:
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(PAGE.parent / f"img/diloco-{name}.png", dpi=110)
+    return f"![{description}](img/diloco-{name}.png)"
+
+
+def _conditions(results: list[runs.Result]) -> str:
+    facts = max((result["facts"] for result in results), key=lambda facts: facts["start"])
+    host, git = facts["host"][0], facts["git"]
+    return textwrap.fill(
+        f"Last measured on {facts['start'][:10]} at commit {git['commit']}"
+        f"{' with changes' if git['dirty'] else ''}, with torch {facts['libraries']['torch']}. "
+        f"All members shared {host['cpus']} CPUs ({host['cpu']}), and the load at the end of a run "
+        f"was up to {max(result['load'] for result in results):.1f}.",
+        120,
+    )
+
+
+def _links(results: Results) -> list[str]:
+    def row(name: str) -> list[str]:
+        run, result = runs.TABLE[name], results[name]
+        whole = result if run.needs_all_tokens else results[f"{name.rpartition('-')[0]}-0"]
+        speed = result["tokens_per_second"]
+        missed = ", **target missed**" if name in runs.too_slow(results) else ""
+        return [
+            str(run.mbit or "no network"),
+            run.label,
+            f"{speed:.0f} ({100 * speed / results['alone']['tokens_per_second']:.0f} %){missed}",
+            f"{result['bytes_per_step'] / 1e3:.0f}",
+            f"{numpy.interp(runs.STEPS, whole['steps'], whole['losses']):.3f}",
+            f"{numpy.interp(runs.SECONDS, result['seconds'], result['losses']):.3f}",
+        ]
+
+    head = ["Mbit/s", "Method", "Tokens/s", "kB sent per step"]
+    head += ["Loss at equal tokens", "Loss at equal time"]
+    names = ["alone", *(f"{name}-{mbit}" for mbit in runs.RATES for name in runs.SYSTEMS)]
+    return [
+        _table(head, [row(name) for name in names]),
+        f"At 10 Mbit/s, the median transfer took {results['int8-10']['transfer']:.2f} s with int8 "
+        f"and {results['int4-10']['transfer']:.2f} s with int4.",
+        _image(plots.links(results), "links", "Speed and held-out loss on each link"),
+    ]
+
+
+def _sweep(results: Results) -> list[str]:
+    rows, reference = [], results["sweep-ddp"]["losses"][-1]
+    for name, run in runs.SWEEP.items():
+        loss, steps = results[name]["losses"][-1], results[name]["steps"][-1]
+        cost = f"{100 * (loss / reference - 1):+.1f} %"
+        rows.append([run.label, f"{steps:.0f}", f"{loss:.3f}", cost])
+    return [_table(["Setting", "Steps that counted per member", "Held-out loss", "Cost"], rows)]
+
+
+def _finetune(results: Results) -> list[str]:
+    head = [
+        "Members",
+        "Flags",
+        "Counted in each round",
+        "Samples",
+        "Sent per round",
+        "Held-out loss",
+    ]
+    rows = [
+        [
+            str(members),
+            flags and f"`{flags}`",
+            ", ".join(map(str, result["counted"])),
+            str(result["samples"]),
+            f"{result['mb']:.0f} MB in {result['transfer']:.0f} s" if members > 1 else "",
+            f"{result['loss']:.3f}",
+        ]
+        for name, (members, flags) in runs.FINETUNINGS.items()
+        if (result := results.get(f"finetune-{name}"))
+    ]
+    before = results["finetune-alone"]["before"]
+    return [_table(head, rows), f"Before the training, the held-out loss was {before:.3f}."]
+
+
+def _soak(results: Results) -> list[str]:
+    rows = [[each.name, each.text, each.target] for each in verdict.judge(results["soak"])]
+    image = _image(plots.soak(results["soak"]), "soak", "Members, returns and loss over time")
+    return [_table(["Figure", "Measured", "Target"], rows), image]
+
+
+_SECTIONS = {
+    "links": (_links, list(runs.TABLE)),
+    "sweep": (_sweep, list(runs.SWEEP)),
+    "finetune": (_finetune, ["finetune-alone", "finetune-three"]),
+    "soak": (_soak, ["soak"]),
+}
+
+
+def write(*sections: str) -> None:
+    """Leaves a section as it is until all of its runs have a result."""
+    results = runs.kept()
+    for section in sections:
+        render, needed = _SECTIONS[section]
+        if all(name in results for name in needed):
+            parts = [*render(results), _conditions([results[name] for name in needed])]
+            begin, end = f"<!-- {section}: begin -->", f"<!-- {section}: end -->"
+            before, rest = PAGE.read_text().split(begin)
+            PAGE.write_text("\n\n".join([before + begin, *parts, end + rest.split(end)[1]]))
+            print(f"{parts[0]}\nupdated {PAGE}")

@@ -1,0 +1,43 @@
+"""The plots of docs/diloco-results.md."""
+
+import numpy
+from matplotlib.figure import Figure
+
+from bench.diloco import runs, verdict
+from papilio.bench.plot_style import COLOURS, GREY, MARKERS
+
+
+def links(results: dict[str, runs.Result]) -> Figure:
+    figure = Figure(figsize=(10, 6), layout="constrained")
+    columns = figure.subplots(2, len(runs.RATES), sharey="row", height_ratios=(1, 2)).T
+    alone = results["alone"]
+    for mbit, (speeds, losses) in zip(runs.RATES, columns, strict=True):
+        for k, (name, run) in enumerate(runs.SYSTEMS.items()):
+            result = results[f"{name}-{mbit}"]
+            percent = 100 * result["tokens_per_second"] / alone["tokens_per_second"]
+            speeds.bar_label(speeds.bar(k, percent, color=COLOURS[k]), fmt="%.0f")
+            style = {"color": COLOURS[k], "marker": MARKERS[k], "ms": 3, "label": run.label}
+            losses.plot(result["seconds"], result["losses"], **style)
+        losses.plot(alone["seconds"], alone["losses"], ":", color=GREY, label="One member alone")
+        speeds.set(title=f"{mbit} Mbit/s", xticks=[], ylim=(0, 115))
+        losses.set(xlabel="seconds", xlim=(0, runs.SECONDS), ylim=(2, 3.8))
+    columns[0][0].set_ylabel("% of the speed\nwithout a network")
+    columns[0][1].set_ylabel("held-out loss")
+    legend = columns[0][1].get_legend_handles_labels()
+    figure.legend(*legend, loc="outside lower center", ncols=3, frameon=False)
+    return figure
+
+
+def soak(result: runs.Result) -> Figure:
+    figure = Figure(figsize=(10, 6), layout="constrained")
+    counted, returns, losses = figure.subplots(3, sharex=True)
+    minutes = numpy.divide(result["seconds"], 60)
+    counted.step(minutes, result["counted"], color=COLOURS[0])
+    counted.axhline(verdict.SHARE_COUNTED * result["members"], color=GREY, linestyle=":")
+    counted.set(ylabel="members that counted", ylim=(0, result["members"] + 2))
+    returns.plot(numpy.divide(result["kills"], 60), result["returns"], "x", color=COLOURS[1])
+    returns.axhline(verdict.RETURN_SECONDS, color=GREY, linestyle=":")
+    returns.set(ylabel="seconds from a kill\nto counting again", ylim=(0, None))
+    losses.plot(minutes, result["losses"], color=COLOURS[2])
+    losses.set(ylabel="held-out loss", xlabel="minutes (dotted lines are targets)")
+    return figure

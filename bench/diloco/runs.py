@@ -1,0 +1,91 @@
+"""The trainings that are measured, and the files that keep their results."""
+
+import json
+import os
+import pathlib
+from typing import Any, NamedTuple
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "build/diloco"
+MEMBERS = 4
+STEPS = 600  # per member, for the comparison at equal tokens
+SECONDS = 30  # for the comparison at equal time
+STEP_SECONDS = 0.05
+BATCH = 2  # sequences
+EVERY = 30
+RATES = (100, 50, 10)  # Mbit/s
+TARGET = 0.95  # of the speed without a network
+Result = dict[str, Any]
+
+
+class Run(NamedTuple):
+    label: str
+    method: str  # a key of rank.METHODS
+    options: dict[str, Any] = {}
+    mbit: int = 0  # Zero means neither a limit nor a delay.
+    decay: bool = False  # The learning rate falls to zero, and only the final loss is measured.
+    seed: int = 0
+
+    @property
+    def needs_all_tokens(self) -> bool:
+        """The other runs wait for their link, so it does not change their loss per token."""
+        return self.method == "diloco" or not self.mbit
+
+
+SYSTEMS = {
+    "int8": Run("Papilio DiLoCo, int8", "diloco"),
+    "int4": Run("Papilio DiLoCo, int4", "diloco", {"codec": "int4"}),
+    "torchft": Run("torchft DiLoCo", "torchft"),
+    "torchft-overlap": Run(
+        "torchft DiLoCo, overlapped",
+        "torchft",
+        {"fragment_sync_delay": EVERY // 2, "fragment_update_alpha": 0.5},
+    ),
+    "ddp": Run("Averaging at every step", "ddp"),
+}
+TABLE = {"alone": Run("Four separate models", "alone")} | {
+    f"{name}-{mbit}": run._replace(mbit=mbit)
+    for name, run in SYSTEMS.items()
+    for mbit in (RATES if run.method == "diloco" else (0, *RATES))
+}
+SWEEP = {
+    f"sweep-{name}": run._replace(decay=True)
+    for name, run in {
+        "ddp": SYSTEMS["ddp"],
+        "10": Run("`every=10`", "diloco", {"every": 10}),
+        "30": Run(f"`every={EVERY}`", "diloco"),
+        "seed": Run(f"`every={EVERY}`, other batches", "diloco", seed=1),
+        "100": Run("`every=100`", "diloco", {"every": 100}),
+        "int4": Run('`codec="int4"`', "diloco", {"codec": "int4"}),
+        "blocking": Run("`overlap=False`", "diloco", {"overlap": False}),
+        "delayed": Run("Overlap on a link of 10 Mbit/s", "diloco", mbit=10),
+        "momentum": Run(
+            "`outer_lr=0.7, outer_momentum=0.9`", "diloco", {"outer_lr": 0.7, "outer_momentum": 0.9}
+        ),
+        "alone": Run("One member alone", "alone"),
+    }.items()
+}
+FINETUNINGS = {  # The number of members, and the flags of examples/finetune_diloco.py.
+    "alone": (1, ""),
+    "three": (3, ""),
+    "int4": (3, "--codec int4"),
+    "momentum": (3, "--outer-lr 0.7 --outer-momentum 0.9"),
+}
+
+
+def keep(name: str, result: Result) -> None:
+    from papilio.bench import environment
+
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    conditions = {"facts": environment.collect(), "load": os.getloadavg()[0]}
+    (RESULTS / f"{name}.json").write_text(json.dumps(result | conditions))
+
+
+def kept() -> dict[str, Result]:
+    return {path.stem: json.loads(path.read_text()) for path in RESULTS.glob("*.json")}
+
+
+def too_slow(results: dict[str, Result]) -> list[str]:
+    least = TARGET * results["alone"]["tokens_per_second"] if "alone" in results else 0
+    measured = [name for name, run in TABLE.items() if run.method == "diloco" and name in results]
+    return [name for name in measured if results[name]["tokens_per_second"] < least]

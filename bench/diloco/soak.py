@@ -1,0 +1,115 @@
+"""Trains with 32 invited members while their ranks are killed. Needs root and 12 GB of memory.
+
+A run with the default flags updates docs/diloco-results.md. The exit status is 1 if it misses a
+target. The members' output is kept in build/diloco/soak.log.
+"""
+
+import argparse
+import os
+import pathlib
+import random
+import signal
+import sys
+import tempfile
+import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
+
+from bench.diloco import page, runs, verdict
+from bench.wan.bed import Bed, Link
+from bench.wan.invited import InvitedJob
+
+_LAST_RETURN = 90  # seconds
+
+
+class Soak:
+    def __init__(self, job: InvitedJob) -> None:
+        self._job, self._begin = job, time.monotonic()
+        self._kills: list[tuple[int, int, float]] = []  # host, number of its restart, time
+
+    def _returns(self) -> list[float | None]:
+        """For each kill, the seconds until the new process has applied a round that counted it."""
+        steps = reversed(self._job.steps(None))
+        first = {(s["host"], s["restarts"]): s["end"] for s in steps if s["included"]}
+        return [first[k, n] - at if (k, n) in first else None for k, n, at in self._kills]
+
+    def _kill(self, chance: random.Random) -> None:
+        job = self._job
+        away = {k[0] for k, back in zip(self._kills, self._returns(), strict=True) if back is None}
+        if job.ended() or len(away) == len(job.processes):
+            raise AssertionError(f"members do not return\n{job.log()}")
+        host = chance.choice(sorted(job.processes.keys() - away))
+        os.kill(job.rank_pid(host), signal.SIGKILL)
+        last = job.steps(host)[-1]
+        self._kills.append((host, last["restarts"] + 1, time.monotonic()))
+        print(
+            f"{time.monotonic() - self._begin:.0f} s: killed member {host} after round "
+            f"{last['step']} ({last['counted']} counted, loss {last['loss']:.3f})",
+            flush=True,
+        )
+
+    def _sleep_until(self, seconds: float) -> None:
+        time.sleep(max(0, self._begin + seconds - time.monotonic()))
+
+    def play(self, seconds: float, kills: int, chance: random.Random) -> runs.Result:
+        for moment in sorted(chance.uniform(0, seconds) for _ in range(kills)):
+            self._sleep_until(moment)
+            self._job.verify()
+            self._kill(chance)
+            save_log(self._job)
+        self._sleep_until(seconds)
+        self._job.wait(lambda: None not in self._returns(), _LAST_RETURN, "all members to return")
+        self._job.reach(1, len(self._job.processes))
+        self._job.verify()
+        rounds = {step["step"]: step for step in self._job.steps(None, self._begin)}
+        ordered = sorted(rounds.values(), key=lambda step: step["end"])
+        return {
+            "members": len(self._job.processes),
+            "kills": [at - self._begin for _, _, at in self._kills],
+            "returns": self._returns(),
+            "restarts": sum(p.text().count("; restart ") for p in self._job.processes.values()),
+            "seconds": [step["end"] - self._begin for step in ordered],
+            "counted": [step["counted"] for step in ordered],
+            "losses": [step["loss"] for step in ordered],
+        }
+
+
+def save_log(job: InvitedJob) -> None:
+    lines = sorted(line for process in job.processes.values() for line in process.output)
+    runs.RESULTS.mkdir(parents=True, exist_ok=True)
+    (runs.RESULTS / "soak.log").write_text("".join(f"{at:.1f} {text}\n" for at, text in lines))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--members", type=int, default=32, choices=range(2, 33), metavar="2..32")
+    parser.add_argument("--minutes", type=float, default=30)
+    parser.add_argument("--kills-per-hour", type=float, default=125)
+    parser.add_argument("--every", type=int, default=5, help="steps of 1 s per round")
+    parser.add_argument("--seed", type=int, default=0, help="of the kills")
+    args = parser.parse_args()
+    kills = max(1, int(args.kills_per_hour * args.minutes / 60 + 0.5))
+    script = [f"--restarts={kills}", str(runs.ROOT / "bench/diloco/soak_rank.py"), str(args.every)]
+    links = [Link(100, 100, 5)] * args.members
+    with tempfile.TemporaryDirectory() as folder, Bed(links, congestion=None) as bed:
+        job = InvitedJob(bed, pathlib.Path(folder), script)
+        try:
+            job.start(args.members, slots=args.members)
+            job.reach(2, args.members, seconds=600)
+            result = Soak(job).play(60 * args.minutes, kills, random.Random(args.seed))
+        finally:
+            save_log(job)
+    figures = verdict.judge(result)
+    for figure in figures:
+        print(f"{figure.name}: {figure.text} (target: {figure.target})")
+    if args == parser.parse_args([]):
+        runs.keep("soak", result)
+        page.write("soak")
+    return 0 if all(figure.met for figure in figures) else 1
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (AssertionError, OSError) as error:
+        sys.exit(f"the soak failed: {error}")
