@@ -15,7 +15,7 @@ from papilio._diloco.shares import Claim
 from papilio._elastic.saver import Saver
 
 AHEAD = 4  # rounds for which a member holds data
-_LOOKS = (0.001, 0.05)  # the least and most seconds between looks for another member's call
+_LOOKS = (0.001, 0.2)  # the least and most seconds between looks for another member's call
 _REMINDER = 1.0  # seconds between the calls of a waiting member, which find lost members
 
 
@@ -64,7 +64,7 @@ class Rounds(threading.Thread):
                 waited = time.monotonic() - began
                 if handoff.waits and waited > _REMINDER:
                     break
-                handoff.changed.wait(min(max(waited / 10, _LOOKS[0]), _LOOKS[1]))
+                handoff.changed.wait(min(max(waited / 8, _LOOKS[0]), _LOOKS[1]))
         return not handoff.closed
 
     def _status(self) -> _Status:

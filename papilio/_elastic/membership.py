@@ -196,7 +196,7 @@ class Membership:
                         f"papilio: rank {self.rank} timed out after {self._wait:g} s of waiting to "
                         "rejoin; check that the other ranks call papilio.attach() and are training"
                     )
-            time.sleep(POLL)
+            time.sleep(POLL * max(1, reachable[1] / 4))  # a look takes time for each member
 
     def current_epoch(self) -> int:
         """The epoch in which the members would admit this rank."""

@@ -13,7 +13,7 @@ from papilio._store.client import Unreachable
 
 _LOOK = 0.2  # seconds between looks
 _LOOK_MISSING = 0.01  # the same while a rank is missing
-_LOOKS = 1000  # per second at most, of all ranks together
+_LOOKS = 400  # per second at most, of all ranks together
 _RETRY = 5.0  # seconds after a failure that torch logs
 
 

@@ -20,6 +20,7 @@ REDIAL = 2.0  # seconds between calls, as in the next line
 _SLOW_REDIAL = 30.0  # for old addresses, once nobody has answered for that long
 _TICK = 0.25
 _POLL = 0.05
+_REST = 0.005  # per peer
 _GREETING, _ENDED = "contact/greeting", "contact/ended"
 _ENDED_PURPOSE = b"papilio process ended 1\0"
 _SIGNATURE = 64  # bytes
@@ -118,7 +119,9 @@ class Directory:
                     self._redial()
                     for record, peer in self._peers.items():
                         self._greet(record, peer)
-                self._wake.wait(_TICK if self.own.place else _POLL)
+                # A pass takes time for each peer, and each peer's greeting asks for one.
+                time.sleep(_REST * len(self._peers))
+                self._wake.wait((_TICK if self.own.place else _POLL) * max(1, len(self._peers) / 4))
 
     def _refresh(self) -> None:
         for link in self.network.links():
@@ -170,7 +173,8 @@ class Directory:
 
     def _on_greeting(self, sender: str, payload: bytes) -> None:
         with self._lock:
-            self._refresh()
+            if sender not in self._peers:
+                self._refresh()
             if (peer := self._peers.get(sender)) is None:
                 return
             first, count = peer.link["first_slot"], peer.link["slots"]

@@ -108,7 +108,7 @@ def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     _world = monitor.world = backend
     directory.wake()
     if backend._alone:
-        say("has found the job, and joins it two steps after the script calls papilio.attach()")
+        say("has found the job, and joins it when the script trains with attach() or DiLoCo")
     return backend
 
 
