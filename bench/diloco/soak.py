@@ -1,4 +1,4 @@
-"""Trains with 32 invited members while their ranks are killed. Needs root and 12 GB of memory.
+"""Trains with 32 members while their ranks are killed. Needs root and 14 GB of memory.
 
 A run with the default flags updates docs/diloco-results.md. The exit status is 1 if it misses a
 target. The members' output is kept in build/diloco/soak.log.
@@ -18,13 +18,14 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 from bench.diloco import page, runs, verdict
 from bench.wan.bed import Bed, Link
 from bench.wan.invited import InvitedJob
+from bench.wan.job import Members
 
 _LAST_RETURN = 90  # seconds
 
 
 class Soak:
-    def __init__(self, job: InvitedJob) -> None:
-        self._job, self._begin = job, time.monotonic()
+    def __init__(self, job: Members, members: int) -> None:
+        self._job, self._members, self._begin = job, members, time.monotonic()
         self._kills: list[tuple[int, int, float]] = []  # host, number of its restart, time
 
     def _returns(self) -> list[float | None]:
@@ -36,15 +37,15 @@ class Soak:
     def _kill(self, chance: random.Random) -> None:
         job = self._job
         away = {k[0] for k, back in zip(self._kills, self._returns(), strict=True) if back is None}
-        if job.ended() or len(away) == len(job.processes):
+        if job.ended() or len(away) == self._members:
             raise AssertionError(f"members do not return\n{job.log()}")
-        host = chance.choice(sorted(job.processes.keys() - away))
+        host = chance.choice(sorted(set(range(self._members)) - away))
         os.kill(job.rank_pid(host), signal.SIGKILL)
         last = job.steps(host)[-1]
         self._kills.append((host, last["restarts"] + 1, time.monotonic()))
         print(
             f"{time.monotonic() - self._begin:.0f} s: killed member {host} after round "
-            f"{last['step']} ({last['counted']} counted, loss {last['loss']:.3f})",
+            f"{last['step']} ({last['counted']} counted)",
             flush=True,
         )
 
@@ -59,12 +60,13 @@ class Soak:
             save_log(self._job)
         self._sleep_until(seconds)
         self._job.wait(lambda: None not in self._returns(), _LAST_RETURN, "all members to return")
-        self._job.reach(1, len(self._job.processes))
+        self._job.reach(1, self._members)
         self._job.verify()
-        rounds = {step["step"]: step for step in self._job.steps(None, self._begin)}
-        ordered = sorted(rounds.values(), key=lambda step: step["end"])
+        numbers = {step["step"] for step in self._job.steps(None, self._begin)}
+        rounds = {s["step"]: s for s in self._job.steps(None) if s["loss"] is not None}
+        ordered = [rounds[number] for number in sorted(numbers)[:-1]]  # The last is still arriving.
         return {
-            "members": len(self._job.processes),
+            "members": self._members,
             "kills": [at - self._begin for _, _, at in self._kills],
             "returns": self._returns(),
             "restarts": sum(p.text().count("; restart ") for p in self._job.processes.values()),
@@ -74,7 +76,18 @@ class Soak:
         }
 
 
-def save_log(job: InvitedJob) -> None:
+def assemble(job: InvitedJob, members: int) -> None:
+    """Starts one member after the other, because importing torch takes the whole CPU."""
+    job.start(1, slots=members)
+    for host in range(1, members):
+        job.invite(host)
+        job.join(host)
+        previous = job.processes[host - 1]
+        job.wait(lambda p=previous: "the model is ready" in p.text(), 120, "a member's start")
+        save_log(job)
+
+
+def save_log(job: Members) -> None:
     lines = sorted(line for process in job.processes.values() for line in process.output)
     runs.RESULTS.mkdir(parents=True, exist_ok=True)
     (runs.RESULTS / "soak.log").write_text("".join(f"{at:.1f} {text}\n" for at, text in lines))
@@ -87,16 +100,22 @@ def main() -> int:
     parser.add_argument("--kills-per-hour", type=float, default=125)
     parser.add_argument("--every", type=int, default=5, help="steps of 1 s per round")
     parser.add_argument("--seed", type=int, default=0, help="of the kills")
+    parser.add_argument("--invited", action="store_true", help="use one emulated host per member")
     args = parser.parse_args()
     kills = max(1, int(args.kills_per_hour * args.minutes / 60 + 0.5))
     script = [f"--restarts={kills}", str(runs.ROOT / "bench/diloco/soak_rank.py"), str(args.every)]
-    links = [Link(100, 100, 5)] * args.members
+    links = [Link(100, 100, 5)] * (args.members if args.invited else 1)
     with tempfile.TemporaryDirectory() as folder, Bed(links, congestion=None) as bed:
-        job = InvitedJob(bed, pathlib.Path(folder), script)
+        job = InvitedJob(bed, pathlib.Path(folder), script) if args.invited else Members(bed)
         try:
-            job.start(args.members, slots=args.members)
-            job.reach(2, args.members, seconds=600)
-            result = Soak(job).play(60 * args.minutes, kills, random.Random(args.seed))
+            if isinstance(job, InvitedJob):
+                assemble(job, args.members)
+            else:
+                job.add(0, bed.python(0, ["-m", "papilio.run", f"-n{args.members}", *script], {}))
+            job.reach(2, args.members, seconds=420)
+            result = Soak(job, args.members).play(
+                60 * args.minutes, kills, random.Random(args.seed)
+            )
         finally:
             save_log(job)
     figures = verdict.judge(result)

@@ -20,13 +20,15 @@ WIDTH, LAYERS = 64, 1
 def main(every: int) -> None:
     def on_round(round: papilio.Round) -> None:
         state = job.outer_state_dict()
+        evaluates = dist.get_rank() in round.members[:3]  # One of them may be killed.
         record(
+            host=dist.get_rank(),
             step=round.number,
             counted=len(round.samples),
             included=dist.get_rank() in round.samples,
             restarts=int(os.environ["TORCHELASTIC_RESTART_COUNT"]),
             weights=[round.digest, checksum(state)],
-            loss=judge.held_out_loss(state, sequences=16),
+            loss=judge.held_out_loss(state, sequences=16) if evaluates else None,
             transfer=round.transfer_seconds,
         )
 
@@ -35,6 +37,7 @@ def main(every: int) -> None:
     seed = torch.seed()
     training = Training(train_gpt.GPT(WIDTH, LAYERS), seed, seconds=1)
     judge = Training(train_gpt.GPT(WIDTH, LAYERS), seed)
+    print("the model is ready")
     job = papilio.DiLoCo(
         training.model,
         training.optimizer,

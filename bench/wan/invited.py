@@ -50,10 +50,5 @@ class InvitedJob(Members):
     def join(self, host: int) -> Process:
         return self._run(host, "--join", str(self.invitation(host)))
 
-    def rank_pid(self, host: int) -> int:
-        """The training process, which is the only child of the host's launcher."""
-        launcher = self.processes[host].pid
-        return int(pathlib.Path(f"/proc/{launcher}/task/{launcher}/children").read_text())
-
     def revoke(self, host: int) -> None:
         self._as_owner("revoke", f"host{host}")

@@ -1,5 +1,6 @@
 """Starts a job on a test bed, and collects the record that rank.py prints for each step."""
 
+import contextlib
 import json
 import os
 import pathlib
@@ -51,6 +52,16 @@ class Members:
 
     def ended(self) -> list[int]:
         return [host for host, process in self.processes.items() if process.poll() is not None]
+
+    def rank_pid(self, rank: int) -> int:
+        """Finds a rank among the children of the processes, which must be launchers."""
+        for pid in (process.pid for process in self.processes.values()):
+            for child in pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                with contextlib.suppress(OSError):  # Another rank may be exiting.
+                    variables = pathlib.Path(f"/proc/{child}/environ").read_bytes().split(b"\0")
+                    if f"RANK={rank}".encode() in variables:
+                        return int(child)
+        raise ProcessLookupError(f"rank {rank} is not running\n{self.log()}")
 
     def wait(self, condition: Callable[[], object], seconds: float, what: str) -> None:
         """Waits for the condition. Raises TimeoutError if the time passes or all processes end."""
