@@ -7,7 +7,7 @@ import torch
 
 from papilio._diloco.shares import Shares
 from papilio._diloco.weights import OuterWeights
-from papilio._elastic import companions, dtensors
+from papilio._elastic import companions
 from papilio._elastic.parts import Record
 from papilio._elastic.replica import Replica
 from papilio._elastic.snapshot import Received, unpack
@@ -89,9 +89,6 @@ class OuterReplica(Replica):
         parts = super().parts(runtime=False)
         del parts["position"]
         return parts | {name: one for name, one in self.runtime.items() if name.startswith("ddp_")}
-
-    def _addresses(self) -> set[int]:
-        return set(map(dtensors.address, self.snapshot(self.local_parts()).tensors))
 
     def parts(self, runtime: bool = True) -> dict[str, Any]:
         parts = super().parts(runtime)

@@ -106,7 +106,8 @@ class Replica:
         return names
 
     def _addresses(self) -> set[int]:
-        return {dtensors.address(tensor) for tensor in self.snapshot(self.parts()).tensors}
+        parts = {"model": self.model, **self._optimizer_parts, **self.things, **self.runtime}
+        return {dtensors.address(tensor) for tensor in self.snapshot(parts).tensors}
 
     def parts(self, runtime: bool = True) -> dict[str, Any]:
         """The state that all ranks share, in the order in which it is loaded."""
