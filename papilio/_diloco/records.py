@@ -23,7 +23,7 @@ class Round:
         members: the ranks that were in the job.
         samples: the samples of each rank that counted.
         skipped: for each other member, why it did not count.
-        bytes_sent: by this process since the previous round.
+        bytes_sent: by this process since the previous round, including any DDP traffic.
         seconds: since the previous round.
         transfer_seconds: the duration of the all-reduce.
         update_norm: the norm of the members' mean progress.
@@ -45,5 +45,5 @@ class Round:
         return (
             f"round {self.number}, step {self.step}: {sum(self.samples.values())} samples from "
             f"{len(self.samples)} of {len(self.members)} members in {self.seconds:.1f} s, "
-            f"{self.bytes_sent / 1e6:.1f} MB sent in {self.transfer_seconds:.1f} s"
+            f"{self.bytes_sent / 1e6:.2f} MB sent in {self.transfer_seconds:.2f} s"
         )

@@ -90,7 +90,7 @@ def _ask_members(links: LinkDiscovery) -> Entries | None:
                 f"replies (ranks {list(contacts.members())}); check the network, or start the "
                 "whole job again if it has ended"
             )
-        waited = f"has waited {now - began:.0f} s for a member that trains with papilio.attach()"
+        waited = f"has waited {now - began:.0f} s for a member that trains with attach() or DiLoCo"
         if now - began > backend.options.timeout.total_seconds():
             raise DeadlineExceeded(f"papilio: rank {contacts.rank} {waited}; check their logs")
         if now - reported > _REPORT:
