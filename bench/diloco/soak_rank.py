@@ -14,7 +14,7 @@ from bench.diloco.runs import BATCH
 from bench.diloco.training import Training, checksum, record
 from examples import train_gpt
 
-WIDTH, LAYERS = 64, 1
+WIDTH, LAYERS = 64, 0  # With a transformer block, 32 members would use most of two CPUs.
 
 
 def main(every: int) -> None:
