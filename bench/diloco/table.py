@@ -40,7 +40,7 @@ def _train(bed: Bed, name: str, path: str) -> Members:
             raise AssertionError(f"a member failed\n{job.log()}")
         return "the weights are saved" in job.processes[0].text()
 
-    job.wait(saved, 180, "the end of the training")
+    job.wait(saved, 400, "the end of the training")
     return job
 
 
