@@ -43,7 +43,7 @@ def _links(results: Results) -> list[str]:
         return [
             str(run.mbit or "no network"),
             run.label,
-            f"{speed:.0f} ({100 * speed / results['alone']['tokens_per_second']:.0f} %){missed}",
+            f"{speed:.0f} ({100 * speed / results['alone']['tokens_per_second']:.1f} %){missed}",
             f"{result['bytes_per_step'] / 1e3:.0f}",
             f"{numpy.interp(runs.STEPS, whole['steps'], whole['losses']):.3f}",
             f"{numpy.interp(runs.SECONDS, result['seconds'], result['losses']):.3f}",

@@ -20,7 +20,7 @@ def links(results: dict[str, runs.Result]) -> Figure:
             losses.plot(result["seconds"], result["losses"], **style)
         losses.plot(alone["seconds"], alone["losses"], ":", color=GREY, label="One member alone")
         speeds.set(title=f"{mbit} Mbit/s", xticks=[], ylim=(0, 115))
-        losses.set(xlabel="seconds", xlim=(0, runs.SECONDS), ylim=(2, 3.8))
+        losses.set(xlabel="seconds", xlim=(0, runs.SECONDS), ylim=(2.2, 4.1))
     columns[0][0].set_ylabel("% of the speed\nwithout a network")
     columns[0][1].set_ylabel("held-out loss")
     legend = columns[0][1].get_legend_handles_labels()
