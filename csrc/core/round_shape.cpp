@@ -34,6 +34,7 @@ SchemaHash schemaOf(const RoundShape& shape, GroupId group, ViewNumber view) {
   h = hashCombine(h, shape.root);
   h = hashCombine(h, shape.fingerprint);
   if (shape.codec != Codec::raw) h = hashCombine(h, static_cast<std::uint64_t>(shape.codec));
+  if (shape.clipped) h = hashCombine(h, kCodecLast + 1);
   return SchemaHash{h == 0 ? 1 : h};
 }
 
@@ -53,6 +54,7 @@ std::string describe(const RoundShape& shape) {
     out += " codec=";
     out += name(shape.codec);
   }
+  if (shape.clipped) out += " clipped";
   if (shape.fingerprint != 0) {
     char text[40];
     std::snprintf(text, sizeof text, " fingerprint=%016llx",

@@ -40,6 +40,7 @@ struct RoundShape {
   std::uint32_t root = 0;         // group rank, for rooted collectives
   std::uint64_t fingerprint = 0;  // hash of the user's fingerprint; 0 in strict collectives
   Codec codec = Codec::raw;       // of contributions and results; raw in strict collectives
+  bool clipped = false;           // reducers bound each contribution; only in tolerant averages
 
   bool operator==(const RoundShape&) const = default;
 };

@@ -34,7 +34,8 @@ Algorithm selectAlgorithm(const RoundShape& shape, bool on_device, const Topolog
   const std::uint64_t bytes = tensorBytes(shape);
   if (shape.strict || bytes == 0)
     return bytes <= kMaxStrictDirectBytes ? strict_direct : strict_striped;
-  if (!isLargeAverage(shape)) return butterfly;
+  // To clip, a reducer needs every contribution by itself and in host memory.
+  if (!isLargeAverage(shape) || shape.clipped) return butterfly;
   if (on_device && topology.gpu_direct && topology.codec == Codec::raw) return gpu_direct;
   if (on_device && topology.host_backend) return host_backend;
   return topology.hierarchical ? hierarchical : butterfly;
@@ -65,7 +66,7 @@ AllreducePlan selectAllreduce(const RoundShape& shape, bool on_device, const Top
 Algorithm selectFastPath(const RoundShape& shape, const Topology& topology) {
   const bool coded = topology.codec != Codec::raw || shape.codec != Codec::raw;
   const bool compressed = averages(shape) && !shape.strict && coded;
-  if (!topology.shared_memory || compressed || topology.ranks < 2 ||
+  if (!topology.shared_memory || compressed || shape.clipped || topology.ranks < 2 ||
       topology.ranks > kMaxFastPathRanks) {
     return Algorithm::none;
   }
@@ -78,7 +79,7 @@ Algorithm selectFastPath(const RoundShape& shape, const Topology& topology) {
 }
 
 bool usesRelays(const RoundShape& shape) {
-  return isLargeAverage(shape) && shape.codec != Codec::device;
+  return isLargeAverage(shape) && shape.codec != Codec::device && !shape.clipped;
 }
 
 // Above this size the butterfly is faster, because it copies less. The last term keeps the shared

@@ -7,7 +7,7 @@
 namespace papilio {
 namespace {
 
-constexpr std::size_t kReservedBytes = 7;
+constexpr std::size_t kReservedBytes = 6;
 
 bool reduces(OpKind kind) {
   return kind == OpKind::allreduce || kind == OpKind::reduce || kind == OpKind::reduce_scatter;
@@ -28,6 +28,9 @@ bool valid(const RoundShape& shape) {
   if (!inEnum(static_cast<std::uint8_t>(shape.codec), 0, kCodecLast)) return false;
   const bool tolerant = shape.kind == OpKind::allreduce && !shape.strict && isFloating(shape.dtype);
   if (shape.codec != Codec::raw && !tolerant) return false;
+  if (shape.clipped && (!tolerant || shape.op != ReduceOp::avg || shape.codec == Codec::device)) {
+    return false;
+  }
   return std::isfinite(shape.premul) && shape.root < kMaxRanks;
 }
 
@@ -45,6 +48,7 @@ void writeShapeTo(std::byte* to, const RoundShape& shape) {
   put(shape.premul);
   put(shape.fingerprint);
   put(static_cast<std::uint8_t>(shape.codec));
+  put(static_cast<std::uint8_t>(shape.clipped));
   std::memset(to, 0, kReservedBytes);
 }
 
@@ -66,9 +70,12 @@ std::optional<RoundShape> readShape(ByteReader& reader) {
   shape.premul = reader.read<double>();
   shape.fingerprint = reader.read<std::uint64_t>();
   shape.codec = static_cast<Codec>(reader.read<std::uint8_t>());
+  const auto clipped = reader.read<std::uint8_t>();
+  shape.clipped = clipped == 1;
   std::uint8_t reserved = 0;
   for (std::size_t i = 0; i < kReservedBytes; ++i) reserved |= reader.read<std::uint8_t>();
-  if (reader.failed() || strict > 1 || reserved != 0 || !valid(shape)) return std::nullopt;
+  if (reader.failed() || strict > 1 || clipped > 1 || reserved != 0 || !valid(shape))
+    return std::nullopt;
   return shape;
 }
 

@@ -1,6 +1,7 @@
 #include "engine/group/host_chunks.hpp"
 
 #include <array>
+#include <cmath>
 #include <cstring>
 #include <new>
 #include <stdexcept>
@@ -9,6 +10,7 @@
 #include "core/kinds.hpp"
 #include "engine/kernels/kernels.hpp"
 #include "engine/memory/stream_copy.hpp"
+#include "engine/validation/clipping.hpp"
 
 namespace papilio::engine {
 
@@ -39,6 +41,12 @@ bool isNonFinite(const Reduction& job, std::size_t input) {
   const CodedInput& one = job.inputs[input];
   return one.coded ? codedNonFinite(shape.codec, shape.dtype, one.data, job.numel)
                    : hasNonFinite(shape.dtype, one.data, job.numel);
+}
+
+void verifyInputs(Reduction& job) {
+  for (Unchecked& each : job.unchecked) {
+    each.intact = checksum({job.inputs[each.input].data, job.payload_bytes}) == each.expected;
+  }
 }
 
 }  // namespace
@@ -76,6 +84,7 @@ void HostChunks::reduce(Reduction& job, const Reduced& then) {
 
 // Once more without those who have a NaN or an infinity, where they are left out.
 void HostChunks::averageFinite(Reduction& job) {
+  if (job.shape.clipped) return averageClipped(job);
   // The reducer has a wider accumulator, and it alone can tell whether NaNs are a minority.
   if (job.partial()) return average(job, &job.unusable);
   bool seen = false;
@@ -86,6 +95,52 @@ void HostChunks::averageFinite(Reduction& job) {
     if (isNonFinite(job, k)) nonfinite.push_back(k);
   }
   if (job.leaveOut(nonfinite)) average(job, nullptr);
+}
+
+void HostChunks::averageClipped(Reduction& job) {
+  verifyInputs(job);  // damage on the way must not be held against the sender
+  if (!job.damaged().empty()) return;
+  job.unchecked.clear();
+  const ClipRule plain;
+  const ClipRule& rule = job.clipping != nullptr ? job.clipping->rule() : plain;
+  const auto factors = rule.factors(job.ranks, measureAndRetain(job));
+  for (std::size_t k = factors.size(); k-- > 0;) {
+    if (const float factor = factors[k].value_or(0); factor > 0) {
+      job.inputs[k].weight = factor;
+    } else if (!factors[k] && job.inputs.size() > 1) {
+      job.remove(k);
+      ++job.left_out;
+    } else {  // a weight of zero would let a NaN through
+      zeros_.resize(job.numel * elementSize(job.shape.dtype));
+      job.inputs[k] = {zeros_.data(), 1.0F, false};
+    }
+  }
+  average(job, nullptr);
+}
+
+// Returns the norm of each input.
+std::vector<double> HostChunks::measureAndRetain(const Reduction& job) {
+  const RoundShape& shape = job.shape;
+  const std::size_t bytes = job.numel * elementSize(shape.dtype);
+  std::vector<double> norms;
+  for (std::size_t k = 0; k < job.inputs.size(); ++k) {
+    const std::byte* elements = job.inputs[k].data;
+    if (job.inputs[k].coded && shape.codec != Codec::raw) {
+      decoded_.resize(bytes);
+      decode(shape.codec, shape.dtype, elements, job.numel, decoded_.data());
+      elements = decoded_.data();
+    }
+    norms.push_back(std::sqrt(sumSquares(shape.dtype, elements, job.numel)));
+    if (job.clipping != nullptr && job.clipping->retained().contains(job.ranks[k])) {
+      job.clipping->retain({job.ranks[k], job.start, {elements, elements + bytes}});
+    }
+  }
+  if (job.clipping != nullptr) {
+    (job.clipping->retained() - job.senders()).forEach([&](Rank rank) {
+      job.clipping->retain({rank, job.start, std::vector<std::byte>(bytes)});
+    });
+  }
+  return norms;
 }
 
 // Contributions are decoded on the way; this rank's own comes from its tensor, with all its digits.
@@ -155,9 +210,7 @@ void HostChunks::reduceExactly(Reduction& job) {
   const RoundShape& shape = job.shape;
   std::byte* out = job.result.block.data();
   const std::size_t bytes = job.payload_bytes;
-  for (Unchecked& each : job.unchecked) {
-    each.intact = checksum({job.inputs[each.input].data, bytes}) == each.expected;
-  }
+  verifyInputs(job);
   if (!sums(shape.kind)) {  // one gives it
     job.result.checksum = copier_.copyForOthers(out, {job.inputs[0].data, bytes});
     return;

@@ -25,6 +25,8 @@ class HostChunks final : public Chunks {
 
  private:
   void averageFinite(Reduction& job);
+  void averageClipped(Reduction& job);
+  std::vector<double> measureAndRetain(const Reduction& job);
   void average(Reduction& job, bool* nonfinite);
   void averageInTensor(Reduction& job, bool* nonfinite);
   void averageWithFeedback(Reduction& job, bool* nonfinite);
@@ -39,6 +41,8 @@ class HostChunks final : public Chunks {
   std::unique_ptr<std::byte, decltype(&std::free)> saved_{nullptr, std::free};  // roomToSave()
   ErrorFeedback feedback_;
   std::vector<std::byte> unrounded_;  // averageWithFeedback()
+  std::vector<std::byte> decoded_;    // measureAndRetain()
+  std::vector<std::byte> zeros_;      // averageClipped()
 };
 
 }  // namespace papilio::engine

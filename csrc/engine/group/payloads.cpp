@@ -158,6 +158,7 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
   job.key = {what.seq, what.schema, what.chunk};
   job.shape = *shape;
   const ChunkIndex chunk = fault::roster::chunkOf(what.chunk);
+  job.start = layout.range(chunk).start;
   job.numel = layout.range(chunk).size();
   job.payload_bytes = static_cast<std::uint32_t>(layout.payload(chunk));
   if (call != nullptr && averages(job.shape) && !job.partial() &&
@@ -165,6 +166,7 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
     job.output = call->output(chunk);
   }
   if (call != nullptr) job.tensor = call->data;
+  if (call != nullptr && call->places) job.clipping = call->places->clipping.get();
   addInputs(what.contributors, call, job);
   chunks(job.shape).reduce(job, reduced_);
 }

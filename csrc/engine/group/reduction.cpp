@@ -47,15 +47,17 @@ bool Reduction::leaveOut(const std::vector<std::size_t>& nonfinite) {
   std::size_t bad = 0;
   for (const std::size_t input : nonfinite) bad += terms[input].ranks;
   if (bad == 0 || 2 * bad >= represented()) return false;
-  for (auto it = nonfinite.rbegin(); it != nonfinite.rend(); ++it) {
-    const auto at = static_cast<std::ptrdiff_t>(*it);
-    inputs.erase(inputs.begin() + at);
-    terms.erase(terms.begin() + at);
-    ranks.erase(ranks.begin() + at);
-  }
+  for (auto it = nonfinite.rbegin(); it != nonfinite.rend(); ++it) remove(*it);
   unchecked.clear();  // all have been looked at
   left_out = bad;
   return true;
+}
+
+void Reduction::remove(std::size_t input) {
+  const auto at = static_cast<std::ptrdiff_t>(input);
+  inputs.erase(inputs.begin() + at);
+  terms.erase(terms.begin() + at);
+  ranks.erase(ranks.begin() + at);
 }
 
 }  // namespace papilio::engine

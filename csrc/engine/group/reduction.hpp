@@ -33,15 +33,18 @@ struct Reduction {
   bool dropsNonFinite() const;
   // Leaves out these inputs (ascending), which have one. False: they are too many for that.
   bool leaveOut(const std::vector<std::size_t>& nonfinite);
+  void remove(std::size_t input);
 
   const GroupConfig& config;
   ChunkKey key;
   RoundShape shape;
+  std::uint64_t start = 0;  // in elements of the tensor
   std::uint64_t numel = 0;
   std::uint32_t payload_bytes = 0;
   // The chunk in the tensor, if a result that is made at once is certain to go there.
   std::byte* output = nullptr;
   const std::byte* tensor = nullptr;  // of this rank's call, unless that has ended
+  Clipping* clipping = nullptr;       // the same
   std::pmr::vector<CodedInput> inputs;
   std::pmr::vector<fault::Term> terms;
   std::pmr::vector<Rank> ranks;

@@ -9,7 +9,7 @@
 namespace papilio::pg {
 
 WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts,
-                                 Codec codec) {
+                                 Codec codec, const std::shared_ptr<engine::Clipping>& clipping) {
   policy_.requireUnreserved("all_reduce");
   RoundShape shape = shapeFor(OpKind::allreduce, tensor);
   const auto operation = operationOf(opts.reduceOp, shape.dtype);
@@ -17,6 +17,10 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
   shape.premul = operation.premul;
   shape.strict = !policy_.agrees(shape) && !policy_.tolerant(shape);
   if (codec != Codec::raw && policy_.tolerant(shape)) shape.codec = codec;
+  shape.clipped = clipping && policy_.tolerant(shape);
+  TORCH_CHECK_VALUE(!clipping || shape.clipped || members_.standing() != Standing::member,
+                    "papilio: audits need real floating-point gradients, and do not work in "
+                    "strict mode");
   const std::string& fingerprint = members_.spec().settings.fingerprint;
   if (!fingerprint.empty() && policy_.tolerant(shape))
     shape.fingerprint = hashBytes(fingerprint) | 1;
@@ -28,7 +32,7 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
   }
   Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, {tensor}, {tensor}, {}};
   if (tried.sum.turn) issue.tried = &tried;
-  return submitSum(std::move(issue), shape, plan.algorithm, *tried.active);
+  return submitSum(std::move(issue), shape, plan.algorithm, *tried.active, clipping);
 }
 
 // Building a Work that can complete on another thread takes as long as the fast path for 64 KiB.
@@ -57,7 +61,8 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
 }
 
 WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Algorithm algorithm,
-                                       const ActiveGroup& active) {
+                                       const ActiveGroup& active,
+                                       const std::shared_ptr<engine::Clipping>& clipping) {
   const at::Tensor& tensor = issue.inputs.front();
   if (shape.strict) {
     const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
@@ -66,6 +71,9 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
     });
   }
   engine::AllreduceRequest request{nullptr, shape, algorithm};
+  if (shape.clipped) {
+    request.places = std::make_shared<const engine::Places>(engine::Places{.clipping = clipping});
+  }
   if (algorithm == Algorithm::gpu_direct) {
     const auto device = chooseDirectDevice(tensor.device());
     request.data = issue.staged.inOutOn(device, tensor).data_ptr();

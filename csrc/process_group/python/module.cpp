@@ -14,6 +14,7 @@
 #include "process_group/device/device_registry.hpp"
 #include "process_group/device/direct.hpp"
 #include "process_group/network.hpp"
+#include "process_group/python/average_python.hpp"
 #include "process_group/python/links_python.hpp"
 #include "process_group/python/membership_python.hpp"
 #include "process_group/python/to_python.hpp"
@@ -24,13 +25,6 @@ namespace papilio::pg {
 namespace {
 
 namespace py = pybind11;
-
-Codec codecNamed(const std::string& wanted) {
-  for (const Codec codec : {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4}) {
-    if (wanted == name(codec)) return codec;
-  }
-  throw py::value_error("papilio: unknown codec " + wanted);
-}
 
 void bindSettings(py::module_& m) {
   py::class_<Settings>(m, "Settings")
@@ -225,18 +219,11 @@ py::list openGroups() {
   return out;
 }
 
-WorkPtr average(BackendPapilio& backend, const at::Tensor& tensor, const std::string& codec) {
-  c10d::AllreduceOptions options;
-  options.reduceOp = c10d::ReduceOp::AVG;
-  return backend.allreduces().run(tensor, options, codecNamed(codec));
-}
-
 py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> bindBackend(
     py::module_& m) {
   using Backend = BackendPapilio;
   return py::class_<Backend, c10::intrusive_ptr<Backend>, c10d::Backend>(m, "Backend")
       .def("_reports", &lastReports, py::arg("last"), py::arg("internal") = true)
-      .def("_average", &average, py::call_guard<py::gil_scoped_release>())
       .def("_peers",
            [](Backend& b) {
              std::vector<engine::PeerInfo> peers;
@@ -296,6 +283,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   bindOptions(m);
   auto backend = bindBackend(m);
   bindMembership(backend);
+  bindAverage(m, backend);
   bindLinks(m, backend);
   bindMembershipRules(m);
   m.def("seconds_waited", [] { return toSeconds(timeWaitedByThread()); });
