@@ -3,7 +3,7 @@
 import os
 import pathlib
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from papilio._elastic import link_discovery
@@ -12,6 +12,7 @@ from papilio._elastic.job import Job
 from papilio._elastic.loop import Loop
 from papilio._elastic.settings import Settings, checked_integer
 from papilio._groups import _backend
+from papilio._ledger.tally import Score
 
 _attached: dict[int, "Attachment"] = {}  # by the number of the group's backend in this process
 
@@ -68,6 +69,17 @@ class Attachment:
     def states_received(self) -> int:
         """How often this rank took over the others' state, to rejoin or to be repaired."""
         return self._job.states_received
+
+    @property
+    def convicted(self) -> dict[str, str]:
+        """The reasons for which audits have banned members, by the members' ids."""
+        return dict(self._job.accounts.convicted) if self._job.accounts else {}
+
+    def scores(self) -> list[Score]:
+        """The members' scores as of the ledger's last line. It is not a collective."""
+        if self._job.accounts is None:
+            raise ValueError("papilio: job.scores() needs a job with `audit` or `ledger`")
+        return self._job.accounts.ledger.scores()
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields the job's step numbers, from ``step`` to ``total - 1``."""
@@ -134,6 +146,9 @@ def attach(
     check: bool | None = None,
     norm_limit: float | None = 1000.0,
     busy_timeout: float = 600.0,
+    audit: Callable[..., Any] | None = None,
+    samples: int = 1,
+    ledger: str | os.PathLike | None = None,
 ) -> Attachment:
     """Lets ranks of this training leave and return, and keeps their replicas equal.
 
@@ -158,11 +173,30 @@ def attach(
         norm_limit: a rank is excluded if its gradient norm exceeds the largest one so far by this
             factor. With None, the check only warns.
         busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
+        audit: a function that returns any member's loss: ``audit(model, batch)`` in
+            ``job.batches()``, and ``audit(model, rank, step)`` in ``job.steps()``. With it,
+            gradients are clipped and audited, and members that fail the audits are banned.
+        samples: each member's samples per iteration of ``job.steps()``, for the scores.
+        ledger: a file for the signed record of each member's work.
 
     Raises ValueError for any other sharding and for a group that is attached already, and
     CheckpointError if the newest checkpoint cannot be loaded.
     """
-    settings = Settings(wait, local, check, norm_limit, busy_timeout, checkpoint, save_every, keep)
+    if not (audit is None or callable(audit)):
+        raise TypeError(f"papilio: audit={audit!r} must be a function that returns the loss")
+    settings = Settings(
+        wait,
+        local,
+        check,
+        norm_limit,
+        busy_timeout,
+        checkpoint,
+        save_every,
+        keep,
+        audit,
+        samples,
+        ledger,
+    )
     optimizers = checked_optimizers(model, optimizer)
     require_attachable(group)
     attachment = Attachment(Job(model, optimizers, others, group, settings.checked()))

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from papilio._elastic import bans, dtensors, exchange
+from papilio._elastic import bans, dtensors, exchange, roles
 from papilio._elastic.gradients import norm_of_gradients
 from papilio._elastic.judge import Evidence, Judge, Row
 from papilio._elastic.membership import Membership
@@ -77,6 +77,14 @@ def _sketch(window: list[torch.Tensor]) -> list[float]:
     return [tolerance, *sums.tolist()]
 
 
+def _without_nan(table: exchange.Table, miners: frozenset[int]) -> exchange.Table:
+    """A miner may report anything, and hash() of a NaN differs between processes."""
+    return table | {
+        rank: [math.inf if math.isnan(value) else value for value in table[rank]]
+        for rank in table.keys() & miners
+    }
+
+
 def _row_of_replica(shards: list[list[float]]) -> Row:
     norms, scales, weights, settings = zip(*shards, strict=True)
     norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
@@ -101,6 +109,7 @@ class Check:
 
     def __init__(self, membership: Membership, replica: Replica, norm_limit: float) -> None:
         self.judge = Judge(norm_limit)
+        self.clipped = False  # reducers bound each gradient, and drop those that are not finite
         self._membership = membership
         self._replica = replica
         self._bans = _OwnBans()
@@ -124,15 +133,19 @@ class Check:
     def decide(self, table: exchange.Table, scaler: Any) -> bool:
         """A collective. Returns True if the step must be skipped."""
         membership, layout = self._membership, self._membership.layout
+        miners = roles.miners(membership.backend)
+        table = _without_nan(table, miners)
         rows = {rank: _row_of_replica(one) for rank, one in layout.by_replica(table).items()}
         evidence = {}
         if self.judge.needs_evidence(rows):
             spoiled = norm_of_gradients(self._replica.parameters()) > _SPOILED_NORM
+            spoiled |= self.clipped and not scaler  # a dropped NaN calls for a repair all the same
             more = exchange.gather(membership.backend, [spoiled, *_sketch(self._window())])
+            more = _without_nan(more, miners)
             evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
         if not membership.joined:
             return False
-        verdict = self.judge.judge(rows, evidence, membership.returned)
+        verdict = self.judge.judge(rows, evidence, membership.returned, miners, self.clipped)
         outcome = "is skipped" if verdict.skip else "is applied"
         for message in verdict.messages:
             if layout.sharded:
@@ -156,6 +169,10 @@ class Check:
             if rank not in bans.current(backend):
                 backend._ban(rank, "its gradients failed the check", None)
                 self._bans.ranks.add(rank)
+
+    def compare_everything(self) -> None:
+        """Call it on all members. The next ``repair()`` then compares their whole state."""
+        self._resync = True
 
     def repair(self) -> bool:
         """A collective between two steps. Returns whether this rank took over the state."""

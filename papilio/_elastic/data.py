@@ -5,15 +5,17 @@ rank order, so the job's position in the data is one number, whatever the number
 """
 
 import copy
+import functools
 import itertools
 import zlib
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils import data
+from torch.utils._pytree import tree_map
 
-from papilio._elastic import rng
+from papilio._elastic import rng, roles
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Position
 from papilio._elastic.snapshot import Snapshot
@@ -21,6 +23,14 @@ from papilio._errors import Diverged
 
 _FINGERPRINTED = 64  # indices
 _DRAWN_AT_ONCE = 4096  # indices
+
+
+class Task(NamedTuple):
+    """A member's work in one iteration, which any other member can repeat."""
+
+    samples: int
+    seed: int  # of the global generators
+    arguments: Callable[[], tuple]  # of the audit function, after the model
 
 
 def _set_epoch(epoch: int, *things: Any) -> None:
@@ -54,6 +64,36 @@ def _variant(loader: data.DataLoader, **attributes: Any) -> data.DataLoader:
     return variant
 
 
+def _length(batch: Any) -> int:
+    """The first dimension of the first tensor, or 1."""
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    if isinstance(batch, list | tuple):
+        return next((size for size in map(_length, batch) if size != 1), 1)
+    return len(batch) if getattr(batch, "ndim", 0) else 1
+
+
+def _copy_of(batch: Any) -> Any:
+    """deepcopy() alone would copy the whole dataset of which a tensor is a view."""
+    return tree_map(lambda one: one.clone() if torch.is_tensor(one) else copy.deepcopy(one), batch)
+
+
+def _after_seeding(seed: int, indices: Any) -> Any:
+    rng.seed_global(seed)
+    return indices
+
+
+class _SeedsWorker(NamedTuple):
+    """A loader's worker unpickles indices right before it fetches them, so this seeds the random
+    augmentation of one batch without a wrapper around the user's dataset."""
+
+    seed: int
+    indices: Any
+
+    def __reduce__(self) -> tuple:
+        return _after_seeding, tuple(self)
+
+
 class _Feed:
     """A sampler whose indices can be replaced, so that persistent workers stay alive."""
 
@@ -66,12 +106,13 @@ class _Feed:
 class _Indexed:
     """A map-style dataset. Each rank loads only its own batches."""
 
-    def __init__(self, loader: data.DataLoader) -> None:
+    def __init__(self, loader: data.DataLoader, repeatable: bool) -> None:
+        self._repeatable = repeatable
         self._batches = loader.batch_sampler
         self._by_sample = type(self._batches) is data.BatchSampler
         self.unit: int = self._batches.batch_size if self._by_sample else 1
         self._least = self.unit if self._by_sample and self._batches.drop_last else 1
-        role = "sampler" if self._batches is None else "batch_sampler"
+        self._role = role = "sampler" if self._batches is None else "batch_sampler"
         self._sampler = self._batches.sampler if self._by_sample else getattr(loader, role)
         self._feed = _Feed()
         self._loader = _variant(loader, **{role: self._feed})
@@ -104,14 +145,33 @@ class _Indexed:
                 self._order += itertools.islice(self._source, max(missing, _DRAWN_AT_ONCE))
         return item + self._least <= len(self._order)
 
+    def samples(self, item: int, batch: Any) -> int:
+        return _length(batch) if self._batches is None else len(self._indices(item))
+
     def _indices(self, item: int) -> Any:
         item = item if self.has(item) else 0
         return self._order[item : item + self.unit] if self._by_sample else self._order[item]
 
+    def _request(self, item: int) -> Any:
+        if not self._repeatable:
+            return self._indices(item)
+        return self._seeded(rng.derive(self._seed, item), self._indices(item))
+
+    def _seeded(self, seed: int, indices: Any) -> Any:
+        return (_SeedsWorker if self._loader.num_workers else _after_seeding)(seed, indices)
+
+    def reloader(self, item: int) -> Callable[[], tuple]:
+        return functools.partial(self._reload, rng.derive(self._seed, item), self._indices(item))
+
+    def _reload(self, seed: int, indices: Any) -> tuple:
+        workers = min(self._loader.num_workers, 1)  # a dataset may work only in a worker
+        only = {self._role: [self._seeded(seed, indices)]}
+        return tuple(_variant(self._loader, num_workers=workers, persistent_workers=False, **only))
+
     def load(self, item: int, stride: int) -> Any:
         """The batch that begins at ``item``, or the first batch if there is none."""
         if (item, stride) != self._expected:
-            self._feed.indices = map(self._indices, itertools.count(item, stride))
+            self._feed.indices = map(self._request, itertools.count(item, stride))
             self._loader.generator.manual_seed(self._seed + item)
             self._iterator = iter(self._loader)
         self._expected = (item + stride, stride)
@@ -150,6 +210,12 @@ class _Streamed:
                     pass
         return item <= self._index
 
+    def samples(self, item: int, batch: Any) -> int:
+        return _length(batch)
+
+    def reloader(self, item: int) -> Callable[[], tuple]:
+        return functools.partial(_copy_of, (_copy_of(self.load(item, 1)),))
+
     def load(self, item: int, stride: int) -> Any:
         if stride == 0 or not self.has(item):
             return copy.deepcopy(self._first)
@@ -163,7 +229,9 @@ class _Streamed:
 
 
 class Dealer:
-    def __init__(self, loader: Any, membership: Membership, position: Position) -> None:
+    def __init__(
+        self, loader: Any, membership: Membership, position: Position, lists_tasks: bool = False
+    ) -> None:
         if isinstance(loader, Iterator) or not hasattr(loader, "__iter__"):
             raise TypeError(
                 "papilio: job.batches() needs a DataLoader, or another object that can be iterated "
@@ -173,7 +241,9 @@ class Dealer:
             loader.dataset, data.IterableDataset
         )
         self.loader = loader
-        self._source = _Indexed(loader) if indexed else _Streamed(loader)
+        self._source = _Indexed(loader, lists_tasks) if indexed else _Streamed(loader)
+        self.tasks: dict[int, Task] = {}  # of the latest round, by rank
+        self._lists_tasks = lists_tasks
         self._membership = membership
         self._position = position
         self._opened: tuple = ()
@@ -193,15 +263,18 @@ class Dealer:
 
     def _agree_on_order(self) -> None:
         position, gather = self._position, self._membership.gather
+        trusted = functools.partial(roles.trusted, self._membership.backend)
         if first := position.seed is None:
             own = getattr(getattr(self.loader, "sampler", None), "generator", None)
             generator = own if isinstance(own, torch.Generator) else torch.default_generator
-            position.seed = int(next(iter(gather([generator.initial_seed() % 2**52]).values()))[0])
+            seeds = trusted(gather([generator.initial_seed() % 2**52]))
+            position.seed = int(next(iter(seeds.values()))[0])
         self._open()
-        table = gather([self._order, self._source.unit])
+        mine: list[float] = [self._order, self._source.unit]
+        table = trusted(gather(mine))
         returned = self._membership.returned
         seniors = {rank: row for rank, row in table.items() if rank not in returned} or table
-        if others := [rank for rank, row in seniors.items() if row != table[self._membership.rank]]:
+        if others := [rank for rank, row in seniors.items() if row != mine]:
             self._refuse(f"rank {others[0]}")
         position.order = self._order
         if first and isinstance(self._source, _Indexed):
@@ -237,6 +310,7 @@ class Dealer:
         if membership.joined and position.order is None:
             self._agree_on_order()
         self._open()
+        self.tasks = {}
         if not membership.joined:
             return source.load(0, 0), False
         if position.order != self._order:
@@ -244,10 +318,29 @@ class Dealer:
         if position.rounds % accumulate == 0 and not source.has(position.cursor):
             return None
         takers = [rank for rank in membership.members if rank not in excluded] or membership.members
+        if miners := roles.miners(membership.backend):
+            # Clipping needs a validator's gradient, also in the last round of an epoch.
+            takers = sorted(takers, key=lambda rank: rank in miners)
         first, stride = position.cursor, len(takers) * source.unit
         position.cursor += stride
         position.rounds += 1
-        if membership.rank not in takers:  # it needs changing data to show that it has recovered
-            return source.load(first, stride), False
-        item = first + takers.index(membership.rank) * source.unit
-        return source.load(item, stride), source.has(item)
+        items = {rank: first + place * source.unit for place, rank in enumerate(takers)}
+        # An excluded rank needs changing data to show that it has recovered.
+        own = items.get(membership.rank, first)
+        batch = (
+            self._list_tasks(items, own, stride) if self._lists_tasks else source.load(own, stride)
+        )
+        return batch, membership.rank in items and source.has(own)
+
+    def _list_tasks(self, items: dict[int, int], own: int, stride: int) -> Any:
+        """Returns this rank's batch. A stream can only be read in order."""
+        source, streamed = self._source, isinstance(self._source, _Streamed)
+        batch = None if streamed else source.load(own, stride)
+        for rank, item in items.items():
+            if streamed and item == own:
+                batch = _copy_of(source.load(item, stride))
+            if source.has(item):
+                samples = source.samples(item, source.load(item, stride) if streamed else batch)
+                seed = rng.derive(*self._opened, item)
+                self.tasks[rank] = Task(samples, seed, source.reloader(item))
+        return batch

@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from papilio._elastic import backups, companions, discovery, early, exchange, live, start
+from papilio._elastic import backups, companions, discovery, early, exchange, live, roles, start
 from papilio._elastic.check import Check, why_replicas_may_differ
 from papilio._elastic.checkpoints import Checkpoints
 from papilio._elastic.followers import Followers
@@ -23,6 +23,8 @@ from papilio._elastic.stragglers import Stragglers
 from papilio._elastic.sync import synchronize
 from papilio._errors import Evicted, PeerFailed
 from papilio._groups import _backend
+from papilio._validation.accounts import Accounts
+from papilio._validation.steps import Steps
 
 # The step number of a restarted rank until it has the state. Unlike 0, it is no multiple of a save
 # interval, so the script does not save its untrained weights.
@@ -87,6 +89,8 @@ class Job:
             self.membership, self.replica, settings.checkpoint, settings.keep
         )
         self._planner = Planner(self.membership)
+        self.accounts: Accounts | None = None
+        self.validation: Steps | None = None
         self._offer = None
         # The ranks of a sharded replica must ask together, which downloads would prevent.
         if self.membership.links and mesh is None:
@@ -98,6 +102,10 @@ class Job:
         return self.replica.snapshot(self.replica.parts())
 
     def begin(self) -> None:
+        settings = self.settings
+        if settings.audit or settings.ledger is not None:
+            self.accounts = Accounts(self.membership, self.replica, settings.ledger)
+            self.validation = self._validation(self.accounts)
         self.stragglers.be_patient()
         self.update_hooks()
         if not self.membership.was_member:
@@ -109,6 +117,10 @@ class Job:
         if trainer := companions.running_trainer(self.replica.optimizers):
             self.position.step = trainer.state.global_step  # it may have resumed
         self.checkpoints.resume()
+        if self.validation:
+            self.validation.begin()
+        if self.accounts:
+            self.accounts.begin()
         unknown = sorted(set(self.replica.undecided) - self.replica.per_rank)
         if unknown and len(self.membership.members) == 1 < self.backend.size():
             self.membership.say(
@@ -116,7 +128,14 @@ class Job:
                 "its own, as for a position in its data, pass the object to attach() in `local`"
             )
 
+    def _validation(self, accounts: Accounts) -> Steps | None:
+        return Steps(self.membership, self.replica, self.check, accounts, self.settings)
+
     def close(self, well: bool) -> None:
+        if self.validation:
+            self.validation.end_step()
+        if self.accounts:
+            self.accounts.ledger.close()
         self._hooks.close()
         self.gradients.close()
         if self._offer:
@@ -177,6 +196,8 @@ class Job:
 
     def _on_backward(self) -> None:
         self.work += 1
+        if self.validation and self.driven:
+            self.validation.on_backward()
         if self._hsdp:  # prepare() would free the parameters that the backward pass is using
             self._hsdp.guard.armed = self.membership.joined
         elif not self.backend._is_shut_down:
@@ -188,6 +209,10 @@ class Job:
         if self.backend._is_shut_down:
             return False
         self.prepare()
+        if self.validation and not self.driven:
+            raise RuntimeError(
+                "papilio: `audit` and `ledger` need a loop over job.steps() or job.batches()"
+            )
         last = optimizer is self.replica.optimizers[-1]
         self.attempted |= last
         self._updates += last
@@ -197,6 +222,8 @@ class Job:
             self.replica.say_once("the continuous check is off, because ranks in join() skip steps")
         elif self.membership.joined and (self.gradients.measures or self.driven or self._hsdp):
             self._skips |= self._compare(norm, scaler, last and self.driven)
+        if self.validation:
+            self.validation.end_step()
         skips, self._skips = self._skips, self._skips and not last
         # The loop body continues on an evicted rank, and must not see an unaveraged update.
         return skips or (self.driven and self.membership.was_member and not self.membership.joined)
@@ -208,11 +235,14 @@ class Job:
             stragglers.take_busy_time() if timed else 0,
             *averaged,
             *(self.check.row(norm, scaler) if checks else ()),
+            *([self.validation.draw()] if self.validation else ()),
         ]
         table = membership.gather(row, stays=not (timed and stragglers.too_slow))
         stragglers.be_patient()
+        draws = {rank: theirs.pop() for rank, theirs in table.items()} if self.validation else {}
         if timed and membership.joined:
-            stragglers.compare({rank: theirs[0] for rank, theirs in table.items()})
+            busy = {rank: theirs[0] for rank, theirs in roles.trusted(self.backend, table).items()}
+            stragglers.compare(busy | {membership.rank: row[0]})
             for rank in table.keys() - {membership.rank, *membership.members}:
                 membership.say(f"rank {rank} is left out for now; the job is faster without it")
         split, skips = 1 + len(averaged), False
@@ -222,6 +252,10 @@ class Job:
         if checks:
             skips |= self.check.decide({r: theirs[split:] for r, theirs in table.items()}, scaler)
         self._apply_exclusions()
+        if self.validation and membership.joined:
+            uncounted = table.keys() if skips else self.excluded
+            if self.validation.on_gradients(draws, uncounted):
+                stragglers.restart_clock()
         return skips
 
     def _apply_exclusions(self) -> None:
@@ -239,7 +273,8 @@ class Job:
         if self._steps == 1:
             self._snapshot()  # names optimizer state that cannot travel
             if self.replica.undecided:
-                self.replica.classify(self.membership.gather(self.replica.fingerprints()).values())
+                table = self.membership.gather(self.replica.fingerprints())
+                self.replica.classify(roles.trusted(self.backend, table).values())
         self.membership.followers.discover(late=was_warm)
         if self.warmed_up and not was_warm:
             self._end_warm_up()
@@ -291,6 +326,8 @@ class Job:
         """A member's part of a boundary. Returns False if this rank has been evicted."""
         membership = self.membership
         try:
+            if self.accounts and self.accounts.close_window():
+                self.stragglers.restart_clock()
             if membership.joined and not self._in_ddp_join and self._planner.on_boundary():
                 self.stragglers.restart_clock()
             if membership.joined and membership.boundary():
@@ -335,6 +372,8 @@ class Job:
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
         self._planner.on_view()
+        if self.accounts and self.membership.joined:
+            self.accounts.on_view()
 
     def equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""
@@ -350,9 +389,11 @@ class Job:
         deadline = time.monotonic() + live.busy_limits[self.backend._number]
         membership.gather()
         self.equalize()
+        if self.accounts:
+            self.accounts.close_window(last=True)
         while self.boundary(place) and self.warmed_up:
             late = membership.latecomers() if time.monotonic() < deadline else []
-            table = membership.gather([len(late)])
+            table = roles.trusted(self.backend, membership.gather([len(late)]))
             if membership.joined and not any(count for (count,) in table.values()):
                 break
             for rank in late:

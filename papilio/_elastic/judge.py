@@ -37,6 +37,7 @@ class Evidence(NamedTuple):
 @dataclasses.dataclass
 class Verdict:
     skip: bool = False  # the averaged gradient must not be applied
+    culprits: set[int] = dataclasses.field(default_factory=set)  # their gradients are in it
     resync: bool = False
     repair: set[int] = dataclasses.field(default_factory=set)  # these must take over the state
     diverged: set[int] = dataclasses.field(default_factory=set)  # those of them that differ
@@ -61,19 +62,34 @@ class Judge(Record):
         return overflow or len({row.weights for row in rows.values()}) > 1
 
     def judge(
-        self, rows: dict[int, Row], evidence: dict[int, Evidence], returned: Collection[int]
+        self,
+        rows: dict[int, Row],
+        evidence: dict[int, Evidence],
+        returned: Collection[int],
+        miners: Collection[int] = (),
+        clipped: bool = False,
     ) -> Verdict:
+        """Miners are judged, but count in no majority. If their gradients are ``clipped``, they
+        cannot make the others skip a step either."""
         verdict = Verdict()
+        trusted = {rank: row for rank, row in rows.items() if rank not in miners} or rows
+        rows = trusted | rows  # validators come first
         self.count += 1
         if self.count % _TERM_HALVES == 0:
             self.terms = {r: term // 2 for r, term in self.terms.items() if term > _FIRST_TERM}
-        if rows.keys() <= self.excluded.keys():
-            self.excluded.clear()
-        self._judge_weights(rows, evidence, returned, verdict)
-        self._judge_hyperparameters(rows, returned, verdict)
-        self._judge_norms(rows, any(one.spoiled for one in evidence.values()), verdict)
+        if trusted.keys() <= self.excluded.keys():
+            self.excluded = {
+                r: n for r, n in self.excluded.items() if r in rows and r not in trusted
+            }
+        self._judge_weights(rows, trusted, evidence, returned, verdict)
+        self._judge_hyperparameters(rows, trusted, returned, verdict)
+        spoiled = any(one.spoiled for rank, one in evidence.items() if rank in trusted)
+        peak = self._judge_norms(rows, trusted, spoiled, verdict)
+        verdict.skip = any(rank in trusted or not clipped for rank in verdict.culprits)
+        if not verdict.skip:
+            self.peak = max(self.peak, peak)
         verdict.repair |= verdict.diverged
-        if verdict.repair >= rows.keys():  # some rank has to be the donor
+        if verdict.repair >= trusted.keys():  # some rank has to be the donor
             verdict.repair = set(verdict.diverged)
         verdict.resync |= bool(verdict.repair)
         return verdict
@@ -81,6 +97,7 @@ class Judge(Record):
     def _judge_weights(
         self,
         rows: dict[int, Row],
+        trusted: dict[int, Row],
         evidence: dict[int, Evidence],
         returned: Collection[int],
         verdict: Verdict,
@@ -96,11 +113,11 @@ class Judge(Record):
             distance = math.dist(evidence[one].sketch, evidence[other].sketch)
             return distance <= min(evidence[one].tolerance, evidence[other].tolerance)
 
-        finite = [rank for rank in evidence if math.isfinite(evidence[rank].tolerance)]
+        finite = [r for r in evidence if r in trusted and math.isfinite(evidence[r].tolerance)]
         camps = {rank: next(other for other in rows if agree(rank, other)) for rank in rows}
-        common = prevailing({rank: camps[rank] for rank in finite or rows}, returned)
+        common = prevailing({rank: camps[rank] for rank in finite or trusted}, returned)
         for rank in (rank for rank in rows if camps[rank] != common):
-            verdict.skip |= rank not in self.excluded
+            verdict.culprits |= {rank} - self.excluded.keys()
             verdict.diverged.add(rank)
             verdict.messages.append(
                 f"rank {rank} has other weights than rank {common} and is repaired"
@@ -111,23 +128,31 @@ class Judge(Record):
             self.next_rounding_resync = self.count + self.rounding_interval
 
     def _judge_hyperparameters(
-        self, rows: dict[int, Row], returned: Collection[int], verdict: Verdict
+        self,
+        rows: dict[int, Row],
+        trusted: dict[int, Row],
+        returned: Collection[int],
+        verdict: Verdict,
     ) -> None:
         values = {r: row.hyperparameters for r, row in rows.items() if r not in verdict.diverged}
         if len(set(values.values())) == 1:
             return
+        votes = {rank: value for rank, value in values.items() if rank in trusted}
         # Ranks that returned together can agree on a wrong schedule, so they do not outvote others.
-        common = prevailing({r: v for r, v in values.items() if r not in returned} or values, ())
+        common = prevailing({r: v for r, v in votes.items() if r not in returned} or votes, ())
         for rank in (rank for rank in values if values[rank] != common):
             verdict.diverged.add(rank)
             verdict.messages.append(f"rank {rank} has other hyperparameters and is repaired")
 
-    def _judge_norms(self, rows: dict[int, Row], spoiled: bool, verdict: Verdict) -> None:
+    def _judge_norms(
+        self, rows: dict[int, Row], trusted: dict[int, Row], spoiled: bool, verdict: Verdict
+    ) -> float:
+        """Returns the largest finite norm that counts."""
         norms = {rank: row.norm for rank, row in rows.items() if row.norm >= 0}
-        counted = [norm for rank, norm in norms.items() if rank not in self.excluded]
+        counted = [norm for r, norm in norms.items() if r in trusted and r not in self.excluded]
         median = statistics.median_low(counted) if counted else math.inf
         if median == math.inf:  # the model diverges or the loss scale is too high: nobody's fault
-            return
+            return 0.0
         # The median alone would blame the only rank with a hard batch once the loss is near zero.
         usual = max(median, self.peak) or math.inf
         limit = usual * self.norm_limit * (_EARLY_MARGIN if self.count <= _EARLY_STEPS else 1)
@@ -139,7 +164,8 @@ class Judge(Record):
                 self._serve(rank, norm < limit)
             elif norm == math.inf:
                 if spoiled:
-                    self._judge_overflow(rank, rows[rank].scale, verdict)
+                    scale = trusted.get(rank, trusted[min(trusted)]).scale
+                    self._judge_overflow(rank, scale, verdict)
             elif norm > min(limit, _WARN_RATIO * usual):
                 why = (
                     f"has a gradient norm of {norm:.3g}, {norm / usual:.3g} times the usual maximum"
@@ -148,8 +174,7 @@ class Judge(Record):
                     self._exclude(rank, f"{why} (norm_limit={self.norm_limit:g})", verdict)
                 else:
                     verdict.messages.append(f"rank {rank} {why}; check its data")
-        if not verdict.skip:
-            self.peak = max(self.peak, *(norm for norm in counted if norm < math.inf))
+        return max(norm for norm in counted if norm < math.inf)
 
     def _count_zeros(self, rank: int, zero: bool, verdict: Verdict) -> None:
         self.zeros[rank] = self.zeros.get(rank, 0) + 1 if zero else 0
@@ -170,7 +195,7 @@ class Judge(Record):
     def _exclude(self, rank: int, why: str, verdict: Verdict) -> None:
         term = 2 * self.terms[rank] if rank in self.terms else _FIRST_TERM
         self.terms[rank] = self.excluded[rank] = term
-        verdict.skip = True
+        verdict.culprits.add(rank)
         verdict.repair.add(rank)
         verdict.messages.append(
             f"rank {rank} {why}, and is excluded until it has {term} clean steps"

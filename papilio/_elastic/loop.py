@@ -17,6 +17,8 @@ from papilio._errors import Diverged
 
 
 class Loop:
+    dealer_type = Dealer
+
     def __init__(self, job: Job) -> None:
         self.counts = True  # the current batch
         self.external = False  # a framework's callback calls the boundaries
@@ -102,6 +104,8 @@ class Loop:
         running = self._running
         running.append(kind)
         try:
+            if job.validation:
+                job.validation.begin_loop(kind, running[:-1])
             yield
         except GeneratorExit:
             if kind == "epochs" and self._epoch_dealt and self._in_place:
@@ -182,6 +186,8 @@ class Loop:
                     self._refuse()
                 self._next_step = position.step + 1
                 self._begin_iteration()
+                if self._job.validation:
+                    self._job.validation.assign_step(self._job.excluded)
                 yield position.step
                 warms_up = self._job.attempted and not membership.was_member
                 position.step = WARM_UP_STEP if warms_up else self._next_step
@@ -221,7 +227,9 @@ class Loop:
                     "a plain loader, and combine training data with ConcatDataset"
                 )
             if self._dealer is None or self._dealer.loader is not loader:
-                self._dealer = Dealer(loader, self._membership, self._position)
+                self._dealer = self.dealer_type(
+                    loader, self._membership, self._position, bool(self._job.validation)
+                )
             if outer == "batches":
                 self._place = "job.batches()"
             self._job.checkpoints.restore_schedule()
@@ -248,6 +256,8 @@ class Loop:
             self._untrained = self._untrained or before
             self._count(dealt[1])
             self._begin_iteration()
+            if job.validation:
+                job.validation.assign(dealer.tasks)
             work = job.work
             try:
                 yield dealt[0]
@@ -255,12 +265,15 @@ class Loop:
                 self._count(True)
                 if job.work == work:  # the script has only looked at the batch
                     position.cursor, position.rounds = before
-            if job.work == work:
-                raise RuntimeError(
-                    "papilio: job.batches() was asked for a batch before the backward pass of the "
-                    "previous one, so samples would be lost. Prefetch with the loader's "
-                    "num_workers, and evaluate with a plain loader"
-                )
+            self._require_work_since(work)
             if drives:
                 self._end_iteration()
         self._untrained = None
+
+    def _require_work_since(self, work: int) -> None:
+        if self._job.work == work:
+            raise RuntimeError(
+                "papilio: job.batches() was asked for a batch before the backward pass of the "
+                "previous one, so samples would be lost. Prefetch with the loader's "
+                "num_workers, and evaluate with a plain loader"
+            )

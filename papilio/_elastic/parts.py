@@ -33,6 +33,7 @@ class Position(Record):
     saved_step: int = 0  # of the latest attempt to save
     saved: list[int] | None = None  # the step and the epoch of the newest checkpoint
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
+    convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
 
     def begin_epoch(self, epoch: int) -> None:
         self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0

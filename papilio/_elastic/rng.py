@@ -1,6 +1,7 @@
 """The states of random number generators."""
 
 import contextlib
+import hashlib
 import random
 from collections.abc import Iterator
 from typing import Any
@@ -44,6 +45,17 @@ def restore_global(state: dict[str, Any]) -> None:
     for name, generator in _global_generators(True).items():
         if name in state:
             restore(generator, state[name])
+
+
+def derive(*values: object) -> int:
+    """A seed that depends only on these values."""
+    return int.from_bytes(hashlib.blake2s(repr(values).encode(), digest_size=4).digest(), "little")
+
+
+def seed_global(seed: int) -> None:
+    for name, generator in _global_generators(True).items():
+        # With equal seeds, NumPy and torch would draw the same bits.
+        (getattr(generator, "manual_seed", None) or generator.seed)(derive(seed, name))
 
 
 class Sandbox:

@@ -2,7 +2,7 @@
 
 import pathlib
 
-from papilio._elastic import exchange
+from papilio._elastic import exchange, roles
 from papilio._elastic.job import Job
 from papilio._elastic.parts import Position
 from papilio._errors import CheckpointError
@@ -45,5 +45,5 @@ class Saver:
         saved, self._saved = self._saved, None
         if saved is not None:
             table = exchange.gather(self._job.backend, [saved != self._fingerprint()])
-            if any(changed for (changed,) in table.values()):
+            if any(changed for (changed,) in roles.trusted(self._job.backend, table).values()):
                 self.save_or_log()

@@ -32,6 +32,9 @@ class Settings:
     checkpoint: Any
     save_every: int | None
     keep: int
+    audit: Any = None
+    samples: int = 1
+    ledger: Any = None
 
     def checked(self) -> "Settings":
         folder, every, limit = self.checkpoint, self.save_every, self.norm_limit
@@ -39,6 +42,8 @@ class Settings:
             raise ValueError("papilio: save_every needs checkpoint=FOLDER")
         if folder is not None and (not os.fspath(folder) or "://" in os.fspath(folder)):
             raise ValueError(f"papilio: checkpoint={folder!r} must be a folder of a file system")
+        if self.ledger is not None and not isinstance(self.ledger, str | os.PathLike):
+            raise TypeError(f"papilio: ledger={self.ledger!r} must be the path of a file")
         return dataclasses.replace(
             self,
             wait=min(checked_number("wait", self.wait, 0), _YEAR),
@@ -47,4 +52,5 @@ class Settings:
             busy_timeout=min(checked_number("busy_timeout", self.busy_timeout, 0), _YEAR),
             save_every=None if every is None else checked_integer("save_every", every, 1),
             keep=checked_integer("keep", self.keep, 1),
+            samples=checked_integer("samples", self.samples, 1),
         )

@@ -1,0 +1,133 @@
+"""Follows what each member has to compute in a step, for the audits and the accounts."""
+
+import dataclasses
+import functools
+from collections.abc import Collection, Mapping
+
+import torch
+
+from papilio._elastic import companions, rng, roles
+from papilio._elastic.check import Check, why_replicas_may_differ
+from papilio._elastic.data import Task
+from papilio._elastic.membership import Membership
+from papilio._elastic.parts import Record
+from papilio._elastic.replica import Replica
+from papilio._elastic.settings import Settings
+from papilio._groups import _backend
+from papilio._validation import auditor
+from papilio._validation.accounts import Accounts
+from papilio._validation.replay import require_signature
+
+
+@dataclasses.dataclass
+class _Seed(Record):
+    value: int = 0
+
+
+def _obstacle(membership: Membership, replica: Replica, settings: Settings) -> str | None:
+    if len(replica.wrappers) != 1 or replica.mesh is not None:
+        return "the model is not in exactly one DistributedDataParallel"
+    if _backend(replica.wrappers[0].process_group)._number != membership.backend._number:
+        return "DDP uses another group than attach()"
+    if any(parameter.is_complex() for parameter in replica.parameters()):
+        return "the model has complex parameters"
+    return "check=False" if settings.check is False else why_replicas_may_differ(replica)
+
+
+class Steps:
+    def __init__(
+        self,
+        membership: Membership,
+        replica: Replica,
+        check: Check,
+        accounts: Accounts,
+        settings: Settings,
+    ) -> None:
+        self._membership = membership
+        self._replica = replica
+        self._accounts = accounts
+        self._settings = settings
+        self._seed = replica.runtime["seed"] = _Seed()
+        self._scalers: list = []
+        self._miners: frozenset[int] = frozenset()
+        self._assigned: Mapping[int, Task] = {}  # in this iteration
+        self._tasks: dict[int, list[Task]] = {}  # those that a backward pass has followed
+        self._auditor = None
+        if settings.audit:
+            if why := _obstacle(membership, replica, settings):
+                raise ValueError(f"papilio: attach() cannot audit this job, because {why}")
+            ddp = replica.wrappers[0]
+            self._auditor = auditor.Auditor(membership, check, accounts, ddp, settings.audit)
+            replica.runtime["audits"] = self._auditor.rules
+            check.clipped = True
+
+    def begin(self) -> None:
+        """A collective of the job's first members."""
+        table = self._membership.gather([torch.initial_seed() % 2**52])
+        self._seed.value = int(
+            next(iter(roles.trusted(self._membership.backend, table).values()))[0]
+        )
+
+    def begin_loop(self, kind: str, outer: list[str]) -> None:
+        if "steps" in outer:
+            raise RuntimeError(
+                "papilio: with `audit` or `ledger`, job.batches() cannot run inside job.steps(); "
+                "put it inside job.epochs()"
+            )
+        if self._auditor and kind != "epochs":
+            require_signature(self._settings.audit, kind)
+        self._scalers = companions.scalers_in(self._replica.things.values())
+
+    def assign_step(self, excluded: Collection[int]) -> None:
+        """An iteration of ``job.steps()`` begins."""
+        step, members = self._replica.position.step, self._membership.members
+        tasks = {}
+        for rank in [rank for rank in members if rank not in excluded] or members:
+            seed = rng.derive(self._seed.value, rank, step)
+            tasks[rank] = Task(self._settings.samples, seed, functools.partial(tuple, (rank, step)))
+        self.assign(tasks)
+
+    def assign(self, tasks: Mapping[int, Task]) -> None:
+        """An iteration begins, in which these ranks have work that counts."""
+        rank, self._assigned = self._membership.rank, tasks
+        if not self._auditor:
+            return
+        self._miners = roles.miners(self._membership.backend)
+        if rank not in self._miners and (not self._tasks or self._auditor.has_averaged):
+            self._auditor.replay.begin_step()
+        if rank in tasks:
+            rng.seed_global(tasks[rank].seed)
+
+    def on_backward(self) -> None:
+        if self._auditor and self._auditor.has_averaged:
+            if any(p.grad is not None and p.grad.any() for p in self._replica.parameters()):
+                raise RuntimeError(
+                    "papilio: with `audit`, DDP may average only once per optimizer step; run all "
+                    "forward and backward passes but the last one under model.no_sync()"
+                )
+            self.end_step()  # the script has discarded that step
+        for rank, task in self._assigned.items():
+            if task not in self._tasks.setdefault(rank, []):
+                self._tasks[rank].append(task)
+        if self._auditor and self._tasks:
+            scale = self._scalers[0].get_scale() if self._scalers else 1.0
+            self._auditor.prepare(self._tasks.keys(), self._miners, scale)
+
+    def draw(self) -> float:
+        return auditor.secret.random()
+
+    def on_gradients(self, draws: Mapping[int, float], uncounted: Collection[int]) -> bool:
+        """Takes the members' ``draw()``. Returns True if it has paused for an audit."""
+        if not self._tasks:  # an earlier optimizer has used these gradients
+            return False
+        banned = self._membership.banned
+        tasks = {rank: some for rank, some in self._tasks.items() if rank not in banned}
+        counted = [rank for rank in tasks if rank in draws and rank not in uncounted]
+        self._accounts.count({rank: sum(one.samples for one in tasks[rank]) for rank in counted})
+        step = self._replica.position.step
+        return bool(self._auditor and self._auditor.on_step(draws, tasks, step))
+
+    def end_step(self) -> None:
+        self._tasks = {}
+        if self._auditor:
+            self._auditor.release()
