@@ -18,6 +18,7 @@ Build
 Check
   demo             Train a small GPT through three faults
   demo-wan         Train with six members on an emulated internet; needs root
+  demo-miners      Convict three cheating miners and score the others; needs root
   test             Run the tests of CI
   lint             Check format, style, types and layout
   lint-new         Check the C++ lines that are new since c70aba7
@@ -34,6 +35,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   programs         Compare 300 generated training programs with their replays
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
   wan-tests        Test members behind NAT and slow links; needs root
+  audit-soak       Audit 10,000 healthy steps and measure the cost
   finetune         Fine-tune distilgpt2 through a kill and a restart
   soak-sim         Simulate a million collectives under random faults
   mutants          Disable each protocol rule and find the test that notices
@@ -102,7 +104,7 @@ clusters: extension
 	@$(PY) -m pytest -q tests/clusters $(CLUSTERS_ARGS)
 
 # Hosts behind emulated internet links. WAN_ARGS takes the flags of each program.
-.PHONY: wan wan-tests demo-wan
+.PHONY: wan wan-tests demo-wan demo-miners
 wan: extension
 	@$(PY) bench/wan/table.py $(WAN_ARGS)
 
@@ -111,6 +113,13 @@ wan-tests: extension
 
 demo-wan: extension
 	@$(PY) bench/wan/demo.py $(WAN_ARGS)
+
+demo-miners: extension
+	@$(PY) bench/wan/miners.py $(WAN_ARGS)
+
+.PHONY: audit-soak
+audit-soak: extension
+	@$(PY) tests/faults/audits
 
 # Every fault in every phase, size and number of ranks; CHAOS_ARGS takes e.g. --only SIGKILL "8 ranks"
 chaos: extension

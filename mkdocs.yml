@@ -60,6 +60,8 @@ nav:
       - Run on SLURM: slurm.md
       - Run on Kubernetes: kubernetes.md
       - Train over the internet: internet.md
+      - Validate members: validation.md
+      - Score members: scores.md
       - Use RDMA: rdma.md
       - Train on GPUs: gpu.md
       - Operate a job: operations.md

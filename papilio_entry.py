@@ -18,6 +18,7 @@ _COMMANDS = {
     "invite": ("papilio.invite", "writes an invitation to a job that `run --start` has founded"),
     "revoke": ("papilio.revoke", "revokes an invitation and removes its machine from the job"),
     "top": ("papilio.top", "live view of this host's jobs, one row per rank"),
+    "scores": ("papilio.scores", "verifies a job's ledger and prints the members' scores"),
     "doctor": ("papilio.doctor.__main__", "what is wrong with this machine, and what to do"),
     "bench": ("papilio.bench.__main__", "collectives measured, beside other backends"),
 }

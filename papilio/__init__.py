@@ -45,6 +45,7 @@ from papilio._groups import (
     unban,
 )
 from papilio._internet import member as _member
+from papilio._ledger.tally import Score
 from papilio._monitoring import _events, _glance, _record
 from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
@@ -73,6 +74,7 @@ __all__ = [
     "QuorumLost",
     "Report",
     "SchemaMismatch",
+    "Score",
     "attach",
     "ban",
     "blacklist",

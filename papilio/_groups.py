@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 
 from papilio import _native
+from papilio._ledger import live as _scores
 from papilio._monitoring import _metrics
 from papilio._options import Options
 from papilio._reports import BlacklistEntry, Peer, Report, blacklist_entry_from, report_from
@@ -122,9 +123,9 @@ def stats(group=None) -> dict:
 
 
 def prometheus(group=None) -> str:
-    """Returns the values of ``stats()`` in the Prometheus text format."""
+    """Returns the values of ``stats()``, and any scores, in the Prometheus text format."""
     backend = _backend(group)
-    return _metrics.text(_counted(backend), backend._group_name)
+    return _metrics.text(_counted(backend), backend._group_name) + _scores.metrics(backend)
 
 
 @contextlib.contextmanager

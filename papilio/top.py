@@ -17,6 +17,7 @@ import struct
 import sys
 import time
 
+from papilio._ledger import live
 from papilio._monitoring import _glance
 
 _PATIENCE = 0.5  # seconds for a process to answer
@@ -44,6 +45,7 @@ class _Process:
     pid: int
     when: float = 0.0
     groups: list = dataclasses.field(default_factory=list)
+    scores: dict | None = None
 
 
 def find(job: str | None = None) -> list:
@@ -85,6 +87,7 @@ def look(job: str | None = None) -> list:
         process = _Process(name_of_job, rank, pid)
         answer = _ask(name)
         if answer is not None:
+            process.scores = answer.get("scores")
             process.when, process.groups = answer["when"], answer["groups"]
         out.append(process)
     return out
@@ -169,7 +172,7 @@ class View:
         for name, size in groups.items():
             out += ["", f"group {name}, {size} ranks", _ROW.format(*_HEAD).rstrip()]
             out += self._group(name, size, processes)
-        return [*out, ""]
+        return [*out, *live.top_lines([process.scores for process in processes]), ""]
 
     def _group(self, name: str, size: int, processes: list) -> list:
         opinions = _opinions(name, processes)

@@ -1,7 +1,7 @@
 """A job with invitations on a test bed, run with the commands that its members would type."""
 
 import pathlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from bench.wan.bed import Bed
 from bench.wan.job import Members
@@ -11,24 +11,36 @@ PORT = 29600
 
 
 class InvitedJob(Members):
-    """Host 0 owns the job. ``folder`` receives the invitations and each host's keys."""
+    """Host 0 owns the job. ``folder`` receives the invitations and each host's keys.
 
-    def __init__(self, bed: Bed, folder: pathlib.Path, script: Sequence[str]) -> None:
+    ``invite_flags`` and ``script_flags`` have further arguments for some hosts.
+    """
+
+    def __init__(
+        self,
+        bed: Bed,
+        folder: pathlib.Path,
+        script: Sequence[str],
+        invite_flags: Mapping[int, Sequence[str]] | None = None,
+        script_flags: Mapping[int, Sequence[str]] | None = None,
+    ) -> None:
         super().__init__(bed)
+        self._invite_flags, self._script_flags = invite_flags or {}, script_flags or {}
         self.folder, self._script = folder, script
 
     def papilio(self, host: int, *arguments: str) -> Process:
         env = {"PAPILIO_HOME": str(self.folder / f"home{host}")}
         return self.bed.python(host, ["-m", "papilio", *arguments], env)
 
-    def _as_owner(self, *arguments: str) -> str:
+    def as_owner(self, *arguments: str) -> str:
         process = self.papilio(0, *arguments)
         if process.wait(60) != 0:
             raise OSError(f"papilio {' '.join(arguments)} failed:\n{process.text()}")
         return process.text()
 
     def _run(self, host: int, *flags: str) -> Process:
-        process = self.papilio(host, "run", *flags, "--listen", str(PORT), *self._script)
+        script = [*self._script, *self._script_flags.get(host, ())]
+        process = self.papilio(host, "run", *flags, "--listen", str(PORT), *script)
         return self.add(host, process)
 
     def start(self, members: int, slots: int = 8) -> None:
@@ -45,10 +57,11 @@ class InvitedJob(Members):
 
     def invite(self, host: int) -> None:
         self.invitation(host).touch(0o600)
-        self.invitation(host).write_text(self._as_owner("invite", "--name", f"host{host}"))
+        flags = ["--name", f"host{host}", *self._invite_flags.get(host, ())]
+        self.invitation(host).write_text(self.as_owner("invite", *flags))
 
     def join(self, host: int) -> Process:
         return self._run(host, "--join", str(self.invitation(host)))
 
     def revoke(self, host: int) -> None:
-        self._as_owner("revoke", f"host{host}")
+        self.as_owner("revoke", f"host{host}")

@@ -88,7 +88,7 @@ class Members:
         """The last steps and messages of each host, to explain a failure."""
         lines = [f"load {os.getloadavg()[0]:.1f}, wire {self.bed.stats()}"]
         for host, process in self.processes.items():
-            last = [(step["step"], step["counted"]) for step in self.steps(host)[-6:]]
+            last = [(step["step"], step.get("counted")) for step in self.steps(host)[-6:]]
             lines.append(f"host {host}: exit status {process.poll()}, (step, members) {last}")
             # A forked process that exits prints a long leak report of torch's Triton bindings.
             messages = process.text().partition("nanobind: leaked")[0].splitlines()

@@ -2,6 +2,7 @@
 
 import math
 import re
+from collections.abc import Iterable
 
 _GAUGES = re.compile(
     r"(?:staging\..*|queue\..*|groups|views?|view_change_under_way|.*_open|rounds_held"
@@ -18,6 +19,16 @@ def _value(value: float) -> str:
 
 def _label(value: str) -> str:
     return value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+
+
+def gauge(family: str, meaning: str, series: Iterable[tuple[dict[str, str], float | None]]) -> str:
+    """One line for each set of labels that has a value; nothing at all if none has."""
+    lines = ""
+    for labels, value in series:
+        if value is not None:
+            pairs = ",".join(f'{key}="{_label(label)}"' for key, label in labels.items())
+            lines += f"{family}{{{pairs}}} {_value(value)}\n"
+    return lines and f"# HELP {family} {meaning}\n# TYPE {family} gauge\n{lines}"
 
 
 def text(values: dict, group: str) -> str:

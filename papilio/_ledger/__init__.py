@@ -1,0 +1,1 @@
+"""The signed record of what validators observed, and the scores that follow from it."""

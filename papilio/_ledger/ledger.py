@@ -1,0 +1,175 @@
+"""A running job's ledger: this rank's observations go in, and all members get the same scores."""
+
+import contextlib
+import functools
+import os
+import pathlib
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from papilio._elastic import exchange, link_discovery, roles
+from papilio._internet.folder import JobFolder
+from papilio._internet.invitation import job_id
+from papilio._ledger import lines, live
+from papilio._ledger.agreement import Agreement
+from papilio._ledger.bandwidth import Meter
+from papilio._ledger.chain import Chain, read
+from papilio._ledger.file import LedgerFile
+from papilio._ledger.tally import Score
+
+_LAST_SAVE = 2.0  # seconds that close() waits for another rank that writes the same file
+
+
+class Audit(NamedTuple):
+    rank: int
+    step: int
+    error: float
+    passed: bool
+
+
+def _whole(value: float) -> int:
+    """NaN becomes the largest number."""
+    return round(max(value, 0)) if value < lines.LARGEST_NUMBER else lines.LARGEST_NUMBER
+
+
+def _load(path: pathlib.Path, owner: bytes | None) -> Chain:
+    if path.exists() and not path.is_file():
+        raise ValueError(f"{path} is not a regular file; pass a file name as `ledger`")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        chain, _ = read(path)
+    except FileNotFoundError:
+        return Chain()
+    if owner and chain.owners.keys() - {owner.hex()}:
+        raise ValueError(f"{path} belongs to another job; pass another file as `ledger`")
+    return chain
+
+
+class Ledger:
+    """Continues the file at ``path``, if any. Raises ValueError if that file cannot be used.
+
+    Any thread may call ``scores()``. The thread that runs the job's collectives calls the rest.
+    """
+
+    def __init__(self, backend: Any, path: str | os.PathLike | None) -> None:
+        self._backend = backend
+        owner, self._proof = roles.credential(backend)
+        invited = bool((links := link_discovery.of(backend)) and links.invited)
+        chain, self._file = Chain(), None
+        if path is not None:
+            path = pathlib.Path(path).expanduser().resolve()
+            try:
+                chain = _load(path, owner if invited else None)
+            except (OSError, ValueError) as error:
+                raise ValueError(
+                    f"papilio: rank {backend.rank()} cannot use its ledger: {error}"
+                ) from None
+            self._file = LedgerFile(path, functools.partial(exchange.say, backend))
+            # By this folder, `papilio scores` knows the job. Without it, the user passes the id.
+            with contextlib.suppress(OSError):
+                JobFolder(owner).path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if backend.rank() == 0:
+                exchange.say(backend, f"writes the ledger of job {job_id(owner)} to {path}")
+        self._agreement = Agreement(backend, chain, owner.hex(), any_owner=not invited)
+        self._meter = Meter(backend)
+        self._identities: dict[int, roles.Identity] = {}  # of each rank's latest holder
+        self._publish()
+
+    def scores(self) -> list[Score]:
+        return list(self._scores)
+
+    def convicted(self) -> dict[str, str]:
+        """The reasons by the members' ids, including those of earlier runs."""
+        return self._agreement.chain.tally.convicted()
+
+    def on_view(self) -> None:
+        """Notes who holds each rank, so that a member that leaves keeps its last samples."""
+        absent = self._backend._membership()["absent"]
+        for rank in set(range(self._backend.size())) - set(absent):
+            if (identity := roles.identity(self._backend, rank)).key:
+                self._identities[rank] = identity
+
+    def close_window(
+        self,
+        step: int,
+        samples: Mapping[int, int] | None,
+        audits: Sequence[Audit],
+        convicted: Mapping[int, str],
+    ) -> bool:
+        """A collective that adds a line. Returns True if it has paused to measure links.
+
+        ``samples`` is None on a rank that has missed a part of the window.
+        """
+        backend, agreement = self._backend, self._agreement
+        if not (found := agreement.catch_up()):
+            return False
+        head, present = found
+        self.on_view()
+        miners = roles.miners(backend)
+        validators = [rank for rank in present if rank not in miners and rank not in convicted]
+        rates = None
+        if backend._plan():
+            ids = {r: roles.identity(backend, r).id for r in present if r not in convicted}
+            rates = self._meter.measure(ids, validators, agreement.chain.tally.accounts)
+        report = None
+        if backend.rank() in validators:
+            own = roles.identity(backend, backend.rank())
+            seen = self._observations(present, samples or {}, audits, convicted, rates or {})
+            report = {
+                "id": own.id,
+                "rank": backend.rank(),
+                "key": own.key.hex(),
+                "proof": self._proof.hex(),
+                "step": _whole(step),
+                "whole_window": samples is not None,
+                "members": [member for member in seen if member["id"] != own.id],
+            }
+        agreement.add_line(head, report)
+        self._save()
+        self._publish()
+        return rates is not None
+
+    def close(self) -> None:
+        deadline = time.monotonic() + _LAST_SAVE
+        while not self._save() and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+    def _observations(
+        self,
+        present: list[int],
+        samples: Mapping[int, int],
+        audits: Sequence[Audit],
+        convicted: Mapping[int, str],
+        rates: Mapping[int, float],
+    ) -> list[dict]:
+        rtt = {p["rank"]: p["rtt"] for p in self._backend._peers() if p["rank"] in present}
+        ranks = {*present, *samples, *convicted, *(audit.rank for audit in audits)}
+        return [
+            {
+                "id": identity.id,
+                "rank": rank,
+                "name": "" if identity.name == identity.id else identity.name[: lines.LONGEST_TEXT],
+                "samples": _whole(samples.get(rank, 0)),
+                "rtt_us": _whole(1e6 * rtt.get(rank, 0)) or None,
+                "bytes_per_second": _whole(rates[rank]) if rank in rates else None,
+                "audits": [
+                    {"step": _whole(at), "error_ppm": _whole(1e6 * error), "passed": bool(passed)}
+                    for audited, at, error, passed in audits
+                    if audited == rank
+                ],
+                "convicted": convicted[rank][: lines.LONGEST_TEXT] if rank in convicted else None,
+            }
+            for rank, identity in sorted(self._identities.items())
+            if rank in ranks
+        ]
+
+    def _save(self) -> bool:
+        if self._file is None or not self._agreement.confirmed:
+            return True
+        return self._file.save(self._agreement.chain)
+
+    def _publish(self) -> None:
+        chain = self._agreement.chain
+        self._scores = chain.tally.scores()
+        live.publish(self._backend, len(chain), self._scores)

@@ -1,0 +1,165 @@
+"""One line of a ledger: the validators' reports on one window, signed by all of them.
+
+Every author signs the whole line, so no report can be removed even from the last one. Hashes and
+signatures cover the canonical JSON, which has only ASCII and no fractions. They therefore survive
+other encodings, spaces and orders of keys. Invalid input raises ValueError.
+"""
+
+import functools
+import hashlib
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from papilio import _native
+
+FORMAT = 1
+NO_LINE = "0" * 64  # what the first line names as its predecessor
+LONGEST_LINE = 32 << 20  # bytes
+LONGEST_TEXT = 300  # characters in a name or a reason
+LARGEST_NUMBER = 2**53 - 1  # other JSON programs would round larger ones
+_PURPOSE = b"papilio ledger 1\0"
+
+Line = Report = dict[str, Any]
+
+_KEY = re.compile("[0-9a-f]{64}")
+_BYTES = re.compile("(?:[0-9a-f]{2}){1,2048}")
+_MEMBER = {
+    "id": str,
+    "rank": int,
+    "name": str,
+    "samples": int,
+    "rtt_us": int | None,
+    "bytes_per_second": int | None,
+    "audits": [{"step": int, "error_ppm": int, "passed": bool}],
+    "convicted": str | None,
+}
+_REPORT = {
+    "id": str,
+    "rank": int,
+    "key": _KEY,
+    "proof": _BYTES,
+    "step": int,
+    "whole_window": bool,
+    "members": [_MEMBER],
+}
+_LINE = {
+    "format": int,
+    "owner": _KEY,
+    "window": int,
+    "previous": _KEY,
+    "reports": [_REPORT],
+    "signatures": [_BYTES],
+}
+
+
+class NotJson(ValueError):
+    pass
+
+
+def encode(value: object) -> bytes:
+    return json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
+
+
+def draft(owner: str, window: int, previous: str, reports: list[Report]) -> Line:
+    """A line without its signatures."""
+    return dict(format=FORMAT, owner=owner, window=window, previous=previous, reports=reports)
+
+
+def digest(line: Line) -> str:
+    return hashlib.sha256(encode({k: v for k, v in line.items() if k != "signatures"})).hexdigest()
+
+
+def statement(line: Line) -> bytes:
+    """The message that the authors sign."""
+    return _PURPOSE + bytes.fromhex(digest(line))
+
+
+def is_signed(report: Report, message: bytes, signature: bytes) -> bool:
+    return _native.load().verify(bytes.fromhex(report["key"]), message, signature)
+
+
+def parse_report(data: bytes, owner: str) -> Report:
+    report = _decode(data)
+    _check_shape(report, _REPORT, "report")
+    _check_report(report, owner)
+    return report
+
+
+def parse(data: str | bytes) -> Line:
+    """Verifies everything except the line's place in the chain, and whose job it belongs to."""
+    line = _decode(data)
+    match line:
+        case {"format": int(version)} if version != FORMAT:
+            raise ValueError(f"it has format {version}, but this Papilio reads format {FORMAT}")
+    _check_shape(line, _LINE, "line")
+    reports, message = line["reports"], statement(line)
+    if not 0 < len(reports) == len(line["signatures"]):
+        raise ValueError("a report or a signature was removed or added")
+    _require_distinct([report["rank"] for report in reports], "the report of a rank")
+    for report, signature in zip(reports, line["signatures"], strict=True):
+        if not is_signed(report, message, bytes.fromhex(signature)):
+            raise ValueError(f"it was changed after rank {report['rank']} signed it")
+        _check_report(report, line["owner"])
+    return line
+
+
+def _require_distinct(values: Sequence[object], what: str) -> None:
+    if len(set(values)) != len(values):
+        raise ValueError(f"{what} occurs twice")
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    # Another program might read the first value, while the signature covers the second.
+    _require_distinct([key for key, _ in pairs], "a field")
+    return dict(pairs)
+
+
+def _decode(data: str | bytes) -> Any:
+    try:
+        return json.loads(data, object_pairs_hook=_object)
+    except (json.JSONDecodeError, RecursionError):
+        raise NotJson("it is not one complete JSON object") from None
+
+
+def _check_shape(value: Any, shape: Any, name: str) -> None:
+    if isinstance(shape, dict):
+        if not isinstance(value, dict) or value.keys() != shape.keys():
+            raise ValueError(f"'{name}' must have exactly the fields {', '.join(shape)}")
+        for key, inner in shape.items():
+            _check_shape(value[key], inner, key)
+    elif isinstance(shape, list) and isinstance(value, list):
+        for item in value:
+            _check_shape(item, shape[0], name)
+    elif isinstance(shape, list) or not _is_valid(value, shape):
+        raise ValueError(f"the field '{name}' has an invalid value")
+
+
+def _is_valid(value: Any, shape: Any) -> bool:
+    if isinstance(shape, re.Pattern):
+        return isinstance(value, str) and bool(shape.fullmatch(value))
+    if isinstance(value, bool):
+        return shape is bool
+    if isinstance(value, int) and not 0 <= value <= LARGEST_NUMBER:
+        return False
+    return isinstance(value, shape) and len(str(value)) <= LONGEST_TEXT
+
+
+@functools.lru_cache(maxsize=1024)
+def _check_author(owner: str, key: str, proof: str, rank: int, member: str) -> None:
+    try:
+        terms = _native.load().check_proof(*map(bytes.fromhex, (owner, key, proof)))
+    except ValueError:
+        raise ValueError(f"the job's owner has not invited the key of rank {rank}") from None
+    serial, first, slots, miner, _ = terms
+    if miner or not first <= rank < first + slots:
+        raise ValueError(f"its signer is not invited as a validator with rank {rank}")
+    # Under a false id, a validator could report on itself. Jobs without invitations use serial 0.
+    if member != f"invitation {serial}" and (serial, member) != (0, f"rank {rank}"):
+        raise ValueError(f"rank {rank} has signed it under another member's id")
+
+
+def _check_report(report: Report, owner: str) -> None:
+    _check_author(owner, report["key"], report["proof"], report["rank"], report["id"])
+    _require_distinct([member["rank"] for member in report["members"]], "a rank in a report")

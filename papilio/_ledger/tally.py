@@ -1,0 +1,167 @@
+"""Turns verified lines into scores. Nothing that a member reports about itself counts."""
+
+import collections
+import dataclasses
+import statistics
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from papilio._ledger.lines import Line, Report
+
+_LOCAL_RTT = 1e-3  # seconds; differences below this come from the scheduler, not from the network
+
+
+class Weights(NamedTuple):
+    compute: float = 0.75
+    bandwidth: float = 0.15
+    latency: float = 0.10
+
+
+DEFAULT_WEIGHTS = Weights()
+
+
+@dataclasses.dataclass(frozen=True)
+class Score:
+    """What the validators have observed of one member, over all windows of a ledger.
+
+    Attributes:
+        id: identifies the member within the job, also after a restart.
+        name: the name in its invitation, which may be empty.
+        ranks: the ranks that it has held.
+        score: its share of the reward. All scores sum to 1, unless nobody has earned anything.
+        samples: its samples that counted.
+        bandwidth: its upload rate in bytes per second, or None if that was not measured.
+        rtt: its round-trip time in seconds, or None.
+        audits: how often its work was recomputed.
+        failed_audits: how many of these audits it failed.
+        convicted_at: the step of its conviction, or None.
+        reason: why it was convicted.
+    """
+
+    id: str
+    name: str
+    ranks: tuple[int, ...]
+    score: float
+    samples: int
+    bandwidth: float | None
+    rtt: float | None
+    audits: int
+    failed_audits: int
+    convicted_at: int | None
+    reason: str
+
+
+@dataclasses.dataclass
+class Account:
+    name: str = ""
+    ranks: set[int] = dataclasses.field(default_factory=set)
+    samples: int = 0
+    rates: dict[str, list[int]] = dataclasses.field(default_factory=dict)  # by the observer's id
+    rtt_sum: float = 0.0
+    rtt_count: int = 0
+    audits: int = 0
+    failed_audits: int = 0
+    convicted_at: int | None = None
+    reason: str = ""
+
+    @property
+    def earned(self) -> int:
+        return self.samples if self.convicted_at is None else 0
+
+    @property
+    def bandwidth(self) -> float | None:
+        # Of two figures the higher one counts, because a slow observer can only lower a rate.
+        rates = [statistics.median_high(some) for some in self.rates.values()]
+        return float(statistics.median_high(rates)) if rates else None
+
+    @property
+    def rtt(self) -> float | None:
+        return self.rtt_sum / self.rtt_count / 1e6 if self.rtt_count else None
+
+
+def _median(values: Iterable[float | None]) -> float:
+    return statistics.median([value for value in values if value is not None] or [0])
+
+
+class Tally:
+    def __init__(self) -> None:
+        self.accounts: dict[str, Account] = {}
+        self.signed: collections.Counter[str] = collections.Counter()  # lines, by the author's id
+        self.step = 0
+
+    def convicted(self) -> dict[str, str]:
+        return {k: one.reason for k, one in self.accounts.items() if one.convicted_at is not None}
+
+    def add(self, line: Line) -> None:
+        self.signed.update({report["id"] for report in line["reports"]})
+        self.step = statistics.median_low(report["step"] for report in line["reports"])
+        convicted = self.convicted()
+        reports = [report for report in line["reports"] if report["id"] not in convicted]
+        observations = collections.defaultdict(list)
+        for report in reports:
+            for seen in report["members"]:
+                if seen["id"] != report["id"]:
+                    observations[seen["id"], seen["rank"]].append((report, seen))
+        for (member, rank), some in observations.items():
+            account = self.accounts.setdefault(member, Account())
+            account.ranks.add(rank)
+            others = [report for report in reports if report["id"] != member]
+            self._add_work(account, some, others)
+            self._add_link(account, some)
+
+    def _add_work(
+        self, account: Account, observations: list[tuple[Report, dict]], others: list[Report]
+    ) -> None:
+        account.name = statistics.mode(seen["name"] for _, seen in observations)
+        # A validator that has seen the whole window and omits the member reports no samples.
+        counts = {report["rank"]: 0 for report in others if report["whole_window"]}
+        counts |= {by["rank"]: seen["samples"] for by, seen in observations if by["whole_window"]}
+        account.samples += statistics.median_low(list(counts.values()) or [0])
+        audits = [audit for _, seen in observations for audit in seen["audits"]]
+        account.audits += len(audits)
+        account.failed_audits += sum(not audit["passed"] for audit in audits)
+        reasons = [seen["convicted"] for _, seen in observations if seen["convicted"] is not None]
+        if account.convicted_at is None and 2 * len(reasons) > len(others):
+            account.convicted_at, account.reason = self.step, statistics.mode(reasons)
+
+    @staticmethod
+    def _add_link(account: Account, observations: list[tuple[Report, dict]]) -> None:
+        if rtt := _median(seen["rtt_us"] for _, seen in observations):
+            account.rtt_sum += rtt
+            account.rtt_count += 1
+        for report, seen in observations:
+            if seen["bytes_per_second"] is not None:
+                account.rates.setdefault(report["id"], []).append(seen["bytes_per_second"])
+
+    def scores(self, weights: Weights = DEFAULT_WEIGHTS) -> list[Score]:
+        """In the order of the ranks."""
+        earners = [one for one in self.accounts.values() if one.earned]
+        usual_rate = _median(one.bandwidth for one in earners)
+        usual_rtt = max(_median(one.rtt for one in earners), _LOCAL_RTT)
+
+        def points(one: Account) -> float:
+            rate, rtt = one.bandwidth, one.rtt
+            fast = 1 if rate is None or rate >= usual_rate else rate / usual_rate
+            near = 1 if rtt is None or rtt <= usual_rtt else usual_rtt / rtt
+            return one.earned * (
+                weights.compute + weights.bandwidth * fast + weights.latency * near
+            )
+
+        total = sum(map(points, earners))
+        scores = [
+            Score(
+                id=member,
+                name=one.name,
+                ranks=tuple(sorted(one.ranks)),
+                score=points(one) / total if total else 0.0,
+                samples=one.samples,
+                bandwidth=one.bandwidth,
+                rtt=one.rtt,
+                audits=one.audits,
+                failed_audits=one.failed_audits,
+                convicted_at=one.convicted_at,
+                reason=one.reason,
+            )
+            for member, one in self.accounts.items()
+        ]
+        return sorted(scores, key=lambda score: (score.ranks, score.id))

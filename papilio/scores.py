@@ -1,0 +1,142 @@
+"""``papilio scores job.ledger`` verifies a ledger offline and prints the members' scores."""
+
+import argparse
+import dataclasses
+import json
+import os
+import re
+import sys
+from collections.abc import Sequence
+
+from papilio._internet import invitation
+from papilio._internet.folder import JobFolder
+from papilio._launch.status import EXIT_CANNOT_START, Parser
+from papilio._ledger import display
+from papilio._ledger.chain import Chain, read
+from papilio._ledger.tally import DEFAULT_WEIGHTS, Weights
+
+EXIT_REFUSED = 1
+JSON_FORMAT = 1
+
+
+def _weight(text: str) -> float:
+    try:
+        if 0 <= float(text) <= 1e9:
+            return float(text)
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"{text!r} is not a number from 0 to 1e9, such as 0.25")
+
+
+def _job_id(text: str) -> str:
+    if re.fullmatch("[0-9a-f]{24}", word := text.strip().lower()):
+        return word
+    try:
+        return invitation.job_id(invitation.read(text).owner)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"it is no job id of 24 digits, and {error}") from None
+
+
+def _parser() -> Parser:
+    parser = Parser(
+        prog="papilio scores",
+        description="Verifies a ledger offline, and prints scores that sum to 1.",
+        epilog=f"The exit status is {EXIT_REFUSED} if the ledger is refused.",
+    )
+    parser.add_argument("ledger", help="the file that attach(ledger=...) has written")
+    parser.add_argument(
+        "--trust",
+        type=_job_id,
+        action="append",
+        metavar="JOB",
+        help="the job's id, or an invitation to it (default: the jobs that have run on this host)",
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    parser.add_argument("--plot", metavar="FILE", help="also write a plot (.png, .svg or .pdf)")
+    for name, default in DEFAULT_WEIGHTS._asdict().items():
+        text = f"the weight of {name} (default: {default})"
+        parser.add_argument(f"--{name}", type=_weight, default=default, metavar="W", help=text)
+    return parser
+
+
+def _say(text: str) -> None:
+    print(f"papilio.scores: {display.plain(text)}", file=sys.stderr)
+
+
+def _trusted_jobs(chain: Chain, path: str, trusted: list[str] | None) -> list[str]:
+    """Anybody can sign a ledger with a new owner's key, so the file cannot vouch for that key."""
+    jobs = []
+    for owner, window in chain.owners.items():
+        key = bytes.fromhex(owner)
+        jobs.append(job := invitation.job_id(key))
+        found = f"{path}, line {window}: it is signed for job {job}"
+        if trusted and job not in trusted:
+            raise ValueError(f"{found}, and not for job {' or '.join(trusted)}")
+        if not trusted and not JobFolder(key).path.is_dir():
+            raise ValueError(
+                f"{found}, which has not run on this host. Ask the job's owner for its id or an "
+                "invitation, and pass that as --trust"
+            )
+    return jobs
+
+
+def _show(options: argparse.Namespace, weights: Weights) -> int:
+    chain, cut_line = read(os.path.expanduser(options.ledger))
+    if not len(chain):
+        raise ValueError(f"{options.ledger} has no complete line; wait for the job's first window")
+    jobs = _trusted_jobs(chain, options.ledger, options.trust)
+    if cut_line:
+        _say(f"line {cut_line} is cut off and does not count; all lines before it are intact")
+    tally, scores = chain.tally, chain.tally.scores(weights)
+    if not any(one.score for one in scores):
+        _say("no member has earned anything, so all scores are 0")
+    title = f"job {jobs[-1]}, verified up to window {len(chain)} (step {tally.step})"
+    if options.json:
+        content = {
+            "format": JSON_FORMAT,
+            "jobs": jobs,
+            "windows": len(chain),
+            "step": tally.step,
+            "last_hash": chain.head,
+            "cut_line": cut_line,
+            "signed": tally.signed,
+            "weights": weights._asdict(),
+            "members": [dataclasses.asdict(one) for one in scores],
+        }
+        print(json.dumps(content, indent=2))
+    else:
+        signed = ", ".join(f"{count} by {member}" for member, count in sorted(tally.signed.items()))
+        rows = [title, f"last hash: {chain.head}", f"lines signed: {signed}", ""]
+        text = "\n".join([*map(display.plain, rows), *display.table(scores)])
+        encoding = sys.stdout.encoding or "utf-8"
+        print(text.encode(encoding, "backslashreplace").decode(encoding))
+    try:
+        if options.plot:
+            display.plot(scores, title, os.path.expanduser(options.plot))
+    except (ImportError, OSError, ValueError) as error:
+        hint = "; run `pip install matplotlib`" if isinstance(error, ImportError) else ""
+        _say(f"cannot write the plot {options.plot}: {error}{hint}")
+        return EXIT_CANNOT_START
+    return 0
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = _parser()
+    options = parser.parse_args(arguments)
+    given = [getattr(options, name) for name in Weights._fields]
+    if not any(given):
+        parser.error("at least one of --compute, --bandwidth and --latency must be above 0")
+    try:
+        return _show(options, Weights(*(weight / sum(given) for weight in given)))
+    except BrokenPipeError:
+        return 0
+    except OSError as error:
+        _say(f"cannot read {error.filename or options.ledger}: {error.strerror}")
+        return EXIT_CANNOT_START
+    except ValueError as error:
+        _say(str(error))
+        return EXIT_REFUSED
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,172 @@
+"""``papilio scores``: the arithmetic, the files that it refuses, and its outputs."""
+
+import json
+import pathlib
+import re
+from xml.etree import ElementTree
+
+import pytest
+from cluster import REPOSITORY
+from ledgers import canonical, job_of, report, seen, signed
+
+from papilio import scores
+from papilio._ledger import chain, display
+
+STRANGER = b"s" * 32
+NAME = '\x1b[2J"a"\n$\\frac{$ <b>\u202e\ud800é'
+SHOWN = r'\x1b[2J"a"\n$\frac{$ <b>\u202e\ud800é'
+
+
+@pytest.fixture
+def run(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("PAPILIO_HOME", str(tmp_path))
+
+    def command(lines, *flags, encoding="utf-8", trust=True):
+        (tmp_path / "ledger").write_bytes("".join(lines).encode(encoding))
+        status = scores.main([str(tmp_path / "ledger"), *flags, *["--trust", job_of()] * trust])
+        return status, *capsys.readouterr()
+
+    return command
+
+
+def column(outcome, field):
+    status, out, err = outcome
+    assert status == 0, err
+    return [member[field] for member in json.loads(out)["members"]]
+
+
+def refusal(outcome):
+    status, out, err = outcome
+    assert (status, out) == (1, "")
+    return err
+
+
+def three_lines(samples=100):
+    return signed(*[[report(0, seen(1, samples)), report(1, seen(0, 300))]] * 3)
+
+
+@pytest.mark.parametrize(
+    ("flags", "points"),
+    [
+        ("", [100, 200, 75 + 15 / 4 + 10 / 2]),
+        ("--bandwidth 0 --latency 0", [100, 200, 100]),
+        ("--compute 0 --bandwidth 3 --latency 1", [400, 800, 75 + 50]),
+    ],
+)
+def test_scores_follow_the_formula(run, flags, points):
+    links = [(1, 100, 4000, 20_000), (2, 200, 9000, 5000), (3, 100, 1000, 40_000)]
+    members = [seen(r, n, bytes_per_second=rate, rtt_us=rtt) for r, n, rate, rtt in links]
+    lines = signed([report(0, *members, seen(4, 0), seen(5, convicted="noise"))])
+    expected = [point / sum(points) for point in points] + [0, 0]
+    assert column(run(lines, "--json", *flags.split()), "score") == pytest.approx(expected)
+
+
+def test_one_validator_of_three_changes_nothing(run):
+    liar = report(0, seen(0, 9999), seen(3, 9999, convicted="spite"), seen(4, 9999))
+    honest = [report(rank, seen(0), seen(3)) for rank in (1, 2)]
+    assert column(run(signed([liar, *honest]), "--json"), "score") == [0.5, 0.5, 0]
+
+
+def test_a_member_cannot_vouch_for_itself(run):
+    outcome = run(signed([report(0, seen(0, 9999), seen(1))]), "--json")
+    assert column(outcome, "id") == ["invitation 1"]
+
+
+def test_a_validator_that_has_just_joined_lowers_no_count(run):
+    lines = signed([report(0, seen(2)), report(1, seen(2, 0), whole_window=False)])
+    assert column(run(lines, "--json"), "samples") == [100]
+
+
+def test_every_edited_value_is_refused_even_in_the_last_line(run):
+    *before, last = three_lines()
+    places = [match.end() - 1 for match in re.finditer(r"\w+", last)]
+    assert len(places) > 60
+    for place in places:
+        edited = last[:place] + "78"[last[place] == "7"] + last[place + 1 :]
+        assert "line 3:" in refusal(run([*before, edited]))
+
+
+@pytest.mark.parametrize(("order", "number"), [("12", 1), ("02", 2), ("021", 2), ("0122", 4)])
+def test_removed_reordered_and_repeated_lines_are_refused(run, order, number):
+    lines = three_lines()
+    assert f"line {number}: it has window" in refusal(run(lines[int(k)] for k in order))
+
+
+def test_other_changes_are_refused(run):
+    first, second, _ = three_lines()
+    fewer = json.loads(second)
+    del fewer["reports"][1], fewer["signatures"][1]
+    for text, why in [
+        (canonical(fewer), "changed after rank 0 signed"),
+        (canonical(fewer | {"reports": [], "signatures": []}), "was removed"),
+        (three_lines(101)[1], "two ledgers were mixed"),
+        (second.replace('"samples"', '"samples":9,"samples"'), "occurs twice"),
+        (second.replace('"format":1', '"format":2'), "it has format 2"),
+        (second.replace(":300", ":NaN"), "'samples' has an invalid value"),
+        ("[" * 100_000, "JSON"),
+        ("my notes", "JSON"),
+    ]:
+        assert re.search(f"line 2: .*{why}", refusal(run([first, text])))
+
+
+def test_only_the_owners_validators_can_sign(run):
+    for reports, why in [
+        ([report(1, owner=STRANGER)], "has not invited"),
+        ([report(1, miner=True)], "as a validator"),
+        ([report(1, rank=2)], "as a validator with rank 2"),
+        ([report(1, id="rank 1")], "another member's id"),
+        ([report(1), report(1)], "occurs twice"),
+    ]:
+        assert why in refusal(run(signed(reports)))
+
+
+def test_a_ledger_that_was_signed_again_under_another_owner_is_refused(run, tmp_path):
+    (tmp_path / "jobs" / job_of()).mkdir(parents=True)
+    assert run(three_lines(), trust=False)[0] == 0
+    forged = signed([report(0, seen(1), owner=STRANGER)], owner=STRANGER)
+    assert f"not for job {job_of()}" in refusal(run(forged))
+    assert "has not run on this host" in refusal(run(forged, trust=False))
+
+
+@pytest.mark.parametrize(("length", "zeros"), [(1, 0), (200, 0), (-2, 0), (0, 99), (200, 99)])
+def test_a_last_line_that_is_cut_off_loses_nothing_before_it(run, length, zeros):
+    *before, last = three_lines()
+    outcome = run([*before, last[:length], "\0" * zeros], "--json")
+    assert column(outcome, "samples") == [600, 200]
+    assert "line 3 is cut off" in outcome[2]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("end", ["\r\n", "\r", " \n\n"])
+def test_saving_it_in_an_editor_does_no_harm(run, encoding, end):
+    lines = three_lines()
+    saved = end.join(json.dumps(dict(reversed(json.loads(line).items()))) for line in lines)
+    assert run([saved], encoding=encoding) == run(lines)
+
+
+def test_names_stay_plain_text(run, tmp_path):
+    lines = signed([report(0, seen(1, name=NAME))])
+    outcome = run(lines, "--json")
+    assert column(outcome, "name") == [NAME] and outcome[1].isascii()
+    status, out, _ = run(lines, "--plot", str(tmp_path / "plot.svg"))
+    assert status == 0 and out.endswith(f"  {SHOWN}\n")
+    ElementTree.parse(tmp_path / "plot.svg")
+    assert r"$\frac{$" in (tmp_path / "plot.svg").read_text()
+    metrics = display.metrics(chain.read(tmp_path / "ledger")[0].tally.scores(), "world")
+    assert f"name={json.dumps(SHOWN, ensure_ascii=False)}}} 1\n" in metrics
+
+
+@pytest.mark.parametrize(
+    "flags", ["--latency nan", "--compute -1", "--compute 0 --latency 0 --bandwidth 0", "--trust x"]
+)
+def test_invalid_options_are_refused(run, flags):
+    with pytest.raises(SystemExit, match="64"):
+        run(three_lines(), *flags.split())
+
+
+def test_a_ledger_of_format_1_gives_the_same_scores_as_ever(run):
+    folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
+    expected = json.loads((folder / "format-1.json").read_text())
+    outcome = run((folder / "format-1.jsonl").read_text(), "--json", "--trust", *expected["jobs"])
+    for field in ("id", "name", "score", "samples", "bandwidth", "rtt", "convicted_at"):
+        assert column(outcome, field) == pytest.approx([one[field] for one in expected["members"]])

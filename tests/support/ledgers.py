@@ -1,0 +1,55 @@
+"""Writes ledgers as docs/scores.md describes them, without the code of papilio._ledger."""
+
+import hashlib
+import json
+
+from papilio import _native
+
+OWNER = b"o" * 32  # the private key
+
+
+def job_of(owner=OWNER):
+    return hashlib.sha256(_native.load().public_key(owner)).hexdigest()[:24]
+
+
+def canonical(value):
+    return json.dumps(value, sort_keys=True, separators=(",", ":"))
+
+
+def _seed(rank):
+    return bytes([rank]) * 32
+
+
+def seen(rank, samples=100, **fields):
+    nothing = dict.fromkeys(("rtt_us", "bytes_per_second", "convicted"))
+    member = {"id": f"invitation {rank}", "rank": rank, "name": "", "samples": samples}
+    return member | nothing | {"audits": []} | fields
+
+
+def report(author, *members, owner=OWNER, miner=False, **fields):
+    native, seed = _native.load(), _seed(author)
+    key = native.public_key(seed)
+    ticket = native.issue_ticket(owner, key, author, author, 1, miner, "")
+    return {
+        "id": f"invitation {author}",
+        "rank": author,
+        "key": key.hex(),
+        "proof": native.make_proof(native.public_key(owner), ticket, seed, seed).hex(),
+        "step": 50,
+        "whole_window": True,
+        "members": members,
+    } | fields
+
+
+def signed(*windows, owner=OWNER):
+    """Takes the reports of each window, and returns the lines."""
+    native, previous, texts = _native.load(), bytes(32), []
+    seeds = {native.public_key(_seed(rank)).hex(): _seed(rank) for rank in range(8)}
+    for window, reports in enumerate(windows, 1):
+        line = {"format": 1, "owner": native.public_key(owner).hex(), "window": window}
+        line |= {"previous": previous.hex(), "reports": reports}
+        previous = hashlib.sha256(canonical(line).encode()).digest()
+        message = b"papilio ledger 1\0" + previous
+        line["signatures"] = [native.sign(seeds[one["key"]], message).hex() for one in reports]
+        texts.append(canonical(line) + "\n")
+    return texts
