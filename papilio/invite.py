@@ -11,9 +11,11 @@ from papilio._launch.status import EXIT_CANNOT_START, Parser
 
 
 def _list(job: owner.Owner) -> None:
+    has_roles = any(entry.role for entry in job.entries)
     for serial, entry in enumerate(job.entries):
         ranks = "revoked" if entry.revoked else invitation.describe_ranks(entry.ranks)
-        print(f"{serial:>4}  {ranks:<18}{entry.name}".rstrip())
+        role = f"{entry.role or invitation.VALIDATOR:<11}" if has_roles else ""
+        print(f"{serial:>4}  {ranks:<18}{role}{entry.name}".rstrip())
 
 
 def _print_privately(text: str) -> None:
@@ -30,6 +32,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--name", default="", help="a name by which you can revoke it")
     parser.add_argument("--ranks", type=int, default=1, metavar="K", help="slots, one per GPU (1)")
+    parser.add_argument(
+        "--role",
+        choices=[invitation.VALIDATOR, invitation.MINER],
+        help="a miner only contributes gradients; with a role, members see the name (validator)",
+    )
     parser.add_argument("--list", action="store_true", help="show the invitations so far instead")
     parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
     options = parser.parse_args(arguments)
@@ -40,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if options.list:
                 _list(job)
                 return 0
-            issued = job.invite(options.name.strip(), options.ranks)
+            issued = job.invite(options.name.strip(), options.ranks, options.role or "")
         _print_privately(issued.text)
     except (OSError, ValueError) as error:
         print(f"papilio.invite: {error}", file=sys.stderr)

@@ -57,6 +57,8 @@ std::uint64_t hostOf(const std::string& record);
 bool reachesDevices(const std::string& record);
 // Was that process told to share no memory? Throws as above.
 bool keepsApart(const std::string& record);
+// A link comes up only if the ticket of its peer confirms this. False for an empty record.
+bool isMiner(const std::string& record);
 
 // Takes an IP address, with or without a port. Anything else is not public.
 bool isPublic(const std::string& address);

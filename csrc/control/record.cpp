@@ -27,8 +27,9 @@ bool parseNumber(std::string_view text, int base, Number& out) {
 // So much fits: records travel in control messages too, where they are limited.
 constexpr std::size_t kMostBytes = (kMaxRecordBytes - kRecordWord.size()) / 4 * 3;
 constexpr std::uint8_t kDevices = 0x80, kApart = 0x40;  // in the byte that counts the endpoints
-constexpr std::uint8_t kEncrypted = 0x20, kExposed = 0x10;
-static_assert(kMostBytes / 6 < kExposed, "each has an address and a port at least");
+constexpr std::uint8_t kEncrypted = 0x20, kExposed = 0x10, kMiner = 0x08;
+constexpr std::size_t kHead = 8 + 8 + 4 + sizeof(tls::KeyHash) + 1;
+static_assert((kMostBytes - kHead) / 6 < kMiner, "each has an address and a port at least");
 
 std::vector<std::byte> bytesOf(const Endpoint& endpoint) {
   ByteWriter writer;
@@ -71,7 +72,8 @@ std::optional<Record> tryParse(const std::string& text) {
   out.apart = (count & kApart) != 0;
   out.encrypted = (count & kEncrypted) != 0;
   out.exposed = (count & kExposed) != 0;
-  for (int i = 0; i < count % kExposed; ++i) {
+  out.miner = (count & kMiner) != 0;
+  for (int i = 0; i < count % kMiner; ++i) {
     out.endpoints.push_back(readEndpoint(reader));
     if (out.endpoints.back().port() == 0) return std::nullopt;
   }
@@ -113,7 +115,6 @@ std::string textOf(const std::vector<Endpoint>& endpoints) { return joined(endpo
 std::string formatRecord(const Record& record) {
   std::vector<std::byte> places;
   std::uint8_t count = 0;
-  constexpr std::size_t kHead = 8 + 8 + 4 + sizeof(tls::KeyHash) + 1;
   for (const auto& endpoint : record.endpoints) {
     const auto bytes = bytesOf(endpoint);
     if (kHead + places.size() + bytes.size() > kMostBytes) continue;
@@ -125,9 +126,10 @@ std::string formatRecord(const Record& record) {
   writer.write(record.host);
   writer.write(record.network);
   writer.write(record.key);
-  writer.write(static_cast<std::uint8_t>(
-      count | (record.devices ? kDevices : 0) | (record.apart ? kApart : 0) |
-      (record.encrypted ? kEncrypted : 0) | (record.exposed ? kExposed : 0)));
+  writer.write(
+      static_cast<std::uint8_t>(count | (record.devices ? kDevices : 0) |
+                                (record.apart ? kApart : 0) | (record.encrypted ? kEncrypted : 0) |
+                                (record.exposed ? kExposed : 0) | (record.miner ? kMiner : 0)));
   auto all = writer.take();
   all.insert(all.end(), places.begin(), places.end());
   std::array<unsigned char, kMaxRecordBytes + 4> code{};
@@ -199,6 +201,11 @@ LinkUse linkUseOf(const std::vector<std::string>& records) {
     }
   }
   return out;
+}
+
+bool isMiner(const std::string& record) {
+  const auto parsed = tryParse(record);
+  return parsed && parsed->miner;
 }
 
 std::uint64_t hostOf(const std::string& record) { return parseRecord(record).host; }

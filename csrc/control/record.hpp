@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "core/ids.hpp"
-#include "tls/keys.hpp"
+#include "tls/identity.hpp"
 
 namespace papilio::control {
 
@@ -26,6 +26,11 @@ struct Record {
   bool encrypted = false;     // it wants links even on a private network
   bool exposed = false;       // its traffic may cross the internet
   tls::KeyHash key{};
+  bool miner = false;
+
+  bool belongsTo(const tls::Member& member) const {
+    return key == tls::hashOf(member.key) && miner == member.ticket.miner;
+  }
 };
 
 // Whether the two processes exchange everything over a link (link/links.hpp).

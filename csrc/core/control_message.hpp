@@ -39,6 +39,8 @@ struct Offer {
 };
 // Send it: the message that a receive has matched, or that part, which has not come whole.
 struct Want {
+  static constexpr ChunkIndex kNoPart{~0U};  // tells a miner that the round has begun
+
   Seq seq;
   ChunkIndex part{};
   RoundShape shape{};

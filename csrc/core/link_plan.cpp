@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <numeric>
+#include <tuple>
 
 #include "core/layout.hpp"
 
@@ -41,13 +42,15 @@ std::vector<MemberRate> levelled(std::span<const MemberRate> measured) {
 // Of n members, one with the share x moves 1 + (n - 2) x tensors each way. The result is not
 // normalized.
 std::vector<double> sharesOf(std::span<const MemberRate> members, double present) {
-  const bool any_direct =
-      std::ranges::any_of(members, [](const auto& one) { return one.present && one.direct; });
+  const auto merit = [](const MemberRate& one) {
+    return std::tuple{one.present, !one.miner, one.direct};
+  };
+  const auto best = merit(*std::ranges::max_element(members, {}, merit));
   std::vector<double> eligible;
   double capacity = 0;
   double time = 0;
   for (const MemberRate& member : members) {
-    eligible.push_back(member.present && (member.direct || !any_direct) ? 1 : 0);
+    eligible.push_back(merit(member) == best ? 1 : 0);
     capacity += eligible.back() * rateOf(member);
     if (member.present) time = std::max(time, 1 / rateOf(member));
   }

@@ -16,6 +16,7 @@ struct MemberRate {
   bool present = false;
   bool direct = true;           // none of its links is forwarded
   double bytes_per_second = 0;  // the lower of its two directions; 0 if it is unknown
+  bool miner = false;           // it gets no share
 };
 
 struct LinkPlan {

@@ -17,6 +17,7 @@ enum class Reason : std::uint8_t {
   unreachable,
   left,
   manual,
+  diverged,  // a miner has a result that no validator has
 };
 
 // Of an enum whose values count from 0.
@@ -28,7 +29,7 @@ const char* nameIn(const std::array<const char*, N>& names, Enum value) {
 
 inline constexpr std::array kReasonNames{"none",        "dead",    "slow",      "schema",
                                          "blacklisted", "corrupt", "nonfinite", "unreachable",
-                                         "left",        "manual"};
+                                         "left",        "manual",  "diverged"};
 inline const char* name(Reason reason) { return nameIn(kReasonNames, reason); }
 
 }  // namespace papilio

@@ -25,6 +25,7 @@
 
 namespace papilio::engine {
 
+class Clipping;    // engine/validation/clipping.hpp
 class DeviceWork;  // engine/memory/device_work.hpp
 
 // How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
@@ -93,6 +94,7 @@ struct Places {
   std::byte* before = nullptr;
   // Edits the report of a successful call before anybody can read it. It must not block.
   std::function<void(fault::Report&)> relabel{};
+  std::shared_ptr<Clipping> clipping{};  // of a round with RoundShape::clipped
 };
 
 // A collective that goes on without who fails: an all-reduce, in place, a broadcast or a gather.
@@ -276,6 +278,7 @@ class Group {
   virtual std::vector<BlacklistInfo> blacklist() = 0;
   virtual void ban(Rank rank, const std::string& reason, std::optional<Duration> term) = 0;
   virtual void unban(Rank rank) = 0;
+  virtual void expel(Rank rank) = 0;                                 // see fault::Machine::expel()
   virtual std::vector<fault::Report> reports(std::size_t last) = 0;  // oldest first
   virtual std::optional<fault::Report> report(Seq seq) = 0;
   virtual StatsMap stats() = 0;

@@ -245,6 +245,13 @@ void GroupHandle::unban(Rank rank) {
   });
 }
 
+void GroupHandle::expel(Rank rank) {
+  ask<bool>([=](EngineCore&, GroupRuntime& group) {
+    group.collectives().tell<&fault::Machine::expel>(rank);
+    return true;
+  });
+}
+
 std::vector<fault::Report> GroupHandle::reports(std::size_t last) {
   std::lock_guard lock(shared_->mutex);
   return shared_->reports.last(last);

@@ -35,6 +35,7 @@ class GroupHandle final : public Group {
   std::vector<BlacklistInfo> blacklist() override;
   void ban(Rank rank, const std::string& reason, std::optional<Duration> term) override;
   void unban(Rank rank) override;
+  void expel(Rank rank) override;
   std::vector<fault::Report> reports(std::size_t last) override;
   std::optional<fault::Report> report(Seq seq) override;
   StatsMap stats() override;

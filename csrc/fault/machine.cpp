@@ -18,6 +18,7 @@ roster::Settings settingsOf(const MachineConfig& config, const LinkPlans& plans)
   out.returns = config.options.mode == Mode::bounded;
   out.first_rounds = config.first_rounds;
   out.returned = config.returned;
+  out.miners = config.options.miners;
   return out;
 }
 
@@ -154,6 +155,11 @@ void Machine::unban(Time now, Rank rank) {
   if (!members_.blacklist().remove(rank)) return;
   notify(EventKind::readmitted, rank, Reason::manual, newest_, "unban");
   syncMutes();
+}
+
+void Machine::expel(Time now, Rank rank) {
+  now_ = now;
+  core_.expel(now, only(rank), Reason::blacklisted);
 }
 
 void Machine::expireBans(Time now) {

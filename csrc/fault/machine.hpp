@@ -104,6 +104,8 @@ class Machine {
   void cancelAll(Time now, ErrorKind kind, const std::string& text);
   void ban(Time now, Rank rank, std::optional<Duration> term, const std::string& why);
   void unban(Time now, Rank rank);
+  // Evicts a rank at once. Unless it is a miner, all members must have agreed on that.
+  void expel(Time now, Rank rank);
 
   // Data lane.
   Admission judge(Time now, Rank from, const DataHeader& header);
@@ -124,8 +126,8 @@ class Machine {
   void onPaused(Time now, Duration gap);
   // A member's progress thread answered a ping.
   void onHeard(Time now, Rank from) { core_.onAnswered(now, from); }
-  // Whether this rank waits for others to agree on the next view (ballot.hpp).
-  void onBallot(Time now, bool waits) { core_.onBallot(now, waits); }
+  // The ranks for which this one waits to agree on the next view (ballot.hpp).
+  void onBallot(Time now, const ContributorSet& awaited) { core_.onBallot(now, awaited); }
 
   void tick(Time now);
   Time nextDeadline() const;
@@ -181,6 +183,7 @@ class Machine {
   using Place = std::tuple<Seq, SchemaHash, ChunkIndex>;
 
   bool wellFormed(const DataHeader& header) const;
+  bool overreaches(Rank from, const DataHeader& header) const;
   static roster::Word wordOf(Rank from, const DataHeader& header);
   static roster::Answer answerOf(const DataHeader& header);
   const ReportChunk* rangeOf(const Local& local, ChunkIndex chunk) const;

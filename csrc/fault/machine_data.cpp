@@ -56,6 +56,13 @@ bool Machine::wellFormed(const DataHeader& header) const {
          (!listens && header.payload_bytes == layout.payload(header.chunk));
 }
 
+// A miner, and any sender in a clipped round, speaks only for itself.
+bool Machine::overreaches(Rank from, const DataHeader& header) const {
+  const bool miner = core_.roster().isMiner(from);
+  if (header.type != MessageType::contribution || !(miner || header.shape.clipped)) return false;
+  return (header.flags & (kOfHost | kToRelay | kFromRelay)) != 0 || (miner && header.weight != 1);
+}
+
 Admission Machine::judge(Time now, Rank from, const DataHeader& header) {
   now_ = now;
   if (header.type == MessageType::block) return judgeBlock(from, header);
@@ -77,7 +84,7 @@ Admission Machine::judge(Time now, Rank from, const DataHeader& header) {
     return fits ? Admission::apply : malformed();
   }
   if (!result && header.type != MessageType::contribution) return Admission::drop;
-  if (!wellFormed(header)) return malformed();
+  if (!wellFormed(header) || overreaches(from, header)) return malformed();
   countStrangers(from);
   const roster::Word word = wordOf(from, header);
   if (core_.wants(from, word)) {
@@ -120,7 +127,7 @@ void Machine::onAccepted(Time now, Rank from, const DataHeader& header, bool int
     return core_.take(now, from, answerOf(header));
   }
   const roster::Word word = wordOf(from, header);
-  hearWitness(from, header.seq, header.witness);
+  if (!core_.roster().isMiner(from)) hearWitness(from, header.seq, header.witness);
   if (!result) {
     given_[{header.seq, header.schema, slotOf(header)}][from] = {word.share, termOf(header).weight,
                                                                  now, header.nonfinite};
@@ -158,9 +165,9 @@ void Machine::onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
   }
   const auto local = locals_.find(seq);
   made.dropped = made.dropped - made.from;
-  const bool own =
-      partial || local == locals_.end() || local->second.layout.owner(chunk) == members_.me();
-  if (!own) ++counters_.stood_in;
+  const Rank owner =
+      partial || local == locals_.end() ? made.by : local->second.layout.owner(chunk);
+  if (!made.isOriginal(owner, config_.options.miners)) ++counters_.stood_in;
   core_.onReduced(now, seq, chunk, made);
 }
 

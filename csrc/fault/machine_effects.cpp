@@ -111,9 +111,12 @@ void Machine::translate(const roster::effect::Lost& e) {
         : e.why == Reason::slow
             ? "it was too late for the collective; see patience and busy_timeout"
         : e.why == Reason::corrupt ? "its data repeatedly failed checksums"
-        : evidence_.contains(rank) ? evidence_.at(rank)
-        : e.why == Reason::dead    ? "another rank has seen its process end"
-                                   : "no response within " + patienceText(config_.options);
+        : e.why == Reason::diverged
+            ? "it has a result that a failed validator sent to no other validator"
+        : e.why == Reason::blacklisted ? "a validator has evicted it"
+        : evidence_.contains(rank)     ? evidence_.at(rank)
+        : e.why == Reason::dead        ? "another rank has seen its process end"
+                                       : "no response within " + patienceText(config_.options);
     if (e.why == Reason::schema) {
       members_.blacklist().add(now_, rank, members_.at(rank).incarnation.value_or(Incarnation{}),
                                e.why, std::nullopt);

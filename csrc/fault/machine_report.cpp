@@ -9,9 +9,11 @@ namespace papilio::fault {
 // Said once of each.
 void Machine::sayWhoStandsIn(const Report& report) {
   for (const auto& [rank, reason] : report.blamed) {
+    const ContributorSet able =
+        sums(report.shape.kind) ? core_.roster().in() : core_.roster().validators();
     Rank next = rank;
     do next = Rank{(next.value + 1) % members_.size()};
-    while (!core_.roster().in().contains(next) && next != rank);
+    while (!able.contains(next) && next != rank);
     if (stood_in_for_.contains(rank)) continue;
     stood_in_for_.insert(rank);
     notify(EventKind::view, rank, reason, report.seq,
@@ -84,7 +86,8 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
     const Rank owner = local.layout.owner(chunk);
     const auto within = local.layout.range(chunk);
     dropped = dropped | made.dropped;
-    add({within.start, within.stop, made.by == owner ? Source::reduced : Source::redone, made.from,
+    const bool original = made.isOriginal(owner, config_.options.miners);
+    add({within.start, within.stop, original ? Source::reduced : Source::redone, made.from,
          made.weight},
         sums(local.shape.kind) ? all : only(owner) & all);
   }

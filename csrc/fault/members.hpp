@@ -19,7 +19,7 @@ struct Member {
 class Members {
  public:
   Members(std::uint32_t n, Rank me, const GroupOptions& options)
-      : n_(n), me_(me), near_(options.near), present_(slots()) {
+      : n_(n), me_(me), near_(options.near), miners_(options.miners), present_(slots()) {
     at(me).incarnation = Incarnation{};
   }
   // Slots that have no process in this view, and why; before anything else.
@@ -34,7 +34,7 @@ class Members {
 
   // How the members cut a tensor of that round.
   Layout layoutOf(const RoundShape& shape, Seq seq) const {
-    return Layout::of(shape, n_, seq, absent_, near_, plans_.at(seq));
+    return Layout::of(shape, n_, seq, absent_ | miners_, near_, plans_.at(seq));
   }
   LinkPlans& plans() { return plans_; }
   std::uint32_t size() const { return n_; }
@@ -57,6 +57,7 @@ class Members {
   std::uint32_t n_;
   Rank me_;
   bool near_;
+  ContributorSet miners_;
   ContributorSet absent_;
   ContributorSet present_;
   ContributorSet returned_;

@@ -5,6 +5,7 @@
 #include <string>
 
 #include "core/codec.hpp"
+#include "core/contributor_set.hpp"
 #include "core/time.hpp"
 
 namespace papilio::fault {
@@ -44,6 +45,9 @@ struct GroupOptions {
   bool hierarchical = false;
   // Some links cross the internet, so the group follows a plan (core/link_plan.hpp).
   bool internet = false;
+  // The members that only contribute. At least one member is not among them, and a group that has
+  // any is neither `near` nor `hierarchical`.
+  ContributorSet miners{};
 };
 
 }  // namespace papilio::fault

@@ -23,6 +23,7 @@ inline double partialSumUnit(double weight, std::uint32_t ranks) {
 }
 
 inline Term termOf(const DataHeader& contribution) {
+  if (contribution.shape.clipped) return {1, 1, 1};  // a sender must not choose its own influence
   const auto weight = static_cast<double>(contribution.weight);
   if ((contribution.flags & kOfHost) == 0) return {weight, contribution.weight, 1};
   const std::uint32_t ranks = contribution.contributors.count();

@@ -9,7 +9,7 @@ namespace papilio::tls {
 
 namespace {
 
-constexpr std::uint8_t kTicketVersion = 1;
+constexpr std::uint8_t kPlainTicket = 1, kTicketWithRole = 2;  // versions
 constexpr std::string_view kTicketPurpose = "papilio ticket:";
 constexpr std::string_view kMemberPurpose = "papilio member:";
 
@@ -31,19 +31,29 @@ ByteView withoutSignature(ByteView bytes) { return bytes.first(bytes.size() - si
 
 Bytes issueTicket(const Key& owner_seed, const Ticket& ticket) {
   ByteWriter writer;
-  writer.write(kTicketVersion);
+  const bool plain = !ticket.miner && ticket.name.empty();
+  writer.write(plain ? kPlainTicket : kTicketWithRole);
   writer.write(ticket.key);
   writer.write(ticket.serial);
   writer.write(ticket.first_slot);
   writer.write(ticket.slots);
+  if (!plain) {
+    writer.write(static_cast<std::uint8_t>(ticket.miner));
+    writer.writeText(ticket.name, kMaxNameBytes);
+  }
   return joined(writer.view(), sign(owner_seed, statement(kTicketPurpose, writer.view())));
 }
 
 std::optional<Ticket> readTicket(const Key& owner, ByteView bytes) {
   ByteReader reader(bytes);
-  if (reader.read<std::uint8_t>() != kTicketVersion) return std::nullopt;
-  const Ticket ticket{reader.read<Key>(), reader.read<std::uint64_t>(),
-                      reader.read<std::uint16_t>(), reader.read<std::uint16_t>()};
+  const auto version = reader.read<std::uint8_t>();
+  if (version != kPlainTicket && version != kTicketWithRole) return std::nullopt;
+  Ticket ticket{reader.read<Key>(), reader.read<std::uint64_t>(), reader.read<std::uint16_t>(),
+                reader.read<std::uint16_t>()};
+  if (version == kTicketWithRole) {
+    ticket.miner = reader.read<std::uint8_t>() != 0;
+    ticket.name = reader.readText(kMaxNameBytes);
+  }
   const auto signature = reader.read<Signature>();
   const bool valid = reader.exhausted() &&
                      verify(owner, statement(kTicketPurpose, withoutSignature(bytes)), signature);
@@ -57,7 +67,8 @@ Identity makeIdentity(const Key& owner, ByteView ticket, const Key& ticket_seed,
         "papilio: the invitation's ticket is not signed by the job's owner; ask for a new one");
   }
   return {owner, seed,
-          joined(ticket, sign(ticket_seed, statement(kMemberPurpose, publicKey(seed))))};
+          joined(ticket, sign(ticket_seed, statement(kMemberPurpose, publicKey(seed)))),
+          read->miner};
 }
 
 Identity identityFromSecret(ByteView secret) {

@@ -5,16 +5,22 @@
 
 #include <cstdint>
 #include <optional>
+#include <string>
 
 #include "tls/keys.hpp"
 
 namespace papilio::tls {
+
+inline constexpr std::size_t kMaxNameBytes = 64;
 
 struct Ticket {
   Key key{};
   std::uint64_t serial = 0;
   std::uint16_t first_slot = 0;
   std::uint16_t slots = 0;
+  // Version 1 lacks these two. It is still issued if neither is set.
+  bool miner = false;
+  std::string name{};
 };
 
 Bytes issueTicket(const Key& owner_seed, const Ticket& ticket);
@@ -26,6 +32,7 @@ struct Identity {
   Key owner{};
   Key seed{};
   Bytes proof;  // the ticket, followed by its signature of the member's key
+  bool miner = false;
 };
 
 // Throws std::invalid_argument if the ticket does not belong to the owner and to `ticket_seed`.

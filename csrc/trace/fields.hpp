@@ -31,9 +31,10 @@ auto fieldsOf(T& value) {
   constexpr std::size_t count = countFields<Plain>();
   if constexpr (std::is_same_v<Plain, GroupOptions>) {
     auto& [mode, patience, fallback, strikes, blacklist, min_peers, quorum, weight, fingerprint,
-           nonfinite, codec, crc, timeout, near, hierarchical, internet] = value;
+           nonfinite, codec, crc, timeout, near, hierarchical, internet, miners] = value;
     return std::tie(mode, patience, fallback, strikes, blacklist, min_peers, quorum, weight,
-                    fingerprint, nonfinite, codec, crc, timeout, near, hierarchical, internet);
+                    fingerprint, nonfinite, codec, crc, timeout, near, hierarchical, internet,
+                    miners);
   } else if constexpr (std::is_same_v<Plain, MachineConfig>) {
     auto& [group, view, me, size, options, absent, because, first, returned] = value;
     return std::tie(group, view, me, size, options, absent, because, first, returned);

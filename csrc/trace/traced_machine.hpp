@@ -49,13 +49,15 @@ struct MachineCallList {
 };
 
 // Everything that changes a machine. Traces have the places as numbers: new ones go to the end.
-using MachineCalls = MachineCallList<
-    &Machine::takeEffects, &Machine::begin, &Machine::onAttached, &Machine::enterAllreduce,
-    &Machine::enterStrict, &Machine::cancel, &Machine::cancelAll, &Machine::ban, &Machine::unban,
-    &Machine::judge, &Machine::onAccepted, &Machine::onReduced, &Machine::onDamaged,
-    &Machine::onBlocksPosted, &Machine::control, &Machine::onPeerUp, &Machine::onPeerGone,
-    &Machine::onPaused, &Machine::onHeard, &Machine::tick, &Machine::onBallot,
-    &Machine::onExpendable, &Machine::onHuddled, &Machine::onBusyLimit, &Machine::onPlan>;
+using MachineCalls =
+    MachineCallList<&Machine::takeEffects, &Machine::begin, &Machine::onAttached,
+                    &Machine::enterAllreduce, &Machine::enterStrict, &Machine::cancel,
+                    &Machine::cancelAll, &Machine::ban, &Machine::unban, &Machine::judge,
+                    &Machine::onAccepted, &Machine::onReduced, &Machine::onDamaged,
+                    &Machine::onBlocksPosted, &Machine::control, &Machine::onPeerUp,
+                    &Machine::onPeerGone, &Machine::onPaused, &Machine::onHeard, &Machine::tick,
+                    &Machine::onBallot, &Machine::onExpendable, &Machine::onHuddled,
+                    &Machine::onBusyLimit, &Machine::onPlan, &Machine::expel>;
 
 // What a machine answered, as a number: two builds that answer alike have the same ones. For
 // effects the upper half is how many there are; texts do not count.

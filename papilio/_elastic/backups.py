@@ -52,7 +52,7 @@ class Backups:
     def _holders(self) -> set[str]:
         """Neighboring ranks often share a host, so one holder is halfway around the ring."""
         contacts = self._contacts
-        links = {rank: link for rank, link in contacts.links().items() if link["state"] == "up"}
+        links = {r: link for r, link in contacts.validators().items() if link["state"] == "up"}
         direct = [rank for rank, link in links.items() if not link["relayed"]]
         ring = sorted(
             direct if len(direct) > 1 else links, key=lambda r: (r - contacts.rank) % contacts.size
@@ -111,9 +111,10 @@ class Backups:
     # As the successor.
 
     def fetch(self, kind: str) -> bytes | None:
-        """The newest backup of this rank that a member holds."""
+        """The newest backup of this rank that a validator holds."""
         contacts, offers = self._contacts, []
-        replies = contacts.call_all(contacts.members().values(), "held", {"kind": kind}, _REPLY)
+        holders = filter(contacts.trusts, contacts.members().values())
+        replies = contacts.call_all(holders, "held", {"kind": kind}, _REPLY)
         for holder, reply in replies.items():
             with contextlib.suppress(ValueError, TypeError):
                 version, size = parse(reply)

@@ -1,20 +1,22 @@
-"""Which member saves and which loads. Hosts need no shared file system."""
+"""Which validator saves and which loads. Hosts need no shared file system."""
 
 import contextlib
 import dataclasses
 import pathlib
-from typing import Any
+from typing import Any, TypeVar
 
 from torch.nn import Module
 from torch.optim.lr_scheduler import LRScheduler
 
-from papilio._elastic import checkpoint_files, dtensors, exchange
+from papilio._elastic import checkpoint_files, dtensors, exchange, roles
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Position
 from papilio._elastic.replica import Replica
 from papilio._elastic.snapshot import checksum, unpack
 from papilio._elastic.sync import synchronize
 from papilio._errors import CheckpointError
+
+_Row = TypeVar("_Row")
 
 
 class Checkpoints:
@@ -33,9 +35,12 @@ class Checkpoints:
     def outdated(self) -> bool:
         return self._position.saved != [self._position.step, self._position.epoch]
 
+    def _trusted(self, table: dict[int, _Row]) -> dict[int, _Row]:
+        return roles.trusted(self._membership.backend, table)
+
     def _share(self, outcome: str) -> dict[int, str]:
         texts = exchange.gather_bytes(self._membership.backend, outcome.encode(errors="replace"))
-        return {rank: text.decode() for rank, text in texts.items()}
+        return {rank: text.decode() for rank, text in self._trusted(texts).items()}
 
     def save(self, resume_at: Position) -> pathlib.Path | None:
         """A collective. The lowest replica writes; if it dies or fails, the next one does."""
@@ -44,11 +49,13 @@ class Checkpoints:
             raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
         self._replica.reshard()
         own_states = exchange.gather_bytes(membership.backend, self._replica.own_state())
+        writers = self._trusted(own_states)
+        own_states = writers | own_states  # a resume learns from the first what is per rank
         position.saved_step = position.step
         if membership.links:
             self._skip_used_numbers(self._folder)
         failures = {}
-        for writer in membership.layout.by_replica(own_states) or own_states:
+        for writer in membership.layout.by_replica(writers) or writers:
             if not membership.joined:
                 return None
             position.checkpoints += 1  # a writer may die right after its rename
@@ -80,7 +87,7 @@ class Checkpoints:
         newest = self._position.checkpoints
         with contextlib.suppress(OSError):
             newest = max([newest, *checkpoint_files.numbered(folder)])
-        table = exchange.gather(self._membership.backend, [newest])
+        table = self._trusted(exchange.gather(self._membership.backend, [newest]))
         self._position.checkpoints = int(max(number for (number,) in table.values()))
 
     def _write(self, path: pathlib.Path, position: Position) -> str:
@@ -131,10 +138,11 @@ class Checkpoints:
                 failure = f"was given a single checkpoint; pass the folder {self._folder.parent}"
         except OSError as error:
             failure = f"cannot use the checkpoint folder ({error}); choose another one"
-        newest = {rank: int(n) for rank, (n,) in membership.gather([max(found, default=0)]).items()}
+        table = self._trusted(membership.gather([max(found, default=0)]))
+        newest = {rank: int(n) for rank, (n,) in table.items()}
         seen = {first: min(all_) for first, all_ in membership.layout.by_replica(newest).items()}
         reader = max(seen, key=seen.__getitem__)
-        if newest[membership.rank] > seen[reader]:
+        if newest.get(membership.rank, 0) > seen[reader]:
             failure = (
                 f"has {found[max(found)]}, but other ranks of its replica do not; they must share "
                 "the checkpoint folder"
@@ -191,7 +199,7 @@ class Checkpoints:
                 f"papilio: {', '.join(late)} could not be resumed; create it before attach()"
             )
         table = self._membership.gather([len(late)]) if self._resumed and before_step else {}
-        if self._membership.joined and any(count for (count,) in table.values()):
+        if self._membership.joined and any(count for (count,) in self._trusted(table).values()):
             self.resume()  # a new scheduler has also reset the learning rate
         for name in sorted(self._unclaimed):
             self._membership.say(f"the checkpoint has {name}, which was not passed to attach()")

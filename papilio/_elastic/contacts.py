@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from papilio._elastic.exchange import group_ranks, is_member
+from papilio._elastic.roles import is_miner
 from papilio._internet import mail
 
 # Takes the sender's record, a JSON object with the sender's verified "rank", and further bytes.
@@ -101,6 +102,14 @@ class Contacts:
         skipped = {self.rank, *view["absent"]}
         return {rank: record for rank, record in enumerate(view["records"]) if rank not in skipped}
 
+    def trusts(self, record: str) -> bool:
+        """A miner is believed only in a group that has never had a validator."""
+        return not is_miner(record) or all(map(is_miner, filter(None, self.view["records"])))
+
+    def validators(self) -> dict[int, dict]:
+        """Those of ``links()`` that lead to validators. Without roles, these are all."""
+        return {rank: link for rank, link in self.links().items() if self.trusts(link["record"])}
+
     def links(self) -> dict[int, dict]:
         """The links to the other members, by rank. It starts those that are missing."""
         known, found = self.mail.links(), {}
@@ -114,8 +123,8 @@ class Contacts:
         return found
 
     def nearest(self) -> list[str]:
-        """The members that are connected: those with a direct link first, then by latency."""
-        links = [link for link in self.links().values() if link["state"] == "up"]
+        """The validators that are connected: those with a direct link first, then by latency."""
+        links = [link for link in self.validators().values() if link["state"] == "up"]
         return [link["record"] for link in sorted(links, key=lambda x: (x["relayed"], x["rtt"]))]
 
     def _require_ticket(self, sender: str, rank: int) -> None:

@@ -151,7 +151,8 @@ class Download:
 
     def _is_pointless(self) -> bool:
         """At the end of a loop, the members wait for this rank anyway."""
-        return self._discovery.progress()[1] or bool(self._discovery.finished())
+        discovery = self._discovery
+        return discovery.refused or discovery.progress()[1] or bool(discovery.finished())
 
     def _call(self, donor: str, topic: str, head: dict, data: bytes = b"") -> bytes:
         deadline = time.monotonic() + self._wait

@@ -8,10 +8,12 @@ import numpy as np
 import torch
 from torch.distributed.distributed_c10d import AllgatherOptions, _world
 
+from papilio._elastic import roles
 from papilio._groups import _override
 from papilio._options import log_level
 
 Table = dict[int, list[float]]  # a row for each rank that took part, in rank order
+_LARGEST_OF_MINER = 4 << 20  # bytes
 _INTERNAL = 3  # ModeOverride::internal
 
 
@@ -59,8 +61,12 @@ def gather(backend: Any, row: Sequence[float] = ()) -> Table:
     return {rank: theirs.tolist() for rank, theirs in rows.items()}
 
 
-def gather_bytes(backend: Any, data: bytes) -> dict[int, bytes]:
-    sizes = {rank: int(size) for rank, (size,) in gather(backend, [len(data)]).items()}
-    row = bytearray([backend.rank()]) + data.ljust(max(sizes.values()))
-    rows = _gather(backend, np.frombuffer(row, np.uint8))
+def gather_bytes(backend: Any, data: bytes, limit: int = _LARGEST_OF_MINER) -> dict[int, bytes]:
+    """A miner's data arrives empty if it is longer than ``limit`` and than every validator's."""
+    table = gather(backend, [len(data)])
+    largest = max(limit, *(size for (size,) in roles.trusted(backend, table).values()))
+    sizes = {rank: int(size) if 0 <= size <= largest else 0 for rank, (size,) in table.items()}
+    own = data[: sizes.get(backend.rank(), 0)].ljust(max(sizes.values()))
+    rows = _gather(backend, np.frombuffer(bytearray([backend.rank()]) + own, np.uint8))
+    sizes = dict.fromkeys(rows, 0) | sizes
     return {rank: theirs[: sizes[rank]].tobytes() for rank, theirs in rows.items()}

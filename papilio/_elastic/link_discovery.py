@@ -11,6 +11,7 @@ that reaches none of the processes of the first view.
 
 import collections
 import time
+from collections.abc import Callable
 from typing import Any
 
 from papilio._elastic.backups import Backups
@@ -22,6 +23,7 @@ from papilio._store.notes import Notes
 _BEAT = 0.25  # seconds between heartbeats; all times below are in seconds too
 _REQUEST = 5.0  # for which a request holds without another heartbeat
 _REPORT = 10.0  # between log lines
+_MINERS = 9.0  # for which a missing link to a miner delays a request
 _STORE = 2.0  # between looks at the store, and the longest wait for one
 _FAREWELL = 0.5  # that the exit waits for its last messages
 
@@ -65,6 +67,8 @@ class LinkDiscovery:
         self.contacts = contacts = Contacts(backend)
         self.backups = Backups(contacts)
         self.first_results: bytes | None = None  # as they are sent to a starting rank
+        self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
+        self.refused = False  # a validator has said that this process is barred
         self._notes = Notes(backend)
         self._progress = (0, False)
         self._finished: dict[int, list[int]] = {}
@@ -73,7 +77,7 @@ class LinkDiscovery:
         self._requests: dict[int, tuple[str, int, float]] = {}  # the record, the view and the time
         self._asked_in: int | None = None  # the view in which this process made its open request
         self._attached = False
-        self._next_beat = self._next_report = self._next_look = 0.0
+        self._next_beat = self._next_report = self._next_look = self._asked_at = 0.0
         fetched = _fetched.pop((contacts.record, contacts.place), None)
         self.invited = self._notes.private
         if fetched and backend._alone:
@@ -91,6 +95,8 @@ class LinkDiscovery:
 
     def _on_beat(self, sender: str, head: dict, data: bytes) -> None:
         rank, known = head["rank"], number(head["known"])
+        if self.is_barred(rank, sender):
+            return self.contacts.notify(sender, "status", self._status() | {"barred": True})
         self._outsiders[rank] = sender
         self._beats[rank] += bool(head["attached"])
         if head["asks"]:
@@ -142,9 +148,11 @@ class LinkDiscovery:
 
     def publish_finished(self, members: list[int]) -> None:
         contacts = self.contacts
+        members = [rank for rank in members if contacts.trusts(contacts.view["records"][rank])]
         self._finished[contacts.rank] = members
         self._notes.leave(f"over/{contacts.rank}", members)
-        everybody = {*self._listeners(), *contacts.nearest()}
+        connected = {link["record"] for link in contacts.links().values() if link["state"] == "up"}
+        everybody = self._listeners() | connected
         contacts.call_all(everybody, "status", self._status(), _FAREWELL)
         self._notes.wait(_FAREWELL)
 
@@ -152,8 +160,9 @@ class LinkDiscovery:
 
     def _on_status(self, sender: str, head: dict, data: bytes) -> None:
         contacts = self.contacts
-        if contacts.view["records"][head["rank"]] != sender:
-            raise PermissionError("only a process that was admitted may report on the job")
+        if contacts.view["records"][head["rank"]] != sender or not contacts.trusts(sender):
+            raise PermissionError("only a validator that was admitted may report on the job")
+        self.refused |= bool(head.get("barred"))
         if head["view"] is not None:
             contacts.learn(checked_view(head["view"], contacts.place))
         if head["finished"] is not None:
@@ -175,6 +184,7 @@ class LinkDiscovery:
         asks = self._is_unanswered(view) and self._reaches_all(links)
         head = {"known": view["view"], "asks": asks, "attached": self._attached}
         connected = {link["record"] for link in links.values() if link["state"] == "up"}
+        connected = set(filter(contacts.trusts, connected))
         # A rank that is absent from an outdated view may be a member by now.
         for record in connected or self._listeners():
             contacts.notify(record, "beat", head)
@@ -184,6 +194,8 @@ class LinkDiscovery:
     def _reaches_all(self, links: dict[int, dict]) -> bool:
         """A new member without a link to another one would cost one of the two its place."""
         missing = [rank for rank, link in links.items() if link["state"] not in ("up", "ended")]
+        if time.monotonic() > self._asked_at + _MINERS:
+            missing = [rank for rank in missing if self.contacts.trusts(links[rank]["record"])]
         if missing and time.monotonic() > self._next_report:
             self._next_report = time.monotonic() + _REPORT
             say(
@@ -204,11 +216,11 @@ class LinkDiscovery:
         self._finished |= {r: members for r in ranks if (members := notes.found.get(f"over/{r}"))}
 
     def deserted(self) -> bool:
-        """Whether all known members have certainly ended."""
-        return all(link["state"] == "ended" for link in self.contacts.links().values())
+        """Whether all known validators have certainly ended."""
+        return all(link["state"] == "ended" for link in self.contacts.validators().values())
 
     def ask(self) -> None:
-        self._asked_in = self.contacts.view["view"]
+        self._asked_in, self._asked_at = self.contacts.view["view"], time.monotonic()
         self._next_beat, self._next_report = 0.0, time.monotonic() + _REPORT
         self._poll()
 

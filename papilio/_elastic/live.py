@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _register_process_group, _world
 
-from papilio._elastic import discovery, exchange
+from papilio._elastic import discovery, exchange, roles
 from papilio._groups import _backend
 
 DESCRIPTION = "papilio_live"
@@ -32,18 +32,18 @@ def leader(group=None) -> int:
 
     This is not a collective, so for some milliseconds after a death, ranks may still name the dead
     rank. A slow leader remains the leader until it is evicted. A restarted or evicted rank names
-    another rank until it has rejoined.
+    another rank until it has rejoined. A miner is never the leader of a group with validators.
     """
     backend = _backend(group)
     view = backend._membership()
     ranks = set(range(backend.size()))
     if not _is_member(backend):
         ranks = set(_in_complete_replicas(backend, ranks - {backend.rank()}))
-        view = discovery.connect(backend, backend._store).newest_view() or {"absent": []}
+        view = discovery.connect(backend, backend._store).newest_view() or view | {"absent": []}
     else:
         gone = ("dead", "left", "suspect")
         ranks -= {peer["rank"] for peer in backend._peers() if peer["state"] in gone}
-    return min(ranks - set(view["absent"]), default=backend.rank())
+    return min(ranks - set(view["absent"]) - roles.miners_in(view), default=backend.rank())
 
 
 def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:

@@ -1,17 +1,19 @@
 """Carries out the decisions of csrc/fault/membership for one group."""
 
 import contextlib
+import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
 from papilio import _native
-from papilio._elastic import bans, exchange, link_discovery, live
+from papilio._elastic import bans, exchange, link_discovery, live, roles
 from papilio._elastic.discovery import Discovery
 from papilio._elastic.followers import Followers
 from papilio._elastic.layout import Layout
 from papilio._elastic.watch import Watch
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
+from papilio._launch.status import EXIT_REFUSED
 
 POLL = 0.02  # seconds between an applicant's looks
 _MEET = 20.0  # seconds in which a member must be met, if there is one
@@ -37,7 +39,8 @@ class Membership:
         absent = self.links.contacts.view["absent"] if self.links else []
         # The members as of the latest gather().
         self.members = [r for r in range(backend.size()) if r == self.rank or r not in absent]
-        self.banned: set[int] = set()  # by any of them
+        self.banned: set[int] = set()  # by any validator
+        self._barred: frozenset[str] = frozenset()
         self.returned: list[int] = []  # the members that have missed steps
         self.was_member: bool = not backend._alone
         self.watch = Watch(
@@ -65,18 +68,47 @@ class Membership:
         exchange.say(self.backend, text)
 
     def gather(self, row: Sequence[float] = (), stays: bool = True) -> exchange.Table:
-        """Also agrees on ``members`` and ``banned``. The last ranks of a job cannot leave."""
+        """Also agrees on ``members`` and ``banned``. The last validators cannot leave."""
         words = bans.as_words(self.backend)
         mine = [stays, *words, *row]
         table = exchange.gather(self.backend, mine) if self.joined else {self.rank: mine}
-        self.banned = bans.from_words(theirs[1 : 1 + len(words)] for theirs in table.values())
-        self.members = [rank for rank, theirs in table.items() if theirs[0]] or list(table)
+        trusted = table
+        if miners := roles.miners(self.backend):
+            trusted = roles.trusted(self.backend, table)
+            self.expel(miners - table.keys())  # they would contribute without being checked
+        self.banned = bans.from_words(theirs[1 : 1 + len(words)] for theirs in trusted.values())
+        needed = () if any(theirs[0] for theirs in trusted.values()) else trusted
+        self.members = [rank for rank, theirs in table.items() if theirs[0] or rank in needed]
         return {rank: theirs[1 + len(words) :] for rank, theirs in table.items()}
+
+    def bar(self, ids: Iterable[str]) -> None:
+        """Evicts the members with these identities, and keeps them out of later views.
+
+        It replaces the earlier set. It is not a collective, but all members must pass the same.
+        """
+        self._barred = frozenset(ids)
+        self.watch.is_barred = self._is_barred
+        if self.links:
+            self.links.is_barred = self._is_barred
+        self._expel_barred()
+
+    def _is_barred(self, rank: int, record: str | None = None) -> bool:
+        return bool(self._barred) and roles.identity(self.backend, rank, record).id in self._barred
+
+    def _expel_barred(self) -> None:
+        self.expel(rank for rank in self.members if rank != self.rank and self._is_barred(rank))
 
     # As a member.
 
+    def expel(self, ranks: Iterable[int]) -> None:
+        """Evicts them at once; they may rejoin. On a miner, it does nothing."""
+        for rank in ranks if self.joined else ():
+            self.backend._expel(rank)
+
     def boundary(self) -> bool:
         """Call it between two steps. Returns True if a new view began, or raises Evicted."""
+        if miners := roles.miners(self.backend):
+            self.expel(miners.difference(self.members))  # they have said that they leave
         if view := self._next_view():
             self._install(view)
         return view is not None
@@ -106,11 +138,13 @@ class Membership:
         mine = {} if joining else bans.current(self.backend)
         view = self._enter(view)
         self._view, self.returned = view["view"], view["returned"]
-        terms = self.gather([mine.get(rank, 0) for rank in range(self.backend.size())]).values()
+        table = self.gather([mine.get(rank, 0) for rank in range(self.backend.size())])
+        terms = roles.trusted(self.backend, table).values()
         longest = {rank: int(max(column)) for rank, column in enumerate(zip(*terms, strict=True))}
         bans.restore(self.backend, longest if joining else mine)
         if self.joined:
             self.followers.install(view, self.members)
+        self._expel_barred()  # the view may be older than the decision
         self.watch.wake()
 
     def publish_progress(self, epoch: int, finishing: bool = False) -> None:
@@ -123,12 +157,14 @@ class Membership:
         if self.watch.reachable:
             with contextlib.suppress(RuntimeError):
                 self.watch.read_heartbeats(self.discovery)
-        return self.layout.complete(self.watch.latecomers.awaited(time.monotonic(), self.members))
+        awaited = self.watch.latecomers.awaited(time.monotonic(), self.members)
+        return self.layout.complete(rank for rank in awaited if not self._is_barred(rank))
 
     def has_outlived_job(self) -> bool:
         if self.rank not in self.returned:
             return False
-        states = {peer["rank"]: peer["state"] for peer in self.backend._peers()}
+        ignored = roles.miners(self.backend) - {self.rank}
+        states = {p["rank"]: p["state"] for p in self.backend._peers() if p["rank"] not in ignored}
         present = [r for r, state in states.items() if state in ("self", "live", "blacklisted")]
         left = self.layout.complete(r for r, state in states.items() if state == "left")
         return _native.load().has_outlived_job(present, self.returned, left)
@@ -168,6 +204,7 @@ class Membership:
         """Blocks until this rank is in a new view. It does not have the state yet."""
         began = time.monotonic()
         while True:
+            self._exit_if_barred()
             view = self.discovery.admission()
             admitted = view is not None and view["view"] > self._view
             # This comes first, because a member publishes its end before it exits.
@@ -187,8 +224,9 @@ class Membership:
                 case "job_over":
                     end(self.backend, "the others have finished the job")
                 case "no_members":
+                    who = "validator" if roles.is_miner(self.backend._record) else "member"
                     raise QuorumLost(
-                        f"papilio: rank {self.rank} cannot rejoin, because no member of the group "
+                        f"papilio: rank {self.rank} cannot rejoin, because no {who} of the group "
                         "is left to admit it; start the whole job again"
                     )
                 case "timed_out":
@@ -198,18 +236,27 @@ class Membership:
                     )
             time.sleep(POLL)
 
+    def _exit_if_barred(self) -> None:
+        if self._is_barred(self.rank) or (self.links and self.links.refused):
+            print(
+                f"papilio: rank {self.rank} cannot join the job: the validators have banned it, "
+                "because its work failed their audits; contact the job's owner",
+                file=sys.stderr,
+            )
+            raise SystemExit(EXIT_REFUSED)
+
     def current_epoch(self) -> int:
         """The epoch in which the members would admit this rank."""
         return self.discovery.progress()[0]
 
 
 def meet_members(backend: Any, discovery: Discovery) -> tuple[int, int]:
-    """Connects to the members, so that they can see this process end.
+    """Connects to the validators, so that they can see this process end.
 
     Returns how many are connected, and how many are connected or may still connect.
     """
     view = discovery.newest_view() or backend._membership() | {"absent": []}
-    skipped = {backend.rank(), *view["absent"]}
+    skipped = {backend.rank(), *view["absent"], *roles.miners_in(view)}
     return backend._meet([r for i, r in enumerate(view["records"]) if i not in skipped])
 
 

@@ -3,6 +3,7 @@
 import math
 import time
 
+from papilio._elastic import roles
 from papilio._elastic.membership import Membership
 
 _LOOK = 5.0  # seconds between two decisions, roughly
@@ -37,7 +38,8 @@ class Planner:
         now = time.monotonic()
         step = (now - self._looked) / self._steps
         steps = min(2 * self._steps, _LOOK / max(step, 1e-3))
-        rows = self._membership.gather([self._is_due(now, step), steps]).values()
+        table = self._membership.gather([self._is_due(now, step), steps])
+        rows = roles.trusted(self._backend, table).values()
         due = self._membership.joined and any(wanted for wanted, _ in rows)
         self._steps = self._left = int(max(1, min(steps for _, steps in rows)))
         if due:

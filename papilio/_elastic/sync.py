@@ -1,9 +1,11 @@
 """Makes the members' replicas equal. Rejoining, repair and resuming all use this one transfer."""
 
 import collections
+import time
 from collections.abc import Collection, Hashable, Mapping
 from typing import TypeVar
 
+from papilio._elastic import roles
 from papilio._elastic.membership import Membership
 from papilio._elastic.replica import Replica
 from papilio._elastic.transfer import MOST_DONORS, Donor, receive
@@ -21,12 +23,14 @@ def prevailing(values: Mapping[int, _Value], returned: Collection[int]) -> _Valu
 
 
 def _holders(membership: Membership, digests: dict[int, float]) -> list[int]:
-    """The ranks that have the prevailing state of their shard."""
-    holders = []
+    """The ranks that have the state that prevails among the validators of their shard."""
+    holders, miners = [], roles.miners(membership.backend)
     for ranks in membership.layout.counterparts:
-        if not (theirs := {rank: digests[rank] for rank in ranks if rank in digests}):
-            raise PeerFailed("papilio: no member holds a state; start the whole job again")
-        common = prevailing(theirs, membership.returned)
+        theirs = {rank: digests[rank] for rank in ranks if rank in digests}
+        if not (votes := {rank: theirs[rank] for rank in theirs.keys() - miners}):
+            who = "validator" if miners else "member"
+            raise PeerFailed(f"papilio: no {who} holds a state; start the whole job again")
+        common = prevailing(votes, membership.returned)
         holders += [rank for rank in theirs if theirs[rank] == common]
     return holders
 
@@ -41,28 +45,34 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
     counterparts = next(one for one in membership.layout.counterparts if membership.rank in one)
     digest: float = _LACKS if lacks else replica.digest()
     failures, received = 0, False
-    serving: list[Donor] = []
+    serving: dict[int, Donor] = {}
+    miners = roles.miners(membership.backend)
+    transfers: collections.Counter[int] = collections.Counter()
     while True:
         table = membership.gather([digest, not (lacks or received), *replica.fingerprints()])
         if not membership.joined:
             return False
-        for donor in serving:
-            donor.thread.join()
+        _end_serving(membership, serving, miners)
         digests = {rank: row[0] for rank, row in table.items() if row[0] != _LACKS}
         current = _holders(membership, digests)
-        replica.classify(table[rank][2:] for rank in current if table[rank][1])
+        replica.classify(
+            table[rank][2:] for rank in current if table[rank][1] and rank not in miners
+        )
         if len(current) == len(table):
             return received
         holders = [rank for rank in current if rank in counterparts]
         common = digests[holders[0]]
         receivers = [rank for rank in table if rank in counterparts and rank not in holders]
-        donors = sorted(holders, key=lambda rank: rank in membership.returned)[:MOST_DONORS]
+        validators = [rank for rank in holders if rank not in miners]
+        donors = sorted(validators, key=lambda rank: rank in membership.returned)[:MOST_DONORS]
+        transfers.update(receivers)
+        membership.expel(rank for rank in miners if transfers[rank] > _TRIES)
         if drifted := [rank for rank in receivers if rank in digests]:
             ranks = ", ".join(map(str, drifted))
             replica.say_once(f"rank {ranks} had drifted from the others and takes over their state")
         if membership.rank in donors:
             state = replica.snapshot(replica.parts())
-            serving = [Donor(membership.backend, rank, state) for rank in receivers]
+            serving = {rank: Donor(membership.backend, rank, state) for rank in receivers}
         elif membership.rank in receivers:
             try:
                 _take_over(membership, replica, donors, common)
@@ -72,6 +82,20 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
                 if failures == _TRIES or not isinstance(error, PeerFailed | Evicted):
                     membership.withdraw()
                     raise
+
+
+def _end_serving(
+    membership: Membership, serving: dict[int, Donor], miners: Collection[int]
+) -> None:
+    """A receiver ends its transfer before it comes to the gather, but a miner might not."""
+    began = time.monotonic()
+    for rank, donor in serving.items():
+        if rank in miners:
+            patience = membership.backend._settings.as_dict()["patience"]
+            donor.thread.join(began + patience - time.monotonic())
+            if donor.thread.is_alive():
+                membership.expel([rank])
+        donor.thread.join()
 
 
 def _take_over(membership: Membership, replica: Replica, donors: list[int], digest: float) -> None:

@@ -23,6 +23,7 @@ class Watch(threading.Thread):
     def __init__(self, backend: Any, discovery: Discovery, absent: Callable[[], set[int]]) -> None:
         super().__init__(name="papilio-joins", daemon=True)
         self.admits = False
+        self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
         self.reachable = True
         self.backups: list[bytes] = []  # the training thread leaves the newest one here
         self.latecomers = _native.load().Latecomers(backend._settings)
@@ -72,7 +73,8 @@ class Watch(threading.Thread):
             if self.admits and current and self._told != (generation, requests):
                 self._told = (generation, requests)
                 for rank, record in requests.items():
-                    self._backend._want(rank, record)
+                    if not self.is_barred(rank, record):
+                        self._backend._want(rank, record)
 
     def read_heartbeats(self, discovery: Discovery) -> None:
         for rank in self._absent():

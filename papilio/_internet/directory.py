@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from papilio import _native
+from papilio._elastic.roles import is_miner
 from papilio._internet import addresses, mail, revocations
 from papilio._internet.dialer import Dialer
 from papilio._internet.folder import JobFolder
@@ -93,13 +94,18 @@ class Directory:
         """Returns those of ``ranks()`` that are in a running job."""
         return {record: heard for record, heard in self.ranks().items() if heard.place}
 
+    def validators(self) -> dict[str, Greeting]:
+        """Returns those of ``members()`` whose word on the job counts."""
+        return {record: heard for record, heard in self.members().items() if not is_miner(record)}
+
     def has_dialled_all(self) -> bool:
-        """Whether every address has failed or answered, and every peer has sent its greeting."""
+        """Whether every address has failed or answered, and every validator has sent a greeting."""
         outcomes = self.dialer.outcomes()
         with self._lock:
-            if any(p.link["state"] == "up" and not p.heard for p in self._peers.values()):
+            settled = {"", self.record}
+            settled |= {r for r, peer in self._peers.items() if peer.heard or is_miner(r)}
+            if any(p.link["state"] == "up" and r not in settled for r, p in self._peers.items()):
                 return False
-            settled = {"", self.record, *(r for r, peer in self._peers.items() if peer.heard)}
         return all(one in outcomes and outcomes[one].record in settled for one in self.targets())
 
     def report_ended(self, record: str) -> None:
@@ -125,14 +131,14 @@ class Directory:
             record = link["record"]
             if link["state"] == "ended":
                 self._peers.pop(record, None)
-                self.is_revoked |= "revoked this invitation" in link["why"]
+                self.is_revoked |= "revoked this invitation" in link["why"] and not is_miner(record)
             elif record in self._peers:
                 self._peers[record].link = link
             elif link["state"] != "connecting":
                 self._peers[record] = Peer(link, Dialer(self.network))
 
     def _redial(self) -> None:
-        members, now = self.members(), time.monotonic()
+        members, now = self.validators(), time.monotonic()
         if members:
             self._last_member = now
         # A restarted founder cannot dial members behind NAT, so they keep calling it.

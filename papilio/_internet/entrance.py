@@ -71,7 +71,7 @@ class Entrance:
         directory = self._directory
         if directory.is_revoked:
             raise RefusedForGood(REVOKED)
-        if members := directory.members():
+        if members := directory.validators():
             self._quiet_since = time.monotonic()
             self._awaited = "the connected members to answer"
             for record, heard in sorted(members.items(), key=lambda one: one[1].rank or 0):
@@ -81,7 +81,7 @@ class Entrance:
             return None
         settled, outcomes = directory.has_dialled_all(), directory.dialer.outcomes()
         for address, outcome in outcomes.items():
-            if outcome.final and settled and not directory.members():
+            if outcome.final and settled and not directory.validators():
                 raise RefusedForGood(f"the member at {address} refuses it: {outcome.why}")
         if self._rank == 0:
             return self._found(wanted, settled)
@@ -95,6 +95,8 @@ class Entrance:
             else f"a member to answer ({failures}). Check that the job is running, or add the "
             "address of a live member with --peer HOST:PORT"
         )
+        if directory.members():
+            self._awaited = "a validator, because only miners answer; try --peer HOST:PORT"
         return None
 
     def _join(self, member: str, place: str) -> dict | None:
@@ -117,7 +119,7 @@ class Entrance:
     def _found(self, wanted: int, settled: bool) -> dict | None:
         directory = self._directory
         listens = self._ran_before and time.monotonic() - self._quiet_since < _LISTEN
-        if listens or not settled or directory.members():
+        if listens or not settled or directory.validators():
             self._awaited = f"members that may still be training (usually {_LISTEN:g} s)"
             return None
         waiting = {

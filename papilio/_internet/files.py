@@ -13,6 +13,7 @@ from typing import Any
 from papilio import _environment
 
 FORMAT = 1
+FORMAT_WITH_ROLES = 2  # of an owner's file, once an invitation has a role
 
 
 def home() -> pathlib.Path:
@@ -54,8 +55,8 @@ def _checksum(content: Any) -> int:
     return zlib.crc32(json.dumps(content, sort_keys=True).encode())
 
 
-def write(path: pathlib.Path, content: Any) -> None:
-    stored = {"format": FORMAT, "checksum": _checksum(content), "content": content}
+def write(path: pathlib.Path, content: Any, version: int = FORMAT) -> None:
+    stored = {"format": version, "checksum": _checksum(content), "content": content}
     replace(path, json.dumps(stored, indent=1) + "\n")
 
 
@@ -70,7 +71,7 @@ def read(path: pathlib.Path) -> Any:
     if path.suffix == ".key" and is_shared(path):
         raise ValueError(f"other users have access to the key in {path}; run `chmod 600 {path}`")
     match stored:
-        case {"format": int(version)} if version > FORMAT:
+        case {"format": int(version)} if version > FORMAT_WITH_ROLES:
             raise ValueError(f"{path} has format {version}, which needs a newer Papilio")
         case {"checksum": checksum, "content": content} if checksum == _checksum(content):
             return content

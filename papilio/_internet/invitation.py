@@ -3,6 +3,7 @@
 The text is Base32 between two marker lines. Only letters and digits count, so wrapping, quoting and
 Markdown do no harm. The bytes are the format (1), the owner's public key (32), the ticket's private
 key (32), the owner's signature of the terms (64), the terms as JSON, and a CRC-32 (4).
+The format is that of the ticket in the terms. Format 2 adds a role and a name to the ticket.
 """
 
 import base64
@@ -20,7 +21,9 @@ from papilio import _native
 from papilio._internet import addresses, revocations
 from papilio._runtime import _secret
 
-FORMAT = 1
+FORMATS = (1, 2)
+VALIDATOR, MINER = "validator", "miner"
+LONGEST_NAME = 64  # bytes
 FOUNDER = 0  # the serial number of the invitation that the owner uses
 MAX_SLOTS = 256
 PICKLE_WARNING = (
@@ -42,6 +45,8 @@ class Invitation:
     ticket: bytes
     serial: int
     ranks: range
+    miner: bool
+    name: str
     slots: int
     allow_pickle: bool
     founder: list[str]  # addresses, like the next field
@@ -49,9 +54,10 @@ class Invitation:
     revoked: str
 
     def describe(self) -> str:
+        role = ", as a miner" if self.miner else ""
         return (
             f"invitation {self.serial} to job {job_id(self.owner)}, "
-            f"for {describe_ranks(self.ranks)} of {self.slots}"
+            f"for {describe_ranks(self.ranks)} of {self.slots}{role}"
         )
 
 
@@ -63,16 +69,18 @@ def describe_ranks(ranks: range) -> str:
     return f"rank {ranks.start}" if len(ranks) == 1 else f"ranks {ranks.start} to {ranks.stop - 1}"
 
 
-def issue(owner_seed: bytes, serial: int, ranks: range, terms: dict) -> Invitation:
+def issue(
+    owner_seed: bytes, serial: int, ranks: range, terms: dict, miner: bool = False, name: str = ""
+) -> Invitation:
     """``terms`` has the fields of Invitation from ``slots`` on."""
     native, seed = _native.load(), secrets.token_bytes(32)
     public = native.public_key(seed)
-    ticket = native.issue_ticket(owner_seed, public, serial, ranks.start, len(ranks))
+    ticket = native.issue_ticket(owner_seed, public, serial, ranks.start, len(ranks), miner, name)
     terms = terms | {"ticket": base64.b64encode(ticket).decode()}
     body = json.dumps(terms, separators=(",", ":")).encode()
     signature = native.sign(owner_seed, _PURPOSE + public + body)
     return _parse(
-        _encode(_HEAD.pack(FORMAT, native.public_key(owner_seed), seed, signature) + body)
+        _encode(_HEAD.pack(ticket[0], native.public_key(owner_seed), seed, signature) + body)
     )
 
 
@@ -118,7 +126,7 @@ def _decode(text: str) -> bytes:
 def _parse(text: str) -> Invitation:
     native, data = _native.load(), _decode(text)
     version, owner, seed, signature = _HEAD.unpack_from(data)
-    if version != FORMAT:
+    if version not in FORMATS:
         raise ValueError(f"the invitation has format {version}, which needs a newer Papilio")
     body = data[_HEAD.size :]
     if not native.verify(owner, _PURPOSE + native.public_key(seed) + body, signature):
@@ -133,7 +141,7 @@ def _parse(text: str) -> Invitation:
             "revoked": str(revoked),
         }:
             ticket = base64.b64decode(code)
-            serial, first, count = native.read_ticket(owner, ticket)
+            serial, first, count, miner, name = native.read_ticket(owner, ticket)
             revocations.verify(owner, revoked)
             if first + count <= slots <= MAX_SLOTS:
                 return Invitation(
@@ -143,6 +151,8 @@ def _parse(text: str) -> Invitation:
                     ticket=ticket,
                     serial=serial,
                     ranks=range(first, first + count),
+                    miner=miner,
+                    name=name,
                     slots=slots,
                     allow_pickle=allow_pickle,
                     founder=[addresses.normalize(str(one)) for one in founder],

@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio import _environment, _options, _torch_compat
-from papilio._elastic import exchange
+from papilio._elastic import exchange, roles
 from papilio._internet import addresses, invitation, rates
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import Entrance, Refused, RefusedForGood, first_view
@@ -68,6 +68,11 @@ def _require_consent() -> None:
 def begin_group(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     """``create`` returns a backend that has no members yet. ``options`` are torch's."""
     settings.transport = "tls"
+    if _invitation().miner and settings.as_dict()["weight"] != 1:
+        raise ValueError(
+            f"papilio: rank {options.group_rank} is a miner, whose weight is always 1; remove the "
+            "option weight or PAPILIO_WEIGHT"
+        )
     if dist.is_initialized():
         backend = create()
         ranks = list(options.global_ranks_in_group or range(options.group_size))
@@ -120,7 +125,9 @@ def _open_directory(rank: int, settings: Any) -> Directory:
     except BlockingIOError:
         raise Refused("another process on this host runs this rank; stop it first") from None
     peers = (_environment.text("PAPILIO_PEERS") or "").split()
-    directory = Directory(invited, settings, folder.member_seed(invited.serial), peers)
+    seed = folder.member_seed(invited.serial)
+    roles.assume(invited, seed)
+    directory = Directory(invited, settings, seed, peers)
     _cleanup.callback(lock.write, "")
     _cleanup.callback(directory.close)
     if predecessor := lock.predecessor():

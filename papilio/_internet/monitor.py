@@ -39,7 +39,7 @@ class Monitor:
         )
         if directory.is_revoked:
             self._end(REVOKED, EXIT_REFUSED)
-        runs = {heard.place for heard in directory.members().values()}
+        runs = {heard.place for heard in directory.validators().values()}
         if self._begins("replaced", not inside and bool(runs) and place not in runs):
             self._end("the founder has started the job again; run the same command to join it")
         if self._begins("split", inside and bool(runs - {place})):

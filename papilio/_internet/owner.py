@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from papilio import _native
 from papilio._internet import addresses, files, invitation, revocations
 from papilio._internet.folder import JobFolder
-from papilio._internet.invitation import FOUNDER, Invitation
+from papilio._internet.invitation import FOUNDER, LONGEST_NAME, MINER, Invitation
 
 DEFAULT_JOB = "default"
 DEFAULT_SLOTS = 16
@@ -23,6 +23,7 @@ class Entry:
     first: int
     count: int
     revoked: bool = False
+    role: str = ""  # without one, it is a validator whose name only the owner knows
 
     @property
     def ranks(self) -> range:
@@ -60,16 +61,23 @@ class Owner:
             )
         self.slots, self.allow_pickle, self.entries[FOUNDER].count = slots, allow_pickle, ranks
 
-    def invite(self, name: str, count: int) -> Invitation:
+    def invite(self, name: str, count: int, role: str = "") -> Invitation:
         valid = [entry for entry in self.entries if not entry.revoked]
         if name.isdecimal() or not name.isprintable():
             raise ValueError(f"--name {name!r}: a name must be printable, and not a number")
         if name and any(entry.name == name for entry in valid):
             raise ValueError(f"{name!r} already has an invitation; revoke it, or use another name")
+        if role and len(name.encode()) > LONGEST_NAME:
+            raise ValueError(f"--name {name!r}: with --role, use at most {LONGEST_NAME} bytes")
+        if role == MINER and self.allow_pickle:
+            raise ValueError(
+                "this job has --allow-pickle, which would let a miner run code on the validators; "
+                "start a job without it"
+            )
         taken = {rank for entry in valid for rank in entry.ranks}
         for first in range(self.slots - count + 1):
             if taken.isdisjoint(range(first, first + count)):
-                self.entries.append(Entry(name, first, count))
+                self.entries.append(Entry(name, first, count, role=role))
                 return self.issue(len(self.entries) - 1)
         raise ValueError(
             f"the job has no room for --ranks {count}: {len(taken)} of its {self.slots} slots are "
@@ -77,14 +85,14 @@ class Owner:
         )
 
     def issue(self, serial: int) -> Invitation:
-        seed, ranks = bytes.fromhex(self.seed), self.entries[serial].ranks
+        seed, own = bytes.fromhex(self.seed), self.entries[serial]
         known, _ = JobFolder(self.public_key).recall()
         # A private address of the owner's network would lead elsewhere in the volunteer's.
         scope = max(map(addresses.scope, self.announced))
         members = [
             address
             for entry in self.entries[1:]
-            if not entry.revoked and entry.ranks != ranks
+            if not entry.revoked and entry.ranks != own.ranks and entry.role != MINER
             for address in known.get(entry.first, [])
             if addresses.scope(address) >= scope
         ]
@@ -96,7 +104,8 @@ class Owner:
             "members": members[:_MOST_ADDRESSES],
             "revoked": revocations.sign(seed, revoked),
         }
-        return invitation.issue(seed, serial, ranks, terms)
+        name = own.name if own.role else ""
+        return invitation.issue(seed, serial, own.ranks, terms, own.role == MINER, name)
 
     def revoke(self, which: str) -> int:
         """Takes a name, a serial number or an invitation's file, and returns the serial number."""
@@ -129,5 +138,10 @@ def edit(job: str, create: bool = False) -> Iterator[Owner]:
                 "first" + (f", or choose one of these with --job: {others}" if others else "")
             )
         yield owner
-        if (changed := dataclasses.asdict(owner)) != stored:
-            files.write(path, changed)
+        changed, version = dataclasses.asdict(owner), files.FORMAT_WITH_ROLES
+        if not any(entry.role for entry in owner.entries):
+            version = files.FORMAT
+            for entry in changed["entries"]:
+                del entry["role"]
+        if changed != stored:
+            files.write(path, changed, version)

@@ -33,6 +33,7 @@ void Channel::setCongestion(const std::string& name) {
 
 void Channel::hangUp() {
   delivered_before_ = delivered();
+  received_before_ = received();
   if (const auto old = std::exchange(connection_, nullptr)) old->close();
 }
 

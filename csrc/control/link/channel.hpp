@@ -39,6 +39,9 @@ class Channel {
   bool healthy(Time now) const;
   TcpState tcp() const;
   std::uint64_t delivered() const { return delivered_before_ + tcp().delivered; }
+  std::uint64_t received() const {
+    return received_before_ + (connection_ ? connection_->bytesRead() : 0);
+  }
 
  private:
   void onFrame(Kind kind, ByteView body);
@@ -52,6 +55,7 @@ class Channel {
   ConnectionPtr connection_;
   std::uint64_t bytes_read_ = 0;        // as of the last tick
   std::uint64_t delivered_before_ = 0;  // by earlier connections
+  std::uint64_t received_before_ = 0;
   double pace_ = 0;
   std::string against_loss_;  // empty once the connection uses it
   Time flood_until_{};

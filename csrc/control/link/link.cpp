@@ -79,6 +79,7 @@ LinkInfo Link::info() const {
   for (const Endpoint& way : ways()) out.addresses.push_back(textOf(way));
   out.round_trip = round_trip_;
   out.delivered = data_.channel.delivered();
+  out.received = data_.channel.received();
   out.member = member_;
   return out;
 }
@@ -153,7 +154,7 @@ void Link::place(Lane& lane, const Call::Target& target) {
 }
 
 void Link::onSecured(Lane& lane, Call& call) {
-  if (tls::hashOf(call.connection().session().peer().key) != record_.key) {
+  if (!record_.belongsTo(call.connection().session().peer())) {
     call.cancel();
     return onFailure(call, Call::Failure::nobody_listens, "another process answers there");
   }

@@ -49,7 +49,7 @@ void LinkedPeers::ping(engine::PeerId peer, const engine::LaneNote& note) {
   Peer* known = peerOf(link);
   if (known == nullptr || known->pinged) return;
   const Ping ping{realTime().time_since_epoch().count(), note.quiet.count(), note.messages};
-  known->pinged = sendBounded(link, Kind::ping, bytesOfValue(ping));
+  if (sendBounded(link, Kind::ping, bytesOfValue(ping))) known->pinged = ping.sent_ns;
 }
 
 void LinkedPeers::onUp(const Link& link, const engine::PeerHello& hello) {
@@ -70,9 +70,9 @@ void LinkedPeers::onMessage(Link& link, Kind kind, ByteView body) {
   } else if (const auto ping = takeValue<Ping>(body); ping && kind == Kind::ping) {
     sendBounded(link, Kind::pong, bytesOfValue(*ping));
     observer_.onPing(peer->id, {ping->messages, Duration(ping->quiet_ns)});
-  } else if (ping && kind == Kind::pong && std::exchange(peer->pinged, false)) {
-    const Duration now = realTime().time_since_epoch();
-    const Duration took = now - std::clamp(Duration(ping->sent_ns), Duration{}, now);
+  } else if (ping && kind == Kind::pong && peer->pinged == ping->sent_ns) {
+    peer->pinged.reset();
+    const Duration took = realTime().time_since_epoch() - Duration(ping->sent_ns);
     link.onRoundTrip(took);
     observer_.onPong(peer->id, took);
   }

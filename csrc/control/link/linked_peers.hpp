@@ -34,7 +34,7 @@ class LinkedPeers final : public engine::LinkLane {
  private:
   struct Peer {
     engine::PeerId id;
-    bool pinged = false;
+    std::optional<std::int64_t> pinged{};  // Ping::sent_ns of the unanswered ping
     bool waits_for_room = false;
   };
   Peer* peerOf(const Link& link);

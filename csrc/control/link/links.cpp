@@ -208,7 +208,8 @@ void Links::introduce(const std::string& address, std::function<void(const Intro
 }
 
 Introduction Links::onIntroduced(Call& call, Kind kind, ByteView body) {
-  if (kind == Kind::refusal) return {"", printable(body), true};
+  const bool miner = call.connection().session().peer().ticket.miner;  // its refusal is not final
+  if (kind == Kind::refusal) return {"", printable(body), !miner};
   const auto hello = site_.readHello(call.connection(), body);
   if (!hello) return {"", "its answer is malformed"};
   if (Link* link = linkTo(hello->record)) link->onReachedAt(call.target().endpoint);

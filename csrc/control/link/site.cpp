@@ -23,7 +23,7 @@ std::optional<LinkHello> Site::readHello(const Connection& connection, ByteView 
   auto hello = parseLinkHello(bytes);
   if (!hello) return std::nullopt;
   const Record record = parseRecord(hello->record);
-  if (record.key != tls::hashOf(connection.session().peer().key)) return std::nullopt;
+  if (!record.belongsTo(connection.session().peer())) return std::nullopt;
   if (record.process == own.process) return hello;
   hello->process.process = record.process;
   hello->process.host = printable(std::as_bytes(std::span(hello->process.host)));

@@ -25,7 +25,7 @@ struct Site {
 
   bool isRevoked(const tls::Member& member) const { return revoked.contains(member.ticket.serial); }
   LinkHello helloOver(Connection& connection) const;
-  // Returns nullopt unless the hello is well-formed and its record names the connection's key.
+  // Returns nullopt unless the hello is well-formed and its record has the peer's key and role.
   std::optional<LinkHello> readHello(const Connection& connection, ByteView bytes);
 };
 

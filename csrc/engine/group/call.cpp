@@ -48,7 +48,7 @@ void Call::undo() const {
   for (const auto& [place, was] : saved_) std::memcpy(place, was.data(), was.size());
 }
 
-void Call::deliver(const fault::Report& report) const {
+void Call::deliver(const fault::Report& report, const ContributorSet& miners) const {
   if (!places || places->all.empty() || report.outcome == fault::Outcome::complete) return;
   // Some of a piece may have come before its rank was gone, and the rest is the next rank's: as a
   // whole it would be nobody's. All have got the same, so all put the same in its place.
@@ -61,11 +61,12 @@ void Call::deliver(const fault::Report& report) const {
       if (chunk.contributors.count() != 1 || !chunk.contributors.contains(rank)) whole.erase(rank);
     }
   }
-  for (std::uint32_t slot = 0; slot < size && !whole.empty(); ++slot) {
+  const ContributorSet substitutes = whole - miners;
+  for (std::uint32_t slot = 0; slot < size && !substitutes.empty(); ++slot) {
+    if (whole.contains(Rank{slot})) continue;
     std::uint32_t from = slot;
-    while (!whole.contains(Rank{from})) from = (from + 1) % size;
-    if (from != slot)
-      std::memcpy(places->all[slot], places->all[from], each * layout.elementSize());
+    while (!substitutes.contains(Rank{from})) from = (from + 1) % size;
+    std::memcpy(places->all[slot], places->all[from], each * layout.elementSize());
   }
 }
 

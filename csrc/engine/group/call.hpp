@@ -65,8 +65,8 @@ struct Call {
   }
   // The same for output(); returns the room. nullptr: nothing is to be saved.
   std::byte* claimBefore(ChunkIndex chunk);
-  // It has ended well: every piece of a gather becomes all one rank's.
-  void deliver(const fault::Report& report) const;
+  // It has ended well: every piece of a gather becomes all one rank's. A miner's replaces no other.
+  void deliver(const fault::Report& report, const ContributorSet& miners) const;
   void undo() const;  // it has failed
 
  private:

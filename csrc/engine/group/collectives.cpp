@@ -75,8 +75,7 @@ void Collectives::setExpendable(bool yes) {
 
 void Collectives::receive(Rank from, const DataHeader& header, const Incoming& payload) {
   const Admission how = group_.machine.tell<&Machine::judge>(group_.host.now(), from, header);
-  if (auto& begun = group_.shared->begun; header.seq.value > begun.load(std::memory_order_relaxed))
-    begun.store(header.seq.value, std::memory_order_relaxed);
+  group_.shared->onBegun(header.seq);
   if (how == Admission::drop) return drain();
   if (how == Admission::keep && !payloads_.makeRoom(from, header.seq)) return drain();
   const bool intact = payloads_.admit(how, from, header, payload);
@@ -149,7 +148,7 @@ void Collectives::perform(fault::effect::Finish& e) {
     call.undo();
   } else {
     group_.host.sendFirst();  // others wait for the last results
-    call.deliver(e.report);
+    call.deliver(e.report, group_.config.options.miners);
   }
   e.report.algorithm = call.algorithm;
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;

@@ -60,7 +60,11 @@ struct GroupShared {
   std::atomic<std::uint64_t> boundaries{0};  // that the local rank has reached
   std::atomic<bool> asks{false};             // it must wait at each for an answer
 
-  std::atomic<std::uint64_t> begun{0};  // the newest collective of which a peer has sent data
+  std::atomic<std::uint64_t> begun{0};  // the newest collective that a peer has begun
+  void onBegun(Seq seq) {
+    if (seq.value > begun.load(std::memory_order_relaxed))
+      begun.store(seq.value, std::memory_order_relaxed);
+  }
 
   // When a member is gone there are no more huddles, and their memory goes back.
   void endHuddles() {

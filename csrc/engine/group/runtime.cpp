@@ -59,6 +59,7 @@ void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   if (auto* m = std::get_if<msg::Quit>(&body); of_message(m)) return messages_.onControl(from, *m);
   if (const auto* word = std::get_if<msg::Next>(&body)) return views_.onWord(from, *word);
   if (const auto* m = std::get_if<msg::Huddle>(&body)) return huddles_.onMemory(from, *m);
+  if (const auto* want = std::get_if<msg::Want>(&body)) group_.shared->onBegun(want->seq);
   const auto* leave = std::get_if<msg::Leave>(&body);
   if (leave != nullptr && leave->for_next_view) views_.onAhead(from);
   collectives_.tell<&Machine::control>(from, body);

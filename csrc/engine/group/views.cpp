@@ -4,7 +4,8 @@ namespace papilio::engine {
 
 Views::Views(GroupContext& group)
     : group_(group),
-      ballot_(group.config.rank, group.machine->members().all(), group.config.options.quorum) {
+      ballot_(group.config.rank, group.machine->members().all(), group.config.options.quorum,
+              group.config.options.miners) {
   group.shared->boundaries = group.config.boundaries;
 }
 
@@ -17,7 +18,7 @@ void Views::look() {
   }
   group_.shared->asks = ballot_.asks();
   if (idle() && !waiting_) return;
-  group_.machine.tell<&fault::Machine::onBallot>(group_.host.now(), !ballot_.lacks().empty());
+  group_.machine.tell<&fault::Machine::onBallot>(group_.host.now(), ballot_.lacks());
   if (const auto boundary = ballot_.at(step_)) answer(*boundary);
 }
 

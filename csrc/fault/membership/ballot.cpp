@@ -6,21 +6,27 @@
 
 namespace papilio::fault {
 
+namespace {
+// A miner that is further ahead of the validators misses the view, so it cannot postpone it.
+constexpr std::uint64_t kLongestLead = 16;  // boundaries
+}  // namespace
+
 void Ballot::unwant(const Joiner& joiner) {
   std::erase_if(wants_, [&](const auto& entry) { return entry.second == joiner; });
 }
 
 void Ballot::hear(Rank from, const msg::Next& word) {
-  if (in_.contains(from)) words_[from] = word;
+  if (validators().contains(from)) words_[from] = word;
+  if (miners_.contains(from)) miners_reached_[from] = word.reached;
 }
 
 void Ballot::onAhead(Rank rank) {
-  if (in_.contains(rank)) ahead_.insert(rank);
+  if (validators().contains(rank)) ahead_.insert(rank);
 }
 
 // Who is ahead has given this rank up. The larger part decides.
 bool Ballot::behind() const {
-  return !in_.contains(me_) || ahead_.count() >= (in_ - ahead_).count();
+  return !in_.contains(me_) || ahead_.count() >= (validators() - ahead_).count();
 }
 
 // Without boundaries no view can begin, and a rank that has reached none may never do. Of joiners
@@ -28,14 +34,18 @@ bool Ballot::behind() const {
 bool Ballot::needed(std::uint64_t reached) const {
   const auto has_room = [&](const auto& entry) { return !in_.contains(entry.first); };
   return !words_.empty() || ((misses_ || !ahead_.empty()) && reached != 0) ||
-         (lowest(in_, me_) == me_ && std::ranges::any_of(wants_, has_room));
+         (lowest(validators(), me_) == me_ && std::ranges::any_of(wants_, has_room));
 }
 
 bool Ballot::look(std::uint64_t reached) {
   if (behind() || (!word_ && !needed(reached))) return false;
   const auto before = word_;
   if (!word_) word_ = {me_, reached};
-  const Rank maker = word_->maker = lowest(in_, me_);
+  if (miners_.contains(me_)) {
+    if (!word_->view) word_->view = confirmed();
+    return !before;
+  }
+  const Rank maker = word_->maker = lowest(validators(), me_);
   if (maker == me_ && !word_->view) word_->view = make();
   for (const auto& [rank, word] : words_) {
     const bool counts =
@@ -45,6 +55,17 @@ bool Ballot::look(std::uint64_t reached) {
   return word_ != before;
 }
 
+std::optional<NextView> Ballot::confirmed() const {
+  std::optional<NextView> view;
+  for (const Rank rank : validators().ranks()) {
+    const auto word = words_.find(rank);
+    if (word == words_.end() || !word->second.view) return std::nullopt;
+    if (view && view != word->second.view) return std::nullopt;
+    view = word->second.view;
+  }
+  return view;
+}
+
 std::optional<NextView> Ballot::make() const {
   if (!lacks().empty() || !quorate()) return std::nullopt;
   NextView out{word_->reached + 1, in_, {}};
@@ -52,6 +73,10 @@ std::optional<NextView> Ballot::make() const {
     if (!in_.contains(rank)) continue;
     if (word.view && !PAPILIO_MUTANT(a_view_that_one_has_stays)) return word.view;
     out.step = std::max(out.step, word.reached + 1);
+  }
+  const std::uint64_t furthest = out.step + kLongestLead;
+  for (const auto& [rank, reached] : miners_reached_) {
+    if (in_.contains(rank) && reached < furthest) out.step = std::max(out.step, reached + 1);
   }
   for (const auto& [rank, joiner] : wants_) {
     if (in_.contains(rank) || out.joiners.size() == kMaxJoiners) continue;
@@ -63,8 +88,10 @@ std::optional<NextView> Ballot::make() const {
 
 ContributorSet Ballot::lacks() const {
   if (!word_ || behind()) return {};
+  if (miners_.contains(me_)) return word_->view ? ContributorSet{} : validators();
   if (!word_->view && word_->maker != me_) return only(word_->maker);
-  ContributorSet out = in_ - only(me_);
+  ContributorSet out = (word_->view ? validators() : in_) - only(me_);
+  for (const auto& [rank, reached] : miners_reached_) out.erase(rank);
   for (const auto& [rank, word] : words_) {
     if (word_->view ? word.view == word_->view : word.maker == me_) out.erase(rank);
   }

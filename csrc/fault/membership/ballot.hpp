@@ -4,6 +4,8 @@
 //
 // A *boundary* is what the local rank calls between two training steps, counted from 1. Who has
 // said its word passes none until it has the view, and that begins after all that were reached.
+//
+// A miner only says how far it is, and takes the view that all validators have.
 #pragma once
 
 #include <map>
@@ -17,13 +19,13 @@ namespace papilio::fault {
 class Ballot {
  public:
   // `members`: of the present view.
-  Ballot(Rank me, const ContributorSet& members, Quorum quorum)
-      : me_(me), members_(members), in_(members), quorum_(quorum) {}
+  Ballot(Rank me, const ContributorSet& members, Quorum quorum, const ContributorSet& miners = {})
+      : me_(me), members_(members), in_(members), miners_(miners), quorum_(quorum) {}
 
   // Who is on the roster, and whether a member is missing that has not said goodbye.
   void onRoster(const ContributorSet& in, bool misses) {
     in_ = in;
-    misses_ = misses;
+    misses_ = misses && !miners_.contains(me_);
   }
   // A process asks for a slot, or is gone before it was let in.
   void want(const Joiner& joiner) { wants_[joiner.rank] = joiner; }
@@ -44,18 +46,24 @@ class Ballot {
  private:
   bool behind() const;
   bool needed(std::uint64_t reached) const;
-  bool quorate() const { return quorum_ == Quorum::live || 2 * in_.count() > members_.count(); }
+  ContributorSet validators() const { return in_ - miners_; }
+  bool quorate() const {
+    return quorum_ == Quorum::live || 2 * validators().count() > (members_ - miners_).count();
+  }
+  std::optional<NextView> confirmed() const;
   std::optional<NextView> make() const;
 
   Rank me_;
   ContributorSet members_;
   ContributorSet in_;
+  ContributorSet miners_;
   Quorum quorum_;
   bool misses_ = false;
   ContributorSet ahead_;
   std::map<Rank, Joiner> wants_;
   std::optional<msg::Next> word_;    // of this rank
-  std::map<Rank, msg::Next> words_;  // the newest of each other one
+  std::map<Rank, msg::Next> words_;  // the newest of each other validator
+  std::map<Rank, std::uint64_t> miners_reached_;
 };
 
 }  // namespace papilio::fault

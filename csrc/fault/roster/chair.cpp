@@ -114,21 +114,28 @@ ContributorSet Machine::slow(Time now) const {
   return out;
 }
 
-void Machine::onBallot(Time now, bool waits) {
+void Machine::onBallot(Time now, const ContributorSet& awaited) {
+  const bool waits = !awaited.empty();
+  late_voters_ = (awaited - roster_.miners()).empty() ? awaited : ContributorSet{};
+  const Time due = std::min(votes_due_, deadlineAfter(now, kLinkPatience * settings_.patience));
+  votes_due_ = late_voters_.empty() ? kNever : due;
   if (std::exchange(in_ballot_, waits) != waits && open_.empty()) onProgress(now);
 }
 
 bool Machine::needsChair() const {
   bool out = !open_.empty() || (in_ballot_ && !PAPILIO_MUTANT(a_ballot_calls_the_chair));
   if (out || PAPILIO_MUTANT(a_death_is_told_until_it_counts)) return out;
-  roster_.in().forEach([&](Rank rank) { out = out || peers_[rank.value].reach == Reach::ended; });
+  const ContributorSet watched =
+      roster_.isMiner(roster_.me()) ? roster_.validators() : roster_.in();
+  watched.forEach([&](Rank rank) { out = out || peers_[rank.value].reach == Reach::ended; });
   return out;
 }
 
 void Machine::appeal(Time now) {
   Status mine = status(now, {});
-  const Rank chair = lowest(roster_.in() - mine.told - mine.lost, roster_.me());
+  const Rank chair = lowest(roster_.validators() - mine.told - mine.lost, roster_.me());
   appeal_at_ = now + 3 * step() / 2;
+  if (roster_.isMiner(chair)) return missValidators(now);
   if (chair == roster_.me()) return preside(now, mine.told);
   peers_[chair.value].reach = Reach::told;
   mine.told.insert(chair);
@@ -189,7 +196,9 @@ void Machine::ask(Time now) {
 
 void Machine::on(Time now, Rank from, const Ask& ask) {
   if (!peers_[from.value].lost()) peers_[from.value].reach = Reach::well;
-  if (served(now, from)) {  // one at a time, the lowest first
+  if (roster_.isMiner(roster_.me())) {  // it has no vote, so it may answer all
+    alone_since_ = kNever;
+  } else if (served(now, from)) {  // one at a time, the lowest first
     Status answer;
     answer.declines = true;
     return to(from, answer);
@@ -244,7 +253,7 @@ void Machine::decide(Time now) {
     const Duration most = lives ? kLinkPatience * settings_.patience : silence();
     if (answers.of.contains(rank)) return;
     const auto stopped = [&] {
-      return settings_.expendable && hasMate(answers, rank, who(answers));
+      return settings_.expendable && hasMate(answers, rank, who(answers) - roster_.miners());
     };
     if (peer.reach == Reach::ended) {
       answers.silent.insert(rank);
@@ -252,7 +261,7 @@ void Machine::decide(Time now) {
     } else if (taken_.contains(rank)) {
       elsewhere.insert(rank);
     } else if (now - answered_[rank.value] >= most &&
-               (settings_.returns || peer.lost() || stopped())) {
+               (settings_.returns || peer.lost() || stopped() || roster_.isMiner(rank))) {
       answers.silent.insert(rank);
     } else {
       all = false;
@@ -284,7 +293,7 @@ void Machine::decide(Time now) {
   }
   alone_since_ = std::min(alone_since_, now);
   if (now < alone_since_ + 3 * settings_.patience) return;
-  putOut(now, {roster_.in() - verdict.ranks, Reason::unreachable}, answers);
+  putOut(now, {roster_.validators() - verdict.ranks, Reason::unreachable}, answers);
 }
 
 void Machine::putOut(Time now, const Out& verdict, const Answers& answers) {

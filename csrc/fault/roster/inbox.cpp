@@ -34,7 +34,7 @@ ContributorSet Inbox::heard(const Roster& roster) const {
 ContributorSet Inbox::banned(const Roster& roster) const {
   if (banning.empty()) return roster.muted();
   const ContributorSet with_me = roster.muted() | only(roster.me());
-  const ContributorSet others = (heard(roster) & roster.in()) - with_me;
+  const ContributorSet others = (heard(roster) & roster.validators()) - with_me;
   return !others.empty() && (others - banning).empty() ? with_me : roster.muted();
 }
 

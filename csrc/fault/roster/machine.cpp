@@ -9,7 +9,7 @@ namespace papilio::fault::roster {
 
 Machine::Machine(Settings settings, std::pmr::memory_resource* memory)
     : settings_(std::move(settings)),
-      roster_(settings_.me, settings_.ground.size),
+      roster_(settings_.me, settings_.ground.size, settings_.miners),
       peers_(settings_.ground.size),
       memory_(memory),
       first_steps_(settings_.first_rounds) {
@@ -78,6 +78,7 @@ void Machine::pass(Time now, Seq seq, const RoundShape& shape) {
 
 // Ends what is over here.
 void Machine::settle(Time now) {
+  if (!roster_.miners().empty()) expelDiverged(now);
   const auto over = [&](Seq seq) { return mine(seq)->over(); };
   for (auto it = std::ranges::find_if(open_, over); it != open_.end();
        it = std::ranges::find_if(open_, over)) {
@@ -90,6 +91,7 @@ void Machine::settle(Time now) {
   RoundError error{ErrorKind::peer_failed, gone, Reason::dead};
   if (gone.empty()) error.ranks = roster_.in() - only(settings_.me);
   error.text = "a rank of this host failed during an in-place all-reduce, and the inputs are lost";
+  if (roster_.isMiner(settings_.me)) error = withoutValidators();
   quit(now, *hopeless, std::move(error));
   settle(now);
 }
@@ -150,7 +152,7 @@ void forgive(std::uint32_t& damaged, std::uint32_t limit) {
 }  // namespace
 
 bool Machine::wants(Rank from, const Word& word) const {
-  if (!word.data && !word.result) return false;
+  if (word.result ? roster_.isMiner(from) : !word.data) return false;
   if (!roster_.in().contains(from) || word.seq < all_open_) return false;
   if (word.seq.value > newest_.value + kFar) return false;
   const Round* round = find(word.seq, word.shape);
@@ -191,6 +193,7 @@ void Machine::take(Time now, Rank from, const Answer& answer) {
   if (answer.seq == oldestOpen()) onProgress(now);
   changing(answer.seq)->take(answer, effects_);
   settle(now);
+  if (roster_.isMiner(from)) return;
   all_open_ = std::max(all_open_, std::min(answer.open, oldestOpen()));
 }
 
@@ -312,6 +315,16 @@ RoundError Machine::whyOut(const RoundShape* shape) const {
                ", this rank has " + out.mine + "; " + remedy + usualCause(mine, theirs);
   } else if (news.why == Reason::slow) {
     out.text = "this rank was evicted because it was late; see patience and busy_timeout";
+  } else if (news.why == Reason::diverged) {
+    out.text =
+        "this miner was evicted because a validator failed after it had sent a result to "
+        "this rank, but to no other validator; papilio.attach() recovers from that";
+  } else if (news.why == Reason::blacklisted) {
+    out.text = "a validator has evicted this rank; the validators' logs say why";
+  } else if (news.why == Reason::unreachable && roster_.isMiner(settings_.me)) {
+    out.text =
+        "this miner has lost contact with a validator, or was stopped; check its network, "
+        "and that the job's validators are running";
   } else if (news.why == Reason::corrupt) {
     out.text =
         "this rank was evicted because its data repeatedly failed checksums; test the memory and "
@@ -332,6 +345,9 @@ void Machine::control(Time now, Rank from, const ControlBody& body) {
   peers_[from.value].heard = now;
   const bool news = std::holds_alternative<Out>(body);
   if (!roster_.in().contains(from) && !news) return tellOut(from, from);  // it does not know
+  if (roster_.isMiner(from) && !PAPILIO_MUTANT(miners_are_not_believed)) {
+    return controlFromMiner(now, from, body);
+  }
   std::visit([&](const auto& message) { on(now, from, message); }, body);
 }
 
@@ -379,6 +395,10 @@ void Machine::tick(Time now) {
     suspend(false);
     settle(now);
   }
+  if (now >= votes_due_) {
+    votes_due_ = kNever;
+    expel(now, late_voters_, Reason::unreachable);
+  }
   if (now >= ask_at_) {
     decide(now);
     if (ask_at_ != kNever && !out()) {
@@ -394,7 +414,7 @@ void Machine::tick(Time now) {
 
 Time Machine::nextDeadline() const {
   if (out()) return kNever;
-  Time next = ask_at_;
+  Time next = std::min(ask_at_, votes_due_);
   if (unsure_until_ != Time{}) next = std::min(next, unsure_until_);
   if (needsChair()) next = std::min(next, appeal_at_);
   if (settings_.returns && !open_.empty()) next = std::min(next, looked_at_ + step());

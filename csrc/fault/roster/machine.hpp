@@ -33,6 +33,7 @@ struct Settings {
   std::vector<std::uint32_t> hosts{};  // by rank, equal numbers on one host; empty: unknown
   Duration busy_limit{};      // this rank waits at least so long for a member that responds
   ContributorSet returned{};  // see outvoted()
+  ContributorSet miners{};    // they only contribute
 };
 
 class Machine {
@@ -60,7 +61,9 @@ class Machine {
     strict_.emplace(seq, shape);
   }
   void leaveStrict(Seq seq) { strict_.erase(seq); }
-  void onBallot(Time now, bool waits);
+  void onBallot(Time now, const ContributorSet& awaited);
+  // Evicts without a poll. It does nothing on a miner.
+  void expel(Time now, const ContributorSet& ranks, Reason why);
 
   // Data lane. wants(): the payload is needed; the engine verifies it, keeps it (an answer goes
   // into the tensor too), and calls hear() or take() in any case.
@@ -146,6 +149,12 @@ class Machine {
   void fail(const Out& news);
   void suspend(bool on);
 
+  // miners.cpp
+  void expelDiverged(Time now);
+  void controlFromMiner(Time now, Rank from, const ControlBody& body);
+  void missValidators(Time now);
+  RoundError withoutValidators() const;
+
   void on(Time now, Rank from, const Want& again);
   void on(Time now, Rank from, const Quit& quit);
   void on(Time, Rank, const auto&) {}
@@ -187,6 +196,8 @@ class Machine {
   std::map<Seq, ContributorSet> quitters_;          // of rounds that may still come
   std::pmr::map<Seq, RoundShape> strict_{memory_};  // that this rank is in
   bool in_ballot_ = false;
+  ContributorSet late_voters_;  // the ballot waits only for these miners,
+  Time votes_due_ = kNever;     // and evicts them at this time
   FirstSteps first_steps_;
   std::pmr::set<Seq> starting_{memory_};  // of those that are open
   Seq newest_;

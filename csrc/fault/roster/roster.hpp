@@ -15,11 +15,14 @@ namespace papilio::fault::roster {
 
 class Roster {
  public:
-  Roster(Rank me, std::uint32_t size)
-      : me_(me), in_(ContributorSet::firstN(size)), why_(size, Reason::none) {}
+  Roster(Rank me, std::uint32_t size, const ContributorSet& miners = {})
+      : me_(me), in_(ContributorSet::firstN(size)), miners_(miners), why_(size, Reason::none) {}
 
   Rank me() const { return me_; }
   const ContributorSet& in() const { return in_; }
+  const ContributorSet& miners() const { return miners_; }  // including those that are out
+  bool isMiner(Rank rank) const { return miners_.contains(rank); }
+  ContributorSet validators() const { return in_ - miners_; }
   std::uint32_t size() const { return static_cast<std::uint32_t>(why_.size()); }
   Reason why(Rank rank) const { return why_[rank.value]; }  // none: it is in
   // False: it was out before.
@@ -45,6 +48,7 @@ class Roster {
  private:
   Rank me_;
   ContributorSet in_;
+  ContributorSet miners_;
   ContributorSet muted_;
   std::vector<Reason> why_;
   Relays relays_;

@@ -10,7 +10,8 @@ Round::Round(const Roster& roster, const Ground& ground, Seq seq, const RoundSha
       seq_(seq),
       shape_(shape),
       schema_(schema),
-      layout_(Layout::of(shape, ground.size, seq, ground.absent, ground.near, ground.planAt(seq))),
+      layout_(Layout::of(shape, ground.size, seq, ground.absent | roster.miners(), ground.near,
+                         ground.planAt(seq))),
       parts_(layout_.chunkCount(), memory),
       partials_(memory),
       hierarchical_(!roster.relays().empty() && usesRelays(shape)),
@@ -21,6 +22,7 @@ Round::Round(const Roster& roster, const Ground& ground, Seq seq, const RoundSha
 void Round::enter(Shares shares, Effects& out) {
   entered_ = true;
   shares_ = std::move(shares);
+  if (!roster_.miners().empty()) summonMiners(out);
   beginPass(out);
 }
 
@@ -74,6 +76,8 @@ void Round::say(ChunkIndex index, Effects& out) {
   if (part.maker != roster_.me()) {
     if (!gave_up_) out.emplace_back(effect::SendWord{part.maker, seq_, index, kept});
     if (relaying(index)) closePartial(index, out);
+  } else if (onlyGives(roster_.me())) {  // no validator is left
+    hopeless_ = hopeless_ || !kept;
   } else if (kept) {
     part.served = part.has;  // what was sent for the maker before was not taken, perhaps
     keep(index, part.made, out);
@@ -92,7 +96,7 @@ Word Round::word(ChunkIndex index) const {
     out.data = true;
     out.share = sum->from;
     out.leg = Leg::from_relay;
-  } else if (!gave_up_ && (sums() || makerOf(index) == roster_.me())) {
+  } else if (!gave_up_ && gives(me, index)) {
     out.share.insert(me);
     if (!shares_.empty()) out.share = shares_[index.value];
     out.data =
@@ -136,8 +140,10 @@ void Round::close(ChunkIndex index, Effects& out) {
   Part& part = parts_[index.value];
   if (part.state != State::open || suspended_ || !entered_) return;
   if (makerOf(index) != roster_.me() || !missing(index).empty()) return;
+  if (onlyGives(roster_.me()) || claimed(index)) return;
   if (hierarchical_ && refuseBanned(index, out) && !missing(index).empty()) return;
-  const auto [from, covered] = part.inbox.select(roster_.in(), part.inbox.banned(roster_));
+  auto [from, covered] = part.inbox.select(roster_.in(), part.inbox.banned(roster_));
+  if (!sums() && onlyGives(layout_.owner(index))) from = sourceOf(index);
   if (askForWithheld(index, part.inbox, covered, out)) return;
   if (from.empty()) {  // all have quit, or the sum of the only host has failed
     hopeless_ = !(part.inbox.said - quit_).empty();
@@ -192,6 +198,7 @@ void Round::serve(ChunkIndex index, const ContributorSet& ranks, Effects& out) {
 }
 
 bool Round::wants(Rank from, const Word& word) const {
+  if (!accepts(from, word)) return false;
   if (word.part.value >= parts_.size()) return word.part.value < layout_.chunkLimit();
   const Part& part = parts_[word.part.value];
   if (part.state != State::open) return false;
@@ -206,9 +213,11 @@ bool Round::wants(Rank from, const Word& word) const {
 }
 
 void Round::hear(Rank from, const Word& word, Effects& out) {
+  if (!accepts(from, word)) return;
   if (word.part.value >= parts_.size()) parts_.resize(word.part.value + 1);
   Part& part = parts_[word.part.value];
   if (part.released) return;  // said twice: it has the result since
+  if (word.result && roster_.isMiner(from)) return hearClaim(from, word.part, *word.result, out);
   if (word.leg == Leg::to_relay) return collect(from, word, out);
   if (word.leg == Leg::from_relay && part.refused.contains(from)) return;
   part.inbox.said.insert(from);

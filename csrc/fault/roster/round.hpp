@@ -18,6 +18,9 @@
 // In a hierarchical round, messages between a rank and a chunk's first reducer pass through a relay
 // (round_relay.cpp). Successors are always reached directly, so the argument above is unaffected.
 //
+// A miner makes no part, and its copy of a result is not believed (round_miners.cpp). It is evicted
+// before another result replaces the one that it says it has.
+//
 // A host backend may have summed the data of several ranks before (`share`). Such a rank sends no
 // data to another rank of its share, unless that rank asks for it.
 #pragma once
@@ -62,6 +65,10 @@ class Round {
   // For this rank: it has what it takes, and has given what it gives.
   bool over() const { return entered_ && left_ == 0; }
   bool hopeless() const { return hopeless_ && !over(); }  // nobody has anything to give
+
+  // The miners that have a result which this rank cannot confirm. The round waits until they are
+  // out.
+  ContributorSet diverged() const;
 
   void enter(Shares shares, Effects& out);
   bool conclude(Effects& out);  // once it is over(). False: it goes on after all
@@ -130,7 +137,9 @@ class Round {
   };
   // Who has quit has no data to give alone, but can sum that of others.
   Rank makerOf(ChunkIndex part) const {
-    return roster_.first(layout_.succession(part), sums() ? ContributorSet{} : quit_);
+    if (sums()) return roster_.first(layout_.succession(part), roster_.miners());
+    const bool rooted = shape_.kind == OpKind::gather;  // see onlyGives()
+    return roster_.first(layout_.succession(part), rooted ? quit_ : quit_ | roster_.miners());
   }
   bool sums() const { return papilio::sums(shape_.kind); }
   bool takes(Rank rank) const { return shape_.kind != OpKind::gather || rank.value == shape_.root; }
@@ -147,6 +156,15 @@ class Round {
   void serve(ChunkIndex index, const ContributorSet& ranks, Effects& out);
   void markAnswered(Part& part);
   void release(ChunkIndex index, Effects& out);
+
+  // round_miners.cpp
+  bool onlyGives(Rank rank) const;
+  bool gives(Rank rank, ChunkIndex index) const;
+  bool accepts(Rank from, const Word& word) const;
+  ContributorSet sourceOf(ChunkIndex index) const;
+  void summonMiners(Effects& out) const;
+  void hearClaim(Rank from, ChunkIndex index, const Made& made, Effects& out);
+  bool claimed(ChunkIndex index) const;
 
   // round_relay.cpp
   Rank routeOf(Rank sender, ChunkIndex index) const;
@@ -172,6 +190,8 @@ class Round {
   Layout layout_;
   std::pmr::vector<Part> parts_;
   std::pmr::map<ChunkIndex, Partial> partials_;
+  // The contributors of the results that miners say they have.
+  std::map<ChunkIndex, std::map<Rank, ContributorSet>> claims_;
   bool hierarchical_;
   std::uint32_t credits_;
   Shares shares_;

@@ -178,15 +178,79 @@ ContributorSet holdingUp(const Answers& answers, Seq seq) {
   return out & answers.roster.in();
 }
 
+Out judgeEquals(const Answers& answers) {
+  const ContributorSet& in = answers.roster.in();
+  const Seq seq = stuckAt(answers);
+  const bool alike =
+      std::ranges::all_of(answers.of, [&](const auto& answer) { return answer.second.in == in; });
+  if (!alike) return {};  // who has yet to hear who is out holds others up
+  if (seq == Seq{}) return {atBadLinks(answers, seq), Reason::unreachable};  // in a ballot
+  if (const auto wrong = outvoted(callsAt(answers, seq), in, answers.returned)) return *wrong;
+  if (const auto bad = damaging(answers); !bad.empty()) return {bad, Reason::corrupt};
+  if (const auto cut = atBadLinks(answers, seq); !cut.empty()) return {cut, Reason::unreachable};
+  if (answers.returns) return {late(answers, seq) | holdingUp(answers, seq), Reason::slow};
+  return {};
+}
+
+// Why that validator cannot continue with the miner, once all validators have come to the round.
+// The miner's own status can gain it the time that a busy rank gets, and no more.
+Reason complaint(const Answers& validators, const Status& validator, Rank miner, const Status& its,
+                 Seq seq) {
+  if (validator.damaged.contains(miner)) return Reason::corrupt;
+  if (validator.stuck != seq || !(validator.words | validator.results).contains(miner)) {
+    return Reason::none;
+  }
+  const Duration patience = validators.patience;
+  const bool standstill = std::ranges::all_of(
+      validators.of, [&](const auto& one) { return one.second.waited >= patience; });
+  const bool overdue = standstill && validator.waited >= kLinkPatience * patience;
+  const bool hurries = validators.returns && !validator.starts;
+  if (its.stuck == Seq{} ? its.entered < seq : its.stuck < seq && its.waited < patience) {
+    const bool late = overdue || (standstill && its.waited >= patience);
+    return hurries && !validator.patient && late ? Reason::slow : Reason::none;
+  }
+  if (overdue) return Reason::unreachable;
+  const bool trickles = its.stuck == seq && validator.slow.contains(miner);
+  return hurries && trickles ? Reason::slow : Reason::none;
+}
+
+// The validators have no dispute among themselves. In one with a miner, the miner goes.
+Out judgeMiners(const Answers& answers, const Answers& validators) {
+  const Seq seq = stuckAt(answers);
+  const bool all_there = seq != Seq{} && allHaveCome(validators, seq);
+  const auto calls = callsAt(validators, seq);
+  std::map<Reason, ContributorSet> found;
+  (who(answers) & answers.roster.miners()).forEach([&](Rank miner) {
+    const Status& its = answers.of.at(miner);
+    for (const auto& [rank, validator] : validators.of) {
+      if (validator.lost.contains(miner)) found[Reason::unreachable].insert(miner);
+      if (all_there) found[complaint(validators, validator, miner, its, seq)].insert(miner);
+    }
+    if (!all_there) return;
+    if (its.about == seq && !calls.empty() && its.shape != calls.begin()->second) {
+      found[Reason::schema].insert(miner);
+    }
+    const bool left_behind = its.stuck == seq && stuckAt(validators) == Seq{} &&
+                             its.waited >= kLinkPatience * answers.patience;
+    if (left_behind) found[Reason::unreachable].insert(miner);
+  });
+  found.erase(Reason::none);
+  if (found.contains(Reason::schema)) {
+    return {found[Reason::schema], Reason::schema, calls.begin()->second};
+  }
+  return found.empty() ? Out{} : Out{found.begin()->second, found.begin()->first};
+}
+
 }  // namespace
 
 Seq stuckAt(const Answers& answers) {
-  Seq out;
+  Seq of_validators, of_miners;
   for (const auto& [rank, status] : answers.of) {
     if (status.stuck == Seq{} || !answers.roster.in().contains(rank)) continue;
-    if (out == Seq{} || status.stuck < out) out = status.stuck;
+    Seq& oldest = answers.roster.isMiner(rank) ? of_miners : of_validators;
+    if (oldest == Seq{} || status.stuck < oldest) oldest = status.stuck;
   }
-  return out;
+  return of_validators != Seq{} ? of_validators : of_miners;
 }
 
 ContributorSet owing(const Answers& answers) {
@@ -223,26 +287,30 @@ Out unheard(const Answers& answers) {
 }
 
 Out judge(const Answers& answers) {
-  const ContributorSet& in = answers.roster.in();
-  const Seq seq = stuckAt(answers);
-  const bool alike =
-      std::ranges::all_of(answers.of, [&](const auto& answer) { return answer.second.in == in; });
-  if (!alike) return {};  // who has yet to hear who is out holds others up
-  if (seq == Seq{}) return {atBadLinks(answers, seq), Reason::unreachable};  // in a ballot
-  if (const auto wrong = outvoted(callsAt(answers, seq), in, answers.returned)) return *wrong;
-  if (const auto bad = damaging(answers); !bad.empty()) return {bad, Reason::corrupt};
-  if (const auto cut = atBadLinks(answers, seq); !cut.empty()) return {cut, Reason::unreachable};
-  if (answers.returns) return {late(answers, seq) | holdingUp(answers, seq), Reason::slow};
-  return {};
+  const ContributorSet& miners = answers.roster.miners();
+  if (miners.empty()) return judgeEquals(answers);
+  Roster roster = answers.roster;
+  miners.forEach([&](Rank rank) { roster.remove(rank, Reason::left); });
+  Answers validators{roster, answers.of, {}, {}, answers.patience, answers.returns, answers.hosts};
+  validators.returned = answers.returned;
+  std::erase_if(validators.of, [&](const auto& one) { return miners.contains(one.first); });
+  for (auto& [rank, status] : validators.of) {
+    if (status.in != answers.roster.in()) return {};
+    status.in = roster.in();
+    status.slow = status.slow & miners;  // miners could take turns to make a validator look slow
+  }
+  const Out verdict = judgeEquals(validators);
+  return verdict.ranks.empty() ? judgeMiners(answers, validators) : verdict;
 }
 
 bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks) {
   if (PAPILIO_MUTANT(the_larger_part_goes_on)) return true;
-  if ((ranks - answers.ended).empty()) return true;  // nobody is left who could do the same
-  const ContributorSet there = who(answers) - ranks;
+  const ContributorSet& miners = answers.roster.miners();
+  if ((ranks - answers.ended - miners).empty()) return true;  // nobody could do the same
+  const ContributorSet there = who(answers) - ranks - miners;
   ContributorSet apart;
   const auto add = [&](Rank rank) {
-    if (!hasMate(answers, rank, there)) apart.insert(rank);
+    if (!miners.contains(rank) && !hasMate(answers, rank, there)) apart.insert(rank);
   };
   (ranks & answers.roster.in()).forEach(add);
   for (const auto& [rank, out] : answers.unknown_to) {

@@ -27,7 +27,8 @@ struct Answers {
   ContributorSet returned{};  // see outvoted()
 };
 
-// The oldest round that somebody waits in; 0: nobody waits.
+// The oldest round that somebody waits in; 0: nobody waits. Miners count only if no validator
+// waits.
 Seq stuckAt(const Answers& answers);
 
 // For whom the others wait: not those that can not go on themselves.
@@ -47,6 +48,7 @@ ContributorSet who(const Answers& answers);  // has answered
 
 // May those who answer go on without these? A network that breaks leaves two parts, and only one
 // may go on: the larger one, or of two halves that with the lowest rank. Hosts do not break in two.
+// Only validators count.
 bool mayGoOnWithout(const Answers& answers, const ContributorSet& ranks);
 
 }  // namespace papilio::fault::roster

@@ -17,6 +17,11 @@ struct Made {
   ContributorSet from;
   double weight = 0;
   ContributorSet dropped{};
+
+  // Whether no rank has replaced the chunk's owner. A validator forwards what a miner owns.
+  bool isOriginal(Rank owner, const ContributorSet& miners) const {
+    return by == owner || (miners.contains(owner) && from.contains(owner));
+  }
 };
 
 // Which part of the route to the reducer a contribution is on (relays.hpp).

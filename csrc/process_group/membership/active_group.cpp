@@ -17,6 +17,7 @@ std::shared_ptr<HostBackend> hostBackendFor(const GroupSpec& spec,
                                             const engine::GroupConfig& group) {
   const std::string& name = spec.settings.host_backend;
   if (name.empty() || name == "papilio" || !spec.listeners.make_host_backend) return nullptr;
+  if (!group.options.miners.empty()) return nullptr;
   ContributorSet local;
   std::uint64_t hash = hashCombine(group.id.value, group.view.value);
   for (std::uint32_t r = 0; r < group.places.size(); ++r) {
@@ -63,6 +64,7 @@ engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Mee
   } else {
     config.options.near = areNear(met);
     config.options.internet = control::linkUseOf(met.records).internet;
+    config.options.miners = minersOf(met);
     config.places = hostsOf(met);
   }
   if (!spec.settings.fingerprint.empty()) {
@@ -99,7 +101,9 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
                       Millis timeout) {
   const Settings& settings = spec.settings;
   auto config = configFor(process, spec, met, rank, timeout);
-  const bool by_host = settings.hierarchy != "off" && met.view != ViewNumber{0};
+  // A reducer must see what each miner has sent.
+  const bool by_host =
+      settings.hierarchy != "off" && met.view != ViewNumber{0} && config.options.miners.empty();
   config.options.hierarchical = by_host && gainsFromHierarchy(met, rank);
   ActiveGroup out;
   out.internet = config.options.internet;

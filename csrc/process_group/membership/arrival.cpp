@@ -21,7 +21,7 @@ constexpr std::chrono::milliseconds kLookForDeaths{50};
 bool mostHaveCome(engine::Group& group, engine::Group* present, const Meeting& next) {
   using enum fault::PeerState;
   auto all = ContributorSet::firstN(static_cast<std::uint32_t>(next.records.size())) - next.absent -
-             next.fresh;
+             next.fresh - minersOf(next);
   for (const auto& peer : present != nullptr ? present->peers() : std::vector<engine::PeerInfo>{}) {
     if (peer.state == dead || peer.state == suspect || peer.state == left) all.erase(peer.rank);
   }

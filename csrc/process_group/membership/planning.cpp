@@ -19,11 +19,9 @@ double atMost(double value, double most) { return value > 0 ? std::min(value, mo
 class Planning {
  public:
   Planning(Process& process, const ActiveGroup& active, const Meeting& met, Millis timeout)
-      : process_(process),
-        active_(active),
-        met_(met),
-        timeout_(timeout),
-        rates_(active.ring.size) {}
+      : process_(process), active_(active), met_(met), timeout_(timeout), rates_(active.ring.size) {
+    minersOf(met).forEach([&](Rank rank) { rates_[rank.value].miner = true; });
+  }
 
   std::optional<Planned> run(Measure measure) {
     if (!shareLinks() || round_trip_ < kLocalRoundTrip) return std::nullopt;
@@ -83,6 +81,7 @@ class Planning {
       const auto link = links.find(met_.records[r]);
       if (link == links.end() || met_.absent.contains(Rank{r})) continue;
       if (hosts[r] == hosts[active_.ring.rank]) continue;
+      if (rates_[r].miner && rates_[active_.ring.rank].miner) continue;  // they exchange no tensors
       direct = direct && !link->second.relayed;
       longest = std::max(longest, link->second.round_trip);
       if (!link->second.relayed) neighbours_.push_back(r);
@@ -91,7 +90,7 @@ class Planning {
                               static_cast<float>(process_.linkRate())});
     for (const auto& [rank, row] : rows) {
       rates_[rank].direct = row[0] != 0;
-      round_trip_ = std::max(round_trip_, fromSeconds(atMost(row[1], 1)));
+      if (!rates_[rank].miner) round_trip_ = std::max(round_trip_, fromSeconds(atMost(row[1], 1)));
       setRate(rank, row[2]);
     }
     return !rows.empty();

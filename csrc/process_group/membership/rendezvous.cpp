@@ -313,6 +313,16 @@ std::vector<std::uint32_t> hostsOf(const Meeting& met) {
   return out;
 }
 
+ContributorSet minersOf(const Meeting& met) {
+  const auto members =
+      ContributorSet::firstN(static_cast<std::uint32_t>(met.records.size())) - met.absent;
+  ContributorSet miners;
+  members.forEach([&](Rank rank) {
+    if (control::isMiner(met.records[rank.value])) miners.insert(rank);
+  });
+  return miners == members ? ContributorSet{} : miners;
+}
+
 bool onOneHost(const Meeting& met) {
   std::optional<std::uint64_t> host;
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {

@@ -40,6 +40,8 @@ bool onOneHost(const Meeting& met);
 bool areNear(const Meeting& met);
 // A number per rank; equal ones share a host. Who is not there has one of its own.
 std::vector<std::uint32_t> hostsOf(const Meeting& met);
+// A group that consists of miners has no roles.
+ContributorSet minersOf(const Meeting& met);
 
 // torch's agents restart all ranks or none, and keep the store.
 bool allStartAnew();

@@ -27,6 +27,10 @@ tls::Key keyFrom(Text bytes) {
   return key;
 }
 
+py::tuple termsOf(const tls::Ticket& ticket) {
+  return py::make_tuple(ticket.serial, ticket.first_slot, ticket.slots, ticket.miner, ticket.name);
+}
+
 void bindKeys(py::module_& m) {
   m.def("public_key", [](Text seed) { return pythonBytes(tls::publicKey(keyFrom(seed))); });
   m.def("sign", [](Text seed, Text message) {
@@ -36,14 +40,26 @@ void bindKeys(py::module_& m) {
     return tls::verify(keyFrom(key), rawOf(message), rawOf(signature));
   });
   m.def("issue_ticket", [](Text owner, Text key, std::uint64_t serial, std::uint16_t first,
-                           std::uint16_t slots) {
-    return pythonBytes(tls::issueTicket(keyFrom(owner), {keyFrom(key), serial, first, slots}));
+                           std::uint16_t slots, bool miner, Text name) {
+    return pythonBytes(
+        tls::issueTicket(keyFrom(owner), {keyFrom(key), serial, first, slots, miner, name}));
   });
   m.def("read_ticket", [](Text owner, Text bytes) {
     const auto ticket = tls::readTicket(keyFrom(owner), rawOf(bytes));
     if (!ticket) throw py::value_error("papilio: the ticket is not signed by the job's owner");
-    return py::make_tuple(ticket->serial, ticket->first_slot, ticket->slots);
+    return termsOf(*ticket);
   });
+  m.def("make_proof", [](Text owner, Text ticket, Text ticket_seed, Text seed) {
+    return pythonBytes(
+        tls::makeIdentity(keyFrom(owner), rawOf(ticket), keyFrom(ticket_seed), keyFrom(seed))
+            .proof);
+  });
+  m.def("check_proof", [](Text owner, Text key, Text proof) {
+    const auto member = tls::checkProof(keyFrom(owner), keyFrom(key), rawOf(proof));
+    if (!member) throw py::value_error("papilio: the key has no invitation from the job's owner");
+    return termsOf(member->ticket);
+  });
+  m.def("is_miner", &control::isMiner);
 }
 
 class Network {
@@ -117,12 +133,13 @@ py::list linkList(const Network& network) {
     py::dict entry("record"_a = record, "state"_a = link.state, "why"_a = link.why,
                    "relayed"_a = link.relayed, "address"_a = link.address,
                    "observed"_a = link.observed, "addresses"_a = link.addresses,
-                   "rtt"_a = toSeconds(link.round_trip));
+                   "rtt"_a = toSeconds(link.round_trip), "received"_a = link.received);
     if (link.member) {
       entry["key"] = pythonBytes(link.member->key);
       entry["serial"] = link.member->ticket.serial;
       entry["first_slot"] = link.member->ticket.first_slot;
       entry["slots"] = link.member->ticket.slots;
+      entry["name"] = link.member->ticket.name;
     }
     out.append(std::move(entry));
   }

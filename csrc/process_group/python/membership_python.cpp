@@ -232,6 +232,8 @@ void bindMembership(
       .def(
           "_is_awaited", [](Backend& b) { return b.group()->isAwaited(); }, Unlocked())
       .def("_reserve_for", [](Backend& b, pthread_t thread) { b.policy().reserveFor(thread); })
+      .def(
+          "_expel", [](Backend& b, std::uint8_t rank) { b.group()->expel(Rank{rank}); }, Unlocked())
       .def("_boundary", &boundary)
       .def("_begin", &beginWith, py::arg("view"))
       .def("_install", &install, py::arg("view"))

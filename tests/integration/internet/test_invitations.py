@@ -9,7 +9,7 @@ from cluster import free_port
 from paths import TESTS
 from volunteers import own_job
 
-from papilio import invite, revoke, run
+from papilio import _native, invite, revoke, run
 from papilio._internet import addresses, invitation, owner, revocations
 from papilio._internet.folder import JobFolder, RankLock
 from papilio._internet.greeting import Greeting
@@ -53,6 +53,40 @@ def test_the_files_of_format_1_stay_readable(home):
     assert folder.member_seed(0).hex() in next(RELEASED.rglob("member-0.key")).read_text()
 
 
+def test_the_files_of_format_2_stay_readable(home, capsys):
+    released = RELEASED.with_name("format-2")
+    anna = invitation.read(released / "anna.invite")
+    assert (anna.serial, anna.ranks, anna.miner, anna.name) == (1, range(1, 2), True, "anna")
+    shutil.copytree(released / "state", home)
+    (home / "owner/default.key").chmod(0o600)
+    assert invite.main(["--list"]) == 0
+    assert capsys.readouterr().out.splitlines()[1].split() == ["1", "rank", "1", "miner", "anna"]
+
+
+def test_the_owner_signs_the_role_and_only_a_role_needs_format_2(home):
+    own_job()
+    for name, flags, expected in [
+        ("anna", [], (1, False, "")),
+        ("ben", ["--role", "validator"], (2, False, "ben")),
+        ("cleo", ["--role", "miner"], (2, True, "cleo")),
+    ]:
+        one = invited(name, *flags)
+        assert (invitation._decode(one.text)[0], one.miner, one.name) == expected
+        assert f'"format": {expected[0]}' in (home / "owner/default.key").read_text()
+    promoted = one.ticket.replace(b"\1\4\0cleo", b"\0\4\0cleo")
+    with pytest.raises(ValueError, match="not signed"):
+        _native.load().read_ticket(one.owner, promoted)
+
+
+def test_miners_need_a_short_name_and_a_job_without_pickle():
+    job = own_job()
+    with pytest.raises(ValueError, match="at most 64 bytes"):
+        job.invite("é" * 33, 1, "miner")
+    job.allow_pickle = True
+    with pytest.raises(ValueError, match="run code on the validators"):
+        job.invite("anna", 1, "miner")
+
+
 TRIPS = {
     "notepad": SAMPLE.replace("\n", " \r\n").encode("utf-8-sig"),
     "powershell": SAMPLE.encode("utf-16"),
@@ -83,7 +117,7 @@ def test_other_faults_are_named():
         ("", "no invitation"),
         (bytes(range(256)), "no invitation"),
         (SAMPLE + invited("anna").text, "2 invitations"),
-        (invitation._encode(b"\2" + data[1:]), "format 2, which needs a newer"),
+        (invitation._encode(b"\3" + data[1:]), "format 3, which needs a newer"),
         (invitation._encode(data.replace(b"false", b"true")), "changed after its owner signed"),
     ]:
         with pytest.raises(ValueError, match=words):
@@ -132,7 +166,7 @@ def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
     for changed, words in [
         (text[:50], "corrupted"),
         (text.replace('"slots": 4', '"slots": 5'), "corrupted"),
-        (text.replace('"format": 1', '"format": 2'), "newer Papilio"),
+        (text.replace('"format": 1', '"format": 3'), "newer Papilio"),
     ]:
         key.write_text(changed)
         assert words in refusal()

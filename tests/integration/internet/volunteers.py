@@ -117,9 +117,9 @@ class Volunteers(contextlib.ExitStack):
         founder.says("papilio invite")
         return founder
 
-    def invite(self, name, ranks=1):
+    def invite(self, name, ranks=1, role=""):
         with owner.edit("default") as job:
-            (self.folder / name).write_text(job.invite(name, ranks).text)
+            (self.folder / name).write_text(job.invite(name, ranks, role).text)
         (self.folder / name).chmod(0o600)
         return self.folder / name
 

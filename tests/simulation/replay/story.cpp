@@ -91,8 +91,8 @@ Line Story::operator()(Call<&Machine::onPlan>, Time, Seq from, const LinkPlan& p
 Line Story::operator()(Call<&Machine::onExpendable>, bool yes) const {
   return {yes ? "can do without a stopped rank" : "needs all ranks", std::nullopt, true};
 }
-Line Story::operator()(Call<&Machine::onBallot>, Time, bool waits) const {
-  return {waits ? "waits for words on the next view" : "", std::nullopt, true};
+Line Story::operator()(Call<&Machine::onBallot>, Time, const ContributorSet& awaited) const {
+  return {awaited.empty() ? "" : "waits for words on the next view", std::nullopt, true};
 }
 Line Story::operator()(Call<&Machine::cancel>, Time, Seq seq, ErrorKind kind,
                        const std::string& why) const {
@@ -108,6 +108,9 @@ Line Story::operator()(Call<&Machine::ban>, Time, Rank rank, std::optional<Durat
 }
 Line Story::operator()(Call<&Machine::unban>, Time, Rank rank) const {
   return {"ends the ban of rank " + text(rank), std::nullopt, false};
+}
+Line Story::operator()(Call<&Machine::expel>, Time, Rank rank) const {
+  return {"evicts rank " + text(rank), std::nullopt, false};
 }
 Line Story::operator()(Call<&Machine::judge>, Time, Rank from, const DataHeader& header) const {
   return {"<= " + text(from) + " " + sim::words(header), header.seq, true};

@@ -26,7 +26,7 @@ struct Story {
   Line operator()(Call<&Machine::onBusyLimit>, Time, Duration limit) const;
   Line operator()(Call<&Machine::onPlan>, Time, Seq from, const LinkPlan& plan) const;
   Line operator()(Call<&Machine::onExpendable>, bool yes) const;
-  Line operator()(Call<&Machine::onBallot>, Time, bool waits) const;
+  Line operator()(Call<&Machine::onBallot>, Time, const ContributorSet& awaited) const;
   Line operator()(Call<&Machine::enterAllreduce>, Time, Seq seq, const RoundShape& shape, Duration,
                   const fault::HostShare& host) const;
   Line operator()(Call<&Machine::enterStrict>, Time, Seq seq, const fault::StrictSpec& spec,
@@ -40,6 +40,7 @@ struct Story {
   Line operator()(Call<&Machine::ban>, Time, Rank rank, std::optional<Duration> term,
                   const std::string& why) const;
   Line operator()(Call<&Machine::unban>, Time, Rank rank) const;
+  Line operator()(Call<&Machine::expel>, Time, Rank rank) const;
   Line operator()(Call<&Machine::judge>, Time, Rank from, const DataHeader& header) const;
   Line operator()(Call<&Machine::onAccepted>, Time, Rank from, const DataHeader& header,
                   bool intact) const;

@@ -212,7 +212,7 @@ TEST(Machine, WhoIsSilentInABallotGoesThoughNobodyIsInARound) {
   settings.returns = true;
   Machine chair(settings);
   chair.begin(Time{1s}, {});
-  chair.onBallot(Time{1s}, true);
+  chair.onBallot(Time{1s}, only(Rank{1}));
   for (Time now{1s}; now <= Time{1s} + settings.patience; now += 50ms) chair.tick(now);
   EXPECT_EQ(chair.roster().in(), only(Rank{0}));
 }

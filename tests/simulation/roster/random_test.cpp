@@ -48,6 +48,14 @@ void befall(World& world, Random& random, std::uint32_t size, const Job& job, st
   }
 }
 
+void addMiners(Job& job, Random& random) {
+  const std::uint32_t validators = 1 + random.rank(4);
+  job.size = validators + 1 + random.rank(4);
+  while (job.miners.count() < job.size - validators) job.miners.insert(Rank{random.rank(job.size)});
+  job.hierarchical = job.shares = false;
+  if (!job.hosts.empty()) job.hosts.resize(job.size);
+}
+
 struct Played {
   std::unique_ptr<World> world;
   bool calm = false;  // nothing that anybody had to talk about
@@ -55,7 +63,8 @@ struct Played {
   std::size_t faults = 0;
 };
 
-Played play(std::uint64_t seed, bool tells, bool views = false, bool congested = false) {
+Played play(std::uint64_t seed, bool tells, bool views = false, bool congested = false,
+            bool roles = false) {
   Random random(seed);
   Job job;
   job.size = static_cast<std::uint32_t>(random.between(2, 6));
@@ -72,14 +81,21 @@ Played play(std::uint64_t seed, bool tells, bool views = false, bool congested =
     job.views = job.returns = true;
     job.depth = 1;
   }
+  if (roles) addMiners(job, random);
   Played out;
   out.world = std::make_unique<World>(job, random.bits(), tells);
   out.faults = random.between(0, 4);
-  out.calm = out.faults == 0 && job.damage == 0;
+  out.calm = out.faults == 0 && job.damage == 0 && !(roles && job.mixed);
   out.story = std::to_string(job.size) + " ranks; ";
   for (std::size_t i = 0; i < out.faults; ++i) {
     befall(*out.world, random, job.size, job, out.story);
   }
+  job.miners.forEach([&, &world = *out.world](Rank miner) {
+    const bool lies = random.chance(0.3);
+    out.story += (lies ? "liar " : "miner ") + std::to_string(miner.value) + "; ";
+    if (lies) world.after(random.upTo(60ms), [&world, miner] { world.lie(miner); });
+    out.calm = out.calm && !lies;
+  });
   if (congested) {  // from any moment on: then nobody can be sure whose link it is
     World& world = *out.world;
     for (std::uint32_t r = 0; r < job.size; ++r) world.blame(Rank{r});
@@ -95,14 +111,16 @@ Played play(std::uint64_t seed, bool tells, bool views = false, bool congested =
   return out;
 }
 
-void playMany(bool views, bool congested = false) {
+void playMany(bool views, bool congested = false, bool roles = false) {
   const std::uint64_t only = fromEnvironment("PAPILIO_ROSTER_SEED", 0);
-  const std::uint64_t many = fromEnvironment("PAPILIO_ROSTER_JOBS", 3000) / (congested ? 5 : 1);
+  const std::uint64_t many = fromEnvironment("PAPILIO_ROSTER_JOBS", 3000) / (congested ? 5
+                                                                             : roles   ? 3
+                                                                                       : 1);
   const std::uint64_t jobs = only != 0 ? 1 : many;
   std::uint64_t failed = 0, returned = 0, changed = 0;
   for (std::uint64_t i = 0; i < jobs; ++i) {
     const std::uint64_t seed = only != 0 ? only : fromEnvironment("PAPILIO_ROSTER_FIRST", 1) + i;
-    const Played played = play(seed, only != 0, views, congested);
+    const Played played = play(seed, only != 0, views, congested, roles);
     const World& world = *played.world;
     changed += world.changedView() ? 1 : 0;
     returned += world.returned();
@@ -122,6 +140,8 @@ void playMany(bool views, bool congested = false) {
 TEST(Random, AllGetTheSameWhoeverFails) { playMany(false); }
 TEST(Random, AllEnterTheSameViewWhoeverFails) { playMany(true); }
 TEST(Random, AllGetTheSameBehindAFullLinkWhoeverFails) { playMany(false, true); }
+TEST(Random, AllGetTheSameWhateverMinersSay) { playMany(false, false, true); }
+TEST(Random, AllEnterTheSameViewWhateverMinersSay) { playMany(true, false, true); }
 
 // A rank wakes that was frozen for several patiences, and whom it had held up has not moved yet.
 TEST(Random, NobodyGoesForOneThatWakes) {

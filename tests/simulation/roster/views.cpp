@@ -20,7 +20,7 @@ bool World::vote(Rank rank) {
            [this, rank, to, word = *ballot.word()] { nodes_[to.value].ballot->hear(rank, word); });
     });
   }
-  node.machine->onBallot(clock(rank), !ballot.lacks().empty());
+  node.machine->onBallot(clock(rank), ballot.lacks());
   const bool at_boundary = !node.computing && node.next == node.finished + 1;
   const auto boundary = ballot.at(node.finished);
   if (!at_boundary || !boundary || done(rank) || !alive(rank)) return false;

@@ -47,11 +47,13 @@ World::World(Job job, std::uint64_t seed, bool tells)
     settings.returns = job_.returns;
     settings.busy_limit = job_.busy_limit;
     settings.returned = job_.returned;
+    settings.miners = job_.miners;
     settings.expendable = seed % 2 == 0;
     nodes_[r].machine = std::make_unique<Machine>(settings);
     nodes_[r].machine->begin(Time{1h}, job_.hosts);
     if (job_.views)
-      nodes_[r].ballot.emplace(Rank{r}, ContributorSet::firstN(job_.size), Quorum::live);
+      nodes_[r].ballot.emplace(Rank{r}, ContributorSet::firstN(job_.size), Quorum::live,
+                               job_.miners);
   }
 }
 
@@ -90,7 +92,7 @@ ChunkIndex World::inTensor(Rank rank, Seq seq, ChunkIndex part) const {
 }
 
 Layout World::layoutOf(const RoundShape& shape, Seq seq) const {
-  return Layout::of(shape, job_.size, seq, {}, false,
+  return Layout::of(shape, job_.size, seq, job_.miners, false,
                     job_.plans != nullptr ? job_.plans->at(seq) : nullptr);
 }
 
@@ -295,6 +297,7 @@ void World::perform(Rank me, const effect::Reduce& e) {
   Node& node = nodes_[me.value];
   const SchemaHash schema = schemaOf(shapeOf(me, e.seq), {}, ViewNumber{1});
   const Word mine = node.machine->word(e.seq, chunkOf(e.part));
+  if (job_.miners.contains(me) && mine.shape.kind != OpKind::gather) fail("a miner reduces");
   std::int64_t sum = 0;
   Made made{me, {}, 0, {}};
   e.from.forEach([&](Rank from) {
@@ -332,10 +335,13 @@ void World::perform(Rank me, const effect::Forget& e) {
 
 void World::perform(Rank me, const effect::SendControl& e) {
   ++controls_;
-  say(me, "-> " + std::to_string(e.to.value) + " " + describe(e.body));
-  send(me, e.to, std::nullopt, [this, me, to = e.to, body = e.body] {
-    nodes_[to.value].machine->control(clock(to), me, body);
-  });
+  ControlBody body = e.body;
+  if (auto* status = std::get_if<Status>(&body); status != nullptr && liars_.contains(me)) {
+    *status = falsified(*status);
+  }
+  say(me, "-> " + std::to_string(e.to.value) + " " + describe(body));
+  send(me, e.to, std::nullopt,
+       [this, me, to = e.to, body] { nodes_[to.value].machine->control(clock(to), me, body); });
 }
 
 void World::perform(Rank me, const effect::Waits& e) {
@@ -344,6 +350,7 @@ void World::perform(Rank me, const effect::Waits& e) {
 
 void World::perform(Rank me, const effect::Lost& e) {
   say(me, "goes on without " + listed(e.ranks) + " (" + papilio::name(e.why) + ")");
+  if (e.why == Reason::diverged) diverged_ = diverged_ | e.ranks;
   e.ranks.forEach([&](Rank rank) {
     const bool went_on = e.why == Reason::left && nodes_[rank.value].view;
     if (!guilty(rank) && !went_on) {
@@ -387,6 +394,9 @@ void World::perform(Rank me, const effect::Finish& e) {
       if (sums(shape.kind) && !guilty(rank) && !guilty(me) && !job_.views)
         fail(name(me) + " returns without the data of " + name(rank));
     });
+    const Rank owner = layoutOf(shape, e.seq).owner(part);
+    if (!made.from.contains(owner) && !guilty(owner) && !guilty(me) && !job_.views)
+      fail(name(me) + " returns a substitute for " + name(owner));
     returned.values[part] = value;
     node.memory.erase(it);
   }
@@ -405,9 +415,12 @@ bool agree(const std::map<ChunkIndex, std::int64_t>& one,
 }
 }  // namespace
 
-// With half of them in trouble nobody can tell who it is.
+// With half of the validators in trouble nobody can tell who it is. A validator's trouble may cost
+// a miner its place, but no number of miners may harm another rank.
 bool World::guilty(Rank rank) const {
-  return guilty_.contains(rank) || 2 * guilty_.size() >= job_.size;
+  const std::uint32_t troubled = (guilty_ - job_.miners).count();
+  if (job_.miners.contains(rank) && troubled > 0) return true;
+  return guilty_.contains(rank) || 2 * troubled >= job_.size - job_.miners.count();
 }
 
 bool World::done(Rank rank) const {

@@ -37,6 +37,7 @@ struct Job {
   ContributorSet returned{};
   bool views = false;  // a boundary follows each round; the job ends where the next view begins
   const LinkPlans* plans = nullptr;
+  ContributorSet miners{};
   double damage = 0;  // of data messages
 };
 
@@ -57,6 +58,8 @@ class World {
   // All its links take that long for 256 KiB, and are full: packets are lost, and what is behind
   // one waits for it, up to `stall`. So messages come late and in bursts, on both lanes.
   void congest(Rank rank, Duration chunk, Duration stall);
+  void lie(Rank miner);                 // it forges messages from now on
+  void withhold(Rank rank, Rank from);  // its data no longer arrives there
   void after(Duration delay, std::function<void()> action) {
     queue_.after(delay, std::move(action));
   }
@@ -75,6 +78,8 @@ class World {
   Duration longest(Rank rank) const { return nodes_[rank.value].longest; }
   bool in(Rank rank) const { return alive(rank) && !nodes_[rank.value].machine->out(); }
   bool done(Rank rank) const;
+  bool succeeded(Rank rank) const { return in(rank) && !nodes_[rank.value].failed; }
+  const ContributorSet& diverged() const { return diverged_; }  // evicted for that reason
   Rank random() { return Rank{random_.rank(job_.size)}; }
 
  private:
@@ -137,6 +142,9 @@ class World {
   // With so many bytes of payload on the data lane; nothing: a control message.
   void send(Rank from, Rank to, std::optional<std::uint64_t> data, std::function<void()> arrives);
   void giveSignsOfLife();
+  ContributorSet anyRanks();
+  Status falsified(Status status);
+  void forge(Rank miner, Rank to);
   void breaks(Rank a, Rank b);
   void perform(Rank me, const effect::SendWord& e);
   void perform(Rank me, const effect::SendAnswer& e);
@@ -159,7 +167,7 @@ class World {
   bool tells_;
   std::vector<Node> nodes_;
   std::vector<Link> links_;
-  std::set<Rank> guilty_;
+  ContributorSet guilty_, liars_, diverged_;
   std::vector<std::string> violations_, lines_;
   std::uint64_t controls_ = 0, returned_ = 0;
 };

@@ -12,11 +12,11 @@ namespace {
 using papilio::testing::pattern;
 using ::testing::HasSubstr;
 
-tls::Identity invitation(std::uint64_t serial, std::byte job = {}) {
+tls::Identity invitation(std::uint64_t serial, std::byte job = {}, bool miner = false) {
   const tls::Key owner{job}, ticket = tls::randomSeed();
   return tls::makeIdentity(tls::publicKey(owner),
-                           tls::issueTicket(owner, {tls::publicKey(ticket), serial, 0, 1}), ticket,
-                           tls::randomSeed());
+                           tls::issueTicket(owner, {tls::publicKey(ticket), serial, 0, 1, miner}),
+                           ticket, tls::randomSeed());
 }
 
 // A member's number is its process, its serial number, and its PeerId everywhere.
@@ -89,6 +89,19 @@ TEST(Links, EverythingArrivesOnceAndInOrderAcrossResets) {
     }
     EXPECT_GE(server.plane->counters().resumed, 3u);
     EXPECT_EQ(home.seen.ups.size() + server.seen.ups.size(), 2u);
+  }
+}
+
+TEST(Links, AMinerWhoseRecordHidesItsRoleGetsNoLink) {
+  for (const bool honest : {true, false}) {
+    Volunteer validator(1), miner(2, [&](Config& config) {
+      tls::Identity identity = invitation(2, {}, true);
+      identity.miner = identity.miner && honest;
+      config.identity = identity;
+    });
+    EXPECT_EQ(isMiner(miner.record()), honest);
+    EXPECT_EQ(validator.dial(miner).record.empty(), !honest);
+    EXPECT_EQ(miner.dial(validator).record.empty(), !honest);
   }
 }
 

@@ -12,6 +12,14 @@ namespace {
 
 MemberRate mbit(double rate, bool direct = true) { return {true, direct, rate * 125'000}; }
 
+TEST(LinkPlan, AMinerGetsNoShareHoweverGoodItsLink) {
+  std::array members{mbit(1000), mbit(10, false), mbit(10, false)};
+  members[0].miner = true;
+  const LinkPlan plan = makePlan(members, 50ms);
+  EXPECT_EQ(plan.share(Rank{0}), 0);
+  EXPECT_EQ(plan.share(Rank{1}), 0.5);
+}
+
 TEST(LinkPlan, TheSlowestMemberOnlySendsAndReceivesItsOwnTensor) {
   const LinkPlan plan = makePlan(std::array{mbit(1000), mbit(100), mbit(50), mbit(10)}, 40ms);
   EXPECT_NEAR(plan.share(Rank{0}), 99.0 / 108, 1e-4);

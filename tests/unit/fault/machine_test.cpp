@@ -38,6 +38,33 @@ TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
   EXPECT_EQ(machine.judge(Time{1s}, maker, right), fault::Admission::apply);
 }
 
+TEST(Machine, AMinerSpeaksOnlyForItselfAndWithTheWeightOne) {
+  MachineConfig config;
+  config.size = 3;
+  config.options.miners = only(Rank{2});
+  Machine machine(config);
+  machine.begin(Time{1s}, {});
+  DataHeader plain;
+  plain.type = MessageType::contribution;
+  plain.seq = Seq{2};
+  plain.view = config.view;
+  plain.shape.numel = 10;
+  plain.schema = schemaOf(plain.shape, config.group, config.view);
+  plain.payload_bytes = 40;
+  plain.weight = 1;
+  DataHeader heavy = plain, of_many = plain, result = plain;
+  heavy.weight = 1000;
+  of_many.flags = kOfHost;
+  of_many.contributors = result.contributors = ContributorSet::firstN(3);
+  result.type = MessageType::result;
+  result.flags = kPassedOn;
+  EXPECT_EQ(machine.judge(Time{1s}, Rank{2}, plain), Admission::keep);
+  for (const DataHeader& header : {heavy, of_many, result}) {
+    EXPECT_NE(machine.judge(Time{1s}, Rank{1}, header), Admission::drop);
+    EXPECT_EQ(machine.judge(Time{1s}, Rank{2}, header), Admission::drop);
+  }
+}
+
 // A sum that was asked for before must not go into the tensor: the report calls that chunk local.
 TEST(Machine, ACallThatIsCancelledTakesNoResult) {
   RoundShape shape;

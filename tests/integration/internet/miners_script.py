@@ -1,0 +1,74 @@
+"""One validator and two miners that collude: ``miners_script.py FOLDER``. Slot 1 is empty."""
+
+import pathlib
+import sys
+import threading
+
+import torch
+import torch.distributed as dist
+
+import papilio
+from papilio import _native
+from papilio._elastic import exchange, live, roles
+from papilio._groups import _backend
+
+dist.init_process_group("papilio")
+rank, backend, native = dist.get_rank(), _backend(), _native.load()
+assert roles.miners(backend) == {2, 3}
+
+signatures = exchange.gather_bytes(backend, roles.sign(backend, b"test"))
+if rank == 0:
+    ben = roles.identity(backend, 3)
+    assert (ben.id, ben.name) == ("invitation 3", "ben")
+    assert native.verify(ben.key, b"test", signatures[3])
+assert exchange.gather_bytes(backend, bytes(rank), limit=2) == {0: b"", 2: bytes(2), 3: b""}
+
+
+def values(of):
+    return torch.arange(500_000.0) + of
+
+
+pieces = [values(-1) for _ in range(5)]
+dist.all_gather(pieces, values(rank))
+assert all(map(torch.equal, pieces, map(values, (0, 0, 2, 3, 0)))), "only validators substitute"
+for root in (0, 3):
+    dist.broadcast(tensor := values(rank), root)
+    assert torch.equal(tensor, values(root))
+    pieces = [values(-1) for _ in range(5)]
+    dist.gather(values(rank), pieces if rank == root else None, root)
+    assert rank != root or all(torch.equal(pieces[r], values(r)) for r in (0, 2, 3))
+
+dist.barrier()
+while rank != 3 and not backend._is_awaited():  # all must notice that a miner has begun
+    threading.Event().wait(0.01)
+assert list(exchange.gather(backend)) == [0, 2, 3]
+
+saved = pathlib.Path(sys.argv[1], f"saved{rank}")
+if rank != 0:
+    (saved / "000009-step-90").mkdir(parents=True)
+    papilio.ban(0)
+layer = torch.nn.Linear(5, 1, bias=False, dtype=torch.float64)
+torch.nn.init.zeros_(layer.weight)
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD(model.parameters(), lr=1, maximize=True)
+job = papilio.attach(model, optimizer, checkpoint=saved)
+own = torch.eye(5, dtype=torch.float64)[rank]
+
+
+def train():
+    optimizer.zero_grad()
+    model(own).backward()
+    optimizer.step()
+
+
+for step in job.steps(6):
+    train()
+    if step == 5 and rank != 0:
+        layer.weight.data.fill_(7)
+print("weights", [round(weight, 6) for weight in layer.weight[0].tolist()], flush=True)
+
+if rank != 3:
+    live.memberships[backend._number].bar(["invitation 3"])
+for _ in job.steps(10**6):
+    threading.Event().wait(0.05)
+    train()
