@@ -150,7 +150,7 @@ class Agreement:
         miners, reports = roles.miners(self._backend), {}
         packed = zlib.compress(lines.encode(own)) if own else b""
         longest = lines.LONGEST_LINE // (2 * self._backend.size())
-        for rank, data in exchange.gather_bytes(self._backend, packed).items():
+        for rank, data in exchange.gather_bytes(self._backend, packed, limit=0).items():
             if rank in miners:
                 continue
             with contextlib.suppress(ValueError, zlib.error):

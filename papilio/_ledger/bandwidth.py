@@ -59,8 +59,8 @@ class Meter:
 
     def measure(
         self, members: Mapping[int, str], validators: list[int], accounts: Mapping[str, Account]
-    ) -> dict[int, float] | None:
-        """A collective. Returns the rates that this rank saw, or None if nobody has measured."""
+    ) -> dict[int, float]:
+        """A collective. Returns the rates that this rank has observed, if any were due."""
         backend, me = self._backend, self._backend.rank()
         due = time.monotonic() > self._measured + _PAUSE
         pairs = choose_pairs(members, validators, accounts, due)
@@ -68,7 +68,7 @@ class Meter:
         chosen = next((rows[rank] for rank in validators if rank in rows), [])
         pairs = {rank: int(to) for rank, to in enumerate(chosen) if rank in rows and to in rows}
         if not pairs:
-            return None
+            return {}
         records, rates = backend._membership()["records"], {}
         self._measured = time.monotonic()
         sender = next((rank for rank, observer in pairs.items() if observer == me), None)

@@ -93,42 +93,37 @@ class Ledger:
     def close_window(
         self,
         step: int,
-        samples: Mapping[int, int] | None,
+        samples: Mapping[int, int],
         audits: Sequence[Audit],
         convicted: Mapping[int, str],
-    ) -> bool:
-        """A collective that adds a line. Returns True if it has paused to measure links.
-
-        ``samples`` is None on a rank that has missed a part of the window.
-        """
+    ) -> None:
+        """A collective that adds a line. It sometimes pauses to measure links."""
         backend, agreement = self._backend, self._agreement
         if not (found := agreement.catch_up()):
-            return False
+            return
         head, present = found
         self.on_view()
         miners = roles.miners(backend)
         validators = [rank for rank in present if rank not in miners and rank not in convicted]
-        rates = None
+        rates = {}
         if backend._plan():
             ids = {r: roles.identity(backend, r).id for r in present if r not in convicted}
             rates = self._meter.measure(ids, validators, agreement.chain.tally.accounts)
         report = None
         if backend.rank() in validators:
             own = roles.identity(backend, backend.rank())
-            seen = self._observations(present, samples or {}, audits, convicted, rates or {})
+            seen = self._observations(present, samples, audits, convicted, rates)
             report = {
                 "id": own.id,
                 "rank": backend.rank(),
                 "key": own.key.hex(),
                 "proof": self._proof.hex(),
                 "step": _whole(step),
-                "whole_window": samples is not None,
                 "members": [member for member in seen if member["id"] != own.id],
             }
         agreement.add_line(head, report)
         self._save()
         self._publish()
-        return rates is not None
 
     def close(self) -> None:
         deadline = time.monotonic() + _LAST_SAVE

@@ -41,7 +41,6 @@ _REPORT = {
     "key": _KEY,
     "proof": _BYTES,
     "step": int,
-    "whole_window": bool,
     "members": [_MEMBER],
 }
 _LINE = {
@@ -152,11 +151,11 @@ def _check_author(owner: str, key: str, proof: str, rank: int, member: str) -> N
         terms = _native.load().check_proof(*map(bytes.fromhex, (owner, key, proof)))
     except ValueError:
         raise ValueError(f"the job's owner has not invited the key of rank {rank}") from None
-    serial, first, slots, miner, _ = terms
+    serial, first, slots, miner, name = terms
     if miner or not first <= rank < first + slots:
         raise ValueError(f"its signer is not invited as a validator with rank {rank}")
-    # Under a false id, a validator could report on itself. Jobs without invitations use serial 0.
-    if member != f"invitation {serial}" and (serial, member) != (0, f"rank {rank}"):
+    # Under a false id, a validator could report on itself.
+    if member != f"invitation {serial}" and not member == name == f"rank {rank}":
         raise ValueError(f"rank {rank} has signed it under another member's id")
 
 

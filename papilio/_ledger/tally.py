@@ -105,23 +105,21 @@ class Tally:
         for (member, rank), some in observations.items():
             account = self.accounts.setdefault(member, Account())
             account.ranks.add(rank)
-            others = [report for report in reports if report["id"] != member]
-            self._add_work(account, some, others)
+            self._add_work(account, some, sum(report["id"] != member for report in reports))
             self._add_link(account, some)
 
     def _add_work(
-        self, account: Account, observations: list[tuple[Report, dict]], others: list[Report]
+        self, account: Account, observations: list[tuple[Report, dict]], voters: int
     ) -> None:
         account.name = statistics.mode(seen["name"] for _, seen in observations)
-        # A validator that has seen the whole window and omits the member reports no samples.
-        counts = {report["rank"]: 0 for report in others if report["whole_window"]}
-        counts |= {by["rank"]: seen["samples"] for by, seen in observations if by["whole_window"]}
-        account.samples += statistics.median_low(list(counts.values()) or [0])
+        # A validator that omits the member has seen none of its samples.
+        counts = [seen["samples"] for _, seen in observations] + [0] * (voters - len(observations))
+        account.samples += statistics.median_low(counts)
         audits = [audit for _, seen in observations for audit in seen["audits"]]
         account.audits += len(audits)
         account.failed_audits += sum(not audit["passed"] for audit in audits)
         reasons = [seen["convicted"] for _, seen in observations if seen["convicted"] is not None]
-        if account.convicted_at is None and 2 * len(reasons) > len(others):
+        if account.convicted_at is None and 2 * len(reasons) > voters:
             account.convicted_at, account.reason = self.step, statistics.mode(reasons)
 
     @staticmethod

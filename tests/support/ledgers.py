@@ -36,7 +36,6 @@ def report(author, *members, owner=OWNER, miner=False, **fields):
         "key": key.hex(),
         "proof": native.make_proof(native.public_key(owner), ticket, seed, seed).hex(),
         "step": 50,
-        "whole_window": True,
         "members": members,
     } | fields
 

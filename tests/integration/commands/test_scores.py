@@ -72,11 +72,6 @@ def test_a_member_cannot_vouch_for_itself(run):
     assert column(outcome, "id") == ["invitation 1"]
 
 
-def test_a_validator_that_has_just_joined_lowers_no_count(run):
-    lines = signed([report(0, seen(2)), report(1, seen(2, 0), whole_window=False)])
-    assert column(run(lines, "--json"), "samples") == [100]
-
-
 def test_every_edited_value_is_refused_even_in_the_last_line(run):
     *before, last = three_lines()
     places = [match.end() - 1 for match in re.finditer(r"\w+", last)]
