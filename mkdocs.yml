@@ -60,6 +60,7 @@ nav:
       - Run on SLURM: slurm.md
       - Run on Kubernetes: kubernetes.md
       - Train over the internet: internet.md
+      - Train over slow links: diloco.md
       - Validate members: validation.md
       - Score members: scores.md
       - Use RDMA: rdma.md
@@ -78,6 +79,7 @@ nav:
       - Messages: messages.md
       - Benchmarks: benchmarks.md
       - Internet measurements: internet-results.md
+      - DiLoCo measurements: diloco-results.md
       - Fault test results: results.md
   - Design:
       - Algorithms: algorithms.md
