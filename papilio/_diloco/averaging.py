@@ -9,9 +9,11 @@ from typing import NamedTuple
 from papilio._diloco.handoff import Offer
 from papilio._diloco.job import OuterJob
 from papilio._diloco.records import Round
-from papilio._elastic import exchange
+from papilio._elastic import exchange, roles
 from papilio._elastic.judge import Evidence, Row
 from papilio._elastic.sync import synchronize
+from papilio._validation.accounts import WINDOW
+from papilio._validation.directions import Directions
 
 _LATE = "it finished no step in time"
 _IDLE = "it had no new samples"
@@ -27,6 +29,13 @@ _REMEDIES = {
     _EXCLUDED: "Its steps and their samples are discarded; check its data, or raise norm_limit",
 }
 _HISTORY = 8  # rounds for papilio top
+_MINER_LEAD = 4  # with audits, a miner counts with at most so many times a validator's work
+_LARGEST_COUNT = 1 << 40
+
+
+def bounded(value: float, most: int) -> int:
+    """A count that a miner may have reported. NaN becomes 0."""
+    return int(min(value, most)) if value > 0 else 0
 
 
 class _Entry(NamedTuple):
@@ -98,12 +107,36 @@ class Averaging:
             offer.step, offer.steps, offer.samples, offer.units, norm, digest, intact, weight, last
         )
         entries = {rank: _Entry(*row) for rank, row in self._membership.gather(own).items()}
+        trusted = roles.trusted(job.backend, entries)
+        entries = self._limit_claims(entries, trusted)
         if len({one.digest for one in entries.values()}) > 1:
             if not intact:
                 self._membership.say("this rank's outer weights are damaged; test its memory")
-            lacks = not intact and any(one.intact for one in entries.values())
+            lacks = not intact and any(one.intact for one in trusted.values())
             job.states_received += synchronize(self._membership, job.replica, lacks)
         return entries
+
+    def _limit_claims(
+        self, entries: dict[int, _Entry], trusted: dict[int, _Entry]
+    ) -> dict[int, _Entry]:
+        totals, steps, samples = self._totals, _LARGEST_COUNT, _LARGEST_COUNT
+        if self._job.settings.audit:
+            for one in trusted.values():
+                totals.most_steps = max(totals.most_steps, int(one.steps))
+                totals.most_samples = max(totals.most_samples, int(one.samples))
+            steps, samples = _MINER_LEAD * totals.most_steps, _MINER_LEAD * totals.most_samples
+            entries = {rank: one._replace(weight=one.weight > 0) for rank, one in entries.items()}
+        return entries | {
+            rank: one._replace(
+                steps=bounded(one.steps, steps),
+                samples=bounded(one.samples, samples if one.steps >= 1 else 0),
+                units=bounded(one.units, _LARGEST_COUNT),
+                norm=math.inf if math.isnan(one.norm) else one.norm,
+                weight=1,
+            )
+            for rank, one in entries.items()
+            if rank not in trusted
+        }
 
     def _judge(self, entries: dict[int, _Entry]) -> dict[int, str]:
         """Returns the members that do not count, with the reasons."""
@@ -112,7 +145,7 @@ class Averaging:
         for rank in rows.keys() & judge.excluded.keys():  # job.batches() gives them no data
             rows[rank] = rows[rank]._replace(norm=max(rows[rank].norm, math.ulp(0)))
         spoiled = dict.fromkeys(rows, Evidence(True, 0, []))
-        for text in judge.judge(rows, spoiled, ()).messages:
+        for text in judge.judge(rows, spoiled, (), roles.miners(self._job.backend)).messages:
             text = text.replace("gradient", "weight update").replace(" steps", " rounds")
             self._membership.say(text)
         reasons = {
@@ -126,6 +159,7 @@ class Averaging:
 
     def _share_schedule(self, offer: Offer, entries: dict[int, _Entry], skipped: dict) -> None:
         position, backend = self._job.position, self._job.backend
+        entries = roles.trusted(backend, entries)
         ahead = [rank for rank, one in entries.items() if one.step >= position.step]
         for rank in sorted(ahead, key=lambda rank: (-entries[rank].step, rank in skipped)):
             own = offer.schedule if rank == backend.rank() else b""
@@ -137,7 +171,16 @@ class Averaging:
         """Leaves the mean in the buffer. Returns the ranks that are missing from a part of it."""
         job, mean = self._job, sum(samples.values()) / len(samples)
         self._weights.scale(samples.get(self._membership.rank, 0) / mean)
-        chunks = exchange.average(job.backend, self._weights.buffer, job.rule.codec)
+        buffer = self._weights.buffer
+        if job.settings.audit and job.accounts:
+            # Like a random walk, progress grows with the root of the steps.
+            lengths = {rank: math.sqrt(entries[rank].steps / job.rule.every) for rank in samples}
+            scales = {rank: n / mean * lengths[rank] for rank, n in samples.items()}
+            directions = Directions(job.backend, scales, job.check.judge.peak)
+            chunks = exchange.average(job.backend, buffer, job.rule.codec, directions.clipping)
+            job.accounts.audits += directions.audits(buffer.dtype, job.position.step)
+        else:
+            chunks = exchange.average(job.backend, buffer, job.rule.codec)
         self._weights.normalize(
             chunks, {r: n / mean * entries[r].weight for r, n in samples.items()}
         )
@@ -155,6 +198,8 @@ class Averaging:
     ) -> Round:
         totals, began, sent = self._totals, self._began, self._sent
         samples = {rank: int(one.samples) for rank, one in entries.items() if rank not in skipped}
+        if self._job.accounts:
+            self._job.accounts.count(samples, steps=WINDOW)  # each round gets a line
         totals.rounds += 1
         totals.samples += sum(samples.values())
         totals.longest = int(max(one.steps for one in entries.values()))

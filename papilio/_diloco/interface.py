@@ -61,6 +61,8 @@ class DiLoCo(Attachment):
         on_round: called with each ``Round``, between two steps.
         norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
             far by this factor.
+        audit: whether to clip the members' progress, and to report in the scores if its direction
+            differs from that of the validators. Nobody is banned for that.
     """
 
     _job: OuterJob
@@ -86,9 +88,22 @@ class DiLoCo(Attachment):
         keep: int = 2,
         norm_limit: float | None = 10.0,
         busy_timeout: float = 600.0,
+        audit: bool = False,
+        ledger: str | os.PathLike | None = None,
     ) -> None:
+        if not isinstance(audit, bool):
+            raise TypeError("papilio: DiLoCo cannot recompute a member's work; pass audit=True")
         settings = Settings(
-            wait, local, False, norm_limit, busy_timeout, checkpoint, save_every, keep
+            wait,
+            local,
+            False,
+            norm_limit,
+            busy_timeout,
+            checkpoint,
+            save_every,
+            keep,
+            audit,
+            ledger=ledger,
         )
         optimizers = checked_optimizers(model, optimizer)
         rule = _checked_rule(every, codec, outer_lr, outer_momentum, group)

@@ -7,13 +7,14 @@ from typing import Any
 
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
-from papilio._elastic import companions, exchange
+from papilio._elastic import companions, exchange, roles
 from papilio._elastic.job import Job
 from papilio._elastic.settings import Settings
 from papilio._elastic.snapshot import Received, Snapshot, checksum
 from papilio._elastic.stragglers import Stragglers
 from papilio._elastic.sync import prevailing, synchronize
 from papilio._errors import Diverged
+from papilio._validation.accounts import Accounts
 
 
 class _NoStragglers(Stragglers):
@@ -86,11 +87,14 @@ class OuterJob(Job):
             with self._setting("compares_frozen"):
                 self._start_alike()
 
+    def _validation(self, accounts: Accounts) -> None:
+        """The rounds keep the accounts, because the members share no steps."""
+
     def _start_alike(self) -> None:
         """All take the weights of the first rank that has the most common setup."""
         setup = Snapshot(self.replica.runtime["setup"].state_dict()).digest()
         own: list[float] = [setup, self.replica.digest()]
-        table = self.membership.gather(own)
+        table = roles.trusted(self.backend, self.membership.gather(own))
         common = prevailing({rank: row[0] for rank, row in table.items()}, ())
         first = next(row for row in table.values() if row[0] == common)
         synchronize(self.membership, self.replica, lacks=own != first)
@@ -141,7 +145,8 @@ class OuterJob(Job):
         state = model.state_dict()
         buffers = [one for name, one in model.named_buffers() if name in state and one.numel()]
         table = membership.gather([checksum([one]) for one in buffers])
-        root = min(table, key=lambda rank: (rank in self.excluded, rank in membership.returned))
+        donors = roles.trusted(self.backend, table)
+        root = min(donors, key=lambda rank: (rank in self.excluded, rank in membership.returned))
         sums = zip(buffers, *table.values(), strict=True)
         if different := [buffer for buffer, *theirs in sums if len(set(theirs)) > 1]:
             own = Snapshot(different)

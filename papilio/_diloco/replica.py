@@ -18,6 +18,8 @@ class Totals(Record):
     rounds: int = 0
     samples: int = 0
     longest: int = 0  # the most steps that a member had in the last round
+    most_samples: int = 1  # that a validator has had in any round
+    most_steps: int = 1  # the same
     schedule: bytes = b""  # of the fastest member, at the step of the job's position
 
 

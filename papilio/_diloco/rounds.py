@@ -8,10 +8,11 @@ import threading
 import time
 from typing import NamedTuple
 
-from papilio._diloco.averaging import Averaging, Result
+from papilio._diloco.averaging import Averaging, Result, bounded
 from papilio._diloco.handoff import Handoff, Offer, Outcome, Waits
 from papilio._diloco.job import OuterJob
-from papilio._diloco.shares import Claim
+from papilio._diloco.shares import ENDLESS, Claim
+from papilio._elastic import roles
 from papilio._elastic.saver import Saver
 
 AHEAD = 4  # rounds for which a member holds data
@@ -78,9 +79,24 @@ class Rounds(threading.Thread):
             flags = (handoff.stops, handoff.saves, handoff.regroups, handoff.deals)
             return _Status(due, handoff.waits, *flags, handoff.used, kept, handoff.end)
 
-    def _meet(self) -> Outcome:
+    def _gather(self) -> dict[int, _Status]:
+        """A miner can neither end the loop or the epoch, nor use data that it does not hold."""
         rows = self._membership.gather(self._status())
-        table = {rank: _Status(*map(int, row)) for rank, row in rows.items()}
+        table = {r: _Status(*(bounded(one, ENDLESS) for one in row)) for r, row in rows.items()}
+        trusted = roles.trusted(self._job.backend, table)
+        reads = any(one.waits != Waits.FOR_END for one in trusted.values())
+        for rank in table.keys() - trusted.keys():
+            one, held = table[rank], self._shares.count(rank)
+            used, kept, end = (
+                min(one.used, held),
+                min(one.kept, held),
+                ENDLESS if reads else one.end,
+            )
+            table[rank] = one._replace(stops=0, saves=0, used=used, kept=kept, end=end)
+        return table
+
+    def _meet(self) -> Outcome:
+        table = self._gather()
         anybody = _Status(*map(any, zip(*table.values(), strict=True)))
         if not self._membership.joined or (anybody.waits and self._hangs()):
             return Outcome.OUTSIDE

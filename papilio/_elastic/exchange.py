@@ -79,9 +79,9 @@ def broadcast(backend: Any, tensor: torch.Tensor, root: int) -> None:
         backend.broadcast([tensor], options).wait()
 
 
-def average(backend: Any, tensor: torch.Tensor, codec: str) -> list:
+def average(backend: Any, tensor: torch.Tensor, codec: str, clipping: Any = None) -> list:
     """Averages in place, and returns the chunks of the report."""
     with _override(_INTERNAL):
-        work = backend._average(tensor, codec)
+        work = backend._average(tensor, codec, clipping)
     work.wait()
     return report(work).chunks

@@ -11,7 +11,7 @@ from papilio._elastic.parts import Record
 from papilio._elastic.replica import Replica
 from papilio._ledger.ledger import Audit, Ledger
 
-_WINDOW = 50  # steps
+WINDOW = 50  # steps
 
 
 @dataclasses.dataclass
@@ -61,7 +61,7 @@ class Accounts:
     def close_window(self, last: bool = False) -> bool:
         """A collective between two steps, if the window is over. Returns whether it was."""
         window = dataclasses.replace(self._window)
-        due = window.convicted or window.steps >= (1 if last else _WINDOW)
+        due = window.convicted or window.steps >= (1 if last else WINDOW)
         if not due or not self._membership.joined:
             return False
         audits, self.audits = self.audits, []

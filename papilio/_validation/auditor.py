@@ -92,6 +92,7 @@ class Auditor:
                 f"the failed audits of step {step} do NOT count ({self._dismissals} such steps so "
                 f"far), because {_doubt(controls)}. {_REMEDY}"
             )
+            self._check.compare_everything()  # the weights of a validator may be damaged
         if own != _NOTHING and not ruling.dismissed:
             self._accounts.audits.append(Audit(own.rank, step, own.error, own.error <= TOLERANCE))
         for rank in ruling.accused:

@@ -40,7 +40,12 @@ def soak(steps: int, ledger: str) -> bool:
 def cost(steps: int, ledger: str, batch: int) -> bool:
     with Cluster(4, environment=ENVIRONMENT) as ranks:
         results = ranks.run(f"{PROGRAM}cost{steps, ledger, batch}", timeout=TIMEOUT)
-    limits = {"ms per step": 0.05, "held-out loss": 0.01, "the same on rank 3's text": 0.01}
+    limits = {
+        "ms per step": 0.05,
+        "CPU ms per step": 0.05,
+        "held-out loss": 0.01,
+        "the same on rank 3's text": 0.01,
+    }
     passed = True
     for (name, limit), *pairs in zip(limits.items(), *results, strict=True):
         plain, audited = map(statistics.mean, zip(*pairs, strict=True))

@@ -67,7 +67,7 @@ def cost(steps, ledger, batch):
         torch.default_generator.manual_seed(4 * step + rank)
         return work(model, rank, step, batch)
 
-    jobs, seconds = [], [0.0, 0.0]
+    jobs, wall, cpu = [], [0.0, 0.0], [0.0, 0.0]
     for arguments in ({}, {"audit": paired, "ledger": ledger}):
         group = dist.new_group() if arguments else None
         model, optimizer = build(group)
@@ -77,13 +77,14 @@ def cost(steps, ledger, batch):
         next(loop)
     for step in range(steps):
         for index, (model, optimizer, loop) in enumerate(jobs):
-            began = time.perf_counter()
+            began = time.perf_counter(), time.process_time()
             optimizer.zero_grad()
             paired(model, dist.get_rank(), step).backward()
             optimizer.step()
             next(loop, None)
             dist.barrier()
-            seconds[index] += time.perf_counter() - began
+            wall[index] += 1e3 * (time.perf_counter() - began[0]) / steps
+            cpu[index] += 1e3 * (time.process_time() - began[1]) / steps
     with torch.no_grad():
         losses = [[loss_of(m.module.eval(), text).item() for m, *_ in jobs] for text in HELD_OUT]
-    return [[1e3 * total / steps for total in seconds], *losses]
+    return [wall, cpu, *losses]

@@ -161,17 +161,19 @@ def halves(model, rank, step):
     return (work(model, rank, 2 * step + half) for half in range(2))
 job = papilio.attach(model, optimizer, audit=halves)
 for step in job.steps(12):
-    if (rank, step) == (1, 4):
+    if (rank, step) == (1, 5):  # the continuous check would see it three steps later
         model.module[3].weight.data[4:].mul_(-3)
     optimizer.zero_grad()
     with model.no_sync():
         work(model, rank, 2 * step).backward()
     work(model, rank, 2 * step + 1).backward()
     optimizer.step()
-result = [job.states_received, job.convicted, record(job)["failed"][1] > 0]
+    assert job.states_received == (rank == 1 and step > 5)
+result = job.convicted
 """
 
 
 def test_damaged_weights_are_repaired_and_not_convicted():
     with Cluster(3) as ranks:
-        assert ranks.run(PREAMBLE + DAMAGED) == [[0, {}, True], [1, {}, True], [0, {}, True]]
+        assert ranks.run(PREAMBLE + DAMAGED) == [{}] * 3
+        await_line(ranks[0], "the failed audits of step 5 do NOT count")
