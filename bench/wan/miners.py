@@ -113,7 +113,10 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
     }
     for what, some in ratios.items():
         error = max(abs(ratio - 1) for ratio in some)
-        yield error <= 0.1, f"their {what} are measured within {error:.1%} (limit: 10%)"
+        yield (
+            error <= 0.1,
+            f"the honest members' {what} are measured within {error:.1%} (limit: 10%)",
+        )
     yield len({path.read_bytes() for path in run.ledgers[:HONEST]}) == 1, "their ledgers are equal"
     yield refuses_an_edit(run), "an edited line is refused with its number"
 
@@ -160,12 +163,12 @@ def main() -> int:
         run, reference = (Run(bed, pathlib.Path(folder, name)) for name in ("all", "honest"))
         print("training with three validators, two honest miners and three cheaters", flush=True)
         run.train(len(MEMBERS))
+        ledger = shutil.copy(run.ledgers[0], output / "job.ledger")
         scores = run.scores()
         print("", *display.table(scores), "", sep="\n")
         print("training again with the honest members alone", flush=True)
         reference.train(HONEST)
         results = list(verdicts(run, reference, scores))
-        ledger = shutil.copy(run.ledgers[0], output / "job.ledger")
         (job,) = (run.folder / "home0/jobs").iterdir()
     print("", *(f"{'ok' if met else 'MISSED':8}{text}" for met, text in results), "", sep="\n")
     plot(run, reference, scores, output / "miners-demo.png")
