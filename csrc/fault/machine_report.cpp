@@ -8,6 +8,8 @@ namespace papilio::fault {
 
 // Said once of each.
 void Machine::sayWhoStandsIn(const Report& report) {
+  // Only Papilio's own gathers have an even fingerprint, and they ignore substitutes.
+  if (report.shape.fingerprint != 0 && report.shape.fingerprint % 2 == 0) return;
   for (const auto& [rank, reason] : report.blamed) {
     const ContributorSet able =
         sums(report.shape.kind) ? core_.roster().in() : core_.roster().validators();

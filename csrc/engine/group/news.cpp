@@ -70,8 +70,10 @@ void News::say(const fault::Event& event) const {
 // Most scripts save and print on rank 0, and nobody would notice for hours that this has ended.
 void News::sayWhoLeads(const fault::Event& event) const {
   const Rank me = group_.config.rank;
-  const auto left = group_.machine->members().present().ranks();
-  const bool leads = !left.empty() && left.front() == me && event.rank < me;
+  const ContributorSet& miners = group_.config.options.miners;
+  const auto left = (group_.machine->members().present() - miners).ranks();
+  const bool leads =
+      !left.empty() && left.front() == me && event.rank < me && !miners.contains(event.rank);
   if (group_.config.name != "world" || event.reason == Reason::left || !leads) return;
   group_.log(LogLevel::warn, event.seq,
              "this rank is now the lowest live rank. If the script saves checkpoints only on rank "

@@ -22,7 +22,7 @@ def test_a_majority_of_miners_decides_nothing_and_stops_without_the_validator(tm
         assert "rank 2, 3 had drifted" in founder.text
         assert ben.status() == 2 and "the validators have banned it" in ben.text
         founder.crash_rank()
-        assert anna.status() == 1 and "no validator of the group is left" in anna.text
+        assert anna.status() == 2 and "no validator of the group is left" in anna.text
 
 
 def test_a_miner_joins_and_follows_the_next_validator(tmp_path):

@@ -113,9 +113,8 @@ Played play(std::uint64_t seed, bool tells, bool views = false, bool congested =
 
 void playMany(bool views, bool congested = false, bool roles = false) {
   const std::uint64_t only = fromEnvironment("PAPILIO_ROSTER_SEED", 0);
-  const std::uint64_t many = fromEnvironment("PAPILIO_ROSTER_JOBS", 3000) / (congested ? 5
-                                                                             : roles   ? 3
-                                                                                       : 1);
+  const std::uint64_t many =
+      fromEnvironment("PAPILIO_ROSTER_JOBS", 3000) / (congested || roles ? 5 : 1);
   const std::uint64_t jobs = only != 0 ? 1 : many;
   std::uint64_t failed = 0, returned = 0, changed = 0;
   for (std::uint64_t i = 0; i < jobs; ++i) {

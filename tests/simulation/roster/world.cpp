@@ -447,6 +447,8 @@ void World::run() {
 // The other one has put it out, and after that round it has made no call that could fail.
 bool World::endsOut(Rank rank, Seq seq, Rank other) const {
   const Node& node = nodes_[rank.value];
+  // A miner can enter the next view before it hears. There, the members compare their states.
+  if (node.view && diverged_.contains(rank)) return true;
   return !nodes_[other.value].machine->roster().in().contains(rank) &&
          node.returns.at(seq).next == node.next;
 }
