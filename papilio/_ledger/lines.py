@@ -21,7 +21,8 @@ LONGEST_TEXT = 300  # characters in a name or a reason
 LARGEST_NUMBER = 2**53 - 1  # other JSON programs would round larger ones
 _PURPOSE = b"papilio ledger 1\0"
 
-Line = Report = dict[str, Any]
+Line = dict[str, Any]
+Report = dict[str, Any]
 
 _KEY = re.compile("[0-9a-f]{64}")
 _BYTES = re.compile("(?:[0-9a-f]{2}){1,2048}")
