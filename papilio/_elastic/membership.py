@@ -234,7 +234,7 @@ class Membership:
                         f"papilio: rank {self.rank} timed out after {self._wait:g} s of waiting to "
                         "rejoin; check that the other ranks call papilio.attach() and are training"
                     )
-            time.sleep(POLL)
+            time.sleep(POLL * max(1, reachable[1] / 4))  # a look takes time for each member
 
     def _exit_if_barred(self) -> None:
         if self._is_barred(self.rank) or (self.links and self.links.refused):
