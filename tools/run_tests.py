@@ -39,6 +39,7 @@ BESIDE = [
     "tests/integration/training/test_tutorial.py",
     "tests/integration/groups/test_listening.py",
     "tests/integration/commands/test_run.py",
+    "tests/integration/commands/test_scores.py",
     "tests/integration/diloco",
     "tests/integration/internet",
     "tests/compatibility",
