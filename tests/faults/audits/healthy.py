@@ -22,10 +22,10 @@ TRAINED = [text[: -len(text) // 10] for text in TEXTS]
 HELD_OUT = [text[-len(text) // 10 + CONTEXT :][::4] for text in TEXTS]
 
 
-def build(group=None):
+def build(width, group=None):
     torch.manual_seed(0)
-    layers = [nn.Embedding(256, 16), nn.Flatten(), nn.Linear(16 * CONTEXT, 192), nn.GELU()]
-    net = nn.Sequential(*layers, nn.Dropout(0.1), nn.Linear(192, 256))
+    layers = [nn.Embedding(256, 16), nn.Flatten(), nn.Linear(16 * CONTEXT, width), nn.GELU()]
+    net = nn.Sequential(*layers, nn.Dropout(0.1), nn.Linear(width, 256))
     model = nn.parallel.DistributedDataParallel(net, process_group=group)
     return model, torch.optim.AdamW(net.parameters(), 2e-3, fused=True)
 
@@ -35,15 +35,15 @@ def loss_of(model, rows):
         return nn.functional.cross_entropy(model(rows[:, :-1]), rows[:, -1])
 
 
-def work(model, rank, step, batch=16):
+def work(model, rank, step, batch=8):
     text = TRAINED[rank == 3]
     return loss_of(model, text[torch.randint(len(text), (batch,))])
 
 
 def soak(steps, ledger, deaths):
     """The rank dies in the step ``deaths[rank]``, while the others wait for its gradient."""
-    rank, (model, optimizer) = dist.get_rank(), build()
-    job = papilio.attach(model, optimizer, audit=work, samples=16, ledger=ledger)
+    rank, (model, optimizer) = dist.get_rank(), build(16)
+    job = papilio.attach(model, optimizer, audit=work, samples=8, ledger=ledger)
     for step in job.steps(steps):
         optimizer.zero_grad()
         loss = work(model, rank, step)
@@ -70,7 +70,7 @@ def cost(steps, ledger, batch):
     jobs, wall, cpu = [], [0.0, 0.0], [0.0, 0.0]
     for arguments in ({}, {"audit": paired, "ledger": ledger}):
         group = dist.new_group() if arguments else None
-        model, optimizer = build(group)
+        model, optimizer = build(192, group)
         loop = papilio.attach(model, optimizer, group=group, **arguments).steps(steps)
         jobs.append((model, optimizer, loop))
     for _, _, loop in jobs:
