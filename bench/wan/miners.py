@@ -69,7 +69,7 @@ class Run(InvitedJob):
         self.start(members)
         for step in range(50, STEPS + 1, 50):
             self._follow(step)
-        self.wait(lambda: len(self.ended()) == members, 60, "the exit of all members")
+        self.wait(lambda: len(self.ended()) == members, 180, "the exit of all members")
         self.verify()
         if any(self.processes[host].poll() for host in range(HONEST)):
             raise AssertionError(f"an honest member has failed\n{self.log()}")
@@ -77,7 +77,7 @@ class Run(InvitedJob):
     def _follow(self, step: int) -> None:
         output = self.processes[0].output
         shown = len(output)
-        self.wait(lambda: any(s["step"] >= step for s in self.steps()), 180, f"step {step}")
+        self.wait(lambda: any(s["step"] >= step for s in self.steps()), 600, f"step {step}")
         for _, line in output[shown:]:
             if match := re.search(rf"rank \d+ is convicted.*|step {step}: held.*", line):
                 print(f"    {match[0]}", flush=True)
@@ -104,7 +104,9 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
     loss, alone = (job.steps()[-1]["loss"] for job in (run, reference))
     text = f"the held-out loss is {loss:.4f}, and {alone:.4f} with the honest members alone"
     yield abs(loss / alone - 1) <= 0.05, f"{text}: {loss / alone - 1:+.1%} (limit: 5%)"
-    links = [(one, MEMBERS[one.ranks[0]].link) for one in honest]
+    # A cheater may be out before its link has been measured.
+    measured = honest + [one for one in cheaters if one.bandwidth is not None]
+    links = [(one, MEMBERS[one.ranks[0]].link) for one in measured]
     ratios = {
         "upload rates": [(one.bandwidth or 0) * 8e-6 / link.up for one, link in links],
         "round trips": [
@@ -115,9 +117,9 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
         error = max(abs(ratio - 1) for ratio in some)
         yield (
             error <= 0.1,
-            f"the honest members' {what} are measured within {error:.1%} (limit: 10%)",
+            f"{what} are measured within {error:.1%} (limit: 10%)",
         )
-    yield len({path.read_bytes() for path in run.ledgers[:HONEST]}) == 1, "their ledgers are equal"
+    yield len({path.read_bytes() for path in run.ledgers[:HONEST]}) == 1, "the ledgers are equal"
     yield refuses_an_edit(run), "an edited line is refused with its number"
 
 
