@@ -18,6 +18,7 @@ Build
 Check
   demo             Train a small GPT through three faults
   demo-wan         Train with six members on an emulated internet; needs root
+  demo-miners      Convict three cheating miners and score the others; needs root
   test             Run the tests of CI
   lint             Check format, style, types and layout
   lint-new         Check the C++ lines that are new since c70aba7
@@ -35,6 +36,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   programs         Compare 300 generated training programs with their replays
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
   wan-tests        Test members behind NAT and slow links; needs root
+  audit-soak       Audit 10,000 healthy steps and measure the cost
   finetune         Fine-tune distilgpt2 through a kill and a restart
   finetune-diloco  Fine-tune distilgpt2 on three invited members; needs root
   soak-sim         Simulate a million collectives under random faults
@@ -107,7 +109,7 @@ clusters: extension
 	@$(PY) -m pytest -q tests/clusters $(CLUSTERS_ARGS)
 
 # Hosts behind emulated internet links. WAN_ARGS takes the flags of each program.
-.PHONY: wan wan-tests demo-wan
+.PHONY: wan wan-tests demo-wan demo-miners
 wan: extension
 	@$(PY) bench/wan/table.py $(WAN_ARGS)
 
@@ -116,6 +118,13 @@ wan-tests: extension
 
 demo-wan: extension
 	@$(PY) bench/wan/demo.py $(WAN_ARGS)
+
+demo-miners: extension
+	@$(PY) bench/wan/miners.py $(WAN_ARGS)
+
+.PHONY: audit-soak
+audit-soak: extension
+	@$(PY) tests/faults/audits
 
 # Each target writes a section of docs/diloco-results.md. DILOCO_ARGS takes the program's flags.
 .PHONY: diloco diloco-sweep finetune-diloco soak-diloco

@@ -61,6 +61,8 @@ nav:
       - Run on Kubernetes: kubernetes.md
       - Train over the internet: internet.md
       - Train over slow links: diloco.md
+      - Validate members: validation.md
+      - Score members: scores.md
       - Use RDMA: rdma.md
       - Train on GPUs: gpu.md
       - Operate a job: operations.md

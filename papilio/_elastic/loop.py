@@ -104,6 +104,8 @@ class Loop:
         running = self._running
         running.append(kind)
         try:
+            if job.validation:
+                job.validation.begin_loop(kind, running[:-1])
             yield
         except GeneratorExit:
             if kind == "epochs" and self._epoch_dealt and self._in_place:
@@ -184,6 +186,8 @@ class Loop:
                     self._refuse()
                 self._next_step = position.step + 1
                 self._begin_iteration()
+                if self._job.validation:
+                    self._job.validation.assign_step(self._job.excluded)
                 yield position.step
                 warms_up = self._job.attempted and not membership.was_member
                 position.step = WARM_UP_STEP if warms_up else self._next_step
@@ -223,7 +227,9 @@ class Loop:
                     "a plain loader, and combine training data with ConcatDataset"
                 )
             if self._dealer is None or self._dealer.loader is not loader:
-                self._dealer = self.dealer_type(loader, self._membership, self._position)
+                self._dealer = self.dealer_type(
+                    loader, self._membership, self._position, bool(self._job.validation)
+                )
             if outer == "batches":
                 self._place = "job.batches()"
             self._job.checkpoints.restore_schedule()
@@ -250,6 +256,8 @@ class Loop:
             self._untrained = self._untrained or before
             self._count(dealt[1])
             self._begin_iteration()
+            if job.validation:
+                job.validation.assign(dealer.tasks)
             work = job.work
             try:
                 yield dealt[0]

@@ -67,12 +67,12 @@ TEST(Trace, HasAnotherVersionWhenItsRecordsChange) {
   packer.put(configOfTwo());
   packer.put(shareOfOne());
   packer.put(specOfOne());
-  EXPECT_EQ(crc32c(packer.view()), 0xfdfce004u)
+  EXPECT_EQ(crc32c(packer.view()), 0x880c9cbau)
       << "a struct has other fields: raise kTraceVersion, and put the new number here";
   EXPECT_EQ(MachineCalls::placeOf<&Machine::takeEffects>(), 0)
       << "new calls go to the end of MachineCalls; else raise kTraceVersion";
   EXPECT_EQ(MachineCalls::placeOf<&Machine::tick>(), 19) << "the same";
-  EXPECT_EQ(kTraceVersion, 10u);
+  EXPECT_EQ(kTraceVersion, 11u);
 }
 
 TEST(Trace, SaysWhyItEnds) {
