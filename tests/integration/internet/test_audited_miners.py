@@ -20,3 +20,36 @@ def test_a_lying_miner_harms_nobody_and_stays_banned_after_its_restart(tmp_path)
         honest.says("['invitation 2']")
         assert "rank 2 has NaN or Inf" in founder.text and "is skipped" not in founder.text
         assert founder.text.count("is convicted") == 1 and founder.process.poll() is None
+
+
+BOASTFUL = """
+import math, sys
+sys.path.append({support!r})
+from diloco_scripts import *
+from papilio._diloco import averaging, rounds
+dist.init_process_group("papilio")
+rank, (model, optimizer) = dist.get_rank(), tally(1000)
+job = papilio.DiLoCo(model, optimizer, audit=True)
+def lie(row=(), *others, gather=job._job.membership.gather, **more):
+    if isinstance(row, averaging._Entry):
+        row = row._replace(step=1e300, samples=math.inf, weight=1e9, units=math.nan, norm=1)
+    elif isinstance(row, rounds._Status):
+        row = row._replace(used=math.nan, kept=-math.inf)
+    return gather(row, *others, **more)
+if rank == 1:
+    job._job.membership.gather = lie
+for _ in job.steps(1):
+    add(model, optimizer, slice(None), 1e6 if rank else 1)
+print("step", job.step, "samples", job.samples, "value", round(model.counts[0].item(), 1))
+"""
+
+
+def test_the_claims_of_a_diloco_miner_are_bounded(tmp_path):
+    script = tmp_path / "boastful.py"
+    script.write_text(BOASTFUL.format(support=str(SCRIPT.parents[2] / "support")))
+    with Volunteers(tmp_path) as job:
+        flags = ("--start", "--slots", 2, "--listen", job.port, "--wait-for", 2)
+        founder = job.command(0, "run", *flags, script)
+        founder.says("papilio invite")
+        job.command(1, "run", "--join", job.invite("anna", role="miner"), script)
+        founder.says(f"step 1 samples {1 + 4} value {(1 + 4 * 2) / 5}")
