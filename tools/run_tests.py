@@ -30,13 +30,11 @@ BESIDE = [
     "tests/integration/groups/test_start_networks.py",
     "tests/integration/groups/test_meeting.py",
     "tests/integration/groups/test_store_entries.py",
-    "tests/integration/training/test_generated_programs.py",
     "tests/integration/training/test_checkpoints.py",
     "tests/integration/training/test_returning_programs.py",
     "tests/integration/training/test_check.py",
     "tests/integration/training/test_live_group.py",
     "tests/integration/training/test_rejoin.py",
-    "tests/integration/training/test_tutorial.py",
     "tests/integration/groups/test_listening.py",
     "tests/integration/commands/test_run.py",
     "tests/integration/commands/test_scores.py",
@@ -45,11 +43,17 @@ BESIDE = [
     "tests/compatibility",
     "tests/tooling",
 ]
-# These compare paces or are much slower under load, so they run after all other Python tests.
+# These check durations or are much slower under load, so they run after all other Python tests.
 ALONE = [
     "tests/integration/commands/test_demo.py",
     "tests/integration/commands/test_bench_faults.py",
     "tests/integration/collectives/test_matrix.py",
+    "tests/integration/collectives/test_monitored_barrier.py",
+    "tests/integration/collectives/test_strict.py",
+    "tests/integration/commands/test_peers.py",
+    "tests/integration/groups/test_reconfigure.py",
+    "tests/integration/groups/test_teardown.py",
+    "tests/integration/training/test_slow_ranks.py",
 ]
 # Gives way to whatever else wants to run.
 IDLE = ["chrt", "--idle", "0"] if shutil.which("chrt") else ["nice", "-n", "19"]
