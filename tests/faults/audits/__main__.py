@@ -57,7 +57,7 @@ def cost(steps: int, ledger: str, batch: int) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=10_000, help="with kills; 0 skips them")
-    parser.add_argument("--cost-steps", type=int, default=300, help="0 skips the comparison")
+    parser.add_argument("--cost-steps", type=int, default=1200, help="0 skips the comparison")
     parser.add_argument("--batch", type=int, default=1024, help="per rank, in the comparison")
     flags = parser.parse_args()
     Zygote.get().load("scripts")
