@@ -10,10 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.distributed import BroadcastOptions
 
 from papilio._elastic import exchange, roles
-from papilio._groups import _override
 from papilio._ledger import lines
 from papilio._ledger.chain import Chain
 
@@ -100,10 +98,7 @@ class Agreement:
         if not size or not exchange.is_member(backend):
             return b""
         buffer = bytearray(packed if backend.rank() == source else bytes(size))
-        options = BroadcastOptions()
-        options.rootRank, options.asyncOp = source, False
-        with _override(exchange._INTERNAL):
-            backend.broadcast([torch.frombuffer(buffer, dtype=torch.uint8)], options).wait()
+        exchange.broadcast(backend, torch.frombuffer(buffer, dtype=torch.uint8), source)
         try:
             return zlib.decompressobj().decompress(buffer, _BATCH + lines.LONGEST_LINE)
         except zlib.error:  # the source has died, and the result is a substitute's zeros
