@@ -20,11 +20,22 @@ const char* name(Admission admission) {
 bool legal(const MachineConfig& config) {
   const Duration patience = config.options.patience;  // a machine computes with multiples of it
   if (patience < Duration::zero() || patience > std::chrono::years(1)) return false;
-  return config.size >= 1 && config.size <= kMaxRanks && config.me.value < config.size &&
-         (config.absent - ContributorSet::firstN(config.size)).empty();
+  if (config.size > kMaxRanks || config.me.value >= config.size) return false;
+  const auto slots = ContributorSet::firstN(config.size);
+  const auto members = slots - config.absent;
+  const ContributorSet& miners = config.options.miners;
+  if (!miners.empty() && (config.options.near || config.options.hierarchical)) return false;
+  return ((config.absent | config.returned | miners) - slots).empty() &&
+         members.contains(config.me) && !(members - miners).empty();
 }
 
 }  // namespace
+
+bool Replay::Subject::known(const LinkPlan& plan) const {
+  return plan.ends.size() == config.size && std::ranges::is_sorted(plan.ends) &&
+         plan.ends.back() == LinkPlan::kWhole && plan.chunk_bytes >= (16U << 10) &&
+         plan.chunk_bytes <= kMaxChunkBytes && within(plan.round_trip, std::chrono::years(1));
+}
 
 bool Replay::Subject::allows(Call<&Machine::enterStrict>, Time, Seq, const StrictSpec& spec,
                              Duration) {

@@ -78,6 +78,7 @@ class Replay {
       return (ranks - ContributorSet::firstN(config.size)).empty();
     }
     bool known(const ControlBody& body) const { return fitsGroup(body, config.size); }
+    bool known(const LinkPlan& plan) const;
     template <class Call, class... Given>
     bool allows(Call, const Given&...) const {
       return true;

@@ -184,6 +184,30 @@ TEST(Trace, NothingInItIsTrusted) {
   }
 }
 
+// A real run's records differ each time, so random changes reach its configuration only rarely.
+TEST(Trace, NoByteOfTheConfigurationIsTrusted) {
+  const std::size_t size = fault::TraceReader(job()[0]).next()->size();
+  std::size_t refused = 0;
+  for (std::size_t at = 0; at < size; ++at) {
+    for (const int value : {0, 1, 2, 3, 4, 6, 7, 0x7f, 0x80, 0xff}) {
+      fault::TraceReader reader(job()[0]);
+      ByteWriter changed;
+      fault::beginTrace(changed);
+      for (bool first = true; const auto record = reader.next(); first = false) {
+        Bytes copy(record->begin(), record->end());
+        if (first) copy[at] = static_cast<std::byte>(value);
+        fault::addRecord(changed, copy);
+      }
+      Replay replay(changed.view());
+      replay.goes_on = true;
+      replay.run();
+      EXPECT_FALSE(replay.end().empty());
+      if (replay.end() == "event 1 is no configuration of a machine") ++refused;
+    }
+  }
+  EXPECT_GT(refused, 0U);
+}
+
 TEST(Trace, ATimeThatNoClockShowsIsRefused) {
   using fault::Machine;
   constexpr std::size_t kTime = 1 + sizeof(std::uint32_t);  // behind the kind and the machine
