@@ -56,6 +56,7 @@ class Host:
         if group is not None:
             self._backend = _backend(group)
             self._backend._train_alone(replicas=True)
+            self._backend._count_alone()
             ranks = dist.get_process_group_ranks(group)
             self._ranks = [dist.get_group_rank(outer or dist.group.WORLD, rank) for rank in ranks]
             job.membership.followers.release(self._backend)
@@ -63,6 +64,8 @@ class Host:
     def columns(self, row: Sequence[float]) -> list[tuple[float, ...]]:
         """A collective. Returns all ranks' values for each of these."""
         rows = exchange.gather(self._backend, row).values() if len(self._ranks) > 1 else [row]
+        if self._apart:  # until an evicted rank leaves, DDP would scale its gradients down
+            self.leave()
         return list(zip(*rows, strict=True))
 
     def any(self, flag: object) -> bool:

@@ -32,8 +32,9 @@ bool FaultPolicy::tolerant(const RoundShape& shape) const {
 
 // `numel` is 0 where the parts of a gather differ in size: nobody's can stand in for another one.
 bool FaultPolicy::agrees(const RoundShape& shape) const {
-  return goesOn() && members_.standing() == Standing::member &&
-         (shape.numel != 0 || shape.kind == OpKind::barrier);
+  const bool counts =
+      members_.standing() == Standing::member || (counts_alone_ && sums(shape.kind));
+  return goesOn() && counts && (shape.numel != 0 || shape.kind == OpKind::barrier);
 }
 
 void FaultPolicy::requireUnreserved(const char* op) const {

@@ -34,6 +34,8 @@ class FaultPolicy {
     if (replicas) holds_replicas_ = true;
   }
   bool trainsAlone() const { return trains_alone_; }
+  // The steps of a rank that is alone count, so it gets the sums that a last survivor would get.
+  void countAlone() { counts_alone_ = true; }
 
   // Only this thread may issue collectives, until a call with 0.
   void reserveFor(pthread_t thread) { reserved_for_ = thread; }
@@ -56,6 +58,7 @@ class FaultPolicy {
   const fault::Mode mode_;
   const bool one_ends_all_ = allStartAnew();  // by its exception
   std::atomic<bool> trains_alone_{false};
+  std::atomic<bool> counts_alone_{false};
   std::atomic<bool> holds_replicas_{false};
   std::atomic<pthread_t> reserved_for_{0};
   PartsSeen parts_seen_;

@@ -244,6 +244,7 @@ void bindMembership(
       .def(
           "_train_alone", [](Backend& b, bool replicas) { b.policy().trainAlone(replicas); },
           py::arg("replicas"))
+      .def("_count_alone", [](Backend& b) { b.policy().countAlone(); })
       .def(
           "_set_busy_limit",
           [](Backend& b, double seconds) { b.group()->setBusyLimit(fromSeconds(seconds)); },

@@ -151,7 +151,7 @@ result = [weights(model), counted(rounds, 2)]
 @pytest.mark.parametrize("victims", [[], [1], [2, 3]])
 def test_ddp_within_hosts(victims):
     source = f"""
-model, optimizer = tally(32)
+model, optimizer = tally()
 host = papilio.host_group()
 ddp = torch.nn.parallel.DistributedDataParallel(model, process_group=host)
 job = papilio.DiLoCo(ddp, optimizer, every=4, on_round=rounds.append)
@@ -161,6 +161,10 @@ for step in job.steps(10**6):
     compute(0.005 * (1 + rank))
     die_once(rank in {victims} and len(rounds) >= 2)
     add(ddp, optimizer, [rank // 2, 4 + rank])
+    assert model.counts.grad[rank // 2].item() == -1  # also on a rank that is alone
+    ones = torch.ones(1, dtype=torch.int64)
+    dist.all_reduce(ones, group=host)
+    assert ones.item() == 2
     together += watches and model.counts.grad[4 + rank].item() == -0.5
     shared = torch.cat([model.counts.detach(), torch.tensor([together])])
     dist.all_reduce(shared, dist.ReduceOp.MAX, host)
