@@ -2,6 +2,7 @@
 
 import contextlib
 import inspect
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
@@ -9,6 +10,8 @@ import torch
 
 from papilio._elastic import rng
 from papilio._elastic.data import Task
+
+_MASK_ELEMENTS = 1 << 21  # GPU models may agree on a mask that is too small to occupy all threads
 
 
 def require_signature(function: Callable, loop: str) -> None:
@@ -20,6 +23,17 @@ def require_signature(function: Callable, loop: str) -> None:
             f"papilio: in job.{loop}(), `audit` must be a function of ({', '.join(names)}) that "
             "returns the loss"
         ) from None
+
+
+def dropout_fingerprint(device: torch.device) -> int:
+    """Is equal on devices that draw the same dropout masks from the same seed."""
+    generators = rng.global_state()
+    try:
+        rng.seed_global(0)
+        ones = torch.ones(_MASK_ELEMENTS, dtype=torch.float32, device=device)
+        return zlib.crc32(torch.nn.functional.dropout(ones).bool().cpu().numpy().tobytes())
+    finally:
+        rng.restore_global(generators)
 
 
 def _refuse_wrapper(*_: Any) -> NoReturn:

@@ -2,7 +2,9 @@
 
 import dataclasses
 import functools
+import sys
 from collections.abc import Collection, Mapping
+from typing import NoReturn
 
 import torch
 
@@ -13,15 +15,18 @@ from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Record
 from papilio._elastic.replica import Replica
 from papilio._elastic.settings import Settings
+from papilio._elastic.sync import prevailing
 from papilio._groups import _backend
+from papilio._launch.status import EXIT_REFUSED
 from papilio._validation import auditor
 from papilio._validation.accounts import Accounts
-from papilio._validation.replay import require_signature
+from papilio._validation.replay import dropout_fingerprint, require_signature
 
 
 @dataclasses.dataclass
 class _Seed(Record):
     value: int = 0
+    masks: int = 0  # the most common dropout fingerprint of the first validators
 
 
 def _obstacle(membership: Membership, replica: Replica, settings: Settings) -> str | None:
@@ -53,6 +58,7 @@ class Steps:
         self._assigned: Mapping[int, Task] = {}  # in this iteration
         self._tasks: dict[int, list[Task]] = {}  # those that a backward pass has followed
         self._auditor = None
+        self._masks = 0
         if settings.audit:
             if why := _obstacle(membership, replica, settings):
                 raise ValueError(f"papilio: attach() cannot audit this job, because {why}")
@@ -60,13 +66,14 @@ class Steps:
             self._auditor = auditor.Auditor(membership, check, accounts, ddp, settings.audit)
             replica.runtime["audits"] = self._auditor.rules
             check.clipped = True
+            self._masks = dropout_fingerprint(next(ddp.parameters()).device)
 
     def begin(self) -> None:
         """A collective of the job's first members."""
-        table = self._membership.gather([torch.initial_seed() % 2**52])
-        self._seed.value = int(
-            next(iter(roles.trusted(self._membership.backend, table).values()))[0]
-        )
+        table = self._membership.gather([torch.initial_seed() % 2**52, self._masks])
+        table = roles.trusted(self._membership.backend, table)
+        self._seed.value = int(next(iter(table.values()))[0])
+        self._seed.masks = int(prevailing({rank: row[1] for rank, row in table.items()}, ()))
 
     def begin_loop(self, kind: str, outer: list[str]) -> None:
         if "steps" in outer:
@@ -92,11 +99,25 @@ class Steps:
         rank, self._assigned = self._membership.rank, tasks
         if not self._auditor:
             return
+        if self._auditor.rules.accusers.get(rank) and self._masks != self._seed.masks:
+            self._leave_unconvicted()
         self._miners = roles.miners(self._membership.backend)
         if rank not in self._miners and (not self._tasks or self._auditor.has_averaged):
             self._auditor.replay.begin_step()
         if rank in tasks:
             rng.seed_global(tasks[rank].seed)
+
+    def _leave_unconvicted(self) -> NoReturn:
+        """The validators cannot tell other masks from cheating, so the member itself must stop."""
+        print(
+            f"papilio: rank {self._membership.rank} leaves the job, because it has failed an audit "
+            "and its device draws other dropout masks than the validators' devices. Further audits "
+            "would ban it. Use their kind of device and torch version, or ask the job's owner to "
+            "train without dropout",
+            file=sys.stderr,
+        )
+        self._membership.withdraw()
+        raise SystemExit(EXIT_REFUSED)
 
     def on_backward(self) -> None:
         if self._auditor and self._auditor.has_averaged:

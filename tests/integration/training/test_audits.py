@@ -70,6 +70,30 @@ def test_flipped_signs_are_convicted_and_the_checkpoint_keeps_the_ban(tmp_path):
         convict(ranks, 2, "work(model, rank, step)", checkpoint, steps=64)
 
 
+OTHER_MASKS = """
+dropout = nn.functional.dropout
+if rank == 2 and {differs}:
+    nn.functional.dropout = lambda values, *rest: dropout(values.flip(-1), *rest).flip(-1)
+job = papilio.attach(model, optimizer, audit=work, samples=8, ledger="{folder}/ledger")
+run(job, model, optimizer, 60)
+result = record(job)
+"""
+
+
+def test_a_member_with_other_dropout_masks_leaves_unbanned(tmp_path, monkeypatch):
+    monkeypatch.setenv("PAPILIO_HOME", str(tmp_path))
+    with Cluster(5) as ranks:  # with fewer, its two failed controls would dismiss the audit
+        source = OTHER_MASKS.format(differs=True, folder=tmp_path)
+        answers = ranks.all("collective", source=PREAMBLE + source)
+        assert "leaving" in answers.pop(2), answers
+        await_line(ranks[2], "draws other dropout masks")
+        first, *_ = results_of(answers)
+    assert first["failed"][2] > 0 and not first["convicted"]
+    with Cluster(5) as ranks:
+        second, *_ = ranks.run(PREAMBLE + OTHER_MASKS.format(differs=False, folder=tmp_path))
+    assert second["samples"][2] == first["samples"][2] + 480 and not second["convicted"]
+
+
 HONEST = """
 import contextlib
 class Noisy(torch.utils.data.Dataset):
