@@ -196,7 +196,8 @@ class Checkpoints:
         """``late`` names the state that the script has created after ``attach()``."""
         if self._folder is not None and late and not before_step:
             raise CheckpointError(
-                f"papilio: {', '.join(late)} could not be resumed; create it before attach()"
+                f"papilio: {', '.join(late)} could not be resumed; create it before attach() "
+                "or DiLoCo()"
             )
         table = self._membership.gather([len(late)]) if self._resumed and before_step else {}
         if self._membership.joined and any(count for (count,) in self._trusted(table).values()):

@@ -125,7 +125,7 @@ class Job:
         if unknown and len(self.membership.members) == 1 < self.backend.size():
             self.membership.say(
                 f"members that join take over this rank's {', '.join(unknown)}. If each rank needs "
-                "its own, as for a position in its data, pass the object to attach() in `local`"
+                "its own, as for a position in its data, pass the object in `local`"
             )
 
     def _validation(self, accounts: Accounts) -> Steps | None:

@@ -232,7 +232,7 @@ class Membership:
                 case "timed_out":
                     raise DeadlineExceeded(
                         f"papilio: rank {self.rank} timed out after {self._wait:g} s of waiting to "
-                        "rejoin; check that the other ranks call papilio.attach() and are training"
+                        "rejoin; check that the other ranks are training with attach() or DiLoCo"
                     )
             time.sleep(POLL * max(1, reachable[1] / 4))  # a look takes time for each member
 

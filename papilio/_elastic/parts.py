@@ -69,7 +69,7 @@ class OptimizerPart:
             if not set(names) <= named.keys():
                 raise ValueError(
                     "a parameter group was added later with tensors that the model does not hold; "
-                    "add the group before attach()"
+                    "add the group before attach() or DiLoCo()"
                 )
             optimizer.add_param_group({"params": [named[name] for name in names]})
         for index, parameter in enumerate(parameters_of(optimizer)):

@@ -135,7 +135,8 @@ def _data_class(name: str) -> Any:
     ):
         return kind
     raise ValueError(
-        f"the state holds a {path} that this process has not created; create it before attach()"
+        f"the state holds a {path} that this process has not created; create it before "
+        "attach() or DiLoCo()"
     )
 
 
@@ -171,7 +172,9 @@ def decode(node: Any, own: Any, tensors: Sequence[torch.Tensor]) -> Any:
             return own
         case ["generator", state]:
             if not isinstance(own, rng.GENERATORS):
-                raise ValueError("the state holds a generator; create it before attach()")
+                raise ValueError(
+                    "the state holds a generator; create it before attach() or DiLoCo()"
+                )
             rng.restore(own, decode(state, None, tensors))
             return own
         case ["object", name, state]:

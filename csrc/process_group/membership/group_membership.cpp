@@ -126,14 +126,15 @@ void GroupMembership::startAt(c10d::Store& store, bool rejoin) {
 void GroupMembership::enter(const Meeting& met) {
   if (met.view == ViewNumber{0}) return beAlone(met);
   std::map<Rank, std::string> missing;
+  const auto began = std::chrono::steady_clock::now();
   replace(met, Rank{ring().rank}, timeout_, Previous::leave, [&](const ActiveGroup& next) {
     missing = next.group->waitReady(timeout());
     return missing.empty();
   });
+  const auto waited = (std::chrono::steady_clock::now() - began) / std::chrono::seconds(1);
   TORCH_CHECK_WITH(DistBackendError, missing.empty(), "papilio", label(),
-                   " could not connect within ", timeout().count() / 1000,
-                   " s: ", describeMissing(met, missing),
-                   "; is the address reachable from this host?");
+                   " could not connect within ", waited, " s: ", describeMissing(met, missing),
+                   "; check that the address is reachable and that neither host is overloaded");
   plan(Measure::if_unknown);
 }
 
