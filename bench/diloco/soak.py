@@ -1,4 +1,4 @@
-"""Trains with 32 members while their ranks are killed. Needs root and 14 GB of memory.
+"""Trains with 32 members while their ranks are killed. Needs root and 15 GB of memory.
 
 A run with the default flags updates docs/diloco-results.md. The exit status is 1 if it misses a
 target. The members' output is kept in build/diloco/soak.log.
@@ -40,8 +40,8 @@ class Soak:
         if job.ended() or len(away) == self._members:
             raise AssertionError(f"members do not return\n{job.log()}")
         host = chance.choice(sorted(set(range(self._members)) - away))
-        os.kill(job.rank_pid(host), signal.SIGKILL)
         last = job.steps(host)[-1]
+        os.kill(job.processes.get(host, job.processes[0]).child(last["pid"]), signal.SIGKILL)
         self._kills.append((host, last["restarts"] + 1, time.monotonic()))
         print(
             f"{time.monotonic() - self._begin:.0f} s: killed member {host} after round "
@@ -101,6 +101,7 @@ def main() -> int:
     parser.add_argument("--every", type=int, default=5, help="steps of 1 s per round")
     parser.add_argument("--seed", type=int, default=0, help="of the kills")
     parser.add_argument("--invited", action="store_true", help="use one emulated host per member")
+    parser.add_argument("--spares", type=int, default=3, help="of the launcher, without --invited")
     args = parser.parse_args()
     kills = max(1, int(args.kills_per_hour * args.minutes / 60 + 0.5))
     script = [f"--restarts={kills}", str(runs.ROOT / "bench/diloco/soak_rank.py"), str(args.every)]
@@ -111,7 +112,8 @@ def main() -> int:
             if isinstance(job, InvitedJob):
                 assemble(job, args.members)
             else:
-                job.add(0, bed.python(0, ["-m", "papilio.run", f"-n{args.members}", *script], {}))
+                flags = [f"-n{args.members}", f"--spares={args.spares}"]
+                job.add(0, bed.python(0, ["-m", "papilio.run", *flags, *script], {}))
             job.reach(2, args.members, seconds=420)
             result = Soak(job, args.members).play(
                 60 * args.minutes, kills, random.Random(args.seed)

@@ -23,6 +23,7 @@ def main(every: int) -> None:
         evaluates = dist.get_rank() in round.members[:3]  # One of them may be killed.
         record(
             host=dist.get_rank(),
+            pid=os.getpid(),
             step=round.number,
             counted=len(round.samples),
             included=dist.get_rank() in round.samples,

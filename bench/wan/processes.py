@@ -5,11 +5,14 @@ the first process of a new PID namespace, so killing it also kills all that it s
 is this file run as a script. It exits with its client, and the programs die with it.
 """
 
+import contextlib
 import ctypes
 import functools
 import gc
 import json
 import os
+import pathlib
+import re
 import runpy
 import signal
 import socket
@@ -95,6 +98,15 @@ class Process:
         if (status := self.poll()) is None:
             raise TimeoutError(f"{self.name} still runs after {seconds} s:\n{self.text()}")
         return status
+
+    def child(self, inner_pid: int) -> int:
+        """Translates the pid that a child of the program has in its own namespace."""
+        for pid in pathlib.Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split():
+            with contextlib.suppress(OSError):  # Another child may be exiting.
+                status = pathlib.Path(f"/proc/{pid}/status").read_text()
+                if re.search(rf"NSpid:.*\t{inner_pid}\n", status):
+                    return int(pid)
+        raise ProcessLookupError(f"{self.name} has no child {inner_pid}")
 
     def kill(self, number: int = signal.SIGKILL) -> None:
         if self._status is None:  # Until it is reaped, no other process can get its pid.

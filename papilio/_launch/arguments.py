@@ -114,6 +114,13 @@ def _parser() -> argparse.ArgumentParser:
         "--restarts", type=int, default=0, metavar="K", help="restart a failed rank up to K times"
     )
     parser.add_argument(
+        "--spares",
+        type=int,
+        default=0,
+        metavar="N",
+        help="keep N processes that have imported torch, so that a restart does not wait for that",
+    )
+    parser.add_argument(
         "--keep-going",
         action="store_true",
         help="exit 0 as long as one rank ended well (for jobs that survive their dead)",
@@ -150,6 +157,10 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
         parser.error(f"-n {options.nproc}: must be between 1 and 256")
     if options.restarts < 0:
         parser.error(f"--restarts {options.restarts}: must not be negative")
+    if not 0 <= options.spares <= MAX_RANKS:
+        parser.error(f"--spares {options.spares}: must be between 0 and {MAX_RANKS}")
+    if options.spares and not options.restarts:
+        parser.error("--spares needs --restarts, because a spare process replaces a failed rank")
     if not 0 <= (options.port or 0) <= 65535:
         parser.error(f"--port {options.port}: must be between 0 (any free port) and 65535")
     if not 0 <= options.grace <= 1e6:

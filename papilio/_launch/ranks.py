@@ -7,6 +7,7 @@ import argparse
 import contextlib
 import ctypes
 import dataclasses
+import json
 import os
 import selectors
 import signal
@@ -56,18 +57,20 @@ class Launcher:
         self._selector = selectors.DefaultSelector()
         self._libc = ctypes.CDLL(None)  # loaded before any fork
         self._rendezvous = rendezvous
-        self._shared = rendezvous.environment()
+        self._shared = rendezvous.environment() | {
+            "TORCHELASTIC_MAX_RESTARTS": str(options.restarts),
+            "PYTHONUNBUFFERED": "1",
+            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),
+        }
+        self._spares: list[subprocess.Popen] = []  # oldest first
 
-    def _environment(self, rank: int, restarts: int) -> dict:
-        return self._shared | {
+    def _variables_of(self, rank: int, restarts: int) -> dict[str, str]:
+        return {
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
-            "TORCHELASTIC_MAX_RESTARTS": str(self.options.restarts),
             "RANK": str(rank),
             "LOCAL_RANK": str(rank - self._rendezvous.ranks.start),
             # A restarted rank takes the place of its predecessor (papilio.attach).
             "PAPILIO_REJOIN": "1" if restarts else "0",
-            "PYTHONUNBUFFERED": "1",
-            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),
         }
 
     def _in_child(self, parent: int) -> None:
@@ -76,21 +79,44 @@ class Launcher:
         if os.getppid() != parent:
             os._exit(128 + signal.SIGKILL)  # it died before the request was in place
 
-    def _start(self, rank: int, restarts: int = 0) -> None:
-        command = [sys.executable, *(["-m"] if self.options.module else []), self.options.script]
+    def _spawn(self, variables: dict[str, str], spare: bool = False) -> subprocess.Popen:
+        python = [sys.executable, *(["-m", "papilio._launch.spare"] if spare else [])]
+        script = [*(["-m"] if self.options.module else []), self.options.script]
         parent = os.getpid()
+        return subprocess.Popen(
+            python + script + self.options.arguments,
+            env=self._shared | variables,
+            stdin=subprocess.PIPE if spare else subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            bufsize=0,
+            # A group of its own: Ctrl-C on the terminal reaches it through us only, once.
+            start_new_session=True,
+            preexec_fn=lambda: self._in_child(parent),
+        )
+
+    def _fill_spares(self) -> None:
         try:
-            process = subprocess.Popen(
-                command + self.options.arguments,
-                env=self._environment(rank, restarts),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                bufsize=0,
-                # A group of its own: Ctrl-C on the terminal reaches it through us only, once.
-                start_new_session=True,
-                preexec_fn=lambda: self._in_child(parent),
-            )
+            while len(self._spares) < self.options.spares:
+                self._spares.append(self._spawn({"PAPILIO_REJOIN": "1"}, spare=True))
+        except (OSError, subprocess.SubprocessError) as error:
+            say(f"a spare process cannot be started, so a restart may take longer: {error}")
+
+    def _take_spare(self, variables: dict[str, str]) -> subprocess.Popen | None:
+        while self._spares:
+            spare = self._spares.pop(0)
+            assert spare.stdin is not None
+            with contextlib.suppress(BrokenPipeError), spare.stdin:
+                spare.stdin.write(json.dumps(variables).encode())
+                return spare
+            with spare:
+                say(f"a spare process (pid {spare.pid}) has ended: {_describe(spare.wait())}")
+        return None
+
+    def _start(self, rank: int, restarts: int = 0) -> None:
+        variables = self._variables_of(rank, restarts)
+        try:
+            process = self._take_spare(variables) or self._spawn(variables)
         except (OSError, subprocess.SubprocessError) as error:
             raise CannotStart(f"rank {rank} cannot be started: {error}") from None
         child = _Child(rank, process, time.monotonic(), restarts)
@@ -141,6 +167,7 @@ class Launcher:
         )
         if again:
             self._start(child.rank, child.restarts + 1)
+            self._fill_spares()
 
     def _stop_ranks(self) -> None:
         """Forwards the first signal; the second one kills."""
@@ -211,6 +238,7 @@ class Launcher:
             try:
                 for rank in self._rendezvous.ranks:
                     self._start(rank)
+                self._fill_spares()
                 pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
                 say(f"{self._rendezvous.summary}, ranks {', '.join(pids)}")
                 self._watch()
@@ -218,6 +246,9 @@ class Launcher:
                 for child in self._running():
                     child.signal(signal.SIGKILL)
                     child.process.wait()
+                for spare in self._spares:
+                    with spare:
+                        spare.kill()
             status = self._summary()
             if status == 0:  # a failed node exits at once, so that its scheduler can restart it
                 self._rendezvous.finish(self.options.grace, lambda: self.signals)

@@ -116,6 +116,32 @@ def test_restarts(launch, restarts, expected):
     assert f"rank 1: exit status {0 if expected == 0 else 7}" in err
 
 
+@pytest.mark.timeout(180)
+def test_a_living_spare_replaces_a_failed_rank(launch, tmp_path):
+    (tmp_path / "neighbour.py").write_text("value = 5")
+    body = """
+    import neighbour
+    count = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+    print(count, "torch" in sys.modules, __name__, neighbour.value, sys.argv[1:], sys.stdin.read())
+    def read(pid, name): return pathlib.Path(f"/proc/{pid}/{name}").read_text()
+    def spares():
+        pids = map(int, read(os.getppid(), f"task/{os.getppid()}/children").split())
+        return [pid for pid in pids if pid != os.getpid() and ".spare" in read(pid, "cmdline")]
+    wait_for(spares)
+    (spare,) = spares()
+    (here / "spare").write_text(str(spare))
+    if count == 0:
+        os.kill(spare, signal.SIGKILL)
+        wait_for(lambda: all(s in read(spare, "status") for s in ("zombie", "Threads:\\t1\\n")))
+    sys.exit(7 if count < 2 else 0)
+    """
+    status, out, err = launch(body, "-n1", "--restarts=2", "--spares=1", arguments=["-m"])
+    assert status == 0, err
+    assert out.splitlines() == [f"[rank 0] {n} {n == 2} __main__ 5 ['-m'] " for n in range(3)]
+    assert "has ended: killed by SIGKILL" in err
+    assert gone(int((tmp_path / "spare").read_text()))
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signals_reach_all_ranks_even_a_stopped_one(launch, number):
     body = f"""
