@@ -30,8 +30,9 @@ class Member:
     def __init__(self, run: runs.Run, path: str) -> None:
         torch.manual_seed(0)
         self.run, self.model, self._path = run, train_gpt.GPT(), path
-        self.training = Training(self.model, run.seed * MEMBERS + RANK, runs.STEP_SECONDS)
-        self.limit = STEPS if run.decay else 10**9
+        seconds = runs.SWEEP_STEP_SECONDS if run.decay else runs.STEP_SECONDS
+        self.training = Training(self.model, run.seed * MEMBERS + RANK, seconds)
+        self.limit = runs.SWEEP_STEPS if run.decay else 10**9
         self._points: list[tuple[float, float, State]] = []
         self._bytes_before = 0
 

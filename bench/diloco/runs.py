@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "build/diloco"
 MEMBERS = 4
-STEPS = 600  # per member, for the comparison at equal tokens
+STEPS = 360  # per member, for the comparison at equal tokens
 SECONDS = 30  # for the comparison at equal time
-STEP_SECONDS = 0.05
+STEP_SECONDS = 0.088  # With 0.05, the four members' passes can saturate two CPUs.
+SWEEP_STEPS, SWEEP_STEP_SECONDS = 600, 0.05  # The sweep does not measure speed.
 BATCH = 2  # sequences
 EVERY = 30
 RATES = (100, 50, 10)  # Mbit/s
