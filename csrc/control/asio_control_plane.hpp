@@ -82,6 +82,7 @@ class AsioControlPlane final : public engine::ControlPlane {
     Timer reach;  // until then some way has to lead there
     Timer retry;  // the next call; after the end of the connection, until its reason is known
     Duration backoff{};
+    int hang_ups = 0;  // during handshakes that this process began
     std::optional<asio::posix::stream_descriptor> pidfd;
     std::optional<Endpoint> dialed;  // where this process has reached it
     bool ping_outstanding = false;

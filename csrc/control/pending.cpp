@@ -42,6 +42,13 @@ void AsioControlPlane::onPendingEnd(Pending& pending, std::error_code error, boo
     pending_.erase(pending.id);
     return;
   }
+  // An overloaded peer hangs up on slow or duplicate handshakes, although it is reachable. Another
+  // program at that address would hang up for ever, so the time is renewed only a few times.
+  constexpr int kMostRenewals = 3;
+  if (pending.dialed) {
+    Peer& peer = peers_.at(*pending.dialed);
+    if (!closing_ && ++peer.hang_ups <= kMostRenewals) expectAnswer(peer);
+  }
   reject(pending, counters_.rejected_garbage,
          broken_rules ? "it sent no valid frame" : "connection ended: " + error.message());
 }

@@ -95,6 +95,19 @@ TEST(Ways, APeerThatIsOnlySilentIsNotUnreachable) {
   EXPECT_TRUE(pump({&lower, &stopped}, [&] { return !lower.seen.ups.empty(); }));
 }
 
+TEST(Ways, APeerThatHangsUpLateGetsTheWholeTimeAgain) {
+  Plane lower(1, "job secret", [](Config& config) { config.reach_time = 800ms; });
+  Plane overloaded(2);
+  lower.connect(0, overloaded);
+  const auto gave_up = [&] { return !lower.seen.downs.empty(); };
+  ASSERT_FALSE(pump({&lower}, gave_up, 600ms));
+  const auto hung_up = std::chrono::steady_clock::now();
+  overloaded.plane.reset();
+  ASSERT_TRUE(pump({&lower}, gave_up));
+  EXPECT_GE(std::chrono::steady_clock::now() - hung_up, 800ms);
+  EXPECT_EQ(lower.seen.downs[0].cause, DownCause::unreachable);
+}
+
 TEST(Ways, AWrongSecretIsHeardOnBothSides) {
   Plane a(1, "this secret", callAtOnce);
   Plane b(2, "that secret", callAtOnce);
