@@ -5,23 +5,29 @@ The launcher writes that rank's environment to stdin. The arguments are those of
 
 import json
 import os
+import pathlib
 import runpy
 import sys
-from typing import Any
+import types
 
 
-def main() -> dict[str, Any]:
+def main() -> None:
     import torch._dynamo  # noqa: F401 - optimizers import it, which takes as long as torch itself
 
     os.environ.update(json.load(sys.stdin))
     del sys.argv[0]
+    # runpy's public functions restore __main__ when they return. The script's threads and exit
+    # handlers could then no longer pickle its classes.
+    script = sys.modules["__main__"] = types.ModuleType("__main__")
     if sys.argv[0] == "-m":
-        del sys.argv[0]
-        return runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        vars(runpy)["_run_module_as_main"](sys.argv.pop(1))
+        return
+    path = pathlib.Path(sys.argv[0]).absolute()
     if not getattr(sys.flags, "safe_path", False):
-        sys.path[0] = os.path.dirname(os.path.realpath(sys.argv[0]))
-    return runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
+        sys.path[0] = str(path.resolve().parent)
+    script.__file__ = str(path)
+    exec(compile(path.read_bytes(), path, "exec"), vars(script))
 
 
 if __name__ == "__main__":
-    _variables = main()  # The script's objects must outlive its exit handlers.
+    main()

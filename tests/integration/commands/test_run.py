@@ -142,6 +142,26 @@ def test_a_living_spare_replaces_a_failed_rank(launch, tmp_path):
     assert gone(int((tmp_path / "spare").read_text()))
 
 
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("target", [["script.py"], ["-m", "script"]], ids=["file", "module"])
+def test_a_script_sees_the_same_interpreter_in_a_spare(target, tmp_path, monkeypatch, capsys):
+    body = """
+    import atexit, os, pickle, sys
+    class Model: pass
+    file = __file__
+    def save():
+        kind = type(pickle.loads(pickle.dumps(Model())))
+        print(kind, sys.argv, sys.path[0], file, __package__, __spec__ and __spec__.name)
+    atexit.register(save)
+    sys.exit(0 if "torch" in sys.modules else 7)
+    """
+    (tmp_path / "script.py").write_text(textwrap.dedent(body))
+    monkeypatch.chdir(tmp_path)
+    assert run.main(["-n1", "--restarts=1", "--spares=1", *target, "--lr=1"]) == 0
+    ordinary, in_spare = capsys.readouterr().out.splitlines()
+    assert in_spare == ordinary
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signals_reach_all_ranks_even_a_stopped_one(launch, number):
     body = f"""
