@@ -213,7 +213,7 @@ def checked_optimizers(model: Any, optimizer: Any) -> list:
         and all(hasattr(o, "param_groups") for o in optimizers)
     ):
         raise TypeError(
-            "papilio: attach() takes a module and then an optimizer, or a list of them, but got "
+            "papilio: expected a module and then an optimizer, or a list of them, but got "
             f"{type(model).__name__} and {type(optimizer).__name__}"
         )
     return optimizers
@@ -231,7 +231,7 @@ def require_attachable(group: Any) -> None:
     if (links := link_discovery.of(backend)) and links.invited and backend._group_name != "world":
         raise ValueError(
             "papilio: members with an invitation join through the default group; call attach() "
-            "without `group`"
+            "or DiLoCo() without `group`"
         )
 
 

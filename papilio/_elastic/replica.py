@@ -54,7 +54,7 @@ class Replica:
             thing = GeneratorPart(thing)
         elif not tree.is_stateful(thing):
             raise TypeError(
-                f"papilio: attach() cannot transfer a {kind}; pass a random number generator, or "
+                f"papilio: a job cannot transfer a {kind}; pass a random number generator, or "
                 "an object with state_dict() and load_state_dict()"
             )
         self.things[name] = thing
@@ -90,14 +90,15 @@ class Replica:
         copies = companions.copies_of(self.model, covered, among)
         if len({type(module).__qualname__ for module in copies}) < len(copies):
             self.say_once(
-                f"this process holds {len(copies)} copies of the model that attach() cannot tell "
-                "apart, so a restarted rank does NOT get them; pass those that change to attach()"
+                f"this process holds {len(copies)} copies of the model that the job cannot tell "
+                "apart, so a restarted rank does NOT get them; pass those that change to attach() "
+                "or DiLoCo()"
             )
             copies = []
         found = [*companions.forgotten(self.optimizers, self.things.values(), among), *copies]
         for kind in (type(thing).__name__ for thing in found):
             self._say(
-                f"attach() was not given the {kind} of this training; a restarted rank gets its "
+                f"this job was not given the {kind} of this training; a restarted rank gets its "
                 "state all the same. Pass that object after the optimizer to silence this line"
             )
         names = [self._add(thing) for thing in found]

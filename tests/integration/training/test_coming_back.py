@@ -97,7 +97,7 @@ def test_a_schedule_that_nobody_handed_over_is_named_and_comes_along():
         assert same(summaries)
         assert {summary["epoch"] for summary in summaries} == {summaries[0]["step"]}
         for rank in ranks:
-            (line,) = said(rank, "attach() was not given")
+            (line,) = said(rank, "this job was not given")
             assert "the ConstantLR of this training" in line
 
 
