@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import os
 import selectors
+import signal
 import sys
 import typing
 
@@ -51,6 +52,15 @@ def ready(file: typing.IO[bytes]) -> bool:
     with selectors.DefaultSelector() as selector:
         selector.register(file, selectors.EVENT_READ)
         return bool(selector.select(0))
+
+
+def describe_exit(status: int) -> str:
+    if status >= 0:
+        return f"exit status {status}"
+    try:
+        return f"killed by {signal.Signals(-status).name}"
+    except ValueError:
+        return f"killed by signal {-status}"
 
 
 def say(text: str) -> None:

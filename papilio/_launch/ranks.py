@@ -7,7 +7,6 @@ import argparse
 import contextlib
 import ctypes
 import dataclasses
-import json
 import os
 import selectors
 import signal
@@ -16,20 +15,12 @@ import sys
 import time
 
 from papilio._launch.invited import InvitedJob
-from papilio._launch.output import Pipe, ready, say
+from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
+from papilio._launch.spare_pool import PROGRAM, SparePool
 from papilio._launch.status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
 _PR_SET_PDEATHSIG = 1
-
-
-def _describe(status: int) -> str:
-    if status >= 0:
-        return f"exit status {status}"
-    try:
-        return f"killed by {signal.Signals(-status).name}"
-    except ValueError:
-        return f"killed by signal {-status}"
 
 
 @dataclasses.dataclass
@@ -62,7 +53,9 @@ class Launcher:
             "PYTHONUNBUFFERED": "1",
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),
         }
-        self._spares: list[subprocess.Popen] = []  # oldest first
+        self._spares = SparePool(
+            options.spares, lambda: self._spawn({"PAPILIO_REJOIN": "1"}, spare=True)
+        )
 
     def _variables_of(self, rank: int, restarts: int) -> dict[str, str]:
         return {
@@ -80,7 +73,7 @@ class Launcher:
             os._exit(128 + signal.SIGKILL)  # it died before the request was in place
 
     def _spawn(self, variables: dict[str, str], spare: bool = False) -> subprocess.Popen:
-        python = [sys.executable, *(["-m", "papilio._launch.spare"] if spare else [])]
+        python = [sys.executable, *([PROGRAM] if spare else [])]
         script = [*(["-m"] if self.options.module else []), self.options.script]
         parent = os.getpid()
         return subprocess.Popen(
@@ -95,28 +88,10 @@ class Launcher:
             preexec_fn=lambda: self._in_child(parent),
         )
 
-    def _fill_spares(self) -> None:
-        try:
-            while len(self._spares) < self.options.spares:
-                self._spares.append(self._spawn({"PAPILIO_REJOIN": "1"}, spare=True))
-        except (OSError, subprocess.SubprocessError) as error:
-            say(f"a spare process cannot be started, so a restart may take longer: {error}")
-
-    def _take_spare(self, variables: dict[str, str]) -> subprocess.Popen | None:
-        while self._spares:
-            spare = self._spares.pop(0)
-            assert spare.stdin is not None
-            with contextlib.suppress(BrokenPipeError), spare.stdin:
-                spare.stdin.write(json.dumps(variables).encode())
-                return spare
-            with spare:
-                say(f"a spare process (pid {spare.pid}) has ended: {_describe(spare.wait())}")
-        return None
-
     def _start(self, rank: int, restarts: int = 0) -> None:
         variables = self._variables_of(rank, restarts)
         try:
-            process = self._take_spare(variables) or self._spawn(variables)
+            process = self._spares.take(variables) or self._spawn(variables)
         except (OSError, subprocess.SubprocessError) as error:
             raise CannotStart(f"rank {rank} cannot be started: {error}") from None
         child = _Child(rank, process, time.monotonic(), restarts)
@@ -162,12 +137,12 @@ class Launcher:
             others = len(self._running())
             what = f"the other {others} go on" if others else "it was the last one"
         say(
-            f"rank {child.rank} (pid {child.process.pid}): {_describe(status)} after "
+            f"rank {child.rank} (pid {child.process.pid}): {describe_exit(status)} after "
             f"{child.ended - child.started:.1f} s; {what}"
         )
         if again:
             self._start(child.rank, child.restarts + 1)
-            self._fill_spares()
+            self._spares.fill()
 
     def _stop_ranks(self) -> None:
         """Forwards the first signal; the second one kills."""
@@ -195,6 +170,7 @@ class Launcher:
                     os.read(key.fd, 4096)  # a signal arrived
                 elif not key.data.read():
                     self._close(key.data)
+            self._spares.reap()
             for child in self._running():
                 self._reap(child)
             if len(self.signals) > handled:
@@ -238,7 +214,7 @@ class Launcher:
             try:
                 for rank in self._rendezvous.ranks:
                     self._start(rank)
-                self._fill_spares()
+                self._spares.fill()
                 pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
                 say(f"{self._rendezvous.summary}, ranks {', '.join(pids)}")
                 self._watch()
@@ -246,9 +222,7 @@ class Launcher:
                 for child in self._running():
                     child.signal(signal.SIGKILL)
                     child.process.wait()
-                for spare in self._spares:
-                    with spare:
-                        spare.kill()
+                self._spares.close()
             status = self._summary()
             if status == 0:  # a failed node exits at once, so that its scheduler can restart it
                 self._rendezvous.finish(self.options.grace, lambda: self.signals)
@@ -261,7 +235,7 @@ class Launcher:
             status = child.process.returncode
             failed += status != 0
             say(
-                f"rank {child.rank}: {_describe(status)}, {child.ended - child.started:.1f} s"
+                f"rank {child.rank}: {describe_exit(status)}, {child.ended - child.started:.1f} s"
                 + (f", restarts {child.restarts}" if child.restarts else "")
             )
         if self.signals:

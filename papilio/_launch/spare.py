@@ -1,32 +1,46 @@
 """A process that imports torch in advance, and then runs the script for a rank that has failed.
 
 The launcher writes that rank's environment to stdin. The arguments are those of ``python``.
+Most imports wait until ``sys.path`` is the script's, so that they find the same modules.
 """
 
-import json
 import os
-import pathlib
-import runpy
 import sys
-import types
 
 
-def main() -> None:
+def _await_rank() -> None:
+    import json
+
     import torch._dynamo  # noqa: F401 - optimizers import it, which takes as long as torch itself
 
     os.environ.update(json.load(sys.stdin))
-    del sys.argv[0]
+    with open(os.devnull) as nothing:
+        os.dup2(nothing.fileno(), 0)
+
+
+def _run_script() -> None:
+    import runpy
+    import types
+
     # runpy's public functions restore __main__ when they return. The script's threads and exit
     # handlers could then no longer pickle its classes.
     script = sys.modules["__main__"] = types.ModuleType("__main__")
     if sys.argv[0] == "-m":
         vars(runpy)["_run_module_as_main"](sys.argv.pop(1))
         return
-    path = pathlib.Path(sys.argv[0]).absolute()
+    script.__file__ = os.path.join(os.getcwd(), sys.argv[0])
+    with open(script.__file__, "rb") as file:
+        code = compile(file.read(), script.__file__, "exec")
+    exec(code, vars(script))
+
+
+def main() -> None:
+    del sys.argv[0]
     if not getattr(sys.flags, "safe_path", False):
-        sys.path[0] = str(path.resolve().parent)
-    script.__file__ = str(path)
-    exec(compile(path.read_bytes(), path, "exec"), vars(script))
+        is_module = sys.argv[0] == "-m"
+        sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(sys.argv[0]))
+    _await_rank()
+    _run_script()
 
 
 if __name__ == "__main__":

@@ -2,8 +2,10 @@
 
 import os
 import re
+import shutil
 import signal
 import socket
+import statistics
 import subprocess
 import sys
 import textwrap
@@ -126,13 +128,13 @@ def test_a_living_spare_replaces_a_failed_rank(launch, tmp_path):
     def read(pid, name): return pathlib.Path(f"/proc/{pid}/{name}").read_text()
     def spares():
         pids = map(int, read(os.getppid(), f"task/{os.getppid()}/children").split())
-        return [pid for pid in pids if pid != os.getpid() and ".spare" in read(pid, "cmdline")]
+        return [pid for pid in pids if pid != os.getpid() and "spare.py" in read(pid, "cmdline")]
     wait_for(spares)
     (spare,) = spares()
     (here / "spare").write_text(str(spare))
     if count == 0:
         os.kill(spare, signal.SIGKILL)
-        wait_for(lambda: all(s in read(spare, "status") for s in ("zombie", "Threads:\\t1\\n")))
+        wait_for(lambda: not os.path.exists(f"/proc/{spare}"))
     sys.exit(7 if count < 2 else 0)
     """
     status, out, err = launch(body, "-n1", "--restarts=2", "--spares=1", arguments=["-m"])
@@ -143,23 +145,42 @@ def test_a_living_spare_replaces_a_failed_rank(launch, tmp_path):
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("target", [["script.py"], ["-m", "script"]], ids=["file", "module"])
+@pytest.mark.parametrize("target", [["sub/script.py"], ["-m", "sub.script"]], ids=["file", "-m"])
 def test_a_script_sees_the_same_interpreter_in_a_spare(target, tmp_path, monkeypatch, capsys):
     body = """
-    import atexit, os, pickle, sys
+    import atexit, os, pickle, statistics, sys
     class Model: pass
     file = __file__
     def save():
         kind = type(pickle.loads(pickle.dumps(Model())))
-        print(kind, sys.argv, sys.path[0], file, __package__, __spec__ and __spec__.name)
+        print(kind, sys.argv, sys.path[0], file, __package__, __spec__ and __spec__.name,
+              statistics.__file__, os.readlink("/proc/self/fd/0"))
     atexit.register(save)
     sys.exit(0 if "torch" in sys.modules else 7)
     """
-    (tmp_path / "script.py").write_text(textwrap.dedent(body))
+    (tmp_path / "sub").mkdir()
+    (tmp_path / "sub/script.py").write_text(textwrap.dedent(body))
+    for folder in (tmp_path, tmp_path / "sub"):  # torch imports this module too
+        shutil.copy(statistics.__file__, folder)
     monkeypatch.chdir(tmp_path)
     assert run.main(["-n1", "--restarts=1", "--spares=1", *target, "--lr=1"]) == 0
     ordinary, in_spare = capsys.readouterr().out.splitlines()
     assert in_spare == ordinary
+
+
+def test_a_spare_that_fails_is_reported_while_the_ranks_run(launch, tmp_path):
+    (tmp_path / "torch.py").write_text(
+        "import os, pathlib\n"
+        "pathlib.Path(__file__).with_name('spare').write_text(str(os.getpid()))\n"
+        "raise ImportError('a broken torch')"
+    )
+    body = """
+    wait_for(lambda: seen("spare"))
+    wait_for(lambda: not os.path.exists("/proc/" + (here / "spare").read_text()))
+    """
+    status, _, err = launch(body, "-n1", "--restarts=1", "--spares=1")
+    assert status == 0, err
+    assert err.count("has ended: exit status 1") == 1 and "ImportError: a broken torch" in err
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
