@@ -115,7 +115,7 @@ def main() -> int:
                 flags = [f"-n{args.members}", f"--spares={args.spares}"]
                 job.add(0, bed.python(0, ["-m", "papilio.run", *flags, *script], {}))
             job.reach(2, args.members, seconds=420)
-            bed.stats()  # The start does not count towards the wire's lateness.
+            bed.stats()  # This resets the link counters, so that they exclude the start.
             result = Soak(job, args.members).play(
                 60 * args.minutes, kills, random.Random(args.seed)
             )

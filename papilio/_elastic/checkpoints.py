@@ -203,7 +203,9 @@ class Checkpoints:
         if self._membership.joined and any(count for (count,) in self._trusted(table).values()):
             self.resume()  # a new scheduler has also reset the learning rate
         for name in sorted(self._unclaimed):
-            self._membership.say(f"the checkpoint has {name}, which this job was not given")
+            self._membership.say(
+                f"the checkpoint has {name}, which was not passed to attach() or DiLoCo()"
+            )
 
     # The code at the top of an epoch runs again when a job resumes in the middle of that epoch. If
     # it steps a scheduler, that step is undone.

@@ -99,7 +99,8 @@ class Replica:
         for kind in (type(thing).__name__ for thing in found):
             self._say(
                 f"this job was not given the {kind} of this training; a restarted rank gets its "
-                "state all the same. Pass that object after the optimizer to silence this line"
+                "state all the same. To silence this line, pass that object to attach() or "
+                "DiLoCo(), after the optimizer"
             )
         names = [self._add(thing) for thing in found]
         if self.mesh is not None:

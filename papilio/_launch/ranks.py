@@ -17,7 +17,7 @@ import time
 from papilio._launch.invited import InvitedJob
 from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
-from papilio._launch.spare_pool import PROGRAM, SparePool
+from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
 from papilio._launch.status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
 _PR_SET_PDEATHSIG = 1
@@ -73,7 +73,7 @@ class Launcher:
             os._exit(128 + signal.SIGKILL)  # it died before the request was in place
 
     def _spawn(self, variables: dict[str, str], spare: bool = False) -> subprocess.Popen:
-        python = [sys.executable, *([PROGRAM] if spare else [])]
+        python = [sys.executable, *([SPARE_SCRIPT] if spare else [])]
         script = [*(["-m"] if self.options.module else []), self.options.script]
         parent = os.getpid()
         return subprocess.Popen(

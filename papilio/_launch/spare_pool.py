@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from papilio._launch.output import describe_exit, say
 
-PROGRAM = os.path.join(os.path.dirname(__file__), "spare.py")
+SPARE_SCRIPT = os.path.join(os.path.dirname(__file__), "spare.py")
 
 
 class SparePool:

@@ -16,6 +16,7 @@ from cluster import REPOSITORY, wait_until
 
 from papilio import run
 from papilio._launch.arguments import GRACE
+from papilio._launch.spare_pool import SparePool
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -166,6 +167,18 @@ def test_a_script_sees_the_same_interpreter_in_a_spare(target, tmp_path, monkeyp
     assert run.main(["-n1", "--restarts=1", "--spares=1", *target, "--lr=1"]) == 0
     ordinary, in_spare = capsys.readouterr().out.splitlines()
     assert in_spare == ordinary
+
+
+def test_a_spare_that_has_just_died_is_skipped(capsys):
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    dead, living = (subprocess.Popen([name], bufsize=0, **pipes) for name in ("false", "cat"))
+    with living:
+        pool = SparePool(2, [living, dead].pop)
+        pool.fill()
+        dead.wait()
+        assert pool.take({"RANK": "3"}) is living
+        assert living.stdout.read() == b'{"RANK": "3"}'
+    assert f"(pid {dead.pid}) has ended: exit status 1" in capsys.readouterr().err
 
 
 def test_a_spare_that_fails_is_reported_while_the_ranks_run(launch, tmp_path):
