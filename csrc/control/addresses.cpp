@@ -2,15 +2,18 @@
 
 #include <arpa/inet.h>
 #include <ifaddrs.h>
+#include <linux/if_addr.h>
 #include <net/if.h>
 #include <netdb.h>
 #include <netinet/in.h>
 #include <unistd.h>
 
 #include <array>
+#include <charconv>
 #include <filesystem>
 #include <fstream>
 #include <memory>
+#include <set>
 #include <sstream>
 
 #include "control/control_plane.hpp"
@@ -30,6 +33,23 @@ bool isLoopback(const sockaddr* address) {
 bool isLinkLocal(const sockaddr* address) {
   return address->sa_family == AF_INET6 &&
          IN6_IS_ADDR_LINKLOCAL(&reinterpret_cast<const sockaddr_in6*>(address)->sin6_addr);
+}
+
+std::set<std::string> temporaryAddresses() {
+  std::set<std::string> out;
+  std::ifstream table("/proc/net/if_inet6");
+  std::string digits, interface;
+  unsigned index = 0, prefix = 0, scope = 0, flags = 0;
+  while (table >> digits >> std::hex >> index >> prefix >> scope >> flags >> interface) {
+    sockaddr_in6 address{};
+    address.sin6_family = AF_INET6;
+    if ((flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED)) == 0) continue;
+    for (std::size_t i = 0; i < sizeof(in6_addr) && 2 * i + 1 < digits.size(); ++i) {
+      std::from_chars(&digits[2 * i], &digits[2 * i + 2], address.sin6_addr.s6_addr[i], 16);
+    }
+    out.insert(textOf(reinterpret_cast<const sockaddr*>(&address)));
+  }
+  return out;
 }
 
 std::string bootIdentity() {
@@ -64,6 +84,7 @@ std::vector<LocalAddress> localAddresses() {
   ifaddrs* list = nullptr;
   if (getifaddrs(&list) != 0) return {};
   const std::unique_ptr<ifaddrs, decltype(&freeifaddrs)> owner(list, &freeifaddrs);
+  const auto temporary = temporaryAddresses();
   std::vector<LocalAddress> out;
   for (const int family : {AF_INET, AF_INET6}) {
     for (const ifaddrs* entry = list; entry != nullptr; entry = entry->ifa_next) {
@@ -72,8 +93,9 @@ std::vector<LocalAddress> localAddresses() {
       if ((entry->ifa_flags & kUsable) != kUsable || isLinkLocal(entry->ifa_addr)) continue;
       std::error_code none;
       const auto bridge = std::string("/sys/class/net/") + entry->ifa_name + "/bridge";
-      out.push_back({entry->ifa_name, textOf(entry->ifa_addr), isLoopback(entry->ifa_addr),
-                     std::filesystem::exists(bridge, none)});
+      const auto text = textOf(entry->ifa_addr);
+      out.push_back({entry->ifa_name, text, isLoopback(entry->ifa_addr),
+                     std::filesystem::exists(bridge, none), temporary.contains(text)});
     }
   }
   return out;

@@ -15,7 +15,8 @@ struct LocalAddress {
   std::string interface;
   std::string address;
   bool loopback = false;
-  bool bridge = false;  // of containers or virtual machines: often the same address on all hosts
+  bool bridge = false;     // of containers or virtual machines: often the same address on all hosts
+  bool temporary = false;  // an IPv6 privacy address, or a deprecated one
 };
 
 // The interface without an address label: "eth0" for "eth0:1".

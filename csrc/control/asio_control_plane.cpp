@@ -10,6 +10,7 @@
 #include <cstring>
 
 #include "control/addresses.hpp"
+#include "control/descriptors.hpp"
 #include "control/ping.hpp"
 #include "core/control_message.hpp"
 #include "core/hash.hpp"
@@ -49,6 +50,7 @@ AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& obser
       work_(asio::make_work_guard(io_)),
       acceptor_(io_),
       accept_retry_(io_) {
+  raiseDescriptorLimit();
   listen();
   own_.process = config_.self.process;
   own_.host = hashBytes(config_.self.host_id);

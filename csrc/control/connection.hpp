@@ -38,8 +38,11 @@ enum class Kind : std::uint8_t {
   ring,
   pick_up,
   forwarding,
+  // link/round_trip.hpp
+  echo_request,
+  echo,
 };
-inline constexpr auto kKindLast = static_cast<std::uint8_t>(Kind::forwarding);
+inline constexpr auto kKindLast = static_cast<std::uint8_t>(Kind::echo);
 
 class Connection : public std::enable_shared_from_this<Connection> {
  public:

@@ -39,6 +39,7 @@ struct Config {
   Duration call_back_after = 1s;  // to a peer that should have called
   Duration parking_time = 60s;    // for a peer that calls before connect() names it
   std::function<void(const std::string&)> log;
+  std::function<void(const std::string&)> warn;
 };
 
 // Throws std::runtime_error when the address can not be listened on. All calls are made with the

@@ -4,6 +4,8 @@
 #include <cstdlib>
 #include <stdexcept>
 
+#include "control/control_plane.hpp"
+
 namespace papilio::control {
 
 namespace {
@@ -31,10 +33,26 @@ void addLoopback(Reach& reach, const std::vector<LocalAddress>& all) {
   if (!reach.outward.empty()) reach.local_interface = deviceOf(reach.outward.front());
 }
 
+bool isVersionSix(const LocalAddress& local) {
+  return local.address.find(':') != std::string::npos;
+}
+
+// Routers open ports for the stable address, and a temporary one expires within days. Returns
+// `local` itself if it is stable, or if its interface has no stable address of the same scope.
+const LocalAddress& stableFor(const LocalAddress& local, const std::vector<LocalAddress>& all) {
+  const auto replaces = [&](const LocalAddress& other) {
+    return !other.temporary && other.interface == local.interface && isVersionSix(other) &&
+           isPublic(other.address) == isPublic(local.address);
+  };
+  const auto stable = local.temporary ? std::ranges::find_if(all, replaces) : all.end();
+  return stable == all.end() ? local : *stable;
+}
+
 LocalAddress chosen(const std::string& wanted, const std::vector<LocalAddress>& all) {
   std::string known;
   for (const auto& local : all) {
-    if (local.interface == wanted || local.address == wanted) return local;
+    if (local.address == wanted) return local;
+    if (local.interface == wanted) return stableFor(local, all);
     known += (known.empty() ? "" : ", ") + local.interface + " (" + local.address + ")";
   }
   throw std::invalid_argument("PAPILIO_INTERFACE/interface '" + wanted +
@@ -99,18 +117,28 @@ Reach reachOf(const std::string& interface, const Surroundings& here) {
                                              [](const auto& local) { return !local.loopback; });
   if (outward != usable.begin()) usable.erase(outward, usable.end());
 
+  const auto replaced = [&](const LocalAddress& local) {
+    return stableFor(local, here.addresses).address != local.address;
+  };
+  const auto source = std::ranges::find(here.addresses, here.towards_store, &LocalAddress::address);
+  const auto towards_store =
+      source == here.addresses.end() ? "" : stableFor(*source, here.addresses).address;
   const auto order = [&](const LocalAddress& local) {
-    if (local.address == here.towards_store) return 0;
+    if (replaced(local)) return 4;
+    if (local.address == towards_store) return 0;
     if (local.interface == here.default_interface) return 1;
     return local.bridge ? 3 : 2;
   };
-  std::stable_sort(usable.begin(), usable.end(),
-                   [&](const auto& a, const auto& b) { return order(a) < order(b); });
+  // A record has room for only one IPv6 address, which should be a public one.
+  std::ranges::stable_sort(usable, {}, [&](const LocalAddress& local) {
+    return std::pair(order(local), isVersionSix(local) && !isPublic(local.address));
+  });
   if (!usable.empty() && usable.front().loopback) {
     usable.resize(1);  // to serve both 127.0.0.1 and ::1 it would have to listen on all addresses
   } else {
     out.outward = usable;
   }
+  std::erase_if(usable, replaced);  // they stay in `outward`, because routes choose them
   if (usable.size() > kMostAddresses) usable.resize(kMostAddresses);
   if (usable.size() == 1 && (told || usable.front().loopback)) out.listen = usable.front().address;
   for (const auto& local : usable) addOnce(out.addresses, local.address);

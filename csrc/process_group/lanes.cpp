@@ -61,6 +61,7 @@ std::unique_ptr<engine::Transport> dataLanes(const LaneSettings& settings, ucx::
 }
 
 std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, const Log& log,
+                                                  const Log& warn,
                                                   engine::ControlObserver& observer,
                                                   engine::PeerHello self,
                                                   engine::DriveLock& drive_lock) {
@@ -83,6 +84,7 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
   lane.congestion = wantedCongestion();
   lane.access = settings.access;
   lane.log = log;
+  lane.warn = warn;
   return control::makeControlPlane(std::move(lane), observer, drive_lock);
 }
 
@@ -95,14 +97,14 @@ std::string wantedCongestion() {
 
 engine::LaneFactory lanes(LaneSettings settings, Log log, Log warn) {
   engine::LaneFactory out;
-  out.transport = [settings, network = networkConfig(settings, log, std::move(warn))](
+  out.transport = [settings, network = networkConfig(settings, log, warn)](
                       engine::TransportObserver& observer, ProcessId self) {
     return dataLanes(settings, network, observer, self);
   };
-  out.control = [settings = std::move(settings), log = std::move(log)](
+  out.control = [settings = std::move(settings), log = std::move(log), warn = std::move(warn)](
                     engine::ControlObserver& observer, engine::PeerHello self,
                     engine::DriveLock& drive_lock) {
-    return controlLane(settings, log, observer, std::move(self), drive_lock);
+    return controlLane(settings, log, warn, observer, std::move(self), drive_lock);
   };
   return out;
 }

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <string>
 
 namespace papilio::pg {
@@ -17,7 +18,12 @@ struct Ports {
 };
 
 // From the options of these names. The ranks of a host take two ports each, by LOCAL_RANK, so that
-// one setting serves them all. Throws std::invalid_argument that names the option.
-Ports portsFor(const std::string& listen, const std::string& announce);
+// one setting serves them all. `announce` may instead list one address per rank, separated by
+// commas. Throws std::invalid_argument that names the option.
+//
+// If `on_outage` is given, a name service that does not answer is reported to it and asked again
+// for up to two minutes.
+Ports portsFor(const std::string& listen, const std::string& announce,
+               const std::function<void(const std::string&)>& on_outage = {});
 
 }  // namespace papilio::pg

@@ -67,13 +67,13 @@ Process::Process(const ProcessSettings& settings)
     });
   };
   auto reach = control::reachOf(settings.interface, control::lookAround(settings.store));
-  auto ports = portsFor(settings.listen, settings.announce);
   const auto log_line = [log = config.log](const std::string& line) {
     log(engine::LogLevel::info, "papilio: " + line);
   };
   const auto warn = [log = config.log](const std::string& line) {
     log(engine::LogLevel::warn, "papilio: " + line);
   };
+  auto ports = portsFor(settings.listen, settings.announce, warn);
   const auto devices = directKind(settings.gpu_direct, log_line);
   const bool exposed = isExposed(settings, reach, ports);
   config.lanes = lanes(

@@ -4,6 +4,7 @@ import dataclasses
 import fcntl
 import ipaddress
 import itertools
+import math
 import os
 import pathlib
 import platform
@@ -19,6 +20,7 @@ DESCRIPTORS = 28  # of a process with a group, at most …
 # … and for each other process: control connection, pidfd, and two bells or two data connections
 DESCRIPTORS_PER_PEER = 4
 _OTHERS = 64  # descriptors of the training script itself
+_RESERVED = 256  # descriptors that a forwarder leaves free
 _MOST_RANKS = 256
 _SHARED = 128 << 20  # bytes a rank may have in its segment
 
@@ -93,17 +95,18 @@ def host() -> list:
 def limits() -> list:
     """Descriptors, shared memory, pidfd."""
     out = []
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = _OTHERS + DESCRIPTORS + DESCRIPTORS_PER_PEER * _MOST_RANKS
-    enough = soft == resource.RLIM_INFINITY or soft >= needed
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # Papilio raises the soft limit to it
+    ranks = max((limit - _OTHERS - DESCRIPTORS) // DESCRIPTORS_PER_PEER, 0)
+    # The forwarder of m members behind NAT has two descriptors for each and four for each pair.
+    forwarded = math.isqrt(max(limit - _RESERVED - _OTHERS - DESCRIPTORS, 0) // 2)
     text = (
-        f"open files: {soft} (hard {hard}); papilio needs {DESCRIPTORS_PER_PEER} per peer process"
+        f"open files: {limit} (the hard limit): enough for {min(ranks, _MOST_RANKS)} ranks in a "
+        f"cluster, or to forward for {min(forwarded, _MOST_RANKS)} members behind NAT"
     )
-    if enough:
+    if ranks >= _MOST_RANKS:
         out.append(_ok("limits", text))
     else:
-        ranks = max((soft - _OTHERS - DESCRIPTORS) // DESCRIPTORS_PER_PEER, 0)
-        out.append(_bad("limits", f"{text}: enough for {ranks} ranks", "ulimit -n 65536"))
+        out.append(_bad("limits", text, "as root, raise the hard limit: ulimit -n 65536"))
     try:
         os.close(os.pidfd_open(os.getpid()))
         out.append(_ok("limits", "pidfd: a dead rank of this host is seen at once"))

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "control/descriptors.hpp"
 #include "control/link/tcp.hpp"
 
 namespace papilio::control {
@@ -13,7 +14,20 @@ constexpr Duration kIdleLimit = 10s;  // both ends send heartbeats
 
 }  // namespace
 
+bool Forwarder::hasRoomFor(Connection& connection) {
+  if (!isReservedDescriptor(connection.socket().native_handle())) return true;
+  if (!std::exchange(warned_, true) && site_.config.warn) {
+    site_.config.warn(
+        "host " + site_.config.self.host +
+        " is running out of file descriptors and forwards no further links, so some members "
+        "behind NAT cannot reach each other. Raise its hard limit (ulimit -Hn), or open a port on "
+        "more members and pass it as --listen");
+  }
+  return false;
+}
+
 std::optional<std::uint64_t> Forwarder::hold(const ConnectionPtr& caller, const tls::Key& callee) {
+  if (!hasRoomFor(*caller)) return std::nullopt;
   const auto same_ticket = [&](const auto& entry) {
     return entry.second.caller->session().peer().ticket.key == caller->session().peer().ticket.key;
   };
@@ -31,6 +45,10 @@ void Forwarder::pickUp(const ConnectionPtr& callee, std::uint64_t token) {
   if (found == pairs_.end()) return callee->close();
   Pair& pair = found->second;
   if (pair.callee || pair.callee_key != callee->session().peer().key) return callee->close();
+  if (!hasRoomFor(*callee)) {
+    callee->close();
+    return close(token);
+  }
   pair.callee = callee;
   callee->handOver(nullptr, [this, token](std::error_code, bool) { close(token); });
   for (const ConnectionPtr& end : {pair.callee, pair.caller}) {

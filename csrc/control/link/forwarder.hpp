@@ -13,7 +13,8 @@ class Forwarder {
  public:
   explicit Forwarder(Site& site) : site_(site) {}
 
-  // Returns the token for `ring`, or nullopt if the caller has too many connections here.
+  // Returns the token for `ring`, or nullopt if the caller or this process has too many
+  // connections.
   std::optional<std::uint64_t> hold(const ConnectionPtr& caller, const tls::Key& callee);
   void pickUp(const ConnectionPtr& callee, std::uint64_t token);
   // Closes pairs that are idle or have a revoked end.
@@ -28,11 +29,13 @@ class Forwarder {
     Time active;
     std::uint64_t bytes = 0;
   };
+  bool hasRoomFor(Connection& connection);
   void close(std::uint64_t token);
 
   Site& site_;
   std::map<std::uint64_t, Pair> pairs_;
   std::uint64_t last_token_ = 0;
+  bool warned_ = false;
 };
 
 }  // namespace papilio::control

@@ -7,6 +7,7 @@ namespace papilio::control {
 namespace {
 
 constexpr Duration kBetweenWays = 150ms;
+constexpr std::uint64_t kMostRetainedForEcho = 64 << 10;
 
 Redial::Path pathOf(const Channel& channel, Time now) {
   if (!channel.healthy(now)) return Redial::Path::none;
@@ -26,7 +27,7 @@ Link::Link(Site& site, Observer& observer, const std::string& record)
 Link::Lane Link::makeLane(Purpose purpose) {
   return {purpose,
           Channel(leads(),
-                  {[this](Kind kind, ByteView body) { observer_.onMessage(*this, kind, body); },
+                  {[this](Kind kind, ByteView body) { onMessage(kind, body); },
                    [this] { observer_.onRoom(*this); }, [this] { observer_.onInterrupted(); }}),
           Redial(leads()),
           {},
@@ -77,15 +78,32 @@ LinkInfo Link::info() const {
   if (reached_) out.address = textOf(*reached_);
   if (!observed_.is_unspecified()) out.observed = observed_.to_string();
   for (const Endpoint& way : ways()) out.addresses.push_back(textOf(way));
-  out.round_trip = round_trip_;
+  out.round_trip = round_trip_.value();
+  out.measuring = !ended_ && echo_requested_.has_value();
   out.delivered = data_.channel.delivered();
   out.received = data_.channel.received();
   out.member = member_;
   return out;
 }
 
-void Link::onRoundTrip(Duration took) {
-  round_trip_ = round_trip_ == Duration{} ? took : std::min(round_trip_, took);
+void Link::onMessage(Kind kind, ByteView body) {
+  if (kind == Kind::echo_request) {
+    // A peer that asks without reading the answers must not fill this process's memory.
+    if (control().state().retainedBytes() < kMostRetainedForEcho) {
+      control().send(Kind::echo, {});
+    }
+  } else if (kind != Kind::echo) {
+    observer_.onMessage(*this, kind, body);
+  } else if (const auto requested = std::exchange(echo_requested_, std::nullopt)) {
+    round_trip_.onEcho(realTime() - *requested);
+    requestEcho();
+  }
+}
+
+void Link::requestEcho() {
+  if (round_trip_.settled() || echo_requested_) return;
+  echo_requested_ = realTime();
+  control().send(Kind::echo_request, {});
 }
 
 void Link::onReachedAt(const Endpoint& endpoint) {
@@ -227,7 +245,8 @@ void Link::adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& t
   if (!connection->nested()) {
     observed_ = peerAddress(*connection);
     if (!isPrivate(observed_)) claimed_ = observed_;
-    onRoundTrip(lane.channel.tcp().round_trip);
+    round_trip_.onKernel(lane.channel.tcp().round_trip);
+    if (lane.purpose == Purpose::control) requestEcho();
   }
   why_.clear();
   site_.counters.resumed += resumes ? 1 : 0;

@@ -4,6 +4,7 @@
 
 #include "control/link/call.hpp"
 #include "control/link/channel.hpp"
+#include "control/link/round_trip.hpp"
 #include "core/redial.hpp"
 
 namespace papilio::control {
@@ -44,7 +45,7 @@ class Link {
   bool leads() const;  // true at exactly one end, and for about half of a process's links
   void hurry();
   void onReachedAt(const Endpoint& endpoint);
-  void onRoundTrip(Duration took);
+  void onRoundTrip(Duration took) { round_trip_.onEcho(took); }
   void answer(const ConnectionPtr& connection, const LinkHello& theirs);
   void end(engine::DownCause cause, const std::string& why);
 
@@ -62,6 +63,8 @@ class Link {
 
   Lane makeLane(Purpose purpose);
   bool crossesInternet() const;
+  void onMessage(Kind kind, ByteView body);
+  void requestEcho();
   void dial(Lane& lane, Time now, bool isolated);
   void place(Lane& lane, const Call::Target& target);
   void onSecured(Lane& lane, Call& call);
@@ -82,7 +85,8 @@ class Link {
   std::optional<Endpoint> reached_;
   asio::ip::address observed_;  // on the last direct connection
   asio::ip::address claimed_;   // LinkHello::my_address
-  Duration round_trip_{};
+  RoundTrip round_trip_;
+  std::optional<Time> echo_requested_;
   std::string why_;
   bool ended_ = false;
 };

@@ -26,6 +26,7 @@ struct LinkInfo {
   std::string observed;  // the peer's IP address on a direct connection
   std::vector<std::string> addresses;
   Duration round_trip{};
+  bool measuring = false;       // round_trip is provisional
   std::uint64_t delivered = 0;  // bytes of the data channel that have reached the next host
   std::uint64_t received = 0;   // bytes that the data channel has read, including test data
   std::optional<tls::Member> member;

@@ -1,6 +1,7 @@
 #include "process_group/membership/planning.hpp"
 
 #include <algorithm>
+#include <thread>
 
 #include "process_group/collectives/agreed_requests.hpp"
 #include "process_group/collectives/fault_policy.hpp"
@@ -12,6 +13,7 @@ namespace {
 constexpr Duration kLocalRoundTrip = 1ms;  // such members share a site, and divide tensors equally
 constexpr double kSlowestRate = 12'500;    // bytes per second; other ranks' figures are clamped
 constexpr double kFastestRate = 1e11;
+constexpr Duration kRoundTripWait = 2s;  // for the echoes of a new link
 
 // Also turns a NaN into zero.
 double atMost(double value, double most) { return value > 0 ? std::min(value, most) : 0; }
@@ -72,8 +74,22 @@ class Planning {
     return out;
   }
 
+  std::map<std::string, control::LinkInfo> measuredLinks() const {
+    const auto deadline = std::chrono::steady_clock::now() + kRoundTripWait;
+    while (true) {
+      auto links = process_.links().byRecord();
+      const auto measuring = [&](const std::string& record) {
+        const auto link = links.find(record);
+        return link != links.end() && link->second.state == "up" && link->second.measuring;
+      };
+      if (std::ranges::none_of(met_.records, measuring)) return links;
+      if (std::chrono::steady_clock::now() >= deadline) return links;
+      std::this_thread::sleep_for(10ms);
+    }
+  }
+
   bool shareLinks() {
-    const auto links = process_.links().byRecord();
+    const auto links = measuredLinks();
     const auto hosts = hostsOf(met_);
     bool direct = true;
     Duration longest{};

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import pytest
 from cluster import REPOSITORY, Cluster
 
 from papilio.doctor import facts, trial
@@ -51,7 +52,7 @@ def test_what_is_wrong_is_named_with_what_to_do():
     flat = " ".join(done.stdout.split())
     assert "!! PAPILIO_PATIENC is unknown; did you mean PAPILIO_PATIENCE?" in flat
     assert "!! PAPILIO_INTERFACE/interface 'nosuch9' is neither an interface nor an address" in flat
-    assert "enough for 7 ranks; ulimit -n 65536" in flat
+    assert "enough for 7 ranks in a cluster" in flat and "ulimit -n 65536" in flat
     assert "3 problems" in flat and "do not show" not in done.stdout + done.stderr
     assert max(map(len, done.stdout.splitlines())) <= 120
 
@@ -130,3 +131,16 @@ def test_gpus_and_the_way_of_their_tensors(monkeypatch):
     assert "CUDA_MODULE_LOADING" in loading
     monkeypatch.setenv("CUDA_MODULE_LOADING", "EAGER")
     assert len(facts._gpus(cuda)) == 7
+
+
+@pytest.mark.parametrize(
+    ("hard", "says"),
+    [
+        (1024, "233 ranks in a cluster, or to forward for 18 members behind NAT"),
+        (524288, "256 ranks in a cluster, or to forward for 256 members behind NAT"),
+    ],
+)
+def test_the_hard_limit_on_descriptors_counts(hard, says, monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, hard))
+    line = facts.limits()[0]
+    assert says in line.text and line.problem == (hard == 1024)

@@ -1,7 +1,9 @@
 // Links over loopback. Each member claims a network of its own, so it can dial only the members to
 // which it was introduced, as if all others were behind NAT.
 #include <gmock/gmock.h>
+#include <sys/resource.h>
 
+#include "control/link/round_trip.hpp"
 #include "control/planes.hpp"
 #include "control/record.hpp"
 #include "lane_tools.hpp"
@@ -126,6 +128,72 @@ TEST(Links, TwoHomesContinueThroughAnotherMemberWhenTheirForwarderFails) {
     a.dial(b);
     EXPECT_TRUE(pump(running, [&] { return !a.linkTo(b).relayed; })) << "a direct route is better";
   }
+}
+
+// Lowers the soft limit on descriptors while it exists.
+class DescriptorLimit {
+ public:
+  explicit DescriptorLimit(rlim_t soft) {
+    getrlimit(RLIMIT_NOFILE, &before_);
+    const rlimit lowered{soft, before_.rlim_max};
+    setrlimit(RLIMIT_NOFILE, &lowered);
+  }
+  DescriptorLimit(const DescriptorLimit&) = delete;
+  DescriptorLimit& operator=(const DescriptorLimit&) = delete;
+  ~DescriptorLimit() { setrlimit(RLIMIT_NOFILE, &before_); }
+
+ private:
+  rlimit before_{};
+};
+
+TEST(Links, AProcessRaisesItsSoftLimitOnDescriptors) {
+  const DescriptorLimit low(512);
+  const Volunteer founder(1);
+  rlimit now{};
+  getrlimit(RLIMIT_NOFILE, &now);
+  EXPECT_EQ(now.rlim_cur, std::min<rlim_t>(now.rlim_max, 1 << 19));
+}
+
+TEST(Links, AForwarderLeavesDescriptorsToItsOwnProgram) {
+  std::vector<std::string> warnings;
+  Volunteer a(1), b(2), founder(3, [&](Config& config) {
+    config.warn = [&](const std::string& line) { warnings.push_back(line); };
+  });
+  a.dial(founder);
+  b.dial(founder);
+  {
+    const DescriptorLimit low(256);
+    b.service().meet(a.record());
+    ASSERT_TRUE(pump({&a, &b, &founder}, [&] { return !b.linkTo(a).why.empty(); }));
+    EXPECT_NE(b.linkTo(a).state, "up");
+    EXPECT_EQ(b.linkTo(founder).state, "up");
+    EXPECT_THAT(warnings, ::testing::ElementsAre(HasSubstr("ulimit -Hn")));
+  }
+  EXPECT_TRUE(pump({&a, &b, &founder}, [&] { return b.linkTo(a).state == "up"; }));
+}
+
+// As behind a TCP proxy, the kernel gets its acknowledgements at once, and the answers come late.
+TEST(Links, TheRoundTripReachesBeyondAProxy) {
+  constexpr auto kDelay = 40ms;
+  Volunteer founder(1), far(2);
+  far.service().introduce("127.0.0.1:" + std::to_string(founder.port()), [](const auto&) {});
+  ASSERT_TRUE(pump({&far}, [&] {
+    const auto until = std::chrono::steady_clock::now() + kDelay;
+    pump({&founder}, [&] { return std::chrono::steady_clock::now() >= until; });
+    return founder.linkTo(far).state == "up" && !founder.linkTo(far).measuring;
+  }));
+  EXPECT_GE(founder.linkTo(far).round_trip, kDelay / 2);
+}
+
+TEST(RoundTrip, OneQuickEchoConfirmsTheKernelsFigure) {
+  RoundTrip trip;
+  trip.onKernel(200us);
+  EXPECT_EQ(trip.value(), 200us);
+  trip.onEcho(30ms);  // the peer was busy
+  EXPECT_FALSE(trip.settled());
+  trip.onEcho(2ms);
+  EXPECT_TRUE(trip.settled());
+  EXPECT_EQ(trip.value(), 200us);
 }
 
 TEST(Links, ARefusedCallProvesADeathOnlyOnAPrivateNetwork) {

@@ -39,6 +39,22 @@ TEST(Reach, TheWayToTheStoreComesFirst) {
   EXPECT_EQ(reach.why, "the way to the store");
 }
 
+TEST(Reach, AStablePublicAddressReplacesTemporaryOnes) {
+  const LocalAddress temporary{"eth0", "2001:db8::beef", false, false, true};
+  const LocalAddress stable{"eth0", "2001:db8::5", false, false};
+  Surroundings here;
+  here.addresses = {kLoopback, kEth0, temporary, kEth0Six, stable};
+  here.default_interface = "eth0";
+  EXPECT_EQ(reachOf("", here).addresses, (List{"10.0.0.3", "2001:db8::5", "fd00::3", "127.0.0.1"}));
+  here.towards_store = temporary.address;
+  EXPECT_EQ(reachOf("", here).addresses.front(), stable.address);
+  EXPECT_EQ(reachOf("", here).outward.back().address, temporary.address);
+  here.addresses = {temporary, stable};
+  EXPECT_EQ(reachOf("eth0", here).listen, stable.address);
+  here.addresses = {temporary, kEth0Six};
+  EXPECT_EQ(reachOf("", here).addresses, (List{temporary.address, "fd00::3"}));
+}
+
 // The host of the store, whose own name is 127.0.1.1 there; and a store that is a file.
 TEST(Reach, WithoutAWayToTheStoreAllAreTold) {
   for (const auto* towards : {"127.0.1.1", "127.0.0.1", "::1", ""}) {
