@@ -7,6 +7,7 @@ do not use it; and the command has something to say where torch is missing.
 
 import importlib
 import importlib.metadata
+import importlib.util
 import sys
 import warnings
 
@@ -22,6 +23,7 @@ _COMMANDS = {
     "doctor": ("papilio.doctor.__main__", "what is wrong with this machine, and what to do"),
     "bench": ("papilio.bench.__main__", "collectives measured, beside other backends"),
 }
+_WITHOUT_TORCH = ("invite", "scores", "top")
 
 
 def register() -> None:
@@ -54,6 +56,12 @@ def _torch_needed() -> str:
     return next((need for need in needs if need.startswith("torch")), "torch")
 
 
+def _skip_package_init() -> None:
+    """Makes the modules of the package importable without its ``__init__``, which imports torch."""
+    if "papilio" not in sys.modules and (spec := importlib.util.find_spec("papilio")):
+        sys.modules["papilio"] = importlib.util.module_from_spec(spec)
+
+
 def command() -> int:
     """``papilio COMMAND …``: the same as ``python -m papilio.run …`` and so on."""
     word = sys.argv[1] if len(sys.argv) > 1 else ""
@@ -67,6 +75,8 @@ def command() -> int:
         said = f"papilio: there is no command {word!r}\n\n" if word else ""
         print(said + _usage(), file=sys.stderr)
         return _EXIT_USAGE
+    if word in _WITHOUT_TORCH:
+        _skip_package_init()
     # What torch's import warns of comes as an error of our own.
     warnings.filterwarnings("ignore", message=_NOT_AVAILABLE)
     try:

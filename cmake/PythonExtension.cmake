@@ -14,31 +14,73 @@ file(STRINGS "${PAPILIO_TORCH_FOLDER}/include/torch/headeronly/version.h" lines
      REGEX "#define TORCH_VERSION_M(AJOR|INOR) ")
 string(REGEX MATCHALL "[0-9]+" numbers "${lines}")
 list(JOIN numbers "." PAPILIO_TORCH_MINOR)
+if(NOT PAPILIO_TORCH_MINORS)  # all that the package has extensions for
+  set(PAPILIO_TORCH_MINORS "${PAPILIO_TORCH_MINOR}")
+endif()
 set(PAPILIO_CUDA_VERSION "")
 if(PAPILIO_CUDA)
   set(PAPILIO_CUDA_VERSION "${CUDAToolkit_VERSION}")
 endif()
 file(CONFIGURE OUTPUT "${PAPILIO_PYTHON_OUTPUT}/_built.py" CONTENT
-     "\"\"\"Made by CMake: what this build is for, and with which CUDA kernels (none: empty).\"\"\"\n\nTORCH = \"${PAPILIO_TORCH_MINOR}\"\nCUDA = \"${PAPILIO_CUDA_VERSION}\"\nCUDA_ARCHITECTURES = \"${CMAKE_CUDA_ARCHITECTURES}\"\n")
+     "\"\"\"Made by CMake: what this build is for, and with which CUDA kernels (none: empty).\"\"\"\n\nTORCH = \"${PAPILIO_TORCH_MINORS}\"\nCUDA = \"${PAPILIO_CUDA_VERSION}\"\nCUDA_ARCHITECTURES = \"${CMAKE_CUDA_ARCHITECTURES}\"\n")
 
+papilio_publish(keys)
 papilio_publish(process_group)
-file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/process_group/*.cpp")
-if(NOT sources)
-  return()
-endif()
-add_library(papilio_C MODULE ${sources})
-set_target_properties(papilio_C PROPERTIES
-  PAPILIO_WHOLE ON OUTPUT_NAME _C PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${PAPILIO_PYTHON_OUTPUT}"
-  INSTALL_RPATH "$ORIGIN/../torch/lib:$ORIGIN/../libucx/lib"
-  BUILD_WITH_INSTALL_RPATH ${PAPILIO_WHEEL}
-  BUILD_RPATH "${PAPILIO_TORCH_FOLDER}/lib;${PAPILIO_UCX_FOLDER}/lib")
-target_compile_definitions(papilio_C PRIVATE TORCH_EXTENSION_NAME=_C USE_C10D=1 USE_DISTRIBUTED=1
-                           PAPILIO_TORCH_MINOR="${PAPILIO_TORCH_MINOR}"
-                           PAPILIO_VERSION="${PROJECT_VERSION}")
-target_include_directories(papilio_C PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
-target_include_directories(papilio_C SYSTEM PRIVATE
+add_library(papilio_python_headers INTERFACE)  # torch's folder also has pybind11
+target_include_directories(papilio_python_headers INTERFACE "${PAPILIO_INCLUDE_ROOT}/keys")
+target_include_directories(papilio_python_headers SYSTEM INTERFACE
   "${PAPILIO_TORCH_FOLDER}/include" "${PAPILIO_TORCH_FOLDER}/include/torch/csrc/api/include"
   "${PAPILIO_PYTHON_INCLUDE}")
+
+# papilio/_keys.so links no torch.
+add_library(papilio_keys MODULE csrc/keys/module.cpp)
+set_target_properties(papilio_keys PROPERTIES
+  OUTPUT_NAME _keys PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${PAPILIO_PYTHON_OUTPUT}"
+  SKIP_BUILD_RPATH ${PAPILIO_WHEEL})
+target_compile_options(papilio_keys PRIVATE -Og)  # its time is spent in OpenSSL
+target_link_libraries(papilio_keys PRIVATE papilio_python_headers papilio_control)
+target_link_options(papilio_keys PRIVATE -Wl,--exclude-libs,ALL)
+
+# Each unit spends about 20 s on torch's headers, and a precompiled header saves less than it costs.
+# The room is therefore two units: the path of a collective, and the code that runs at the start of
+# a group or binds to Python, which is hardly optimized.
+set(room "${CMAKE_SOURCE_DIR}/csrc/process_group")
+file(GLOB_RECURSE hot CONFIGURE_DEPENDS "${room}/*.cpp")
+set(cold ${hot})
+list(FILTER cold INCLUDE REGEX
+     "/process_group/(python/.*|membership/.*|work/errors|lanes|links|network|process)\\.cpp$")
+list(FILTER cold EXCLUDE REGEX "/membership/(active_group|group_membership)\\.cpp$")
+list(REMOVE_ITEM hot ${cold})
+add_library(papilio_C_hot OBJECT ${hot})
+add_library(papilio_C_cold OBJECT ${cold})
+target_compile_options(papilio_C_cold PRIVATE -Og)
+foreach(unit papilio_C_hot papilio_C_cold)
+  set_target_properties(${unit} PROPERTIES UNITY_BUILD_BATCH_SIZE 0)
+  target_compile_definitions(${unit} PRIVATE TORCH_EXTENSION_NAME=_C USE_C10D=1 USE_DISTRIBUTED=1
+                             PAPILIO_TORCH_MINOR="${PAPILIO_TORCH_MINOR}"
+                             PAPILIO_VERSION="${PROJECT_VERSION}")
+  target_include_directories(${unit} PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
+  target_link_libraries(${unit} PRIVATE papilio_python_headers papilio_engine papilio_control
+                        papilio_ucx_transport papilio_shm_transport)
+  if(PAPILIO_CUDA)
+    target_link_libraries(${unit} PRIVATE papilio_cuda)
+    target_compile_definitions(${unit} PRIVATE PAPILIO_CUDA)
+  endif()
+  if(PAPILIO_WHEEL)  # errors name their file, which installers unpack to another folder each time
+    target_compile_options(${unit} PRIVATE "-ffile-prefix-map=${CMAKE_SOURCE_DIR}/=")
+  endif()
+endforeach()
+
+# The cold unit comes last, because the linker keeps the first copy of each template's functions.
+set(units C_hot engine fault core shm_transport tcp_transport ucx_transport control tls C_cold)
+list(TRANSFORM units REPLACE ".+" "$<TARGET_OBJECTS:papilio_\\0>")
+add_library(papilio_C MODULE ${units})
+add_dependencies(papilio_C papilio_keys)
+set_target_properties(papilio_C PROPERTIES
+  OUTPUT_NAME _C PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${PAPILIO_PYTHON_OUTPUT}"
+  INSTALL_RPATH "$ORIGIN/${PAPILIO_SITE_PACKAGES}/torch/lib:$ORIGIN/${PAPILIO_SITE_PACKAGES}/libucx/lib"
+  BUILD_WITH_INSTALL_RPATH ${PAPILIO_WHEEL}
+  BUILD_RPATH "${PAPILIO_TORCH_FOLDER}/lib;${PAPILIO_UCX_FOLDER}/lib")
 target_link_libraries(papilio_C PRIVATE papilio_engine papilio_control papilio_ucx_transport
   papilio_shm_transport papilio_fault papilio_core Threads::Threads
   "${PAPILIO_TORCH_FOLDER}/lib/libtorch_python.so" "${PAPILIO_TORCH_FOLDER}/lib/libtorch_cpu.so"
@@ -49,14 +91,7 @@ if(PAPILIO_CUDA)
   # The kernels and the runtime within: no library of CUDA is needed to load this, no
   # driver either, and none of the runtime's names meets those of the one that torch brings along.
   target_link_libraries(papilio_C PRIVATE papilio_cuda)
-  target_compile_definitions(papilio_C PRIVATE PAPILIO_CUDA)
 endif()
-if(PAPILIO_WHEEL)  # errors name their file, which installers have unpacked to another folder each time
-  target_compile_options(papilio_C PRIVATE "-ffile-prefix-map=${CMAKE_SOURCE_DIR}/=")
-endif()
-target_precompile_headers(papilio_C PRIVATE "${CMAKE_SOURCE_DIR}/csrc/process_group/torch_headers.hpp")
-# One file takes 14 s for torch's headers alone, precompiled or not; eight together take 20. Names in
-# the anonymous namespaces of this room must differ for it.
 
 # A module of its own that torch loads, of the files in one folder below `root`; never shipped.
 function(papilio_torch_module name root folder output)

@@ -11,18 +11,8 @@ function(papilio_publish room)
   endif()
 endfunction()
 
-# A small collective is a long chain of short functions of four rooms. What users run and what is
-# measured is therefore optimized once more as a whole; the many programs of the tests take the
-# machine code that the same objects have, and link in a moment.
-if(PAPILIO_LTO AND CMAKE_CXX_COMPILER_ID STREQUAL GNU AND NOT PAPILIO_SANITIZE
-   AND NOT CMAKE_BUILD_TYPE STREQUAL Debug)
-  set(PAPILIO_WHOLE_ROOMS core fault engine shm_transport)
-  set(whole "$<BOOL:$<TARGET_PROPERTY:PAPILIO_WHOLE>>")
-  add_link_options("$<$<LINK_LANGUAGE:CXX>:$<IF:${whole},-flto=auto;-ffp-contract=off,-fno-lto>>")
-endif()
-
 function(papilio_room room)
-  cmake_parse_arguments(ARG "" "" "DEPENDS;EXTERNAL;PRECOMPILE" ${ARGN})
+  cmake_parse_arguments(ARG "" "" "DEPENDS;EXTERNAL" ${ARGN})
   papilio_publish(${room})
   file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/${room}/*.cpp")
   if(NOT sources)
@@ -34,12 +24,9 @@ function(papilio_room room)
     target_link_libraries(papilio_${room} PUBLIC papilio_${dependency})
   endforeach()
   target_link_libraries(papilio_${room} PRIVATE ${ARG_EXTERNAL})
-  if(room IN_LIST PAPILIO_WHOLE_ROOMS)
-    target_compile_options(papilio_${room} PRIVATE -flto -ffat-lto-objects)
-  endif()
-  if(ARG_PRECOMPILE)
-    target_precompile_headers(papilio_${room} PRIVATE ${ARG_PRECOMPILE})
-  endif()
+  # One unit parses each header and optimizes each template once, and inlines across the files.
+  # Names in the anonymous namespaces of a room must therefore differ.
+  set_target_properties(papilio_${room} PROPERTIES UNITY_BUILD_BATCH_SIZE 0)
 endfunction()
 
 # The two lane interfaces of the engine room, for the rooms that implement them: they see
@@ -54,7 +41,7 @@ endfunction()
 # All test cases share one precompiled header of GoogleTest, which takes longer to build than most
 # of their files.
 function(papilio_compile_as_test_cases target)
-  set(options $<$<CONFIG:RelWithDebInfo>:-O1>)
+  set(options $<$<NOT:$<CONFIG:Debug>>:-O1>)
   if(NOT TARGET test_headers)
     file(CONFIGURE OUTPUT "${CMAKE_BINARY_DIR}/test_headers.cpp" CONTENT "\n")
     add_library(test_headers OBJECT "${CMAKE_BINARY_DIR}/test_headers.cpp")

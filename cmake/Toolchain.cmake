@@ -7,12 +7,14 @@ set(CMAKE_CXX_VISIBILITY_PRESET hidden)
 set(CMAKE_VISIBILITY_INLINES_HIDDEN ON)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 if(NOT CMAKE_BUILD_TYPE)
-  set(CMAKE_BUILD_TYPE RelWithDebInfo)
+  set(CMAKE_BUILD_TYPE Release)
 endif()
+# The kernels ask for -O3 themselves; elsewhere it only lengthens the build.
+string(REPLACE "-O3" "-O2" CMAKE_CXX_FLAGS_RELEASE "${CMAKE_CXX_FLAGS_RELEASE}")
 
 find_program(PAPILIO_CCACHE ccache)
 if(PAPILIO_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
-  # The precompiled torch header carries time stamps; ccache may ignore them because the build
+  # The precompiled header of the tests has time stamps; ccache may ignore them because the build
   # system already orders header and users.
   set(CMAKE_CXX_COMPILER_LAUNCHER ${CMAKE_COMMAND} -E env
       CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime)
@@ -26,8 +28,8 @@ if(PAPILIO_MOLD)
   add_link_options(-fuse-ld=mold)
 endif()
 
-# Lines and functions, which is what stack traces and profiles need. All about types and variables
-# takes a third of the compiler's time; the preset `dev` has it.
+# Sanitizers need line numbers, which cost a fifth of the compiler's time. The preset `release` has
+# only function names, and the preset `dev` has everything.
 add_compile_options($<$<AND:$<COMPILE_LANGUAGE:CXX>,$<CONFIG:RelWithDebInfo>>:-g1>)
 # -ffp-contract=off: a fused multiply-add would make results depend on the processor.
 add_compile_options(-Wall -Wextra -Wshadow $<$<BOOL:${PAPILIO_WERROR}>:-Werror> -ffp-contract=off)
@@ -45,6 +47,8 @@ endif()
 add_compile_options(-Wno-restrict -Wno-array-bounds -Wno-stringop-overflow)
 if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)
   add_compile_options(-Wno-maybe-uninitialized)  # of a moved std::variant (PR 80635)
+  # The units are large, and g++ would collect its garbage from 128 MiB on.
+  add_compile_options($<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=786432>)
 endif()
 if(PAPILIO_SANITIZE)
   add_compile_options(-fsanitize=${PAPILIO_SANITIZE} -fno-omit-frame-pointer

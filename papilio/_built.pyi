@@ -1,5 +1,5 @@
 """What CMake writes down in _built.py."""
 
-TORCH: str
+TORCH: str  # the minor versions, separated by spaces
 CUDA: str
 CUDA_ARCHITECTURES: str

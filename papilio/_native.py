@@ -1,11 +1,13 @@
-"""Loads the extension: the right torch, one copy of UCX, settings that UCX reads first."""
+"""Loads the extension: the right torch, one copy of UCX, settings that UCX reads first.
+
+This module imports torch only when it is needed, because some commands run without it.
+"""
 
 import collections.abc
 import contextlib
 import functools
 import os
-
-import torch
+from types import ModuleType
 
 # Read when UCX's library is loaded. It must neither patch the allocator of a process that gives it
 # host memory only, nor take over signals, nor write to stdout.
@@ -40,24 +42,46 @@ def _ucx_environment() -> collections.abc.Iterator[None]:
         os.environ.update(others)
 
 
-def check_torch(built: str) -> None:
-    """Raises ImportError when ``built`` ("2.14") is not the minor version of this torch: a module
-    for another one would be loaded and then call the wrong virtual functions."""
+def check_torch(built: str) -> str:
+    """Returns the minor version of this torch. Raises ImportError unless ``built`` ("2.14 2.15")
+    lists it: a module for another one would be loaded and then call the wrong virtual functions."""
+    import torch
+
     here = ".".join(torch.__version__.split(".")[:2])
-    if built != here:
+    if here not in built.split():
         raise ImportError(
-            f"papilio was built for torch {built} but this is torch {torch.__version__}; install "
-            f"the papilio wheel for torch {here} (its version ends in +torch{here}) or rebuild"
+            f"papilio was built for torch {', '.join(built.split())} but this is torch "
+            f"{torch.__version__}; install a wheel that supports it, or build papilio from source"
         )
+    return here
 
 
-def check_build() -> None:
-    """The same at import, before anything is loaded. What was not built yet is told by load()."""
+def select_build() -> None:
+    """Called at import, before anything is loaded. What was not built yet is told by load().
+
+    A wheel has one extension for each version of torch, in folders such as ``torch2.16``.
+    """
+    import papilio
+
     try:
         from papilio import _built
     except ImportError:
         return
-    check_torch(_built.TORCH)
+    folder = os.path.join(os.path.dirname(__file__), f"torch{check_torch(_built.TORCH)}")
+    if os.path.isdir(folder):
+        papilio.__path__.insert(0, folder)
+
+
+def keys() -> ModuleType:
+    """The extension for signatures and invitations, which needs no torch."""
+    try:
+        from papilio import _keys
+    except ImportError as error:
+        raise ImportError(
+            f"papilio's extension does not load ({error}); build it with `make build` or install "
+            "a wheel"
+        ) from error
+    return _keys
 
 
 def cuda_kernels() -> str:
@@ -71,7 +95,10 @@ def cuda_kernels() -> str:
 
 @functools.cache
 def load():
-    """The extension module; raises ImportError with one clear sentence when it can not work."""
+    """The extension module, with the functions of ``keys()``; raises ImportError with one clear
+    sentence when it can not work."""
+    import torch
+
     with _ucx_environment():
         try:
             import libucx
@@ -88,4 +115,5 @@ def load():
             ) from error
         _C.versions()  # loads the system's UCX, if it is to be that
     check_torch(".".join(_C.torch_version.split(".")[:2]))
+    vars(_C).update((name, one) for name, one in vars(keys()).items() if name[0] != "_")
     return _C

@@ -38,9 +38,10 @@ ARROWS = {
     "ucx_transport": {"core", "tcp_transport", "ucx_transport"} | LANE_INTERFACES,
     "tls": {"core", "tls"},
     "control": {"core", "control", "tls"} | LANE_INTERFACES,
+    "keys": {"keys", "tls", "control/control_plane.hpp"},
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
-    | {"process_group", "cuda/cuda_memory.hpp"}
+    | {"process_group", "cuda/cuda_memory.hpp", "keys/convert.hpp"}
     | VALUES
     | MEMBERSHIP,
     "cuda": {"core", "cuda"} | DEVICE_INTERFACE,
@@ -50,7 +51,7 @@ OWNERS = {
     "torch": {"process_group"},
     "c10": {"process_group"},
     "ATen": {"process_group"},
-    "pybind11": {"process_group"},
+    "pybind11": {"process_group", "keys"},
     "ucp": {"ucx_transport"},
     "uct": {"ucx_transport"},
     "ucs": {"ucx_transport"},

@@ -28,7 +28,7 @@ FINDING = re.compile(r"^(?P<file>/[^:]+):(?P<line>\d+):\d+: (?:warning|error): (
 def configure() -> list:
     """The compile commands of build/lint, after configuring it."""
     command = ["cmake", "-S", str(ROOT), "-B", str(BUILD), "-G", "Ninja", "-DPAPILIO_TESTS=ON"]
-    command += ["-DPAPILIO_UNITY=OFF", "-DPAPILIO_LTO=OFF"]  # a command for each file, for clang
+    command += ["-DPAPILIO_UNITY=OFF"]  # a command for each file, for clang
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode != 0:
         sys.exit(f"lint: cmake failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
@@ -46,7 +46,7 @@ def flags_of(entry) -> list:
             skip = False
         elif word in ("-o", "-c", "-include"):
             skip = True
-        elif word not in GCC_ONLY:
+        elif word not in GCC_ONLY and not word.startswith("--param"):
             flags.append(word)
     return flags
 

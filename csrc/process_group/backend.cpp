@@ -86,7 +86,7 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
 }
 
 BackendPapilio::~BackendPapilio() {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   {
     std::lock_guard lock(living_mutex);
     living.erase(this);
@@ -99,7 +99,7 @@ c10::intrusive_ptr<c10d::Backend::Options> BackendPapilio::getBackendOptions() {
 }
 
 void BackendPapilio::abort() {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   if (members_.forked()) return;
   AbortHooksRun run = abort_hooks_.run();
   run.wait(kHookPatience);
@@ -125,7 +125,7 @@ void BackendPapilio::registerCompletionHook(int64_t id, compat::CompletionHook h
 }
 
 void BackendPapilio::waitForPendingWorks() {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   if (members_.forked()) return;
   TORCH_CHECK_WITH(DistBackendError, submitter_.ledger()->waitAll(), "papilio: the works of group ",
                    name(),
@@ -134,7 +134,7 @@ void BackendPapilio::waitForPendingWorks() {
 }
 
 void BackendPapilio::shutdown() {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   // The store may live in this process, so it ends last. The engine ends with the last group.
   const auto store = members_.forked() ? nullptr : members_.store();
   const auto process = members_.shutdown();
@@ -220,7 +220,7 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::derive(const std::string& nam
 c10::intrusive_ptr<c10d::Backend> BackendPapilio::split(
     const c10::intrusive_ptr<c10d::Store>& /*store*/, const std::vector<int>& ranks,
     const c10::intrusive_ptr<Options>& opts) {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   members_.requireOwnProcess("split_group");
   requireMembers(ranks, size_, "split_group");
   if (std::find(ranks.begin(), ranks.end(), rank_) == ranks.end()) return nullptr;
@@ -231,7 +231,7 @@ c10::intrusive_ptr<c10d::Backend> BackendPapilio::split(
 c10::intrusive_ptr<c10d::Backend> BackendPapilio::shrink(const std::vector<int64_t>& excluded,
                                                          int flags,
                                                          const c10::intrusive_ptr<Options>& opts) {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   members_.requireOwnProcess("shrink_group");
   std::vector<int> ranks;
   for (int rank = 0; rank < size_; ++rank) {
@@ -250,7 +250,7 @@ c10::intrusive_ptr<c10d::Backend> BackendPapilio::shrink(const std::vector<int64
 c10::intrusive_ptr<c10d::Backend> BackendPapilio::merge(
     const c10::intrusive_ptr<c10d::Store>& store, const c10::intrusive_ptr<Options>& opts,
     const int& rank, const int& size) {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   members_.requireOwnProcess("merge_remote_group");
   const bool named = opts && !opts->group_name.empty();
   const GroupSpec spec = specFor(named ? opts->group_name : name() + ":merge", opts.get());
@@ -268,7 +268,7 @@ c10d::ReconfigureHandle BackendPapilio::get_reconfigure_handle() const {
 }
 
 WorkPtr BackendPapilio::reconfigure(const c10d::ReconfigureOptions& opts) {
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   members_.requireOwnProcess("reconfigure");
   const auto [met, rank] = membersOf(opts, get_reconfigure_handle());
   const auto timeout = members_.effective(opts.timeout.value_or(c10d::kUnsetTimeout));

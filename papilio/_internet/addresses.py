@@ -44,4 +44,4 @@ def scope(address: str) -> int:
             return LOOPBACK
     except ValueError:
         return PUBLIC
-    return PRIVATE if _native.load().is_private(host) else PUBLIC
+    return PRIVATE if _native.keys().is_private(host) else PUBLIC

@@ -73,7 +73,7 @@ def issue(
     owner_seed: bytes, serial: int, ranks: range, terms: dict, miner: bool = False, name: str = ""
 ) -> Invitation:
     """``terms`` has the fields of Invitation from ``slots`` on."""
-    native, seed = _native.load(), secrets.token_bytes(32)
+    native, seed = _native.keys(), secrets.token_bytes(32)
     public = native.public_key(seed)
     ticket = native.issue_ticket(owner_seed, public, serial, ranks.start, len(ranks), miner, name)
     terms = terms | {"ticket": base64.b64encode(ticket).decode()}
@@ -124,7 +124,7 @@ def _decode(text: str) -> bytes:
 
 
 def _parse(text: str) -> Invitation:
-    native, data = _native.load(), _decode(text)
+    native, data = _native.keys(), _decode(text)
     version, owner, seed, signature = _HEAD.unpack_from(data)
     if version not in FORMATS:
         raise ValueError(f"the invitation has format {version}, which needs a newer Papilio")

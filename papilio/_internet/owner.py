@@ -43,7 +43,7 @@ class Owner:
 
     @property
     def public_key(self) -> bytes:
-        return _native.load().public_key(bytes.fromhex(self.seed))
+        return _native.keys().public_key(bytes.fromhex(self.seed))
 
     def configure(self, slots: int | None, ranks: int, allow_pickle: bool) -> None:
         slots = slots or self.slots

@@ -13,7 +13,7 @@ def sign(owner_seed: bytes, serials: list[int]) -> str:
     if not serials:
         return ""
     body = struct.pack(f"<{len(serials)}I", *serials)
-    return base64.b64encode(_native.load().sign(owner_seed, _PURPOSE + body) + body).decode()
+    return base64.b64encode(_native.keys().sign(owner_seed, _PURPOSE + body) + body).decode()
 
 
 def verify(owner: bytes, signed: str) -> list[int]:
@@ -24,7 +24,7 @@ def verify(owner: bytes, signed: str) -> list[int]:
     signature, body = data[:_SIGNATURE], data[_SIGNATURE:]
     # Padding would make an old list look longer than the current one.
     canonical = body and base64.b64encode(data).decode() == signed
-    if not canonical or not _native.load().verify(owner, _PURPOSE + body, signature):
+    if not canonical or not _native.keys().verify(owner, _PURPOSE + body, signature):
         raise ValueError("the list of revoked invitations is not signed by the job's owner")
     return [serial for (serial,) in struct.iter_unpack("<I", body)]
 

@@ -77,7 +77,7 @@ def statement(line: Line) -> bytes:
 
 
 def is_signed(report: Report, message: bytes, signature: bytes) -> bool:
-    return _native.load().verify(bytes.fromhex(report["key"]), message, signature)
+    return _native.keys().verify(bytes.fromhex(report["key"]), message, signature)
 
 
 def parse_report(data: bytes, owner: str) -> Report:
@@ -149,7 +149,7 @@ def _is_valid(value: Any, shape: Any) -> bool:
 @functools.lru_cache(maxsize=1024)
 def _check_author(owner: str, key: str, proof: str, rank: int, member: str) -> None:
     try:
-        terms = _native.load().check_proof(*map(bytes.fromhex, (owner, key, proof)))
+        terms = _native.keys().check_proof(*map(bytes.fromhex, (owner, key, proof)))
     except ValueError:
         raise ValueError(f"the job's owner has not invited the key of rank {rank}") from None
     serial, first, slots, miner, name = terms

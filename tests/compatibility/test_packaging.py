@@ -4,6 +4,8 @@ The installs themselves: `make packages`.
 """
 
 import os
+import pathlib
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -81,6 +83,31 @@ def test_the_command_without_torch(bare):
     text = output(bare, "-c", COMMAND, "doctor", status=69)
     assert text.startswith("papilio: there is no torch for ") and text.count("\n") == 1
     assert "run" in output(bare, "-c", COMMAND, "--help")
+
+
+def test_invite_scores_and_top_need_no_torch(bare, tmp_path):
+    released = pathlib.Path(REPOSITORY, "tests/released")
+    shutil.copytree(released / "invitations/format-2/state", tmp_path / "state")
+    (tmp_path / "state/owner/default.key").chmod(0o600)
+    home = {"PAPILIO_HOME": str(tmp_path / "state")}
+    assert "papilio.invite: wrote" in output(bare, "-c", COMMAND, "invite", "--name=ben", **home)
+    ledger = (released / "ledgers/format-1.jsonl", "--trust=a3c2f18c9e352b0c248bf50c")
+    assert "score" in output(bare, "-c", COMMAND, "scores", *ledger)
+    assert "usage: papilio top" in output(bare, "-c", COMMAND, "top", "--help")
+
+
+def test_a_wheel_selects_the_extension_for_this_torch(tmp_path):
+    package = tmp_path / "papilio"
+    package.mkdir()
+    for name in set(os.listdir(f"{REPOSITORY}/papilio")) - {"_built.py", "_C.so", "__pycache__"}:
+        (package / name).symlink_to(f"{REPOSITORY}/papilio/{name}")
+    (package / "_built.py").write_text(f'TORCH = "1.0 {MINOR}"\nCUDA = ""\n')
+    for minor, target in (("1.0", os.devnull), (MINOR, f"{REPOSITORY}/papilio/_C.so")):
+        (package / f"torch{minor}").mkdir()
+        (package / f"torch{minor}/_C.so").symlink_to(target)
+    load = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); from papilio import _native; "
+    found = output(sys.executable, "-c", load + "print(_native.load().__file__)")
+    assert found == f"{package}/torch{MINOR}/_C.so\n"
 
 
 def test_the_command_with_another_torch(tmp_path):

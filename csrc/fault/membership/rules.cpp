@@ -16,11 +16,13 @@ ContributorSet returnedAfter(const ContributorSet& before, const ContributorSet&
   return all == members ? fresh : all;
 }
 
-bool jobIsOver(const std::map<Rank, ContributorSet>& finished) {
+bool jobIsOver(const std::map<Rank, ContributorSet>& finished, bool deserted) {
   ContributorSet ranks;
   for (const auto& [rank, members] : finished) ranks.insert(rank);
-  return std::ranges::any_of(finished,
-                             [&](const auto& entry) { return (entry.second - ranks).empty(); });
+  return std::ranges::any_of(finished, [&](const auto& entry) {
+    const std::uint32_t missing = (entry.second - ranks).count();
+    return missing == 0 || (deserted && 2 * missing <= entry.second.count());
+  });
 }
 
 bool hasOutlivedJob(const ContributorSet& present, const ContributorSet& returned,

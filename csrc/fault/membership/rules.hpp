@@ -17,8 +17,10 @@ bool viewCanStart(const ContributorSet& expected, const ContributorSet& arrived)
 ContributorSet returnedAfter(const ContributorSet& before, const ContributorSet& members,
                              const ContributorSet& fresh);
 
-// `finished` holds, for each rank whose script ended well, the members at its last step.
-bool jobIsOver(const std::map<Rank, ContributorSet>& finished);
+// `finished` holds, for each rank whose script ended well, the members at its last step. A few
+// ranks may leave a job that continues, so all members of that step must have finished. If the job
+// is `deserted` (no member's process is left), half of them suffice: the rest died after that step.
+bool jobIsOver(const std::map<Rank, ContributorSet>& finished, bool deserted = false);
 
 // A returned rank whose loop counts for itself has steps left when the others finish. A few ranks
 // may leave a job that continues, so at least as many must have `left` as are still `present`.

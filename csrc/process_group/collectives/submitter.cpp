@@ -211,7 +211,7 @@ std::shared_ptr<DeviceQueue> Submitter::openDeviceQueue(bool messages, c10::Devi
     if (deviceMemory(type) == nullptr) {
       TORCH_WARN_ONCE(
           "papilio was built without kernels for ", type,
-          ": tensors there are averaged on the CPU; for gpu_direct install the wheel with CUDA");
+          ": tensors there are averaged on the CPU; for gpu_direct build papilio with nvcc");
     }
     queue = std::make_shared<DeviceQueue>(type);
   }

@@ -3,6 +3,7 @@
 #include <pybind11/stl.h>
 
 #include "control/control_plane.hpp"
+#include "keys/convert.hpp"
 #include "process_group/lanes.hpp"
 
 namespace papilio::pg {
@@ -12,55 +13,10 @@ namespace {
 namespace py = pybind11;
 using Unlocked = py::call_guard<py::gil_scoped_release>;
 using control::LinkService;
-using Text = const std::string&;
-
-tls::ByteView rawOf(Text bytes) { return std::as_bytes(std::span(bytes)); }
-
-py::bytes pythonBytes(tls::ByteView bytes) {
-  return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
-}
-
-tls::Key keyFrom(Text bytes) {
-  tls::Key key{};
-  if (bytes.size() != key.size()) throw py::value_error("papilio: a key must have 32 bytes");
-  std::ranges::copy(rawOf(bytes), key.begin());
-  return key;
-}
-
-py::tuple termsOf(const tls::Ticket& ticket) {
-  return py::make_tuple(ticket.serial, ticket.first_slot, ticket.slots, ticket.miner, ticket.name);
-}
-
-void bindKeys(py::module_& m) {
-  m.def("public_key", [](Text seed) { return pythonBytes(tls::publicKey(keyFrom(seed))); });
-  m.def("sign", [](Text seed, Text message) {
-    return pythonBytes(tls::sign(keyFrom(seed), rawOf(message)));
-  });
-  m.def("verify", [](Text key, Text message, Text signature) {
-    return tls::verify(keyFrom(key), rawOf(message), rawOf(signature));
-  });
-  m.def("issue_ticket", [](Text owner, Text key, std::uint64_t serial, std::uint16_t first,
-                           std::uint16_t slots, bool miner, Text name) {
-    return pythonBytes(
-        tls::issueTicket(keyFrom(owner), {keyFrom(key), serial, first, slots, miner, name}));
-  });
-  m.def("read_ticket", [](Text owner, Text bytes) {
-    const auto ticket = tls::readTicket(keyFrom(owner), rawOf(bytes));
-    if (!ticket) throw py::value_error("papilio: the ticket is not signed by the job's owner");
-    return termsOf(*ticket);
-  });
-  m.def("make_proof", [](Text owner, Text ticket, Text ticket_seed, Text seed) {
-    return pythonBytes(
-        tls::makeIdentity(keyFrom(owner), rawOf(ticket), keyFrom(ticket_seed), keyFrom(seed))
-            .proof);
-  });
-  m.def("check_proof", [](Text owner, Text key, Text proof) {
-    const auto member = tls::checkProof(keyFrom(owner), keyFrom(key), rawOf(proof));
-    if (!member) throw py::value_error("papilio: the key has no invitation from the job's owner");
-    return termsOf(member->ticket);
-  });
-  m.def("is_miner", &control::isMiner);
-}
+using keys::keyFrom;
+using keys::pythonBytes;
+using keys::rawOf;
+using keys::Text;
 
 class Network {
  public:
@@ -185,7 +141,7 @@ void bindNetwork(py::module_& m) {
       .def("seen_as", seen_as, Unlocked())
       .def("measure", measure, Unlocked());
   m.def("open_network", &openNetwork, Unlocked());
-  m.def("is_private", [](Text address) { return !control::isPublic(address); });
+  m.def("is_miner", &control::isMiner);
   m.def("congestion_control", [] { return control::congestionControl(wantedCongestion()); });
 }
 
@@ -205,7 +161,6 @@ std::map<std::uint32_t, std::pair<double, double>> planOf(BackendPapilio& backen
 void bindLinks(
     py::module_& m,
     py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend>& backend) {
-  bindKeys(m);
   bindNetwork(m);
   using Backend = BackendPapilio;
   const auto linked = [](Backend& b) {

@@ -1,4 +1,4 @@
-// Keys, links and plans, for papilio._internet and papilio._elastic.
+// Links and plans, for papilio._internet and papilio._elastic.
 #pragma once
 
 #include <torch/csrc/utils/pybind.h>

@@ -1,11 +1,12 @@
 #include "process_group/python/membership_python.hpp"
 
+#include <pybind11/chrono.h>
+#include <pybind11/functional.h>
 #include <pybind11/stl.h>
 
 #include "core/checksum.hpp"
 #include "fault/membership/admission.hpp"
 #include "fault/membership/rules.hpp"
-#include "process_group/torch_headers.hpp"
 
 namespace papilio::pg {
 
@@ -181,12 +182,12 @@ void bindStragglers(py::module_& m) {
 void bindMembershipRules(py::module_& m) {
   bindAdmission(m);
   bindStragglers(m);
-  m.def("job_is_over", [](const py::dict& finished) {
+  m.def("job_is_over", [](const py::dict& finished, bool deserted) {
     std::map<Rank, ContributorSet> sets;
     for (const auto& [rank, members] : finished) {
       sets.emplace(Rank{rank.cast<std::uint32_t>()}, ranksOf(members, kMaxRanks));
     }
-    return fault::membership::jobIsOver(sets);
+    return fault::membership::jobIsOver(sets, deserted);
   });
   m.def("has_outlived_job",
         [](const py::list& present, const py::list& returned, const py::list& left) {

@@ -251,7 +251,7 @@ bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
 void WorkPapilio::blockCurrentStream() {
   if (!device_) return Work::blockCurrentStream();
   if (followOnDevice()) return;
-  const auto unlocked = releaseInterpreter();
+  const InterpreterRelease unlocked;
   wait();
 }
 
@@ -303,7 +303,7 @@ void WorkPapilio::stopWaiting(std::unique_lock<std::mutex>& lock) {
   const auto mine = std::move(unpublished_);
   lock.unlock();
   if (!mine) return;
-  const auto unlocked = releaseInterpreter();  // observers may be waiting for each other
+  const InterpreterRelease unlocked;  // observers may be waiting for each other
   mine->publish();
 }
 

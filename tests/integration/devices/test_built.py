@@ -52,4 +52,4 @@ def test_without_kernels_it_says_so_at_the_first_tensor_on_a_device():
         for rank in ranks:
             wait_until(lambda rank=rank: warnings(rank), 5, "the warning")
             assert len(warnings(rank)) == 1
-            assert "install the wheel with CUDA" in warnings(rank)[0]
+            assert "build papilio with nvcc" in warnings(rank)[0]

@@ -37,6 +37,15 @@ TEST(Membership, TheJobIsOverWhenAllItsLastMembersHaveFinished) {
   EXPECT_FALSE(hasOutlivedJob(of({2, 3}), of({3}), of({0, 1})));
 }
 
+TEST(Membership, ADeathAfterTheLastStepDoesNotKeepTheJobOpen) {
+  const auto all = of({0, 1, 2, 3});
+  const std::map<Rank, ContributorSet> two{{Rank{0}, all}, {Rank{1}, all}};
+  EXPECT_TRUE(jobIsOver(two, true));
+  EXPECT_FALSE(jobIsOver(two, false)) << "the other two may still be training";
+  EXPECT_FALSE(jobIsOver({{Rank{0}, all}}, true)) << "one rank left early, and the rest crashed";
+  EXPECT_FALSE(jobIsOver({}, true));
+}
+
 TEST(Applicant, BackoffDoublesUpToAnHourAndHalvesAgain) {
   Applicant applicant({}, 60s, 20s);
   const auto afterEvictions = [&](Duration now, std::initializer_list<std::uint64_t> steps) {
