@@ -1,17 +1,13 @@
 """Checkpoints on disk. docs/checkpoints.md describes the format.
 
-A checkpoint is written under a temporary name and renamed when all its bytes are on the disk, so
-every folder with a final name is complete. All ranks of a sharded replica call ``write()`` and
-``read()`` together, each for its own shards.
+All ranks of a sharded replica call ``write()`` and ``read()`` together, each for its own shards.
 """
 
 import contextlib
+import dataclasses
 import json
-import os
 import pathlib
-import re
-import shutil
-import uuid
+import sys
 import warnings
 import zlib
 from collections.abc import Callable, Iterator
@@ -19,17 +15,10 @@ from typing import Any
 
 import torch.distributed as dist
 
-from papilio._elastic import dtensors
+from papilio._elastic import checkpoint_folder, dtensors
 from papilio._elastic.snapshot import Received, Snapshot, bytes_of
 
 FORMAT = 1
-_PARTIAL = ".papilio-partial-"
-
-
-def numbered(folder: pathlib.Path) -> dict[int, pathlib.Path]:
-    """The complete checkpoints in the folder, oldest first."""
-    names = ((re.fullmatch(r"(\d+)-step-\d+", path.name), path) for path in folder.iterdir())
-    return dict(sorted((int(match[1]), path) for match, path in names if match))
 
 
 @contextlib.contextmanager
@@ -73,28 +62,26 @@ def _checksum(description: bytes, tensors: list) -> int:
     return crc
 
 
-def _flush(path: pathlib.Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
+def _portable_writer(dcp: Any, path: pathlib.Path) -> Any:
+    class Writer(dcp.FileSystemWriter):
+        def storage_meta(self) -> Any:
+            """torch would pickle a Path, whose module differs between versions of Python."""
+            return dataclasses.replace(super().storage_meta(), checkpoint_id=str(path))
+
+    return Writer(path)
+
+
+@contextlib.contextmanager
+def _paths_of_python_313() -> Iterator[None]:
+    """The metadata of older checkpoints may name ``pathlib._local``, which 3.12 lacks."""
+    if sys.version_info >= (3, 13):
+        yield
+        return
+    sys.modules["pathlib._local"] = pathlib
     try:
-        os.fsync(descriptor)
+        yield
     finally:
-        os.close(descriptor)
-
-
-def _temporary(folder: pathlib.Path) -> pathlib.Path:
-    return folder / f"{_PARTIAL}{uuid.uuid4().hex}"
-
-
-def _remove(path: pathlib.Path) -> None:
-    """Renames first, so that a half-deleted folder can never have, or get, a final name."""
-    with contextlib.suppress(OSError):
-        shutil.rmtree(path.rename(_temporary(path.parent)))
-
-
-def _begin(folder: pathlib.Path) -> str:
-    for abandoned in list(folder.glob(f"{_PARTIAL}*")):
-        _remove(abandoned)
-    return _temporary(folder).name
+        sys.modules.pop("pathlib._local", None)
 
 
 def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
@@ -106,12 +93,13 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
     }
     group = None if state.mesh is None else state.mesh.get_group(1)
     with _dcp() as dcp:
-        writer = dcp.FileSystemWriter(partial)
+        writer = _portable_writer(dcp, partial)
         dcp.save(named, storage_writer=writer, process_group=group, no_dist=group is None)
 
         def sees_all_files() -> bool:
-            if not (partial / ".metadata").exists():
-                return False
+            # On NFS, the other ranks still remember that the metadata did not exist.
+            if not first:
+                return True
             entries = dcp.FileSystemReader(partial).read_metadata().storage_data.values()
             return all((partial / name).exists() for name in {e.relative_path for e in entries})
 
@@ -122,26 +110,22 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
 def write(path: pathlib.Path, state: Snapshot, facts: dict[str, int], keep: int) -> None:
     folder, description = path.parent, state.description()
     first = state.mesh is None or state.mesh.get_coordinate()[1] == 0
-    partial = folder / max(on_all_shards(state.mesh, lambda: _begin(folder) if first else ""))
-    manifest = {"format": FORMAT, **facts, "checksum": _checksum(description, state.tensors)}
+    names = on_all_shards(state.mesh, lambda: checkpoint_folder.begin(path) if first else "")
+    partial = folder / max(names)
     try:
+        checksum = _checksum(description, state.tensors)
         _write_tensors(partial, state, first)
-    except BaseException:
-        _remove(partial)
-        raise
-    if not first:
-        return
-    try:
+        if not first:
+            return
+        manifest = {"format": FORMAT, **facts, "checksum": checksum}
         (partial / "structure.json").write_bytes(description)
         (partial / "papilio.json").write_text(json.dumps(manifest) + "\n")
-        for written in (*partial.iterdir(), partial):
-            _flush(written)
-        partial.rename(path)
-        _flush(folder)
-    finally:
-        _remove(partial)
-    for old in list(numbered(folder).values())[:-keep]:
-        _remove(old)
+        checkpoint_folder.complete(partial, path)
+    except BaseException:
+        checkpoint_folder.remove(partial)
+        raise
+    for old in list(checkpoint_folder.numbered(folder).values())[:-keep]:
+        checkpoint_folder.remove(old)
 
 
 def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
@@ -151,7 +135,7 @@ def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
     description = (path / "structure.json").read_bytes()
     received = Received(description, own)
     named = {names[0]: t for t, names in zip(received.tensors, received.paths, strict=True)}
-    with _dcp() as dcp:
+    with _dcp() as dcp, _paths_of_python_313():
         reader = dcp.FileSystemReader(path)
         try:
             reader.read_metadata()  # load() hides the cause

@@ -8,13 +8,15 @@ from typing import Any, TypeVar
 from torch.nn import Module
 from torch.optim.lr_scheduler import LRScheduler
 
-from papilio._elastic import checkpoint_files, dtensors, exchange, roles
+from papilio._elastic import checkpoint_files, checkpoint_folder, dtensors, exchange, roles
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Position
 from papilio._elastic.replica import Replica
 from papilio._elastic.snapshot import checksum, unpack
 from papilio._elastic.sync import synchronize
 from papilio._errors import CheckpointError
+from papilio._launch import notes
+from papilio._launch.restarts import Note
 
 _Row = TypeVar("_Row")
 
@@ -86,7 +88,7 @@ class Checkpoints:
         would delete a new checkpoint with a lower one as its oldest."""
         newest = self._position.checkpoints
         with contextlib.suppress(OSError):
-            newest = max([newest, *checkpoint_files.numbered(folder)])
+            newest = max([newest, *checkpoint_folder.numbered(folder)])
         table = self._trusted(exchange.gather(self._membership.backend, [newest]))
         self._position.checkpoints = int(max(number for (number,) in table.values()))
 
@@ -133,7 +135,7 @@ class Checkpoints:
         found, failure = {}, ""
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
-            found = checkpoint_files.numbered(self._folder)
+            found = checkpoint_folder.numbered(self._folder)
             if (self._folder / "papilio.json").exists():
                 failure = f"was given a single checkpoint; pass the folder {self._folder.parent}"
         except OSError as error:
@@ -152,6 +154,9 @@ class Checkpoints:
         for rank, why in self._share(failure).items():
             if why:
                 raise CheckpointError(f"papilio: rank {rank} {why}")
+        if not self._resumed:
+            self._require_writer(self._folder)
+        notes.tell(Note.CHECKPOINTS)
         if not newest[reader]:
             return
         self._resumed = True
@@ -169,6 +174,26 @@ class Checkpoints:
                 f"the checkpoint has {', '.join(sorted(replica.per_rank))} for the ranks "
                 f"{list(own_states)}, which are not this job's ranks, so data may be repeated or "
                 "skipped; job.batches() resumes with any number of ranks"
+            )
+
+    def _require_writer(self, folder: pathlib.Path) -> None:
+        """A collective. One validator that can write is enough, because saves try each in turn."""
+        failure = ""
+        if self._membership.rank in self._trusted({self._membership.rank: None}):
+            failure = checkpoint_folder.why_unusable(folder)
+        failures = self._share(failure)
+        if failures and all(failures.values()):
+            rank, why = next(iter(failures.items()))
+            error = CheckpointError(
+                f"papilio: rank {rank} cannot keep checkpoints in {folder} ({why}); choose a "
+                "folder with free space in which files can be written, renamed and deleted"
+            )
+            error.ranks = tuple(failures)
+            raise error
+        if failure:
+            self._membership.say(
+                f"this rank cannot keep checkpoints in {folder} ({failure}); other ranks will "
+                "write them"
             )
 
     def _note_per_rank(self, own_states: dict[int, bytes]) -> None:
