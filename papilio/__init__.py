@@ -48,6 +48,8 @@ from papilio._groups import (
     unban,
 )
 from papilio._internet import member as _member
+from papilio._launch import notes as _notes
+from papilio._launch.restarts import Note as _Note
 from papilio._ledger.tally import Score
 from papilio._monitoring import _events, _glance, _record
 from papilio._monitoring._events import on_event, publish
@@ -57,7 +59,7 @@ from papilio._runtime import _anew, _deliver, _host_backend, _kernels
 from papilio._store import keeper as _keeper
 from papilio._store.node import Node as _Node
 
-_native.check_build()
+_native.select_build()
 
 __version__ = "0.1.0"
 __all__ = [
@@ -178,6 +180,8 @@ def _create(dist_options, pg_options):
         _host_backend.maker(settings.as_dict()),
     )
     backend = _member.begin_group(dist_options, settings, create) if invited else create()
+    if not dist.is_initialized() and not reconfigures:
+        _notes.tell(_Note.OUTSIDE if backend._alone else _Note.MEMBER)
     _keeper.on_group(backend, node)
     if invited or not reconfigures:
         _link_discovery.on_group(backend)

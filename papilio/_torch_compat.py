@@ -1,6 +1,9 @@
 """The differences between the Python interfaces of the supported versions of torch."""
 
 import functools
+import importlib.abc
+import importlib.machinery
+import inspect
 import sys
 from collections.abc import Callable
 from datetime import timedelta
@@ -110,12 +113,52 @@ def use_private_store() -> None:
 
 
 def before_pickling(check: Callable[[], None]) -> None:
-    """Calls ``check`` before an object collective pickles or unpickles anything."""
+    """Calls ``check`` before torch pickles anything for its peers, or unpickles their bytes.
 
-    def guarded(convert: Callable, *arguments: Any, **named: Any) -> Any:
-        check()
-        return convert(*arguments, **named)
+    Object collectives with ``weights_only=True`` run no code, and are left alone.
+    """
 
-    functions = vars(dist.distributed_c10d)
-    for name in ("_object_to_tensor", "_tensor_to_object"):
-        functions[name] = functools.partial(guarded, functions[name])
+    def guard(owner: Any, name: str) -> None:
+        function = getattr(owner, name)
+        signature = inspect.signature(function)
+
+        @functools.wraps(function)
+        def guarded(*arguments: Any, **named: Any) -> Any:
+            if not signature.bind(*arguments, **named).arguments.get("weights_only"):
+                check()
+            return function(*arguments, **named)
+
+        setattr(owner, name, guarded)
+
+    guard(dist.distributed_c10d, "_object_to_tensor")
+    guard(dist.distributed_c10d, "_tensor_to_object")
+    _after_import(
+        "torch.distributed.optim.zero_redundancy_optimizer",
+        lambda module: guard(module, "_broadcast_object"),
+    )
+    _after_import(
+        "torch.distributed.checkpoint._pg_transport",
+        lambda module: guard(module.PGTransport, "recv_checkpoint"),
+    )
+
+
+def _after_import(name: str, patch: Callable[[Any], None]) -> None:
+    """Importing the module now would take seconds, and torch may not have finished its own."""
+    if name in sys.modules:
+        return patch(sys.modules[name])
+
+    class Finder(importlib.abc.MetaPathFinder):
+        def find_spec(self, wanted: str, path: Any, target: Any = None) -> Any:
+            spec: Any = wanted == name and importlib.machinery.PathFinder.find_spec(name, path)
+            if not spec:
+                return None
+            execute = spec.loader.exec_module
+
+            def execute_and_patch(module: Any) -> None:
+                execute(module)
+                patch(module)
+
+            spec.loader.exec_module = execute_and_patch
+            return spec
+
+    sys.meta_path.insert(0, Finder())

@@ -6,7 +6,6 @@ metadata:
   name: train
 spec:
   clusterIP: None  # gives pod N the name train-N.train
-  publishNotReadyAddresses: true
   selector:
     batch.kubernetes.io/job-name: train
 ---

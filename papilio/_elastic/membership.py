@@ -13,6 +13,8 @@ from papilio._elastic.followers import Followers
 from papilio._elastic.layout import Layout
 from papilio._elastic.watch import Watch
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
+from papilio._launch import notes
+from papilio._launch.restarts import Note
 from papilio._launch.status import EXIT_REFUSED
 
 POLL = 0.02  # seconds between an applicant's looks
@@ -134,6 +136,7 @@ class Membership:
     def _install(self, view: dict) -> None:
         joining = self.rank in view["fresh"]
         if joining:
+            notes.tell(Note.MEMBER)
             live.discard(self.backend)
         mine = {} if joining else bans.current(self.backend)
         view = self._enter(view)
@@ -209,9 +212,10 @@ class Membership:
             admitted = view is not None and view["view"] > self._view
             # This comes first, because a member publishes its end before it exits.
             reachable = meet_members(self.backend, self.discovery)
-            over = _native.load().job_is_over(self.discovery.finished())
+            finished = self.discovery.finished()
             if self.links and not reachable[1]:  # finished() may have found a newer view
                 reachable = meet_members(self.backend, self.discovery)
+            over = _native.load().job_is_over(finished, not reachable[1])
             _, finishing = self.discovery.progress()
             match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
                 case "enter" if view is not None:

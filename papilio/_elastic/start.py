@@ -70,9 +70,10 @@ def _ask_members(links: LinkDiscovery) -> Entries | None:
     began = heard = reported = time.monotonic()
     while True:
         deserted = links.deserted()  # finished() then looks for a newer view at the store
-        if _native.load().job_is_over(links.finished()):
-            return None
+        finished = links.finished()
         deserted &= links.deserted()
+        if _native.load().job_is_over(finished, deserted):
+            return None
         for record in contacts.nearest() if links.newest_view()["view"] else []:
             with contextlib.suppress(OSError, ValueError, TypeError):
                 if reply := contacts.call(record, "start", {}):

@@ -55,7 +55,7 @@ class Directory:
         self.mail = mail.of(self.network)
         self.dialer = Dialer(self.network)
         self._seed = seed
-        self._given = [*extra, *invitation.founder]
+        self._extra = list(extra)
         self._peers: dict[str, Peer] = {}  # by record, in the order of their arrival
         self._own_notices: list[bytes] = []
         self._ended: set[str] = set()
@@ -76,6 +76,16 @@ class Directory:
 
     def wake(self) -> None:
         self._wake.set()
+
+    @property
+    def _given(self) -> list[str]:
+        """The founder's private address is a last resort, because it leads to some other device in
+        every network but its own."""
+        founder, outcomes = self.invitation.founder, self.dialer.outcomes()
+        widest = max(map(addresses.scope, founder), default=addresses.PUBLIC)
+        main = [one for one in founder if addresses.scope(one) == widest]
+        failed = all(one in outcomes and not outcomes[one].record for one in main)
+        return [*self._extra, *(founder if failed else main)]
 
     def targets(self) -> list[str]:
         with self._lock:

@@ -60,8 +60,8 @@ def _require_consent() -> None:
     if not _invitation().allow_pickle:
         raise dist.DistBackendError(
             f"papilio: rank {dist.get_rank()} refuses an object collective, because unpickling "
-            "would let any member run code on this host. Send tensors instead, or ask the job's "
-            "owner to start the job with --allow-pickle"
+            "would let any member run code on this host. Send tensors, pass weights_only=True "
+            "where torch offers it, or ask the job's owner to start the job with --allow-pickle"
         )
 
 
@@ -133,9 +133,9 @@ def _open_directory(rank: int, settings: Any) -> Directory:
     if predecessor := lock.predecessor():
         directory.report_ended(predecessor)
     lock.write(directory.record)
-    announced = ""
-    if settings.announce and rank == invited.ranks.start:
-        announced = addresses.normalize(settings.announce, int(settings.listen))
+    announced, index = "", rank - invited.ranks.start
+    if settings.announce and index < len(listed := settings.announce.split(",")):
+        announced = addresses.normalize(listed[index], int(settings.listen))
     directory.own = Greeting(rank, starts=True, announced=announced)
     return directory
 

@@ -17,6 +17,24 @@ from papilio._launch.status import EXIT_REFUSED
 _SETTLE = 3.0  # seconds for which a condition must hold, so that a change of view triggers nothing
 
 
+def _proxy_address(links: list[dict], own_serial: int) -> str | None:
+    """Returns the private address from which several other hosts call, if all callers share it."""
+    callers = [
+        link
+        for link in links
+        if link["state"] == "up" and link["serial"] != own_serial
+        if link["observed"] and not link["address"]
+    ]
+    seen = {link["observed"] for link in callers}
+    if len(seen) != 1 or len({link["serial"] for link in callers}) < 2:
+        return None
+    (host,) = seen
+    is_theirs = any(
+        addresses.split(one)[0] == host for link in callers for one in link["addresses"]
+    )
+    return None if is_theirs or addresses.scope(host) == addresses.PUBLIC else host
+
+
 class Monitor:
     """The thread of Directory calls ``tick()``."""
 
@@ -48,11 +66,19 @@ class Monitor:
                 "while it could not reach the first. The runs train separate models; restart the "
                 "members of the one that you do not want to keep"
             )
-        last = self._only_reachable_rank() if inside else None
+        links = directory.network.links() if inside else []
+        last = self._only_reachable_rank(links)
         if self._begins("reachable", last is not None):
             self._say(
                 f"warns that only the host of rank {last} accepts connections. If it fails, the "
                 "others lose contact; open a port on a second member and pass it as --listen"
+            )
+        proxy = _proxy_address(links, directory.invitation.serial)
+        if self._begins("proxy", proxy is not None):
+            self._say(
+                f"warns that all members seem to call from {proxy}, so a proxy is in front of this "
+                "host. They cannot learn their public addresses here; a member that opens a port "
+                "must pass --announce as well as --listen"
             )
 
     def _begins(self, name: str, holds: bool) -> bool:
@@ -75,11 +101,11 @@ class Monitor:
         except (OSError, ValueError) as error:
             self._say(f"cannot save addresses and revocations ({error}); check PAPILIO_HOME")
 
-    def _only_reachable_rank(self) -> int | None:
+    def _only_reachable_rank(self, links: list[dict]) -> int | None:
         directory = self._directory
         members, own = directory.members(), directory.invitation.ranks.start
         reached = []  # the first rank of a host, and where another host has dialled it
-        for link in directory.network.links():
+        for link in links:
             if (heard := members.get(link["record"])) and link["first_slot"] != own:
                 reached += [(link["first_slot"], link["address"]), (own, heard.reached)]
         scopes = [(rank, addresses.scope(address)) for rank, address in reached if address]

@@ -5,6 +5,7 @@ import secrets
 from collections.abc import Iterator, Sequence
 
 from papilio import _native, _options
+from papilio._internet import addresses
 from papilio._internet.directory import Directory
 from papilio._internet.invitation import Invitation
 
@@ -19,6 +20,8 @@ def visit(
     ended: Sequence[str] = (),
 ) -> Iterator[Directory]:
     """``ended`` are the records of dead processes that had the member key ``seed``."""
+    for address in filter(None, announce.split(",")):
+        addresses.resolve(address)  # raises at once, where the engine would wait for a name service
     options = _options.Options(transport="tls", listen=listen, announce=announce, gpu_direct="off")
     settings = _options.to_settings(options.validate(), _native.load())
     directory = Directory(invitation, settings, seed or secrets.token_bytes(32), peers)

@@ -39,10 +39,17 @@ over the internet:
   papilio invite --name anna > anna.invite                    (the owner, once for each machine)
   papilio run --join anna.invite train.py                     (the volunteer, at any time)
 
+restarts:
+  A rank that keeps exiting with an error waits 1 to 30 s before each further restart, and an hour
+  of training resets its count. If no rank with the job's state is left, all ranks start again and
+  resume from the newest checkpoint.
+
 signals:
   SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
   --grace seconds to save their work; who is still there then, or at a second signal, is killed.
-  Under Slurm or Kubernetes, let it be a little less than what the scheduler grants the job. If the
+  SIGHUP and SIGQUIT count as SIGTERM, unless they are ignored as under nohup. SIGUSR1 and SIGUSR2
+  are forwarded to the ranks that handle them, and stop nothing.
+  Under Slurm or Kubernetes, let --grace be a little less than what the scheduler grants. If the
   launcher itself is killed, its ranks die with it. What a rank leaves running in its process group
   is killed.
 

@@ -22,6 +22,8 @@ _REPORT = REDIAL + 0.5  # seconds in which members behind NAT call a dead rank's
 class InvitedJob(contextlib.ExitStack):
     """Takes the place of Rendezvous. Call ``join()`` first."""
 
+    has_all_ranks = False
+
     def __init__(self, options: argparse.Namespace) -> None:
         super().__init__()
         self._options = options
@@ -39,6 +41,12 @@ class InvitedJob(contextlib.ExitStack):
                 raise ValueError(
                     f"this host is to run {count} ranks, but has {invited.describe()}; ask the "
                     f"job's owner for `papilio invite --ranks {count}`"
+                )
+            ranks, listed = len(invited.ranks[:count]), options.announce.count(",") + 1
+            if 1 < listed < ranks:
+                raise ValueError(
+                    f"--announce names {listed} addresses for {ranks} ranks; pass one for each "
+                    "rank, or a single one for consecutive ports"
                 )
             self._folder = JobFolder(invited.owner)
             self._seed = self._folder.member_seed(invited.serial)
@@ -73,7 +81,7 @@ class InvitedJob(contextlib.ExitStack):
         options, native = self._options, _native.load()
         settings = native.Settings()
         settings.interface = _environment.text("PAPILIO_INTERFACE") or ""
-        settings.listen, settings.announce = options.listen, options.announce
+        settings.listen = options.listen
         own = [addresses.join(ip, int(options.listen)) for ip in native.reach(settings, "")[1]]
         widest = max(map(addresses.scope, own))
         with owner.edit(options.job or owner.DEFAULT_JOB, create=True) as job:
@@ -83,9 +91,13 @@ class InvitedJob(contextlib.ExitStack):
                 raise ValueError(f"--wait-for {options.wait_for} exceeds --slots {job.slots}")
             job.local = own[0] if settings.interface else f"{LOOPBACK}:{options.listen}"
             best = [one for one in own if addresses.scope(one) == widest]
-            job.announced = [options.announce] if options.announce else best
+            main = options.announce.split(",")[:1] if options.announce else best
+            # Many routers do not loop a call to their public address back into their network.
+            private = [one for one in own if addresses.scope(one) == addresses.PRIVATE]
+            is_public = addresses.scope(main[0]) == addresses.PUBLIC
+            job.announced = main + (private[:1] if is_public else [])
         flag = f" --job {options.job}" if options.job else ""
-        say(f"members join at {', '.join(job.announced)}; add one with `papilio invite{flag}`")
+        say(f"members join at {', '.join(main)}; add one with `papilio invite{flag}`")
         if not options.announce and widest != addresses.PUBLIC:
             say(
                 f"this host has no public address. For members outside its network, forward TCP "

@@ -44,7 +44,12 @@ def add_peer_flag(parser: Any) -> None:
 def add_member_flags(parser: Any) -> None:
     add = parser.add_argument
     add("--listen", metavar="PORT", help=f"this host's TCP port (any; with --start {DEFAULT_PORT})")
-    add("--announce", metavar="HOST[:PORT]", help="the name or address that leads to that port")
+    add(
+        "--announce",
+        action="append",
+        metavar="HOST[:PORT]",
+        help="the name or address that leads to that port; repeat it to give each rank its own",
+    )
     add_peer_flag(parser)
 
 
@@ -75,16 +80,17 @@ def check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> bool:
         refuse(_OF_MEMBERS, "needs --start or --join" if "start" in options else "needs --join")
         return False
     refuse(_OF_CLUSTERS, "is for a fixed set of nodes, and cannot go with --start or --join")
-    announce = options.announce or _environment.text("PAPILIO_ANNOUNCE") or ""
+    announce = ",".join(options.announce or ()) or _environment.text("PAPILIO_ANNOUNCE") or ""
     listen = options.listen or _environment.text("PAPILIO_LISTEN") or ""
     if listen and not (listen.isdecimal() and 0 < int(listen) < 65535):
         parser.error(f"--listen {listen}: must be a port from 1 to 65534")
     port = int(listen or DEFAULT_PORT)
     if announce:
         try:
-            announce = addresses.normalize(announce, port)
+            listed = enumerate(announce.split(","))
+            each = [addresses.normalize(one, port + 2 * index) for index, one in listed]
         except ValueError as error:
             parser.error(f"--announce: {error}")
-        port = int(listen or addresses.split(announce)[1])
+        announce, port = ",".join(each), int(listen or addresses.split(each[0])[1])
     options.announce, options.listen = announce, str(port) if listen or announce or founds else ""
     return True

@@ -14,9 +14,12 @@ import subprocess
 import sys
 import time
 
+from papilio._launch import signals
 from papilio._launch.invited import InvitedJob
+from papilio._launch.notes import Inbox
 from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
+from papilio._launch.restarts import Restarts
 from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
 from papilio._launch.status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
@@ -44,26 +47,29 @@ class Launcher:
     def __init__(self, options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob) -> None:
         self.options = options
         self.children: dict[int, _Child] = {}
-        self.signals: list[int] = []  # SIGINT and SIGTERM received so far
+        self._signals = signals.Signals()
+        self._inbox = Inbox()
+        self._restarts = Restarts(rendezvous.ranks, options.restarts, rendezvous.has_all_ranks)
         self._selector = selectors.DefaultSelector()
         self._libc = ctypes.CDLL(None)  # loaded before any fork
         self._rendezvous = rendezvous
         self._shared = rendezvous.environment() | {
             "TORCHELASTIC_MAX_RESTARTS": str(options.restarts),
             "PYTHONUNBUFFERED": "1",
-            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),
         }
+        if len(rendezvous.ranks) > 1:  # as under torchrun, so that they do not compete for cores
+            self._shared.setdefault("OMP_NUM_THREADS", "1")
         self._spares = SparePool(
             options.spares, lambda: self._spawn({"PAPILIO_REJOIN": "1"}, spare=True)
         )
 
-    def _variables_of(self, rank: int, restarts: int) -> dict[str, str]:
-        return {
+    def _variables_of(self, rank: int, restarts: int, rejoins: bool) -> dict[str, str]:
+        return self._inbox.variables_for(rank) | {
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
             "RANK": str(rank),
             "LOCAL_RANK": str(rank - self._rendezvous.ranks.start),
             # A restarted rank takes the place of its predecessor (papilio.attach).
-            "PAPILIO_REJOIN": "1" if restarts else "0",
+            "PAPILIO_REJOIN": "1" if rejoins else "0",
         }
 
     def _in_child(self, parent: int) -> None:
@@ -88,8 +94,9 @@ class Launcher:
             preexec_fn=lambda: self._in_child(parent),
         )
 
-    def _start(self, rank: int, restarts: int = 0) -> None:
-        variables = self._variables_of(rank, restarts)
+    def _start(self, rank: int, rejoins: bool = False) -> None:
+        restarts = self.children[rank].restarts + 1 if rank in self.children else 0
+        variables = self._variables_of(rank, restarts, rejoins)
         try:
             process = self._spares.take(variables) or self._spawn(variables)
         except (OSError, subprocess.SubprocessError) as error:
@@ -110,12 +117,10 @@ class Launcher:
         self._selector.unregister(pipe.file)
         pipe.file.close()
 
-    def _reap(self, child: _Child) -> None:
-        status = child.process.poll()
-        if status is None:
-            return
+    def _bury(self, child: _Child) -> None:
         child.ended = time.monotonic()
         child.signal(signal.SIGKILL)  # what it left running would hold devices and pipes
+        child.process.wait()
         # Its last words come before the news of its end.
         for pipe in child.pipes:
             if pipe.file.closed:
@@ -123,58 +128,109 @@ class Launcher:
             while ready(pipe.file) and pipe.read():
                 pass
             self._close(pipe)
+
+    def _read_notes(self) -> None:
+        for rank, note in self._inbox.take():
+            if self.children[rank].ended is None:
+                self._restarts.on_note(rank, note)
+
+    def _reap(self, child: _Child) -> None:
+        status = child.process.poll()
+        if status is None:
+            return
+        self._read_notes()
+        self._bury(child)
         if status == EXIT_REFUSED and isinstance(self._rendezvous, InvitedJob):
             return say(f"rank {child.rank} is not restarted, because the job refuses it")
+        lifetime = time.monotonic() - child.started
         self._rendezvous.on_rank_ended(child.rank)
+        restart = self._restarts.on_exit(child.rank, status, lifetime, time.monotonic())
         if status == 0:
             return
-        again = child.restarts < self.options.restarts and not self.signals
-        if again:
-            what = f"restart {child.restarts + 1} of {self.options.restarts}"
-        elif self.signals:
+        if self._signals.stops:
             what = "as told"
+        elif restart:
+            what = f"restart {restart.number} of {self.options.restarts}"
+            what += f" in {restart.pause:g} s" if restart.pause else ""
         else:
             others = len(self._running())
             what = f"the other {others} go on" if others else "it was the last one"
         say(
             f"rank {child.rank} (pid {child.process.pid}): {describe_exit(status)} after "
-            f"{child.ended - child.started:.1f} s; {what}"
+            f"{lifetime:.1f} s; {what}"
         )
-        if again:
-            self._start(child.rank, child.restarts + 1)
+
+    def _restart(self) -> None:
+        if self._restarts.job_must_restart(bool(self._running())):
+            assert isinstance(self._rendezvous, Rendezvous)
+            say(
+                "no running rank has the job's state, so all ranks start again; they resume from "
+                "the newest checkpoint if the script has one"
+            )
+            for child in self._running():
+                self._bury(child)
+            self._rendezvous.renew()
+            self._restarts.restart_job(time.monotonic())
+        if due := self._restarts.take_due(time.monotonic()):
+            for rank, rejoins in due.items():
+                self._start(rank, rejoins)
             self._spares.fill()
 
     def _stop_ranks(self) -> None:
         """Forwards the first signal; the second one kills."""
-        running = self._running()
-        name = signal.Signals(self.signals[-1]).name
-        if len(self.signals) > 1:
-            say(f"received {name} again, killing {len(running)} ranks")
+        running, stops = self._running(), self._signals.stops
+        received = signal.Signals(stops[-1])
+        sent = signal.Signals(signals.for_ranks(received)) if len(stops) == 1 else signal.SIGKILL
+        if len(stops) > 1:
+            say(f"received {received.name} again, killing {len(running)} ranks")
         else:
+            form = "" if sent == received else f" as {sent.name}"
             say(
-                f"received {name}, passed on to {len(running)} ranks; any rank still running after "
-                f"{self.options.grace:g} s (--grace), or at a second signal, is killed"
+                f"received {received.name}, passed on to {len(running)} ranks{form}; any rank "
+                f"still running after {self.options.grace:g} s (--grace), or at a second signal, "
+                "is killed"
             )
         for child in running:
-            child.signal(signal.SIGKILL if len(self.signals) > 1 else self.signals[-1])
+            child.signal(sent)
             child.signal(signal.SIGCONT)
+
+    def _forward_notices(self) -> None:
+        """A rank without a handler would die of the signal, and so would its helper processes."""
+        while self._signals.notices:
+            number, running = self._signals.notices.pop(0), self._running()
+            handlers = [one for one in running if signals.is_handled(one.process.pid, number)]
+            for child in handlers:
+                child.process.send_signal(number)
+            say(
+                f"received {signal.Signals(number).name}, passed on to the {len(handlers)} of "
+                f"{len(running)} ranks that handle it"
+            )
+
+    def _await_event(self, until: float | None) -> None:
+        left = None if until is None else max(0.0, until - time.monotonic())
+        for key, _ in self._selector.select(left):
+            if key.fileobj is self._inbox:
+                self._read_notes()
+            elif key.data is None:
+                os.read(key.fd, 4096)  # a signal arrived
+            elif not key.data.read():
+                self._close(key.data)
 
     def _watch(self) -> None:
         """Until all ranks have ended."""
         kill_at = None
         handled = 0
-        while self._running():
-            left = None if kill_at is None else max(0.0, kill_at - time.monotonic())
-            for key, _ in self._selector.select(left):
-                if key.data is None:
-                    os.read(key.fd, 4096)  # a signal arrived
-                elif not key.data.read():
-                    self._close(key.data)
+        stops = self._signals.stops
+        while self._running() or (self._restarts.next_due is not None and not stops):
+            self._await_event(kill_at if handled else self._restarts.next_due)
             self._spares.reap()
             for child in self._running():
                 self._reap(child)
-            if len(self.signals) > handled:
-                handled = len(self.signals)
+            self._forward_notices()
+            if not stops:
+                self._restart()
+            if len(stops) > handled:
+                handled = len(stops)
                 self._stop_ranks()
                 if handled == 1:
                     kill_at = time.monotonic() + self.options.grace
@@ -188,29 +244,10 @@ class Launcher:
                     child.signal(signal.SIGKILL)
                 kill_at = None
 
-    @contextlib.contextmanager
-    def _signals_caught(self):
-        """SIGINT, SIGTERM and SIGCHLD wake the wait point, through a pipe."""
-        reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._selector.register(reader, selectors.EVENT_READ, None)
-        before = {
-            number: signal.signal(number, lambda number, _: self.signals.append(number))
-            for number in (signal.SIGINT, signal.SIGTERM)
-        }
-        before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda *_: None)
-        wakeup = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        try:
-            yield
-        finally:
-            signal.set_wakeup_fd(wakeup)
-            for number, handler in before.items():
-                signal.signal(number, handler)
-            self._selector.close()
-            os.close(reader)
-            os.close(writer)
-
     def run(self) -> int:
-        with self._signals_caught():
+        with self._signals.caught() as wakeup, self._selector, self._inbox:
+            self._selector.register(wakeup, selectors.EVENT_READ)
+            self._selector.register(self._inbox, selectors.EVENT_READ)
             try:
                 for rank in self._rendezvous.ranks:
                     self._start(rank)
@@ -225,7 +262,7 @@ class Launcher:
                 self._spares.close()
             status = self._summary()
             if status == 0:  # a failed node exits at once, so that its scheduler can restart it
-                self._rendezvous.finish(self.options.grace, lambda: self.signals)
+                self._rendezvous.finish(self.options.grace, lambda: self._signals.stops)
         return status
 
     def _summary(self) -> int:
@@ -238,10 +275,10 @@ class Launcher:
                 f"rank {child.rank}: {describe_exit(status)}, {child.ended - child.started:.1f} s"
                 + (f", restarts {child.restarts}" if child.restarts else "")
             )
-        if self.signals:
+        if self._signals.stops:
             if isinstance(self._rendezvous, InvitedJob):
                 say("this host has left the job; run the same command to return")
-            return 128 + self.signals[0]
+            return 128 + self._signals.stops[0]
         if failed == 0 or (self.options.keep_going and failed < len(self.children)):
             return 0
         return EXIT_ALL_FAILED if failed == len(self.children) else EXIT_SOME_FAILED

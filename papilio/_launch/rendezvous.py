@@ -63,6 +63,15 @@ class Rendezvous(contextlib.ExitStack):
     def summary(self) -> str:
         return f"store on port {self.port}"
 
+    @property
+    def has_all_ranks(self) -> bool:
+        return self._placement.nodes == 1
+
+    def renew(self) -> None:
+        """Replaces the store with an empty one on the same port. Raises CannotStart."""
+        self._store = None
+        self._open_store()
+
     def on_rank_ended(self, rank: int) -> None:
         """The other ranks find that out by themselves."""
 
@@ -207,7 +216,7 @@ class Rendezvous(contextlib.ExitStack):
 
     def finish(self, limit: float, interrupted: Callable[[], object]) -> None:
         """The first node keeps the store for up to ``limit`` seconds while others are running."""
-        done = [f"{keys.LAUNCH}/done/{node}" for node in range(self._placement.nodes)]
+        done = [keys.done(node) for node in range(self._placement.nodes)]
         if self._store is None:
             return self._publish(done[self._node_rank], "1")
         self._store.set(done[0], "1")

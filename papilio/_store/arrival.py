@@ -4,6 +4,7 @@ It waits for one of two facts: a member sends heartbeats, or every rank has a st
 Silence proves neither, so a slow or unreachable job is never taken for one that has ended.
 """
 
+import os
 import time
 
 import torch.distributed as dist
@@ -73,10 +74,20 @@ class _Arrival:
             if members > before[0] and waited >= _OBSERVE:
                 self._require_vacancy(job, predecessor - before[1])
                 return True
-            if waited > _AFTER_END and not torchrun_restarts() and client.text(keys.ended(job)):
+            if not torchrun_restarts() and self._has_ended(job, waited):
                 return True  # the attempt to rejoin reports how the job has ended
             self._pause(everybody)
         return None
+
+    def _has_ended(self, job: str, waited: float) -> bool:
+        client, node = self._client, self._node
+        if not client.text(keys.ended(job)):
+            return False
+        # The first node keeps its store only briefly after the end, so a restarted rank must not
+        # wait for a new start of the job that a finished node rules out.
+        restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        finished = restarted and any(client.text(keys.done(one)) for one in range(node.count))
+        return finished or waited > _AFTER_END
 
     def _heartbeats(self, job: str) -> list[int]:
         counters = keys.alive(job), keys.alive(job, self._node.rank)

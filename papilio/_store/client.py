@@ -45,8 +45,11 @@ class Client:
     def _serve(self, workers: int | None) -> None:
         try:
             # TCPStore would log a stack trace for each failed attempt.
-            socket.create_connection(self._address, _PROBE).close()
-            store = dist.TCPStore(*self._address, workers, timeout=timedelta(seconds=_LIMIT))
+            with socket.create_connection(self._address, _PROBE) as probe:
+                # Of a name's several addresses, TCPStore would try only the first.
+                reached = socket.getnameinfo(probe.getpeername(), socket.NI_NUMERICHOST)[0]
+            port = self._address[1]
+            store = dist.TCPStore(reached, port, workers, timeout=timedelta(seconds=_LIMIT))
             while (call := self._calls.get()) and not self._failure:
                 result, method, arguments = call
                 result.set_result(getattr(store, method)(*arguments))

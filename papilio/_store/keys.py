@@ -27,3 +27,8 @@ def command(job: str, rank: int) -> str:
 
 def ended(job: str) -> str:
     return f"{job}/ended"
+
+
+def done(node: int) -> str:
+    """Exists once all ranks of that node have exited with status 0."""
+    return f"{LAUNCH}/done/{node}"

@@ -68,7 +68,7 @@ class _Meeting:
 
     def _require_job(self, discovery: Discovery) -> None:
         _, possible = membership.meet_members(self._world, discovery)
-        if _native.load().job_is_over(discovery.finished()):
+        if _native.load().job_is_over(discovery.finished(), not possible):
             membership.end(self._world, "the others have finished the job")
         if not possible:
             raise QuorumLost(

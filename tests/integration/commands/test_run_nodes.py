@@ -6,12 +6,14 @@ import socket
 
 import pytest
 from cluster import free_port
+from paths import ROOT
 
 from papilio import run
 from papilio._launch.arguments import parse
 from papilio._launch.placement import Placement, first_host
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.status import CannotStart
+from papilio._runtime._local_job import open_store
 from papilio._store import client
 
 pytestmark = pytest.mark.timeout(60)
@@ -140,3 +142,22 @@ def test_a_call_to_a_silent_store_ends(monkeypatch):
         pytest.raises(client.Unreachable, match="no reply within"),
     ):
         connection.text("key")
+
+
+def test_the_store_is_called_at_the_address_that_answered(monkeypatch):
+    """On Kubernetes, a name can also lead to the pod of a lost machine. TCPStore would resolve the
+    name again, by itself, so it cannot find the one that is made up here."""
+    store, resolve = open_store(), socket.getaddrinfo
+
+    def lost_pod_first(name, *more, **named):
+        hosts = ["127.0.0.2", "127.0.0.1"] if name == "train 0" else [name]
+        return [entry for host in hosts for entry in resolve(host, *more, **named)]
+
+    store.set("key", "value")
+    monkeypatch.setattr(socket, "getaddrinfo", lost_pod_first)
+    with client.Client("train 0", store.port) as connection:
+        assert connection.text("key") == "value"
+
+
+def test_the_service_withdraws_the_pods_of_a_lost_machine():
+    assert "publishNotReadyAddresses" not in (ROOT / "examples/cluster/job.yaml").read_text()

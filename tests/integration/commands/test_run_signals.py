@@ -1,0 +1,117 @@
+"""Signals of terminals and schedulers reach the ranks in a form that lets them save."""
+
+import os
+import resource
+import signal
+import subprocess
+import sys
+
+import pytest
+from cluster import REPOSITORY, wait_until
+from test_run import HEAD, launch  # noqa: F401
+
+pytestmark = pytest.mark.timeout(90)
+
+SAVES_ON_SIGTERM = """
+def save(number, frame):
+    print("saved after", signal.Signals(number).name, flush=True); os._exit(0)
+signal.signal(signal.SIGTERM, save)
+"""
+
+
+@pytest.fixture
+def disposition():
+    """Sets what the launcher inherits, which depends on how the tests were started."""
+    before = {number: signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGQUIT)}
+    yield signal.signal
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.parametrize("name", ["SIGHUP", "SIGQUIT"])
+def test_a_hangup_counts_as_sigterm(launch, disposition, name):  # noqa: F811
+    disposition(signal.Signals[name], lambda *_: None)
+    body = f"{SAVES_ON_SIGTERM}launcher(signal.{name}); wait_for(lambda: False)"
+    status, out, err = launch(body, "-n1", "--restarts=1")
+    assert (status, out) == (128 + signal.Signals[name], "[rank 0] saved after SIGTERM\n")
+    assert f"received {name}, passed on to 1 ranks as SIGTERM" in err
+
+
+def test_nohup_keeps_the_job_running(launch, disposition):  # noqa: F811
+    disposition(signal.SIGHUP, signal.SIG_IGN)
+    status, _, err = launch("launcher(signal.SIGHUP)", "-n1")
+    assert status == 0 and "received" not in err
+
+
+@pytest.mark.parametrize("name", ["SIGUSR1", "SIGUSR2"])
+def test_a_notice_reaches_the_ranks_that_handle_it_and_kills_nobody(launch, name):  # noqa: F811
+    body = f"""
+    if rank == 0:
+        signal.signal(signal.{name}, lambda *_: mark("noticed"))
+        wait_for(lambda: seen("ready"))
+        launcher(signal.{name})
+    mark("ready")
+    wait_for(lambda: seen("noticed"))
+    """
+    status, _, err = launch(body, "-n2")
+    assert status == 0 and f"received {name}, passed on to the 1 of 2 ranks" in err
+
+
+def test_a_signal_that_is_delivered_twice_leaves_the_grace_period(launch):  # noqa: F811
+    body = """
+    signal.signal(signal.SIGTERM, lambda *_: mark("stopping"))
+    signal.signal(signal.SIGUSR1, lambda *_: mark("noticed"))
+    launcher(signal.SIGTERM)
+    wait_for(lambda: seen("stopping"))
+    launcher(signal.SIGTERM)
+    for _ in range(2):  # the second round trip begins after the launcher has acted on the repeat
+        (here / "noticed").unlink(missing_ok=True)
+        wait_for(lambda: launcher(signal.SIGUSR1) or seen("noticed"))
+    print("saved")
+    """
+    status, out, _ = launch(body, "-n1")
+    assert (status, out) == (128 + signal.SIGTERM, "[rank 0] saved\n")
+
+
+def test_the_batch_script_passes_on_signals_that_reach_only_its_shell(tmp_path):
+    """SLURM's proctrack/cgroup signals only the process that srun has started."""
+    srun, script = tmp_path / "srun", tmp_path / "script.py"
+    srun.write_text(
+        f'#!/bin/bash\nwhile [[ $1 == --* ]]; do shift; done\necho $$ >{tmp_path}/task\nexec "$@"\n'
+    )
+    srun.chmod(0o755)
+    script.write_text(
+        f"{HEAD}{SAVES_ON_SIGTERM}signal.signal(signal.SIGUSR1, lambda *_: mark('noticed'))\n"
+        "mark('ready'); wait_for(lambda: False)"
+    )
+    path = f"{tmp_path}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
+    with subprocess.Popen(
+        ["bash", f"{REPOSITORY}/examples/cluster/train.sbatch", script],
+        env=os.environ | {"PATH": path, "NPROC_PER_NODE": "1"},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as batch:
+        wait_until((tmp_path / "ready").exists, 60, "the rank")
+        task = int((tmp_path / "task").read_text())
+        os.kill(task, signal.SIGUSR1)
+        wait_until((tmp_path / "noticed").exists, 10, "SIGUSR1 at the rank")
+        os.kill(task, signal.SIGTERM)
+        assert batch.communicate(timeout=20)[0] == "[rank 0] saved after SIGTERM\n"
+    assert batch.returncode == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize(("ranks", "threads"), [(1, "None"), (2, "1")])
+def test_only_several_ranks_get_one_thread_each(launch, monkeypatch, ranks, threads):  # noqa: F811
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    _, out, _ = launch("print(os.environ.get('OMP_NUM_THREADS'))", f"-n{ranks}")
+    assert f"[rank 0] {threads}\n" in out
+
+
+def test_the_launcher_raises_its_limit_on_descriptors(launch):  # noqa: F811
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1000, before[1]))
+    try:
+        _, out, _ = launch("import resource as r; print(r.getrlimit(r.RLIMIT_NOFILE)[0])", "-n1")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+    assert out == f"[rank 0] {min(before[1], 1 << 19)}\n"
