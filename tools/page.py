@@ -2,6 +2,8 @@
 rows of texts, the first of them the head."""
 
 import pathlib
+import subprocess
+from collections.abc import Iterable
 
 
 def aligned(lines: list) -> str:
@@ -26,3 +28,18 @@ def put(path: pathlib.Path, begin: str, end: str, text: str) -> None:
     before, rest = whole.split(begin)
     after = rest.split(end)[1]
     path.write_text(f"{before}{begin}\n{text}\n{end}{after}")
+
+
+def commit() -> str:
+    """Names the code of this checkout, for a table of results. Edits of the manual do not count."""
+    git = ["git", "-C", str(pathlib.Path(__file__).parents[1])]
+    head = subprocess.run([*git, "rev-parse", "--short=8", "HEAD"], capture_output=True, text=True)
+    if head.returncode != 0:
+        return "an unknown commit"
+    edits = subprocess.run([*git, "diff", "--quiet", "HEAD", "--", ":!docs", ":!*.md"]).returncode
+    return f"commit {head.stdout.strip()}" + (" with local changes" if edits else "")
+
+
+def commits(records: Iterable[dict]) -> str:
+    """The different values of ``commit()`` that were stored with partial results."""
+    return " and ".join(sorted({one.get("commit", "an unknown commit") for one in records}))

@@ -57,7 +57,7 @@ def measured_by(run, arguments) -> tuple:
 
 
 def measure(name: str, arguments) -> dict:
-    begin, load = time.monotonic(), os.getloadavg()[0]
+    begin, load, commit = time.monotonic(), os.getloadavg()[0], page.commit()
     try:
         run = importlib.import_module(name.replace("-", "_")).run
         found, samples, of = measured_by(run, arguments)
@@ -70,6 +70,7 @@ def measure(name: str, arguments) -> dict:
     seconds = round(time.monotonic() - begin)
     return {
         "figures": [vars(figure) for figure in found],
+        "commit": commit,
         "extension": of,
         "seconds": seconds,
         "cpus": os.cpu_count(),
@@ -100,6 +101,7 @@ def into_docs(docs: pathlib.Path, results: dict) -> None:
     cpus = " and ".join(sorted({str(results[name]["cpus"]) for name in names}))
     load = max(results[name]["load"] for name in names)
     summary = f"Measured in {seconds} s on {cpus} CPUs; load before, at most: {load:.1f}."
+    summary = f"Run on {page.commits(results[name] for name in names)}. {summary}"
     page.put(docs, BEGIN, END, f"{table}\n\n{summary}")
 
 

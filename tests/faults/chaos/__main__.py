@@ -27,6 +27,7 @@ import paths  # noqa: E402, F401
 
 import cases  # noqa: E402
 import network  # noqa: E402
+import page  # noqa: E402
 import runner  # noqa: E402
 import table  # noqa: E402
 
@@ -46,8 +47,10 @@ def repeated(case, arguments, net, where: str):
 
 def records(chosen: list, arguments, net, why_no_network: str | None):
     """One record per case, as it is done."""
+    commit = page.commit()
     for number, case in enumerate(chosen, 1):
         record = {
+            "commit": commit,
             "fault": case.fault,
             "phase": case.phase,
             "size": case.size,

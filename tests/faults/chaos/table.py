@@ -60,7 +60,7 @@ def text(result: dict) -> str:
 
 def markdown(result: dict) -> str:
     out = [page.markdown([["fault", "size", *PHASES], *rows(result)])]
-    out += ["", summary(result) + ".", ""]
+    out += ["", f"Run on {page.commits(result['cases'])}: {summary(result)}.", ""]
     out += [f"- n/a, {faults}: {reason}." for faults, reason in reasons(result)]
     for record in result["cases"]:
         if record["result"] == "failed":

@@ -64,14 +64,14 @@ def main():
     if (why := network.unavailable()) and any(plan.hosts > 1 for plan in plans):
         parser.error(f'{why}; --only "1 hosts" does without')
     Zygote.get()
-    begin = time.monotonic()
+    begin, commit = time.monotonic(), page.commit()
     with ThreadPoolExecutor(arguments.at_once) as pool:
         cells = dict(zip(plans, pool.map(attempt, plans), strict=True))
     failed = list(cells.values()).count("FAILED")
     summary = f"{len(cells) - failed} ok, {failed} failed in {time.monotonic() - begin:.0f} s."
     print(summary)
     if arguments.docs:
-        page.put(arguments.docs, BEGIN, END, f"{table(cells)}\n\n{summary}")
+        page.put(arguments.docs, BEGIN, END, f"{table(cells)}\n\nRun on {commit}: {summary}")
     return failed != 0
 
 
