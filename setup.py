@@ -1,7 +1,8 @@
 """What pyproject.toml can not say, because it depends on the torch of the build.
 
-A wheel fits one torch minor, that of the environment it is built for, and says so: version
-0.1.0+torch2.14 depends on torch>=2.14,<2.15.
+A source build fits one torch minor, that of the environment it is built for, and says so: version
+0.1.0+torch2.14 depends on torch>=2.14,<2.15. The wheel of `make wheel` fits all supported minors,
+and has the plain version.
 """
 
 import atexit
@@ -37,23 +38,24 @@ def folder(name: str) -> pathlib.Path:
     return base / name
 
 
-def for_one_torch() -> dict:
-    torch = target_torch.find()
-    build = folder(f"wheel-torch{torch.minor}")
+def for_wheel() -> dict:
+    torches = target_torch.given() or [target_torch.find()]
+    oldest, newest = torches[0], torches[-1]
+    name = f"torch{oldest.minor}" if len(torches) == 1 else sys.implementation.cache_tag
+    build = folder(f"wheel-{name}")
     # What comes from a source distribution has its version, as installers expect.
-    version = (
-        own_version() if (ROOT / "PKG-INFO").exists() else f"{own_version()}+torch{torch.minor}"
-    )
+    plain = len(torches) > 1 or (ROOT / "PKG-INFO").exists()
+    version = own_version() if plain else f"{own_version()}+torch{oldest.minor}"
     # An editable install of `make setup` takes the extension that `make build` puts into papilio/.
     skip = os.environ.get("PAPILIO_SKIP_CMAKE") == "1"
     if not skip:
         # setuptools would also pack what an earlier build left here.
         shutil.rmtree(build / "python", ignore_errors=True)
-    own = {"root": ROOT, "folder": build, "torch": torch}
+    own = {"root": ROOT, "folder": build, "torches": torches}
     return {
         "version": version,
         "install_requires": [
-            f"torch>={torch.minor},<{torch.next_minor}",
+            f"torch>={oldest.minor},<{newest.next_minor}",
             "libucx-cu13>=1.22",
             "numpy",
         ],
@@ -66,7 +68,7 @@ def for_one_torch() -> dict:
     }
 
 
-def for_any_torch() -> dict:
+def for_sdist() -> dict:
     """The source distribution."""
     return {
         "version": own_version(),
@@ -75,4 +77,4 @@ def for_any_torch() -> dict:
 
 
 # Metadata never goes into the root: it would shadow what is installed, for programs started there.
-setup(**(for_any_torch() if "sdist" in sys.argv else for_one_torch()))
+setup(**(for_sdist() if "sdist" in sys.argv else for_wheel()))

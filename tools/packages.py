@@ -6,8 +6,8 @@ A part is a line as it is typed, with the environment active.
 After it tests/compatibility/wheel/program.py has to
 run under torchrun, from a folder outside of the repository; or the line has to fail with a sentence
 that says what to do. One line is printed for each, with its time; the exit status is 0 when all of
-it held. The parts install what is committed, but for `wheel`: it leaves a wheel of the working tree
-for each torch in dist/ (make wheels). The first time fetches every torch (3 GB each).
+it held. The parts install what is committed, but for `wheel`: it installs the result of `make
+wheel` with no compiler on the path. The first time fetches every torch (3 GB each).
 """
 
 import argparse
@@ -18,16 +18,16 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 import zipfile
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "tools" / "install"))
 
-from target_torch import supported  # noqa: E402
+from target_torch import pinned, supported  # noqa: E402
 
-HOME = ROOT / "build" / "packages"  # always the same paths: ccache knows what it has compiled
+# Outside the checkout, and always the same paths: ccache knows what it has compiled.
+HOME = pathlib.Path.home() / ".cache" / "papilio-packages"
 DIST = ROOT / "dist"
 BUILD_NEEDS = "'setuptools>=77' cmake ninja libucx-cu13"
 
@@ -43,13 +43,12 @@ INSTALLS = {
     "uv-folder": "cd {clone} && uv pip install .",
     "uv-elsewhere": "deactivate && uv pip install --python {environment} {clone}",
     "unusable-nvcc": "CUDACXX=/bin/false pip install git+{url}",
-    "wheel": "pip install build && python -m build --wheel -o {dist} {root} && "
-    "pip install {dist}/papilio-*torch{torch}-*.whl",
+    "wheel": "pip install {dist}/papilio-*-{python}-*manylinux*.whl",
 }
 # These run with every supported torch, and the others with the newest one.
-FOR_EVERY_TORCH = ("pip-git",)
+FOR_EVERY_TORCH = ("pip-git", "wheel")
 # These also run the README's training, in which a rank is killed and comes back.
-WITH_TRAINING = ("unpinned", "pip-git")
+WITH_TRAINING = ("unpinned", "pip-git", "wheel")
 # What can not work, and the sentence that says what to do. `torch` is what is there, if any.
 REFUSALS = {
     "without-torch": (None, "pip install {clone}", "install torch {supported} there"),
@@ -78,6 +77,7 @@ class Place:
 
     torch: str  # the minor version
     folder: pathlib.Path
+    compiler: bool = True  # without one, the path has only the environment
     names: dict[str, str] = dataclasses.field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -88,7 +88,7 @@ class Place:
             "clone": str(clone),
             "dist": str(DIST),
             "environment": str(self.environment),
-            "root": str(ROOT),
+            "python": f"cp{sys.version_info.major}{sys.version_info.minor}",
             "supported": f"{supported()[0]} or newer",
             "torch": self.torch,
             "url": clone.as_uri(),
@@ -103,11 +103,9 @@ class Place:
     def environment(self) -> pathlib.Path:
         return self.folder / "environment"
 
-    def install_torch(self) -> None:
-        lock = ROOT / f"requirements-torch{self.torch}.lock"
-        (pinned,) = [x for x in lock.read_text().splitlines() if x.startswith("torch==")]
+    def install_torch(self, minor: str) -> None:
         python = str(self.environment / "bin" / "python")
-        _run([uv(), "pip", "install", "-q", "--python", python, pinned, "numpy"])
+        _run([uv(), "pip", "install", "-q", "--python", python, pinned(minor), "numpy"])
 
     def pretend_torch(self, version: str) -> None:
         """As much of a torch as says which one it is."""
@@ -119,7 +117,8 @@ class Place:
     def type(self, line: str, seconds: int = 3600) -> subprocess.CompletedProcess:
         """The line in a shell, with the environment active; after that time all of it is ended."""
         words = {name: f"'{text}'" for name, text in self.names.items()} | {"torch": self.torch}
-        shell = f"set -e; source '{self.environment}/bin/activate'; {line.format(**words)}"
+        path = "" if self.compiler else "PATH=$VIRTUAL_ENV/bin; "
+        shell = f"set -e; source '{self.environment}/bin/activate'; {path}{line.format(**words)}"
         environment = {key: text for key, text in os.environ.items() if key != "PYTHONPATH"}
         environment["PATH"] = f"{environment['PATH']}:{pathlib.Path(uv()).parent}"
         return subprocess.run(
@@ -151,21 +150,24 @@ def _works(done: subprocess.CompletedProcess) -> str:
 def install(part: str, place: Place) -> str:
     """Types the line and runs the program; what the program says."""
     if part != "unpinned":
-        place.install_torch()
-    if part == "wheel":
-        for old in DIST.glob(f"papilio-*torch{place.torch}-*.whl"):
-            old.unlink()
+        place.install_torch(place.torch)
     log = _works(place.type(INSTALLS[part]))
     wanted = "without CUDA kernels" if part == "unusable-nvcc" else "papilio: compiling for torch"
-    if wanted not in log:
+    if part != "wheel" and wanted not in log:
         raise Failed(f"the installer did not show {wanted!r}:\n{log[-3000:]}")
+    line = run_program(place, "" if part == "unpinned" else place.torch)
+    return f"{line}; {train(place)}" if part in WITH_TRAINING else line
+
+
+def run_program(place: Place, torch: str) -> str:
+    """Returns the versions that the program reports, whose torch must be of that minor."""
     shutil.copy(ROOT / "tests/compatibility/wheel" / "program.py", place.folder / "here")
     said = _works(place.type("torchrun --nproc-per-node=2 program.py", seconds=300))
     line = next(line for line in said.splitlines() if line.startswith("papilio "))
-    if part != "unpinned" and f"torch {place.torch}." not in line:
+    if torch and f"torch {torch}." not in line:
         raise Failed(f"the wrong torch: {line}")
     _works(place.type("papilio run -n 2 program.py", seconds=300))
-    return f"{line}; {train(place)}" if part in WITH_TRAINING else line
+    return line
 
 
 def train(place: Place) -> str:
@@ -197,33 +199,24 @@ def refuse(part: str, place: Place) -> str:
     return said[0]
 
 
-def check_wheel(wheel: pathlib.Path) -> None:
-    """Our extension alone: a second copy of torch or UCX in a process breaks both. Every module."""
+def check_wheel(place: Place) -> str:
+    """It has every module, and no second copy of torch or UCX, which would break both. Its commands
+    find their extension, and it survives an upgrade of torch."""
+    (wheel,) = DIST.glob(f"papilio-*-{place.names['python']}-*manylinux*.whl")
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
-    libraries = [name for name in names if ".so" in name]
+    known = r"papilio/(_keys|torch[\d.]+/_C)\.so|papilio\.libs/lib(ssl|crypto)-.*"
+    foreign = [name for name in names if ".so" in name and not re.fullmatch(known, name)]
     modules = {str(p.relative_to(ROOT)) for p in (ROOT / "papilio").rglob("*.py")}
     missing = (modules | {"papilio_entry.py", "papilio/py.typed"}) - set(names)
-    if libraries != ["papilio/_C.so"] or missing:
-        raise Failed(f"{wheel.name} has {names}, lacks {sorted(missing)}")
-
-
-def refuse_foreign(place: Place) -> None:
-    """With a wheel for another torch, programs without papilio run, others are told why not."""
-    for wheel in sorted(DIST.glob("papilio-*.whl")):
-        check_wheel(wheel)
-        if f"torch{place.torch}-" in wheel.name:
-            continue
-        with tempfile.TemporaryDirectory() as folder:
-            _run([uv(), "pip", "install", "-q", "--no-deps", "--target", folder, str(wheel)])
-            path = f"PYTHONPATH={folder} python -W ignore -c"
-            _works(place.type(f"{path} 'import torch; torch.ones(2)'"))
-            told = place.type(f"{path} 'import papilio' 2>&1 | tail -1").stdout
-            command = place.type(f"PYTHONPATH={folder} papilio doctor")
-        if "papilio was built for torch " not in told or place.torch not in told:
-            raise Failed(f"{wheel.name} under torch {place.torch} said:\n{told}")
-        if len(command.stdout.splitlines()) != 1:
-            raise Failed(f"{wheel.name} under torch {place.torch}: {command.stdout}")
+    if foreign or missing:
+        raise Failed(f"{wheel.name} has {foreign}, lacks {sorted(missing)}")
+    ledger = "{clone}/tests/released/ledgers/format-1.jsonl --trust=a3c2f18c9e352b0c248bf50c"
+    _works(place.type(f"papilio scores {ledger}"))
+    if place.torch != supported()[0]:
+        return ""
+    place.install_torch(supported()[-1])
+    return f"; after an upgrade: {run_program(place, supported()[-1])}"
 
 
 def attempt(part: str, torch: str) -> bool:
@@ -231,10 +224,10 @@ def attempt(part: str, torch: str) -> bool:
     begin = time.monotonic()
     folder = HOME / f"torch{torch}"
     try:
-        place = Place(torch, folder)
+        place = Place(torch, folder, compiler=part != "wheel")
         said = (install if part in INSTALLS else refuse)(part, place)
         if part == "wheel":
-            refuse_foreign(place)
+            said += check_wheel(place)
     except Failed as error:
         said = str(error)
         good = False
@@ -257,7 +250,6 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.parts) - set(every):
         parser.error(f"there is no part {', '.join(sorted(unknown))}; there are {', '.join(every)}")
-    DIST.mkdir(exist_ok=True)
     good = True
     for part in options.parts or every:
         chosen = options.torch or (["all"] if part in FOR_EVERY_TORCH else supported()[-1:])

@@ -21,6 +21,7 @@ namespace papilio::control {
 namespace {
 
 constexpr std::size_t kMaxDataFrame = kMaxControlBytes;
+constexpr long kPidfdOpen = 434;  // on all architectures; the wheel's older headers do not have it
 
 // A lost goodbye costs the peers of a link a whole patience.
 constexpr Duration kGoodbyeTime = 700ms;
@@ -224,7 +225,7 @@ void AsioControlPlane::onPeerEnd(Peer& peer, std::error_code error, bool broken_
 }
 
 void AsioControlPlane::watchProcess(Peer& peer) {
-  const int fd = static_cast<int>(syscall(SYS_pidfd_open, static_cast<pid_t>(peer.hello.pid), 0));
+  const int fd = static_cast<int>(syscall(kPidfdOpen, static_cast<pid_t>(peer.hello.pid), 0));
   if (fd < 0) return;  // gone already, or an old kernel: the connection itself will tell
   peer.pidfd.emplace(io_);
   std::error_code refused;

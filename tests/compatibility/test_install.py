@@ -16,7 +16,7 @@ CMAKE = """
 case "$*" in
   --version) echo "cmake version 3.30";;
   *PAPILIO_CUDA=ON*) echo "nvcc fatal"; exit 1;;
-  --build*) mkdir -p $2/out; touch $2/out/_C.so $2/out/_built.py; echo "[7/9] Linking";;
+  --build*) mkdir -p $2/out; cd $2/out; touch _C.so _keys.so _built.py; echo "[7/9] Linking";;
 esac
 """
 BUILD = """
@@ -28,7 +28,7 @@ build = cmake_build.CMakeBuild(setuptools.Distribution())
 build.ensure_finalized()
 build.root = build.folder = pathlib.Path(sys.argv[1])
 build.build_lib = sys.argv[1]
-build.torch = target_torch.Torch(build.folder, "2.99.0")
+build.torches = [target_torch.Torch(build.folder, "2.99.0")]
 build.build_extension(setuptools.Extension("papilio._C", []))
 """
 # Hides the output of the build, as pip and uv do.

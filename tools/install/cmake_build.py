@@ -1,4 +1,4 @@
-"""The step of a setuptools build that makes papilio/_C.so, with CMake."""
+"""The step of a setuptools build that makes papilio/_C.so and papilio/_keys.so, with CMake."""
 
 import os
 import pathlib
@@ -11,6 +11,8 @@ import progress
 from setuptools import Extension
 from setuptools.command.build_ext import build_ext
 from target_torch import Torch, untested
+
+_BESIDE_EXTENSION = ("_keys.so", "_built.py")
 
 
 def nvcc() -> str | None:
@@ -30,21 +32,31 @@ def nvcc() -> str | None:
 
 
 class CMakeBuild(build_ext):
-    """One extension, built by the `release` settings into the place setuptools asks for."""
+    """Builds with the `release` settings, into the place that setuptools asks for."""
 
     root: pathlib.Path  # of the sources
     folder: pathlib.Path  # to build in
-    torch: Torch
+    torches: list[Torch]  # with several, each extension goes into a folder such as torch2.16
 
     def build_extension(self, ext: Extension) -> None:
         machine.check()
         if lacking := machine.from_pypi():
             sys.exit(f"papilio: its build needs more: pip install {' '.join(lacking)}")
-        progress.say(f"compiling for torch {self.torch.version}; this takes several minutes")
-        if warning := untested(self.torch):
+        package = pathlib.Path(self.get_ext_fullpath(ext.name)).resolve().parent
+        for torch in self.torches:
+            self._build_for(torch)
+            target = package / f"torch{torch.minor}" if len(self.torches) > 1 else package
+            target.mkdir(parents=True, exist_ok=True)
+            shutil.copy(self.folder / "out" / "_C.so", target)
+        for name in _BESIDE_EXTENSION:
+            shutil.copy(self.folder / "out" / name, package)
+
+    def _build_for(self, torch: Torch) -> None:
+        progress.say(f"compiling for torch {torch.version}; this takes a few minutes")
+        if warning := untested(torch):
             progress.say(warning)
         compiler = nvcc()
-        built = self._compile(compiler)
+        built = self._compile(torch, compiler)
         if not built and compiler and not os.environ.get("PAPILIO_CUDA"):
             progress.say(
                 f"warning: the build with {compiler} failed, so papilio is built without CUDA "
@@ -52,17 +64,13 @@ class CMakeBuild(build_ext):
                 "the kernels. Name an nvcc of CUDA 12 or newer in CUDACXX to get them, or set "
                 "PAPILIO_CUDA=1 to see the error"
             )
-            built = self._compile(None)
+            built = self._compile(torch, None)
         if not built:
             sys.exit(
                 f"papilio: the build failed; the first error above says why. {warning}".strip()
             )
-        target = pathlib.Path(self.get_ext_fullpath(ext.name)).resolve()
-        target.parent.mkdir(parents=True, exist_ok=True)
-        for name in ("_C.so", "_built.py"):
-            self.copy_file(str(self.folder / "out" / name), str(target.parent / name))
 
-    def _compile(self, compiler: str | None) -> bool:
+    def _compile(self, torch: Torch, compiler: str | None) -> bool:
         """Configures and builds, with the CUDA kernels if there is a ``compiler`` for them."""
         tree, out = str(self.folder), self.folder / "out"
         # An earlier build's cache would keep its nvcc and the architectures chosen for that.
@@ -78,7 +86,9 @@ class CMakeBuild(build_ext):
             "PAPILIO_PREFIX": machine.prefix(),
             "PAPILIO_PYTHON_EXECUTABLE": sys.executable,
             "PAPILIO_PYTHON_OUTPUT": str(out),
-            "PAPILIO_TORCH_FOLDER": str(self.torch.folder),
+            "PAPILIO_TORCH_FOLDER": str(torch.folder),
+            "PAPILIO_TORCH_MINORS": " ".join(one.minor for one in self.torches),
+            "PAPILIO_SITE_PACKAGES": "../.." if len(self.torches) > 1 else "..",
         }
         if compiler:
             settings["CMAKE_CUDA_COMPILER"] = compiler
@@ -88,9 +98,10 @@ class CMakeBuild(build_ext):
         return progress.run(configure) and progress.run(["cmake", "--build", tree])
 
     def copy_extensions_to_source(self) -> None:
-        """For an editable install: beside the extension, what says for which torch it is."""
+        """For an editable install."""
         super().copy_extensions_to_source()
-        self.copy_file(str(self.folder / "out" / "_built.py"), str(self.root / "papilio"))
+        for name in _BESIDE_EXTENSION:
+            shutil.copy(self.folder / "out" / name, self.root / "papilio")
 
     def get_ext_filename(self, fullname: str) -> str:
         return os.path.join(*fullname.split(".")) + ".so"

@@ -20,7 +20,8 @@ from setuptools.build_meta import (  # noqa: F401
 def get_requires_for_build_wheel(config_settings: dict | None = None) -> list[str]:
     if os.environ.get("PAPILIO_SKIP_CMAKE") == "1":
         return []
-    target_torch.find()
+    if not target_torch.given():
+        target_torch.find()
     machine.check()
     return machine.from_pypi()
 

@@ -92,6 +92,12 @@ def supported() -> list[str]:
     return sorted(minors, key=_numbers)
 
 
+def pinned(minor: str) -> str:
+    """The requirement for the tested release of that minor, such as "torch==2.14.1"."""
+    lines = (ROOT / f"requirements-torch{minor}.lock").read_text().splitlines()
+    return next(line for line in lines if line.startswith("torch=="))
+
+
 def _numbers(minor: str) -> list[int]:
     return [int(number) for number in minor.split(".")]
 
@@ -113,6 +119,12 @@ def _at(folder: str) -> Torch:
     if match is None:
         sys.exit(f"papilio: {folder}/version.py does not say which torch that is; reinstall torch")
     return Torch(pathlib.Path(folder), match[1])
+
+
+def given() -> list[Torch]:
+    """The versions that tools/build_wheel.py names for a wheel that serves several."""
+    folders = os.environ.get("PAPILIO_TORCH_FOLDERS", "").split(os.pathsep)
+    return [_at(folder) for folder in folders if folder]
 
 
 def find() -> Torch:
