@@ -3,7 +3,8 @@
     python examples/demo.py            (make demo does this after the build)
 
 Trains examples/train_gpt.py on 4 ranks: first undisturbed, then with a supervisor that kills
-rank 0, freezes rank 1 for some seconds and gives rank 2 another model.
+rank 0, freezes rank 1 for some seconds and gives rank 2 another model. The launcher restarts rank
+0, which rejoins; it also restarts rank 2, whose model is refused again.
 Prints a timeline and a summary, writes build/demo/timeline.png. Exit status 0 when every promise in
 the list at the end held, 1 when one did not, 130 after Ctrl-C.
 """

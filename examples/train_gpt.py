@@ -14,6 +14,7 @@ counts from the next step, a new ``width`` rebuilds the model, as people do when
 import argparse
 import hashlib
 import json
+import os
 import pathlib
 import sysconfig
 import time
@@ -166,11 +167,13 @@ def main():
     training_text, held_out = corpus()
     generator = torch.Generator().manual_seed(1000 + rank)
     trainer = Trainer(options)
-    log = open(f"{options.metrics}.{rank}.jsonl", "w", buffering=1) if options.metrics else None  # noqa: SIM115
+    mode = "a" if os.environ.get("PAPILIO_REJOIN") == "1" else "w"
+    log = open(f"{options.metrics}.{rank}.jsonl", mode, buffering=1) if options.metrics else None  # noqa: SIM115
     job = papilio.attach(trainer.model, trainer.optimizer) if options.backend == "papilio" else None
     step = 0
     while step < options.steps:
         start, clock = time.time(), time.monotonic()
+        counts = job is None or job.joined  # a restarted rank takes its first steps alone
         trainer.apply_edits()
         loss = trainer.step(step, *random_batch(training_text, generator))
         record = {"step": step, "loss": loss, "start": start, "seconds": time.monotonic() - clock}
@@ -183,7 +186,7 @@ def main():
             )
         if step + 1 == options.steps:
             record["weights"] = weights_of(trainer.model)
-        if log:
+        if log and counts:
             print(json.dumps(record), file=log)
         step = job.step if job else step + 1
     dist.destroy_process_group()

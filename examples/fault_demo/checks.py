@@ -27,7 +27,7 @@ def normal_step(history: History) -> float:
 def faults_fired(h: History) -> Check:
     kill, stop, back = h.action("kill"), h.action("stop"), h.action("continue")
     proofs = {
-        "rank 0 killed by SIGKILL": kill and h.ends[KILLED][1] == "killed by SIGKILL",
+        "rank 0 killed by SIGKILL": kill and h.first_ends[KILLED][1] == "killed by SIGKILL",
         "rank 1 seen stopped (T)": stop and stop.proof.endswith(" T"),
         "still stopped before SIGCONT": back and back.proof.endswith(" T"),
         "rank 2 built another width": h.action("width") and WRONG in h.errors,
@@ -54,6 +54,22 @@ def death_is_noticed(h: History) -> Check:
     good = set(seen) >= {FROZEN, WRONG, UNTOUCHED} and max(seen.values()) < 1000
     text = ", ".join(f"rank {r} after {ms:.0f} ms" for r, ms in sorted(seen.items())) or "by nobody"
     return Check(good, "the death of rank 0 is noticed by all others in < 1 s", text)
+
+
+def killed_returns(h: History) -> Check:
+    kill, back = h.action("kill"), h.action("return")
+    promise = "the killed rank is restarted, counts again and ends with the survivors' weights"
+    if kill is None or back is None:
+        return Check(False, promise, "it took no step after the kill")
+    later = [r for r in h.rounds[UNTOUCHED] if r["when"] > back.when]
+    counts = sum(all(KILLED in c["contributors"] for c in r["chunks"]) for r in later)
+    share = counts / max(1, len(later))
+    text = (
+        f"{back.when - kill.when:.1f} s later; then in {share:.1%} of {len(later)} rounds; "
+        f"weights {h.weights(KILLED)}"
+    )
+    equal = h.finished(KILLED) and h.weights(KILLED) == h.weights(UNTOUCHED)
+    return Check(share > 0.95 and equal, promise, text)
 
 
 def frozen_returns(h: History) -> Check:
@@ -191,6 +207,7 @@ def on_faulty_run(h: History) -> list:
         faults_fired(h),
         survivors_finish(h),
         death_is_noticed(h),
+        killed_returns(h),
         frozen_returns(h),
         weights_are_equal(h),
         wrong_model_alone(h),

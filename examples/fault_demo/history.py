@@ -27,7 +27,9 @@ class History:
     events: list  # all ranks, by time: dicts me, when, kind, rank, reason, seq, detail
     rounds: list  # per rank: reports of the averages, by time
     actions: list
-    ends: dict  # rank -> (when, how)
+    ends: dict  # rank -> (when, how) of its last process
+    first_ends: dict  # the same, of its first process
+    restarts: list  # (when, rank)
     errors: dict  # rank -> (when, class, text)
     status: int
     planned: int  # steps per rank
@@ -68,16 +70,21 @@ def _averages(report: dict) -> bool:
     return report["op"] == "allreduce" and report["reduce_op"] in ("SUM", "AVG")
 
 
-def _ends(lines: list) -> dict:
-    """From the launcher: when it first said that a rank ended, and how."""
-    ends: dict = {}
+def _ends(lines: list) -> list[tuple[int, tuple[float, str]]]:
+    """From the launcher: when each process ended, and how. Its summary repeats the failures."""
+    ends: list = []
     for when, line in lines:
         found = re.match(
-            r"papilio\.run: rank (\d+)(?: \(pid \d+\))?: (exit status -?\d+|killed by \w+)", line
+            r"papilio\.run: rank (\d+)( \(pid \d+\))?: (exit status -?\d+|killed by \w+)", line
         )
-        if found:
-            ends.setdefault(int(found[1]), (when, found[2]))
+        if found and (found[2] or found[3] == "exit status 0"):
+            ends.append((int(found[1]), (when, found[3])))
     return ends
+
+
+def _restarts(lines: list) -> list[tuple[float, int]]:
+    pattern = re.compile(r"papilio\.run: rank (\d+) .*; restart \d")
+    return [(when, int(found[1])) for when, line in lines if (found := pattern.match(line))]
 
 
 def _errors(lines: list) -> dict:
@@ -85,7 +92,7 @@ def _errors(lines: list) -> dict:
     for when, line in lines:
         found = re.match(r"\[rank (\d+)\] (?:\[rank\d+\]: )?papilio\.(?:\w+\.)*(\w+): (.*)", line)
         if found:
-            errors[int(found[1])] = (when, found[2], found[3])
+            errors.setdefault(int(found[1]), (when, found[2], found[3]))
     return errors
 
 
@@ -101,14 +108,16 @@ def load(job: Job) -> History:
     ]
     skip = ("round", "group", "missed")
     events = [x for lines in recorded for x in lines if x["kind"] not in skip]
-    ends = _ends(job.lines)
+    ends, never = _ends(job.lines), dict.fromkeys(range(RANKS), (job.started, "never started"))
     return History(
         started=job.started,
         steps=[_json_lines(out / f"steps.{rank}.jsonl") for rank in range(RANKS)],
         events=sorted(events, key=lambda x: x["when"]),
         rounds=rounds,
         actions=job.actions,
-        ends={rank: ends.get(rank, (job.started, "never started")) for rank in range(RANKS)},
+        ends=never | dict(ends),
+        first_ends=never | dict(reversed(ends)),
+        restarts=_restarts(job.lines),
         errors=_errors(job.lines),
         status=job.status,
         planned=job.steps,

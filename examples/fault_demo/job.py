@@ -30,11 +30,11 @@ class Fault:
 
 
 def plan(steps: int, freeze: float) -> list:
-    """The three faults of the demo. The wrong model waits until the frozen rank has caught up."""
+    """The three faults of the demo. Each waits until the victim of the one before is back."""
     return [
-        Fault("kill", 0, steps * 20 // 100, (0,)),
-        Fault("freeze", 1, steps * 35 // 100, (1,), freeze),
-        Fault("width", 2, steps * 75 // 100, (1, 2, 3)),
+        Fault("kill", 0, steps * 15 // 100, (0,)),
+        Fault("freeze", 1, steps * 45 // 100, (0, 1), freeze),
+        Fault("width", 2, steps * 75 // 100, (0, 1, 2, 3)),
     ]
 
 
@@ -42,7 +42,7 @@ def plan(steps: int, freeze: float) -> list:
 class Action:
     """Something the supervisor did, with the proof that it took effect."""
 
-    kind: str  # "kill", "stop", "continue", "width"
+    kind: str  # "kill", "return", "stop", "continue", "width"
     rank: int
     when: float
     step: int  # steps that the victim had finished
@@ -67,6 +67,7 @@ class Job:
         self._rests = [b""] * RANKS
         self._files: list = [None] * RANKS
         self._thaw: tuple | None = None  # (when, fault)
+        self._away: Action | None = None  # the kill of a rank that has not returned yet
 
     def run(self) -> "Job":
         self._prepare()
@@ -97,6 +98,8 @@ class Job:
     def _launch(self) -> subprocess.Popen:
         script = ROOT / "examples" / "train_gpt.py"
         command = [sys.executable, "-m", "papilio.run", "-n", str(RANKS), "--keep-going"]
+        # With a spare process, the restart does not depend on how long torch takes to import.
+        command += ["--restarts", "1", "--spares", "1"] if self.faults else []
         command += [str(script), "--steps", str(self.steps)]
         command += [
             "--metrics",
@@ -162,6 +165,13 @@ class Job:
             self._rests[rank] = rest
             if lines:
                 self._counts[rank] = json.loads(lines[-1])["step"] + 1
+            if self._away is not None and self._away.rank == rank:
+                self._look_for_return(self._away, [json.loads(line) for line in lines])
+
+    def _look_for_return(self, kill: Action, steps: list[dict]) -> None:
+        if first := next((step for step in steps if step["start"] > kill.when), None):
+            self._away = None
+            self._did("return", kill.rank, first["start"], f"trains step {first['step']} again")
 
     def _inject(self) -> None:
         if self._thaw is not None:
@@ -184,6 +194,7 @@ class Job:
         when = time.time()
         os.kill(self.pids[fault.rank], signal.SIGKILL)
         self._did("kill", fault.rank, when, f"SIGKILL to pid {self.pids[fault.rank]}")
+        self._away = self.actions[-1]
 
     def _freeze(self, fault: Fault) -> None:
         when = time.time()

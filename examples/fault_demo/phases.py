@@ -8,6 +8,7 @@ from fault_demo.history import History, contributors
 NAMES = {
     "start": "all four train",
     "kill": "rank {} is dead",
+    "return": "rank {} has rejoined",
     "stop": "rank {} is frozen",
     "continue": "rank {} is back",
     "width": "rank {} has the wrong model",

@@ -16,6 +16,7 @@ MARKERS = ["o", "s", "^", "D"]
 INK, FAULT = "#333333", "#D55E00"
 _LABELS = {
     "kill": "kill -9\nrank {}",
+    "return": "rank {}\nrejoins",
     "stop": "freeze\nrank {}",
     "continue": "rank {}\ncontinues",
     "width": "rank {}: other\nmodel",
@@ -55,7 +56,8 @@ def _loss(axes, history: History, reference: History | None, witness: int) -> No
     axes.legend(frameon=False, loc="upper right", bbox_to_anchor=(1, 0.86))
     for action in history.actions:
         before = [s["step"] for s in history.steps[witness] if s["start"] <= action.when]
-        _mark(axes, before[-1] if before else 0, _LABELS[action.kind].format(action.rank))
+        label, left = _LABELS[action.kind].format(action.rank), action.kind in ("kill", "stop")
+        _mark(axes, before[-1] if before else 0, label, left)
 
 
 def _step_times(axes, history: History, patience: float, origin: float) -> None:
@@ -104,12 +106,13 @@ def _contributors(axes, history: History, witness: int, origin: float) -> None:
     axes.set_title(f"Whose gradients are in the averages that rank {witness} gets", loc="left")
 
 
-def _mark(axes, x: float, label: str = "") -> None:
+def _mark(axes, x: float, label: str = "", left: bool = False) -> None:
     axes.axvline(x, color=FAULT, lw=0.9, ls=(0, (2, 3)))
     axes.annotate(
         label,
         (x, 1.0),
-        (3, -2),
+        (-3 if left else 3, -2),
+        ha="right" if left else "left",
         xycoords=("data", "axes fraction"),
         textcoords="offset points",
         va="top",

@@ -48,7 +48,7 @@ def _hit_steps(history: History, witness: int) -> list:
     rows = []
     for action in history.actions:
         after = [s for s in history.steps[witness] if s["start"] + s["seconds"] > action.when]
-        if action.kind == "continue" or not after:
+        if action.kind in ("continue", "return") or not after:
             continue
         hit = max(after[:3], key=lambda s: s["seconds"])
         text = f"  rank {witness}: its step {hit['step']} takes {_delay(hit['seconds'])}"
@@ -58,6 +58,8 @@ def _hit_steps(history: History, witness: int) -> list:
 
 def _ends(history: History) -> list:
     rows = []
+    for when, rank in history.restarts:
+        rows.append((when, f"  the launcher restarts rank {rank}"))
     for rank, (when, how) in history.ends.items():
         if rank in history.errors:
             at, kind, text = history.errors[rank]
@@ -75,6 +77,10 @@ def rows(history: History, frozen: int, witness: int) -> list:
         done = max(step["start"] + step["seconds"] for step in first)
         out.append((done, "every rank has done its first step"))
     for action in history.actions:
+        if action.kind == "return":
+            text = f"rank {action.rank} is back: restarted, given the others' state, {action.proof}"
+            out.append((action.when, text))
+            continue
         what = _DONE[action.kind].format(action.rank)
         out.append((action.when, f"** {what} after its step {action.step - 1} ({action.proof})"))
     back = caught_up(history, frozen, witness)

@@ -35,7 +35,8 @@ def test_every_promise_holds(history):
     results = [*checks.on_faulty_run(history), checks.steps_bounded(history, 0.5, PATIENCE)]
     failed = [f"{check.promise}: {check.evidence}" for check in results if not check.good]
     assert not failed, "\n".join(failed) + "\n" + timeline.text(history, 1, 3)
-    assert [action.kind for action in history.actions] == ["kill", "stop", "continue", "width"]
+    kinds = [action.kind for action in history.actions]
+    assert kinds == ["kill", "return", "stop", "continue", "width"]
     assert history.status == 0
 
 
@@ -73,6 +74,10 @@ def _death_not_seen(h):
     h.events = [e for e in h.events if (e["me"], e["kind"]) != (2, "peer_lost")]
 
 
+def _returns_with_other_weights(h):
+    h.steps[0][-1]["weights"] = "0"
+
+
 def _other_weights(h):
     h.steps[1][-1]["weights"] = "0"
 
@@ -90,6 +95,7 @@ def _other_weights(h):
         (_never_back, "counts again"),
         (_death_not_seen, "noticed by all"),
         (_other_weights, "same weights"),
+        (_returns_with_other_weights, "killed rank is restarted"),
     ],
 )
 def test_a_broken_promise_is_found(history, damage, promise):
@@ -112,6 +118,7 @@ def test_story_tables_and_picture(history, tmp_path):
     story = timeline.text(history, 1, 3)
     parts = ["SIGKILL to rank 0", "SIGSTOP to rank 1", "SIGCONT to rank 1", "peer 0 is lost"]
     parts += ["peer 1 is lost", "blacklists peer 2 (schema", "raises SchemaMismatch"]
+    parts += ["the launcher restarts rank 0", "rank 0 is back"]
     for part in parts:
         assert part in story, story
     tables = summary.phase_table(history, 3) + "\n" + summary.rank_table(history, None)
