@@ -2,26 +2,42 @@
 SHELL := /bin/bash
 PY := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup build extension demo test conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
+.PHONY: help help-all setup build extension demo test test-all conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
 
 define HELP
+  build      Create .venv, then build the extension and the C++ tests
+  demo       Train a small GPT through a kill, a freeze and a wrong model
+  test       Test each feature once, in under five minutes
+  test-all   Run all tests of CI; the network faults need root
+  lint       Check format, style, types and layout
+  format     Format the sources
+  docs       Build the manual in build/site
+  bench      Compare collectives with Gloo
+  wheel      Build a wheel that serves every supported torch; needs micromamba
+  clean      Remove everything that was built
+  help-all   List all targets
+endef
+
+define HELP_ALL
 Build
   setup            Create .venv and install the Debian packages
   build            Build the extension and the C++ tests
   extension        Build only the Python extension
   cuda             Compile and check the CUDA kernels
   docs             Build the manual in build/site; a broken link is an error
-  wheel            Build a wheel
-  wheels           Build and try a wheel for each supported torch (3 GB each)
+  wheel            Build a wheel that serves every supported torch; needs micromamba
+  wheels           Build that wheel and try it with each torch (3 GB each)
   clean            Remove everything that was built
 
 Check
-  demo             Train a small GPT through three faults
+  demo             Train a small GPT through a kill, a freeze and a wrong model
   demo-wan         Train with six members on an emulated internet; needs root
   demo-miners      Convict three cheating miners and score the others; needs root
-  test             Run the tests of CI
+  test             Test each feature once, in under five minutes
+  test-all         Run all tests of CI; the network faults need root
   lint             Check format, style, types and layout
-  lint-new         Check the C++ lines that are new since c70aba7
+  lint-new         Check the C++ lines that are new since the last release
+  lint-workflows   Check the GitHub workflows; needs actionlint
   format           Format the sources
   asan, tsan       Run the C++ tests under sanitizers
   fuzz             Fuzz the network parsers, FUZZ_SECONDS each; needs clang
@@ -35,6 +51,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   trainings        Run DDP programs through every fault
   programs         Compare 300 generated training programs with their replays
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
+  clusters-setup   Install the Debian packages that `clusters` needs; needs root
   wan-tests        Test members behind NAT and slow links; needs root
   audit-soak       Audit 10,000 healthy steps and measure the cost
   finetune         Fine-tune distilgpt2 through a kill and a restart
@@ -66,6 +83,9 @@ endef
 help:
 	@:$(info $(HELP))
 
+help-all:
+	@:$(info $(HELP_ALL))
+
 .PHONY: docs
 docs:
 	@tools/docs.sh
@@ -83,10 +103,15 @@ extension: setup
 demo: extension
 	@$(PY) examples/demo.py
 
+test: build
+	@$(PY) tools/run_tests.py --tier quick
+
 # The Python tests need two of the C++ test programs, too; the others are built beside them.
-test: setup
+# TIER=rest leaves out what `make test` runs.
+TIER := all
+test-all: setup
 	@tools/build.sh release papilio_C papilio_fake_device papilio_bare papilio_replay ucx_transport_test
-	@$(PY) tools/run_tests.py --build
+	@$(PY) tools/run_tests.py --build --tier $(TIER)
 
 # torch's own DistributedTest for papilio and for gloo; CONFORMANCE_ARGS takes e.g. --world-size 8
 conformance: extension
@@ -107,6 +132,11 @@ programs: extension
 clusters: extension
 	@tools/build.sh release papilio_fake_device
 	@$(PY) -m pytest -q tests/clusters $(CLUSTERS_ARGS)
+
+.PHONY: clusters-setup
+clusters-setup:
+	apt-get update && apt-get install -y --no-install-recommends slurm-wlm openssl qemu-system-x86 \
+	  qemu-user g++-aarch64-linux-gnu busybox-static
 
 # Hosts behind emulated internet links. WAN_ARGS takes the flags of each program.
 .PHONY: wan wan-tests demo-wan demo-miners
@@ -262,6 +292,10 @@ lint: setup
 lint-new: setup
 	@$(PY) tools/lint_new.py
 
+.PHONY: lint-workflows
+lint-workflows:
+	@actionlint
+
 format: setup
 	@tools/lint.sh --fix
 
@@ -285,16 +319,13 @@ gpu-check: extension
 	@tools/build.sh release papilio_fake_device
 	@$(PY) tools/gpu_check.py $(GPU_ARGS)
 
+# WHEEL_PYTHON=3.12 builds it for another version of Python than that of .venv.
 wheel: setup
-	@rm -rf dist && mkdir -p build
-	@echo "wheel: building (log in build/wheel.log)" >&2
-	@$(PY) -m build --wheel --no-isolation -o dist . >build/wheel.log 2>&1 || \
-	  { tail -30 build/wheel.log >&2; exit 1; }
-	@ls dist/*.whl
+	@$(PY) tools/build_wheel.py $(if $(WHEEL_PYTHON),--python $(WHEEL_PYTHON))
 
-# One for every supported torch minor, each built and tried in environments of its own.
-wheels: setup
-	@$(PY) tools/packages.py wheel --torch all
+# Installs it without a compiler. PACKAGES_ARGS takes e.g. --torch 2.11 2.16
+wheels: wheel
+	@$(PY) tools/packages.py wheel $(PACKAGES_ARGS)
 
 # Every way to install, in fresh environments (an hour from scratch). PACKAGES_ARGS takes e.g.
 # pip-git uv-git --torch 2.14
@@ -305,5 +336,5 @@ packages: setup
 # Everything that was built. The environment (.venv) and the installer in build/tools stay.
 clean:
 	@if [ -d build ]; then find build -mindepth 1 -maxdepth 1 ! -name tools -exec rm -rf {} +; fi
-	@rm -rf dist papilio/_C.so papilio/_built.py *.egg-info .ruff_cache
+	@rm -rf dist papilio/_C.so papilio/_keys.so papilio/_built.py *.egg-info .ruff_cache
 	@find papilio tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +

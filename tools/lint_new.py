@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import run_tidy
 from run_tidy import ROOT
 
-BASE = "c70aba7"
+BASE = "74cd54e8"  # the last release
 SUFFIXES = (".cpp", ".hpp", ".cu", ".cuh")
 Lines = dict[str, set[int]]  # by path, relative to the root
 

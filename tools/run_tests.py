@@ -1,8 +1,12 @@
 """Runs the C++ test programs of a preset and the Python tests; the last line counts them all.
 
     tools/run_tests.py [--preset release] [--only cpp|python] [--build] [--timeout SECONDS]
+                       [--tier all|quick|rest]
 
 Last line: ``N passed, N failed, N skipped``. A program that crashes or hangs counts as failed.
+
+``quick`` are the Python tests of tests/quick.txt and the C++ tests outside SLOW_CPP, and ``rest``
+are the others.
 
 Most Python tests wait for time to pass. ``--build``: what they leave of the processors builds the
 C++ tests and the CUDA kernels meanwhile, and runs those whose time is simulated.
@@ -23,6 +27,10 @@ from concurrent.futures import ThreadPoolExecutor
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 # In simulated time, each in one thread: so many parts of them run beside each other.
 SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2, "trace_test": 1}
+# GoogleTest filters for the cases that take many seconds each.
+SLOW_CPP = ["NONE"]
+CPP_FILTERS = {"all": "*", "quick": "-" + ":".join(SLOW_CPP), "rest": ":".join(SLOW_CPP)}
+MARKERS = {"all": "", "quick": "quick", "rest": "not quick"}
 # These Python tests tolerate load, so a second process runs them beside the rest. It should end
 # before the first one reaches tests/faults, where many tests check deadlines.
 BESIDE = [
@@ -31,12 +39,14 @@ BESIDE = [
     "tests/integration/groups/test_meeting.py",
     "tests/integration/groups/test_store_entries.py",
     "tests/integration/training/test_checkpoints.py",
+    "tests/integration/training/test_checkpoint_folders.py",
     "tests/integration/training/test_returning_programs.py",
     "tests/integration/training/test_check.py",
     "tests/integration/training/test_live_group.py",
     "tests/integration/training/test_rejoin.py",
     "tests/integration/groups/test_listening.py",
     "tests/integration/commands/test_run.py",
+    "tests/integration/commands/test_run_restarts.py",
     "tests/integration/commands/test_scores.py",
     "tests/integration/diloco",
     "tests/integration/internet",
@@ -146,9 +156,9 @@ def run_program(name, command, timeout, environment, out) -> Tally:
 class Programs:
     """The C++ tests of one preset."""
 
-    def __init__(self, preset: str, timeout: float, out: pathlib.Path):
+    def __init__(self, preset: str, timeout: float, out: pathlib.Path, tier: str):
         self.preset, self.timeout, self.out = preset, timeout, out
-        self.environment = os.environ | SANITIZER_ENVIRONMENT
+        self.environment = os.environ | SANITIZER_ENVIRONMENT | {"GTEST_FILTER": CPP_FILTERS[tier]}
         self.ran: set = set()
 
     def build(self) -> Tally:
@@ -189,8 +199,9 @@ class Programs:
         )
 
 
-def run_python(timeout: float, out: pathlib.Path) -> Tally:
+def run_python(timeout: float, out: pathlib.Path, tier: str) -> Tally:
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=300", "--durations=15"]
+    command += ["-m", MARKERS[tier]]
     # --ignore has no effect on a folder that `testpaths` names.
     rest = [f"--ignore-glob={path}*" for path in BESIDE + ALONE]
     # Without cached bytecode, every rank of every test compiles the modules that it imports.
@@ -215,12 +226,14 @@ def main():
     parser.add_argument(
         "--build", action="store_true", help="the C++ tests, beside the Python ones"
     )
+    parser.add_argument("--tier", choices=MARKERS, default="all")
     parser.add_argument("--timeout", type=float, default=2700, help="seconds per program")
     arguments = parser.parse_args()
-    out = ROOT / "build" / arguments.preset / "test-results"
+    out = ROOT / "build" / arguments.preset / "test-results" / arguments.tier
     out.mkdir(parents=True, exist_ok=True)
     # What gives way to the Python tests may have to wait for as long as those take.
-    programs = Programs(arguments.preset, arguments.timeout * (2 if arguments.build else 1), out)
+    timeout = arguments.timeout * (2 if arguments.build else 1)
+    programs = Programs(arguments.preset, timeout, out, arguments.tier)
     tally = Tally()
 
     def beside() -> Tally:
@@ -231,7 +244,7 @@ def main():
     with ThreadPoolExecutor(1) as pool:
         meanwhile = pool.submit(beside) if arguments.build else None
         if arguments.only != "cpp":
-            tally.add(run_python(arguments.timeout, out))
+            tally.add(run_python(arguments.timeout, out, arguments.tier))
         if meanwhile is not None:
             tally.add(meanwhile.result())
     if arguments.only != "python":
