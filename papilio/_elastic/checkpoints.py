@@ -178,9 +178,7 @@ class Checkpoints:
 
     def _require_writer(self, folder: pathlib.Path) -> None:
         """A collective. One validator that can write is enough, because saves try each in turn."""
-        failure = ""
-        if self._membership.rank in self._trusted({self._membership.rank: None}):
-            failure = checkpoint_folder.why_unusable(folder)
+        failure = checkpoint_folder.why_unusable(folder)
         failures = self._share(failure)
         if failures and all(failures.values()):
             rank, why = next(iter(failures.items()))
