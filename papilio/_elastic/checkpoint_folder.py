@@ -46,7 +46,7 @@ def _mark(path: pathlib.Path) -> None:
 def _renames_folders(folder: pathlib.Path) -> bool:
     """Raises OSError if the folder does not allow files to be written, renamed and deleted."""
     probe = _temporary(folder)
-    probe.mkdir()
+    probe.mkdir(parents=True)
     try:
         (probe / "new").write_bytes(b"papilio")
         (probe / "new").rename(probe / "file")  # as torch does with its metadata

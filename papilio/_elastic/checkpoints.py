@@ -188,10 +188,18 @@ class Checkpoints:
             )
             error.ranks = tuple(failures)
             raise error
+        self._warn_of(failure)
+
+    def check_folder(self) -> None:
+        """For a rank that joins a running job, whose other members can write."""
+        if self._folder is not None:
+            self._warn_of(checkpoint_folder.why_unusable(self._folder))
+
+    def _warn_of(self, failure: str) -> None:
         if failure:
             self._membership.say(
-                f"this rank cannot keep checkpoints in {folder} ({failure}); other ranks will "
-                "write them"
+                f"this rank cannot keep checkpoints in {self._folder} ({failure}), so it depends "
+                "on other ranks to write them; choose another folder"
             )
 
     def _note_per_rank(self, own_states: dict[int, bytes]) -> None:

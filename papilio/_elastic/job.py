@@ -110,6 +110,7 @@ class Job:
         self.update_hooks()
         if not self.membership.was_member:
             self.position.step = WARM_UP_STEP
+            self.checkpoints.check_folder()
             if backup := self.membership.discovery.backup():
                 self.replica.load_own_state(backup)
             return

@@ -5,8 +5,8 @@ import pickletools
 import shutil
 
 import pytest
-from cluster import RankDied
-from scripts import results_of
+from cluster import Cluster, RankDied
+from scripts import await_line, results_of, with_restart
 from test_checkpoints import KILL_AT_OPERATION, SAMPLES, run, saving, training
 
 from papilio._elastic import checkpoint_folder
@@ -59,6 +59,24 @@ def test_a_folder_that_cannot_hold_checkpoints_is_refused_at_the_start(tmp_path)
 def test_one_usable_folder_is_enough(tmp_path):
     assert results_of(run(MOUNT.format("rank == 0") + saving(tmp_path), 2)) == [0, 0]
     assert results_of(run(saving(tmp_path))) == [1]
+
+
+RETURNS_WITH_ANOTHER_FOLDER = """
+folder = {folder!r} + ("/file/saved" if "PAPILIO_REJOIN" in os.environ else "/saved")
+job = papilio.attach(model, optimizer, checkpoint=folder)
+for step in job.steps(60):
+    die_once(rank == 1 and step == 3)
+    train(model, optimizer, step)
+    pace()
+"""
+
+
+def test_a_late_rank_is_told_at_once_that_its_folder_is_unusable(tmp_path):
+    (tmp_path / "file").touch()
+    with Cluster(2) as ranks:
+        results_of(with_restart(ranks, 1, RETURNS_WITH_ANOTHER_FOLDER.format(folder=str(tmp_path))))
+        await_line(ranks[1], f"cannot keep checkpoints in {tmp_path}/file/saved (Not a directory)")
+    assert list(tmp_path.glob("saved/*-step-60"))
 
 
 # An NFS client remembers that a name was missing, and torch has looked for the metadata.
