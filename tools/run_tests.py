@@ -28,12 +28,25 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 # In simulated time, each in one thread: so many parts of them run beside each other.
 SIMULATED = {"core_test": 1, "fault_test": 1, "roster_test": 1, "sim_test": 2, "trace_test": 1}
 # GoogleTest filters for the cases that take many seconds each.
-SLOW_CPP = """
-    Broadcast.SurvivorsAgree* Detour.* FloatSum.DividesEveryMantissa* Frozen.Memory* Frozen.Many*
-    Groups.ABrokenRecord Links.TwoHomes* OnDevice.* Random.AllEnterTheSameViewWhoeverFails
-    Random.AllGetTheSame* RandomJobs.On* Rdma.ReportsAFabric* Scenario.AChairThatIsCutOff*
-    SteadyRounds.N* StrictDeath.* Swarms.* Ways.*
-""".split()
+SLOW_CPP = [
+    "Broadcast.SurvivorsAgree*",
+    "Detour.*",
+    "FloatSum.DividesEveryMantissa*",
+    "Frozen.Memory*",
+    "Frozen.Many*",
+    "Groups.ABrokenRecord",
+    "Links.TwoHomes*",
+    "OnDevice.*",
+    "Random.AllEnterTheSameViewWhoeverFails",
+    "Random.AllGetTheSame*",
+    "RandomJobs.On*",
+    "Rdma.ReportsAFabric*",
+    "Scenario.AChairThatIsCutOff*",
+    "SteadyRounds.N*",
+    "StrictDeath.*",
+    "Swarms.*",
+    "Ways.*",
+]
 CPP_FILTERS = {"all": "*", "quick": "-" + ":".join(SLOW_CPP), "rest": ":".join(SLOW_CPP)}
 MARKERS = {"all": "", "quick": "quick", "rest": "not quick"}
 # These Python tests tolerate load, so a second process runs them beside the rest. It should end
