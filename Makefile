@@ -110,7 +110,7 @@ test: build
 # TIER=rest leaves out what `make test` runs.
 TIER := all
 test-all: setup
-	@tools/build.sh release papilio_C papilio_fake_device papilio_bare papilio_replay ucx_transport_test
+	@tools/build.sh release papilio_C papilio_fake_device papilio_stand_in papilio_bare papilio_replay ucx_transport_test
 	@$(PY) tools/run_tests.py --build --tier $(TIER)
 
 # torch's own DistributedTest for papilio and for gloo; CONFORMANCE_ARGS takes e.g. --world-size 8

@@ -55,7 +55,7 @@ from papilio._monitoring import _events, _glance, _record
 from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
-from papilio._runtime import _anew, _deliver, _host_backend, _kernels
+from papilio._runtime import _anew, _deliver, _gpus, _host_backend, _kernels, _nccl_groups
 from papilio._store import keeper as _keeper
 from papilio._store.node import Node as _Node
 
@@ -156,6 +156,7 @@ def _create(dist_options, pg_options):
     _environment.hand_over()
     recorder = _record.recorder(dist_options.group_rank)
     native = _native.load()
+    _gpus.install()
     settings = _settings_of(pg_options, native)
     _kernels.check(settings.as_dict())
     name = dist_options.group_id or "world"
@@ -188,6 +189,8 @@ def _create(dist_options, pg_options):
     if backend._alone:
         _start.recall(backend)
         _restart.isolate_mesh_groups()
+    if backend._alone or invited:
+        _nccl_groups.postpone_connections(invited)
     if recorder is not None:
         recorder.add(backend)
     _glance.start()

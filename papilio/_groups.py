@@ -138,14 +138,27 @@ def _override(mode: int):
         native.set_mode_override(before)
 
 
+@contextlib.contextmanager
+def _program_override(strict: bool) -> typing.Iterator[None]:
+    """Autograd's threads inherit torch's thread-local objects, but no other thread-local state."""
+    key = "papilio.strict"  # see csrc/process_group/collectives/fault_policy.cpp
+    before = torch._C._get_obj_in_tls(key) if torch._C._is_key_in_tls(key) else None
+    torch._C._stash_obj_in_tls(key, strict)
+    try:
+        with _override(1 if strict else 2):
+            yield
+    finally:
+        torch._C._stash_obj_in_tls(key, before)
+
+
 def strict() -> contextlib.AbstractContextManager[None]:
     """Returns a context in which this thread's collectives fail if a rank is missing."""
-    return _override(1)
+    return _program_override(strict=True)
 
 
 def tolerant() -> contextlib.AbstractContextManager[None]:
     """Returns a context in which collectives tolerate failed ranks despite ``mode="strict"``."""
-    return _override(2)
+    return _program_override(strict=False)
 
 
 def fingerprint(module_or_state_dict) -> str:

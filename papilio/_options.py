@@ -32,6 +32,8 @@ _OTHER_VARIABLES = {
     "PAPILIO_TEST_DAMAGE",
 }
 _LOG_LEVELS = ("debug", "info", "warn", "error", "off")
+# All but the first select host staging.
+UNNAMED_HOST_BACKENDS = ("auto", "off", "papilio", "")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,6 +72,7 @@ _RULES = {
     "encryption": _Rule(choices=("auto", "on", "off")),
     "gpu_direct": _Rule(choices=("off", "auto", "on")),
     "hierarchy": _Rule(choices=("auto", "off", "host")),
+    "gpu_timeout": _Rule(low=0.1, high=1e7),
     "report_history": _Rule(low=1, high=1_000_000),
 }
 
@@ -105,6 +108,7 @@ class Options:
     announce: str | None = None
     substitute: typing.Literal["warn", "raise"] | None = None
     encryption: typing.Literal["auto", "on", "off"] | None = None
+    gpu_timeout: float | None = None
 
     def validate(self) -> "Options":
         """Returns a copy with every field filled in. Raises ValueError for an invalid value."""
@@ -115,7 +119,7 @@ class Options:
             if value is None:
                 value, origin = _from_environment(field.name)
             filled[field.name] = _checked(field.name, value, origin)
-        if filled["host_backend"] and filled["hierarchy"] == "off":
+        if filled["host_backend"] not in UNNAMED_HOST_BACKENDS and filled["hierarchy"] == "off":
             raise ValueError(
                 f"papilio: Options.host_backend={filled['host_backend']!r} needs hierarchy='host'"
                 " or 'auto', but it is 'off'"
@@ -146,13 +150,14 @@ _DEFAULTS = {
     "listen": "",
     "announce": "",
     "hierarchy": "auto",
-    "host_backend": "",
+    "host_backend": "auto",
+    "gpu_timeout": 120.0,
     "report_history": 256,
 }
 _TYPES: dict[str, typing.Any] = {name: type(value) for name, value in _DEFAULTS.items()}
 
 
-_SECONDS = ("patience", "blacklist_seconds")
+_SECONDS = ("patience", "blacklist_seconds", "gpu_timeout")
 
 
 def _from_environment(name: str) -> tuple[typing.Any, str]:
@@ -189,6 +194,7 @@ def _checked(name: str, value, origin: str):
             # Ranks compare texts: one that was typed on another system must be the same.
             value = unicodedata.normalize("NFC", value.strip())
             value = _choice(value, rule.choices) if rule else value
+            value = _choice(value, UNNAMED_HOST_BACKENDS) if name == "host_backend" else value
         elif isinstance(value, bool):
             raise TypeError
         else:
@@ -260,6 +266,7 @@ def to_settings(options: Options, native):
     settings.report_history = options.report_history
     settings.set_mode(options.mode)
     settings.set_patience(options.patience)
+    settings.set_gpu_timeout(options.gpu_timeout)
     settings.set_fallback_zero(options.fallback == "zero")
     settings.set_slow_strikes(options.slow_strikes)
     settings.set_blacklist_seconds(options.blacklist_seconds)

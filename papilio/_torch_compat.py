@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 # Takes a store, a rank, a size, a timeout and the name of the group.
 BackendCreator = Callable[[dist.Store, int, int, timedelta, str], Any]
@@ -84,6 +85,35 @@ def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist
         return create(size, rank, ranks, backend, store, *more, **named)
 
     vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
+
+
+def postpone_nccl_groups(wanted: Callable[[str, str], bool]) -> None:
+    """A new group for which ``wanted(backend, description)`` holds does not connect at once, and
+    DDP does not synchronize its parameters over it."""
+    create, postponed = dist.distributed_c10d._new_process_group_helper, set()
+    construct = DistributedDataParallel.__init__
+
+    @functools.wraps(create)
+    def helper(*arguments: Any, **named: Any) -> Any:
+        call = inspect.signature(create).bind(*arguments, **named)
+        given = call.arguments
+        if wanted(str(given["backend"]), given.get("group_desc") or ""):
+            options = given.get("backend_options") or dist.ProcessGroupNCCL.Options()
+            if hasattr(options, "lazy_init"):  # earlier versions are lazy without a device
+                options.lazy_init = True
+            given.update(backend_options=options, device_id=None)
+            postponed.add(given["group_name"])
+        return create(*call.args, **call.kwargs)
+
+    @functools.wraps(construct)
+    def constructor(*arguments: Any, **named: Any) -> None:
+        call = inspect.signature(construct).bind(*arguments, **named)
+        if getattr(call.arguments.get("process_group"), "group_name", None) in postponed:
+            call.arguments["init_sync"] = False
+        construct(*call.args, **call.kwargs)
+
+    vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
+    DistributedDataParallel.__init__ = constructor
 
 
 def receive_own_objects(wanted: Callable[[Any, int], bool]) -> None:

@@ -129,6 +129,8 @@ ALLOWED = {
         "tests/unit/process_group/fake_device/streams.cpp",
         "sleep_for(",
     ): "disturbs the order of what is not ordered",
+    ("tests/cuda_stand_in/communicator.cpp", "sleep_for("): "polls, as NCCL's kernels do",
+    ("tests/cuda_stand_in/launches.cpp", "sleep_for("): "the kernel of torch.cuda._sleep()",
 }
 
 

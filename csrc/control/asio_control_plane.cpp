@@ -61,6 +61,7 @@ AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& obser
   own_.apart = config_.apart;
   own_.encrypted = config_.encrypted;
   own_.exposed = config_.exposed;
+  own_.sees_gpu = config_.sees_gpu;
   own_.miner = config_.identity && config_.identity->miner;
   own_.key = tls::hashOf(tls_.key());
   if (!config_.announce.empty()) {

@@ -28,6 +28,7 @@ struct Config {
   std::optional<tls::Identity> identity;  // of an invitation; it replaces the secret
   bool encrypted = false;                 // see Record
   bool exposed = false;
+  bool sees_gpu = false;
   std::string version;             // must be equal at both ends of a link
   std::string congestion = "bbr";  // of links over the internet, if the system allows it
   Duration resume_limit = 30min;   // a link ends after so long without a connection
@@ -56,6 +57,7 @@ std::string hostIdentity();
 std::uint64_t hostOf(const std::string& record);
 // Can data go from a device of that process to one of another that says the same? Throws as above.
 bool reachesDevices(const std::string& record);
+bool seesGpu(const std::string& record);  // throws as above
 // Was that process told to share no memory? Throws as above.
 bool keepsApart(const std::string& record);
 // A link comes up only if the ticket of its peer confirms this. False for an empty record.

@@ -27,6 +27,7 @@ struct Record {
   bool exposed = false;       // its traffic may cross the internet
   tls::KeyHash key{};
   bool miner = false;
+  bool sees_gpu = false;
 
   bool belongsTo(const tls::Member& member) const {
     return key == tls::hashOf(member.key) && miner == member.ticket.miner;

@@ -111,6 +111,8 @@ struct AllreduceRequest {
   std::shared_ptr<const Places> places{};  // null: `data` is all
   bool expendable = false;                 // the job can do without a rank that never comes back
   Attempt* attempt = nullptr;              // of Group::attempt(), if that holds the turn
+  // The address of the user's tensor, if `data` is a copy. Error feedback recognizes it by that.
+  const void* original = nullptr;
 };
 
 // One step of a strict collective: what goes to and comes from every rank, then a local operation.

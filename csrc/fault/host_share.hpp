@@ -11,11 +11,14 @@
 namespace papilio::fault {
 
 struct HostShare {
-  // Partition of [0, numel), contributors as ranks of the whole group; empty: nothing was combined,
-  // the tensor is this rank's own.
+  // Contributors are ranks of the whole group. Without `holders`, the ranges partition the tensor,
+  // or are empty if nothing was combined and the tensor is this rank's own.
   std::vector<ReportChunk> ranges;
   ContributorSet nonfinite;  // left out somewhere because of NaN or Inf
-  bool combined() const { return !ranges.empty(); }
+  // The ranks among which the sum is split. This rank then has no data outside its `ranges`, which
+  // consist of whole chunks. The round fails here when a holder is lost.
+  ContributorSet holders{};
+  bool combined() const { return !ranges.empty() || !holders.empty(); }
 };
 
 // A combined range holds the sum of the weighted contributions, so that the final mean is divided

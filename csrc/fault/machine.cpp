@@ -92,6 +92,17 @@ void Machine::enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duratio
   }
   core_.enter(now, seq, shape, std::move(shares));
   if (const RoundError error = quorumError()) fail(seq, error);
+  failWithoutHolders();
+}
+
+// A chunk might be left without any data, and its reducer could then never answer.
+void Machine::failWithoutHolders() {
+  for (const auto& [seq, local] : locals_) {
+    if (local.host.holders.empty()) continue;
+    const ContributorSet lost = local.host.holders - members_.present();
+    if (lost.empty()) continue;
+    fail(seq, {ErrorKind::peer_failed, lost, Reason::dead, "it held a slice of this host's sum"});
+  }
 }
 
 bool Machine::whole() const {
@@ -225,6 +236,7 @@ void Machine::goOnWithout(Rank rank, Reason reason, const std::string& why) {
   if (const RoundError error = quorumError()) {
     for (const auto& [seq, ceiling] : ceilings_) fail(seq, error);
   }
+  failWithoutHolders();
 }
 
 void Machine::onPaused(Time now, Duration gap) {

@@ -195,6 +195,7 @@ class Machine {
 
   void onCall(Time now, Seq seq, Duration timeout);
   void fail(Seq seq, const RoundError& error);
+  void failWithoutHolders();
   RoundError quorumError() const;  // none while there are enough
   void goOnWithout(Rank rank, Reason reason, const std::string& why);
   void expireBans(Time now);

@@ -78,7 +78,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
     if (others && !failed && !round->answered(chunk)) continue;  // only the root gets it
     if (round == nullptr || round->applied(chunk) == nullptr) {
       for (const ReportChunk& entry : localOf(local, chunk)) add(entry, all);
-      if (touched) {
+      if (touched && local.host.holders.empty()) {  // the caller of a split sum has its input
         counters_.kept_bytes += local.layout.bytes(chunk);
         effects_.push_back(effect::FillLocal{seq, chunk});
       }

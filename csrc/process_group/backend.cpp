@@ -101,11 +101,13 @@ c10::intrusive_ptr<c10d::Backend::Options> BackendPapilio::getBackendOptions() {
 void BackendPapilio::abort() {
   const InterpreterRelease unlocked;
   if (members_.forked()) return;
-  AbortHooksRun run = abort_hooks_.run();
-  run.wait(kHookPatience);
+  AbortHooks& hooks = submitter_.ledger()->abortHooks();
+  hooks.start();
+  hooks.wait(kHookPatience);
   submitter_.ledger()->setError(c10d::ErrorType::COMM_ERROR);
   members_.abort();
-  if (!run.wait(kHookLimit)) {
+  hooks_abandoned_ = !hooks.wait(kHookLimit);
+  if (hooks_abandoned_) {
     TORCH_WARN("papilio: an abort hook still runs after ", kHookLimit.count(),
                " s; abort() returns without it");
   }
@@ -139,6 +141,9 @@ void BackendPapilio::shutdown() {
   const auto store = members_.forked() ? nullptr : members_.store();
   const auto process = members_.shutdown();
   submitter_.shutdown();
+  // After a timeout, the flight recorder may still be writing its dump.
+  if (members_.forked() || hooks_abandoned_) return;
+  hooks_abandoned_ = !submitter_.ledger()->abortHooks().wait(kHookLimit);
 }
 
 void BackendPapilio::shutdownAll() {

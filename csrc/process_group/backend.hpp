@@ -10,7 +10,6 @@
 
 #include "process_group/collectives/allreduce_dispatcher.hpp"
 #include "process_group/torch_compat.hpp"
-#include "process_group/work/abort_hooks_run.hpp"
 #include "process_group/work/work.hpp"
 
 namespace papilio::pg {
@@ -71,9 +70,9 @@ class BackendPapilio final : public compat::Backend {
 
   // abort() runs these hooks on a separate thread before it ends the collectives.
   void registerAbortHook(int64_t id, compat::AbortHook hook) override {
-    abort_hooks_.add(id, std::move(hook));
+    submitter_.ledger()->abortHooks().add(id, std::move(hook));
   }
-  void unregisterAbortHook(int64_t id) override { abort_hooks_.remove(id); }
+  void unregisterAbortHook(int64_t id) override { submitter_.ledger()->abortHooks().remove(id); }
   void registerOnCompletionHook(WorkLedger::Hook&& hook) override;
   void registerCompletionHook(int64_t id, compat::CompletionHook hook) override;
   void unregisterCompletionHook(int64_t id) override { submitter_.ledger()->removeObserver(id); }
@@ -84,8 +83,8 @@ class BackendPapilio final : public compat::Backend {
   WorkPtr broadcast(Tensors& tensors, const c10d::BroadcastOptions& opts) override;
   WorkPtr allgather(std::vector<Tensors>& outputs, Tensors& inputs,
                     const c10d::AllgatherOptions& opts) override;
-  WorkPtr _allgather_base(at::Tensor& output, at::Tensor& input,
-                          const c10d::AllgatherOptions& opts) override;
+  WorkPtr all_gather_single(at::Tensor& output, at::Tensor& input,
+                            const c10d::AllgatherOptions& opts) override;
   WorkPtr gather(std::vector<Tensors>& outputs, Tensors& inputs,
                  const c10d::GatherOptions& opts) override;
   WorkPtr scatter(Tensors& outputs, std::vector<Tensors>& inputs,
@@ -93,12 +92,12 @@ class BackendPapilio final : public compat::Backend {
   WorkPtr reduce(Tensors& tensors, const c10d::ReduceOptions& opts) override;
   WorkPtr reduce_scatter(Tensors& outputs, std::vector<Tensors>& inputs,
                          const c10d::ReduceScatterOptions& opts) override;
-  WorkPtr _reduce_scatter_base(at::Tensor& output, at::Tensor& input,
-                               const c10d::ReduceScatterOptions& opts) override;
+  WorkPtr reduce_scatter_single(at::Tensor& output, at::Tensor& input,
+                                const c10d::ReduceScatterOptions& opts) override;
   WorkPtr alltoall(Tensors& outputs, Tensors& inputs, const c10d::AllToAllOptions& opts) override;
-  WorkPtr alltoall_base(at::Tensor& output, at::Tensor& input, std::vector<int64_t>& out_splits,
-                        std::vector<int64_t>& in_splits,
-                        const c10d::AllToAllOptions& opts) override;
+  WorkPtr all_to_all_single(at::Tensor& output, at::Tensor& input, std::vector<int64_t>& out_splits,
+                            std::vector<int64_t>& in_splits,
+                            const c10d::AllToAllOptions& opts) override;
   WorkPtr barrier(const c10d::BarrierOptions& opts) override;
   void monitoredBarrier(const c10d::BarrierOptions& opts, bool wait_all_ranks = false) override;
 
@@ -110,12 +109,12 @@ class BackendPapilio final : public compat::Backend {
                               const c10d::AllreduceCoalescedOptions& opts) override;
   WorkPtr allgather_coalesced(std::vector<Tensors>& outputs, Tensors& inputs,
                               const c10d::AllgatherOptions& opts) override;
-  WorkPtr allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
-                                          const c10d::AllgatherOptions& opts) override;
-  WorkPtr reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+  WorkPtr all_gather_single_coalesced(Tensors& outputs, Tensors& inputs,
+                                      const c10d::AllgatherOptions& opts) override;
+  WorkPtr reduce_scatter_single_coalesced(Tensors& outputs, Tensors& inputs,
                                           const c10d::ReduceScatterOptions& opts) override;
-  WorkPtr gather_into_tensor(at::Tensor& output, at::Tensor& input,
-                             const c10d::GatherOptions& opts) override;
+  WorkPtr gather_single(at::Tensor& output, at::Tensor& input,
+                        const c10d::GatherOptions& opts) override;
   // What this thread issues in between is also covered by the Work that endCoalescing() returns. A
   // block that was never ended (torch does not end one whose body threw) is forgotten.
   void startCoalescing() override { submitter_.coalescing().startBlock(); }
@@ -138,6 +137,7 @@ class BackendPapilio final : public compat::Backend {
   Boundary boundary();  // engine::Group::boundary()
   void measureLinks();  // a collective; see GroupMembership::plan()
   void withdraw();      // GroupMembership::withdraw()
+  void watchDevice(c10::Device device) { submitter_.watch(device); }
   // A new group of some members, which starts like a view. `rank` is this rank's place in it.
   c10::intrusive_ptr<BackendPapilio> subgroup(const std::string& name, const Meeting& met,
                                               int rank);
@@ -168,7 +168,7 @@ class BackendPapilio final : public compat::Backend {
   FaultPolicy policy_{*this, members_};
   Submitter submitter_{members_, policy_};
   AllreduceDispatcher allreduce_{members_, policy_, submitter_};
-  AbortHooks abort_hooks_;
+  std::atomic<bool> hooks_abandoned_{false};  // shutdown() need not wait for them again
   std::atomic<std::uint32_t> monitored_barriers_{0};
 };
 

@@ -69,18 +69,18 @@ WorkPtr BackendPapilio::allgather_coalesced(std::vector<Tensors>& outputs, Tenso
                   });
 }
 
-WorkPtr BackendPapilio::allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
-                                                        const c10d::AllgatherOptions& opts) {
+WorkPtr BackendPapilio::all_gather_single_coalesced(Tensors& outputs, Tensors& inputs,
+                                                    const c10d::AllgatherOptions& opts) {
   requirePairs(outputs.size(), inputs.size(), "all_gather_single_coalesced");
   for (std::size_t i = 0; i < inputs.size(); ++i) {
     requireWhole(outputs[i], inputs[i], size_, "all_gather_single_coalesced");
     requireApart(outputs[i]);
   }
   return together(c10d::OpType::COALESCED, "papilio:all_gather", inputs, outputs,
-                  [&](std::size_t i) { return _allgather_base(outputs[i], inputs[i], opts); });
+                  [&](std::size_t i) { return all_gather_single(outputs[i], inputs[i], opts); });
 }
 
-WorkPtr BackendPapilio::reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+WorkPtr BackendPapilio::reduce_scatter_single_coalesced(Tensors& outputs, Tensors& inputs,
                                                         const c10d::ReduceScatterOptions& opts) {
   requirePairs(outputs.size(), inputs.size(), "reduce_scatter_single_coalesced");
   for (std::size_t i = 0; i < inputs.size(); ++i) {
@@ -88,8 +88,9 @@ WorkPtr BackendPapilio::reduce_scatter_tensor_coalesced(Tensors& outputs, Tensor
     requireApart(outputs[i]);
     operationOf(opts.reduceOp, dtypeOf(inputs[i]));
   }
-  return together(c10d::OpType::COALESCED, "papilio:reduce_scatter", inputs, outputs,
-                  [&](std::size_t i) { return _reduce_scatter_base(outputs[i], inputs[i], opts); });
+  return together(
+      c10d::OpType::COALESCED, "papilio:reduce_scatter", inputs, outputs,
+      [&](std::size_t i) { return reduce_scatter_single(outputs[i], inputs[i], opts); });
 }
 
 WorkPtr BackendPapilio::endCoalescing() {

@@ -46,8 +46,8 @@ WorkPtr BackendPapilio::allgather(std::vector<Tensors>& outputs, Tensors& inputs
       [=](Ring ring) { return strictAllgather(ring, shape, mine, all); });
 }
 
-WorkPtr BackendPapilio::_allgather_base(at::Tensor& output, at::Tensor& input,
-                                        const c10d::AllgatherOptions& opts) {
+WorkPtr BackendPapilio::all_gather_single(at::Tensor& output, at::Tensor& input,
+                                          const c10d::AllgatherOptions& opts) {
   requireWhole(output, input, size_, "all_gather");
   Issue issue{"all_gather", c10d::OpType::_ALLGATHER_BASE, opts, {output}, {input}, {}};
   const RoundShape shape = shapeFor(OpKind::allgather, input);
@@ -80,8 +80,8 @@ WorkPtr BackendPapilio::gather(std::vector<Tensors>& outputs, Tensors& inputs,
       [=](Ring ring) { return strictGather(ring, shape, mine, all); });
 }
 
-WorkPtr BackendPapilio::gather_into_tensor(at::Tensor& output, at::Tensor& input,
-                                           const c10d::GatherOptions& opts) {
+WorkPtr BackendPapilio::gather_single(at::Tensor& output, at::Tensor& input,
+                                      const c10d::GatherOptions& opts) {
   requireUsable(input, "gather input");
   RoundShape shape = shapeFor(OpKind::gather, input);
   shape.root = static_cast<std::uint32_t>(requireRoot(opts.rootRank, size_, "gather"));
@@ -166,8 +166,8 @@ WorkPtr BackendPapilio::reduce_scatter(Tensors& outputs, std::vector<Tensors>& i
   return reduceScatter(std::move(issue), output, numel, theirs, opts.reduceOp);
 }
 
-WorkPtr BackendPapilio::_reduce_scatter_base(at::Tensor& output, at::Tensor& input,
-                                             const c10d::ReduceScatterOptions& opts) {
+WorkPtr BackendPapilio::reduce_scatter_single(at::Tensor& output, at::Tensor& input,
+                                              const c10d::ReduceScatterOptions& opts) {
   requireWhole(input, output, size_, "reduce_scatter");
   Issue issue{"reduce_scatter", c10d::OpType::_REDUCE_SCATTER_BASE, opts, {output}, {input}, {}};
   const auto theirs = partsOf(issue.staged.in(input), size_);
@@ -195,10 +195,10 @@ WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inputs,
                            [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
 }
 
-WorkPtr BackendPapilio::alltoall_base(at::Tensor& output, at::Tensor& input,
-                                      std::vector<int64_t>& out_splits,
-                                      std::vector<int64_t>& in_splits,
-                                      const c10d::AllToAllOptions& opts) {
+WorkPtr BackendPapilio::all_to_all_single(at::Tensor& output, at::Tensor& input,
+                                          std::vector<int64_t>& out_splits,
+                                          std::vector<int64_t>& in_splits,
+                                          const c10d::AllToAllOptions& opts) {
   requireUsable(output, "all_to_all_single output");
   requireUsable(input, "all_to_all_single input");
   TORCH_CHECK_TYPE(output.scalar_type() == input.scalar_type(),
@@ -215,7 +215,10 @@ WorkPtr BackendPapilio::alltoall_base(at::Tensor& output, at::Tensor& input,
 
 WorkPtr BackendPapilio::barrier(const c10d::BarrierOptions& opts) {
   Issue issue{"barrier", c10d::OpType::BARRIER, opts, {}, {}, {}};
-  if (opts.device && canHoldStreams(opts.device->type())) issue.staged.follow(*opts.device);
+  // As with NCCL, it waits for the current stream of the GPU that this rank uses.
+  const bool named = opts.device && opts.device->has_index() && isStageable(opts.device->type());
+  const auto device = named ? opts.device : members_.process()->watchdog()->lastWatched();
+  if (device) issue.staged.follow(*device);
   return submitter_.submit(
       std::move(issue), strictBarrier(ring()).shape, [](Ring) { return agreedBarrier(); },
       &strictBarrier);

@@ -79,6 +79,7 @@ std::unique_ptr<engine::ControlPlane> controlLane(const LaneSettings& settings, 
   lane.apart = settings.transport == "ucx" || settings.transport == "tls";
   lane.encrypted = settings.encrypted;
   lane.exposed = settings.exposed;
+  lane.sees_gpu = settings.sees_gpu;
   lane.identity = settings.identity;
   lane.version = settings.version;
   lane.congestion = wantedCongestion();

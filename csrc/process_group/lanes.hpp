@@ -26,6 +26,7 @@ struct LaneSettings {
   std::optional<tls::Identity> identity{};
   std::string version{};
   std::shared_ptr<control::LinkAccess> access = std::make_shared<control::LinkAccess>();
+  bool sees_gpu = false;
 };
 
 // The congestion control that links ask for: PAPILIO_CONGESTION, or BBR.

@@ -27,8 +27,15 @@ struct Settings {
   std::string log_level = "warn";
   std::string substitute = "warn";
   std::string hierarchy = "auto";
-  std::string host_backend;  // adds up tensors on devices within a host; empty: host memory
+  std::string host_backend = "auto";  // adds up tensors on devices within a host
+  Duration gpu_timeout = 120s;
   std::size_t report_history = 256;
+
+  // Whether the program has asked for a host backend by its name.
+  bool namesHostBackend() const {
+    return !host_backend.empty() && host_backend != "auto" && host_backend != "off" &&
+           host_backend != "papilio";
+  }
 };
 
 struct OptionsPapilio final : compat::Options {

@@ -12,6 +12,7 @@
 #include "core/wire.hpp"
 #include "engine/origin.hpp"
 #include "process_group/device/direct.hpp"
+#include "process_group/device/gpu_hooks.hpp"
 #include "process_group/lanes.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 
@@ -66,6 +67,7 @@ Process::Process(const ProcessSettings& settings)
       std::fflush(stderr);
     });
   };
+  log_ = config.log;
   auto reach = control::reachOf(settings.interface, control::lookAround(settings.store));
   const auto log_line = [log = config.log](const std::string& line) {
     log(engine::LogLevel::info, "papilio: " + line);
@@ -76,11 +78,12 @@ Process::Process(const ProcessSettings& settings)
   auto ports = portsFor(settings.listen, settings.announce, warn);
   const auto devices = directKind(settings.gpu_direct, log_line);
   const bool exposed = isExposed(settings, reach, ports);
-  config.lanes = lanes(
-      {settings.transport, std::move(reach), std::move(ports), secret_.value(), devices,
-       encryption_ == "on", exposed, settings.identity,
-       "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")", link_access_},
-      log_line, warn);
+  config.lanes =
+      lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(), devices,
+             encryption_ == "on", exposed, settings.identity,
+             "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")",
+             link_access_, gpuHooks().sees_gpu},
+            log_line, warn);
   engine_ = engine::Engine::start(std::move(config));
 }
 
@@ -89,6 +92,7 @@ Process::~Process() {
   engine_.reset();
   // Works may still hold the thread object: end the thread here, not wherever the last one goes.
   callbacks_->stop();
+  watchdog_->stop();
 }
 
 std::shared_ptr<Process> Process::acquire(const std::string& transport,

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "engine/engine.hpp"
+#include "process_group/device/watchdog.hpp"
 #include "process_group/links.hpp"
 #include "process_group/membership/job_secret.hpp"
 #include "process_group/work/callback_threads.hpp"
@@ -53,6 +54,8 @@ class Process {
   // The last measurement of this process's connection, in bytes per second; 0 if there was none.
   double linkRate() const { return link_rate_; }
   void setLinkRate(double rate) { link_rate_ = rate; }
+  const engine::LogFn& log() const { return log_; }
+  const std::shared_ptr<Watchdog>& watchdog() const { return watchdog_; }
   CallbackThreads& callbacks() { return *callbacks_; }
   // Groups that began on all of their ranks: those of their members can talk to each other, and
   // know that of each other. By the members' records.
@@ -73,6 +76,8 @@ class Process {
   std::atomic<double> link_rate_{0};
   JobSecret secret_;
   std::shared_ptr<CallbackThreads> callbacks_;
+  engine::LogFn log_;
+  const std::shared_ptr<Watchdog> watchdog_ = std::make_shared<Watchdog>();
   std::shared_ptr<engine::Engine> engine_;
   std::mutex begun_mutex_;
   std::vector<std::set<std::string>> begun_;

@@ -9,6 +9,7 @@
 #include <chrono>
 #include <cstdint>
 #include <functional>
+#include <vector>
 
 #include "process_group/device/capture_mode.hpp"
 
@@ -72,8 +73,47 @@ class Backend : public c10d::Backend {
   virtual void unregisterCompletionHook(std::int64_t id) = 0;
   virtual bool collectivesTimingEnabled() const = 0;
   virtual void addEphemeralTimeout(const std::chrono::milliseconds& by) = 0;
-  virtual c10::intrusive_ptr<c10d::Work> gather_into_tensor(at::Tensor& output, at::Tensor& input,
-                                                            const c10d::GatherOptions& opts) = 0;
+
+  // torch 2.16 has renamed these, and deprecates the names under which earlier versions call them.
+  using WorkPtr = c10::intrusive_ptr<c10d::Work>;
+  using Tensors = std::vector<at::Tensor>;
+  using Splits = std::vector<std::int64_t>;
+  virtual WorkPtr all_gather_single(at::Tensor& out, at::Tensor& in,
+                                    const c10d::AllgatherOptions& opts) = 0;
+  virtual WorkPtr _allgather_base(at::Tensor& out, at::Tensor& in,
+                                  const c10d::AllgatherOptions& opts) {
+    return all_gather_single(out, in, opts);
+  }
+  virtual WorkPtr all_gather_single_coalesced(Tensors& out, Tensors& in,
+                                              const c10d::AllgatherOptions& opts) = 0;
+  virtual WorkPtr allgather_into_tensor_coalesced(Tensors& out, Tensors& in,
+                                                  const c10d::AllgatherOptions& opts) {
+    return all_gather_single_coalesced(out, in, opts);
+  }
+  virtual WorkPtr gather_single(at::Tensor& out, at::Tensor& in,
+                                const c10d::GatherOptions& opts) = 0;
+  virtual WorkPtr gather_into_tensor(at::Tensor& out, at::Tensor& in,
+                                     const c10d::GatherOptions& opts) {
+    return gather_single(out, in, opts);
+  }
+  virtual WorkPtr reduce_scatter_single(at::Tensor& out, at::Tensor& in,
+                                        const c10d::ReduceScatterOptions& opts) = 0;
+  virtual WorkPtr _reduce_scatter_base(at::Tensor& out, at::Tensor& in,
+                                       const c10d::ReduceScatterOptions& opts) {
+    return reduce_scatter_single(out, in, opts);
+  }
+  virtual WorkPtr reduce_scatter_single_coalesced(Tensors& out, Tensors& in,
+                                                  const c10d::ReduceScatterOptions& opts) = 0;
+  virtual WorkPtr reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in,
+                                                  const c10d::ReduceScatterOptions& opts) {
+    return reduce_scatter_single_coalesced(out, in, opts);
+  }
+  virtual WorkPtr all_to_all_single(at::Tensor& out, at::Tensor& in, Splits& out_splits,
+                                    Splits& in_splits, const c10d::AllToAllOptions& opts) = 0;
+  virtual WorkPtr alltoall_base(at::Tensor& out, at::Tensor& in, Splits& out_splits,
+                                Splits& in_splits, const c10d::AllToAllOptions& opts) {
+    return all_to_all_single(out, in, out_splits, in_splits, opts);
+  }
 
  protected:
   // Only reconfigure() changes rank and size. They are constants in the versions without it.

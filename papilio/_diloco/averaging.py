@@ -75,6 +75,7 @@ class Averaging:
     def run(self, offer: Offer, last: bool) -> Result | None:
         """A collective. Returns None if this rank has been evicted."""
         membership = self._membership
+        self._weights.begin_round()
         entries = self._compare(offer, last)
         skipped = self._judge(entries)
         self._share_schedule(offer, entries, skipped)
@@ -95,6 +96,7 @@ class Averaging:
             result.round = self._record(entries, skipped, seconds, norm)
             result.rejected = skipped.get(membership.rank, _IDLE) not in (_IDLE, _LATE)
             self._explain(skipped.get(membership.rank, _IDLE))
+        self._weights.end_round()
         return result
 
     def _compare(self, offer: Offer, last: bool) -> dict[int, _Entry]:

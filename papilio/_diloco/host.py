@@ -9,10 +9,20 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio._diloco.job import OuterJob
-from papilio._elastic import exchange
+from papilio._elastic import companions, exchange
 from papilio._elastic.transfer import Donor, receive
 from papilio._errors import PapilioError
 from papilio._groups import _backend
+from papilio._runtime import _nccl_groups
+
+
+def adopt_nccl_groups(model: Any) -> None:
+    """Lets DDP over NCCL survive the loss of a rank. The Papilio group still sums with NCCL."""
+    if _nccl_groups.of_program():
+        among = companions.candidates(companions.unwrapped(model))
+        for ddp in companions.wrappers_of(model.parameters(), among):
+            if _nccl_groups.is_pure(ddp.process_group):
+                _nccl_groups.take_over(ddp.process_group)
 
 
 def group_of(wrappers: list, outer: Any) -> Any:
@@ -25,8 +35,8 @@ def group_of(wrappers: list, outer: Any) -> Any:
         if not groups and _backend(group)._number != _backend(outer)._number:
             return group
     raise ValueError(
-        "papilio: DiLoCo needs a plain model, or one in DDP with a Papilio group for the ranks of "
-        "this host: DistributedDataParallel(model, process_group=papilio.host_group())"
+        "papilio: DiLoCo needs a plain model, or one in DDP with a Papilio or NCCL group for the "
+        "ranks of this host: DistributedDataParallel(model, process_group=papilio.host_group())"
     )
 
 

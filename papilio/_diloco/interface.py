@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from papilio._diloco.host import Host
+from papilio._diloco.host import Host, adopt_nccl_groups
 from papilio._diloco.job import OuterJob
 from papilio._diloco.loop import OuterLoop
 from papilio._diloco.member import Member
@@ -50,7 +50,7 @@ class DiLoCo(Attachment):
     other loop, call ``finish()``. The arguments that are not listed are those of ``attach()``.
 
     Args:
-        model: a plain module, or one in DDP over ``host_group()``.
+        model: a plain module, or one in DDP over ``host_group()`` or an NCCL group of this host.
         every: the number of optimizer steps after which the fastest member starts a round.
         samples: this member's samples per optimizer step, by which its progress is weighted.
             ``batches()`` counts them itself.
@@ -112,6 +112,7 @@ class DiLoCo(Attachment):
             raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
         _require_plain(model)
         require_attachable(group)
+        adopt_nccl_groups(model)
         job = OuterJob(model, optimizers, others, group, settings.checked(), rule)
         try:
             self._member = Member(job, Host(job, group), overlap, on_round)
@@ -145,12 +146,15 @@ class DiLoCo(Attachment):
         self._loop.finish()
 
     def outer_state_dict(self) -> dict[str, Any]:
-        """Returns a copy of the model's state dict with the newest outer weights."""
+        """Returns a copy of the model's state dict with the newest outer weights, on its devices."""
         replica = self._job.replica
+        own = replica.model.state_dict()
         with replica.weights.lock:
-            state = replica.outer_model.state_dict()
             return {
-                k: v.clone() if hasattr(v, "clone") else copy.deepcopy(v) for k, v in state.items()
+                key: value.to(own[key].device, copy=True)
+                if hasattr(value, "clone")
+                else copy.deepcopy(value)
+                for key, value in replica.outer_model.state_dict().items()
             }
 
     def close(self, well: bool = False) -> None:

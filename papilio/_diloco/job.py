@@ -10,7 +10,8 @@ from papilio._diloco.replica import OuterReplica
 from papilio._elastic import companions, exchange, roles
 from papilio._elastic.job import Job
 from papilio._elastic.settings import Settings
-from papilio._elastic.snapshot import Received, Snapshot, checksum
+from papilio._elastic.checksum import pending_checksum, read
+from papilio._elastic.snapshot import Received, Snapshot
 from papilio._elastic.stragglers import Stragglers
 from papilio._elastic.sync import prevailing, synchronize
 from papilio._errors import Diverged
@@ -144,7 +145,7 @@ class OuterJob(Job):
         model, membership = self.replica.model, self.membership
         state = model.state_dict()
         buffers = [one for name, one in model.named_buffers() if name in state and one.numel()]
-        table = membership.gather([checksum([one]) for one in buffers])
+        table = membership.gather(read([pending_checksum([one]) for one in buffers]))
         donors = roles.trusted(self.backend, table)
         root = min(donors, key=lambda rank: (rank in self.excluded, rank in membership.returned))
         sums = zip(buffers, *table.values(), strict=True)

@@ -114,8 +114,8 @@ class Member:
         usable = handoff.free and handoff.outcome != Outcome.OUTSIDE
         state = [usable, replica.totals.rounds, handoff.outcome]
         answers = handoff.asked and bool(handoff.steps or handoff.waits)
-        free, numbers, outcomes, rejected, asked, due = self.host.columns(
-            [*state, handoff.rejected, answers, self._is_due()]
+        free, numbers, outcomes, rejected, asked, due, steps = self.host.columns(
+            [*state, handoff.rejected, answers, self._is_due(), handoff.steps]
         )
         if not all(free) or len(set(numbers)) > 1 or len(set(outcomes)) > 1:
             return [], Outcome.RUNNING
@@ -124,7 +124,9 @@ class Member:
             replica.weights.reset()
             replica.clear_damage()
             self._forget_progress()
-        elif rounds:
+        elif rounds and not (self._overlap or any(steps)):
+            replica.weights.reset()  # a correction would leave rounding errors
+        else:
             replica.weights.merge()
         replica.follow(always=handoff.outcome == Outcome.SETTLED)
         if not handoff.outcome and (any(asked) or any(due)):

@@ -69,7 +69,8 @@ class OuterReplica(Replica):
     """Members share the outer state. Their parameters and optimizers differ while they train."""
 
     def open(self, with_momentum: bool) -> None:
-        self.weights = OuterWeights(self.trained(), with_momentum, self.optimizers)
+        shared = any(ddp.process_group.size() > 1 for ddp in self.wrappers)
+        self.weights = OuterWeights(self.trained(), with_momentum, self.optimizers, shared)
         self.totals = Totals()
         self.shares = Shares()
         self.step = self.samples = 0  # as the script sees them
@@ -112,7 +113,7 @@ class OuterReplica(Replica):
             super().load(received, {name: parts[name] for name in parts if name in names}, source)
             self.weights.capture()
             self.totals.schedule = self.schedule()
-        self.weights.expected_digest = self.weights.digest()
+        self.weights.on_loaded()
         if self.settled:
             self.weights.reset()
             self.follow(always=True)

@@ -1,15 +1,28 @@
 """The outer weights, and the arithmetic between them and this member's own parameters."""
 
+import enum
+import itertools
 import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
 
-from papilio._elastic.snapshot import checksum
+from papilio._diloco.host_memory import HostArray, transfer_buffer
+from papilio._elastic.checksum import checksum
 
-_SLICE = 1 << 18  # elements, which bounds the temporary memory
+# Both bound the temporary memory, in elements. The second is for copies to and from a GPU.
+_SLICE, _PART = 1 << 18, 1 << 22
+
+
+class _Holds(enum.Enum):
+    """What the buffer holds between two rounds."""
+
+    NOTHING = enum.auto()
+    PARAMETERS = enum.auto()
+    CORRECTION = enum.auto()
 
 
 def _is_copy(value: object, parameter: torch.Tensor) -> bool:
@@ -25,22 +38,33 @@ def _is_copy(value: object, parameter: torch.Tensor) -> bool:
 class OuterWeights:
     """The training thread uses the parameters, and the rounds' thread changes the outer weights.
 
-    They take turns with ``buffer``. The member's unsent progress is its parameters minus ``_base``.
+    They take turns with ``buffer``, which carries the parameters to a round and their correction
+    back. The member's unsent progress is its parameters, with that correction, minus the base.
     """
 
     def __init__(
-        self, parameters: list[torch.Tensor], with_momentum: bool, optimizers: Sequence = ()
+        self,
+        parameters: list[torch.Tensor],
+        with_momentum: bool,
+        optimizers: Sequence = (),
+        shared: bool = False,
     ) -> None:
+        """With ``shared``, other ranks of this host hold the same weights."""
         self._optimizers = optimizers
         self.master_keys: set = set()  # under which their states hold copies of the parameters
         self.parameters = parameters
-        wide = any(parameter.dtype == torch.float64 for parameter in parameters)
+        dtypes = {parameter.dtype for parameter in parameters}
+        wide = torch.float64 if torch.float64 in dtypes else torch.float32
         size = sum(parameter.numel() for parameter in parameters)
-        self._flat = torch.empty(size, dtype=torch.float64 if wide else torch.float32, device="cpu")
-        self.buffer = torch.empty_like(self._flat)
-        self.momentum = torch.zeros_like(self._flat) if with_momentum else None
-        self.outer = self._views(self._flat)
-        self._base = [torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in parameters]
+        self._gpus = sorted({p.device for p in parameters if p.is_cuda}, key=lambda gpu: gpu.index)
+        self._flat = HostArray(size, wide, shared)
+        self._momentum = [HostArray(size, wide, shared)] if with_momentum else []
+        self._base = HostArray(size, dtypes.pop() if len(dtypes) == 1 else wide, shared)
+        self.buffer = transfer_buffer(size, wide, next(iter(self._gpus), None))
+        self.momentum = self._momentum[0].tensor if with_momentum else None
+        self.outer = self._views(self._flat.tensor)
+        self._holds = _Holds.NOTHING
+        self._copies: list[tuple[torch.device, torch.cuda.Event]] = []  # of the buffer, under way
         self.lock = threading.Lock()  # held while a round changes the outer weights
         self.capture()
 
@@ -48,55 +72,117 @@ class OuterWeights:
         parts = flat.split([parameter.numel() for parameter in self.parameters])
         return [part.view(p.shape) for part, p in zip(parts, self.parameters, strict=True)]
 
-    def _each(self) -> Iterator[tuple[torch.Tensor, ...]]:
-        own = [parameter.detach() for parameter in self.parameters]
-        return zip(own, self._base, self.outer, self._views(self.buffer), strict=True)
+    def _each(self, *written: HostArray) -> Iterator[tuple[torch.Tensor, slice]]:
+        """Yields the parameters in parts, with their places in the flat arrays."""
+        start = 0
+        for parameter in self.parameters:
+            whole = torch.atleast_1d(parameter.detach())
+            for own in whole.split(max(1, _PART * len(whole) // max(1, whole.numel()))):
+                place = slice(start, start := start + own.numel())
+                yield own, place
+                for array in written:
+                    array.share(place)
 
-    def _each_to_change(self) -> Iterator[tuple[torch.Tensor, ...]]:
-        """Master weights in an optimizer's state follow, or its next step would undo the change."""
-        for parameter, (own, *others) in zip(self.parameters, self._each(), strict=True):
-            states = (optimizer.state.get(parameter, {}) for optimizer in self._optimizers)
-            values = [item for state in states for item in state.items()]
-            known = self.master_keys
-            known |= {key for key, one in values if key not in known and _is_copy(one, own)}
-            yield own, *others
-            for master in (one for key, one in values if key in known and torch.is_tensor(one)):
-                master.detach().copy_(own)
+    def _update_masters(self) -> None:
+        """Master weights in an optimizer's state follow, or its next step would undo a change."""
+        for parameter, key, value in self._optimizer_states():
+            if key in self.master_keys and torch.is_tensor(value):
+                value.detach().copy_(parameter.detach())
+
+    def _find_masters(self) -> None:
+        for parameter, key, value in self._optimizer_states():
+            if key not in self.master_keys and _is_copy(value, parameter.detach()):
+                self.master_keys.add(key)
+
+    def _optimizer_states(self) -> Iterator[tuple[torch.Tensor, object, Any]]:
+        for parameter, optimizer in itertools.product(self.parameters, self._optimizers):
+            for key, value in optimizer.state.get(parameter, {}).items():
+                yield parameter, key, value
 
     def digest(self) -> int:
-        return checksum([self._flat] if self.momentum is None else [self._flat, self.momentum])
+        return checksum(array.tensor for array in (self._flat, *self._momentum))
 
     # On the training thread.
 
     def capture(self, only_changes: bool = False) -> None:
         """The parameters become the outer weights, which may have had more digits."""
-        for own, base, outer, _ in self._each():
-            if not (only_changes and torch.equal(own.cpu(), base)):
-                outer.copy_(base.copy_(own))
+        base, self._holds = self._base.tensor, _Holds.NOTHING
+        for own, place in self._each(self._base, self._flat):
+            values = own.cpu().reshape(-1).to(base.dtype)
+            if not (only_changes and torch.equal(values, base[place])):
+                self._flat.tensor[place] = base[place].copy_(values)
+        self.expected_digest = self.digest()
+
+    def on_loaded(self) -> None:
+        """The outer weights and the momentum have been overwritten."""
+        for array in (self._flat, *self._momentum):
+            array.share(slice(0, len(array.tensor)))
         self.expected_digest = self.digest()
 
     def reset(self) -> None:
         """Discards the unsent progress."""
-        for own, base, outer, _ in self._each_to_change():
-            own.copy_(base.copy_(outer))
+        self._find_masters()
+        base, self._holds = self._base.tensor, _Holds.NOTHING
+        for own, place in self._each(self._base):
+            base[place] = self._flat.tensor[place].to(own.dtype)
+            own.copy_(base[place].view(own.shape))
+        self._update_masters()
 
     def stage(self) -> None:
-        """Moves the unsent progress into the buffer."""
-        for own, base, _, buffer in self._each():
-            buffer.copy_(own).sub_(base)
-            base.copy_(own)
+        """Starts to copy the parameters into the buffer. Call ``merge()`` first."""
+        for own, place in self._each():
+            values = own.to(self.buffer.dtype) if own.is_cuda else own
+            self.buffer[place].view(own.shape).copy_(values, non_blocking=own.is_cuda)
+        self._mark_copies(_Holds.PARAMETERS)
 
     def merge(self) -> None:
         """The parameters become the outer weights plus the unsent progress."""
-        for own, base, outer, buffer in self._each_to_change():
-            own.copy_(buffer.copy_(own).sub_(base).add_(outer))
-            base.copy_(outer)
+        if self._holds is _Holds.CORRECTION:
+            self._find_masters()
+            for own, place in self._each():
+                own.add_(self.buffer[place].view(own.shape).to(own.device, non_blocking=own.is_cuda))
+            self._update_masters()
+            self._mark_copies(_Holds.NOTHING)
 
-    # On the rounds' thread. NumPy rounds each operation separately, so all processors get the same
-    # bits, which torch's optimizers do not promise. It also leaves torch's thread pool alone.
+    def _mark_copies(self, holds: _Holds) -> None:
+        self._holds = holds
+        self._copies = [(gpu, torch.cuda.Event(blocking=True)) for gpu in self._gpus]
+        for gpu, event in self._copies:
+            event.record(torch.cuda.current_stream(gpu))
+
+    # On the rounds' thread.
+
+    def begin_round(self) -> None:
+        """Leaves the staged progress in the buffer, if there is any."""
+        for gpu, event in self._copies:
+            torch.cuda.set_device(gpu)  # a new thread would create a context on GPU 0
+            event.synchronize()
+        holds, self._holds, self._copies = self._holds, _Holds.NOTHING, []
+        if holds is _Holds.NOTHING:
+            return
+        for own, place in self._each(self._base):
+            buffer, base = self.buffer[place], self._base.tensor[place]
+            if holds is _Holds.PARAMETERS:
+                progress = buffer - base
+                base.copy_(buffer)
+                buffer.copy_(progress)
+            else:  # this member has not merged the last round, so the next correction covers both
+                base.copy_((self._flat.tensor[place] - buffer).to(own.dtype))
+
+    def end_round(self) -> None:
+        """Leaves the correction in the buffer."""
+        for own, place in self._each(self._base):
+            outer, base = self._flat.tensor[place], self._base.tensor[place]
+            torch.sub(outer, base, out=self.buffer[place])
+            base.copy_(outer.to(own.dtype))
+        self._holds = _Holds.CORRECTION
+
+    # NumPy rounds each operation separately, so all processors get the same bits, which torch's
+    # optimizers do not promise.
 
     def _slices(self) -> Iterator[slice]:
-        return (slice(at, at + _SLICE) for at in range(0, len(self.buffer), _SLICE))
+        size = len(self.buffer)
+        return (slice(at, min(at + _SLICE, size)) for at in range(0, size, _SLICE))
 
     def norm(self) -> float:
         """Of the buffer. It is inf if and only if the buffer is not finite."""
@@ -128,5 +214,7 @@ class OuterWeights:
                     velocity *= number(momentum)
                     velocity += update
                     update += number(momentum) * velocity
-                self._flat.numpy()[part] += number(rate) * update
+                self._flat.tensor.numpy()[part] += number(rate) * update
+                for array in (self._flat, *self._momentum):
+                    array.share(part)
         self.expected_digest = self.digest()

@@ -13,7 +13,7 @@ from papilio._elastic.judge import Evidence, Judge, Row
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Record
 from papilio._elastic.replica import Replica
-from papilio._elastic.snapshot import checksum
+from papilio._elastic.checksum import checksum, pending_checksum, read
 from papilio._elastic.sync import synchronize
 from papilio._errors import Diverged
 
@@ -125,10 +125,12 @@ class Check:
             self._windows = _Windows([p for module in modules for p in module.parameters()])
         return self._windows.at(self.judge.count)
 
-    def row(self, norm: float, scaler: Any) -> Row:
-        scale = scaler.get_scale() if scaler else 0.0
+    def row(self, norm: float | torch.Tensor, scaler: Any) -> Row:
+        """This is the step's only wait for the GPU."""
+        scale = (scaler.get_scale() if scaler._scale is None else scaler._scale) if scaler else 0.0
+        norm, scale, weights = read([norm, scale, pending_checksum(self._window())])
         settings = repr(sorted(self._replica.hyperparameters().items())).encode()
-        return Row(norm / (scale or 1), scale, checksum(self._window()), zlib.crc32(settings))
+        return Row(norm / (scale or 1), scale, int(weights), zlib.crc32(settings))
 
     def decide(self, table: exchange.Table, scaler: Any) -> bool:
         """A collective. Returns True if the step must be skipped."""

@@ -16,7 +16,8 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio._elastic import checkpoint_folder, dtensors
-from papilio._elastic.snapshot import Received, Snapshot, bytes_of
+from papilio._elastic.checksum import bytes_of
+from papilio._elastic.snapshot import Received, Snapshot
 
 FORMAT = 1
 

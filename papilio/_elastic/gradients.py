@@ -7,31 +7,34 @@ from collections.abc import Callable, Iterable
 import torch
 from torch.autograd.graph import get_gradient_edge
 
+from papilio import _native
 from papilio._elastic import dtensors
 
 _after_backward = torch.autograd.Variable._execution_engine.queue_callback
 
 
-def _squared_norm(gradient: torch.Tensor) -> torch.Tensor | float:
+def _norm_of(gradient: torch.Tensor) -> torch.Tensor | float:
     """Stays a tensor on a GPU, where reading it would stall the backward pass."""
     values = gradient._values() if gradient.is_sparse else gradient.detach()
     if values.is_cpu and values.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
         flat = values.reshape(-1)
-        return flat.dot(flat).item()  # several times faster than vector_norm
-    wide = torch.promote_types(values.dtype, torch.float32)
-    return torch.linalg.vector_norm(values, dtype=wide).square()
+        return math.sqrt(flat.dot(flat).item())  # several times faster than vector_norm
+    norm = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
+    return norm.item() if norm.is_cpu else norm
 
 
-def _norm(squares: list) -> float:
-    tensors = [square for square in squares if not isinstance(square, float)]
-    total = sum(square for square in squares if isinstance(square, float))
-    if tensors:
-        total += torch.stack([square.to(tensors[0].device) for square in tensors]).sum().item()
-    return math.inf if math.isnan(total) else math.sqrt(total)
+def _total(norms: list) -> torch.Tensor | float:
+    """It is inf if a norm is not finite."""
+    total = math.hypot(*(norm for norm in norms if isinstance(norm, float)))
+    if not (tensors := [norm for norm in norms if not isinstance(norm, float)]):
+        return math.inf if math.isnan(total) else total
+    squares = torch.stack([norm.to(tensors[0].device) for norm in tensors]).double().square()
+    return (squares.sum() + total * total).sqrt().nan_to_num(math.inf, math.inf)
 
 
 def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
-    return _norm([_squared_norm(dtensors.local(p.grad)) for p in parameters if p.grad is not None])
+    gradients = (dtensors.local(p.grad) for p in parameters if p.grad is not None)
+    return float(_total(list(map(_norm_of, gradients))))
 
 
 class Gradients:
@@ -41,7 +44,7 @@ class Gradients:
         self.waited = 0.0  # seconds that backward passes have waited for DDP's averages
         self._on_backward = on_backward
         self._hooks: dict[int, tuple] = {}  # also keeps the autograd nodes alive
-        self._squares: list = []
+        self._norms: list = []
         self._closed = False
         self._latest: float | None = None  # when the running backward pass last gave a gradient
 
@@ -74,16 +77,17 @@ class Gradients:
             self._on_backward()
             _after_backward(lambda: _after_backward(self._on_end))  # behind DDP's own callback
         if self.measures:
-            self._squares.append(_squared_norm(gradients[0]))
-        self._latest = time.perf_counter()
+            self._norms.append(_norm_of(gradients[0]))
+        self._latest = time.monotonic()
         return (torch.zeros_like(gradients[0]),) if self.zeroes else None
 
     def _on_end(self) -> None:
-        if self._latest is not None:
-            self.waited += time.perf_counter() - self._latest
+        if self._latest is not None:  # a GPU finishes the pass later than its host
+            own_end = max(self._latest, _native.load().device_caught_up())
+            self.waited += time.monotonic() - own_end
         self._latest = None
 
-    def take_norm(self) -> float:
+    def take_norm(self) -> torch.Tensor | float:
         """The norm of all gradients since the last call: inf if not finite, -1 without any."""
-        squares, self._squares, self._latest = self._squares, [], None
-        return _norm(squares) if squares else -1.0
+        norms, self._norms, self._latest = self._norms, [], None
+        return _total(norms) if norms else -1.0

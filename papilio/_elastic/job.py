@@ -23,6 +23,7 @@ from papilio._elastic.stragglers import Stragglers
 from papilio._elastic.sync import synchronize
 from papilio._errors import Evicted, PeerFailed
 from papilio._groups import _backend
+from papilio._runtime import _gpus
 from papilio._validation.accounts import Accounts
 from papilio._validation.steps import Steps
 
@@ -53,6 +54,7 @@ class Job:
             mesh,
         )
         self.replica.discover()  # refuses what cannot be transferred, before it matters
+        _gpus.watch(backend, self.replica.parameters())
         self.position = self.replica.position
         self.states_received = 0
         self.joins = 0
@@ -229,7 +231,7 @@ class Job:
         # The loop body continues on an evicted rank, and must not see an unaveraged update.
         return skips or (self.driven and self.membership.was_member and not self.membership.joined)
 
-    def _compare(self, norm: float, scaler: Any, timed: bool) -> bool:
+    def _compare(self, norm: Any, scaler: Any, timed: bool) -> bool:
         membership, stragglers, checks = self.membership, self.stragglers, self.gradients.measures
         averaged = self._hsdp.averages.row() if self._hsdp else []
         row = [

@@ -15,25 +15,13 @@ from typing import Any
 
 import torch
 
-from papilio import _native
 from papilio._elastic import dtensors, tree
+from papilio._elastic.checksum import bytes_of, checksum
 
 
 def _offsets(tensors: list[torch.Tensor]) -> list[int]:
     """Where each tensor begins among all bytes, and where the last one ends."""
     return [0, *itertools.accumulate(dtensors.local(tensor).nbytes for tensor in tensors)]
-
-
-def checksum(tensors: list[torch.Tensor]) -> int:
-    crc, add = 0, _native.load().Backend._checksum
-    for tensor in tensors:
-        crc = add(dtensors.local(tensor).cpu().contiguous(), crc)
-    return crc
-
-
-def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """A view if the tensor is contiguous, and otherwise a copy."""
-    return tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
 
 
 def _bytes_within(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:

@@ -10,6 +10,15 @@ from papilio._elastic.companions import innermost
 from papilio._elastic.parts import parameters_of
 
 
+def _is_captured(optimizer: Any) -> bool:
+    """Asking about a device that the program does not use would create a context there."""
+    first = next((group["params"][0] for group in optimizer.param_groups if group["params"]), None)
+    if first is None or not first.is_cuda:
+        return False
+    with torch.cuda.device(first.device):
+        return torch.cuda.is_current_stream_capturing()
+
+
 class _ScalerStep:
     """Replaces ``scaler.step``, which does not call the optimizer after an overflow."""
 
@@ -58,6 +67,11 @@ class StepHooks:
             self._decided = None
 
     def _decide(self, optimizer: Any, scaler: Any) -> bool:
+        if _is_captured(optimizer):
+            raise NotImplementedError(
+                "papilio: a job cannot see the steps of a replayed CUDA graph; capture only the "
+                "model's forward and backward passes, and call optimizer.step() outside the graph"
+            )
         if skip := self._skips(optimizer, scaler):
             optimizer.zero_grad(set_to_none=False)
         return skip

@@ -5,6 +5,8 @@ import time
 from collections.abc import Collection, Hashable, Mapping
 from typing import TypeVar
 
+import torch
+
 from papilio._elastic import roles
 from papilio._elastic.membership import Membership
 from papilio._elastic.replica import Replica
@@ -105,6 +107,8 @@ def _take_over(membership: Membership, replica: Replica, donors: list[int], dige
     replica.per_rank |= set(replica.undecided) - set(received.keys())
     try:
         replica.load(received, replica.parts(), f"rank {donors[0]}")
+    except (torch.OutOfMemoryError, torch.AcceleratorError):
+        raise
     except (ValueError, RuntimeError) as error:
         raise Diverged(
             f"papilio: rank {membership.rank} cannot load the state of rank {donors[0]}; all ranks "

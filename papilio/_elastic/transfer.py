@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from papilio import _native
 from papilio._elastic import pieces
 from papilio._elastic.snapshot import Received, Snapshot
 from papilio._elastic.tree import as_tensor
@@ -51,6 +52,10 @@ class Donor:
                 pass
         except PapilioError:
             pass  # the receiver is gone, or the group is
+        except torch.OutOfMemoryError:  # the receiver would wait for this rank
+            device = next(tensor.device for tensor in self._state.tensors if tensor.is_cuda)
+            why = f"ran out of memory while it sent the state to rank {self._receiver}"
+            _native.load().exit_for_device(device, why)
         except RuntimeError as error:
             print(f"papilio: cannot send state to rank {self._receiver}: {error}", file=sys.stderr)
 

@@ -15,6 +15,7 @@ from papilio._internet.dialer import Dialer
 from papilio._internet.folder import JobFolder
 from papilio._internet.greeting import Greeting
 from papilio._internet.invitation import Invitation
+from papilio._runtime import _gpus
 
 CALL_TIMEOUT = 12.0  # seconds that cover one call and the greetings after it
 REDIAL = 2.0  # seconds between calls, as in the next line
@@ -47,6 +48,7 @@ class Directory:
         serials = revocations.verify(invitation.owner, self.revoked)
         self.is_revoked = invitation.serial in serials
         self.own = Greeting()
+        _gpus.install()
         self.network = _native.load().open_network(
             settings, invitation.owner, invitation.ticket, invitation.seed, seed, True
         )

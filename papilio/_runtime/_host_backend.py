@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from papilio import _torch_compat
+from papilio._options import UNNAMED_HOST_BACKENDS
 
 # Papilio has its own limits. This one only frees the thread of a start that it has given up.
 _TIMEOUT = datetime.timedelta(seconds=120)
@@ -59,12 +60,12 @@ def _nccl(store: dist.Store, rank: int, size: int, timeout: datetime.timedelta, 
 
 
 def _creator(name: str) -> _torch_compat.BackendCreator | None:
-    if name.lower() in ("nccl", "nccl2", "nccl-lazy", "nccl-legacy"):
+    if name.lower() in ("auto", "nccl", "nccl2", "nccl-lazy", "nccl-legacy"):
         return _nccl if dist.is_nccl_available() else None
     return _torch_compat.backend_creator(name)
 
 
-def _meeting_folder() -> str:
+def meeting_folder() -> str:
     """Of this user, where the ranks of a host meet through files: needs no network and no store,
     whose process may be dead by now."""
     path = os.path.join(tempfile.gettempdir(), f"papilio-{os.getuid()}")
@@ -78,25 +79,21 @@ def _meeting_folder() -> str:
 
 
 def maker(settings: dict):
-    """``make(name, key, rank, size)`` for the extension; None when the settings name no backend.
-
-    None also for ``"papilio"``, which combines tensors in host memory.
+    """``make(name, key, rank, size)`` for the extension.
 
     Raises ValueError for a name that torch does not know.
     """
     name = settings["host_backend"]
-    if name in ("", "papilio"):
-        return None
-    if _creator(name) is None:
+    if name not in UNNAMED_HOST_BACKENDS and _creator(name) is None:
         raise ValueError(
             f"papilio: Options.host_backend={name!r} is not a backend that torch.distributed knows;"
-            " with NCCL it is 'nccl'"
+            " use 'auto', 'nccl' or 'off'"
         )
 
     timeout = max(_TIMEOUT, datetime.timedelta(seconds=settings["patience"]))
 
     def make(name: str, key: str, rank: int, size: int):
-        store = dist.FileStore(os.path.join(_meeting_folder(), key), size)
+        store = dist.FileStore(os.path.join(meeting_folder(), key), size)
         store.set_timeout(timeout)
         creator = _creator(name)  # a split group may name another one
         assert creator is not None, f"papilio: torch.distributed has no backend {name!r}"

@@ -244,14 +244,6 @@ def _gpus(cuda) -> list:
         for index in range(cuda.device_count())
     ]
     out += [_ok("devices", text) for text in _lanes_of_gpus(cuda)]
-    if os.environ.get("CUDA_MODULE_LOADING", "").upper() != "EAGER":
-        out.append(
-            _ok(
-                "devices",
-                "CUDA_MODULE_LOADING is not EAGER: the first launch of a kernel may wait for "
-                "collectives that are under way",
-            )
-        )
     return out
 
 
@@ -263,8 +255,8 @@ def _lanes_of_gpus(cuda) -> list:
     out = []
     if pairs[True] or pairs[False]:
         out.append(
-            "between GPUs of this host: pinned host memory; with "
-            "host_backend='nccl' NCCL adds up on the devices"
+            "between GPUs of this host: NCCL if each rank has its own and a self-test passes, "
+            "otherwise pinned host memory"
         )
     if pairs[True]:
         out.append(f"GPUs that reach each other's memory: {', '.join(pairs[True])}")

@@ -11,11 +11,12 @@ from papilio._validation import auditor
 PREAMBLE = "from scripts import *\nfrom audited import *\nmodel, optimizer = audited()\n"
 
 
-def audited(width=4096):
+def audited(width=4096, device="cpu"):
     """The default width gives each of a few ranks a shard, also with int8."""
     auditor.secret = random.Random(dist.get_rank())
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(8, width), nn.Tanh(), nn.Dropout(0.2), nn.Linear(width, 8))
+    net.to(device)
     return nn.parallel.DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 1e-3)
 
 
@@ -33,6 +34,7 @@ def audit_every_step():
 
 def work(model, rank, step, part=8):
     inputs = torch.randn(8, 8, generator=torch.Generator().manual_seed(step * 9 + rank))[:part]
+    inputs = inputs.to(next(model.parameters()).device)
     return (model(inputs) - inputs).square().mean()
 
 

@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 REPOSITORY = os.path.dirname(os.path.dirname(HERE))
+STAND_IN = os.path.join(REPOSITORY, "build/release/tests/stand_in/libcuda.so.1")
 
 
 class RankDied(Exception):
@@ -28,17 +29,20 @@ class RankDied(Exception):
 
 
 class Zygote:
-    """The process that forks ranks (zygote.py). One for the whole test run."""
+    """The process that forks ranks (zygote.py). A test run has one, and one on the stand-in."""
 
-    _instance = None
+    _instances: dict = {}
 
-    def __init__(self):
+    def __init__(self, stand_in: bool):
         self._lock = threading.Lock()
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         environment = os.environ | {
             "OMP_NUM_THREADS": "1",
             "PYTHONPATH": REPOSITORY + os.pathsep + HERE,
         }
+        if stand_in:
+            assert os.path.exists(STAND_IN), "`make build` has not built the stand-in for CUDA"
+            environment["LD_PRELOAD"] = STAND_IN
         self._process = subprocess.Popen(
             [sys.executable, os.path.join(HERE, "zygote.py"), str(theirs.fileno())],
             pass_fds=[theirs.fileno()],
@@ -48,12 +52,16 @@ class Zygote:
         theirs.close()
         self._socket.settimeout(120)
         atexit.register(self.end)
+        if stand_in:
+            self.load("stand_in")
 
     @classmethod
-    def get(cls) -> "Zygote":
-        if cls._instance is None:
-            cls._instance = cls()
-        return cls._instance
+    def get(cls, device: str | None = None) -> "Zygote":
+        """``device`` is the ranks' DEVICE_UNDER_TEST."""
+        stand_in = device == "stand-in"
+        if stand_in not in cls._instances:
+            cls._instances[stand_in] = cls(stand_in)
+        return cls._instances[stand_in]
 
     def _ask(self, request: dict, descriptors: list) -> dict:
         with self._lock:
@@ -85,7 +93,8 @@ class Rank:
             read, write = os.pipe()
             ours.append(read if parent_reads else write)
             theirs.append(write if parent_reads else read)
-        self.pid = Zygote.get().fork(environment, theirs)
+        self._zygote = Zygote.get(environment.get("DEVICE_UNDER_TEST"))
+        self.pid = self._zygote.fork(environment, theirs)
         for descriptor in theirs:
             os.close(descriptor)
         self._pidfd = os.pidfd_open(self.pid)
@@ -153,7 +162,7 @@ class Rank:
         if self.status is None:
             if not select.select([self._pidfd], [], [], timeout)[0]:
                 raise TimeoutError(f"rank {self.rank} has not ended after {timeout} s")
-            self.status = Zygote.get().reap(self.pid)
+            self.status = self._zygote.reap(self.pid)
         return self.status
 
     def kill(self) -> float:

@@ -1,25 +1,21 @@
-"""A GPU with the interface of fake_device.py, for the same tests on hardware. What is noticed there
-by its bookkeeping (two uses ordered by luck) shows here only as a wrong value, and not always."""
+"""A GPU or the stand-in, with the interface of fake_device.py and with faults to inject.
 
+Two uses of memory that are ordered only by luck show here as a wrong value, and not always.
+"""
+
+import contextlib
 import ctypes
 import os
 import threading
 
-# Else a kernel's first use waits for a stream that is held.
-os.environ["CUDA_MODULE_LOADING"] = "EAGER"
-
-import torch  # noqa: E402
+import torch
 
 NAME = "cuda"
-# NCCL needs a GPU for each rank of a host; tools/gpu_check.py sets TEST_GPUS if it has enough.
-HOST_BACKEND = "nccl" if "TEST_GPUS" in os.environ else "gloo"
-if "TEST_GPUS" in os.environ:
-    torch.cuda.set_device(int(os.environ["RANK"]) % int(os.environ["TEST_GPUS"]))
 
 _CYCLES = 200_000  # a kernel of about 0.1 ms before every use: later than the call
 _driver = ctypes.CDLL("libcuda.so.1")
 _HOST_FUNCTION = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
-_held: list = []  # callbacks that the driver may still call
+_held: list = []  # callbacks that the driver may still call, and the memory of exhaust()
 _graph = None
 
 
@@ -40,7 +36,8 @@ class _Gate:
 
 
 def hold() -> _Gate:
-    # What the first use of another stream needs waits for the one that is held.
+    # The first use of a kernel or of another stream would wait for the one that is held.
+    fill_later(torch.empty(1, device=NAME), 0)
     torch.cuda.Stream()
     torch.cuda.Stream(priority=-1)
     torch.cuda.synchronize()
@@ -63,18 +60,9 @@ def synchronize() -> None:
     torch.cuda.synchronize()
 
 
-def idle() -> bool:
-    return torch.cuda.current_stream().query()
-
-
 def averages() -> int:
     """Of the device lane; not counted here."""
     return 1
-
-
-def gates() -> int:
-    """Only the fake device counts them."""
-    return 0
 
 
 def races() -> list:
@@ -99,3 +87,27 @@ def set_capturing(on: bool) -> None:
 
 def Stream():  # noqa: N802 - a class in fake_device
     return torch.cuda.stream(torch.cuda.Stream())
+
+
+def fail() -> None:
+    """Causes a sticky error."""
+    if os.environ["DEVICE_UNDER_TEST"] == "stand-in":
+        import stand_in
+
+        stand_in.fail()
+    else:
+        torch._assert_async(torch.zeros((), device=NAME))
+
+
+def hang() -> None:
+    """Launches a kernel that runs for ten minutes."""
+    torch.cuda._sleep(10**12)
+
+
+def exhaust() -> None:
+    """Leaves no free memory, until the program releases some."""
+    torch.cuda.set_per_process_memory_fraction(0.0)
+    for size in (1 << 21, 1 << 16, 1 << 12, 1):
+        with contextlib.suppress(torch.OutOfMemoryError):
+            while True:
+                _held.append(torch.empty(size, dtype=torch.uint8, device=NAME))

@@ -45,5 +45,3 @@ def require_path(ranks, algorithm):
     if len(others) > 1:
         ranks.reach(algorithm, others, on=others[-2:])
     ranks.require_order(others)
-    if algorithm in ("host_backend", "gpu_direct"):  # these enqueue work while a call runs
-        assert not any(ranks.run(NAMES + "result = dev.gates()", others))

@@ -4,8 +4,13 @@ import signal
 import time
 
 from cluster import Cluster, Rank, wait_until
+from gpu_ranks import Gpus
 
 LIMIT = 60  # seconds for one call
+
+
+# A group's first 256 KiB of results are kept for a restarted rank, and so are staged.
+USE_UP_FIRST_RESULTS = "dist.all_reduce(torch.zeros(1 << 16, dtype=torch.int32))"
 
 
 def options_for(how) -> str:
@@ -26,10 +31,9 @@ def reduced(
     if busy: threading.Timer(busy, dev.hold().open).start()
     how = dist.ReduceOp.AVG if op == "avg" else dist.ReduceOp.SUM
     work = dist.all_reduce(x, how, async_op=True)
-    work.wait()  # the stream waits
+    work.wait()
     out = x.cpu()
     seconds = time.monotonic() - begin
-    work.wait()  # raises if the call failed after the first wait()
     report = papilio.report(work)
     return {
         "wrong": oracle.count_wrong(out, report, n, rank, salt, op, dtype, weights),
@@ -60,6 +64,7 @@ class OnDevice:
     def reach(self, algorithm, ranks=None, on=None):
         """Reduces until the ranks ``on`` (by default all) use the algorithm."""
         ranks = ranks or range(self.n)
+        self.run(USE_UP_FIRST_RESULTS, ranks)
 
         def used():
             source = NAMES + "result = reduced(0)['report']['algorithm']"
@@ -77,17 +82,29 @@ class OnDevice:
             assert races == [], races[:10]
 
 
-class OneHost(OnDevice, Cluster):
-    def __init__(self, n, options=""):
-        super().__init__(n, init=False)
-        self._begin = f"""
+def _begin_with(options: str) -> str:
+    return f"""
 import device_under_test as dev
 dist.init_process_group(
     f"cpu:papilio,{{dev.NAME}}:papilio",
     timeout=timedelta(seconds=30),
-    pg_options=papilio.Options(patience=2.0, {options}),
+    pg_options=papilio.Options(**dict(patience=2.0) | dict({options})),
 )
 """
+
+
+class OneHost(OnDevice, Cluster):
+    """On the simulated device."""
+
+    def __init__(self, n, options=""):
+        super().__init__(n, init=False)
+        self._begin = _begin_with(options)
+
+
+class OnGpus(OnDevice, Gpus):
+    def __init__(self, n, options="", **how):
+        super().__init__(n, init=False, **how)
+        self._begin = _begin_with(options)
 
 
 # DDP on the device; what its replicas hold, and how the rounds ended.

@@ -1,8 +1,11 @@
 """Parts of the DiLoCo tests' scripts, and the oracle for their results."""
 
+import signal
+
 import pytest
 import torch
 from scripts import *  # noqa: F403 - the scripts use them
+from scripts import results_of
 
 HEAD = "from diloco_scripts import *\nrounds = []\n"
 
@@ -18,8 +21,8 @@ class Tally(torch.nn.Module):
         return -self.counts[where].sum()
 
 
-def tally(size=8):
-    model = Tally(size)
+def tally(size=8, device="cpu"):
+    model = Tally(size).to(device)
     return model, torch.optim.SGD(model.parameters(), 1.0)
 
 
@@ -34,6 +37,16 @@ def network(seed):
     layers = [torch.nn.Linear(8, 64), torch.nn.BatchNorm1d(64), torch.nn.Tanh()]
     model = torch.nn.Sequential(*layers, torch.nn.Linear(64, 8))
     return model, torch.optim.AdamW(model.parameters(), 0.01)
+
+
+def with_restarts(ranks, victims, source):
+    for rank in ranks:
+        rank.send("collective", source=HEAD + source)
+    assert [ranks[victim].wait(60) for victim in victims] == [-signal.SIGKILL] * len(victims)
+    for victim in victims:
+        ranks.restart(victim)
+        ranks[victim].send("collective", source=HEAD + source)
+    return results_of([rank.receive() for rank in ranks])
 
 
 def state_of(model):

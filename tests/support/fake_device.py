@@ -5,7 +5,6 @@ import sys
 import types
 
 import torch
-import torch.distributed as dist
 
 REPOSITORY = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
@@ -25,36 +24,16 @@ torch._register_device_module("fake", _module)
 # What Options.gpu_direct needs of a device.
 from papilio import _native  # noqa: E402
 
-if "TEST_WITHOUT_KERNELS" not in os.environ:  # as in a build that has none for this device
-    _native.load().register_device_memory("fake:0", papilio_fake_device.device_memory())
+_native.load().register_device_memory("fake:0", papilio_fake_device.device_memory())
 
 NAME = "fake"
 hold = papilio_fake_device.hold
 fill_later = papilio_fake_device.fill_later
 read_later = papilio_fake_device.read_later
 synchronize = papilio_fake_device.synchronize
-idle = papilio_fake_device.idle
 races = papilio_fake_device.races
 uses = papilio_fake_device.uses
 set_capturing = papilio_fake_device.set_capturing
-
-
-def before_start():
-    """A test replaces this to disturb the start of the stand-in."""
-
-
-def _stand_in(options, _):
-    before_start()
-    gloo = dist.ProcessGroupGloo(
-        options.store, options.group_rank, options.group_size, options.timeout
-    )
-    return papilio_fake_device.StandIn(gloo)
-
-
-dist.Backend.register_backend("stand-in", _stand_in, extended_api=True, devices=["fake"])
-HOST_BACKEND = "stand-in"
-spoil_next_sum = papilio_fake_device.spoil_next_sum
-gates = papilio_fake_device.gates
 averaging_device = papilio_fake_device.averaging_device
 averages = papilio_fake_device.averages
 

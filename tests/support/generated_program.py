@@ -8,6 +8,7 @@ import os
 import pathlib
 import random
 import signal
+import sys
 import threading
 
 import torch
@@ -19,6 +20,7 @@ from torch.utils import data
 import papilio
 
 SAMPLES, BATCH, EPOCHS, STEPS, PATIENCE = 203, 3, 4, 60, 1.0
+GPU_FAULTS = ("gpu_error", "gpu_hang", "gpu_memory")  # each ends the rank, which is restarted
 DRIVEN = ("epochs", "steps", "steps_with_batches")
 INPUTS = torch.randn(SAMPLES, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 
@@ -38,6 +40,9 @@ class Program:
     moment: str = "forward"
     victim: int = 0
     at: int = 10
+    device: str = "cpu"
+    width: int = 5
+    hosts: int = 1
 
     @classmethod
     def draw(cls, seed):
@@ -62,6 +67,18 @@ class Program:
             at=pick(range(18)),
         )
 
+    @classmethod
+    def draw_for_gpus(cls, seed):
+        """NCCL sums the gradients of the wide model, and those of the narrow one are staged."""
+        program, pick = cls.draw(seed), random.Random(f"gpus {seed}").choice
+        return dataclasses.replace(
+            program,
+            device="cuda",
+            width=pick([5, 2000, 2000, 2000]),
+            hosts=pick([1, 2]) if program.ranks > 2 else 1,
+            fault=pick([*GPU_FAULTS, *[program.fault] * 3]),
+        )
+
 
 class Stream(data.IterableDataset):
     def set_epoch(self, epoch):
@@ -76,12 +93,12 @@ class Stream(data.IterableDataset):
 class Model:
     """Everything that is trained. The single-process replay uses it too."""
 
-    def __init__(self):
+    def __init__(self, width, device="cpu"):
         torch.manual_seed(0)
-        layers = torch.nn.Linear(4, 5), torch.nn.Tanh(), torch.nn.Linear(5, 1)
-        self.net = torch.nn.Sequential(*layers).double()
+        layers = torch.nn.Linear(4, width), torch.nn.Tanh(), torch.nn.Linear(width, 1)
+        self.net = torch.nn.Sequential(*layers).double().to(device)
         self.optimizer = torch.optim.SGD(
-            self.net.parameters(), 0.02, momentum=0.8, weight_decay=0.01
+            self.net.parameters(), 0.1 / width, momentum=0.8, weight_decay=0.01
         )
         self.scheduler = lr_scheduler.ExponentialLR(self.optimizer, 0.97)
         self.ema = None
@@ -95,12 +112,13 @@ class Model:
 
 
 def loss_of(net, ids):
-    return (net(INPUTS[ids])[:, 0] - INPUTS[ids].sum(1).sin()).square().sum() / BATCH
+    inputs = INPUTS[ids].to(next(net.parameters()).device)
+    return (net(inputs)[:, 0] - inputs.sum(1).sin()).square().sum() / BATCH
 
 
 class Rank(Model):
     def __init__(self, program, folder):
-        super().__init__()
+        super().__init__(program.width, program.device)
         self.program, self.folder, self.rank = program, pathlib.Path(folder), dist.get_rank()
         self.ddp = torch.nn.parallel.DistributedDataParallel(self.net)
         if program.ema != "none":
@@ -113,7 +131,7 @@ class Rank(Model):
             checkpoint=self.folder / "checkpoints" if program.saves else None,
             save_every=7 if program.saves and program.loop in DRIVEN else None,
         )
-        self.batches = 0
+        self.batches, self.exhausts = 0, False
         self.log("start")
 
     def log(self, kind, **more):
@@ -128,19 +146,29 @@ class Rank(Model):
             program.victim,
             program.moment,
         ) and self.job.step >= program.at
+        if self.exhausts:  # again, because the program releases memory too
+            self.break_gpu()
         if not due or program.fault == "none" or fired.exists():
             return False
         self.log("fault")
         fired.touch()
-        if program.fault in ("restart", "freeze"):
+        if program.fault in ("restart", "freeze", *GPU_FAULTS):
             (self.folder / "away").touch()
         if program.fault == "busy":
             threading.Event().wait(1.6 * PATIENCE)
         elif program.fault == "flip":
             self.net[0].weight.data[2, 1].add_(1)
+        elif program.fault in GPU_FAULTS:
+            self.break_gpu()
         elif program.fault != "nan":
             os.kill(os.getpid(), signal.SIGSTOP if program.fault == "freeze" else signal.SIGKILL)
         return True
+
+    def break_gpu(self):
+        import cuda_device as gpu
+
+        self.exhausts = self.program.fault == "gpu_memory"
+        {"gpu_error": gpu.fail, "gpu_hang": gpu.hang, "gpu_memory": gpu.exhaust}[self.program.fault]()
 
     def train(self, ids, epoch):
         job, program = self.job, self.program
@@ -158,8 +186,8 @@ class Rank(Model):
         if not last:
             return
         if job.joined:
-            (chunk,) = papilio.last_report().chunks
-            self.log("average", ranks=chunk.contributors, epoch=epoch)
+            (ranks,) = {chunk.contributors for chunk in papilio.last_report().chunks}
+            self.log("average", ranks=ranks, epoch=epoch, by=papilio.last_report().algorithm)
         self.strike("optimizer")
         self.optimizer.step()
         self.optimizer.zero_grad()
@@ -193,6 +221,13 @@ class Rank(Model):
             self.train(next(batches).tolist() if batches else drawn, self.job.epoch)
 
     def run(self):
+        try:
+            return self.loop()
+        except torch.OutOfMemoryError as error:  # ends the process, as it would end a script
+            sys.last_value = error
+            raise SystemExit(str(error)) from None
+
+    def loop(self):
         job, program, loader = self.job, self.program, self.loader()
         if program.loop == "epochs":
             for epoch in job.epochs(EPOCHS):

@@ -8,7 +8,9 @@ import signal
 import pytest
 import torch.distributed.checkpoint as dcp
 from cluster import Cluster, RankDied, Zygote, wait_until
-from generated_program import BATCH, DRIVEN, EPOCHS, PATIENCE, SAMPLES, STEPS, Model, loss_of
+from generated_program import BATCH, DRIVEN, EPOCHS, GPU_FAULTS, PATIENCE, SAMPLES, STEPS, Model, loss_of
+from gpu_ranks import Gpus, emulated, preload
+from scripts import await_line
 
 
 def entries(folder, kind=None):
@@ -22,7 +24,10 @@ def inject(program, folder, ranks, source):
     assert (folder / "fired").exists(), victim.receive()
     if program.fault in ("restart", "death", "outage"):
         assert victim.wait() == -signal.SIGKILL
-    if program.fault == "restart":
+    if program.fault in GPU_FAULTS:
+        assert victim.wait() == 1
+        await_line(victim, "out of memory" if program.fault == "gpu_memory" else "because its GPU")
+    if program.fault in ("restart", *GPU_FAULTS):
         ranks.restart(program.victim)
         ranks[program.victim].send("collective", source=source)
     if program.fault == "freeze":
@@ -43,11 +48,25 @@ def collect(ranks):
     return answers
 
 
+@contextlib.contextmanager
+def started(program, size):
+    if program.device == "cpu":
+        Zygote.get().load("generated_program")
+        with Cluster(size, patience=PATIENCE) as ranks:
+            yield ranks
+    else:
+        preload("generated_program")
+        with (
+            emulated(program.hosts) as net,
+            Gpus(size, net, patience=PATIENCE, gpu_timeout=4.0) as ranks,
+        ):
+            yield ranks
+
+
 def run(program, folder):
-    Zygote.get().load("generated_program")
     source = f"import generated_program as g; result = g.Rank(g.{program}, {str(folder)!r}).run()"
     for size in (program.ranks, program.ranks % 3 + 1):
-        with Cluster(size, patience=PATIENCE) as ranks:
+        with started(program, size) as ranks:
             try:
                 first = not (folder / "fired").exists()
                 for rank in ranks:
@@ -74,7 +93,7 @@ def history(program, folder):
 
 def replay(program, log):
     """Returns the model, its loss after each step, and the samples that counted in each epoch."""
-    model, losses, counted = Model(), {}, collections.defaultdict(list)
+    model, losses, counted = Model(program.width), {}, collections.defaultdict(list)
     if program.ema != "none":
         model.average()
     averages = {entry["step"]: entry for entry in log if entry["kind"] == "average"}
@@ -109,7 +128,7 @@ def check_samples(program, counted):
 def check(program, folder):
     answers = run(program, folder)
     log = history(program, folder)
-    returns = program.fault in ("restart", "freeze")
+    returns = program.fault in ("restart", "freeze", *GPU_FAULTS)
     if program.fault == "death":
         assert answers.pop(program.victim) is None
     elif returns and program.loop == "range":  # this loop cannot follow
@@ -129,6 +148,8 @@ def check(program, folder):
         assert results[program.victim]["received"] >= 1
     if program.fault == "none" or (program.fault == "busy" and program.loop not in DRIVEN):
         assert not any(result["received"] for result in results.values())
+    if program.width > 5:
+        assert any(entry.get("by") == "host_backend" for entry in entries(folder)), "NCCL never ran"
     evaluations = [entry for entry in log if entry["kind"] == "evaluation"]
     assert bool(evaluations) == program.evaluates
     for entry in evaluations:
@@ -136,7 +157,7 @@ def check(program, folder):
     if program.loop in ("epochs", "steps_with_batches"):
         check_samples(program, counted)
     if program.saves:
-        saved = Model()
+        saved = Model(program.width)
         dcp.load(
             {"model": saved.net},
             checkpoint_id=max((folder / "checkpoints").iterdir()),

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from cluster import Cluster, RankDied, Zygote, wait_until
+from gpu_ranks import Gpus, preload
 from scripts import compute
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -38,6 +39,7 @@ class Program:
     mixed: bool = False
     pretrained: bool = False
     restarts: bool = True
+    device: str = "cpu"
     options: dict = dataclasses.field(default_factory=dict)  # of attach()
 
 
@@ -50,13 +52,14 @@ def network():
     return torch.nn.Sequential(first, middle, last).double()
 
 
-def mesh_of(shape, names=("outer", "inner"), **options):
+def mesh_of(shape, names=("outer", "inner"), device="cpu", **options):
     """The default names do not tell Papilio which dimension holds shards."""
-    return init_device_mesh("cpu", shape, mesh_dim_names=names, **options)
+    return init_device_mesh(device, shape, mesh_dim_names=names, **options)
 
 
 def loss_of(model, ids):
-    return (model(DATA[ids]) - DATA[ids, :1]).square().mean()
+    inputs = DATA[ids].to(next(model.parameters()).device)
+    return (model(inputs) - inputs[:, :1]).square().mean()
 
 
 class Training:
@@ -85,7 +88,7 @@ class Rank(Training):
     def __init__(self, program, folder):
         self.program, self.folder, self.rank = program, pathlib.Path(folder), dist.get_rank()
         override = {1: program.shard_backend} if program.shard_backend else None
-        self.mesh = mesh_of(program.shape, program.names, backend_override=override)
+        self.mesh = mesh_of(program.shape, program.names, program.device, backend_override=override)
         super().__init__(self.build)
         if os.environ.get("PAPILIO_REJOIN") == "1":  # as after to_empty() and a lone broadcast
             self.model[0].weight.detach().to_local().fill_(torch.nan)
@@ -218,33 +221,34 @@ def _end_stuck_ranks(folder, ranks, stuck):
             del stuck[index]
 
 
-def _is_done(rank):
-    """On an emulated host, the pipes of the first rank stay open after its exit."""
-    with contextlib.suppress(TimeoutError):
-        rank.wait(0)
-    return rank.answered() or rank.status is not None
+def _start(program, hosts, variables):
+    size = program.shape[0] * program.shape[1]
+    if program.device == "cuda":
+        preload("hsdp_program")
+        return Gpus(size, hosts)
+    Zygote.get().load("hsdp_program")
+    places = [{"TEST_HOST": hosts[r // program.shape[1]]} if hosts else {} for r in range(size)]
+    return Cluster(size, environment=variables, environments=places)
 
 
 def run(program, folder, hosts=None, **variables):
     """Restarts each rank that fails, as the launcher does."""
-    Zygote.get().load("hsdp_program")
     source = f"from hsdp_program import *; result = Rank({program}, {str(folder)!r}).run()"
     outcome, running = Outcome(), set(range(program.shape[0] * program.shape[1]))
     stuck = {i: fault for i, fault in enumerate(program.faults) if fault[3] in ("SIGSTOP", "hang")}
 
     def answered():
         _end_stuck_ranks(folder, ranks, stuck)
-        return [ranks[rank] for rank in running if _is_done(ranks[rank])]
+        return [ranks[rank] for rank in running if ranks[rank].answered()]
 
-    places = [{"TEST_HOST": hosts[r // program.shape[1]]} if hosts else {} for r in sorted(running)]
-    with Cluster(len(running), environment=variables, environments=places) as ranks:
+    with _start(program, hosts, variables) as ranks:
         try:
             for rank in ranks:
                 rank.send("collective", source=source)
             while running:
                 rank, answer = wait_until(answered, 70, "an answer")[0], {}
                 with contextlib.suppress(RankDied):
-                    answer = rank.receive() if rank.answered() else {}
+                    answer = rank.receive()
                 outcome.text += "".join(rank.errors) + answer.get("trace", "")
                 running.remove(rank.rank)
                 if answer.get("ok"):

@@ -14,14 +14,16 @@ import papilio
 PREAMBLE = "from scripts import *\nmodel, optimizer = usual()\n"
 
 
-def usual(width=8):
+def usual(width=8, device="cpu"):
     torch.manual_seed(0)
     net = torch.nn.Sequential(torch.nn.Linear(8, width), torch.nn.Tanh(), torch.nn.Linear(width, 8))
+    net.to(device)
     return torch.nn.parallel.DistributedDataParallel(net), torch.optim.AdamW(net.parameters(), 0.01)
 
 
 def loss_at(model, step):
     inputs = torch.randn(4, 8, generator=torch.Generator().manual_seed(step * 9 + dist.get_rank()))
+    inputs = inputs.to(next(model.parameters()).device)
     return (model(inputs) - inputs).square().mean()
 
 

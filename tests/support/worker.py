@@ -170,6 +170,8 @@ COMMANDS = {
 def main():
     faulthandler.enable()
     torch.set_num_threads(1)
+    if os.environ.get("DEVICE_UNDER_TEST", "fake") != "fake":
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
     for line in sys.stdin:
         request = json.loads(line)
         command = COMMANDS[request.pop("command")]

@@ -73,6 +73,7 @@ class Host:
             self._call("mount", b"sysfs", b"/sys", b"sysfs", 0, None)  # UCX lists devices there
             self._call("prctl", 1, signal.SIGKILL)  # PR_SET_PDEATHSIG: not longer than the zygote
             os.write(ready, b".")
+            os.closerange(3, 1024)  # the pipes of the first rank must close when that ends
             while True:
                 signal.pause()
         finally:

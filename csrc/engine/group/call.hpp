@@ -47,6 +47,7 @@ struct Call {
   Algorithm algorithm = Algorithm::none;
   std::byte* data = nullptr;             // AllreduceRequest
   std::shared_ptr<const Places> places;  // the same
+  const std::byte* original = nullptr;   // the same, or else `data`
   Layout layout;
   std::vector<fault::ReportChunk> ranges;  // fault::HostShare
   bool keeps_results = false;              // in its tensor (payloads.cpp)

@@ -38,6 +38,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;
   call.data = static_cast<std::byte*>(request.data);
+  call.original = request.original ? static_cast<const std::byte*>(request.original) : call.data;
   call.algorithm = request.algorithm;
   call.places = request.places;
   call.layout = group_.machine->members().layoutOf(shape, seq);

@@ -17,7 +17,7 @@ namespace papilio::engine {
 namespace {
 
 ErrorFeedback::Source sourceOf(const Call& call, ChunkIndex chunk) {
-  return {call.data,      &call.shape, chunk, call.output(chunk), call.layout.range(chunk).size(),
+  return {call.original,  &call.shape, chunk, call.output(chunk), call.layout.range(chunk).size(),
           call.ticket.seq};
 }
 

@@ -165,7 +165,7 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
       group_.machine->takesResult(what.seq, chunk)) {
     job.output = call->output(chunk);
   }
-  if (call != nullptr) job.tensor = call->data;
+  if (call != nullptr) job.tensor = call->original;
   if (call != nullptr && call->places) job.clipping = call->places->clipping.get();
   addInputs(what.contributors, call, job);
   chunks(job.shape).reduce(job, reduced_);

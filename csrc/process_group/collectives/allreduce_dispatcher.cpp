@@ -26,13 +26,22 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
     shape.fingerprint = hashBytes(fingerprint) | 1;
   policy_.scattered().note(shape.kind);
   Tried tried{members_.active("all_reduce"), {shape}};
-  const auto plan = selectAllreduce(shape, !tensor.is_cpu(), tried.active->topology);
+  const ActiveGroup& active = *tried.active;
+  auto plan = selectAllreduce(shape, !tensor.is_cpu(), active.topology);
+  if (tensor.is_cpu() && votes(shape, active)) plan = {Algorithm::host_backend};
   if (plan.attempt != Algorithm::none) {
     if (auto work = sumAtOnce(tensor, opts, tried)) return work;
   }
   Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, {tensor}, {tensor}, {}};
   if (tried.sum.turn) issue.tried = &tried;
-  return submitSum(std::move(issue), shape, plan.algorithm, *tried.active, clipping);
+  return submitSum(std::move(issue), shape, plan.algorithm, active, clipping);
+}
+
+// Other ranks may have this tensor on a GPU, so a CPU tensor takes part in their votes.
+bool AllreduceDispatcher::votes(const RoundShape& shape, const ActiveGroup& active) const {
+  return active.host_backend &&
+         selectAllreduce(shape, true, active.topology).algorithm == Algorithm::host_backend &&
+         !(submitter_.deviceIdle() && active.host_backend->skipsVote());
 }
 
 // Building a Work that can complete on another thread takes as long as the fast path for 64 KiB.
@@ -80,19 +89,22 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
     request.on_device = true;
     directWork()->prepare(shape.dtype, tensor.nbytes() / active.ring.size);
     // A rank can receive into its device only after it has chosen one.
-    issue.prelude = [chosen = active.devices_chosen](Ballots& ballots, auto&, auto&) {
+    issue.prelude = [chosen = active.devices_chosen](Ballots& ballots, auto&&...) {
       if (!std::exchange(*chosen, true)) ballots.exchange({});
-      return false;
+      return std::nullopt;
     };
-  } else {
+  } else if (tensor.is_cpu()) {
     request.data = issue.staged.inOut(tensor).data_ptr();
+  } else {
+    issue.staged.inOutLater(tensor);
+    request.original = tensor.const_data_ptr();
   }
   if (algorithm == Algorithm::host_backend) {
-    const HostSum sum = active.host_backend->newSum(tensor);
-    issue.prepare = [sum] { sum.prepare(); };
-    issue.prelude = [sum, backend = active.host_backend](Ballots& ballots, DeviceOp& op,
-                                                         auto& next) {
-      return backend->run(sum, ballots, op, next);
+    request.algorithm = selectAllreduce(shape, false, active.topology).algorithm;
+    issue.prelude = [backend = active.host_backend,
+                     gpu = active.host_backend->identify(tensor.device())](
+                        Ballots& ballots, DeviceOp* op, auto& next, bool recorded) {
+      return backend->run({ballots, op, next, gpu, recorded});
     };
   }
   return submitter_.submit(std::move(issue), request);

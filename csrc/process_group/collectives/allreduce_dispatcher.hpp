@@ -15,6 +15,7 @@ class AllreduceDispatcher {
               Codec codec = Codec::raw, const std::shared_ptr<engine::Clipping>& clipping = {});
 
  private:
+  bool votes(const RoundShape& shape, const ActiveGroup& active) const;
   // Returns null if the call has to be submitted. That also cancels the fast path for the peers.
   WorkPtr sumAtOnce(const at::Tensor& tensor, const Call& call, Tried& tried);
   WorkPtr submitSum(Issue issue, const RoundShape& shape, Algorithm algorithm,

@@ -80,10 +80,9 @@ void requireUsable(const at::Tensor& tensor, const char* what) {
   TORCH_CHECK_VALUE(tensor.defined(), "papilio: ", what, " tensor is undefined");
   TORCH_CHECK_VALUE(tensor.layout() == at::kStrided, "papilio: ", what,
                     " tensor must be dense, got layout ", tensor.layout());
-  TORCH_CHECK_VALUE(tensor.device().is_cpu() || canHoldStreams(tensor.device().type()),
+  TORCH_CHECK_VALUE(tensor.device().is_cpu() || isStageable(tensor.device().type()),
                     "papilio: ", what, " tensor is on ", tensor.device(),
-                    "; papilio handles tensors on the CPU and on CUDA devices (with a torch that "
-                    "was built for them)");
+                    "; papilio handles tensors on the CPU and on CUDA devices");
 }
 
 const at::Tensor& single(const std::vector<at::Tensor>& tensors, const char* what) {

@@ -1,5 +1,8 @@
 #include "process_group/collectives/fault_policy.hpp"
 
+#include <ATen/ThreadLocalPythonObjects.h>
+#include <torch/csrc/python_headers.h>
+
 #include "core/kinds.hpp"
 #include "process_group/collectives/tensors.hpp"
 
@@ -7,11 +10,24 @@ namespace papilio::pg {
 
 namespace {
 constexpr std::uint64_t kLeastTolerant = 16;  // elements
+thread_local ModeOverride own_override = ModeOverride::none;
+std::atomic<bool> program_overrides{false};  // spares other programs the lookup
 }  // namespace
 
-ModeOverride& modeOverride() {
-  thread_local ModeOverride value = ModeOverride::none;
-  return value;
+ModeOverride modeOverride() {
+  using Objects = at::impl::ThreadLocalPythonObjects;
+  static const std::string key = "papilio.strict";
+  if (own_override != ModeOverride::none || !program_overrides || !Objects::contains(key))
+    return own_override;
+  const auto& object = Objects::get(key);
+  const PyObject* strict = object->ptr(&object->pyinterpreter());
+  if (strict == Py_None) return ModeOverride::none;
+  return strict == Py_True ? ModeOverride::strict : ModeOverride::tolerant;
+}
+
+ModeOverride exchangeModeOverride(ModeOverride mode) {
+  if (mode == ModeOverride::strict || mode == ModeOverride::tolerant) program_overrides = true;
+  return std::exchange(own_override, mode);
 }
 
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) {

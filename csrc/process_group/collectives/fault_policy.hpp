@@ -17,7 +17,10 @@ namespace papilio::pg {
 enum class ModeOverride : std::uint8_t { none, strict, tolerant, internal };
 // Internal gathers carry this fingerprint, so they never match a call of the program.
 inline constexpr std::uint64_t kInternalFingerprint = 2;
-ModeOverride& modeOverride();
+// Autograd runs the backward pass of a GPU on a thread of its own, which inherits the override of
+// the thread that called it through torch's thread-local objects (papilio/_groups.py).
+ModeOverride modeOverride();
+ModeOverride exchangeModeOverride(ModeOverride mode);
 
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor);
 

@@ -1,56 +1,56 @@
 #include "process_group/collectives/first_results.hpp"
 
 #include <algorithm>
-#include <cstring>
 #include <utility>
 
 namespace papilio::pg {
 
-// Empty where there is an output that is not one block of host memory.
-std::vector<FirstResults::Memory> FirstResults::memoryOf(const std::vector<at::Tensor>& outputs) {
-  std::vector<Memory> out;
-  for (const auto& tensor : outputs) {
-    const bool whole = tensor.defined() && tensor.layout() == at::kStrided &&
-                       tensor.device().is_cpu() && tensor.is_non_overlapping_and_dense();
-    if (!whole) return {};
-    out.push_back({static_cast<std::byte*>(tensor.data_ptr()), tensor.nbytes()});
-  }
-  return out;
+namespace {
+
+bool areDense(const std::vector<at::Tensor>& outputs) {
+  return !outputs.empty() && std::ranges::all_of(outputs, [](const at::Tensor& tensor) {
+    return tensor.defined() && tensor.layout() == at::kStrided;
+  });
 }
 
-bool FirstResults::fits(const Entry& entry, const std::vector<Memory>& memory) {
-  return !memory.empty() &&
-         std::equal(entry.outputs.begin(), entry.outputs.end(), memory.begin(), memory.end(),
-                    [](const auto& bytes, const auto& mine) { return bytes.size() == mine.bytes; });
+bool fitsEntry(const FirstResults::Entry& entry, const std::vector<at::Tensor>& outputs) {
+  return areDense(outputs) &&
+         std::ranges::equal(entry.outputs, outputs, [](const auto& bytes, const auto& tensor) {
+           return bytes.size() == tensor.nbytes();
+         });
 }
 
-engine::DoneFn FirstResults::around(const char* op, const std::vector<at::Tensor>& outputs,
-                                    engine::DoneFn done) {
+}  // namespace
+
+std::optional<std::size_t> FirstResults::claim(const char* op,
+                                               const std::vector<at::Tensor>& outputs) {
   std::lock_guard lock(mutex_);
-  if (!wanted_) return done;
+  if (!wanted_) return std::nullopt;
   const std::size_t at = next_++;
-  auto memory = memoryOf(outputs);
   if (state_ == State::writes) {
+    const bool dense = areDense(outputs);
     std::uint64_t bytes = 0;
-    for (const auto& part : memory) bytes += part.bytes;
-    if (!append(op, bytes) || memory.empty()) return done;
-    return [self = shared_from_this(), at, memory = std::move(memory),
-            done = std::move(done)](const engine::Completion& completion) {
-      if (!completion.error) self->write(at, memory);
-      done(completion);
-    };
+    for (const auto& tensor : outputs) bytes += dense ? tensor.nbytes() : 0;
+    return append(op, bytes) && dense ? std::optional(at) : std::nullopt;
   }
   if (at >= entries_.size() || entries_[at].op != op) {
     state_ = State::ended;
     wanted_ = false;
-    return done;
+    return std::nullopt;
   }
-  if (!fits(entries_[at], memory)) return done;
-  return [outputs = entries_[at].outputs, memory = std::move(memory),
+  return fitsEntry(entries_[at], outputs) ? std::optional(at) : std::nullopt;
+}
+
+engine::DoneFn FirstResults::around(std::size_t entry, const std::vector<at::Tensor>& hosts,
+                                    engine::DoneFn done) {
+  Memory memory;
+  for (const auto& host : hosts) {
+    if (!host.defined() || !host.is_cpu()) return done;  // the call has failed before its copy
+    memory.emplace_back(static_cast<std::byte*>(host.data_ptr()), host.nbytes());
+  }
+  return [self = shared_from_this(), entry, memory = std::move(memory),
           done = std::move(done)](const engine::Completion& completion) {
-    for (std::size_t i = 0; i < memory.size() && !completion.error; ++i) {
-      std::memcpy(memory[i].data, outputs[i].data(), memory[i].bytes);
-    }
+    if (!completion.error) self->exchange(entry, memory);
     done(completion);
   };
 }
@@ -71,11 +71,18 @@ bool FirstResults::append(const char* op, std::uint64_t bytes) {
   return true;
 }
 
-void FirstResults::write(std::size_t at, const std::vector<Memory>& memory) {
+// An entry that has outputs is recalled, and an empty one is recorded.
+void FirstResults::exchange(std::size_t entry, const Memory& memory) {
   std::lock_guard lock(mutex_);
-  if (state_ != State::writes) return;
-  for (const auto& part : memory) {
-    entries_[at].outputs.emplace_back(reinterpret_cast<const char*>(part.data), part.bytes);
+  if (entry >= entries_.size()) return;  // end() was called meanwhile
+  auto& outputs = entries_[entry].outputs;
+  for (std::size_t i = 0; i < memory.size(); ++i) {
+    auto* data = reinterpret_cast<char*>(memory[i].data());
+    if (i < outputs.size()) {
+      outputs[i].copy(data, memory[i].size());
+    } else {
+      outputs.emplace_back(data, memory[i].size());
+    }
   }
 }
 
@@ -107,7 +114,7 @@ std::optional<std::size_t> FirstResults::recallPosition() const {
 bool FirstResults::knows(const char* op, const std::vector<at::Tensor>& outputs) const {
   std::lock_guard lock(mutex_);
   return state_ == State::recalls && next_ < entries_.size() && entries_[next_].op == op &&
-         fits(entries_[next_], memoryOf(outputs));
+         fitsEntry(entries_[next_], outputs);
 }
 
 }  // namespace papilio::pg

@@ -29,13 +29,16 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
   static constexpr std::uint64_t kMostBytes = 256 << 10;
   static constexpr std::size_t kMostEntries = 1024;
 
-  // Is around() to be called for the next collective? For nearly all of them it is not.
+  // Is claim() to be called for the next collective? For nearly all of them it is not.
   bool wanted() const { return wanted_.load(std::memory_order_relaxed); }
-  // To be called once per collective, in the order in which they are issued. `outputs`: the user's,
-  // in host memory; they stay valid until `done` has run. Returns what is to run in its place.
-  engine::DoneFn around(const char* op, const std::vector<at::Tensor>& outputs,
+  // Call it once per collective, when that is issued. Returns the index of its entry if its outputs
+  // are to be recorded or recalled.
+  std::optional<std::size_t> claim(const char* op, const std::vector<at::Tensor>& outputs);
+  // `hosts` are the contiguous CPU tensors that the engine writes for those outputs. They stay
+  // valid until `done` has run. Returns what is to run in its place.
+  engine::DoneFn around(std::size_t entry, const std::vector<at::Tensor>& hosts,
                         engine::DoneFn done);
-  // In place of around(), for one of members that has ended well already.
+  // In place of both, for one of members that has ended well already.
   void after(const char* op, std::span<const std::byte> output);
 
   std::vector<Entry> entries() const;
@@ -51,14 +54,9 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
 
  private:
   enum class State : std::uint8_t { writes, recalls, ended };
-  struct Memory {
-    std::byte* data;
-    std::size_t bytes;
-  };
-  static std::vector<Memory> memoryOf(const std::vector<at::Tensor>& outputs);
-  static bool fits(const Entry& entry, const std::vector<Memory>& memory);
+  using Memory = std::vector<std::span<std::byte>>;
   bool append(const char* op, std::uint64_t bytes);  // true: there is room for so many
-  void write(std::size_t at, const std::vector<Memory>& memory);
+  void exchange(std::size_t entry, const Memory& memory);
 
   mutable std::mutex mutex_;
   std::atomic<bool> wanted_{true};  // changed under the lock

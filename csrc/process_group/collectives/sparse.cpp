@@ -17,7 +17,7 @@ constexpr int64_t kHeaderFields = 4 + kMostDimensions;
 void requireSparse(const at::Tensor& tensor, const c10d::ReduceOp& op) {
   TORCH_CHECK_VALUE(tensor.defined() && tensor.layout() == at::kSparse,
                     "papilio: sparse all_reduce needs a tensor of layout torch.sparse_coo");
-  TORCH_CHECK_VALUE(tensor.device().is_cpu() || canHoldStreams(tensor.device().type()),
+  TORCH_CHECK_VALUE(tensor.device().is_cpu() || isStageable(tensor.device().type()),
                     "papilio: sparse all_reduce tensor is on ", tensor.device(),
                     "; papilio handles tensors on the CPU and on CUDA devices");
   TORCH_CHECK_VALUE(op == c10d::ReduceOp::SUM || op == c10d::ReduceOp::AVG,
@@ -106,7 +106,7 @@ void divide(at::Tensor& sum, int64_t by) {
 
 }  // namespace
 
-WorkPtr sparseAllreduce(c10d::Backend& backend, Submitter& submitter, Tensors& tensors,
+WorkPtr sparseAllreduce(compat::Backend& backend, Submitter& submitter, Tensors& tensors,
                         const c10d::AllreduceOptions& opts) {
   at::NoGradGuard no_grad;
   at::Tensor tensor = single(tensors, "all_reduce");
@@ -125,7 +125,7 @@ WorkPtr sparseAllreduce(c10d::Backend& backend, Submitter& submitter, Tensors& t
   as_gather.timeout = opts.timeout;
   // The sizes have to be known before the entries can be asked for, and both steps must be issued
   // in the order of the caller's program: so the caller waits.
-  backend._allgather_base(headers, header, as_gather)->wait();
+  backend.all_gather_single(headers, header, as_gather)->wait();
 
   std::vector<Entries> all;
   std::uint64_t total = 0;

@@ -7,7 +7,7 @@
 namespace papilio::pg {
 
 // The call has completed when it returns.
-WorkPtr sparseAllreduce(c10d::Backend& backend, Submitter& submitter, Tensors& tensors,
+WorkPtr sparseAllreduce(compat::Backend& backend, Submitter& submitter, Tensors& tensors,
                         const c10d::AllreduceOptions& opts);
 
 }  // namespace papilio::pg

@@ -1,7 +1,6 @@
 #include "process_group/collectives/submitter.hpp"
 
 #include "process_group/collectives/agreed_requests.hpp"
-#include "process_group/device/device_registry.hpp"
 #include "process_group/device/host_backend.hpp"
 #include "process_group/work/work.hpp"
 
@@ -33,11 +32,11 @@ engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
   };
 }
 
-// Returns true if the all-reduce has ended with the last vote.
-bool runPrelude(const Prelude& prelude, Ballots& ballots, DeviceOp& op,
-                engine::AllreduceRequest& request) {
+std::optional<engine::Completion> runPrelude(const Prelude& prelude, Ballots& ballots, DeviceOp* op,
+                                             engine::AllreduceRequest& request, bool recorded) {
   try {
-    return prelude(ballots, op, request) || ballots.mismatched();
+    auto ended = prelude(ballots, op, request, recorded);
+    return !ended && ballots.mismatched() ? ballots.last() : ended;
   } catch (const std::exception& error) {
     ballots.group().abort(error.what());  // this rank can no longer keep in step with its peers
     throw;
@@ -62,21 +61,21 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
   const auto& callbacks = active->callbacks;
   auto queue = issue.tried != nullptr ? nullptr : deviceQueue(message);
   ErrorContext context = contextFor(issue.op, active->ring);
+  if (!queue && (issue.staged.device() || issue.prelude)) queue = openDeviceQueue(message);
   std::shared_ptr<DeviceOp> on_device;
   if (const auto device = issue.staged.device()) {
-    if (const auto unseen = ledger_->takeUnseen()) {
-      std::rethrow_exception(makeException(unseen->context, unseen->seq, unseen->error));
-    }
-    if (!queue) queue = openDeviceQueue(message, device->type());
+    on_device = std::make_shared<DeviceOp>(std::exchange(issue.staged, {}),
+                                           members_.process()->watchdog(), watch(*device));
     if (active->host_backend) {
       std::lock_guard lock(queue_mutex_);
       host_backend_ = active->host_backend;
     }
-    on_device = queue->begin(std::move(issue.staged), issue.inputs, std::move(issue.prepare));
-    issue.staged = {};
   }
   issue.staged.copyIn();
   const bool internal = modeOverride() == ModeOverride::internal;
+  const auto first_entry = !message && !internal && first_results_->wanted()
+                               ? first_results_->claim(issue.op, issue.outputs)
+                               : std::nullopt;
   auto watched = issue.substitutes ? std::optional(context) : std::nullopt;
   const bool recorded = at::hasCallbacks() && !coalescing_.inOneCall();
   const std::string title = recorded ? titleOf(issue.op, issue.type) : "";
@@ -85,50 +84,58 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
       message ? 0 : coalescing_.takeNumber(), std::move(issue.outputs), std::move(issue.inputs),
       ledger_, members_.effective(issue.call.timeout), timing_.load(), on_device,
       std::move(issue.staged));
-  const bool queued = on_device || (queue && !queue->idle());
+  const bool queued = on_device || issue.prelude || (queue && !queue->idle());
   const bool may_return = !message && policy_.trainsAlone() && !issue.exact;
   const bool parts = !message && issue.type != c10d::OpType::BARRIER && policy_.ofParts();
   if (parts) noteOwnPart();
   const bool expendable = policy_.expendable();
-  auto start = [work, group = active->group, parts, expendable, internal,
-                watched = std::move(watched), substitutions = substitutions_,
+  auto start = [work, group = active->group, parts, expendable, watched = std::move(watched),
+                substitutions = substitutions_,
                 returns = may_return ? members_.sharedStanding() : nullptr, callbacks, on_device,
-                make = std::move(make), message, op = issue.op, first_results = first_results_,
+                make = std::move(make), first_entry, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
-                prelude = std::move(issue.prelude), ring = active->ring,
+                prelude = std::move(issue.prelude), ring = active->ring, queued,
                 awaited = issue.call.awaited && !queued] {
-    auto done = work->completer(callbacks);
-    if (parts) done = requiringAll(std::move(done));
-    if (!message && !internal && first_results->wanted()) {
-      done = first_results->around(op, work->result(), std::move(done));
+    if (on_device) {
+      TORCH_CHECK(on_device->awaitInputs([&] { return group->aborted(); }),
+                  "the group was aborted or destroyed");
+      if (!prelude) on_device->copyIn();
     }
     auto request = make();
     request.awaited = awaited;
     if constexpr (requires { request.expendable; }) request.expendable = expendable;
     if constexpr (requires { request.attempt; }) request.attempt = attempt;
-    if (returns) done = orAlone(request, std::move(done), returns);
-    if (watched) done = substitutions->around(*watched, std::move(done));
-    Duration timeout = work->timeout();
+    Duration timeout = queued ? work->timeLeft() : work->timeout();
+    std::optional<engine::Completion> ended;
     if constexpr (std::is_same_v<decltype(request), engine::AllreduceRequest>) {
       if (prelude) {
         Ballots ballots(*group, {Rank{ring.rank}, ring.size, request.shape, timeout, expendable,
                                  [&](Seq vote) { work->onIssued(group, vote, false); }});
-        if (runPrelude(prelude, ballots, *on_device, request)) return done(ballots.last());
+        ended = runPrelude(prelude, ballots, on_device.get(), request, first_entry.has_value());
+        if (on_device && !ended) on_device->copyIn();
         timeout = ballots.remaining();
       }
+      if (request.original && !ended) request.data = on_device->staged().onHost().data_ptr();
     }
+    auto done = work->completer(callbacks);
+    if (parts) done = requiringAll(std::move(done));
+    if (first_entry) done = first_results->around(*first_entry, work->hosts(), std::move(done));
+    if (returns) done = orAlone(request, std::move(done), returns);
+    if (watched) done = substitutions->around(*watched, std::move(done));
+    if (ended) return done(*ended);
     work->onIssuing(awaited);
     const Seq seq = group->submit(std::move(request), timeout, std::move(done));
     work->onIssued(group, seq, awaited);
   };
   if (queued) {
-    queue->add(on_device, [start = std::move(start), work, callbacks] {
+    queue->add([start = std::move(start), work, callbacks] {
       try {
         start();
       } catch (const std::exception& error) {  // there is no caller to throw to
+        const std::string why = error.what();
         engine::Completion completion;
         completion.error.kind = fault::ErrorKind::aborted;
-        completion.error.text = std::string("it could not be submitted: ") + error.what();
+        completion.error.text = "it could not be submitted: " + why.substr(0, why.find('\n'));
         work->completer(callbacks)(completion);
       }
     });
@@ -202,20 +209,21 @@ bool Submitter::deviceIdle() const {
   return !queue || queue->idle();
 }
 
-std::shared_ptr<DeviceQueue> Submitter::openDeviceQueue(bool messages, c10::DeviceType type) {
+std::shared_ptr<DeviceQueue> Submitter::openDeviceQueue(bool messages) {
   std::lock_guard lock(queue_mutex_);
   TORCH_CHECK_WITH(DistBackendError, !members_.isShutDown(), "papilio: group ",
                    members_.spec().name, " was shut down");
   auto& queue = device_queues_[messages];
-  if (!queue) {
-    if (deviceMemory(type) == nullptr) {
-      TORCH_WARN_ONCE(
-          "papilio was built without kernels for ", type,
-          ": tensors there are averaged on the CPU; for gpu_direct build papilio with nvcc");
-    }
-    queue = std::make_shared<DeviceQueue>(type);
-  }
+  if (!queue) queue = std::make_shared<DeviceQueue>();
   return queue;
+}
+
+// A rank whose GPU hangs must be gone before its peers' calls time out.
+Duration Submitter::watch(c10::Device device) const {
+  const Duration limit =
+      std::min<Duration>(members_.spec().settings.gpu_timeout, members_.timeout() * 3 / 4);
+  members_.process()->watchdog()->watch(device, limit);
+  return limit;
 }
 
 void Submitter::settleDevice() {

@@ -8,6 +8,7 @@
 #include "process_group/collectives/fault_policy.hpp"
 #include "process_group/collectives/first_results.hpp"
 #include "process_group/device/ballots.hpp"
+#include "process_group/device/device_op.hpp"
 #include "process_group/device/device_queue.hpp"
 #include "process_group/work/work_ledger.hpp"
 
@@ -28,9 +29,11 @@ struct Tried {
   std::shared_ptr<const ActiveGroup> active;  // outlives its turn
   engine::Attempt sum;
 };
-// Runs on the device thread before an all-reduce is submitted, and may change the request. Returns
-// true if its last vote has completed the all-reduce.
-using Prelude = std::function<bool(Ballots&, DeviceOp&, engine::AllreduceRequest&)>;
+// Runs on the device thread before an all-reduce is staged and submitted, and may change the
+// request. Returns the end of the all-reduce if it has completed that itself. `op` is null for a
+// CPU tensor, and a `recorded` result must pass through host memory.
+using Prelude = std::function<std::optional<engine::Completion>(
+    Ballots&, DeviceOp* op, engine::AllreduceRequest&, bool recorded)>;
 struct Issue {
   const char* op;
   c10d::OpType type;
@@ -38,7 +41,6 @@ struct Issue {
   Tensors outputs;
   Tensors inputs;  // also what a profiler shows
   Staged staged;   // what the request points into, when it is neither
-  DeviceOp::Prepare prepare{};
   Prelude prelude{};
   Tried* tried = nullptr;    // if that holds the turn
   bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
@@ -65,8 +67,10 @@ class Submitter {
   WorkPtr ended(const char* op, Millis timeout, const fault::RoundError& error);
 
   bool deviceIdle() const;  // no collective waits for a device
-  // Until the device has done everything that was issued; its collectives end in bounded time.
+  // Until everything that was issued has reached the engine.
   void settleDevice();
+  // Lets the watchdog probe the device, and returns the time that the device gets for a call.
+  Duration watch(c10::Device device) const;
   void shutdown();  // after that of the membership
 
   const std::shared_ptr<WorkLedger>& ledger() const { return ledger_; }
@@ -83,7 +87,7 @@ class Submitter {
   template <class Make, class Fits>
   WorkPtr submitAny(Issue issue, bool message, Make make, Fits fits);
   std::shared_ptr<DeviceQueue> deviceQueue(bool messages) const;  // may be null
-  std::shared_ptr<DeviceQueue> openDeviceQueue(bool messages, c10::DeviceType type);
+  std::shared_ptr<DeviceQueue> openDeviceQueue(bool messages);
 
   const GroupMembership& members_;
   FaultPolicy& policy_;

@@ -13,7 +13,8 @@ Ballots::Cast Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) 
   mine.rank = terms_.me;
   RoundShape shape{.kind = OpKind::allgather, .dtype = DType::uint8, .numel = sizeof(mine)};
   // The protocol thus detects a different tensor, and allows time to compile for each new shape.
-  shape.fingerprint = hashCombine(schemaOf(terms_.shape, {}, {}).value, ++votes_) | 1;
+  // The fingerprint is even, like that of Papilio's other gathers.
+  shape.fingerprint = hashCombine(schemaOf(terms_.shape, {}, {}).value, ++votes_) << 2 | 4;
   Cast slots(terms_.size);
   Cast cast;
   const auto places = std::make_shared<engine::Places>();
@@ -30,6 +31,16 @@ Ballots::Cast Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) 
   };
   engine::AllreduceRequest request{nullptr, shape};
   request.places = places;
+  if (!run(std::move(request)).error) return cast;
+  if (mismatched()) {
+    last_.error.mine = describe(terms_.shape);
+    last_.error.text = "the ranks compared their calls in an all-gather before this rank's " +
+                       last_.error.mine + ": " + last_.error.text;
+  }
+  return {};
+}
+
+const engine::Completion& Ballots::run(engine::AllreduceRequest request) {
   request.expendable = terms_.expendable;
   const auto ended = std::make_shared<std::promise<engine::Completion>>();
   auto end = ended->get_future();
@@ -37,14 +48,9 @@ Ballots::Cast Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) 
     ended->set_value(completion);
   }));
   last_ = end.get();  // the engine ends every collective within its timeout
-  if (!last_.error) return cast;
-  failed_ = true;
-  if (mismatched()) {
-    last_.error.mine = describe(terms_.shape);
-    last_.error.text = "the ranks compared their calls in an all-gather before this rank's " +
-                       last_.error.mine + ": " + last_.error.text;
-  }
-  return {};
+  // A lost slice of a host's sum is made up for by another round.
+  failed_ = failed_ || (last_.error && last_.error.kind != fault::ErrorKind::peer_failed);
+  return last_;
 }
 
 bool Ballots::mismatched() const {

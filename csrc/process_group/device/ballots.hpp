@@ -31,6 +31,9 @@ class Ballots {
   // Returns the ballots of the ranks that took part, or none after an error.
   Cast exchange(fault::HostBallot mine, const Relabel& relabel = {});
 
+  // Submits a collective between two votes and waits for it. Its end becomes last().
+  const engine::Completion& run(engine::AllreduceRequest request);
+
   engine::Group& group() const { return group_; }
   const engine::Completion& last() const { return last_; }
   // The ranks made different calls, so the all-reduce must end with last().

@@ -13,6 +13,7 @@ constexpr int kRelaxed = 2;  // cudaStreamCaptureModeRelaxed
 // In the runtime that torch has loaded: this library is not linked with CUDA, so that one build
 // runs with and without it.
 void* runtimeSymbol(const char* name) {
+  if (void* symbol = dlsym(RTLD_DEFAULT, name)) return symbol;
   for (const char* major : {"14", "13", "12", "11.0"}) {
     const std::string file = std::string("libcudart.so.") + major;
     if (void* library = dlopen(file.c_str(), RTLD_NOLOAD | RTLD_LAZY)) {
@@ -26,15 +27,11 @@ void* runtimeSymbol(const char* name) {
 
 }  // namespace
 
-RelaxedCapture::RelaxedCapture(c10::DeviceType type) {
-  if (type != c10::DeviceType::CUDA) return;
-  exchange_ = reinterpret_cast<Exchange>(runtimeSymbol("cudaThreadExchangeStreamCaptureMode"));
-  before_ = kRelaxed;
-  if (exchange_ != nullptr) exchange_(&before_);
-}
-
-RelaxedCapture::~RelaxedCapture() {
-  if (exchange_ != nullptr) exchange_(&before_);
+void relaxCapture() {
+  static const auto exchange =
+      reinterpret_cast<int (*)(int*)>(runtimeSymbol("cudaThreadExchangeStreamCaptureMode"));
+  int mode = kRelaxed;
+  if (exchange != nullptr) exchange(&mode);
 }
 
 bool isCudaStreamCapturing(void* stream) {

@@ -1,7 +1,6 @@
 #include "process_group/device/communicator.hpp"
 
 #include <c10/core/StreamGuard.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/core/thread_pool.h>
 #include <pthread.h>
 
@@ -9,18 +8,19 @@
 #include <mutex>
 #include <thread>
 
-#include "process_group/device/capture_mode.hpp"
-#include "process_group/device/stream_lease.hpp"
+#include "process_group/device/streams.hpp"
 
 namespace papilio::pg {
 
 struct Communicator::State {
+  static constexpr std::int64_t kLargestSelfTest = 8 << 20;  // elements; DDP's buckets have fewer
+
   explicit State(c10::Device place) : device(place) {}
 
   std::shared_future<void> post(std::function<void()> job) {
     const auto task = std::make_shared<std::packaged_task<void()>>([this, job = std::move(job)] {
-      c10::impl::VirtualGuardImpl(device.type()).setDevice(device);
-      const RelaxedCapture relaxed(device.type());
+      adoptDevice(device);
+      const c10::StreamGuard guard(inboundStream(device));
       job();
     });
     auto future = task->get_future().share();
@@ -28,29 +28,58 @@ struct Communicator::State {
     return future;
   }
 
-  void connect(const Make& make, std::int64_t numel) {
+  void connect(const Make& make, std::int64_t numel, Duration limit) {
     auto made = make();
     {
       std::lock_guard lock(mutex);
       backend = std::move(made);
     }
-    lease = leaseStream(device);
-    const c10::StreamGuard guard(lease->stream);
     // NCCL connects each algorithm at its first use, which may take longer than a sum is allowed.
-    for (; numel >= 1024; numel /= 8) {
-      allreduce(at::zeros({numel}, at::TensorOptions(device).dtype(at::kFloat)));
-    }
+    for (numel = std::min(numel, kLargestSelfTest); numel >= 1024; numel /= 8)
+      selfTest(numel, limit);
   }
 
-  void allreduce(const at::Tensor& values) {
+  // Broken peer-to-peer access between GPUs hangs, or gives wrong values without an error.
+  void selfTest(std::int64_t numel, Duration limit) {
+    const int size = backend->getSize();
+    const at::Tensor pattern = at::arange(numel, at::TensorOptions(device).dtype(at::kInt))
+                                   .bitwise_and_(255)
+                                   .to(at::kFloat);
+    const at::Tensor values = pattern + backend->getRank();
+    const auto work = launch(values);
+    // A kernel that hangs can block the CUDA calls of this thread and of the program.
+    std::promise<void> finished;
+    auto hung = std::async(std::launch::async, [this, limit, end = finished.get_future()] {
+      if (end.wait_for(limit) == std::future_status::ready) return false;
+      closed = true;
+      abortOnce();
+      return true;
+    });
+    std::exception_ptr error;
+    try {
+      await(*work);
+    } catch (const std::exception&) {
+      error = std::current_exception();
+    }
+    finished.set_value();
+    TORCH_CHECK(!hung.get(), "a sum of its self-test did not end within ", toSeconds(limit), " s");
+    if (error) std::rethrow_exception(error);
+    TORCH_CHECK(values.equal(pattern.mul_(size).add_(size * (size - 1) / 2)),
+                "its self-test gave a wrong sum");
+  }
+
+  c10::intrusive_ptr<c10d::Work> launch(const at::Tensor& values) {
     TORCH_CHECK(!closed, "the communicator was closed");
     in_use = {values};
-    const auto work = backend->allreduce(in_use);
-    while (!work->isCompleted()) {
+    return backend->allreduce(in_use);
+  }
+
+  void await(c10d::Work& work) {
+    while (!work.isCompleted()) {
       TORCH_CHECK(!closed, "the communicator was closed");
       std::this_thread::sleep_for(std::chrono::microseconds(20));
     }
-    work->wait();  // throws its error, or orders the current stream after it
+    work.wait();  // throws its error, or orders the current stream after it
     in_use.clear();
   }
 
@@ -58,10 +87,21 @@ struct Communicator::State {
     std::lock_guard lock(mutex);
     if (!backend || std::exchange(aborted, true)) return;
     try {
-      c10::impl::VirtualGuardImpl(device.type()).setDevice(device);
+      adoptDevice(device);
       backend->abort();
     } catch (const std::exception& error) {
       stuck = true;
+      TORCH_WARN("papilio: host_backend could not be shut down: ", error.what());
+    }
+  }
+
+  // torch warns of an aborted backend that is not shut down, and at more length if that finds an
+  // unfinished sum.
+  void finalize() {
+    if (!backend || stuck || !in_use.empty()) return;
+    try {
+      backend->shutdown();
+    } catch (const std::exception& error) {
       TORCH_WARN("papilio: host_backend could not be shut down: ", error.what());
     }
   }
@@ -70,10 +110,10 @@ struct Communicator::State {
     abortOnce();  // releases a worker that is blocked in the backend
     worker.reset();
     abortOnce();  // the worker may have been creating the backend
+    finalize();
     backend.reset();
     if (stuck) new std::vector<at::Tensor>(in_use);  // the device may still write to it
     in_use.clear();
-    if (lease) returnStream(*lease);
     ended.set_value();
   }
 
@@ -84,16 +124,16 @@ struct Communicator::State {
   bool aborted = false;
   bool stuck = false;              // the abort failed
   std::vector<at::Tensor> in_use;  // an unfinished sum writes here until the abort
-  std::optional<StreamLease> lease;
   std::promise<void> ended;
   std::optional<c10::ThreadPool> worker;
 };
 
-Communicator::Communicator(Make make, c10::Device device, std::int64_t numel)
+Communicator::Communicator(Make make, c10::Device device, std::int64_t numel, Duration limit)
     : state_(std::make_unique<State>(device)), ended_(state_->ended.get_future()) {
   state_->worker.emplace(1, -1, [] { pthread_setname_np(pthread_self(), "papilio-nccl"); });
-  started_ = state_->post(
-      [state = state_.get(), make = std::move(make), numel] { state->connect(make, numel); });
+  started_ = state_->post([state = state_.get(), make = std::move(make), numel, limit] {
+    state->connect(make, numel, limit);
+  });
 }
 
 Communicator::~Communicator() {
@@ -103,11 +143,9 @@ Communicator::~Communicator() {
 
 c10::Device Communicator::device() const { return state_->device; }
 
-std::shared_future<void> Communicator::sum(at::Tensor values, c10::Stream stream) {
-  return state_->post([state = state_.get(), values = std::move(values), stream] {
-    const c10::StreamGuard guard(stream);
-    state->allreduce(values);
-  });
+std::shared_future<void> Communicator::sum(at::Tensor values) {
+  return state_->post(
+      [state = state_.get(), values = std::move(values)] { state->await(*state->launch(values)); });
 }
 
 }  // namespace papilio::pg

@@ -9,6 +9,8 @@
 #include <future>
 #include <memory>
 
+#include "core/time.hpp"
+
 namespace papilio::pg {
 
 class Communicator {
@@ -16,16 +18,16 @@ class Communicator {
   // Runs with the communicator's device as the current one. May take the GIL, block and throw.
   using Make = std::function<c10::intrusive_ptr<c10d::Backend>()>;
 
-  // Starts to connect, in preparation for tensors of up to `numel` elements.
-  Communicator(Make make, c10::Device device, std::int64_t numel);
+  // Starts to connect, and to test sums of up to `numel` elements, each within `limit`.
+  Communicator(Make make, c10::Device device, std::int64_t numel, Duration limit);
   ~Communicator();  // aborts the backend
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;
 
   c10::Device device() const;
   const std::shared_future<void>& started() const { return started_; }
-  // Sums in place. When the future is ready, work that is enqueued on `stream` sees the result.
-  std::shared_future<void> sum(at::Tensor values, c10::Stream stream);
+  // Sums in place, after the work in the device's inbound stream.
+  std::shared_future<void> sum(at::Tensor values);
   // Becomes ready when the backend has ended, after this object's destruction.
   const std::shared_future<void>& ended() const { return ended_; }
 

@@ -1,91 +1,66 @@
-// One collective on tensors of a device, as the device sees it. Its stream runs:
-//
-//   caller's stream --event--> copies to the host --ready-->   when it is issued
-//   [gate] --> copies back --done-->                           when it is over, or somebody waits
-//
-// Whoever waits before it is over gets the second part at once, behind a gate: a kernel of torch's
-// that spins until the host opens it. Nothing has to be enqueued for that stream later, so a thread
-// of the program that waits for the device inside of CUDA holds nothing up. Who does not wait costs
-// no gate. A stream of its own lets a collective that ends early pass one issued before it.
+// The device's part of one collective (docs/adr/0013). Papilio's threads wait for the program's
+// work, copy the inputs to the host, and copy the outputs back before the collective completes.
+// They wait for each copy, so no stream ever waits for the host. A fault of the device ends the
+// process.
 #pragma once
 
 #include <ATen/ATen.h>
 #include <c10/core/Event.h>
-#include <c10/core/Stream.h>
 
 #include <atomic>
+#include <chrono>
 #include <functional>
 #include <memory>
 #include <mutex>
-#include <vector>
 
 #include "process_group/device/staged.hpp"
-#include "process_group/device/stream_lease.hpp"
-
-namespace c10d::cuda {
-class StreamBlock;
-}
+#include "process_group/device/watchdog.hpp"
 
 namespace papilio::pg {
 
-// A gate can hold up any work that is enqueued after it, because streams share hardware queues.
-// The paths that enqueue work while a collective runs therefore disable gates in the whole process.
-void disableGates();
+// When a collective of this process last stopped waiting for the program's work on a device. The
+// time before that was not spent waiting for peers.
+std::atomic<std::chrono::steady_clock::time_point>& deviceCaughtUp();
 
 class DeviceOp {
  public:
-  using Prepare = std::function<void()>;
+  // The collective follows the work that is in the caller's current stream now.
+  DeviceOp(Staged staged, std::shared_ptr<Watchdog> watchdog, Duration limit);
 
-  // Enqueues the first part behind the caller's current stream. `prepare`, if given, replaces the
-  // copies to the host. It and `keep` live as long as this.
-  DeviceOp(Staged staged, std::vector<at::Tensor> keep, StreamLease lease, Prepare prepare);
-  ~DeviceOp();
-  DeviceOp(const DeviceOp&) = delete;
-  DeviceOp& operator=(const DeviceOp&) = delete;
+  c10::Device device() const { return device_; }
+  Staged& staged() { return staged_; }
 
-  const StreamLease& lease() const { return lease_; }
-  const c10::Stream& stream() const { return lease_.stream; }
-  std::uint64_t bytes() const { return staged_.bytes(); }
-  // If false, the caller must wait for the end of the collective before follow().
-  bool mayGate() const { return may_gate_; }
+  // Makes the device that of the calling thread, which must be one of Papilio's.
+  void adopt() const;
 
-  // The device has finished the first part. For the device thread, as are the next two, of which
-  // one follows a `prepare`.
-  bool ready() const { return ready_.query(); }
-  // Copies `sum`, or the input if that is undefined, to host memory. Throws if `give_up` ends the
-  // wait for the copy.
-  void stage(const at::Tensor& sum, const std::function<bool()>& give_up);
-  // The output will be copied from this device tensor.
+  // The device thread calls these. Returns false if `give_up` has ended the wait.
+  bool awaitInputs(const std::function<bool()>& give_up);
+  void copyIn();
+  // Runs `enqueue` with Papilio's inbound stream as the current one, and waits for that stream.
+  void run(const char* what, const std::function<void()>& enqueue);
+  // Writes the output of an all-reduce from a tensor on the device, not from host memory.
   void deliver(const at::Tensor& result);
+  // The host memory of an all-reduce holds the result, although copyIn() has not run.
+  void markStaged() { staged_out_ = true; }
 
-  // The outputs are in the memory of the device; nothing uses tensors or host memory any more.
-  bool done() const { return second_part_ && done_.query(); }
-  // What the current stream of the calling thread gets from now on begins after that. If the
-  // collective has not ended and there can be no gate, the outputs are never written.
-  void follow();
-  // The engine's thread: it ended well, host memory holds the result. Never waits.
-  void onEnded();
-  // Afterwards and however it ended: other threads.
-  void finish(bool good);
+  // A callback thread calls it at the end. It writes the outputs, and releases the host memory.
+  void finish(bool succeeded);
+  // Runs `complete` with an idle stream as the current one.
+  void publish(const std::function<void()>& complete);
+  // The caller has stopped waiting, so the outputs must stay as they are.
+  void abandon();
 
  private:
-  void enqueueSecondPart();
+  void write(const std::function<void()>& enqueue);
 
-  const Staged staged_;
-  const std::vector<at::Tensor> keep_;
-  const StreamLease lease_;
-  const Prepare prepare_;
-  const bool may_gate_;
-  c10::Event ready_;
-  c10::Event done_;
-  std::mutex mutex_;  // held while work is enqueued; not by onEnded()
-  at::Tensor result_;
-  std::unique_ptr<c10d::cuda::StreamBlock> gate_;
-  std::atomic<c10d::cuda::StreamBlock*> closed_{nullptr};  // gate_, for onEnded()
-  std::atomic<bool> ended_{false};                         // host memory does not change any more
-  std::atomic<bool> writes_;                               // the second part copies the outputs
-  std::once_flag failed_;
-  std::atomic<bool> second_part_{false};
+  const c10::Device device_;
+  Staged staged_;
+  const std::shared_ptr<Watchdog> watchdog_;
+  const Duration limit_;
+  c10::Event issued_;
+  bool staged_out_ = false;  // the outputs come from host memory
+  std::mutex writing_;
+  bool abandoned_ = false;  // guarded by writing_
 };
 
 }  // namespace papilio::pg

@@ -1,167 +1,160 @@
 #include "process_group/device/host_backend.hpp"
 
-#include <c10/core/StreamGuard.h>
-#include <c10/util/Exception.h>
-
 #include <algorithm>
+#include <atomic>
+#include <mutex>
 
+#include "core/hash.hpp"
 #include "core/kinds.hpp"
+#include "process_group/device/gpu_hooks.hpp"
 
 namespace papilio::pg {
 
 namespace {
 
-using Step = fault::HostPlan::Step;
-
-constexpr Duration kStartLimit = 120s;  // nothing waits for a start, so this can be generous
-constexpr Duration kShutdownLimit = 5s;
-constexpr Duration kPeerCheckPeriod = 20ms;
-
-Time now() { return Time{std::chrono::steady_clock::now().time_since_epoch()}; }
-
-// A banned rank still takes part in collectives, whereas a suspect one has been evicted.
-ContributorSet liveRanks(engine::Group& group) {
-  using enum fault::PeerState;
-  ContributorSet out;
-  for (const auto& peer : group.peers()) {
-    if (peer.state == live || peer.state == blacklisted || peer.state == self)
-      out.insert(peer.rank);
-  }
-  return out;
-}
-
-fault::ReportChunk chunkOf(const fault::HostPlan& plan, const RoundShape& shape) {
-  return {0, shape.numel, fault::Source::reduced, plan.ranks, plan.weight};
-}
+// Two communicators can block each other if the ranks launch them in different orders. A group
+// whose turn it is not therefore stages its tensor.
+std::mutex nccl_turn;
 
 }  // namespace
 
-HostSum HostBackend::newSum(const at::Tensor& tensor) const {
-  return {tensor, config_.options.weight, config_.options.nonfinite == fault::NonFinite::drop};
+HostBackend::HostBackend(Config config)
+    : config_(std::move(config)),
+      me_(config_.link.me),
+      local_(config_.hosts.with(me_)),
+      only_host_(local_.count() + config_.hosts.absent.count() == size()),
+      link_(config_.link) {}
+
+std::uint64_t HostBackend::identify(c10::Device device) const {
+  const bool usable = device.is_cuda() && local_.count() > 1;
+  return usable ? gpuHooks().identify(config_.link.name, device) : 0;
 }
 
-bool HostBackend::run(const HostSum& sum, Ballots& ballots, DeviceOp& op,
-                      engine::AllreduceRequest& request) {
+bool HostBackend::skipsVote() {
+  if (schedule_.due()) return false;
+  schedule_.skip();
+  return true;
+}
+
+std::optional<engine::Completion> HostBackend::run(const Call& call) {
+  if (skipsVote()) return std::nullopt;
+  Ballots& ballots = call.ballots;
   engine::Group& group = ballots.group();
-  const RoundShape& shape = request.shape;
-  largest_ = std::max(largest_, sum.values().numel());
-  const auto plan = fault::planHostSum(ballots.exchange(prepareBallot(sum, group)), config_.local);
+  std::unique_lock turn(nccl_turn, std::try_to_lock);
+  std::optional<HostSum> sum;
+  const auto cast = ballots.exchange(firstBallot(call, sum, turn.owns_lock()));
+  // After an error, this rank guesses that the others decide as they did before.
+  worth_ = cast.empty() ? worth_.value_or(call.op != nullptr)
+                        : fault::isWorthVoting(cast, config_.hosts);
+  schedule_.onVote(*worth_);
+  sayIfShared(cast);
+  const auto plan = fault::planHostSum(cast, local_);
   // A live rank that has not voted has timed out, and expects the staged all-reduce to follow.
-  const auto absent = config_.local - plan.ranks;
-  const bool all_voted =
-      plan.ranks.contains(config_.me) && (absent.empty() || (absent & liveRanks(group)).empty());
-  at::Tensor result;
-  if (all_voted) {
-    if (plan.step == Step::close) communicator_.reset();
-    if (plan.step == Step::start) start(plan.ranks, ballots.last().seq, sum.values().device());
-    if (plan.step == Step::sum) result = reduce(sum, plan, shape, group, op.stream());
-  }
+  const auto absent = local_ - plan.ranks;
+  const bool follows = plan.ranks.contains(me_) &&
+                       std::ranges::all_of(cast, &fault::HostBallot::on_device) &&
+                       (absent.empty() || (absent & liveRanks(group)).empty());
+  if (follows) link_.follow(plan, ballots.last().seq, call.op->staged().onDevice());
+  if (!*worth_ || call.op == nullptr) return std::nullopt;
 
-  bool confirmed = false;
-  ballots.exchange({.yes = result.defined()}, [&](const auto& cast, fault::Report& report) {
-    confirmed = result.defined() && fault::confirmsHostSum(cast, plan);
-    if (!confirmed || !config_.only_host) return;
-    report.shape = shape;
-    report.nbytes = result.nbytes();
-    report.chunks = {chunkOf(plan, shape)};
-    report.algorithm = Algorithm::host_backend;
-  });
-  if (confirmed && config_.only_host) {
-    op.deliver(result);
-    return true;
-  }
-  const auto error = ballots.last().error.kind;
-  if (result.defined() &&
-      (error == fault::ErrorKind::deadline_exceeded || error == fault::ErrorKind::aborted)) {
-    group.abort("a call timed out or was aborted while the ranks confirmed a sum by " +
-                config_.name + ", so this rank cannot know how the others continued");
-  }
-  if (confirmed) {
-    request.share = fault::HostShare{{chunkOf(plan, shape)}, {}};
-  } else {
-    request.algorithm = config_.only_host ? Algorithm::butterfly : Algorithm::hierarchical;
-  }
-  const Time limit = now() + config_.options.timeout;
-  op.stage(confirmed ? result : at::Tensor(), [&] { return group.aborted() || now() > limit; });
-  return false;
+  const bool summed =
+      follows && plan.step == fault::HostPlan::Step::sum && link_.sum(sum->values(), group);
+  const bool confirmed = confirm(call, plan, summed);
+  if (!confirmed && turn.owns_lock()) turn.unlock();
+  if (!only_host_) return betweenHosts(call, plan, confirmed ? &*sum : nullptr);
+  if (!confirmed) return std::nullopt;
+  sum->scale(timesMean(call.request.shape, size()), plan.weight);
+  sum->deliver();
+  return ballots.last();
 }
 
-fault::HostBallot HostBackend::prepareBallot(const HostSum& sum, engine::Group& group) {
-  fault::HostBallot ballot{.weight = config_.options.weight};
+fault::HostBallot HostBackend::firstBallot(const Call& call, std::optional<HostSum>& sum,
+                                           bool has_turn) {
+  const fault::GroupOptions& options = config_.options;
+  engine::Group& group = call.ballots.group();
+  fault::HostBallot ballot{.weight = options.weight, .gpu = call.gpu};
+  if (call.op == nullptr) return ballot;
+  ballot.on_device = 1;
+  link_.describe(ballot, call.op->device(), group);
   ballot.yes =
-      pollStarted() && communicator_->device() == sum.values().device() && !sum.foundNonFinite();
-  ballot.communicator = communicator_ ? started_by_.value : 0;
-  ballot.connected = connected_;
-  ballot.may_start = backoff_.allows(now());
+      ballot.yes && ballot.gpu != 0 && has_turn && !call.recorded &&
+      sum.emplace(*call.op).prepare(options.weight, options.nonfinite == fault::NonFinite::drop);
   for (const auto& ban : group.blacklist()) ballot.banned.insert(ban.entry.rank);
   return ballot;
 }
 
-bool HostBackend::pollStarted() {
-  if (!communicator_) return false;
-  try {
-    if (communicator_->started().wait_for(0s) == std::future_status::ready) {
-      communicator_->started().get();
-      return true;
-    }
-    TORCH_CHECK(now() < started_at_ + kStartLimit, "it did not start within ",
-                toSeconds(kStartLimit), " s");
-  } catch (const std::exception& error) {
-    fail(error.what());
+// On a single host, a successful second vote stands for the all-reduce in the report history.
+bool HostBackend::confirm(const Call& call, const fault::HostPlan& plan, bool summed) {
+  const RoundShape& shape = call.request.shape;
+  bool confirmed = false;
+  call.ballots.exchange({.yes = summed}, [&](const auto& cast, fault::Report& report) {
+    confirmed = summed && fault::confirmsHostSum(cast, plan);
+    if (!confirmed || !only_host_) return;
+    report.shape = shape;
+    report.nbytes = shape.numel * elementSize(shape.dtype);
+    report.chunks = {{0, shape.numel, fault::Source::reduced, plan.ranks, plan.weight}};
+    report.algorithm = Algorithm::host_backend;
+  });
+  if (summed && only_host_) abortIfUnsure(call.ballots);
+  return confirmed;
+}
+
+// Each rank brings its slices of the host's sum into the round, and the backend gathers the result.
+// If a slice is lost, all ranks repeat the all-reduce from their inputs.
+std::optional<engine::Completion> HostBackend::betweenHosts(const Call& call,
+                                                            const fault::HostPlan& plan,
+                                                            HostSum* sum) {
+  Ballots& ballots = call.ballots;
+  if (ballots.mismatched()) return std::nullopt;
+  engine::AllreduceRequest round = call.request;
+  if (sum != nullptr) {
+    RoundShape coded = round.shape;
+    if (coded.codec == Codec::raw) coded.codec = config_.options.codec;
+    const auto layout = Layout::of(coded, size(), {}, config_.hosts.absent, config_.options.near);
+    round.share = fault::sliceOfHostSum(plan, me_, layout, config_.hosts);
+    round.algorithm = Algorithm::host_backend;
+    sum->scale(1.0, fault::combinedIsSum(coded.dtype) ? 1.0 : plan.weight);
+    sum->stage(round.share->ranges);
+  } else {
+    call.op->copyIn();
   }
-  return false;
-}
+  round.data = call.op->staged().onHost().data_ptr();
+  const engine::Completion ended = ballots.run(round);
+  const bool lost = sum != nullptr && (ended.error || !fault::containsHostSum(ended.report, plan));
+  const bool gathered =
+      sum != nullptr && !lost && link_.sum(sum->spread(round.share->ranges), ballots.group());
 
-void HostBackend::start(const ContributorSet& ranks, Seq vote, c10::Device device) {
-  started_by_ = vote;
-  started_at_ = now();
-  connected_ = ranks;
-  const auto rank = static_cast<int>((ranks & ContributorSet::firstN(config_.me.value)).count());
-  communicator_.emplace(
-      [make = config_.make, name = config_.name,
-       key = config_.key + "-" + std::to_string(vote.value), rank,
-       size = static_cast<int>(ranks.count())] { return make(name, key, rank, size); },
-      device, largest_);
-}
-
-at::Tensor HostBackend::reduce(const HostSum& sum, const fault::HostPlan& plan,
-                               const RoundShape& shape, engine::Group& group, c10::Stream stream) {
-  // The sum must end before ranks that wait in the second vote consider this one late.
-  const Duration limit = config_.options.patience / 2;
-  const Time deadline = now() + limit;
-  try {
-    TORCH_CHECK(communicator_, "this rank has no communicator");
-    const auto summed = communicator_->sum(sum.values(), stream);
-    while (summed.wait_for(kPeerCheckPeriod) != std::future_status::ready) {
-      TORCH_CHECK(!group.aborted(), "the group has ended");
-      const auto lost = plan.ranks - liveRanks(group);
-      TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
-      TORCH_CHECK(now() < deadline, "a sum took more than half of patience (", toSeconds(limit),
-                  " s); raise patience if no rank was frozen");
-    }
-    summed.get();
-    const c10::StreamGuard guard(stream);
-    if (config_.only_host) return sum.scale(timesMean(shape, config_.size), plan.weight);
-    return sum.scale(1.0, fault::combinedIsSum(shape.dtype) ? 1.0 : plan.weight);
-  } catch (const std::exception& error) {
-    fail(error.what());
-    return {};
+  const auto cast = ballots.exchange({.yes = gathered, .lost = lost});
+  if (sum != nullptr) abortIfUnsure(ballots);
+  const bool evicted = ballots.last().error.kind == fault::ErrorKind::evicted;
+  if (lost || evicted || std::ranges::any_of(cast, &fault::HostBallot::lost)) {
+    // A rank that does not know of the repetition must not mistake it for its next call.
+    call.request.shape.fingerprint = hashCombine(round.shape.fingerprint, 1) | 1;
+    return std::nullopt;
   }
+  if (gathered && fault::confirmsHostSum(cast, plan)) {
+    sum->deliver();
+  } else {
+    call.op->markStaged();  // every rank has received the whole result
+  }
+  return ended;
 }
 
-void HostBackend::fail(const std::string& why) {
-  communicator_.reset();
-  backoff_.onFailure(now());
-  TORCH_WARN("papilio: rank ", config_.me.value, ": ", config_.name,
-             " between the ranks of this host failed: ", why.substr(0, why.find('\n')),
-             ". Tensors go through host memory until it has restarted");
+void HostBackend::abortIfUnsure(Ballots& ballots) const {
+  const auto error = ballots.last().error.kind;
+  if (error != fault::ErrorKind::deadline_exceeded && error != fault::ErrorKind::aborted) return;
+  ballots.group().abort(
+      "a call timed out or was aborted while the ranks confirmed a sum on their GPUs, so this rank "
+      "cannot know how the others continued");
 }
 
-void HostBackend::shutdown() {
-  if (!communicator_) return;
-  const auto ended = communicator_->ended();
-  communicator_.reset();
-  ended.wait_for(kShutdownLimit);
+void HostBackend::sayIfShared(const Ballots::Cast& cast) const {
+  static std::atomic<bool> said{false};
+  if (local_.ranks().front() != me_ || !fault::shareAGpu(cast, local_) || said.exchange(true))
+    return;
+  config_.link.warn(
+      "ranks of this host share a GPU, so their tensors go through host memory instead of NCCL; "
+      "give each rank its own GPU, or set host_backend='off' to silence this line");
 }
 
 }  // namespace papilio::pg

@@ -1,28 +1,38 @@
-// The buffers and arithmetic of one sum by the host backend. The backend works on a copy, so the
-// input is still intact if it fails. All device work is enqueued on the current stream.
+// The device memory and the arithmetic of one sum by the host backend. The backend works on a copy,
+// so the input is still intact if it fails.
 #pragma once
 
 #include <ATen/ATen.h>
+
+#include <vector>
+
+#include "fault/report.hpp"
+#include "process_group/device/device_op.hpp"
 
 namespace papilio::pg {
 
 class HostSum {
  public:
-  HostSum(const at::Tensor& input, float weight, bool scans);
+  using Slices = std::vector<fault::ReportChunk>;
 
-  void prepare() const;
-  // These are valid when the device has finished prepare().
+  explicit HostSum(DeviceOp& op) : op_(op), input_(op.staged().onDevice().detach()) {}
+
+  // Makes the copy. Returns false if there is no memory for it, or if `scans` finds NaN or Inf.
+  bool prepare(float weight, bool scans);
   const at::Tensor& values() const { return values_; }  // weighted, in float32 or float64
-  bool foundNonFinite() const { return finite_.defined() && !*finite_.const_data_ptr<bool>(); }
+  void scale(double times, double over);
+  void deliver() { op_.deliver(values_.view(input_.sizes())); }
 
-  // Returns values * times / over in the input's dtype. It overwrites the values.
-  at::Tensor scale(double times, double over) const;
+  // Between hosts. Only these slices of the values go to host memory.
+  void stage(const Slices& slices);
+  // Replaces the values by the bytes of these slices of the result, and zeros elsewhere. A sum of
+  // integers then gathers the result exactly; one of floats would lose the sign of a zero.
+  at::Tensor spread(const Slices& slices);
 
  private:
-  at::Tensor input_;
-  float weight_;
-  at::Tensor values_;
-  at::Tensor finite_;  // pinned; undefined unless the input is scanned
+  DeviceOp& op_;
+  const at::Tensor input_;
+  at::Tensor values_;  // flat
 };
 
 }  // namespace papilio::pg

@@ -5,9 +5,10 @@
 #include <c10/core/InferenceMode.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/Exception.h>
-#include <torch/csrc/distributed/c10d/cuda/StreamBlock.hpp>
 
-#include <cstring>
+#include <algorithm>
+
+#include "process_group/device/pinned_pool.hpp"
 #include "process_group/torch_compat.hpp"
 
 namespace papilio::pg {
@@ -36,9 +37,7 @@ void copyElements(const at::Tensor& from, const at::Tensor& to) {
 
 }  // namespace
 
-bool canHoldStreams(c10::DeviceType type) {
-  return c10d::cuda::StreamBlockRegistry()->Has(c10::DeviceTypeName(type));
-}
+bool isStageable(c10::DeviceType type) { return type == c10::kCUDA || type == c10::kPrivateUse1; }
 
 bool isPlain(const at::Tensor& tensor) {
   return tensor.is_contiguous() && !tensor.is_conj() && !tensor.is_neg();
@@ -64,17 +63,43 @@ at::Tensor Staged::add(const at::Tensor& tensor, bool in, bool out,
         {tensor, at::empty(tensor.sizes(), tensor.options().requires_grad(false)), in, out});
     return pairs_.back().host;
   }
-  const auto device = tensor.device();
+  requireDevice(tensor.device());
+  const c10::InferenceMode writable_by_other_threads(false);
+  auto host = place ? at::empty(tensor.sizes(), at::TensorOptions(*place).dtype(tensor.dtype()))
+                    : stagingMemoryFor(tensor);
+  pairs_.push_back({tensor, host, in, out});
+  return host;
+}
+
+void Staged::requireDevice(c10::Device device) {
   TORCH_CHECK_VALUE(!on_host_ && device_.value_or(device) == device,
                     "papilio: a collective with tensors on ",
                     on_host_ ? c10::Device(c10::kCPU) : *device_, " and on ", device,
                     "; move them to one device");
   if (!device_) requireNoCapture(device);
   device_ = device;
-  const auto options = tensor.options().requires_grad(false);
-  const auto where = place ? options.device(*place) : options.device(at::kCPU).pinned_memory(true);
-  pairs_.push_back({tensor, at::empty(tensor.sizes(), where), in, out});
-  return pairs_.back().host;
+}
+
+void Staged::inOutLater(const at::Tensor& tensor) {
+  requireApart(tensor);
+  requireDevice(tensor.device());
+  pairs_.push_back({tensor, {}, true, true});
+}
+
+const at::Tensor& Staged::onHost() {
+  Pair& pair = pairs_.front();
+  // Earlier calls soon return their memory, unless they wait for this one.
+  if (!pair.host.defined()) pair.host = stagingMemoryFor(pair.tensor, 2s);
+  return pair.host;
+}
+
+Staged::Tensors Staged::hostsOf(Tensors tensors) const {
+  for (at::Tensor& tensor : tensors) {
+    const auto replaces = [&](const Pair& pair) { return pair.tensor.is_same(tensor); };
+    const auto found = std::find_if(pairs_.rbegin(), pairs_.rend(), replaces);
+    if (found != pairs_.rend()) tensor = found->host;
+  }
+  return tensors;
 }
 
 Staged::Tensors Staged::in(const Tensors& tensors) {
@@ -93,12 +118,6 @@ void Staged::keepOutputs() {
   for (auto& pair : pairs_) pair.in = true;
 }
 
-std::uint64_t Staged::bytes() const {
-  std::uint64_t sum = 0;
-  for (const auto& pair : pairs_) sum += pair.host.nbytes();
-  return sum;
-}
-
 void Staged::copyIn() const {
   if (pairs_.empty()) return;
   const at::NoGradGuard no_grad;
@@ -113,12 +132,6 @@ void Staged::copyOut() const {
     // Those that were made in this mode take nothing outside of it.
     const c10::InferenceMode as_made(pair.tensor.is_inference());
     if (pair.out) copyElements(pair.host, pair.tensor);
-  }
-}
-
-void Staged::blank() const {
-  for (const auto& pair : pairs_) {
-    if (pair.host.is_cpu() && !pair.in) std::memset(pair.host.data_ptr(), 0, pair.host.nbytes());
   }
 }
 

@@ -1,7 +1,7 @@
 // Contiguous host memory in the place of other tensors: the engine reads and writes nothing else. A
-// contiguous CPU tensor stands for itself; any other one gets memory of its shape (pinned, for a
-// tensor on a device), filled before the collective and copied back after it. So elements meet by
-// their index, whatever strides each rank's tensor has. Nothing here waits for a device.
+// contiguous CPU tensor stands for itself; any other one gets memory of its shape (pinned_pool.hpp,
+// for a tensor on a device), filled before the collective and copied back after it. So elements
+// meet by their index, whatever strides each rank's tensor has. Nothing here waits for a device.
 #pragma once
 
 #include <ATen/ATen.h>
@@ -27,6 +27,9 @@ class Staged {
   at::Tensor inOutOn(c10::Device place, const at::Tensor& tensor) {
     return add(tensor, true, true, place);
   }
+  // As inOut() for the only tensor of a collective, but it gets its memory from onHost(). The host
+  // runs far ahead of a GPU, so most calls under way need none yet, and with NCCL they never do.
+  void inOutLater(const at::Tensor& tensor);
   Tensors in(const Tensors& tensors);
   Tensors out(const Tensors& tensors);
   // What is only written keeps its contents where the collective writes nothing.
@@ -38,16 +41,15 @@ class Staged {
   bool empty() const { return pairs_.empty(); }
   // Nullopt: all of it is on the CPU.
   std::optional<c10::Device> device() const { return device_; }
-  std::uint64_t bytes() const;
   // Of a collective with one tensor.
   const at::Tensor& onDevice() const { return pairs_.front().tensor; }
-  const at::Tensor& onHost() const { return pairs_.front().host; }
+  const at::Tensor& onHost();
+  // What the engine uses in the place of each of these; undefined where there is nothing yet.
+  Tensors hostsOf(Tensors tensors) const;
 
   // Enqueued on the current stream of the device, if there is one.
   void copyIn() const;
   void copyOut() const;
-  // Zeros in what is only written: after a failure it holds pieces, or memory of other tensors.
-  void blank() const;
 
  private:
   struct Pair {
@@ -58,6 +60,7 @@ class Staged {
   };
   at::Tensor add(const at::Tensor& tensor, bool in, bool out,
                  std::optional<c10::Device> place = std::nullopt);
+  void requireDevice(c10::Device device);
 
   std::vector<Pair> pairs_;
   std::optional<c10::Device> device_;
@@ -69,7 +72,7 @@ void requireApart(const at::Tensor& output);
 // Do its elements lie one after the other, as they are?
 bool isPlain(const at::Tensor& tensor);
 
-// Can streams of this type of device be held until the host says so? Needed for tensors there.
-bool canHoldStreams(c10::DeviceType type);
+// Whether Papilio can stage tensors of that type of device.
+bool isStageable(c10::DeviceType type);
 
 }  // namespace papilio::pg

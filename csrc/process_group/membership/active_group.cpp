@@ -12,29 +12,39 @@ namespace papilio::pg {
 
 namespace {
 
-// Returns null if the options name no backend, or if no host has two ranks.
-std::shared_ptr<HostBackend> hostBackendFor(const GroupSpec& spec,
+// Returns null if no host can have two ranks with GPUs. On the internet the links take far longer
+// than staging, and each vote would cost a round trip.
+std::shared_ptr<HostBackend> hostBackendFor(const Process& process, const GroupSpec& spec,
                                             const engine::GroupConfig& group) {
-  const std::string& name = spec.settings.host_backend;
-  if (name.empty() || name == "papilio" || !spec.listeners.make_host_backend) return nullptr;
-  if (!group.options.miners.empty()) return nullptr;
-  ContributorSet local;
-  std::uint64_t hash = hashCombine(group.id.value, group.view.value);
-  for (std::uint32_t r = 0; r < group.places.size(); ++r) {
-    if (group.places[r] != group.places[group.rank.value]) continue;
-    local.insert(Rank{r});
-    hash = hashCombine(hash, hashBytes(group.records[r]));
-  }
+  const Settings& settings = spec.settings;
+  const bool automatic = settings.host_backend == "auto" && settings.gpu_direct == "off" &&
+                         settings.hierarchy != "off";
+  if (!(automatic || settings.namesHostBackend()) || group.places.empty()) return nullptr;
+  if (!group.options.miners.empty() || group.options.internet) return nullptr;
+  fault::Hosts hosts{group.places, group.absent};
+  const ContributorSet local = hosts.with(group.rank);
   const bool only_host = local.count() > 1 && local.count() + group.absent.count() == group.size;
   if (!only_host && !group.options.hierarchical) return nullptr;
+  std::uint64_t hash = hashCombine(group.id.value, group.view.value);
+  for (const Rank rank : (ContributorSet::firstN(group.size) - group.absent).ranks()) {
+    if (!control::seesGpu(group.records[rank.value])) return nullptr;
+    if (local.contains(rank)) hash = hashCombine(hash, hashBytes(group.records[rank.value]));
+  }
+  const std::string where = "papilio[rank " + std::to_string(group.rank.value) + "/" +
+                            std::to_string(group.size) + " " + spec.name + "] ";
+  const auto warn = [log = process.log(), where](const std::string& line) {
+    log(engine::LogLevel::warn, where + line);
+  };
   return std::make_shared<HostBackend>(
-      HostBackend::Config{name, std::to_string(hash), group.rank, group.size, local, only_host,
-                          group.options, spec.listeners.make_host_backend});
+      HostBackend::Config{{settings.host_backend, std::to_string(hash), group.rank,
+                           group.options.patience, spec.listeners.make_host_backend, warn},
+                          std::move(hosts),
+                          group.options});
 }
 
 bool usesGpuDirect(const Settings& settings, const Meeting& met) {
   const bool wanted = settings.gpu_direct != "off" && settings.hierarchy != "host" &&
-                      settings.host_backend.empty() && settings.group.codec == Codec::raw &&
+                      !settings.namesHostBackend() && settings.group.codec == Codec::raw &&
                       met.view != ViewNumber{0} && !control::linkUseOf(met.records).any;
   for (std::uint32_t r = 0; r < met.records.size() && wanted; ++r) {
     if (met.absent.contains(Rank{r})) continue;
@@ -108,7 +118,7 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
   ActiveGroup out;
   out.internet = config.options.internet;
   out.ring = {rank.value, config.size};
-  out.host_backend = hostBackendFor(spec, config);
+  out.host_backend = hostBackendFor(process, spec, config);
   out.callbacks = process.sharedCallbacks();
   out.topology = {.ranks = config.size,
                   .shared_memory = config.options.near,
@@ -118,7 +128,6 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
                   .codec = settings.group.codec,
                   .weight = settings.group.weight};
   if (out.topology.gpu_direct) config.device = directWork;
-  if (out.topology.gpu_direct || out.topology.host_backend) disableGates();
   out.group = process.engine().createGroup(std::move(config));
   return out;
 }

@@ -25,7 +25,9 @@ std::chrono::milliseconds sane(std::chrono::milliseconds timeout) {
 // What all ranks have to agree on.
 std::string hierarchyFor(const Settings& settings) {
   std::string out = settings.hierarchy;
-  if (!settings.host_backend.empty()) out += "' and host_backend='" + settings.host_backend;
+  if (settings.host_backend != "auto") {
+    out += "' and host_backend='" + (settings.namesHostBackend() ? settings.host_backend : "off");
+  }
   if (settings.gpu_direct != "off") out += "' and gpu_direct='" + settings.gpu_direct;
   if (settings.group.mode == fault::Mode::bounded) out += "' and mode='bounded";
   if (settings.group.mode == fault::Mode::strict) out += "' and mode='strict";

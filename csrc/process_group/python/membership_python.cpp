@@ -4,7 +4,6 @@
 #include <pybind11/functional.h>
 #include <pybind11/stl.h>
 
-#include "core/checksum.hpp"
 #include "fault/membership/admission.hpp"
 #include "fault/membership/rules.hpp"
 
@@ -114,15 +113,6 @@ void recall(BackendPapilio& backend,
   std::vector<FirstResults::Entry> entries;
   for (const auto& [op, outputs] : results) entries.push_back({op, outputs});
   backend.firstResults().recall(std::move(entries));
-}
-
-// Checksum of a contiguous CPU tensor's bytes, continuing one.
-std::uint32_t checksum(const at::Tensor& tensor, std::uint32_t before) {
-  TORCH_CHECK_VALUE(tensor.is_contiguous() && tensor.device().is_cpu(),
-                    "papilio: a checksum needs a contiguous CPU tensor");
-  py::gil_scoped_release unlocked;
-  const auto* bytes = static_cast<const std::byte*>(tensor.const_data_ptr());
-  return papilio::checksum({bytes, tensor.nbytes()}, before);
 }
 
 Time momentAt(double seconds) { return Time{fromSeconds(seconds)}; }
@@ -258,7 +248,6 @@ void bindMembership(
       .def("_recall", &recall, py::arg("results"))
       .def("_recall_position", [](Backend& b) { return b.firstResults().recallPosition(); })
       .def("_withdraw", &Backend::withdraw, Unlocked());
-  backend.def_static("_checksum", &checksum, py::arg("tensor"), py::arg("before") = 0);
 }
 
 }  // namespace papilio::pg

@@ -18,6 +18,7 @@
 #include "process_group/python/links_python.hpp"
 #include "process_group/python/membership_python.hpp"
 #include "process_group/python/to_python.hpp"
+#include "process_group/python/training_python.hpp"
 #include "process_group/work/work_done.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 
@@ -48,6 +49,7 @@ void bindSettings(py::module_& m) {
                                                    : fault::Mode::bounded;
            })
       .def("set_patience", [](Settings& s, double v) { s.group.patience = fromSeconds(v); })
+      .def("set_gpu_timeout", [](Settings& s, double v) { s.gpu_timeout = fromSeconds(v); })
       .def("set_fallback_zero",
            [](Settings& s, bool zero) {
              s.group.fallback = zero ? fault::Fallback::zero : fault::Fallback::local;
@@ -284,6 +286,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   auto backend = bindBackend(m);
   bindMembership(backend);
   bindAverage(m, backend);
+  bindTraining(m, backend);
   bindLinks(m, backend);
   bindMembershipRules(m);
   m.def("seconds_waited", [] { return toSeconds(timeWaitedByThread()); });
@@ -327,9 +330,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
         py::call_guard<py::gil_scoped_release>());
   m.def("shutdown_all", &BackendPapilio::shutdownAll, py::call_guard<py::gil_scoped_release>());
   m.def("set_mode_override", [](int value) {
-    const int before = static_cast<int>(modeOverride());
-    modeOverride() = static_cast<ModeOverride>(value);
-    return before;
+    return static_cast<int>(exchangeModeOverride(static_cast<ModeOverride>(value)));
   });
 }
 

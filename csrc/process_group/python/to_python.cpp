@@ -46,6 +46,7 @@ py::dict toDict(const Settings& settings) {
   out["substitute"] = settings.substitute;
   out["hierarchy"] = settings.hierarchy;
   out["host_backend"] = settings.host_backend;
+  out["gpu_timeout"] = toSeconds(settings.gpu_timeout);
   out["report_history"] = settings.report_history;
   return out;
 }

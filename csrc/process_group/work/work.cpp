@@ -1,7 +1,6 @@
 #include "process_group/work/work.hpp"
 
 #include <ATen/core/ivalue_inl.h>
-#include <c10/core/StreamGuard.h>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 
 #include "process_group/interpreter.hpp"
@@ -22,7 +21,7 @@ c10d::WorkResult resultOf(const fault::RoundError& error) {
 
 std::vector<c10::Device> devicesOf(const std::shared_ptr<DeviceOp>& device) {
   if (!device) return {};
-  return {device->stream().device()};
+  return {device->device()};
 }
 
 }  // namespace
@@ -43,9 +42,7 @@ WorkPapilio::WorkPapilio(ErrorContext context, c10d::OpType type, const char* ti
       timed_(timed),
       number_(number),
       started_(WorkLedger::Clock::now()),
-      device_(std::move(device)) {
-  if (device_) makeFutures();  // they end on its stream
-}
+      device_(std::move(device)) {}
 
 WorkPapilio::~WorkPapilio() {
   if (!completed_) ledger_->close(nullptr);  // never submitted
@@ -56,6 +53,14 @@ void WorkPapilio::onIssued(std::shared_ptr<engine::Group> group, Seq seq, bool a
   group_ = std::move(group);
   seq_ = seq;
   if (awaits) stopWaiting(lock);
+}
+
+Duration WorkPapilio::timeLeft() const {
+  return std::max<Duration>(entry_.timeout - (WorkLedger::Clock::now() - started_), 1ms);
+}
+
+std::vector<at::Tensor> WorkPapilio::hosts() const {
+  return (device_ ? device_->staged() : copies_).hostsOf(outputs_);
 }
 
 std::uint64_t WorkPapilio::getSequencenumber() const {
@@ -72,14 +77,21 @@ engine::DoneFn WorkPapilio::completer(std::shared_ptr<CallbackThreads> callbacks
   auto end = [self, callbacks](const engine::Completion& completion) {
     WorkPapilio& work = **self;
     if (!work.complete(completion, *self)) return;  // `work` may be gone
-    callbacks->post([work = std::move(*self)] { work->publish(); });
+    callbacks->post([work = std::move(*self)] {
+      if (work->device_) work->device_->adopt();
+      work->publish();
+    });
   };
-  if (copies_.empty()) return end;
+  if (copies_.empty() && !device_) return end;
   // torch copies, so not on the progress thread; nobody hears of the end before.
   return [self, end, callbacks](const engine::Completion& completion) {
     (*self)->ended_.store(true);
     callbacks->post([self, end, completion] {
-      if (!completion.error) (*self)->copies_.copyOut();
+      if (const auto& device = (*self)->device_) {
+        device->finish(!completion.error);
+      } else if (!completion.error) {
+        (*self)->copies_.copyOut();
+      }
       end(completion);
     });
   };
@@ -108,8 +120,6 @@ bool WorkPapilio::complete(const engine::Completion& completion,
   seq_ = completion.seq;
   completed_ = true;
   ended_.store(true);
-  // Whoever sees the result finds its report.
-  if (device_ && !completion.error) device_->onEnded();
   const bool left = waiting_ > 0 && untold();
   if (left) unpublished_ = std::move(self);
   cv_.notify_all();
@@ -136,11 +146,10 @@ void WorkPapilio::takeFutures() {
 void WorkPapilio::completeFutures() {
   const auto& error = completion_->error;
   result_future_->markCompleted(c10::IValue(static_cast<std::int64_t>(resultOf(error))));
-  if (error) {
-    future_->setError(makeException(context_, seq_, error));
-  } else {
-    future_->markCompleted(c10::IValue(outputs_));
-  }
+  if (error) return future_->setError(makeException(context_, seq_, error));
+  if (!device_) return future_->markCompleted(c10::IValue(outputs_));
+  // The future's consumers follow the current stream, which must not be one of the program's.
+  device_->publish([this] { future_->markCompleted(c10::IValue(outputs_)); });
 }
 
 c10::intrusive_ptr<c10::ivalue::Future> WorkPapilio::getFuture() {
@@ -154,20 +163,6 @@ c10::intrusive_ptr<c10::ivalue::Future> WorkPapilio::getFutureResult() {
 }
 
 void WorkPapilio::publish() {
-  if (!device_) return settle();
-  const bool good = !completion_->error;  // it does not change any more
-  std::unique_lock lock(mutex_);
-  const bool unseen = !good && followed_;
-  lock.unlock();
-  // Before the stream goes on: who has seen its end is told by the next collective for sure.
-  if (unseen) ledger_->failedUnseen({key_, context_, seq_, completion_->error});
-  device_->finish(good);
-  // Whoever waits for the future continues after what is in the current stream now.
-  const c10::StreamGuard guard(device_->stream());
-  settle();
-}
-
-void WorkPapilio::settle() {
   endRecording();
   inputs_.clear();
   copies_ = {};
@@ -185,7 +180,7 @@ void WorkPapilio::settle() {
 
 bool WorkPapilio::isCompleted() {
   std::unique_lock lock(mutex_);
-  if (!completed_ || (device_ && !completion_->error && !device_->done())) return false;
+  if (!completed_) return false;
   lock.unlock();
   endRecording();
   return true;
@@ -193,7 +188,7 @@ bool WorkPapilio::isCompleted() {
 
 bool WorkPapilio::isSuccess() const {
   std::lock_guard lock(mutex_);
-  return completed_ && !completion_->error && (!device_ || device_->done());
+  return completed_ && !completion_->error;
 }
 
 std::exception_ptr WorkPapilio::exception() const {
@@ -201,7 +196,6 @@ std::exception_ptr WorkPapilio::exception() const {
   if (!completed_ || !completion_->error) return nullptr;
   const auto error = completion_->error;
   lock.unlock();
-  ledger_->seen(key_);
   return makeException(context_, seq_, error);
 }
 
@@ -224,47 +218,21 @@ Duration& timeWaitedByThread() {
 }
 
 bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
-  // Who calls these two asks for something that only the host can know.
-  const auto type = retrieveOpType();
-  const bool for_host =
-      type == c10d::OpType::BARRIER || type == c10d::OpType::RECVANYSOURCE || timeout != kNoTimeout;
-  const bool on_stream = device_ && !for_host;
-  if (on_stream && followOnDevice()) {
-    synchronize();
-    return true;
-  }
-  const auto began = std::chrono::steady_clock::now();
+  auto began = std::chrono::steady_clock::now();
   const auto error = waitOnHost(timeout);
+  if (device_) began = std::max(began, deviceCaughtUp().load());
   timeWaitedByThread() += std::chrono::steady_clock::now() - began;
   endRecording();
-  // Without a gate, follow() would take a failure that is not published yet for a running call.
-  if (device_ && error && ended_ && !device_->mayGate()) device_->finish(false);
-  if (device_) device_->follow();
   synchronize();
-  if (error) {
-    ledger_->seen(key_);
-    std::rethrow_exception(makeException(context_, seq_, error));
-  }
-  return true;
+  if (!error) return true;
+  if (device_) device_->abandon();
+  std::rethrow_exception(makeException(context_, seq_, error));
 }
 
 void WorkPapilio::blockCurrentStream() {
   if (!device_) return Work::blockCurrentStream();
-  if (followOnDevice()) return;
   const InterpreterRelease unlocked;
   wait();
-}
-
-// False: the caller has to wait, or it has failed already and wait() says so.
-bool WorkPapilio::followOnDevice() {
-  if (!device_->mayGate()) return false;
-  std::unique_lock lock(mutex_);
-  if (completed_ && completion_->error) return false;
-  followed_ = true;
-  lock.unlock();
-  endRecording();
-  device_->follow();
-  return true;
 }
 
 fault::RoundError WorkPapilio::waitOnHost(std::chrono::milliseconds timeout) {

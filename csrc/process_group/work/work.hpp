@@ -44,6 +44,10 @@ class WorkPapilio final : public compat::Work {
   void onIssued(std::shared_ptr<engine::Group> group, Seq seq, bool awaits);
   // With the extensions of the timeout that are in force.
   std::chrono::milliseconds timeout() const { return entry_.timeout; }
+  // What is left of it since the call was issued.
+  Duration timeLeft() const;
+  // What the engine writes in the place of the outputs.
+  std::vector<at::Tensor> hosts() const;
   // For Group::submit(): hands a completion to this work. Holds a reference until it ran.
   engine::DoneFn completer(std::shared_ptr<CallbackThreads> callbacks);
 
@@ -53,9 +57,7 @@ class WorkPapilio final : public compat::Work {
   std::vector<at::Tensor> result() override { return outputs_; }
   // kNoTimeout: the collective's own timeout. After an explicit timeout the collective is ended
   // with DeadlineExceeded and that is thrown.
-  // On a device the current stream waits, not the caller, unless a timeout is given, it is a
-  // barrier, it receives from any source, or it may not use a gate. A collective that fails after
-  // that is reported by the next one that is issued.
+  // It blocks the caller on a device too (docs/adr/0013).
   bool wait(std::chrono::milliseconds timeout = kNoTimeout) override;
   void blockCurrentStream() override;
   // Group rank that a received message came from.
@@ -79,11 +81,9 @@ class WorkPapilio final : public compat::Work {
   bool complete(const engine::Completion& completion, c10::intrusive_ptr<WorkPapilio>& self);
   void stopWaiting(std::unique_lock<std::mutex>& lock);
   void publish();  // that thread, or a callback thread
-  void settle();   // its part that nobody waits for
   void makeFutures();
   void takeFutures();
   void completeFutures();
-  bool followOnDevice();
   fault::RoundError waitOnHost(std::chrono::milliseconds timeout);
   bool untold() const;
   void endRecording();  // of a profiler
@@ -104,9 +104,8 @@ class WorkPapilio final : public compat::Work {
   c10::intrusive_ptr<c10::ivalue::Future> result_future_;
   std::shared_ptr<engine::Group> group_;
   Seq seq_;
-  bool future_taken_ = false;                     // guarded by mutex_, as are the next four
+  bool future_taken_ = false;                     // guarded by mutex_, as are the next three
   bool settled_ = false;                          // who makes the futures now completes them
-  bool followed_ = false;                         // a stream waits, and nobody for an error
   std::uint32_t waiting_ = 0;                     // threads in wait()
   c10::intrusive_ptr<WorkPapilio> unpublished_;   // itself, from its completion to a waiting thread
   WorkLedger::Clock::time_point finished_;        // guarded by mutex_

@@ -16,6 +16,12 @@ c10d::ErrorType errorTypeOf(fault::ErrorKind kind) {
   }
 }
 
+bool endsGroup(fault::ErrorKind kind) {
+  using enum fault::ErrorKind;
+  return kind == deadline_exceeded || kind == evicted || kind == quorum_lost ||
+         kind == schema_mismatch;
+}
+
 }  // namespace
 
 WorkLedger::Entry WorkLedger::open(std::chrono::milliseconds timeout) {
@@ -28,6 +34,8 @@ WorkLedger::Entry WorkLedger::open(std::chrono::milliseconds timeout) {
 
 void WorkLedger::onEnded(const Entry& entry, const fault::RoundError& error) {
   if (error) error_ = errorTypeOf(error.kind);
+  if (!error) failing_.store(false, std::memory_order_relaxed);
+  if (endsGroup(error.kind) && !failing_.exchange(true)) abort_hooks_.start();
   std::lock_guard lock(mutex_);
   std::erase_if(extensions_, [&](const auto& item) { return item.first == entry.number; });
   has_extensions_ = !extensions_.empty();
@@ -108,21 +116,6 @@ bool WorkLedger::waitAll() {
   const auto issued = opened_;
   const auto until = std::max(latest_, Clock::now()) + kMargin;
   return changed_.wait_until(lock, until, [&] { return closed_ >= issued; });
-}
-
-void WorkLedger::failedUnseen(Unseen unseen) {
-  std::lock_guard lock(mutex_);
-  if (!unseen_) unseen_ = std::move(unseen);
-}
-
-std::optional<WorkLedger::Unseen> WorkLedger::takeUnseen() {
-  std::lock_guard lock(mutex_);
-  return std::exchange(unseen_, std::nullopt);
-}
-
-void WorkLedger::seen(std::uint64_t key) {
-  std::lock_guard lock(mutex_);
-  if (unseen_ && unseen_->key == key) unseen_.reset();
 }
 
 void WorkLedger::extend(std::chrono::milliseconds by) {

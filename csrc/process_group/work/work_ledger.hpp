@@ -15,6 +15,7 @@
 #include <optional>
 #include <vector>
 
+#include "process_group/work/abort_hooks.hpp"
 #include "process_group/work/errors.hpp"
 
 namespace papilio::pg {
@@ -56,21 +57,11 @@ class WorkLedger {
   // Until every work that was issued has been through close(). Each of them has a timeout of its
   // own, so this ends, at the latest `kMargin` after the last one. False: it took longer.
   bool waitAll();
-  // A collective whose wait() had made a stream wait failed later: somebody has to be told.
-  struct Unseen {
-    std::uint64_t key = 0;  // newKey() of its work
-    ErrorContext context;
-    Seq seq;
-    fault::RoundError error;
-  };
-  void failedUnseen(Unseen unseen);
-  // The first of them since the last call.
-  std::optional<Unseen> takeUnseen();
-  // Somebody has asked that work.
-  void seen(std::uint64_t key);
   // Longer timeouts for the works that begin from now on, until the first of them has ended.
   void extend(std::chrono::milliseconds by);
 
+  // They also run after a timeout, and after an error that ends the group on this rank.
+  AbortHooks& abortHooks() { return abort_hooks_; }
   c10d::ErrorType error() const { return error_; }
   void setError(c10d::ErrorType error) { error_ = error; }
 
@@ -89,7 +80,8 @@ class WorkLedger {
   std::uint64_t closed_ = 0;
   Clock::time_point latest_;  // when the last of the open works must have ended
   std::vector<Extension> extensions_;
-  std::optional<Unseen> unseen_;
+  AbortHooks abort_hooks_;
+  std::atomic<bool> failing_{false};  // the abort hooks have run since the last success
   std::shared_ptr<Hook> hook_;
   std::map<std::int64_t, std::shared_ptr<Observer>> observers_;
   std::atomic<bool> has_observers_{false};

@@ -8,7 +8,6 @@ update, and discard the step unless all of them are equal.
 import zlib
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from papilio._elastic import bans, exchange
@@ -25,7 +24,6 @@ class Averages:
         self.backend = _backend(mesh.get_group(0))
         self._membership = membership
         self._ranks = dist.get_process_group_ranks(mesh.get_group(0))
-        self._device = mesh.device_type
         self._busy_limit = busy_limit
         self._members = list(membership.members)
         self._banned: set[int] = set()  # ranks of the replicate group
@@ -38,8 +36,6 @@ class Averages:
         return max((report["seq"] for report in self.backend._reports(1)), default=0)
 
     def _contributors(self) -> set[tuple[int, ...]]:
-        if self._device != "cpu":  # the host runs ahead of the collectives
-            torch.accelerator.current_stream().synchronize()
         seen = self._seen
         count = self._newest_round() - seen
         # Rounds can finish out of order, so the last report need not be the newest round's.

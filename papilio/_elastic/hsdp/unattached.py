@@ -1,8 +1,8 @@
 """Sharded modules that are not part of the job's state, such as a frozen teacher."""
 
 from papilio._elastic import dtensors
+from papilio._elastic.checksum import checksum
 from papilio._elastic.hsdp import fsdp
-from papilio._elastic.snapshot import checksum
 
 
 class Unattached:

@@ -113,7 +113,7 @@ def test_descriptors_are_as_many_as_it_says(lane):
     assert used[2] <= facts.DESCRIPTORS + facts.DESCRIPTORS_PER_PEER
 
 
-def test_gpus_and_the_way_of_their_tensors(monkeypatch):
+def test_gpus_and_the_way_of_their_tensors():
     """No GPU here: torch.cuda is played by an object that has three, the last one far away."""
     cuda = SimpleNamespace(
         is_available=lambda: True,
@@ -121,16 +121,12 @@ def test_gpus_and_the_way_of_their_tensors(monkeypatch):
         get_device_name=lambda n: f"Card {n}",
         can_device_access_peer=lambda one, other: other < 2,
     )
-    monkeypatch.delenv("CUDA_MODULE_LOADING", raising=False)
     texts = [line.text for line in facts._gpus(cuda)]
     assert texts[:3] == ["GPU 0: Card 0", "GPU 1: Card 1", "GPU 2: Card 2"]
-    within, near, far, between, loading = texts[3:]
-    assert "pinned host memory" in within and "host_backend='nccl'" in within
+    within, near, far, between = texts[3:]
+    assert "pinned host memory" in within and "NCCL" in within
     assert near.endswith("0-1") and "without peer access: 0-2, 1-2;" in far
     assert "to other hosts: pinned host memory, then UCX" in between
-    assert "CUDA_MODULE_LOADING" in loading
-    monkeypatch.setenv("CUDA_MODULE_LOADING", "EAGER")
-    assert len(facts._gpus(cuda)) == 7
 
 
 @pytest.mark.parametrize(

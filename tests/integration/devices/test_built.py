@@ -4,9 +4,6 @@ would have to be there to load it."""
 import pathlib
 import subprocess
 
-from cluster import wait_until
-from test_device import INIT, Devices
-
 import papilio
 from papilio import _built
 
@@ -35,21 +32,3 @@ def test_the_cuda_runtime_within_is_nobody_elses():
     defined = [line.split()[-1] for line in symbols if " UND " not in line and " FUNC " in line]
     assert any(name.startswith("PyInit_") for name in defined), "this reads the wrong thing"
     assert not [name for name in defined if name.startswith(("cuda", "__cuda"))]
-
-
-def warnings(rank) -> list:
-    return [line for line in rank.errors if "built without kernels" in line]
-
-
-def test_without_kernels_it_says_so_at_the_first_tensor_on_a_device():
-    begin = "import os; os.environ['TEST_WITHOUT_KERNELS'] = '1'" + INIT
-    with Devices(2, begin) as ranks:
-        for salt in (1, 2):
-            assert (
-                ranks.say(f"x = filled({salt}); dist.all_reduce(x); result = seen(x)")
-                == [[2.0 * salt]] * 2
-            )
-        for rank in ranks:
-            wait_until(lambda rank=rank: warnings(rank), 5, "the warning")
-            assert len(warnings(rank)) == 1
-            assert "build papilio with nvcc" in warnings(rank)[0]

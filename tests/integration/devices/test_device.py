@@ -1,12 +1,13 @@
 """Collectives on tensors of a device: values, order of the streams, lifetime, failures.
 
-The device has no hardware (tests/unit/process_group/fake_device): its streams are threads that take
-their time, its memory is poisoned when it is released, and it notes every two uses of the same
-memory that are ordered by luck only. `fill` is a kernel that has not run when it returns.
+The simulated device (tests/unit/process_group/fake_device) poisons released memory, and notes every
+two uses of the same memory that are ordered by luck only. The tests of `three` also run on CUDA.
+`fill` is a kernel that has not run when it returns.
 """
 
 import pytest
 from cluster import Cluster, Rank, wait_until
+from gpu_ranks import DEVICE
 
 INIT = """
 import device_under_test as dev
@@ -37,8 +38,8 @@ def seen(*tensors):
 class Devices(Cluster):
     """Ranks whose group has CPU tensors and those of the fake device."""
 
-    def __init__(self, n, begin=INIT):
-        super().__init__(n, init=False)
+    def __init__(self, n, begin=INIT, **how):
+        super().__init__(n, init=False, **how)
         self.begin = begin
 
     def start(self):
@@ -150,9 +151,9 @@ COLLECTIVES = {
 }
 
 
-@pytest.fixture(scope="module")
-def three():
-    with Devices(3) as ranks:
+@pytest.fixture(scope="module", params=["fake", DEVICE])
+def three(request):
+    with Devices(3, environment={"DEVICE_UNDER_TEST": request.param}) as ranks:
         yield ranks
 
 
@@ -173,20 +174,18 @@ result = x.to_dense().tolist()
     assert three.say(source) == [[1.0, 1.0, 1.0, 6.0]] * 3
 
 
-def test_wait_holds_the_stream_and_not_the_caller(three):
+def test_an_asynchronous_call_does_not_wait_for_the_device(three):
     issue = """
 gate = dev.hold() if rank == 0 else None  # what the gradients come from takes long
 x = filled(rank + 1)
 work = dist.all_reduce(x, async_op=True)
-work.wait()
-before = [work.is_completed(), dev.idle()]
+before = work.is_completed()
 if gate: gate.open()
-values = seen(x)
-result = [values, work.is_completed(), before if rank == 0 else None]
+work.wait()
+result = [before, work.is_completed(), seen(x)]
 """
     first, *others = three.say(issue)
-    assert first == [[6.0], True, [False, False]], "it had returned with the kernel still held"
-    assert others == [[[6.0], True, None]] * 2
+    assert first == [False, True, [6.0]] and all(one[1:] == first[1:] for one in others)
     three.require_order()
 
 
@@ -286,7 +285,7 @@ except (ValueError, RuntimeError) as error:
     assert three.say("x = filled(rank); dist.all_reduce(x); result = seen(x)") == [[3.0]] * 3
 
 
-def test_a_graph_that_is_captured_is_refused(three):
+def test_a_graph_that_is_captured_is_refused():
     source = """
 dev.set_capturing(True)
 try:
@@ -296,8 +295,9 @@ except NotImplementedError as error:
 finally:
     dev.set_capturing(False)
 """
-    for text in three.say(source):
-        assert "captured in a graph" in text and "issue it outside" in text
+    with Devices(2) as ranks:
+        for text in ranks.say(source):
+            assert "captured in a graph" in text and "issue it outside" in text
 
 
 def test_ddp_trains_alike_on_all_ranks():
@@ -355,50 +355,24 @@ result = reports[-1]
         ranks.require_order(ranks=[0, 2])
 
 
-# Rank 0 receives what rank 1 never sends; its stream waits when it says so to the parent.
-WAITS = """
+def test_a_failure_is_raised_by_wait_and_leaves_the_tensor():
+    source = """
 y = torch.full((100,), 5.0).to(dev.NAME)
 into = dist.irecv(y, 1)
-into.wait()
 print("{}", flush=True)
-received = seen(y)
+try:
+    into.wait()
+except papilio.PeerFailed as error:
+    x = filled(3)
+    dist.all_reduce(x)
+    result = [seen(y), list(error.ranks), seen(x)]
 """
-
-
-def after_the_death_of_the_sender(source: str):
     with Devices(2) as ranks:
-        ranks.say("x = filled(rank); dist.all_reduce(x); result = seen(x)")
-        ranks[0].send("collective", source=NAMES + WAITS + source)
+        ranks[0].send("collective", source=NAMES + source)
         assert ranks[0].receive() == {}
         ranks[1].kill()
-        answer = ranks[0].receive()
-        assert answer["ok"], answer["trace"]
+        assert ranks[0].receive().get("result") == [[5.0], [1], [6.0]]
         ranks.require_order(ranks=[0])
-        return answer["result"]
-
-
-def test_a_failure_after_wait_is_told_by_the_next_collective():
-    source = """
-try:
-    dist.all_reduce(filled(1))
-    told = None
-except papilio.PeerFailed as error:
-    told = [list(error.ranks), error.op]
-x = filled(3)
-dist.all_reduce(x)  # told once
-result = [received, told, seen(x)]
-"""
-    assert after_the_death_of_the_sender(source) == [[0.0], [[1], "recv"], [6.0]]
-
-
-def test_a_failure_that_was_asked_for_is_not_told_again():
-    source = """
-kind = type(into.exception()).__name__
-x = filled(3)
-dist.all_reduce(x)
-result = [received, kind, seen(x)]
-"""
-    assert after_the_death_of_the_sender(source) == [[0.0], "PeerFailed", [6.0]]
 
 
 def test_what_fails_at_once_is_told_by_wait():
@@ -465,18 +439,20 @@ def test_a_restarted_rank_gets_its_state_from_tensors_on_the_device():
         ranks.require_order()
 
 
-def test_abort_lets_the_streams_go():
-    with Devices(2) as ranks:
-        ranks.say("x = filled(rank); dist.all_reduce(x); result = seen(x)")
-        source = """
+def test_abort_ends_a_call_that_waits_for_the_device():
+    source = """
+gate = dev.hold()
 x = filled(7)
-work = dist.all_reduce(x, async_op=True)  # rank 1 never comes
-work.wait()
-stuck = not dev.idle()
+work = dist.all_reduce(x, async_op=True)
 dist.distributed_c10d._get_default_group()._get_backend(torch.device(dev.NAME)).abort()
-result = [stuck, seen(x)]
+try:
+    work.wait()
+except papilio.Aborted:
+    gate.open()
+    result = seen(x)
 """
-        assert ranks.say(source, ranks=[0]) == [[True, [7.0]]]
+    with Devices(2) as ranks:
+        assert ranks.say(source, ranks=[0]) == [[7.0]]
         ranks.require_order(ranks=[0])
 
 
@@ -488,12 +464,11 @@ x = filled(7)
 work = dist.all_reduce(x, async_op=True)
 threading.Timer(0.2, gate.open).start()
 dist.destroy_process_group()
-ended = work.exception() is not None or work.is_completed()
 try:
     work.wait()
 except dist.DistBackendError as error:
     assert type(error).__name__ == "Aborted", error
-result = [ended, seen(x)]
+result = [work.is_completed(), seen(x)]
 """
         for ended, values in ranks.say(source):
             assert ended and values in ([7.0], [14.0])

@@ -75,30 +75,6 @@ result = wrong
         ranks.require_order()
 
 
-def test_waiting_between_the_end_of_a_round_and_what_follows_from_it():
-    # Callbacks that block keep back what papilio does after a round, for a few times 10 ms.
-    text = """
-import os
-go_on = threading.Event()
-small = [torch.ones(4).to(dev.NAME) for _ in range(5)]
-x = oracle.tensor(rank, 1, 1 << 18).to(dev.NAME)
-gate = dev.hold()  # or the callbacks would run at once, in this thread
-first = [dist.all_reduce(tensor, async_op=True) for tensor in small]
-for work in first:
-    work.get_future().then(lambda _: go_on.wait(5))
-gate.open()
-work = dist.all_reduce(x, async_op=True)
-while papilio.report(work) is None: os.sched_yield()
-work.wait()
-out = x.cpu()
-go_on.set()
-result = oracle.count_wrong(out, papilio.report(work), n, rank, 1)
-"""
-    with Direct(3) as ranks:
-        assert ranks.run(NAMES + text, timeout=LIMIT) == [0, 0, 0]
-        ranks.require_order()
-
-
 def test_weights_count_and_a_nan_does_not():
     with Direct(4, "nonfinite='drop', weight=3.0 if rank == 1 else 1.0") as ranks:
         ranks.reduced("1, op='avg', weights=[1, 3, 1, 1]")

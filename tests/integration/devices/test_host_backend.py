@@ -18,10 +18,10 @@ def _temporary(tmp_path, monkeypatch):
 
 
 def test_the_folder_is_made_for_the_user_alone(tmp_path):
-    path = _host_backend._meeting_folder()
+    path = _host_backend.meeting_folder()
     assert os.path.dirname(path) == str(tmp_path)
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o700
-    assert _host_backend._meeting_folder() == path
+    assert _host_backend.meeting_folder() == path
 
 
 @pytest.mark.parametrize("how", ["open to others", "a link"])
@@ -34,15 +34,13 @@ def test_a_folder_that_others_can_reach_is_refused(tmp_path, how):
         path.mkdir()
         path.chmod(0o777)
     with pytest.raises(RuntimeError, match="remove it, or set TMPDIR"):
-        _host_backend._meeting_folder()
+        _host_backend.meeting_folder()
 
 
 def test_one_rank_meets_itself(tmp_path):
     settings = {"host_backend": "gloo", "patience": 5.0}
     backend = _host_backend.maker(settings)("gloo", "key", 0, 1)
     assert isinstance(backend, dist.ProcessGroupGloo) and backend.size() == 1
-    assert _host_backend.maker(settings | {"host_backend": ""}) is None
-    assert _host_backend.maker(settings | {"host_backend": "papilio"}) is None
 
 
 @pytest.mark.parametrize("nccl2", [False, True])

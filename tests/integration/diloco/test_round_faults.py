@@ -4,20 +4,10 @@ import signal
 
 import pytest
 from cluster import Cluster
-from diloco_scripts import HEAD, expected
+from diloco_scripts import HEAD, expected, with_restarts
 from scripts import await_line, results_of
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
-
-
-def with_restarts(ranks, victims, source):
-    for rank in ranks:
-        rank.send("collective", source=HEAD + source)
-    assert [ranks[victim].wait(60) for victim in victims] == [-signal.SIGKILL] * len(victims)
-    for victim in victims:
-        ranks.restart(victim)
-        ranks[victim].send("collective", source=HEAD + source)
-    return results_of([rank.receive() for rank in ranks])
 
 
 @pytest.mark.parametrize(

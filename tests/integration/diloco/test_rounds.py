@@ -209,3 +209,26 @@ result = (resident("VmHWM:") - before) / size
 """
     with Cluster(2) as ranks:
         assert max(ranks.run(HEAD + source)) < 15
+
+
+def test_the_ranks_of_a_host_keep_one_copy_of_the_outer_state():
+    source = """
+import re
+size = 2_000_000
+model, optimizer = tally(size)
+ddp = torch.nn.parallel.DistributedDataParallel(model, process_group=papilio.host_group())
+job = papilio.DiLoCo(ddp, optimizer, every=1, outer_momentum=0.5, overlap=False)
+for step in job.steps(3):
+    add(ddp, optimizer, torch.randint(size, (1000,)))
+own = job._job.replica.weights
+arrays = [own._flat.tensor, own.momentum, own._base.tensor]
+assert own.digest() == own.expected_digest and torch.equal(arrays[2], model.counts)
+dist.barrier()
+pattern = r"^(\\w+)-\\w+ .*?^Pss: +(\\d+)"  # a page that n mappings share counts 1/n in each
+entries = re.findall(pattern, open("/proc/self/smaps").read(), re.S | re.M)
+ours = [kb for at, kb in entries if any(0 <= int(at, 16) - a.data_ptr() < a.nbytes for a in arrays)]
+result = 1024 * sum(map(int, ours)) / size
+dist.barrier()
+"""
+    with Cluster(4, environment={"LOCAL_WORLD_SIZE": "4"}) as ranks:
+        assert 7.9 < sum(ranks.run(HEAD + source)) < 12  # 48 bytes without sharing

@@ -197,3 +197,22 @@ def test_a_group_reports_every_option():
     with Cluster(1, gpu_direct="auto") as ranks:
         options = ranks[0].run("result = vars(papilio.options())")
     assert options["gpu_direct"] == "auto" and None not in options.values(), options
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"host_backend": "ncll"}, "not a backend that torch.distributed knows"),
+        ({"hierarchy": "off", "host_backend": "nccl"}, "needs hierarchy='host'"),
+    ],
+)
+def test_an_impossible_host_backend_is_refused(options, named):
+    with Cluster(1, init=False) as ranks:
+        assert named in ranks[0].call("init", options=options)["text"]
+
+
+def test_all_ranks_must_name_the_same_host_backend():
+    with Cluster(2, init=False) as ranks:
+        for rank, backend in zip(ranks, ("auto", "off"), strict=True):
+            rank.send("init", options={"host_backend": backend})
+        assert all("host_backend='off'" in rank.receive()["text"] for rank in ranks)

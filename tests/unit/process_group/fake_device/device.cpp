@@ -11,14 +11,10 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/csrc/utils/pybind.h>
 #include <torch/library.h>
-#include <torch/csrc/distributed/c10d/cuda/StreamBlock.hpp>
-
-#include <pthread.h>
 
 #include <string>
 
 #include "process_group/fake_device/slabs.hpp"
-#include "process_group/fake_device/stand_in.hpp"
 #include "process_group/fake_device/streams.hpp"
 
 namespace fake {
@@ -124,18 +120,6 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   c10::DeviceIndex getCurrentDevice() const override { return currentDevice().index(); }
 };
 
-// torch's CUDA build has a kernel that spins.
-class Block final : public c10d::cuda::StreamBlock {
- public:
-  explicit Block(std::chrono::milliseconds)
-      : gate_(Device::instance().hold(Device::instance().current())) {}
-  void abort() override { Device::instance().open(gate_); }
-  c10d::cuda::StreamBlockStatus status() override { return c10d::cuda::UNKNOWN; }
-
- private:
-  std::shared_ptr<Gate> gate_;
-};
-
 at::Tensor emptyStrided(c10::IntArrayRef size, c10::IntArrayRef stride,
                         std::optional<at::ScalarType> dtype, std::optional<at::Layout>,
                         std::optional<at::Device> device, std::optional<bool>) {
@@ -213,18 +197,7 @@ at::Tensor copyFromAndResize(const at::Tensor& self, const at::Tensor& dst) {
   return copyFrom(self.contiguous(), dst, false);
 }
 
-// A kernel's first launch may wait for every stream, also for one that the thread which looks after
-// collectives is to let go: it must launch none in a process that uses gates.
-void requireOtherThread(const c10::OperatorHandle& op) {
-  char name[16] = {};
-  pthread_getname_np(pthread_self(), name, sizeof(name));
-  if (std::string(name) == "papilio-device" && Device::instance().gates() > 0) {
-    Device::instance().complain(op.schema().name() + " launched by papilio's thread");
-  }
-}
-
 void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
-  requireOtherThread(op);
   at::native::cpu_fallback(op, stack);
 }
 
@@ -267,15 +240,8 @@ PYBIND11_MODULE(papilio_fake_device, m) {
   namespace py = pybind11;
   Device::instance();  // by the program's own thread: data of other ranks may come before its first
   at::RegisterPrivateUse1HooksInterface(new Hooks());
-  c10d::cuda::StreamBlockRegistry()->Register("FAKE", [](std::chrono::milliseconds limit) {
-    return std::unique_ptr<c10d::cuda::StreamBlock>(new Block(limit));
-  });
   py::class_<Gate, std::shared_ptr<Gate>>(m, "Gate").def(
       "open", [](const std::shared_ptr<Gate>& gate) { Device::instance().open(gate); });
-  py::class_<StandIn, c10::intrusive_ptr<StandIn>, c10d::Backend>(m, "StandIn")
-      .def(py::init<c10::intrusive_ptr<c10d::Backend>>());
-  m.def("spoil_next_sum", &StandIn::spoilNext);
-  m.def("gates", [] { return Device::instance().gates(); });
   m.def("averaging_device", &averagingDevice);
   m.def("averages", &averages);
   m.def("device_memory", [] { return py::capsule(&deviceMemory(), "papilio.DeviceMemory"); });
@@ -285,7 +251,6 @@ PYBIND11_MODULE(papilio_fake_device, m) {
   m.def("new_stream", [] { return Device::instance().newStream(); });
   m.def("exchange_stream", [](std::int64_t s) { return Device::instance().exchangeCurrent(s); });
   m.def("current_stream", [] { return Device::instance().current(); });
-  m.def("idle", [] { return Device::instance().idle(Device::instance().current()); });
   m.def(
       "synchronize", [] { Device::instance().synchronizeStream(Device::instance().current()); },
       py::call_guard<py::gil_scoped_release>());

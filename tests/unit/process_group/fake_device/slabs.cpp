@@ -1,13 +1,10 @@
 #include "process_group/fake_device/slabs.hpp"
 
-#include <pthread.h>
 #include <sys/mman.h>
 
 #include <algorithm>
 #include <atomic>
 #include <cstring>
-#include <mutex>
-#include <set>
 #include <stdexcept>
 #include <string>
 #include <utility>
@@ -39,22 +36,6 @@ std::atomic<int> averages_launched{0};
 std::atomic<int> selected{-1};
 constexpr int kProgramsDevice = 99;  // stands for the device that a thread had before
 
-bool papiliosThread() {
-  char name[16] = {};
-  pthread_getname_np(pthread_self(), name, sizeof(name));
-  return std::string(name) == "papilio-device";
-}
-
-// What loads a kernel may wait for a gate; the thread that opens gates must not be the first.
-void requireLoaded(const std::string& kernel) {
-  static std::mutex mutex;
-  static std::set<std::string> loaded;
-  std::lock_guard lock(mutex);
-  if (loaded.insert(kernel).second && papiliosThread()) {
-    Device::instance().complain(kernel + " loaded by papilio's thread");
-  }
-}
-
 class Slabs final : public device::DeviceMemory {
  public:
   device::Kind kind() const override { return device::Kind::host; }
@@ -80,7 +61,6 @@ class Slabs final : public device::DeviceMemory {
 
   void average(DType dtype, std::span<const device::Input> inputs, double times, double over,
                std::uint64_t numel, std::byte* out, device::Stream stream) override {
-    requireLoaded("average of " + std::string(name(dtype)));
     ++averages_launched;
     const auto bytes = numel * elementSize(dtype);
     cuda::Members members{};
@@ -104,7 +84,6 @@ class Slabs final : public device::DeviceMemory {
 
   void scan(DType dtype, const std::byte* data, std::uint64_t numel, unsigned* flag,
             device::Stream stream) override {
-    requireLoaded("scan of " + std::string(name(dtype)));
     Device::instance().enqueue(
         streamOf(stream), "a scan", {{data, numel * elementSize(dtype), false}}, [=] {
           *flag = cuda::forFloating(dtype, false, [&](auto element) {

@@ -34,10 +34,9 @@ std::size_t Device::hostActor() const {
 }
 Clock& Device::host() { return hosts_[hostActor()]; }
 
-std::int64_t Device::newStream(bool papilios) {
+std::int64_t Device::newStream() {
   std::lock_guard lock(mutex_);
   streams_.push_back(std::make_unique<Stream>());
-  streams_.back()->papilios = papilios;
   const auto number = static_cast<std::int64_t>(streams_.size()) - 1;
   std::thread([this, number] { main(number); }).detach();
   return number;
@@ -46,13 +45,8 @@ std::int64_t Device::newStream(bool papilios) {
 std::int64_t Device::pooledStream(bool high_priority) {
   std::lock_guard lock(pool_mutex_);
   auto& pool = pools_[high_priority];
-  if (pool.size() < kPoolSize) pool.push_back(newStream(/*papilios=*/true));
+  if (pool.size() < kPoolSize) pool.push_back(newStream());
   return pool[pool_turns_[high_priority]++ % kPoolSize];
-}
-
-int Device::gates() {
-  std::lock_guard lock(mutex_);
-  return gates_;
 }
 
 std::int64_t Device::current() const { return current_stream; }
@@ -61,16 +55,17 @@ std::int64_t Device::exchangeCurrent(std::int64_t stream) {
   return std::exchange(current_stream, stream);
 }
 
-Clock Device::known(bool to_papilio) {
+// The program learns from wait() which work Papilio's threads have seen end.
+Clock Device::known() {
   host().step(hostActor());
   Clock clock = host();
-  if (to_papilio) clock.join(hosts_[1]);
+  clock.join(hosts_[1]);
   return clock;
 }
 
 void Device::push(std::int64_t number, Step step) {
   Stream& stream = *streams_[static_cast<std::size_t>(number)];
-  step.issued = known(stream.papilios);
+  step.issued = known();
   stream.steps.push_back(std::move(step));
   stream.pushed.notify_one();
 }
@@ -172,14 +167,8 @@ bool Device::idle(std::int64_t number) {
 
 std::shared_ptr<Gate> Device::hold(std::int64_t number) {
   auto gate = std::make_shared<Gate>();
-  std::unique_lock lock(mutex_);
-  const std::chrono::microseconds late(random_() % kLongest);
-  lock.unlock();
-  std::this_thread::sleep_for(late);  // what the gate is for may end meanwhile
-  lock.lock();
+  std::lock_guard lock(mutex_);
   Stream& stream = *streams_[static_cast<std::size_t>(number)];
-  gate->papilios = stream.papilios;
-  if (stream.papilios) ++gates_;
   push(
       number,
       {{}, [gate] { return gate->open; }, [gate, &stream] { stream.clock.join(gate->clock); }, {}});
@@ -188,7 +177,7 @@ std::shared_ptr<Gate> Device::hold(std::int64_t number) {
 
 void Device::open(const std::shared_ptr<Gate>& gate) {
   std::lock_guard lock(mutex_);
-  gate->clock = known(gate->papilios);
+  gate->clock = known();
   gate->open = true;
   changed_.notify_all();
 }
@@ -235,11 +224,6 @@ bool Device::pinned(const void* data) {
 std::vector<std::string> Device::races() {
   std::lock_guard lock(mutex_);
   return memory_.races();
-}
-
-void Device::complain(const std::string& what) {
-  std::lock_guard lock(mutex_);
-  memory_.complain(what);
 }
 
 std::uint64_t Device::uses() {

@@ -27,7 +27,6 @@ struct Event {
 
 // Holds a stream until it is opened.
 struct Gate {
-  bool papilios = false;  // as its stream
   bool open = false;
   Clock clock;  // of whom opened it
 };
@@ -36,12 +35,9 @@ class Device {
  public:
   static Device& instance();
 
-  // `papilios`: only papilio enqueues there, also in the program's own thread. Then it knows, by
-  // its own means, which work its other threads have seen end.
-  std::int64_t newStream(bool papilios = false);
+  std::int64_t newStream();
   // Like torch's pool, it hands out 32 streams in turn, whether or not they are in use.
   std::int64_t pooledStream(bool high_priority);
-  int gates();                   // how many papilio has closed so far
   std::int64_t current() const;  // of the calling thread
   std::int64_t exchangeCurrent(std::int64_t stream);
 
@@ -75,7 +71,6 @@ class Device {
   static bool& drives();
   // What the program did that works here by luck only.
   std::vector<std::string> races();
-  void complain(const std::string& what);
   std::uint64_t uses();
   bool capturing = false;
 
@@ -89,7 +84,6 @@ class Device {
   struct Stream {
     std::deque<Step> steps;
     Clock clock;
-    bool papilios = false;
     bool busy = false;
     std::condition_variable pushed;
   };
@@ -98,7 +92,7 @@ class Device {
   void main(std::int64_t stream);
   void push(std::int64_t number, Step step);
   Clock& host();  // of the calling thread
-  Clock known(bool to_papilio);
+  Clock known();
   std::size_t hostActor() const;
 
   std::mutex mutex_;
@@ -107,7 +101,6 @@ class Device {
   std::mutex pool_mutex_;
   std::vector<std::int64_t> pools_[2];  // by priority
   std::size_t pool_turns_[2] = {};
-  int gates_ = 0;
   Clock hosts_[2];  // the thread that made the device, and all others together
   const std::thread::id first_;
   Memory memory_;

@@ -10,39 +10,29 @@
 #include <map>
 #include <memory>
 #include <mutex>
-#include <thread>
 
 #include "process_group/torch_compat.hpp"
 
 namespace papilio::pg {
-
-class AbortHooksRun {
- public:
-  using Hooks = std::map<std::int64_t, std::shared_ptr<compat::AbortHook>>;
-
-  explicit AbortHooksRun(Hooks hooks);
-  // Leaves behind a hook that does not end.
-  ~AbortHooksRun();
-  // True when all have ended.
-  bool wait(std::chrono::seconds limit);
-
- private:
-  std::future<void> done_;
-  std::thread thread_;
-};
 
 // The registered hooks of one backend. Thread-safe.
 class AbortHooks {
  public:
   void add(std::int64_t id, compat::AbortHook hook);
   void remove(std::int64_t id);
-  AbortHooksRun run();
+  // Runs them, unless they are running already. It does not block.
+  void start();
+  // Returns false if they still run after `limit`.
+  bool wait(std::chrono::seconds limit);
 
  private:
-  std::mutex hooks_mutex_;
   // By pointer: to copy or drop one may take the interpreter lock, which the mutex must not wait
   // for.
-  AbortHooksRun::Hooks abort_hooks_;
+  using Hooks = std::map<std::int64_t, std::shared_ptr<compat::AbortHook>>;
+
+  std::mutex hooks_mutex_;
+  Hooks abort_hooks_;
+  std::shared_future<void> done_;
 };
 
 }  // namespace papilio::pg

@@ -1,0 +1,113 @@
+#include "process_group/device/host_link.hpp"
+
+#include <c10/util/Exception.h>
+
+#include <atomic>
+
+namespace papilio::pg {
+
+namespace {
+
+constexpr int kStartPatiences = 12;  // nothing waits for a start, so this can be generous
+constexpr Duration kShutdownLimit = 5s;
+constexpr Duration kPeerCheckPeriod = 20ms;
+
+// What this process has learned about NCCL on its host, in any group and view.
+enum class SelfTest : std::uint8_t { open, passed, failed };
+std::atomic<SelfTest> self_test{SelfTest::open};
+
+Time now() { return Time{std::chrono::steady_clock::now().time_since_epoch()}; }
+
+}  // namespace
+
+ContributorSet liveRanks(engine::Group& group) {
+  using enum fault::PeerState;
+  ContributorSet out;
+  for (const auto& peer : group.peers()) {
+    if (peer.state == live || peer.state == blacklisted || peer.state == self)
+      out.insert(peer.rank);
+  }
+  return out;
+}
+
+void HostLink::describe(fault::HostBallot& ballot, c10::Device device, engine::Group& group) {
+  ballot.yes = pollStarted(group) && communicator_->device() == device;
+  if (config_.name == "auto" && self_test == SelfTest::failed) ballot.gpu = 0;
+  ballot.communicator = communicator_ ? started_by_.value : 0;
+  ballot.connected = connected_;
+  ballot.may_start = backoff_.allows(now());
+}
+
+bool HostLink::pollStarted(engine::Group& group) {
+  if (!communicator_) return false;
+  try {
+    if (communicator_->started().wait_for(0s) == std::future_status::ready) {
+      communicator_->started().get();
+      self_test = SelfTest::passed;
+      return true;
+    }
+    const Duration limit = kStartPatiences * config_.patience;
+    TORCH_CHECK(now() < started_at_ + limit, "it did not start within ", toSeconds(limit), " s");
+  } catch (const std::exception& error) {
+    const bool all_live = (connected_ - liveRanks(group)).empty();
+    fail(error.what(), config_.name == "auto" && self_test == SelfTest::open && all_live);
+  }
+  return false;
+}
+
+void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like) {
+  if (plan.step == fault::HostPlan::Step::close) communicator_.reset();
+  if (plan.step != fault::HostPlan::Step::start) return;
+  started_by_ = vote;
+  started_at_ = now();
+  connected_ = plan.ranks;
+  const auto rank = (connected_ & ContributorSet::firstN(config_.me.value)).count();
+  communicator_.emplace(
+      [make = config_.make, name = config_.name,
+       key = config_.key + "-" + std::to_string(vote.value), rank, size = connected_.count()] {
+        return make(name, key, static_cast<int>(rank), static_cast<int>(size));
+      },
+      like.device(), like.numel(), config_.patience);
+}
+
+bool HostLink::sum(const at::Tensor& values, engine::Group& group) {
+  // The sum must end before ranks that wait in the next vote consider this one late.
+  const Duration limit = config_.patience / 2;
+  const Time deadline = now() + limit;
+  try {
+    TORCH_CHECK(communicator_, "this rank has no communicator");
+    const auto summed = communicator_->sum(values);
+    while (summed.wait_for(kPeerCheckPeriod) != std::future_status::ready) {
+      TORCH_CHECK(!group.aborted(), "the group has ended");
+      const auto lost = connected_ - liveRanks(group);
+      TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
+      TORCH_CHECK(now() < deadline, "a sum took more than half of patience (", toSeconds(limit),
+                  " s); raise patience if no rank was frozen");
+    }
+    summed.get();
+    return true;
+  } catch (const std::exception& error) {
+    fail(error.what(), false);
+    return false;
+  }
+}
+
+void HostLink::fail(const std::string& why, bool for_good) {
+  communicator_.reset();
+  backoff_.onFailure(now());
+  if (for_good) self_test = SelfTest::failed;
+  config_.warn((config_.name == "auto" ? "NCCL" : config_.name) +
+               " between the ranks of this host failed: " + why.substr(0, why.find('\n')) +
+               ". Tensors go through host memory " +
+               (for_good ? "from now on, which is slower; NCCL_DEBUG=WARN shows more"
+                         : "until it has restarted"));
+}
+
+void HostLink::shutdown() {
+  if (!communicator_) return;
+  const auto ended = communicator_->ended();
+  communicator_.reset();
+  ended.wait_for(kShutdownLimit);
+}
+
+}  // namespace papilio::pg

@@ -1,0 +1,52 @@
+// The communicator between the ranks of one host over its lifetime: starts, time limits, failures
+// and restarts. Only the device thread uses it.
+#pragma once
+
+#include <optional>
+#include <string>
+
+#include "engine/engine.hpp"
+#include "fault/host_vote.hpp"
+#include "process_group/device/communicator.hpp"
+
+namespace papilio::pg {
+
+// A banned rank still takes part in collectives, whereas a suspect one has been evicted.
+ContributorSet liveRanks(engine::Group& group);
+
+class HostLink {
+ public:
+  using Make = std::function<c10::intrusive_ptr<c10d::Backend>(
+      const std::string& name, const std::string& key, int rank, int size)>;
+  struct Config {
+    std::string name;  // of the backend, or "auto"
+    std::string key;   // identifies this group, view and host
+    Rank me;
+    Duration patience;
+    Make make;
+    std::function<void(const std::string&)> warn;
+  };
+  explicit HostLink(Config config) : config_(std::move(config)) {}
+
+  // Fills in what the ballot says about the communicator and the GPU.
+  void describe(fault::HostBallot& ballot, c10::Device device, engine::Group& group);
+  // Starts or closes the communicator, as the plan says.
+  void follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like);
+  // Sums in place. Returns false after a failure, and the values must then not be used again.
+  bool sum(const at::Tensor& values, engine::Group& group);
+  // Ends the communicator and waits briefly for that.
+  void shutdown();
+
+ private:
+  bool pollStarted(engine::Group& group);
+  void fail(const std::string& why, bool for_good);
+
+  const Config config_;
+  std::optional<Communicator> communicator_;
+  Seq started_by_;
+  Time started_at_{};
+  ContributorSet connected_;
+  fault::RestartBackoff backoff_;
+};
+
+}  // namespace papilio::pg

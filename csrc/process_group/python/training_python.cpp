@@ -1,0 +1,71 @@
+#include "process_group/python/training_python.hpp"
+
+#include <pybind11/stl.h>
+#include <torch/csrc/distributed/c10d/reducer.hpp>
+
+#include "engine/kernels/weighted_sum.hpp"
+#include "process_group/device/gpu_hooks.hpp"
+
+namespace papilio::pg {
+namespace {
+
+namespace py = pybind11;
+
+template <class Key>
+std::span<const Key> keysIn(const at::Tensor& keys) {
+  return {static_cast<const Key*>(keys.const_data_ptr()), keys.nbytes() / sizeof(Key)};
+}
+
+std::uint64_t weightedSumOf(const at::Tensor& tensor, std::size_t start, std::size_t stop,
+                            std::size_t first, const at::Tensor& columns, const at::Tensor& rows) {
+  const auto words = static_cast<std::size_t>(columns.numel() * rows.numel());
+  TORCH_CHECK_VALUE(tensor.is_contiguous() && tensor.is_cpu() && start <= stop &&
+                        stop <= tensor.nbytes() && 4 * first + stop - start <= 4 * words,
+                    "papilio: a checksum needs a contiguous CPU tensor, and a range within it");
+  return engine::weightedSum(keysIn<std::byte>(tensor).subspan(start, stop - start), first,
+                             keysIn<std::int32_t>(columns), keysIn<std::uint64_t>(rows));
+}
+
+// The reducer's own binding would allocate a copy of all gradients.
+std::vector<std::vector<at::Tensor>> bucketParameters(const c10d::Reducer& reducer) {
+  std::vector<std::vector<at::Tensor>> out;
+  for (const auto& bucket : reducer.get_grad_buckets(/*return_zero_tensors=*/false)) {
+    out.push_back(bucket.getParameters());
+  }
+  return out;
+}
+
+// The hooks live as long as the process, and so does their module.
+void setGpuHooks(bool sees_gpu, py::handle module) {
+  gpuHooks() = {
+      sees_gpu,
+      [module](const std::string& backend, c10::Device device) {
+        const py::gil_scoped_acquire gil;
+        return module.attr("identify")(backend, device.index()).cast<std::uint64_t>();
+      },
+      [module] {
+        const py::gil_scoped_acquire gil;
+        return module.attr("nccl_timeout")().cast<double>();
+      },
+      [module] {
+        const py::gil_scoped_acquire gil;
+        module.attr("before_exit")();
+      },
+  };
+}
+
+}  // namespace
+
+void bindTraining(
+    py::module_& m,
+    py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend>& backend) {
+  using Unlocked = py::call_guard<py::gil_scoped_release>;
+  m.def("weighted_sum", &weightedSumOf, Unlocked());
+  m.def("bucket_parameters", &bucketParameters, Unlocked());
+  m.def("set_gpu_hooks", &setGpuHooks);
+  m.def("exit_for_device", &exitForDevice, Unlocked());
+  m.def("device_caught_up", [] { return toSeconds(deviceCaughtUp().load().time_since_epoch()); });
+  backend.def("_watch_device", &BackendPapilio::watchDevice, Unlocked());
+}
+
+}  // namespace papilio::pg

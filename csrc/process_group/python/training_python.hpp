@@ -1,0 +1,14 @@
+// What the training layer needs to work with GPUs and with DDP's reducer.
+#pragma once
+
+#include <torch/csrc/utils/pybind.h>
+
+#include "process_group/backend.hpp"
+
+namespace papilio::pg {
+
+void bindTraining(
+    pybind11::module_& m,
+    pybind11::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend>& backend);
+
+}  // namespace papilio::pg

@@ -1,0 +1,24 @@
+// What the tests (tests/support/stand_in.py) and operators.cpp call in the preloaded library.
+#pragma once
+
+#include <functional>
+
+extern "C" {
+
+// Loads the library of operators.cpp, which lies beside this one. torch must be loaded.
+void standInLoadOperators();
+// Every later call fails with this cudaError_t.
+void standInFail(int error);
+// JSON: the counters, and the cause of each context.
+const char* standInStats();
+// The next all-reduce of NCCL in this process reaches the peers, and then has this fault here:
+// "silent" (wrong values), "error", "hang", "kill" or "stop". With "start", the next communicator
+// fails instead. `skipped` all-reduces pass before that.
+void standInSpoilNccl(const char* fault, int skipped);
+
+// These return a cudaError_t.
+int standInLaunch(void* stream, int device, std::function<void()>* kernel);
+int standInDrain(void* stream, int device);
+void standInLoadKernel();
+
+}  // extern "C"

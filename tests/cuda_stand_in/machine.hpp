@@ -1,0 +1,102 @@
+// The GPUs of this process: their streams, their contexts and their health. Thread-safe.
+#pragma once
+
+#include <driver_types.h>
+
+#include <array>
+#include <atomic>
+#include <chrono>
+#include <condition_variable>
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <vector>
+
+namespace stand_in {
+
+using Step = std::function<void()>;
+
+// One record of an event.
+struct Mark {
+  bool reached = false;
+  std::chrono::steady_clock::time_point at;
+};
+
+}  // namespace stand_in
+
+struct CUstream_st {
+  int device = 0;
+  int priority = 0;
+  std::uint64_t pushed = 0;
+  std::uint64_t done = 0;
+  std::deque<stand_in::Step> steps;
+  std::condition_variable more;
+};
+
+struct CUevent_st {
+  std::shared_ptr<stand_in::Mark> last;
+};
+
+namespace stand_in {
+
+inline constexpr int kDevices = 8;
+
+// The numbers of the machine's GPUs that CUDA_VISIBLE_DEVICES leaves.
+std::vector<int> visibleDevices();
+int& currentDevice();  // of the calling thread
+
+class Machine {
+ public:
+  static Machine& instance();
+
+  // Creates the current device's context if it has none. `call` is remembered as its cause.
+  void useContext(const char* call);
+  bool hasContext(int device);
+  // What most calls begin with. It also waits while a kernel is being loaded.
+  cudaError_t enter(const char* call);
+  // Waits until the current device is idle, and blocks the calls of other threads meanwhile.
+  void stall();
+
+  cudaError_t error() const { return sticky_; }
+  void fail(cudaError_t error);
+
+  CUstream_st& resolve(cudaStream_t stream, int device = currentDevice());
+  void push(CUstream_st& stream, Step step);
+  bool isIdle(const CUstream_st& stream);
+  cudaError_t drain(CUstream_st& stream);
+  cudaError_t drainDevice();
+
+  void record(CUevent_st& event, CUstream_st& stream);
+  std::shared_ptr<const Mark> markOf(const CUevent_st& event);  // null if it was never recorded
+  bool isReached(const std::shared_ptr<const Mark>& mark);
+  cudaError_t await(const std::shared_ptr<const Mark>& mark);
+
+  void count(const std::string& what, std::int64_t by = 1);
+  std::string statsAsJson();
+
+ private:
+  Machine();
+  void serve(CUstream_st& stream);
+  cudaError_t awaitCondition(const std::function<bool()>& condition);
+
+  std::mutex mutex_;
+  std::mutex context_lock_;
+  std::condition_variable changed_;
+  std::array<CUstream_st, kDevices> default_streams_;
+  std::vector<CUstream_st*> used_streams_;
+  std::map<int, std::string> contexts_;  // the call and the thread that created each
+  std::map<std::string, std::int64_t> counts_;
+  std::atomic<cudaError_t> sticky_{cudaSuccess};
+};
+
+inline Machine& machine() { return Machine::instance(); }
+
+}  // namespace stand_in
+
+// Begins a function of the runtime.
+#define STAND_IN_ENTER \
+  if (const cudaError_t sticky = stand_in::machine().enter(__func__)) return sticky

@@ -1,0 +1,216 @@
+"""NCCL between the ranks of one host, which is the default, and the ways back to staging."""
+
+import pytest
+from cluster import wait_until
+from device_paths import require_path
+from device_ranks import NAMES, OnGpus, contributors, paths, require_whole
+from scripts import await_line
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with OnGpus(3) as ranks:
+        yield ranks
+
+
+@pytest.fixture
+def three(shared):
+    shared.reach("host_backend")
+    return shared
+
+
+@pytest.mark.parametrize(("options", "path"), [("", "host_backend"), ("host_backend='off'", "staging")])
+def test_exact_sums_a_late_rank_ddp_and_a_kill(options, path):
+    with OnGpus(3, options) as ranks:
+        require_path(ranks, path)
+
+
+def test_the_tensor_does_not_pass_through_the_engine(three):
+    source = """
+before = papilio.stats()["bytes"]["received"]
+with torch.inference_mode():
+    x = oracle.tensor(rank, 1, 1 << 18).to(dev.NAME)
+    dist.all_reduce(x.as_strided((512, 512), (1, 512)))
+assert oracle.count_wrong(x.cpu(), papilio.last_report(), n, rank, 1) == 0
+result = papilio.stats()["bytes"]["received"] - before
+"""
+    assert max(three.run(NAMES + source)) < 2000
+
+
+def test_nan_and_inf_reach_every_rank(three):
+    source = """
+x = torch.ones(1 << 15)
+if rank == 1: x[:2] = torch.tensor([torch.nan, torch.inf])
+x = x.to(dev.NAME)
+dist.all_reduce(x)
+result = [str(x.cpu()[:3].tolist()), papilio.last_report().algorithm]
+"""
+    assert three.run(NAMES + source) == [["[nan, inf, 3.0]", "host_backend"]] * 3
+
+
+def test_a_ban_holds(three):
+    three.run("papilio.ban(1)", [0, 2])
+    assert all(contributors(answer["report"]) == {(0, 2)} for answer in three.reduced("1"))
+    three.run("papilio.unban(1)", [0, 2])
+    require_whole(answers := three.reduced("2"))
+    assert paths(answers) == {"host_backend"}
+
+
+def test_a_message_passes_a_sum_that_waits_for_its_receiver(three):
+    source = """
+x, y = torch.ones(1 << 15).to(dev.NAME), torch.tensor(float(rank))
+if rank == 1: dist.recv(y, 0)
+work = dist.all_reduce(x, async_op=True)
+if rank == 0: dist.send(y, 1)
+work.wait()
+result = [x.cpu().unique().item(), y.item()]
+"""
+    assert three.run(NAMES + source) == [[3, 0], [3, 0], [3, 2]]
+
+
+def test_ranks_stay_in_step_after_a_timeout(three):
+    source = """
+x = torch.ones(1 << 15).to(dev.NAME)
+try:
+    dist.all_reduce(x, async_op=True).wait(timedelta(seconds=0.5))
+except papilio.DeadlineExceeded:
+    result = x.cpu().unique().item()
+"""
+    assert three.run(NAMES + source, [0]) == [1]
+    three.run(NAMES + source, [1, 2])
+    require_whole(three.reduced("2"))
+
+
+def test_two_groups_at_once_do_not_block_each_other(three):
+    source = """
+groups = [None, dist.new_group()]
+for turn in range(20):
+    xs = [torch.full((1 << 15,), float(rank + k), device="cuda") for k in range(2)]
+    order = [0, 1] if rank % 2 else [1, 0]
+    for work in [dist.all_reduce(xs[k], group=groups[k], async_op=True) for k in order]:
+        work.wait()
+    assert [x.cpu().unique().item() for x in xs] == [3, 6]
+dist.destroy_process_group(groups[1])
+"""
+    three.run(NAMES + source)
+    assert not any("this host failed" in line for rank in three for line in rank.errors)
+
+
+def test_cpu_and_gpu_tensors_meet_in_one_call(three):
+    source = """
+for salt in range(12):
+    on_cpu = salt < 4 or (salt < 9 and rank == salt % 3)
+    x = oracle.tensor(rank, salt, 1 << 16).to("cpu" if on_cpu else "cuda")
+    dist.all_reduce(x, async_op=True).wait() if salt % 2 else dist.all_reduce(x)
+    assert torch.equal(x.cpu(), sum(oracle.tensor(r, salt, 1 << 16) for r in range(n)))
+"""
+    three.run(NAMES + source)
+    three.reach("host_backend")
+
+
+def test_without_memory_for_its_copy_a_tensor_is_staged():
+    source = """
+x = torch.full((1 << 23,), rank + 1.0, device="cuda")
+if rank == 1: dev.exhaust()
+dist.all_reduce(x)
+result = [x.cpu().unique().item(), papilio.last_report().algorithm != "host_backend"]
+"""
+    with OnGpus(2) as ranks:
+        ranks.reach("host_backend")
+        assert ranks.run(NAMES + source) == [[3, True]] * 2
+
+
+def require_staging_with_one_line(ranks, speaker, text):
+    def staged():
+        require_whole(answers := ranks.reduced("1"))
+        assert paths(answers) == {"staging"}
+        return [line for line in ranks[speaker].errors if text in line]
+
+    wait_until(staged, 30, text)
+    for _ in range(10):
+        assert len(staged()) == 1
+
+
+def test_ranks_that_share_a_gpu_stage():
+    with OnGpus(2) as ranks:
+        ranks.run("torch.cuda.set_device(0)")
+        require_staging_with_one_line(ranks, 0, "share a GPU")
+
+
+def test_a_program_with_nccl_groups_stages_unless_it_asks_for_nccl():
+    with OnGpus(2) as ranks:
+        ranks.reach("host_backend")
+        ranks.run("dist.new_group(backend='nccl')")
+        require_staging_with_one_line(ranks, 0, "own NCCL groups could block")
+    with OnGpus(2, "host_backend='nccl'") as ranks:
+        ranks.run("dist.new_group(backend='nccl')")
+        ranks.reach("host_backend")
+
+
+@pytest.mark.stand_in
+@pytest.mark.parametrize(
+    ("fault", "why"),
+    [
+        ("start", "host failed"),
+        ("silent", "self-test gave a wrong sum"),
+        ("hang", "self-test did not end within 2 s"),
+    ],
+)
+def test_a_failed_self_test_means_staging(fault, why):
+    with OnGpus(2) as ranks:
+        ranks[1].run(f"import stand_in; stand_in.spoil_nccl({fault!r})")
+        require_whole(ranks.reduced("1"))
+        # A kernel's first launch waits for the one that hangs.
+        assert ranks.run("result = torch.zeros(1, device='cuda').cosh().item()") == [1, 1]
+        require_staging_with_one_line(ranks, 1, why)
+        await_line(ranks[1], "through host memory from now on")
+        ranks.run("dist.destroy_process_group()")
+
+
+@pytest.mark.stand_in
+def test_nccl_that_was_asked_for_is_tried_again():
+    with OnGpus(2, "host_backend='nccl'") as ranks:
+        ranks[1].run("import stand_in; stand_in.spoil_nccl('silent')")
+        ranks.reach("host_backend")
+        await_line(ranks[1], "wrong sum")
+
+
+@pytest.mark.stand_in
+@pytest.mark.parametrize("fault", ["error", "hang", "kill", "stop"])
+def test_a_sum_that_completes_on_some_ranks_counts_on_none(fault):
+    """Rank 0 gets the right sum, rank 2 a wrong one without an error, and rank 1 the fault."""
+    with OnGpus(3, "mode='bounded'") as ranks:
+        ranks.reach("host_backend")
+        ranks.run(f"import stand_in; stand_in.spoil_nccl(['', '{fault}', 'silent'][rank])")
+        alive = [0, 1, 2] if fault in ("error", "hang") else [0, 2]
+        if 1 not in alive:
+            ranks[1].send("collective", source=NAMES + "reduced(1)")
+        answers = ranks.reduced("1", alive)
+        assert paths(answers) == {"staging"}
+        assert len({answer["crc"] for answer in answers}) == 1
+        ranks.reach("host_backend", alive)
+        for answer in answers + ranks.reduced("2", alive):
+            assert contributors(answer["report"]) == {tuple(alive)}
+            assert set(answer["report"]["blamed"]) == (set() if 1 in alive else {"1"})
+        assert not any("sharded state" in line for line in ranks[0].errors)
+
+
+def test_weights_count_and_a_dropped_nan_does_not():
+    with OnGpus(3, "nonfinite='drop', weight=rank + 1.0") as ranks:
+        ranks.reach("host_backend")
+        assert paths(ranks.reduced("1, weights=[1, 2, 3]")) == {"host_backend"}
+        for answer in ranks.reduced("2, spoil=rank == 1, weights=[1, 2, 3]"):
+            assert answer["report"]["blamed"] == {"1": "nonfinite"}
+
+
+def test_a_tensor_of_another_size_never_reaches_the_backend():
+    source = """
+try:
+    result = reduced(1, 100_000 + (rank == 1))["wrong"]
+except papilio.SchemaMismatch as error:
+    result = str(error)
+"""
+    with OnGpus(3) as ranks:
+        ranks.reach("host_backend")
+        first, second, third = ranks.run(NAMES + source)
+        assert first == third == 0 and "numel=100001" in second
