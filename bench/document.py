@@ -82,6 +82,9 @@ overhead, and their calls are always blocking. An *asynchronous* call to Papilio
 
 *fake* is torch's backend that does nothing. In the first table, backends alternate in blocks of 50
 calls; p50 is taken over block means, and p99 over single calls.
+
+Where cores are idle, a rank's *busiest* thread sets the speed. The table of processor time compares
+that thread, and also gives the time of *all* threads. It takes the worst rank in each turn.
 """,
 }
 

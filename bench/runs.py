@@ -107,6 +107,7 @@ RUNS = [
         "Overhead of torch in a small all-reduce, 2 ranks",
         _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
     ),
+    Run("threads", "Processor time per GB, asynchronous 25 MiB", "", program="bench/threads.py"),
     Run("checksums", "What checksums cost", "--checksums", program="bench/native.py"),
 ]
 

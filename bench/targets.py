@@ -118,6 +118,12 @@ def _asynchronous(results: dict) -> Iterator[Target]:
             yield Target(case, ratio, most)
 
 
+def _busiest_thread(results: dict) -> Iterator[Target]:
+    for lane, where, most in (("shm", "within a host", 0.4), ("ucx", "over UCX", 0.6)):
+        ratio = results["threads"]["ratios"][lane][0]
+        yield Target(f"busiest thread's CPU time, 25 MiB {where} / Gloo", [ratio], most)
+
+
 def _restarts(results: dict) -> Iterator[Target]:
     periods = results["restarts"]["periods"]
     rates = {name: fmean(period["rate"] for period in found) for name, found in periods.items()}
@@ -138,7 +144,8 @@ class _Results(dict):
 def table(results: dict) -> list[list[str]]:
     """``results``: bench.json of each run by its name. Targets that lack a run are left out."""
     lines = [["case", "measured", "at most", "baseline", ""]]
-    for part in (_traffic, _step_between_hosts, _asynchronous, _restarts, _small, _large, _others):
+    parts = (_traffic, _step_between_hosts, _asynchronous, _busiest_thread, _restarts)
+    for part in (*parts, _small, _large, _others):
         with contextlib.suppress(_NotMeasured):
             for target in part(_Results(results)):
                 lines.append(target.line())

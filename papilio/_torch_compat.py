@@ -73,37 +73,41 @@ def after_fsdp_unshard(module: Any, hook: Callable[[list], None]) -> None:
         group.wait_for_unshard = functools.partial(wait_for_unshard, group)
 
 
-def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist.Store]) -> None:
-    """Each new group then meets at ``choose(store, backend, global ranks, description)``."""
+def _edit_new_groups(edit: Callable[[dict[str, Any]], None]) -> None:
+    """``edit`` may change the arguments with which torch creates each group."""
     create = dist.distributed_c10d._new_process_group_helper
 
     @functools.wraps(create)
-    def helper(
-        size: int, rank: Any, ranks: Any, backend: Any, store: Any, *more: Any, **named: Any
-    ) -> Any:
-        store = choose(store, str(backend), list(ranks), named.get("group_desc") or "")
-        return create(size, rank, ranks, backend, store, *more, **named)
+    def helper(*arguments: Any, **named: Any) -> Any:
+        call = inspect.signature(create).bind(*arguments, **named)
+        edit(call.arguments)
+        return create(*call.args, **call.kwargs)
 
     vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
+
+
+def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist.Store]) -> None:
+    """Each new group then meets at ``choose(store, backend, global ranks, description)``."""
+
+    def edit(given: dict[str, Any]) -> None:
+        ranks, description = list(given["global_ranks_in_group"]), given.get("group_desc") or ""
+        given["store"] = choose(given["store"], str(given["backend"]), ranks, description)
+
+    _edit_new_groups(edit)
 
 
 def postpone_nccl_groups(wanted: Callable[[str, str], bool]) -> None:
     """A new group for which ``wanted(backend, description)`` holds does not connect at once, and
     DDP does not synchronize its parameters over it."""
-    create, postponed = dist.distributed_c10d._new_process_group_helper, set()
-    construct = DistributedDataParallel.__init__
+    construct, postponed = DistributedDataParallel.__init__, set()
 
-    @functools.wraps(create)
-    def helper(*arguments: Any, **named: Any) -> Any:
-        call = inspect.signature(create).bind(*arguments, **named)
-        given = call.arguments
+    def edit(given: dict[str, Any]) -> None:
         if wanted(str(given["backend"]), given.get("group_desc") or ""):
             options = given.get("backend_options") or dist.ProcessGroupNCCL.Options()
             if hasattr(options, "lazy_init"):  # earlier versions are lazy without a device
                 options.lazy_init = True
             given.update(backend_options=options, device_id=None)
             postponed.add(given["group_name"])
-        return create(*call.args, **call.kwargs)
 
     @functools.wraps(construct)
     def constructor(*arguments: Any, **named: Any) -> None:
@@ -112,7 +116,7 @@ def postpone_nccl_groups(wanted: Callable[[str, str], bool]) -> None:
             call.arguments["init_sync"] = False
         construct(*call.args, **call.kwargs)
 
-    vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
+    _edit_new_groups(edit)
     DistributedDataParallel.__init__ = constructor
 
 

@@ -59,14 +59,16 @@ void Machine::translate(const roster::effect::SendAnswer& e) {
 }
 
 void Machine::translate(const roster::effect::Reduce& e) {
+  effect::Reduce out{e.seq, schemaOf(e.seq), e.part, e.from};
   if (e.from.contains(members_.me())) {  // now: the call may be over before it is reduced
     const DataHeader mine = contributionHeader(e.seq, roster::chunkOf(e.part));
     const auto local = locals_.find(e.seq);
     const Time entered = local == locals_.end() ? now_ : local->second.entered;
+    out.own = termOf(mine);
     given_[{e.seq, mine.schema, e.part}][members_.me()] = {
-        wordOf(members_.me(), mine).share, termOf(mine).weight, entered, mine.nonfinite};
+        wordOf(members_.me(), mine).share, out.own.weight, entered, mine.nonfinite};
   }
-  effects_.emplace_back(effect::Reduce{e.seq, schemaOf(e.seq), e.part, e.from});
+  effects_.emplace_back(out);
 }
 
 void Machine::translate(const roster::effect::Apply& e) {

@@ -32,6 +32,8 @@ class Communicator {
   bool receive(int from, std::byte* data, std::size_t bytes);
 
   std::atomic<int> error{0};  // an ncclResult_t
+  std::atomic<std::int64_t> launched = 0;
+  std::atomic<std::int64_t> finished = 0;
 
  private:
   struct Header;

@@ -69,7 +69,9 @@ CUstream_st& Machine::resolve(cudaStream_t stream, int device) {
 }
 
 void Machine::push(CUstream_st& stream, Step step) {
-  const std::lock_guard lock(mutex_);
+  constexpr std::size_t kQueueDepth = 1024;  // as on hardware, a full queue blocks the launch
+  std::unique_lock lock(mutex_);
+  changed_.wait(lock, [&] { return sticky_ != cudaSuccess || stream.steps.size() < kQueueDepth; });
   if (stream.pushed++ == 0) {
     used_streams_.push_back(&stream);
     std::thread([this, &stream] { serve(stream); }).detach();

@@ -104,10 +104,16 @@ Result missingInNccl(const char* what) {
   return kInvalidUsage;
 }
 
-Result launch(cudaStream_t stream, stand_in::Step kernel) {
+// The kernels of a communicator run in the order of their launches, whatever their streams.
+Result launch(Communicator* communicator, cudaStream_t stream, stand_in::Step kernel) {
   if (machine().enter("a kernel of NCCL") != cudaSuccess) return kSystemError;
   machine().count("nccl_calls");
-  machine().push(machine().resolve(stream), std::move(kernel));
+  machine().push(machine().resolve(stream),
+                 [communicator, kernel = std::move(kernel), turn = communicator->launched++] {
+                   communicator->await([&] { return communicator->finished == turn; });
+                   kernel();
+                   ++communicator->finished;
+                 });
   return kSuccess;
 }
 
@@ -190,7 +196,7 @@ Result ncclAllReduce(const std::byte* from, std::byte* to, size_t count, Type ty
                      Communicator* communicator, cudaStream_t stream) {
   const Fold combine = foldFor(type, op);
   if (combine == nullptr) return missingInNccl("this reduction");
-  return launch(stream, [=, all = count * widthOf(type), fault = next_fault.take(false)] {
+  return launch(communicator, stream, [=, all = count * widthOf(type), fault = next_fault.take(false)] {
     communicator->exchange(from, all, [&](std::size_t offset, std::size_t bytes) {
       combine(*communicator, op, to + offset, bytes);
     });
@@ -202,7 +208,7 @@ Result ncclReduceScatter(const std::byte* from, std::byte* to, size_t count, Typ
                          Communicator* communicator, cudaStream_t stream) {
   const Fold combine = foldFor(type, op);
   if (combine == nullptr) return missingInNccl("this reduction");
-  return launch(stream, [=, each = count * widthOf(type)] {
+  return launch(communicator, stream, [=, each = count * widthOf(type)] {
     for (int rank = 0; rank < communicator->size(); ++rank) {
       communicator->exchange(from + rank * each, each, [&](std::size_t offset, std::size_t bytes) {
         if (rank == communicator->rank()) combine(*communicator, op, to + offset, bytes);
@@ -213,7 +219,7 @@ Result ncclReduceScatter(const std::byte* from, std::byte* to, size_t count, Typ
 
 Result ncclAllGather(const std::byte* from, std::byte* to, size_t count, Type type,
                      Communicator* communicator, cudaStream_t stream) {
-  return launch(stream, [=, each = count * widthOf(type)] {
+  return launch(communicator, stream, [=, each = count * widthOf(type)] {
     communicator->exchange(from, each, [&](std::size_t offset, std::size_t bytes) {
       for (int rank = 0; rank < communicator->size(); ++rank) {
         std::memcpy(to + rank * each + offset, communicator->slot(rank), bytes);
@@ -224,7 +230,7 @@ Result ncclAllGather(const std::byte* from, std::byte* to, size_t count, Type ty
 
 Result ncclBroadcast(const std::byte* from, std::byte* to, size_t count, Type type, int root,
                      Communicator* communicator, cudaStream_t stream) {
-  return launch(stream, [=] {
+  return launch(communicator, stream, [=] {
     communicator->exchange(communicator->rank() == root ? from : nullptr, count * widthOf(type),
                            [&](std::size_t offset, std::size_t bytes) {
                              std::memcpy(to + offset, communicator->slot(root), bytes);
@@ -257,14 +263,14 @@ Result ncclGroupEnd() {
 
 Result ncclSend(const std::byte* data, size_t count, Type type, int peer,
                 Communicator* communicator, cudaStream_t stream) {
-  return launch(stream, [=] { communicator->send(peer, data, count * widthOf(type)); });
+  return launch(communicator, stream, [=] { communicator->send(peer, data, count * widthOf(type)); });
 }
 
 Result ncclRecv(std::byte* data, size_t count, Type type, int peer, Communicator* communicator,
                 cudaStream_t stream) {
   ncclGroupStart();
   deferred_receives.emplace_back(
-      [=] { launch(stream, [=] { communicator->receive(peer, data, count * widthOf(type)); }); });
+      [=] { launch(communicator, stream, [=] { communicator->receive(peer, data, count * widthOf(type)); }); });
   return ncclGroupEnd();
 }
 

@@ -10,7 +10,7 @@ LIMIT = 60  # seconds for one call
 
 
 # A group's first 256 KiB of results are kept for a restarted rank, and so are staged.
-USE_UP_FIRST_RESULTS = "dist.all_reduce(torch.zeros(1 << 16, dtype=torch.int32))"
+USE_UP_FIRST_RESULTS = "dist.all_reduce(torch.zeros(1 << 16))"
 
 
 def options_for(how) -> str:

@@ -167,19 +167,18 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
   }
   if (call != nullptr) job.tensor = call->original;
   if (call != nullptr && call->places) job.clipping = call->places->clipping.get();
-  addInputs(what.contributors, call, job);
+  addInputs(what, call, job);
   chunks(job.shape).reduce(job, reduced_);
 }
 
-void Payloads::addInputs(const ContributorSet& senders, const Call* call, Reduction& job) {
+void Payloads::addInputs(const fault::effect::Reduce& what, const Call* call, Reduction& job) {
   const ChunkKey key{job.key.seq, job.key.schema, fault::roster::chunkOf(job.key.chunk)};
   job.kept = buffers_.takeContributions(job.key);
-  senders.forEach([&](Rank rank) {
+  what.contributors.forEach([&](Rank rank) {
     if (rank == group_.config.rank) {
       // The tensor may have been completed from elsewhere since the machine decided.
       if (call == nullptr || !group_.machine->holdsInput(key.seq, key.chunk)) return;
-      const DataHeader mine = group_.machine->contributionHeader(key.seq, key.chunk);
-      return job.add(rank, call->input(key.chunk), fault::termOf(mine));
+      return job.add(rank, call->input(key.chunk), what.own);
     }
     for (const auto& kept : job.kept) {
       if (kept.rank != rank) continue;

@@ -45,7 +45,7 @@ class Payloads {
  private:
   bool keepContribution(Rank from, const DataHeader& header, const Incoming& payload);
   void keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to);
-  void addInputs(const ContributorSet& senders, const Call* call, Reduction& job);
+  void addInputs(const fault::effect::Reduce& what, const Call* call, Reduction& job);
   void conclude(Reduction& job);
   void reopen(Reduction& job, const ContributorSet& damaged);
   void compareNorms(const Reduction& job);

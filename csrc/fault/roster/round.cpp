@@ -96,7 +96,8 @@ Word Round::word(ChunkIndex index) const {
     out.data = true;
     out.share = sum->from;
     out.leg = Leg::from_relay;
-  } else if (!gave_up_ && gives(me, index)) {
+  } else if ((!gave_up_ || part.state == State::reducing) && gives(me, index)) {
+    // A reduction that was decided before this rank gave up still contains its data.
     out.share.insert(me);
     if (!shares_.empty()) out.share = shares_[index.value];
     out.data =

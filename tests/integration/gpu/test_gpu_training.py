@@ -10,14 +10,14 @@ from scripts import results_of
 pytestmark = pytest.mark.timeout(180)
 
 
-def with_restart(ranks, victim, source):
+def with_restart(ranks, victim, source, awaited=None):
     source = "from scripts import *\n" + source
     for rank in ranks:
         rank.send("collective", source=source)
     assert ranks[victim].wait(60) == -signal.SIGKILL
     ranks.restart(victim)
     ranks[victim].send("collective", source=source)
-    return [rank.receive() for rank in ranks]
+    return [ranks[rank].receive() for rank in awaited or range(ranks.n)]
 
 
 README = """
@@ -106,7 +106,9 @@ def test_a_rank_with_another_bucket_order_cannot_join():
     """The broadcasts use up the record of the first results."""
     with Gpus(2) as ranks:
         source = TOWERS.format(more="for _ in range(1024): dist.broadcast(torch.zeros(1), 0)")
-        first, second = with_restart(ranks, 1, source)
+        (second,) = with_restart(ranks, 1, source, awaited=[1])
+        ranks[1].kill()
+        first = ranks[0].receive()
     assert first["ok"] and second["error"] == "Diverged", (first, second)
     assert "find_unused_parameters=True" in second["text"]
 

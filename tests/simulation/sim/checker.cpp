@@ -54,6 +54,11 @@ void Checker::finished(Rank rank, const Finished& round) {
   }
   if (round.report.seq != round.seq) fail(rank, round.seq, "report of another round");
   checkBlame(rank, round);
+  if (round.discarded) {
+    excepted_.insert(rank);
+    ++tally_.discarded;
+    return;
+  }
   if (round.error) {
     excepted_.insert(rank);
     ++tally_.errors;

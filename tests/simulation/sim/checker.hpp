@@ -38,7 +38,7 @@ class Checker {
 
   const std::vector<std::string>& violations() const { return violations_; }
   struct Tally {
-    std::uint64_t rounds = 0, complete = 0, degraded = 0, local = 0, errors = 0;
+    std::uint64_t rounds = 0, complete = 0, degraded = 0, local = 0, errors = 0, discarded = 0;
     std::map<fault::Source, std::uint64_t> chunks;
     std::map<fault::EventKind, std::uint64_t> events;
     std::map<fault::ErrorKind, std::uint64_t> error_kinds;

@@ -24,11 +24,12 @@ ContributorSet HostRounds::living(std::uint32_t host) const {
   return out;
 }
 
-void HostRounds::join(Rank rank, Seq seq, const RoundShape& shape, Done done) {
+void HostRounds::join(Rank rank, Seq seq, const RoundShape& shape, const Layout& layout, Done done) {
   const Key key{work_.hosts[rank.value], seq};
   Round& round = rounds_[key];
   if (round.waiting.empty() && !round.over) {
     round.shape = shape;
+    round.layout = layout;
     // Whoever comes later than this is left out.
     queue_.after(work_.ranks[rank.value].options.patience / 2, [this, key] { finish(key); });
   }
@@ -83,6 +84,11 @@ HostShare HostRounds::shareFor(const Key& key, Rank to) {
   ContributorSet self;
   self.insert(to);
   const bool late = round.waiting.count(to) == 0;
+  if (work_.slices) {
+    if (late || round.in.count() < 2) return out;
+    const fault::HostPlan plan{fault::HostPlan::Step::sum, round.in, range(0, 0, round.in).weight};
+    return fault::sliceOfHostSum(plan, to, round.layout, {work_.hosts});
+  }
   const auto most = late ? self : round.in;  // its host's group has gone on without it
   const bool apart = disturbed_ && random_.chance(0.1);
   if (apart && numel > 1 && random_.chance(0.7)) {
@@ -102,7 +108,7 @@ HostShare HostRounds::shareFor(const Key& key, Rank to) {
 }
 
 Bytes HostRounds::made(const RoundShape& shape, Seq seq, const HostShare& share) const {
-  Bytes out(shape.numel * elementSize(shape.dtype));
+  Bytes out(shape.numel * elementSize(shape.dtype), std::byte{0x45});  // wrong outside the ranges
   for (const ReportChunk& one : share.ranges) {
     std::vector<double> sum(one.stop - one.start, 0.0);
     one.contributors.forEach([&](Rank rank) {

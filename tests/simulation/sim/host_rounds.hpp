@@ -10,7 +10,7 @@
 #include <utility>
 #include <vector>
 
-#include "fault/host_share.hpp"
+#include "fault/host_vote.hpp"
 #include "sim/event_queue.hpp"
 #include "sim/random.hpp"
 #include "sim/workload.hpp"
@@ -27,7 +27,7 @@ class HostRounds {
 
   // Does this rank share a host with another one, and is it worth it?
   bool combines(Rank rank, const RoundShape& shape) const;
-  void join(Rank rank, Seq seq, const RoundShape& shape, Done done);
+  void join(Rank rank, Seq seq, const RoundShape& shape, const Layout& layout, Done done);
   // Its process has ended, or it has left.
   void onGone(Rank rank);
   // From now on ranks now and then get something else than their neighbours.
@@ -36,6 +36,7 @@ class HostRounds {
  private:
   struct Round {
     RoundShape shape;
+    Layout layout;
     bool differs = false;  // somebody came with another shape
     bool over = false;
     std::map<Rank, Done> waiting;

@@ -84,5 +84,43 @@ TEST(Hosts, WhoOnlyListensReducesForTheOthersAndItself) {
   EXPECT_EQ(world.checker().tally().chunks, whole);  // all of a tensor from the same ranks
 }
 
+Workload sliced(const std::vector<std::uint32_t>& hosts) {
+  Workload plan = work(hosts);
+  plan.ranks.resize(hosts.size());
+  plan.host_backend = plan.slices = true;
+  return plan;
+}
+
+TEST(Hosts, SlicesOfASumGiveTheWholeMeanForHalfOfTheBytes) {
+  World world(sliced({0, 0, 1, 1}), 1);
+  world.run();
+  expectAllComplete(world);
+  EXPECT_EQ(crossed(world), kRounds * 2 * kNumel * 4);
+}
+
+// The checker recomputes every result that is not discarded, and requires every round to end.
+TEST(Hosts, ALostSliceIsAlwaysNoticed) {
+  std::uint64_t discarded = 0;
+  for (std::uint64_t seed = 0; seed < 300; ++seed) {
+    Random random(seed);
+    std::vector<std::uint32_t> hosts(random.between(3, 7));
+    for (auto& host : hosts) host = random.between(0, 2);
+    Workload plan = sliced(hosts);
+    plan.ops.assign(3, {.numel = random.between(1, 20'000)});
+    World world(plan, seed);
+    for (auto faults = random.between(1, 2); faults > 0; --faults) {
+      const Rank victim{static_cast<std::uint32_t>(random.between(0, hosts.size() - 1))};
+      world.onEnter(victim, Seq{2}, random.upTo(1ms), [&, victim] { world.crash(victim); });
+    }
+    ASSERT_TRUE(world.run()) << "seed " << seed;
+    for (const auto& violation : world.checker().violations()) {
+      ADD_FAILURE() << "seed " << seed << ": " << violation;
+    }
+    EXPECT_LT(world.checker().tally().longest, 2s) << "seed " << seed;
+    discarded += world.checker().tally().discarded;
+  }
+  EXPECT_GT(discarded, 50);
+}
+
 }  // namespace
 }  // namespace papilio::sim

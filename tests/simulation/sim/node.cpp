@@ -141,7 +141,7 @@ void Node::enter() {
   observer_.entered(me_, seq, shape);
   local.waits = hosts_.combines(me_, shape);
   if (!local.waits) return begin();
-  hosts_.join(me_, seq, shape, [this, seq](fault::HostShare share, Bytes data) {
+  hosts_.join(me_, seq, shape, local.layout, [this, seq](fault::HostShare share, Bytes data) {
     run([this, seq, share = std::move(share), data = std::move(data)] {
       const auto it = locals_.find(seq);
       if (it == locals_.end()) return;

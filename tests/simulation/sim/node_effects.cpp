@@ -95,7 +95,7 @@ void Node::perform(const effect::Reduce& e) {
       machine_->holdsInput(e.seq, chunk)) {
     const std::byte* start = chunkAt(local->second, chunk);
     const DataHeader mine = machine_->contributionHeader(e.seq, chunk);
-    inputs.emplace(me_, Kept{me_, termOf(mine), whoseData(me_, mine),
+    inputs.emplace(me_, Kept{me_, e.own, whoseData(me_, mine),
                              std::make_shared<const Bytes>(start, start + layout.bytes(chunk))});
   }
   std::vector<Rank> bad;
@@ -212,6 +212,9 @@ void Node::perform(effect::Finish& e) {
                 std::move(it->second.tensor),
                 now() - it->second.entered,
                 it->second.entered_at};
+  if (const ContributorSet& holders = it->second.host.holders; !holders.empty()) {
+    done.discarded = done.error || !fault::containsHostSum(done.report, {.ranks = holders});
+  }
   locals_.erase(it);
   ++finished_;
   for (auto& outbox : outboxes_) {

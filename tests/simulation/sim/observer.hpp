@@ -16,6 +16,7 @@ struct Finished {
   Bytes output;       // the user's tensor (all-gather: all pieces) when the call returned
   Duration active{};  // from entry to return, on the node's own clock
   Instant entered{};
+  bool discarded = false;  // a slice of the host's sum was lost, so the caller repeats the round
 };
 
 class Observer {

@@ -76,6 +76,7 @@ RoundShape afterwards(Random& random) {
 // One to three ranks on each host. Whoever is left out there comes late here.
 void share(Random& random, Workload& work) {
   work.host_backend = random.chance(0.4);
+  work.slices = work.host_backend && random.chance(0.5);
   for (RoundShape& shape : work.ops) {  // small tensors are not relayed
     if (!shape.strict && sums(shape.kind) && random.chance(0.15)) shape.numel = 17'000;
   }

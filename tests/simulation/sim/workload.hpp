@@ -37,6 +37,7 @@ struct Workload {
   std::vector<RoundShape> ops;    // collective seq is ops[seq - 1]
   std::vector<RankPlan> ranks;
   bool host_backend = false;         // sums the tensors of a host before the round
+  bool slices = false;               // each rank then holds only its slice of that sum
   std::vector<std::uint32_t> hosts;  // by rank; empty: everybody has its own
   std::uint32_t depth = 1;           // collectives in flight per rank
   std::uint32_t first_rounds = 0;    // MachineConfig

@@ -23,8 +23,10 @@ TEST(Record, ComesBackAsItWas) {
   const std::vector<Endpoint> places{endpoint("10.0.0.3:41532"), endpoint("[fd00::3]:65535"),
                                      endpoint("127.0.0.1:1")};
   for (const bool devices : {false, true}) {
-    const auto text =
-        formatRecord({places, ProcessId{0xfedcba9876543210}, 0xabcdef, 0x1234, devices, !devices});
+    Record written{places, ProcessId{0xfedcba9876543210}, 0xabcdef, 0x1234, devices, !devices};
+    written.sees_gpu = !devices;
+    const auto text = formatRecord(written);
+    EXPECT_EQ(seesGpu(text), !devices);
     const auto record = parseRecord(text);
     EXPECT_EQ(record.process, ProcessId{0xfedcba9876543210});
     EXPECT_EQ(record.host, 0xabcdefu);

@@ -1,0 +1,143 @@
+"""Counts what a training costs a GPU, on the stand-in for CUDA and with default options.
+
+    python tests/support/gpu_costs.py   (make gpu-costs)
+
+Prints each count beside its target. Exit status 1: a target was missed or could not be measured.
+"""
+
+import sys
+from typing import NamedTuple
+
+import paths  # noqa: F401
+from gpu_ranks import HOST_COUNTS, Gpus, emulated, preload
+
+HEAD = """
+import stand_in
+from scripts import *
+def copied(counts): return counts["pinned_copies"] + counts["pageable_copies"]
+def layers(count, width, **options):
+    made = [torch.nn.Linear(width, width, device="cuda", **options) for _ in range(count)]
+    return torch.nn.Sequential(*made), torch.ones(1, width, device="cuda")
+def step(model, optimizer, x):
+    model(x).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+# NCCL starts beside the first steps, so the count begins once every bucket has used it.
+DDP_STEPS = """
+module, x = layers(8, 512)
+model = torch.nn.parallel.DistributedDataParallel(module, bucket_cap_mb=4)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+job, warm = papilio.attach(model, optimizer), 0
+for _ in job.steps(500):
+    step(model, optimizer, x)
+    large = [one for one in papilio.reports(last=12) if one.nbytes > 1 << 16]
+    dist.all_reduce(used := torch.tensor(int(large[-1].algorithm == "host_backend")))
+    warm += warm > 0 or used.item() == n
+    if warm == 2: before = stand_in.counts()
+    if warm == 6: break
+assert warm == 6, "NCCL was never used"
+size = sum(p.nbytes for p in model.parameters())
+result = [copied(stand_in.counts() - before) / 4 / size, len(stand_in.contexts())]
+"""
+
+SYNCHRONIZATIONS = """
+result = 0
+for sign in (-1, 1):
+    module, x = layers(64, 32)
+    model = torch.nn.parallel.DistributedDataParallel(module)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    for index in papilio.attach(model, optimizer).steps(13) if sign > 0 else range(13):
+        if index in (4, 12):
+            result += sign * (index - 8) / 32 * stand_in.counts()["synchronizations"]
+        step(model, optimizer, x)
+"""
+
+DILOCO_ROUNDS = """
+model, x = layers(4, 512)
+optimizer, marks = torch.optim.SGD(model.parameters(), 0.01), []
+job = papilio.DiLoCo(model, optimizer, every=2, on_round=lambda _: marks.append(stand_in.counts()))
+for _ in job.steps(10**6):
+    step(model, optimizer, x)
+    if len(marks) >= 8: break
+job.finish()
+counts, size = marks[6] - marks[1], 5 * sum(p.numel() for p in model.parameters())
+result = [counts["pinned_copies"] / size, counts["pageable_copies"] / size]
+"""
+
+# The first bucket holds all gradients: 576 MiB, which is more than may be pinned.
+FIRST_STEP = """
+result = 0
+for count, width in ((34, 1024), (9, 4096)):
+    module, x = layers(count, width, bias=False)
+    model = torch.nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
+    model(x).sum().backward()
+    torch.cuda.synchronize()
+    result = max(result, stand_in.counts()["pinned_bytes"] / 2**20)
+"""
+
+
+class Cost(NamedTuple):
+    case: str
+    value: float  # on the worst rank
+    most: float
+
+
+def _run(source, ranks=2, net=None):
+    preload("scripts")
+    with Gpus(ranks, net) as gpus:
+        return gpus.run(HEAD + source, timeout=120)
+
+
+def one_host():
+    copies, contexts = map(max, zip(*_run(DDP_STEPS, 4), strict=True))
+    return [
+        Cost("bytes between GPU and host per DDP step / gradients, 1 x 4 GPUs", copies, 0.01),
+        Cost("devices on which a rank has a context", contexts, 1),
+    ]
+
+
+def two_hosts():
+    with emulated(2) as net:
+        copies, _ = max(_run(DDP_STEPS, 8, net))
+    return [Cost("bytes between GPU and host per DDP step / gradients, 2 x 4 GPUs", copies, 0.55)]
+
+
+def synchronizations():
+    added = max(_run(SYNCHRONIZATIONS))
+    return [Cost("synchronizations that attach() adds to a step of 128 tensors", added, 1)]
+
+
+def diloco():
+    pinned, pageable = map(max, zip(*_run(DILOCO_ROUNDS), strict=True))
+    return [
+        Cost("DiLoCo's pinned copies, bytes per parameter and round", pinned, 8),
+        Cost("DiLoCo's pageable copies, bytes per parameter and round", pageable, 0),
+    ]
+
+
+def pinned_memory():
+    case = "pinned MiB after DDP's first steps, with 136 and 576 MiB of gradients"
+    return [Cost(case, max(_run(FIRST_STEP)), 512)]
+
+
+MEASUREMENTS = [one_host, *[two_hosts][: len(HOST_COUNTS) - 1], synchronizations, diloco]
+MEASUREMENTS.append(pinned_memory)
+
+
+def main():
+    print(f"{'':72} {'measured':>8} {'at most':>8}")
+    good = two_hosts in MEASUREMENTS
+    for cost in (cost for measure in MEASUREMENTS for cost in measure()):
+        met = cost.value <= cost.most
+        good = good and met
+        verdict = "met" if met else "MISSED"
+        print(f"{cost.case:72} {cost.value:8.3g} {cost.most:8g}  {verdict}", flush=True)
+    if two_hosts not in MEASUREMENTS:
+        print("2 x 4 GPUs were not measured, because emulated hosts need root")
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
