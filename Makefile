@@ -42,6 +42,7 @@ Check
   asan, tsan       Run the C++ tests under sanitizers
   fuzz             Fuzz the network parsers, FUZZ_SECONDS each; needs clang
   gpu-check        Test and measure on a machine with GPUs
+  gpu-costs        Count the copies, synchronizations and pinned memory of a GPU training
 
 Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   soak             Run the long versions of the Python tests, then soak-diloco
@@ -49,7 +50,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   chaos            Inject every fault in every phase; network faults need root
   bounds           Measure the promised recovery figures
   trainings        Run DDP programs through every fault
-  programs         Compare 300 generated training programs with their replays
+  programs         Compare 400 generated training programs with their replays
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
   clusters-setup   Install the Debian packages that `clusters` needs; needs root
   wan-tests        Test members behind NAT and slow links; needs root
@@ -100,6 +101,11 @@ build: setup
 extension: setup
 	@tools/build.sh release papilio_C
 
+# The extension, and the two substitutes for a GPU.
+.PHONY: stand-in
+stand-in: setup
+	@tools/build.sh release papilio_C papilio_fake_device papilio_stand_in
+
 demo: extension
 	@$(PY) examples/demo.py
 
@@ -122,15 +128,16 @@ soak: build
 	@PAPILIO_TEST_SOAK=1 $(PY) tools/run_tests.py --only python --timeout 14400
 	@$(PY) bench/diloco/soak.py $(DILOCO_ARGS)
 
-# 300 generated training programs through faults, each compared with a single-process replay.
+# Generated training programs through faults, each compared with a single-process replay: 300 on
+# the CPU, and 100 on the stand-in for CUDA. PROGRAMS_ARGS takes pytest's flags, e.g. -k gpu
 .PHONY: programs
-programs: extension
-	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/integration/training/test_generated_programs.py
+programs: stand-in
+	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/integration/training/test_generated_programs.py \
+	  tests/integration/gpu/test_gpu_programs.py $(PROGRAMS_ARGS)
 
 # Several hosts in namespaces and emulators. CLUSTERS_ARGS takes pytest's flags, e.g. -k slurm
 .PHONY: clusters
-clusters: extension
-	@tools/build.sh release papilio_fake_device
+clusters: stand-in
 	@$(PY) -m pytest -q tests/clusters $(CLUSTERS_ARGS)
 
 .PHONY: clusters-setup
@@ -268,10 +275,10 @@ train-faults: extension
 
 # The recipes of docs/frameworks.md with Gloo and with Papilio, in an environment of their own (some
 # minutes, installs Lightning and others in build/frameworks). FRAMEWORKS_ARGS takes e.g. accelerate ray
-frameworks: extension
+frameworks: stand-in
 	@tests/compatibility/frameworks/environment.sh
 	@build/frameworks/bin/python tests/compatibility/frameworks/run.py $(FRAMEWORKS_ARGS)
-	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/compatibility/frameworks/test_callbacks.py)
+	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/compatibility/frameworks/test_callbacks*.py)
 
 # distilgpt2 through a kill of rank 0 and a restart of the whole job, beside undisturbed runs.
 .PHONY: finetune
@@ -316,8 +323,13 @@ cuda: setup
 
 # On a machine with GPUs: builds, tests and measures; exit status 3 (make's: 2) without one.
 gpu-check: extension
-	@tools/build.sh release papilio_fake_device
+	@$(if $(filter --stand-in --fake,$(GPU_ARGS)),$(MAKE) -s stand-in,true)
 	@$(PY) tools/gpu_check.py $(GPU_ARGS)
+
+# What a training costs a GPU, counted on the stand-in; two hosts need root.
+.PHONY: gpu-costs
+gpu-costs: stand-in
+	@$(PY) tests/support/gpu_costs.py
 
 # WHEEL_PYTHON=3.12 builds it for another version of Python than that of .venv.
 wheel: setup

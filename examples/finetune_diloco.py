@@ -62,9 +62,12 @@ def main() -> None:
     parser.add_argument("--outer-momentum", type=float, default=0.0)
     options = parser.parse_args()
 
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    if device == "cuda":  # ranks share the GPUs if there are too few
+        torch.cuda.set_device(dist.get_node_local_rank(0) % torch.cuda.device_count())
     dist.init_process_group("papilio")
     held_out, samples = load_samples(options.text)
-    model = GPT2LMHeadModel.from_pretrained(MODEL).train()
+    model = GPT2LMHeadModel.from_pretrained(MODEL).to(device).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-4, fused=True)
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda n: max(0, 1 - n / options.steps)
@@ -84,14 +87,14 @@ def main() -> None:
     for step in job.steps(options.steps):
         # Each member draws other samples, also after a restart.
         torch.manual_seed(step * dist.get_world_size() + dist.get_rank())
-        batch = samples[torch.randperm(len(samples))[:BATCH]]
+        batch = samples[torch.randperm(len(samples))[:BATCH]].to(device)
         model(batch, labels=batch).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         scheduler.step()
 
     # After the loop, all members have the same model.
-    print(f"held-out loss {evaluate(model, held_out):.4f} after {job.samples} samples")
+    print(f"held-out loss {evaluate(model, held_out.to(device)):.4f} after {job.samples} samples")
     if options.output:
         model.save_pretrained(options.output)
     dist.destroy_process_group()

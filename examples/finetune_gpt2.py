@@ -55,12 +55,15 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
 
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    if device == "cuda":  # ranks share the GPUs if there are too few
+        torch.cuda.set_device(dist.get_node_local_rank(0) % torch.cuda.device_count())
     dist.init_process_group("papilio")
     torch.manual_seed(options.seed * 1000 + dist.get_rank())
     held_out, samples = load_samples(options.text)
     loader = DataLoader(samples[: options.samples], batch_size=4, shuffle=True)
     model = DistributedDataParallel(
-        GPT2LMHeadModel.from_pretrained(MODEL), gradient_as_bucket_view=True
+        GPT2LMHeadModel.from_pretrained(MODEL).to(device), gradient_as_bucket_view=True
     )
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, fused=True)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -69,14 +72,15 @@ def main() -> None:
     for epoch in job.epochs(options.epochs):
         model.train()
         for batch in job.batches(loader):
-            loss = model(batch, labels=batch).loss
+            tokens = batch.to(device)
+            loss = model(tokens, labels=tokens).loss
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             if dist.get_rank() == papilio.leader():
                 print(f"step {job.step}: loss {loss.item():.3f} (pid {os.getpid()})", flush=True)
         scheduler.step()
-        loss = evaluate(model.module, held_out)
+        loss = evaluate(model.module, held_out.to(device))
         if dist.get_rank() == papilio.leader():
             print(f"epoch {epoch}: held-out loss {loss:.4f}", flush=True)
     dist.destroy_process_group()

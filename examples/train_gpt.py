@@ -59,7 +59,7 @@ class GPT(nn.Module):
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, 256)
 
     def forward(self, x):
-        h = self.bytes(x) + self.places(torch.arange(x.shape[1]))
+        h = self.bytes(x) + self.places(torch.arange(x.shape[1], device=x.device))
         return self.head(self.norm(self.blocks(h)))
 
 
@@ -96,7 +96,7 @@ def held_out_loss(model, data):
 
 def weights_of(model):
     """A hash of all parameters, bit by bit."""
-    parts = [parameter.detach().numpy().tobytes() for parameter in model.parameters()]
+    parts = [parameter.detach().cpu().numpy().tobytes() for parameter in model.parameters()]
     return hashlib.sha256(b"".join(parts)).hexdigest()[:16]
 
 
@@ -121,7 +121,8 @@ class Trainer:
 
     def build(self, first):
         torch.manual_seed(0)  # the same start on every rank
-        self.model = DistributedDataParallel(GPT(self.settings["width"]), init_sync=first)
+        module = GPT(self.settings["width"]).to(self.options.device)
+        self.model = DistributedDataParallel(module, init_sync=first)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=self.settings["lr"])
 
     def apply_edits(self):
@@ -148,6 +149,8 @@ class Trainer:
 def parse():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--backend", default="papilio")
+    best = "cuda" if torch.cuda.is_available() else "cpu"
+    parser.add_argument("--device", choices=["cpu", "cuda"], default=best)
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--width", type=int, default=128, help="a multiple of 4")
     parser.add_argument("--lr", type=float, default=2e-3, help="its peak")
@@ -160,11 +163,13 @@ def parse():
 def main():
     options = parse()
     torch.set_num_threads(1)
+    if options.device == "cuda":  # ranks share the GPUs if there are too few
+        torch.cuda.set_device(dist.get_node_local_rank(0) % torch.cuda.device_count())
     dist.init_process_group(options.backend)
     rank = dist.get_rank()
     if options.config is not None:
         options.config = options.config.replace("{rank}", str(rank))
-    training_text, held_out = corpus()
+    training_text, held_out = (text.to(options.device) for text in corpus())
     generator = torch.Generator().manual_seed(1000 + rank)
     trainer = Trainer(options)
     mode = "a" if os.environ.get("PAPILIO_REJOIN") == "1" else "w"

@@ -51,21 +51,24 @@ def evaluate(model: nn.Module, samples: torch.Tensor) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Trains a sharded transformer.")
     parser.add_argument("--shards", type=int, default=2, help="ranks in each replica")
-    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
+    best = "cuda" if torch.cuda.is_available() else "cpu"
+    parser.add_argument("--device", choices=["cpu", "cuda"], default=best)
     parser.add_argument("--epochs", type=int, default=10)
     parser.add_argument("--checkpoint", help="a folder to save to and resume from")
     parser.add_argument("--kill-at", type=int, help="the step at which the last rank kills itself")
     args = parser.parse_args()
 
-    if args.device == "cuda":
-        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    gpus = torch.cuda.device_count() if args.device == "cuda" else 0
+    if gpus:
+        torch.cuda.set_device(dist.get_node_local_rank(0) % gpus)
+    own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # which NCCL needs
     dist.init_process_group("papilio")
     rank, size = dist.get_rank(), dist.get_world_size()
     mesh = init_device_mesh(
         args.device,
         (size // args.shards, args.shards),
         mesh_dim_names=("replicate", "shard"),
-        backend_override={"shard": "nccl"} if args.device == "cuda" else None,
+        backend_override={"shard": "nccl"} if own_gpu else None,
     )
     model = build_model(mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)

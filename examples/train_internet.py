@@ -36,23 +36,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--epochs", type=int, default=20)
     args = parser.parse_args()
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    if device == "cuda":  # ranks share the GPUs if there are too few
+        torch.cuda.set_device(dist.get_node_local_rank(0) % torch.cuda.device_count())
     dist.init_process_group("papilio")
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(128, 256), nn.ReLU(), nn.Linear(256, 10))
-    model = nn.parallel.DistributedDataParallel(model)
+    model = nn.parallel.DistributedDataParallel(model.to(device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     loader = DataLoader(dataset(), batch_size=32, shuffle=True)
     job = papilio.attach(model, optimizer)
     for _ in job.epochs(args.epochs):
         for points, labels in job.batches(loader):
             time.sleep(0.1)  # This stands for a bigger model.
-            loss = nn.functional.cross_entropy(model(points), labels)
+            loss = nn.functional.cross_entropy(model(points.to(device)), labels.to(device))
             loss.backward()
             members = contributors()
             optimizer.step()
             optimizer.zero_grad()
             if job.joined:
-                weights = nn.utils.parameters_to_vector(model.parameters()).detach()
+                weights = nn.utils.parameters_to_vector(model.parameters()).detach().cpu()
                 print(
                     f"step {job.step}: loss {loss.item():.4f}, members {members}, "
                     f"weights {zlib.crc32(weights.numpy()):08x}",

@@ -30,11 +30,13 @@ def batch(step: int, rank: int) -> torch.Tensor:
 def main() -> None:
     torch.set_num_threads(1)
     torch.manual_seed(0)
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    if device == "cuda":  # ranks share the GPUs if there are too few
+        torch.cuda.set_device(dist.get_node_local_rank(0) % torch.cuda.device_count())
     dist.init_process_group("papilio")
     rank = dist.get_rank()
-    model = DistributedDataParallel(
-        torch.nn.Sequential(torch.nn.Linear(64, 256), torch.nn.ReLU(), torch.nn.Linear(256, 64))
-    )
+    layers = [torch.nn.Linear(64, 256), torch.nn.ReLU(), torch.nn.Linear(256, 64)]
+    model = DistributedDataParallel(torch.nn.Sequential(*layers).to(device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     job = papilio.attach(model, optimizer)
     restarted = os.environ.get("PAPILIO_REJOIN") == "1"
@@ -45,7 +47,7 @@ def main() -> None:
         if away and job.joined:
             print(f"is back at step {step}", flush=True)
         away = not job.joined
-        data = batch(step, rank)
+        data = batch(step, rank).to(device)
         loss = (model(data) - data.flip(1)).square().mean()
         loss.backward()
         time.sleep(0.01)  # stands for a bigger model
@@ -55,7 +57,7 @@ def main() -> None:
             print(f"step {job.step} loss {loss.item():.4f}", flush=True)
     checksum = 0
     for parameter in model.parameters():
-        checksum = zlib.crc32(parameter.detach().numpy().tobytes(), checksum)
+        checksum = zlib.crc32(parameter.detach().cpu().numpy().tobytes(), checksum)
     print(f"step {job.step}: parameters {checksum:08x}", flush=True)
     dist.destroy_process_group()
 

@@ -1,35 +1,52 @@
 """Everything that needs a GPU, on a machine that has one: builds, tests and measures.
 
-    tools/gpu_check.py [--output build/gpu_check.json] [--megabytes 64] [--fake]   (make gpu-check)
+    tools/gpu_check.py [--output build/gpu_check.json] [--megabytes 64] [--stand-in] [--only WORD]
 
-`make cuda` and the device tests, bytes per second of every kernel beside what the memory allows,
-and, when torch can use the GPUs, all_reduce of NCCL and of Gloo. Each path of CUDA tensors then
-runs exact sums, a late rank, DDP and a kill. The results go into the JSON file.
+It builds and measures the kernels, runs the test programs of the stand-in for CUDA on the GPUs,
+and times Papilio beside NCCL. The results go into the JSON file. `make gpu-check` runs it.
 Exit status 0: all that could run passed; 1: something failed; 3: there is no GPU.
 """
 
 import argparse
-import contextlib
 import ctypes
 import json
 import os
 import pathlib
 import shutil
-import socket
-import statistics
 import subprocess
 import sys
-import time
+import tempfile
+from typing import NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
+STAND_IN = ROOT / "build/release/tests/stand_in/libcuda.so.1"
 NO_GPU = 3
-ONE_HOST = "tests/integration/devices/test_paths.py"
-PATHS = {
-    "host staging": f"{ONE_HOST}::test_host_staging",
-    "NCCL on one host": f"{ONE_HOST}::test_host_backend",
-    "NCCL on emulated hosts": "tests/faults/chaos/test_hierarchy_device.py::test_host_backend",
-    "gpu_direct": f"{ONE_HOST}::test_gpu_direct",
+
+
+class Check(NamedTuple):
+    tests: str
+    gpus: int = 1  # at least
+    python: str = sys.executable
+
+
+PATHS, GPU = "tests/integration/devices/test_paths.py", "tests/integration/gpu"
+CHECKS = {
+    "host staging": Check(f"{PATHS}::test_host_staging"),
+    "gpu_direct": Check(f"{PATHS}::test_gpu_direct"),
+    "NCCL on one host": Check(f"{GPU}/test_nccl.py::test_exact_sums_a_late_rank_ddp_and_a_kill", 2),
+    "failing GPUs": Check(f"{GPU}/test_gpu_faults.py", 2),
+    "NCCL's fallbacks": Check(f"{GPU}/test_nccl.py", 3),
+    "NCCL on emulated hosts": Check(f"{GPU}/test_nccl_hosts.py", 4),
+    "DDP, HSDP, audits and checkpoints": Check(f"{GPU}/test_gpu_training.py", 4),
+    "DiLoCo": Check(f"{GPU}/test_gpu_diloco.py", 4),
+    "generated programs": Check(f"{GPU}/test_gpu_programs.py", 4),
+    "framework callbacks": Check(
+        "tests/compatibility/frameworks/test_callbacks_on_gpus.py",
+        4,
+        str(ROOT / "build/frameworks/bin/python"),
+    ),
 }
+TIMES = "times beside NCCL"
 
 
 def gpus() -> tuple[int, str]:
@@ -52,96 +69,66 @@ def run(command: list) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
-def _reduce(rank: int, n: int, backend: str, port: int, numel: int, queue) -> None:
-    import torch
-    import torch.distributed as dist
-
-    device = torch.device("cuda", rank) if backend == "nccl" else torch.device("cpu")
-    if backend == "nccl":
-        torch.cuda.set_device(device)
-    dist.init_process_group(backend, init_method=f"tcp://127.0.0.1:{port}", rank=rank, world_size=n)
-    tensor = torch.ones(numel, device=device)
-    seconds = []
-    for call in range(15):
-        dist.barrier()
-        begin = time.perf_counter()
-        dist.all_reduce(tensor)
-        if backend == "nccl":
-            torch.cuda.synchronize()
-        if call >= 5:
-            seconds.append(time.perf_counter() - begin)
-    if rank == 0:
-        queue.put(statistics.median(seconds))
-    dist.destroy_process_group()
-
-
-def all_reduce(backend: str, n: int, numel: int) -> dict:
-    """Median of ten calls over n processes of this machine."""
-    import torch.multiprocessing as mp
-
-    with contextlib.closing(socket.socket()) as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    context = mp.get_context("spawn")
-    queue = context.SimpleQueue()
-    mp.spawn(_reduce, args=(n, backend, port, numel, queue), nprocs=n)
-    seconds = queue.get()
-    return {"backend": backend, "ranks": n, "bytes": numel * 4, "seconds": seconds}
-
-
-def collectives(count: int, megabytes: int) -> dict:
-    import torch
-
-    if not torch.cuda.is_available():
-        return {"not_run": f"torch {torch.__version__} can not use the GPU"}
-    numel = megabytes * (1 << 20) // 4
-    return {
-        "torch": torch.__version__,
-        "all_reduce": [
-            all_reduce("nccl", count, numel),
-            all_reduce("gloo", max(count, 2), numel),
-        ],
-    }
-
-
-def gpu_obstacle(path: str, count: int) -> str | None:
-    """Why the path cannot run on this machine's GPUs."""
+def gpu_obstacle(name: str, count: int) -> str | None:
+    """Why the check cannot run on this machine's GPUs."""
     import torch
 
     from papilio import _native
 
+    needed = CHECKS[name].gpus if name in CHECKS else 1
     if not torch.cuda.is_available():
         return f"torch {torch.__version__} cannot use the GPU"
-    if path.startswith("NCCL") and count < 2:
-        return "NCCL needs at least two GPUs"
-    if path.startswith("NCCL") and not torch.distributed.is_nccl_available():
+    if count < needed:
+        return f"it needs {needed} GPUs"
+    if needed > 1 and not torch.distributed.is_nccl_available():
         return f"torch {torch.__version__} has no NCCL"
-    if path == "gpu_direct" and not _native.cuda_kernels():
+    if name == "gpu_direct" and not _native.cuda_kernels():
         return "papilio has no CUDA kernels; run PAPILIO_CUDA=1 make gpu-check"
     return None
 
 
-def check_path(path: str, count: int) -> str:
-    """Returns the verdict. With a count of 0, the path runs on the simulated device."""
+def run_check(name: str, count: int) -> str:
+    """Returns the verdict. With a count of 0, the check runs without hardware."""
     from papilio.bench import hosts
 
-    why = gpu_obstacle(path, count) if count else None
-    if why is None and "emulated" in path:
-        why = hosts.unavailable("nft")
+    check = CHECKS[name]
+    why = gpu_obstacle(name, count) if count else None
+    if why is None and "emulated" in name:
+        why = hosts.unavailable()
+    if why is None and not os.path.exists(check.python):
+        why = "tests/compatibility/frameworks/environment.sh installs the frameworks"
     if why is not None:
         return f"NOT RUN ({why})"
+    print(f"gpu-check: running {check.tests}", flush=True)
     environment = os.environ | {"DEVICE_UNDER_TEST": "cuda" if count else "fake"}
-    if count > 1:
-        environment["TEST_GPUS"] = str(count)
-    command = [sys.executable, "-m", "pytest", "-q", "--timeout=600", PATHS[path]]
-    done = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
-    if done.returncode == 0 and "1 passed" in done.stdout:
+    command = [check.python, "-m", "pytest", "-q", "--timeout=600", "-m", "not stand_in"]
+    done = subprocess.run(
+        [*command, check.tests], cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True
+    )
+    if done.returncode == 0:
         return "passed"
     print(done.stdout)
     return "FAILED"
 
 
-def check_kernels(report: dict, megabytes: int) -> str:
+def measure_times(report: dict, megabytes: int) -> str:
+    """Prints the times, adds them to the report, and returns the verdict."""
+    if why := report["gpus"] and gpu_obstacle(TIMES, report["gpus"]):
+        return f"NOT RUN ({why})"
+    stand_in = {"LD_PRELOAD": str(STAND_IN), "CUDA_VISIBLE_DEVICES": "0,1"}
+    with tempfile.TemporaryDirectory() as folder:
+        flags = [f"--megabytes={megabytes}", f"--output-dir={folder}"]
+        environment = os.environ | ({} if report["gpus"] else stand_in)
+        command = [sys.executable, "bench/gpu_times.py", *flags]
+        if subprocess.run(command, cwd=ROOT, env=environment).returncode != 0:
+            return "FAILED (see above)"
+        times = report["times"] = json.loads(pathlib.Path(folder, "bench.json").read_text())["times"]
+    if "nccl" not in times:
+        return "NOT RUN (NCCL needs two GPUs; the table compares with Gloo)"
+    return "passed" if times["papilio"]["path"] == "host_backend" else "FAILED (NCCL was not used)"
+
+
+def check_kernels(report: dict) -> str:
     """Adds the measurements to the report, and returns the verdict."""
     if not any(map(shutil.which, (os.environ.get("CUDACXX", "nvcc"), "/usr/local/cuda/bin/nvcc"))):
         return "NOT RUN (nvcc was not found)"
@@ -153,7 +140,6 @@ def check_kernels(report: dict, megabytes: int) -> str:
     if status != 0:
         return "FAILED (in build/cuda/cuda_kernel_bench)"
     report["kernels"] = json.loads(text)
-    report["collectives"] = collectives(report["gpus"], megabytes)
     print(summary(report))
     return "passed"
 
@@ -171,13 +157,6 @@ def summary(report: dict) -> str:
                 f"{row['bytes_per_second'] / device['memory_limit']:4.0%} of the memory's, "
                 f"{row['of_copy']:4.0%} of the copy's"
             )
-    for row in report["collectives"].get("all_reduce", []):
-        lines.append(
-            f"{row['backend']} all_reduce of {row['bytes'] >> 20} MiB on {row['ranks']} ranks: "
-            f"{row['seconds'] * 1e3:.2f} ms"
-        )
-    if "not_run" in report["collectives"]:
-        lines.append("all_reduce not compared: " + report["collectives"]["not_run"])
     return "\n".join(lines)
 
 
@@ -185,18 +164,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--output", default=str(ROOT / "build" / "gpu_check.json"))
     parser.add_argument("--megabytes", type=int, default=64)
-    parser.add_argument("--fake", action="store_true", help="run the paths on the simulated device")
+    parser.add_argument("--stand-in", "--fake", action="store_true", help="run without hardware")
+    parser.add_argument("--only", default="", metavar="WORD", help="the checks with it in the name")
     arguments = parser.parse_args()
-    count, why = (0, "") if arguments.fake else gpus()
-    if count == 0 and not arguments.fake:
+    count, why = (0, "") if arguments.stand_in else gpus()
+    if count == 0 and not arguments.stand_in:
         print(f"gpu-check: no GPU was found ({why}); nothing was built, tested or measured")
         return NO_GPU
     report: dict = {"gpus": count}
-    kernels = check_kernels(report, arguments.megabytes) if count else "NOT RUN (--fake)"
-    report["paths"] = {path: check_path(path, count) for path in PATHS}
-    verdicts = {"kernels": kernels} | report["paths"]
+    verdicts = {}
+    if arguments.only in "kernels":
+        verdicts["kernels"] = check_kernels(report) if count else "NOT RUN (--stand-in)"
+    report["paths"] = {name: run_check(name, count) for name in CHECKS if arguments.only in name}
+    verdicts |= report["paths"]
+    if arguments.only in TIMES:
+        verdicts[TIMES] = measure_times(report, arguments.megabytes)
     verdicts["GPUDirect RDMA between hosts"] = "NOT RUN (this check uses one machine)"
-    print(f"On {count} GPU(s):" if count else "On the simulated device, with Gloo in NCCL's place:")
+    print(f"On {count} GPU(s):" if count else "Without hardware, so the times mean nothing:")
     for name, verdict in verdicts.items():
         print(f"  {name}: {verdict}")
     passed = sum(verdict == "passed" for verdict in verdicts.values())

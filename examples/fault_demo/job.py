@@ -100,7 +100,8 @@ class Job:
         command = [sys.executable, "-m", "papilio.run", "-n", str(RANKS), "--keep-going"]
         # With a spare process, the restart does not depend on how long torch takes to import.
         command += ["--restarts", "1", "--spares", "1"] if self.faults else []
-        command += [str(script), "--steps", str(self.steps)]
+        # On a GPU, the training would end before the killed rank has returned.
+        command += [str(script), "--steps", str(self.steps), "--device", "cpu"]
         command += [
             "--metrics",
             str(self.out / "steps"),

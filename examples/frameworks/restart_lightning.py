@@ -61,7 +61,7 @@ def main() -> None:
     inputs = torch.randn(1 << 19, 8)
     callback, model = PapilioCallback(), Classifier()
     trainer = lightning.Trainer(
-        accelerator="cpu",
+        accelerator="cuda" if torch.cuda.device_count() >= 3 else "cpu",
         devices=3,
         strategy=DDPStrategy(process_group_backend="papilio"),
         max_epochs=1,
@@ -73,7 +73,7 @@ def main() -> None:
     trainer.fit(model, DataLoader(TensorDataset(inputs, inputs[:, :4].argmax(1)), batch_size=16))
     checksum = 0
     for parameter in model.parameters():
-        checksum = zlib.crc32(parameter.detach().numpy().tobytes(), checksum)
+        checksum = zlib.crc32(parameter.detach().cpu().numpy().tobytes(), checksum)
     print(f"END step {callback.job.step} parameters {checksum:08x}", flush=True)
 
 

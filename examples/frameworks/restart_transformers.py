@@ -60,7 +60,7 @@ def main() -> None:
     set_seed(0)
     arguments = TrainingArguments(
         tempfile.gettempdir(),
-        use_cpu=True,
+        use_cpu=torch.cuda.device_count() < dist.get_world_size(),
         per_device_train_batch_size=4,
         max_steps=1_000_000,
         logging_strategy="no",
@@ -79,7 +79,7 @@ def main() -> None:
     trainer.train()
     checksum = 0
     for parameter in trainer.model.parameters():
-        checksum = zlib.crc32(parameter.detach().numpy().tobytes(), checksum)
+        checksum = zlib.crc32(parameter.detach().cpu().numpy().tobytes(), checksum)
     print(f"END step {trainer.state.global_step} parameters {checksum:08x}", flush=True)
     dist.destroy_process_group()
 

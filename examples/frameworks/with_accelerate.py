@@ -19,7 +19,8 @@ BACKEND = os.environ.get("BACKEND", "papilio")
 
 def main() -> None:
     dist.init_process_group(BACKEND)
-    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    on_cpu = torch.cuda.device_count() < dist.get_world_size()
+    accelerator = Accelerator(cpu=on_cpu, gradient_accumulation_steps=2)
     set_seed(0)
     inputs = torch.randn(250, 32)  # the last batches are shorter
     data = TensorDataset(inputs, inputs[:, :4].argmax(1))

@@ -8,12 +8,13 @@ a rank is lost, all others get an exception that names it, and start again from 
 
 import os
 
-os.environ.setdefault("DS_ACCELERATOR", "cpu")
+import torch
+import torch.distributed as dist
+
+os.environ.setdefault("DS_ACCELERATOR", "cuda" if torch.cuda.device_count() >= 2 else "cpu")
 os.environ.setdefault("PAPILIO_MODE", "strict")
 
 import deepspeed  # noqa: E402 - it reads the environment
-import torch  # noqa: E402
-import torch.distributed as dist  # noqa: E402
 
 BACKEND = os.environ.get("BACKEND", "papilio")
 CONFIG = {
@@ -35,7 +36,7 @@ def main() -> None:
     )
     generator = torch.Generator().manual_seed(dist.get_rank())
     for step in range(24):
-        batch = torch.randn(16, 32, generator=generator)
+        batch = torch.randn(16, 32, generator=generator).to(engine.device)
         loss = torch.nn.functional.cross_entropy(engine(batch), batch[:, :4].argmax(1))
         engine.backward(loss)
         engine.step()

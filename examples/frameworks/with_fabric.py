@@ -17,7 +17,7 @@ BACKEND = os.environ.get("BACKEND", "papilio")
 
 def main() -> None:
     fabric = Fabric(
-        accelerator="cpu",
+        accelerator="cuda" if torch.cuda.device_count() >= 2 else "cpu",
         devices=2,
         strategy=DDPStrategy(process_group_backend=BACKEND),
         precision="bf16-mixed",

@@ -52,7 +52,7 @@ def main() -> None:
     inputs = torch.randn(256, 32)
     loader = DataLoader(TensorDataset(inputs, inputs[:, :4].argmax(1)), batch_size=16)
     trainer = lightning.Trainer(
-        accelerator="cpu",
+        accelerator="cuda" if torch.cuda.device_count() >= 2 else "cpu",
         devices=2,
         strategy=DDPStrategy(process_group_backend=BACKEND),
         max_epochs=4,

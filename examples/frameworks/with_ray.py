@@ -50,7 +50,7 @@ def main() -> None:
     trainer = TorchTrainer(
         train,
         train_loop_config={"losses": str(folder / "losses")},
-        scaling_config=ScalingConfig(num_workers=2),
+        scaling_config=ScalingConfig(num_workers=2, use_gpu=torch.cuda.device_count() >= 2),
         torch_config=TorchConfig(backend=BACKEND),
         run_config=RunConfig(storage_path=str(folder)),
     )

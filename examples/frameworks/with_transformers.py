@@ -31,7 +31,7 @@ def train(folder: str, resume: bool) -> None:
     config = GPT2Config(n_layer=1, n_embd=32, n_head=2, vocab_size=100, n_positions=32)
     arguments = TrainingArguments(
         folder,
-        use_cpu=True,  # ddp_backend stays as it is: on CPUs it takes no other names than its own
+        use_cpu=torch.cuda.device_count() < dist.get_world_size(),
         per_device_train_batch_size=4,
         gradient_accumulation_steps=2,
         max_steps=12 if resume else 8,

@@ -45,13 +45,15 @@ class ReleasedTrainerRecipe(transformers.TrainerCallback):
 
 
 class Module(lightning.LightningModule):
-    def __init__(self, fault):
+    def __init__(self, fault, width):
         super().__init__()
-        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), torch.nn.Linear(6, 1))
+        linear = (torch.nn.Linear(*size) for size in ((6, width), (width, width), (width, 1)))
+        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)
         self.fault, self.seen = fault, []
 
     def loss(self, name, ids):
-        loss = (self.net(TOKENS[ids].float()) - TOKENS[ids, :1]).square().mean()
+        tokens = TOKENS.to(ids.device)[ids]
+        loss = (self.net(tokens.float()) - tokens[:, :1]).square().mean()
         self.log(name, loss, on_epoch=True, sync_dist=True)
         return loss
 
@@ -70,14 +72,15 @@ class Module(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
 
-def with_lightning(folder, fault=None, callback="new", resume=None):
+def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
     torch.manual_seed(0)
-    module = Module(fault)
+    module = Module(fault, width)
     kind = {"new": for_lightning.PapilioCallback, "released": ReleasedLightningRecipe}
     saver = lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", "held_out", save_top_k=-1)
     trainer = lightning.Trainer(
-        accelerator="cpu",
-        devices=3,
+        accelerator=device,
+        devices=int(os.environ["LOCAL_WORLD_SIZE"]),
+        num_nodes=dist.get_world_size() // int(os.environ["LOCAL_WORLD_SIZE"]),
         strategy=DDPStrategy(
             process_group_backend="papilio", cluster_environment=TorchElasticEnvironment()
         ),
@@ -93,9 +96,9 @@ def with_lightning(folder, fault=None, callback="new", resume=None):
     return result | {"weights": weights(module), "seen": module.seen, "predicted": predicted}
 
 
-def with_transformers(folder, fault=None, callback="new", resume=None):
+def with_transformers(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
     torch.manual_seed(0)
-    config = GPT2Config(n_layer=1, n_embd=4, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0)
+    config = GPT2Config(n_layer=1, n_embd=width, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0)
     data, seen = [{"input_ids": row, "labels": row[0] % 2} for row in TOKENS], []
     kind = {"new": for_transformers.PapilioCallback, "released": ReleasedTrainerRecipe}
 
@@ -106,7 +109,7 @@ def with_transformers(folder, fault=None, callback="new", resume=None):
 
     arguments = TrainingArguments(
         folder,
-        use_cpu=True,
+        use_cpu=device == "cpu",
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
         num_train_epochs=EPOCHS,
@@ -121,7 +124,7 @@ def with_transformers(folder, fault=None, callback="new", resume=None):
     )
     trainer.train(resume and f"{folder}/checkpoint-{resume}")
     rows = torch.from_numpy(trainer.predict(data[:50], ["past_key_values"]).predictions)
-    right = (rows - model(TOKENS[:50]).logits).abs().amax(1) < 1e-6
+    right = (rows - model(TOKENS[:50].to(device)).logits.cpu()).abs().amax(1) < 1e-6
     result = {"step": trainer.state.global_step, "lr": trainer.lr_scheduler.last_epoch}
     return result | {
         "weights": weights(model),

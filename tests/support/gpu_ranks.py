@@ -28,7 +28,7 @@ def emulated(count):
             yield net
 
 
-def _gpus():
+def visible_gpus():
     count = torch.cuda.device_count() if DEVICE == "cuda" else 8
     visible = os.environ.get("CUDA_VISIBLE_DEVICES") if DEVICE == "cuda" else None
     return visible.split(",") if visible else list(map(str, range(count)))
@@ -45,7 +45,7 @@ class Gpus(Cluster):
             )
             environment |= {"MASTER_ADDR": net.gateway, "MASTER_PORT": str(self._switch_store.port)}
         places = [rank * len(net.names) // n if net else 0 for rank in range(n)]
-        gpus, own = _gpus(), []
+        gpus, own = visible_gpus(), []
         for rank, host in enumerate(places):
             first, size = places.index(host), places.count(host)
             visible = dict.fromkeys(gpus[(first + i) % len(gpus)] for i in range(size))

@@ -28,8 +28,16 @@ def test_without_a_gpu_it_says_so(tmp_path):
 
 def test_one_gpu_is_not_enough_for_nccl(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    check_path = runpy.run_path(str(ROOT / "tools" / "gpu_check.py"))["check_path"]
-    assert check_path("NCCL on one host", 1) == "NOT RUN (NCCL needs at least two GPUs)"
+    run_check = runpy.run_path(str(ROOT / "tools" / "gpu_check.py"))["run_check"]
+    assert run_check("NCCL on one host", 1) == "NOT RUN (it needs 2 GPUs)"
+
+
+def test_it_runs_every_program_of_the_stand_in_but_the_counts():
+    checks = runpy.run_path(str(ROOT / "tools" / "gpu_check.py"))["CHECKS"].values()
+    listed = {ROOT / check.tests.partition("::")[0] for check in checks}
+    assert all(path.exists() for path in listed)
+    left = set((ROOT / "tests/integration/gpu").glob("test_*.py")) - listed
+    assert [path.name for path in left] == ["test_gpu_costs.py"]
 
 
 def test_gpu_tests_are_said_not_to_run():

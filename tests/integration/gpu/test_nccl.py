@@ -4,6 +4,7 @@ import pytest
 from cluster import wait_until
 from device_paths import require_path
 from device_ranks import NAMES, OnGpus, contributors, paths, require_whole
+from gpu_ranks import visible_gpus
 from scripts import await_line
 
 
@@ -21,7 +22,7 @@ def three(shared):
 
 @pytest.mark.parametrize(("options", "path"), [("", "host_backend"), ("host_backend='off'", "staging")])
 def test_exact_sums_a_late_rank_ddp_and_a_kill(options, path):
-    with OnGpus(3, options) as ranks:
+    with OnGpus(min(3, len(visible_gpus())), options) as ranks:
         require_path(ranks, path)
 
 

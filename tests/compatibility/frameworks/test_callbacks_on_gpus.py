@@ -1,0 +1,37 @@
+"""The callbacks on GPUs, through a kill of rank 0, on one host and on two."""
+
+import signal
+
+import pytest
+from gpu_ranks import HOST_COUNTS, Gpus, emulated, preload
+from scripts import results_of
+
+pytestmark = pytest.mark.timeout(400)
+
+SOURCE = """
+import contextlib, sys, framework_programs
+with contextlib.redirect_stdout(sys.stderr):
+    result = framework_programs.with_{}({!r}, {!r}, device="cuda", width=160)
+result["used"] = sorted({{report.algorithm for report in papilio.reports(last=256)}})
+result["weights"] = hash(tuple(result["weights"]))
+"""
+
+
+@pytest.mark.parametrize("hosts", HOST_COUNTS, ids=lambda count: f"{count}_hosts")
+@pytest.mark.parametrize("framework", ["lightning", "transformers"])
+def test_a_restarted_rank_ends_like_the_others(framework, hosts, tmp_path):
+    preload("framework_programs")
+    source = SOURCE.format(framework, str(tmp_path), "restart")
+    with emulated(hosts) as net, Gpus(4, net, {"HF_HUB_OFFLINE": "1"}, patience=2.0) as ranks:
+        for rank in ranks:
+            rank.send("collective", source=source)
+        assert ranks[0].wait(100) == -signal.SIGKILL
+        ranks.restart(0)
+        ranks[0].send("collective", source=source)
+        results = results_of([rank.receive(200) for rank in ranks])
+    assert len({(one["step"], one["lr"], one["weights"]) for one in results}) == 1
+    assert results[0]["step"] == 45 and "host_backend" in results[0]["used"]
+    assert {row for result in results for row in result["predicted"]} == set(range(50))
+    # The ranks' batches of the last epoch, in which all took part, cover the data once.
+    last = [row for one in results for step, batch in one["seen"] if step >= 36 for row in batch]
+    assert len(last) == len(set(map(str, last))) == 144
