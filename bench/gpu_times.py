@@ -92,7 +92,9 @@ def table(found: dict[str, dict], megabytes: int) -> list[list[str]]:
     lines = [[f"ms (ratio to {base})", "algorithm", *heads]]
     for name, one in found.items():
         pairs = zip(one["milliseconds"], found[base]["milliseconds"], strict=True)
-        lines.append([name, one["path"], *(f"{own:.2f} ({own / other:.2f})" for own, other in pairs)])
+        lines.append(
+            [name, one["path"], *(f"{own:.2f} ({own / other:.2f})" for own, other in pairs)]
+        )
     return lines
 
 

@@ -83,7 +83,7 @@ def main() -> int:
         ratios[lane] = ratio_of_medians(busiest[0], busiest[1], 1)
         medians = (f"{statistics.median(turns):.2f} s" for turns in busiest + total)
         lines.append([label, *medians, "{:.2f} ({:.2f} to {:.2f})".format(*ratios[lane])])
-    place = f"{options.ranks} ranks {environment.place(None)}"
+    place = f"{options.ranks} ranks on {facts['host'][0]['cpus']} CPUs {facts['host'][0]['cpu']}"
     tables.keep(options.output_dir, facts, place, lines, ratios=ratios)
     return 0
 

@@ -122,7 +122,9 @@ def measure_times(report: dict, megabytes: int) -> str:
         command = [sys.executable, "bench/gpu_times.py", *flags]
         if subprocess.run(command, cwd=ROOT, env=environment).returncode != 0:
             return "FAILED (see above)"
-        times = report["times"] = json.loads(pathlib.Path(folder, "bench.json").read_text())["times"]
+        times = report["times"] = json.loads(pathlib.Path(folder, "bench.json").read_text())[
+            "times"
+        ]
     if "nccl" not in times:
         return "NOT RUN (NCCL needs two GPUs; the table compares with Gloo)"
     return "passed" if times["papilio"]["path"] == "host_backend" else "FAILED (NCCL was not used)"

@@ -39,7 +39,7 @@ struct Reduce {
   SchemaHash schema;
   ChunkIndex chunk;
   ContributorSet contributors;  // who sent them; each may stand for others too
-  Term own{};  // of this rank's data; the machine may have ended the call by now
+  Term own{};                   // of this rank's data; the machine may have ended the call by now
 };
 // Copy the kept result into the user's tensor.
 struct ApplyOwn {

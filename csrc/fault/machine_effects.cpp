@@ -65,8 +65,8 @@ void Machine::translate(const roster::effect::Reduce& e) {
     const auto local = locals_.find(e.seq);
     const Time entered = local == locals_.end() ? now_ : local->second.entered;
     out.own = termOf(mine);
-    given_[{e.seq, mine.schema, e.part}][members_.me()] = {
-        wordOf(members_.me(), mine).share, out.own.weight, entered, mine.nonfinite};
+    given_[{e.seq, mine.schema, e.part}][members_.me()] = {wordOf(members_.me(), mine).share,
+                                                           out.own.weight, entered, mine.nonfinite};
   }
   effects_.emplace_back(out);
 }

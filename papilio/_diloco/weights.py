@@ -140,7 +140,9 @@ class OuterWeights:
         if self._holds is _Holds.CORRECTION:
             self._find_masters()
             for own, place in self._each():
-                own.add_(self.buffer[place].view(own.shape).to(own.device, non_blocking=own.is_cuda))
+                own.add_(
+                    self.buffer[place].view(own.shape).to(own.device, non_blocking=own.is_cuda)
+                )
             self._update_masters()
             self._mark_copies(_Holds.NOTHING)
 

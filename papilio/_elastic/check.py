@@ -8,12 +8,12 @@ from typing import Any
 import torch
 
 from papilio._elastic import bans, dtensors, exchange, roles
+from papilio._elastic.checksum import checksum, pending_checksum, read
 from papilio._elastic.gradients import norm_of_gradients
 from papilio._elastic.judge import Evidence, Judge, Row
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Record
 from papilio._elastic.replica import Replica
-from papilio._elastic.checksum import checksum, pending_checksum, read
 from papilio._elastic.sync import synchronize
 from papilio._errors import Diverged
 

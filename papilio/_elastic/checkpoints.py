@@ -9,10 +9,10 @@ from torch.nn import Module
 from torch.optim.lr_scheduler import LRScheduler
 
 from papilio._elastic import checkpoint_files, checkpoint_folder, dtensors, exchange, roles
+from papilio._elastic.checksum import checksum
 from papilio._elastic.membership import Membership
 from papilio._elastic.parts import Position
 from papilio._elastic.replica import Replica
-from papilio._elastic.checksum import checksum
 from papilio._elastic.snapshot import unpack
 from papilio._elastic.sync import synchronize
 from papilio._errors import CheckpointError

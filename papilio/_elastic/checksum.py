@@ -86,7 +86,9 @@ def pending_checksum(tensors: Iterable[torch.Tensor]) -> int | torch.Tensor:
         if device.type == "cuda":
             on_gpus.append(_sum_on_gpu(list(pieces)) * _block_key(block))
         else:
-            sums = (weighted_sum(p.tensor, p.start, p.stop, p.first, *_keys(device)) for p in pieces)
+            sums = (
+                weighted_sum(p.tensor, p.start, p.stop, p.first, *_keys(device)) for p in pieces
+            )
             on_cpu += sum(sums) * _block_key(block)
     total = (on_cpu + 2**63) % 2**64 - 2**63
     if on_gpus:

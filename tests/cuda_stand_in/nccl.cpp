@@ -196,12 +196,13 @@ Result ncclAllReduce(const std::byte* from, std::byte* to, size_t count, Type ty
                      Communicator* communicator, cudaStream_t stream) {
   const Fold combine = foldFor(type, op);
   if (combine == nullptr) return missingInNccl("this reduction");
-  return launch(communicator, stream, [=, all = count * widthOf(type), fault = next_fault.take(false)] {
-    communicator->exchange(from, all, [&](std::size_t offset, std::size_t bytes) {
-      combine(*communicator, op, to + offset, bytes);
-    });
-    suffer(fault, *communicator, to, all);
-  });
+  return launch(communicator, stream,
+                [=, all = count * widthOf(type), fault = next_fault.take(false)] {
+                  communicator->exchange(from, all, [&](std::size_t offset, std::size_t bytes) {
+                    combine(*communicator, op, to + offset, bytes);
+                  });
+                  suffer(fault, *communicator, to, all);
+                });
 }
 
 Result ncclReduceScatter(const std::byte* from, std::byte* to, size_t count, Type type, Op op,
@@ -263,14 +264,16 @@ Result ncclGroupEnd() {
 
 Result ncclSend(const std::byte* data, size_t count, Type type, int peer,
                 Communicator* communicator, cudaStream_t stream) {
-  return launch(communicator, stream, [=] { communicator->send(peer, data, count * widthOf(type)); });
+  return launch(communicator, stream,
+                [=] { communicator->send(peer, data, count * widthOf(type)); });
 }
 
 Result ncclRecv(std::byte* data, size_t count, Type type, int peer, Communicator* communicator,
                 cudaStream_t stream) {
   ncclGroupStart();
-  deferred_receives.emplace_back(
-      [=] { launch(communicator, stream, [=] { communicator->receive(peer, data, count * widthOf(type)); }); });
+  deferred_receives.emplace_back([=] {
+    launch(communicator, stream, [=] { communicator->receive(peer, data, count * widthOf(type)); });
+  });
   return ncclGroupEnd();
 }
 

@@ -98,7 +98,9 @@ def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu"
 
 def with_transformers(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
     torch.manual_seed(0)
-    config = GPT2Config(n_layer=1, n_embd=width, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0)
+    config = GPT2Config(
+        n_layer=1, n_embd=width, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0
+    )
     data, seen = [{"input_ids": row, "labels": row[0] % 2} for row in TOKENS], []
     kind = {"new": for_transformers.PapilioCallback, "released": ReleasedTrainerRecipe}
 

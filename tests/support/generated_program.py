@@ -168,7 +168,9 @@ class Rank(Model):
         import cuda_device as gpu
 
         self.exhausts = self.program.fault == "gpu_memory"
-        {"gpu_error": gpu.fail, "gpu_hang": gpu.hang, "gpu_memory": gpu.exhaust}[self.program.fault]()
+        {"gpu_error": gpu.fail, "gpu_hang": gpu.hang, "gpu_memory": gpu.exhaust}[
+            self.program.fault
+        ]()
 
     def train(self, ids, epoch):
         job, program = self.job, self.program

@@ -8,7 +8,17 @@ import signal
 import pytest
 import torch.distributed.checkpoint as dcp
 from cluster import Cluster, RankDied, Zygote, wait_until
-from generated_program import BATCH, DRIVEN, EPOCHS, GPU_FAULTS, PATIENCE, SAMPLES, STEPS, Model, loss_of
+from generated_program import (
+    BATCH,
+    DRIVEN,
+    EPOCHS,
+    GPU_FAULTS,
+    PATIENCE,
+    SAMPLES,
+    STEPS,
+    Model,
+    loss_of,
+)
 from gpu_ranks import Gpus, emulated, preload
 from scripts import await_line
 

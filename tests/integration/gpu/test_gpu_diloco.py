@@ -69,7 +69,9 @@ job.finish()
 result = [weights(model)[:8], counted(rounds, 4)]
 """
     with Gpus(4, net) as ranks:
-        results = with_restarts(ranks, victims, source + OWN_CONTEXT + "dist.destroy_process_group()")
+        results = with_restarts(
+            ranks, victims, source + OWN_CONTEXT + "dist.destroy_process_group()"
+        )
     weights, samples = results[0]
     assert [one[0] for one in results] == [weights] * 4
     if not victims and net:

@@ -137,7 +137,9 @@ result = record(job) | dict(weights=hash(tuple(weights(model))))
 def test_hsdp_over_nccl_shards_restarts_a_replica(net, tmp_path):
     options = {"checkpoint": str(tmp_path / "saved"), "save_every": 4}
     faults = ((3, 2, "forward", "SIGKILL"),)
-    program = hsdp_program.Program(faults=faults, shard_backend="nccl", device="cuda", options=options)
+    program = hsdp_program.Program(
+        faults=faults, shard_backend="nccl", device="cuda", options=options
+    )
     outcome = hsdp_program.run(program, tmp_path, net)
     assert hsdp_program.check(program, tmp_path, outcome)[:3] == [(0, 1), (0, 1), (0,)]
     assert sorted(outcome.failures) == [2, 3] and any((tmp_path / "saved").iterdir())

@@ -20,7 +20,9 @@ def three(shared):
     return shared
 
 
-@pytest.mark.parametrize(("options", "path"), [("", "host_backend"), ("host_backend='off'", "staging")])
+@pytest.mark.parametrize(
+    ("options", "path"), [("", "host_backend"), ("host_backend='off'", "staging")]
+)
 def test_exact_sums_a_late_rank_ddp_and_a_kill(options, path):
     with OnGpus(min(3, len(visible_gpus())), options) as ranks:
         require_path(ranks, path)

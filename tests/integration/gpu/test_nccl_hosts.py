@@ -9,7 +9,15 @@ import time
 import pytest
 from cluster import wait_until
 from device_paths import require_path
-from device_ranks import LIMIT, NAMES, USE_UP_FIRST_RESULTS, OnGpus, contributors, options_for, paths
+from device_ranks import (
+    LIMIT,
+    NAMES,
+    USE_UP_FIRST_RESULTS,
+    OnGpus,
+    contributors,
+    options_for,
+    paths,
+)
 
 BACKENDS = {"auto": "host_backend", "off": "hierarchical"}
 

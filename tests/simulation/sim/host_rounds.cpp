@@ -24,7 +24,8 @@ ContributorSet HostRounds::living(std::uint32_t host) const {
   return out;
 }
 
-void HostRounds::join(Rank rank, Seq seq, const RoundShape& shape, const Layout& layout, Done done) {
+void HostRounds::join(Rank rank, Seq seq, const RoundShape& shape, const Layout& layout,
+                      Done done) {
   const Key key{work_.hosts[rank.value], seq};
   Round& round = rounds_[key];
   if (round.waiting.empty() && !round.over) {

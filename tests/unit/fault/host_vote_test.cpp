@@ -94,7 +94,8 @@ TEST(VoteSchedule, UselessVotesBecomeRareAndAUsefulOneResetsThat) {
     for (; !schedule.due(); ++skips) schedule.skip();
     return skips;
   };
-  for (const int skips : {0, 1, 3, 7, 15, 31, 63, 127, 255, 255}) EXPECT_EQ(skipsAfter(false), skips);
+  for (const int skips : {0, 1, 3, 7, 15, 31, 63, 127, 255, 255})
+    EXPECT_EQ(skipsAfter(false), skips);
   EXPECT_EQ(skipsAfter(true), 0);
   EXPECT_EQ(skipsAfter(false), 0);
 }
