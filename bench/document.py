@@ -101,6 +101,9 @@ side from run to run. These cases have known limits:
   failure. The row is for 4 ranks; with 2 ranks, the gap is larger than the baseline's.
 - On one host, DDP's communication competes with the backward pass for CPUs. That row's baseline
   assumes that communication gets all idle CPU time.
+- One thread of a rank does all the copies, sums and socket calls, whereas Gloo divides them among
+  three. Within a host, that thread is limited by one core's memory bandwidth. Over TCP, it spends
+  about half of its time in the kernel.
 """
 
 

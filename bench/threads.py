@@ -13,6 +13,7 @@ import pathlib
 import statistics
 import sys
 import tempfile
+from typing import Literal
 
 import tables
 import torch
@@ -25,7 +26,8 @@ from papilio.bench.stats import ratio_of_medians
 
 BYTES = 25 << 20
 CALLS = 4  # in a turn
-LANES = {"shm": "shared memory", "ucx": "UCX over TCP"}
+Lane = Literal["shm", "ucx"]
+LANES: dict[Lane, str] = {"shm": "shared memory", "ucx": "UCX over TCP"}
 
 
 def _nanoseconds() -> dict[str, int]:
@@ -47,7 +49,7 @@ def _turn(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> list[float]:
     return [max(spent), sum(spent)]
 
 
-def _rank(rank: int, ranks: int, turns: int, lane: str, folder: pathlib.Path) -> None:
+def _rank(rank: int, ranks: int, turns: int, lane: Lane, folder: pathlib.Path) -> None:
     torch.set_num_threads(1)
     store = dist.FileStore(str(folder / "store"), ranks)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
@@ -61,7 +63,7 @@ def _rank(rank: int, ranks: int, turns: int, lane: str, folder: pathlib.Path) ->
     dist.destroy_process_group()
 
 
-def measure(ranks: int, turns: int, lane: str) -> list:
+def measure(ranks: int, turns: int, lane: Lane) -> list:
     """Returns the figures of each turn, by the kind of figure and then by backend."""
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)

@@ -146,7 +146,7 @@ class DiLoCo(Attachment):
         self._loop.finish()
 
     def outer_state_dict(self) -> dict[str, Any]:
-        """Returns a copy of the model's state dict with the newest outer weights, on its devices."""
+        """Copies the model's state dict with the newest outer weights, on the model's devices."""
         replica = self._job.replica
         own = replica.model.state_dict()
         with replica.weights.lock:

@@ -35,7 +35,7 @@ def visible_gpus():
 
 
 class Gpus(Cluster):
-    """With a ``net``, the ranks are spread over its hosts in order, and each sees its host's GPUs."""
+    """With a ``net``, the ranks fill its hosts in order, and each sees its host's GPUs."""
 
     def __init__(self, n, net=None, environment=None, **options):
         environment = {"DEVICE_UNDER_TEST": DEVICE} | (environment or {})

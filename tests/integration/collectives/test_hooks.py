@@ -137,6 +137,21 @@ def test_abort_hooks(ranks):
     assert others == [[True, [], True]] * 2
 
 
+def test_a_timeout_runs_the_abort_hooks_once():
+    source = """
+calls, called = [], threading.Event()
+dist.group.WORLD.register_abort_hook(1, lambda: (calls.append(1), called.set()))
+for _ in range(2):
+    try:
+        dist.all_reduce(torch.ones(4), async_op=True).wait(timedelta(seconds=0.2))
+    except papilio.DeadlineExceeded:
+        assert called.wait(10)
+result = calls
+"""
+    with Cluster(2) as two:
+        assert two[0].run(source) == [1]
+
+
 PROFILED = """
 late, me = 0, threading.get_ident()
 for how in ("wait", "poll") * 20:

@@ -45,7 +45,8 @@ for _ in job.epochs({epochs}):
     scheduler.step()
 own = torch.device("cuda", torch.cuda.current_device())
 assert {{value.device for state in optimizer.state.values() for value in state.values()}} == {{own}}
-assert [i for i in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(i)] == [own.index]
+contexts = filter(torch._C._cuda_hasPrimaryContext, range(torch.cuda.device_count()))
+assert list(contexts) == [own.index]
 assert scaler.get_scale() < 2**22 and scheduler.last_epoch == {epochs}
 result = [job.step, hash(tuple(weights(model))), first, job.states_received, "host_backend" in used]
 """
