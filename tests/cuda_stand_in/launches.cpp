@@ -19,7 +19,7 @@ struct LaunchConfiguration {
   std::size_t shared = 0;
   void* stream = nullptr;
 };
-thread_local LaunchConfiguration configuration;
+constinit thread_local LaunchConfiguration configuration;
 
 // Libraries fill it while they are loaded.
 std::unordered_map<const void*, const char*>& kernelNames() {

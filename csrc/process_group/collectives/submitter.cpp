@@ -95,10 +95,13 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
                 make = std::move(make), first_entry, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
                 prelude = std::move(issue.prelude), ring = active->ring, queued,
+                writes = on_device && !message ? writes_ : nullptr,
                 awaited = issue.call.awaited && !queued] {
     if (on_device) {
-      TORCH_CHECK(on_device->awaitInputs([&] { return group->aborted(); }),
-                  "the group was aborted or destroyed");
+      const auto aborted = [&] { return group->aborted(); };
+      TORCH_CHECK(
+          on_device->awaitInputs(aborted) && (!writes || writes->follow(*on_device, aborted)),
+          "the group was aborted or destroyed");
       if (!prelude) on_device->copyIn();
     }
     auto request = make();

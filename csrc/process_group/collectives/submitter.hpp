@@ -10,6 +10,7 @@
 #include "process_group/device/ballots.hpp"
 #include "process_group/device/device_op.hpp"
 #include "process_group/device/device_queue.hpp"
+#include "process_group/device/pending_writes.hpp"
 #include "process_group/work/work_ledger.hpp"
 
 namespace papilio::pg {
@@ -96,6 +97,7 @@ class Submitter {
   const std::shared_ptr<FirstResults> first_results_ = std::make_shared<FirstResults>();
   Coalescing coalescing_;
   std::atomic<bool> timing_{false};
+  const std::shared_ptr<PendingWrites> writes_ = std::make_shared<PendingWrites>();
   mutable std::mutex queue_mutex_;
   // For collectives and for messages. A prelude waits for peers, which may first need a message.
   std::array<std::shared_ptr<DeviceQueue>, 2> device_queues_;

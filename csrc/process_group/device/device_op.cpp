@@ -79,6 +79,7 @@ void DeviceOp::deliver(const at::Tensor& result) {
 void DeviceOp::finish(bool succeeded) {
   if (succeeded && staged_out_) write([&] { staged_.copyOut(); });
   staged_ = {};
+  finishing_.set_value();
 }
 
 // The future also runs its callbacks, which may wait for anything, so there is no time limit.

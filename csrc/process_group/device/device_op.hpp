@@ -10,6 +10,7 @@
 #include <atomic>
 #include <chrono>
 #include <functional>
+#include <future>
 #include <memory>
 #include <mutex>
 
@@ -45,6 +46,7 @@ class DeviceOp {
 
   // A callback thread calls it at the end. It writes the outputs, and releases the host memory.
   void finish(bool succeeded);
+  std::shared_future<void> finished() const { return finished_; }
   // Runs `complete` with an idle stream as the current one.
   void publish(const std::function<void()>& complete);
   // The caller has stopped waiting, so the outputs must stay as they are.
@@ -59,6 +61,8 @@ class DeviceOp {
   const Duration limit_;
   c10::Event issued_;
   bool staged_out_ = false;  // the outputs come from host memory
+  std::promise<void> finishing_;
+  const std::shared_future<void> finished_ = finishing_.get_future();
   std::mutex writing_;
   bool abandoned_ = false;  // guarded by writing_
 };

@@ -119,7 +119,7 @@ std::optional<engine::Completion> HostBackend::betweenHosts(const Call& call,
     call.op->copyIn();
   }
   round.data = call.op->staged().onHost().data_ptr();
-  const engine::Completion ended = ballots.run(round);
+  engine::Completion ended = ballots.run(round);
   const bool lost = sum != nullptr && (ended.error || !fault::containsHostSum(ended.report, plan));
   const bool gathered =
       sum != nullptr && !lost && link_.sum(sum->spread(round.share->ranges), ballots.group());

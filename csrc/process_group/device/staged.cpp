@@ -1,5 +1,6 @@
 #include "process_group/device/staged.hpp"
 
+#include <ATen/EmptyTensor.h>
 #include <ATen/MemoryOverlap.h>
 #include <ATen/core/grad_mode.h>
 #include <c10/core/InferenceMode.h>
@@ -100,6 +101,19 @@ Staged::Tensors Staged::hostsOf(Tensors tensors) const {
     if (found != pairs_.rend()) tensor = found->host;
   }
   return tensors;
+}
+
+std::vector<Staged::Extent> Staged::extents() const {
+  std::vector<Extent> out;
+  for (const Pair& pair : pairs_) {
+    const at::Tensor& tensor = pair.tensor;
+    if (tensor.numel() == 0) continue;
+    const auto start = reinterpret_cast<std::uintptr_t>(tensor.const_data_ptr());
+    const auto bytes =
+        at::detail::computeStorageNbytes(tensor.sizes(), tensor.strides(), tensor.itemsize());
+    out.push_back({start, start + bytes, pair.out});
+  }
+  return out;
 }
 
 Staged::Tensors Staged::in(const Tensors& tensors) {

@@ -47,6 +47,14 @@ class Staged {
   // What the engine uses in the place of each of these; undefined where there is nothing yet.
   Tensors hostsOf(Tensors tensors) const;
 
+  // The addresses between a tensor's first and last byte.
+  struct Extent {
+    std::uintptr_t start;
+    std::uintptr_t stop;
+    bool written;
+  };
+  std::vector<Extent> extents() const;
+
   // Enqueued on the current stream of the device, if there is one.
   void copyIn() const;
   void copyOut() const;

@@ -71,6 +71,22 @@ result = [x.cpu().unique().item(), y.item()]
     assert three.run(NAMES + source) == [[3, 0], [3, 0], [3, 2]]
 
 
+@pytest.mark.parametrize("numel", [16, 100_000])
+def test_a_call_sees_the_outputs_of_earlier_ones_without_a_wait(three, numel):
+    source = f"""
+for turn in range(4):
+    x = torch.full((n, {numel}), rank + 1.0, device="cuda")
+    part, whole = torch.zeros({numel}, device="cuda"), torch.zeros_like(x)
+    works = [dist.broadcast(x[2], 0, async_op=True), dist.all_reduce(x[1:, 1:], async_op=True)]
+    works.append(dist.reduce_scatter(part, list(x), async_op=True))
+    works += [dist.all_reduce(part[:8], async_op=True), dist.all_reduce(part[8:], async_op=True)]
+    dist.all_gather(list(whole), part)
+    for work in works: work.wait()
+    assert whole[:, 0].tolist() == [15] * 3 and whole[:, 1:].cpu().unique().tolist() == [33]
+"""
+    three.run(source)
+
+
 def test_ranks_stay_in_step_after_a_timeout(three):
     source = """
 x = torch.ones(1 << 15).to(dev.NAME)
