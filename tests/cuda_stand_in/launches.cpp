@@ -14,12 +14,12 @@ using stand_in::machine;
 namespace {
 
 struct LaunchConfiguration {
-  dim3 grid;
-  dim3 block;
+  uint3 grid{};
+  uint3 block{};
   std::size_t shared = 0;
   void* stream = nullptr;
 };
-constinit thread_local LaunchConfiguration configuration;
+thread_local LaunchConfiguration configuration;
 
 // Libraries fill it while they are loaded.
 std::unordered_map<const void*, const char*>& kernelNames() {
