@@ -77,7 +77,8 @@ class OuterWeights:
         start = 0
         for parameter in self.parameters:
             whole = torch.atleast_1d(parameter.detach())
-            for own in whole.split(max(1, _PART * len(whole) // max(1, whole.numel()))):
+            part = _PART if whole.is_cuda else _SLICE
+            for own in whole.split(max(1, part * len(whole) // max(1, whole.numel()))):
                 place = slice(start, start := start + own.numel())
                 yield own, place
                 for array in written:

@@ -129,7 +129,7 @@ class _Indexed:
         size = len(self._loader.dataset) if hasattr(self._loader.dataset, "__len__") else None
         dataset = self._loader.dataset
         split = list(dataset.indices[:_FINGERPRINTED]) if isinstance(dataset, data.Subset) else None
-        return Snapshot([size, self._order[:_FINGERPRINTED], split]).digest()
+        return Snapshot([size, self._order[:_FINGERPRINTED], split]).stored_digest()
 
     def digest_of_first_batch(self) -> int:
         with rng.Sandbox(self._seed).active():
@@ -201,7 +201,7 @@ class _Streamed:
         self._index, self._batch = -1, None
         self.has(0)
         self._first = copy.deepcopy(self._batch)
-        return Snapshot(self._first).digest()
+        return Snapshot(self._first).stored_digest()
 
     def has(self, item: int) -> bool:
         if item > self._index:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from papilio import _native
 from papilio._elastic import dtensors, tree
 from papilio._elastic.checksum import bytes_of, checksum
 
@@ -94,7 +95,17 @@ class Snapshot:
 
     def digest(self) -> int:
         """52 bits, exact in a float64, that differ when a tensor, a name or a value does."""
-        return (zlib.crc32(self.description()) & 0xFFFFF) << 32 | checksum(self.tensors)
+        return self._digest_with(checksum(self.tensors))
+
+    def stored_digest(self) -> int:
+        """Like ``digest()``, but checkpoints hold it, so its value must never change."""
+        total, add = 0, _native.load().payload_checksum
+        for tensor in self.tensors:
+            total = add(dtensors.local(tensor).cpu().contiguous(), total)
+        return self._digest_with(total)
+
+    def _digest_with(self, of_tensors: int) -> int:
+        return (zlib.crc32(self.description()) & 0xFFFFF) << 32 | of_tensors
 
     def digest_of_integers(self) -> int:
         """Covers positions and generator states, but no running averages."""

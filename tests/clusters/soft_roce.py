@@ -260,6 +260,6 @@ class ForkedZygote(Zygote):
 
 
 if __name__ == "__main__":
-    Zygote._instance = ForkedZygote()
+    Zygote._instances[False] = ForkedZygote()
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     sys.exit(pytest.main([__file__, "-sv", "--color=no", "--tb=short", *sys.argv[1:]]))

@@ -3,6 +3,7 @@
 #include <pybind11/stl.h>
 #include <torch/csrc/distributed/c10d/reducer.hpp>
 
+#include "core/checksum.hpp"
 #include "engine/kernels/weighted_sum.hpp"
 #include "process_group/device/gpu_hooks.hpp"
 
@@ -24,6 +25,12 @@ std::uint64_t weightedSumOf(const at::Tensor& tensor, std::size_t start, std::si
                     "papilio: a checksum needs a contiguous CPU tensor, and a range within it");
   return engine::weightedSum(keysIn<std::byte>(tensor).subspan(start, stop - start), first,
                              keysIn<std::int32_t>(columns), keysIn<std::uint64_t>(rows));
+}
+
+std::uint32_t payloadChecksum(const at::Tensor& tensor, std::uint32_t before) {
+  TORCH_CHECK_VALUE(tensor.is_contiguous() && tensor.is_cpu(),
+                    "papilio: a checksum needs a contiguous CPU tensor");
+  return checksum(keysIn<std::byte>(tensor), before);
 }
 
 // The reducer's own binding would allocate a copy of all gradients.
@@ -61,6 +68,7 @@ void bindTraining(
     py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend>& backend) {
   using Unlocked = py::call_guard<py::gil_scoped_release>;
   m.def("weighted_sum", &weightedSumOf, Unlocked());
+  m.def("payload_checksum", &payloadChecksum, Unlocked());
   m.def("bucket_parameters", &bucketParameters, Unlocked());
   m.def("set_gpu_hooks", &setGpuHooks);
   m.def("exit_for_device", &exitForDevice, Unlocked());

@@ -81,12 +81,12 @@ optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.0
 @pytest.fixture(scope="module", autouse=True)
 def loaded():
     """Ranks of this module are forked from a process that has the large parts of torch loaded."""
-    before, Zygote._instance = Zygote._instance, Zygote()
+    before, Zygote._instances = Zygote._instances, {}
     for module in ("torch.distributed.fsdp", "torch.distributed.tensor"):
         Zygote.get().load(module)
     yield
     Zygote.get().end()
-    Zygote._instance = before
+    Zygote._instances = before
 
 
 def on(backend: str, source: str, before: str = "") -> list:

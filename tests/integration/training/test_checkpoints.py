@@ -49,6 +49,24 @@ def test_a_resumed_job_ends_with_the_same_bits(tmp_path):
     assert names == ["000007-step-28", "000008-step-30"]
 
 
+STREAM = """
+job = papilio.attach(model, optimizer, checkpoint={folder!r}, save_every=3, keep=1)
+result = []
+for epoch in job.epochs(1):
+    for batch in job.batches([torch.arange(512.0).view(64, 8) / 512 + i for i in range(6)]):
+        assert job.step != {stop}, "outage"
+        result.append(batch[0, 0].item())
+        model(batch).mean().backward()
+        optimizer.step()
+"""
+
+
+def test_a_checkpoint_of_format_1_resumes_within_a_stream(tmp_path):
+    """It holds a checksum of the stream's first batch."""
+    folder = shutil.copytree(SAMPLES / "format-1-stream", tmp_path / "saved")
+    assert results_of(run(STREAM.format(folder=str(folder), stop=None))) == [[3, 4, 5]]
+
+
 def test_a_checkpoint_of_format_1_resumes(tmp_path):
     shutil.copytree(SAMPLES / "format-1", tmp_path / "0")
     first, last, weights = results_of(run(training(tmp_path), 2))[0]

@@ -203,7 +203,7 @@ if rank == 0:
 @pytest.fixture(scope="module")
 def both():
     """Ranks on Papilio and ranks on Gloo, forked from a process that has the large parts loaded."""
-    before, Zygote._instance = Zygote._instance, Zygote()
+    before, Zygote._instances = Zygote._instances, {}
     modules = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel")
     for module in (*modules, "torch.distributed.checkpoint"):
         Zygote.get().load(module)
@@ -213,7 +213,7 @@ def both():
                 assert answer["ok"], answer
         yield ours, theirs
     Zygote.get().end()
-    Zygote._instance = before
+    Zygote._instances = before
 
 
 def run(both, source: str) -> tuple:
