@@ -40,7 +40,7 @@ class Command {
   }
 
  private:
-  static constexpr std::size_t kRoom = 288;
+  static constexpr std::size_t kRoom = 336;
   struct Kind {
     void (*run)(void* stored);
     void (*move)(void* from, void* to);  // and destroys what it leaves

@@ -25,7 +25,7 @@
 namespace papilio::fault {
 
 // Raise it when records mean something else than before; a test notices.
-inline constexpr std::uint32_t kTraceVersion = 11;
+inline constexpr std::uint32_t kTraceVersion = 12;
 
 enum class TraceEnd : std::uint8_t { closed, full };
 

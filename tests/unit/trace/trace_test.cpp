@@ -67,7 +67,7 @@ TEST(Trace, HasAnotherVersionWhenItsRecordsChange) {
   packer.put(configOfTwo());
   packer.put(shareOfOne());
   packer.put(specOfOne());
-  EXPECT_EQ(crc32c(packer.view()), 0x880c9cbau)
+  EXPECT_EQ(crc32c(packer.view()), 0x9e86d719u)
       << "a struct has other fields: raise kTraceVersion, and put the new number here";
   EXPECT_EQ(MachineCalls::placeOf<&Machine::takeEffects>(), 0)
       << "new calls go to the end of MachineCalls; else raise kTraceVersion";
