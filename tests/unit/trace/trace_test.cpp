@@ -72,7 +72,7 @@ TEST(Trace, HasAnotherVersionWhenItsRecordsChange) {
   EXPECT_EQ(MachineCalls::placeOf<&Machine::takeEffects>(), 0)
       << "new calls go to the end of MachineCalls; else raise kTraceVersion";
   EXPECT_EQ(MachineCalls::placeOf<&Machine::tick>(), 19) << "the same";
-  EXPECT_EQ(kTraceVersion, 11u);
+  EXPECT_EQ(kTraceVersion, 12u);
 }
 
 TEST(Trace, SaysWhyItEnds) {
