@@ -139,7 +139,10 @@ void Node::enter() {
   local.entered_at = queue_.now();
   say("enters seq " + std::to_string(seq.value) + " " + describe(shape));
   observer_.entered(me_, seq, shape);
-  local.waits = hosts_.combines(me_, shape);
+  // Slices follow a vote of the group, in which an evicted rank has no part.
+  const bool votes = !work_.slices || !out();
+  if (!votes) hosts_.onGone(me_);
+  local.waits = votes && hosts_.combines(me_, shape);
   if (!local.waits) return begin();
   hosts_.join(me_, seq, shape, local.layout, [this, seq](fault::HostShare share, Bytes data) {
     run([this, seq, share = std::move(share), data = std::move(data)] {
