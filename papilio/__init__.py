@@ -12,27 +12,7 @@ import sys
 import torch.distributed as dist
 
 from papilio import _environment, _native, _torch_compat
-from papilio._diloco.host import host_group
-from papilio._diloco.interface import DiLoCo
-from papilio._diloco.records import Round
-from papilio._elastic import attachment as _attachment
-from papilio._elastic import link_discovery as _link_discovery
-from papilio._elastic import start as _start
-from papilio._elastic.attachment import Attachment, attach, rejoin, step_boundary
-from papilio._elastic.hsdp import restart as _restart
-from papilio._elastic.live import leader, live_group
-from papilio._errors import (
-    Aborted,
-    CheckpointError,
-    DeadlineExceeded,
-    Diverged,
-    Evicted,
-    PapilioError,
-    PeerFailed,
-    QuorumLost,
-    SchemaMismatch,
-)
-from papilio._groups import (
+from papilio._api import (
     ban,
     blacklist,
     fingerprint,
@@ -47,15 +27,35 @@ from papilio._groups import (
     tolerant,
     unban,
 )
+from papilio._diloco.host import host_group
+from papilio._diloco.interface import DiLoCo
+from papilio._diloco.records import Round
+from papilio._discovery import start as _start
+from papilio._elastic.hsdp import restart as _restart
+from papilio._errors import (
+    Aborted,
+    CheckpointError,
+    DeadlineExceeded,
+    Diverged,
+    Evicted,
+    PapilioError,
+    PeerFailed,
+    QuorumLost,
+    SchemaMismatch,
+)
 from papilio._internet import member as _member
-from papilio._launch import notes as _notes
-from papilio._launch.restarts import Note as _Note
+from papilio._job import attachment as _attachment
+from papilio._job.attachment import Attachment, attach, rejoin, step_boundary
 from papilio._ledger.tally import Score
+from papilio._links import link_discovery as _link_discovery
+from papilio._membership.live import leader, live_group
 from papilio._monitoring import _events, _glance, _record
 from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
-from papilio._runtime import _anew, _deliver, _gpus, _host_backend, _kernels, _nccl_groups
+from papilio._runtime import _deliver, _gpus, _host_backend, _kernels, _nccl_groups, _notes
+from papilio._runtime._notes import Note as _Note
+from papilio._store import anew as _anew
 from papilio._store import keeper as _keeper
 from papilio._store.node import Node as _Node
 

@@ -6,8 +6,8 @@ import stat
 import sys
 from collections.abc import Sequence
 
-from papilio._internet import invitation, owner
-from papilio._launch.status import EXIT_CANNOT_START, Parser
+from papilio._invitations import invitation, owner
+from papilio._runtime._status import EXIT_CANNOT_START, Parser
 
 
 def _list(job: owner.Owner) -> None:

@@ -3,13 +3,13 @@
 import sys
 from collections.abc import Sequence
 
-from papilio._internet import owner
 from papilio._internet.directory import CALL_TIMEOUT, wait_for
-from papilio._internet.folder import JobFolder
-from papilio._internet.invitation import FOUNDER, Invitation
 from papilio._internet.visit import visit
+from papilio._invitations import owner
+from papilio._invitations.folder import JobFolder
+from papilio._invitations.invitation import FOUNDER, Invitation
 from papilio._launch.invited_flags import add_peer_flag
-from papilio._launch.status import EXIT_CANNOT_START, Parser
+from papilio._runtime._status import EXIT_CANNOT_START, Parser
 
 EXIT_NOT_DELIVERED = 1
 

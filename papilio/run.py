@@ -12,7 +12,7 @@ from papilio._launch.invited import InvitedJob
 from papilio._launch.ranks import Launcher
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.signals import notices_ignored
-from papilio._launch.status import (
+from papilio._runtime._status import (
     EXIT_ALL_FAILED,
     EXIT_CANNOT_START,
     EXIT_SOME_FAILED,

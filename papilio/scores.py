@@ -8,12 +8,12 @@ import re
 import sys
 from collections.abc import Sequence
 
-from papilio._internet import invitation
-from papilio._internet.folder import JobFolder
-from papilio._launch.status import EXIT_CANNOT_START, Parser
+from papilio._invitations import invitation
+from papilio._invitations.folder import JobFolder
 from papilio._ledger import display
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.tally import DEFAULT_WEIGHTS, Weights
+from papilio._runtime._status import EXIT_CANNOT_START, Parser
 
 EXIT_REFUSED = 1
 JSON_FORMAT = 1

@@ -4,7 +4,7 @@ import numpy
 from matplotlib.figure import Figure
 
 from bench.diloco import runs, verdict
-from papilio.bench.plot_style import COLOURS, GREY, MARKERS
+from papilio._palette import COLOURS, GREY, MARKERS
 
 
 def links(results: dict[str, runs.Result]) -> Figure:

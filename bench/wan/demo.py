@@ -84,7 +84,7 @@ def check(job: Demo) -> None:
 def plot(job: Demo, events: dict[str, float], path: pathlib.Path) -> None:
     from matplotlib.figure import Figure
 
-    from papilio.bench.plot_style import COLOURS, GREY
+    from papilio._palette import COLOURS, GREY
 
     figure = Figure(figsize=(10, 5.5), layout="constrained")
     losses, members = figure.subplots(2, sharex=True, height_ratios=(3, 2))

@@ -134,7 +134,7 @@ def refuses_an_edit(run: Run) -> bool:
 def plot(run: Run, reference: Run, scores: list[Score], path: pathlib.Path) -> None:
     from matplotlib.figure import Figure
 
-    from papilio.bench.plot_style import COLOURS, GREY
+    from papilio._palette import COLOURS, GREY
 
     figure = Figure(figsize=(12, 7), layout="constrained")
     upper, lower = figure.subfigures(2, height_ratios=(5, 4), hspace=0.05)

@@ -8,8 +8,8 @@ from matplotlib.figure import Figure
 
 from bench.wan.rows import BACKENDS, CONGESTIONS, ROWS, Cell
 from papilio import _native
+from papilio._palette import COLOURS
 from papilio.bench import environment
-from papilio.bench.plot_style import COLOURS
 
 PAGE = pathlib.Path(__file__).resolve().parents[2] / "docs/internet-results.md"
 _IMAGE = "img/internet-links.png"

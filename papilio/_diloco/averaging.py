@@ -9,9 +9,9 @@ from typing import NamedTuple
 from papilio._diloco.handoff import Offer
 from papilio._diloco.job import OuterJob
 from papilio._diloco.records import Round
-from papilio._elastic import exchange, roles
-from papilio._elastic.judge import Evidence, Row
-from papilio._elastic.sync import synchronize
+from papilio._group import exchange, roles
+from papilio._replication.judge import Evidence, Row
+from papilio._replication.sync import synchronize
 from papilio._validation.accounts import WINDOW
 from papilio._validation.directions import Directions
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from papilio._diloco.handoff import Handoff, Waits
 from papilio._diloco.shares import Shares
-from papilio._elastic.data import Dealer, _Indexed
+from papilio._replication.data import Dealer, _Indexed
 
 
 class ShareDealer(Dealer):

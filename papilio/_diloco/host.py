@@ -8,12 +8,13 @@ from typing import Any
 
 import torch.distributed as dist
 
+from papilio._api import _backend
 from papilio._diloco.job import OuterJob
-from papilio._elastic import companions, exchange
-from papilio._elastic.transfer import Donor, receive
 from papilio._errors import PapilioError
-from papilio._groups import _backend
+from papilio._group import exchange
 from papilio._runtime import _nccl_groups
+from papilio._state import companions
+from papilio._state.transfer import Donor, receive
 
 
 def adopt_nccl_groups(model: Any) -> None:

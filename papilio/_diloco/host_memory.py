@@ -9,8 +9,8 @@ import weakref
 
 import torch
 
-from papilio._elastic.checksum import checksum
 from papilio._runtime._host_backend import meeting_folder
+from papilio._state.checksum import checksum
 
 _NAME = "papilio-outer"
 _SEALS = fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW

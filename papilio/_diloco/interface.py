@@ -7,17 +7,17 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from papilio._api import options
 from papilio._diloco.host import Host, adopt_nccl_groups
 from papilio._diloco.job import OuterJob
 from papilio._diloco.loop import OuterLoop
 from papilio._diloco.member import Member
 from papilio._diloco.records import Round, Rule
-from papilio._elastic import dtensors
-from papilio._elastic.attachment import Attachment, checked_optimizers, require_attachable
-from papilio._elastic.settings import Settings, checked_integer, checked_number
-from papilio._groups import options
+from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
+from papilio._job.settings import Settings, checked_integer, checked_number
 from papilio._monitoring import _glance
 from papilio._options import Options
+from papilio._state import dtensors
 
 
 def _checked_rule(every: int, codec: Any, rate: float, momentum: float, group: Any) -> Rule:

@@ -7,14 +7,15 @@ from typing import Any
 
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
-from papilio._elastic import companions, exchange, roles
-from papilio._elastic.checksum import pending_checksum, read
-from papilio._elastic.job import Job
-from papilio._elastic.settings import Settings
-from papilio._elastic.snapshot import Received, Snapshot
 from papilio._elastic.stragglers import Stragglers
-from papilio._elastic.sync import prevailing, synchronize
 from papilio._errors import Diverged
+from papilio._group import exchange, roles
+from papilio._job.job import Job
+from papilio._job.settings import Settings
+from papilio._replication.sync import prevailing, synchronize
+from papilio._state import companions
+from papilio._state.checksum import pending_checksum, read
+from papilio._state.snapshot import Received, Snapshot
 from papilio._validation.accounts import Accounts
 
 

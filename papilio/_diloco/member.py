@@ -9,7 +9,7 @@ from papilio._diloco.host import Host
 from papilio._diloco.job import OuterJob
 from papilio._diloco.records import Round
 from papilio._diloco.rounds import Rounds
-from papilio._elastic.saver import Saver
+from papilio._job.saver import Saver
 
 _POLL = 0.02  # seconds; the ranks of a DDP group wait for each other's threads too
 _EXIT = 5.0  # seconds

@@ -7,10 +7,10 @@ import torch
 
 from papilio._diloco.shares import Shares
 from papilio._diloco.weights import OuterWeights
-from papilio._elastic import companions
-from papilio._elastic.parts import Record
-from papilio._elastic.replica import Replica
-from papilio._elastic.snapshot import Received, unpack
+from papilio._state import companions
+from papilio._state.parts import Record
+from papilio._state.replica import Replica
+from papilio._state.snapshot import Received, unpack
 
 
 @dataclasses.dataclass

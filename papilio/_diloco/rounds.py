@@ -12,8 +12,8 @@ from papilio._diloco.averaging import Averaging, Result, bounded
 from papilio._diloco.handoff import Handoff, Offer, Outcome, Waits
 from papilio._diloco.job import OuterJob
 from papilio._diloco.shares import ENDLESS, Claim
-from papilio._elastic import roles
-from papilio._elastic.saver import Saver
+from papilio._group import roles
+from papilio._job.saver import Saver
 
 AHEAD = 4  # rounds for which a member holds data
 _LOOKS = (0.001, 0.2)  # the least and most seconds between looks for another member's call

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from papilio._diloco.host_memory import HostArray, transfer_buffer
-from papilio._elastic.checksum import checksum
+from papilio._state.checksum import checksum
 
 # Both bound the temporary memory, in elements. The second is for copies to and from a GPU.
 _SLICE, _PART = 1 << 18, 1 << 22

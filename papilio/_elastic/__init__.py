@@ -1,1 +1,1 @@
-"""Training whose members leave and return: everything behind ``papilio.attach()``."""
+"""Synchronous training, whose members average their gradients at each step: ``attach()``."""

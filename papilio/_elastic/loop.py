@@ -9,11 +9,11 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
-from papilio._elastic.data import Dealer
-from papilio._elastic.job import WARM_UP_STEP, Job
-from papilio._elastic.membership import end
-from papilio._elastic.saver import Saver
 from papilio._errors import Diverged
+from papilio._job.job import WARM_UP_STEP, Job
+from papilio._job.saver import Saver
+from papilio._membership.membership import end
+from papilio._replication.data import Dealer
 
 
 class Loop:

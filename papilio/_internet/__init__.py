@@ -1,1 +1,1 @@
-"""Jobs whose members join over the internet with an invitation."""
+"""How the ranks of a job with invitations find each other, and found or enter its group."""

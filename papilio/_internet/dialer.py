@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from papilio._internet import addresses, mail
+from papilio._invitations import addresses
+from papilio._links import mail
 
 
 @dataclasses.dataclass(frozen=True)

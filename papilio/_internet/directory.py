@@ -9,12 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from papilio import _native
-from papilio._elastic.roles import is_miner
-from papilio._internet import addresses, mail, revocations
+from papilio._group.roles import is_miner
 from papilio._internet.dialer import Dialer
-from papilio._internet.folder import JobFolder
 from papilio._internet.greeting import Greeting
-from papilio._internet.invitation import Invitation
+from papilio._invitations import addresses, revocations
+from papilio._invitations.folder import JobFolder
+from papilio._invitations.invitation import Invitation
+from papilio._links import mail
 from papilio._runtime import _gpus
 
 CALL_TIMEOUT = 12.0  # seconds that cover one call and the greetings after it

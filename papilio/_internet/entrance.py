@@ -7,10 +7,10 @@ import time
 import zlib
 from collections.abc import Callable
 
-from papilio._elastic import link_discovery
 from papilio._internet.directory import CALL_TIMEOUT, REDIAL, Directory
 from papilio._internet.greeting import PLACE
-from papilio._internet.invitation import FOUNDER
+from papilio._invitations.invitation import FOUNDER
+from papilio._links import link_discovery
 
 REVOKED = "the job's owner has revoked this invitation; ask for a new one"
 _HOLDER, _BEGIN = "contact/holder", "contact/begin"

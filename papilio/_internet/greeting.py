@@ -4,7 +4,7 @@ import dataclasses
 import json
 import re
 
-from papilio._internet import addresses
+from papilio._invitations import addresses
 
 PLACE = re.compile(r"papilio/[0-9a-f]{16}")
 

@@ -12,14 +12,15 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio import _environment, _options, _torch_compat
-from papilio._elastic import exchange, roles
-from papilio._internet import addresses, invitation, rates
+from papilio._group import exchange, roles
+from papilio._internet import rates
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import Entrance, Refused, RefusedForGood, first_view
-from papilio._internet.folder import JobFolder, RankLock
 from papilio._internet.greeting import Greeting
 from papilio._internet.monitor import Monitor
-from papilio._launch.status import EXIT_REFUSED
+from papilio._invitations import addresses, invitation
+from papilio._invitations.folder import JobFolder, RankLock
+from papilio._runtime._status import EXIT_REFUSED
 
 _world: Any = None  # the default group's backend
 _cleanup = contextlib.ExitStack()

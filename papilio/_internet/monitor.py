@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from papilio._elastic import exchange
-from papilio._internet import addresses
+from papilio._group import exchange
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import REVOKED
-from papilio._internet.folder import JobFolder
-from papilio._launch.status import EXIT_REFUSED
+from papilio._invitations import addresses
+from papilio._invitations.folder import JobFolder
+from papilio._runtime._status import EXIT_REFUSED
 
 _SETTLE = 3.0  # seconds for which a condition must hold, so that a change of view triggers nothing
 

@@ -5,9 +5,9 @@ import secrets
 from collections.abc import Iterator, Sequence
 
 from papilio import _native, _options
-from papilio._internet import addresses
 from papilio._internet.directory import Directory
-from papilio._internet.invitation import Invitation
+from papilio._invitations import addresses
+from papilio._invitations.invitation import Invitation
 
 
 @contextlib.contextmanager

@@ -10,7 +10,7 @@ from torch.distributed.run import determine_local_world_size
 
 from papilio._launch import invited_flags
 from papilio._launch.placement import MAX_RANKS, Placement, place
-from papilio._launch.status import (
+from papilio._runtime._status import (
     EXIT_ALL_FAILED,
     EXIT_CANNOT_START,
     EXIT_SOME_FAILED,

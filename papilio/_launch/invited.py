@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable
 
 from papilio import _environment, _native
-from papilio._internet import addresses, files, invitation, owner
 from papilio._internet.directory import REDIAL
-from papilio._internet.folder import JobFolder, RankLock
 from papilio._internet.visit import visit
+from papilio._invitations import addresses, files, invitation, owner
+from papilio._invitations.folder import JobFolder, RankLock
 from papilio._launch.output import say
-from papilio._launch.status import CannotStart
 from papilio._runtime._local_job import LOOPBACK
+from papilio._runtime._status import CannotStart
 
 _REPORT = REDIAL + 0.5  # seconds in which members behind NAT call a dead rank's port
 

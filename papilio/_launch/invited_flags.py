@@ -4,8 +4,8 @@ import argparse
 from typing import Any
 
 from papilio import _environment
-from papilio._internet import addresses, owner
-from papilio._internet.invitation import MAX_SLOTS
+from papilio._invitations import addresses, owner
+from papilio._invitations.invitation import MAX_SLOTS
 
 DEFAULT_PORT = 29600
 _OF_FOUNDERS = ("slots", "wait_for", "allow_pickle", "job")

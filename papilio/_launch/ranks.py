@@ -16,12 +16,12 @@ import time
 
 from papilio._launch import signals
 from papilio._launch.invited import InvitedJob
-from papilio._launch.notes import Inbox
 from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.restarts import Restarts
 from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
-from papilio._launch.status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
+from papilio._runtime._notes import Inbox
+from papilio._runtime._status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
 _PR_SET_PDEATHSIG = 1
 

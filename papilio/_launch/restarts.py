@@ -2,19 +2,12 @@
 decisions out."""
 
 import dataclasses
-import enum
+
+from papilio._runtime._notes import Note
 
 _QUICK = 60.0  # seconds; an error that ends a rank sooner will probably repeat
 _LONGEST_PAUSE = 30.0
 _FORGIVEN = 3600.0  # seconds after which a member's earlier failures no longer count
-
-
-class Note(enum.Enum):
-    """What a rank tells its launcher."""
-
-    MEMBER = "member"  # it belongs to the running job
-    OUTSIDE = "outside"  # it needs a member to admit it
-    CHECKPOINTS = "checkpoints"  # the job resumes from a checkpoint when it starts again
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from papilio._elastic import exchange, roles
+from papilio._group import exchange, roles
 from papilio._ledger import lines
 from papilio._ledger.chain import Chain
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from papilio._elastic import exchange
+from papilio._group import exchange
 from papilio._ledger.tally import Account
 
 _SECONDS = 3.0  # for which a member sends

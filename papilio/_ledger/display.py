@@ -8,6 +8,7 @@ from typing import Any
 
 from papilio._ledger.tally import Score
 from papilio._monitoring import _metrics
+from papilio._palette import COLOURS
 
 _HEAD = ("member", "ranks", "score", "samples", "Mbit/s", "rtt ms", "audits", "failed", "convicted")
 _MBIT = 8e-6  # per byte
@@ -71,8 +72,6 @@ def _label(score: Score) -> str:
 
 def draw(figure: Any, scores: Sequence[Score]) -> None:
     """Fills a figure or subfigure of matplotlib."""
-    from papilio.bench.plot_style import COLOURS
-
     panels: list[tuple[str, Sequence[float | None], float, str]] = [
         ("score", [s.score for s in scores], 1, ".3f"),
         ("samples that counted", [s.samples for s in scores], 1, ",.0f"),

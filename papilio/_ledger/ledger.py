@@ -8,15 +8,16 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from papilio._elastic import exchange, link_discovery, roles
-from papilio._internet.folder import JobFolder
-from papilio._internet.invitation import job_id
+from papilio._group import exchange, roles
+from papilio._invitations.folder import JobFolder
+from papilio._invitations.invitation import job_id
 from papilio._ledger import lines, live
 from papilio._ledger.agreement import Agreement
 from papilio._ledger.bandwidth import Meter
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.file import LedgerFile
 from papilio._ledger.tally import Score
+from papilio._links import link_discovery
 
 _LAST_SAVE = 2.0  # seconds that close() waits for another rank that writes the same file
 

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
 from papilio import _torch_compat
-from papilio._groups import _backend
+from papilio._api import _backend
 
 
 def _nccl_backend(group: Any) -> Any:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from papilio._runtime import _signed
+from papilio._group import signed
 from papilio._store import keeper
 from papilio._store.client import Client
 from papilio._store.link import Link
@@ -70,8 +70,8 @@ class Notes:
     def _carry_out(self, store: Any, key: str, value: Any) -> None:
         name = f"{self._place}/{key}"
         if value is not None:
-            _signed.write(self._backend, store, name, value)
+            signed.write(self._backend, store, name, value)
             store.check([name])  # waits for the write
         else:
-            with contextlib.suppress(_signed.Forged):
-                self.found[key] = _signed.read(self._backend, store, name)
+            with contextlib.suppress(signed.Forged):
+                self.found[key] = signed.read(self._backend, store, name)

@@ -5,11 +5,11 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from papilio._elastic import exchange, roles
-from papilio._elastic.membership import Membership
-from papilio._elastic.parts import Record
-from papilio._elastic.replica import Replica
+from papilio._group import exchange, roles
 from papilio._ledger.ledger import Audit, Ledger
+from papilio._membership.membership import Membership
+from papilio._state.parts import Record
+from papilio._state.replica import Replica
 
 WINDOW = 50  # steps
 

@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
-from papilio._elastic import exchange, roles
-from papilio._elastic.check import Check
-from papilio._elastic.data import Task
-from papilio._elastic.membership import Membership
 from papilio._errors import Diverged
+from papilio._group import exchange, roles
 from papilio._ledger.ledger import Audit
+from papilio._membership.membership import Membership
+from papilio._replication.check import Check
+from papilio._replication.data import Task
 from papilio._validation import buckets, distance
 from papilio._validation.accounts import Accounts
 from papilio._validation.replay import Replay

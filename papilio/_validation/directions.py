@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from papilio import _native
-from papilio._elastic import roles
+from papilio._group import roles
 from papilio._ledger.ledger import Audit
 from papilio._validation import auditor, buckets, distance
 

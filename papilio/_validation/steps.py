@@ -8,16 +8,17 @@ from typing import NoReturn
 
 import torch
 
-from papilio._elastic import companions, rng, roles
-from papilio._elastic.check import Check, why_replicas_may_differ
-from papilio._elastic.data import Task
-from papilio._elastic.membership import Membership
-from papilio._elastic.parts import Record
-from papilio._elastic.replica import Replica
-from papilio._elastic.settings import Settings
-from papilio._elastic.sync import prevailing
-from papilio._groups import _backend
-from papilio._launch.status import EXIT_REFUSED
+from papilio._api import _backend
+from papilio._group import roles
+from papilio._job.settings import Settings
+from papilio._membership.membership import Membership
+from papilio._replication.check import Check, why_replicas_may_differ
+from papilio._replication.data import Task
+from papilio._replication.sync import prevailing
+from papilio._runtime._status import EXIT_REFUSED
+from papilio._state import companions, rng
+from papilio._state.parts import Record
+from papilio._state.replica import Replica
 from papilio._validation import auditor
 from papilio._validation.accounts import Accounts
 from papilio._validation.replay import dropout_fingerprint, require_signature

@@ -1,6 +1,7 @@
 """Plots of a run with faults or stragglers: what happened call by call, and how long calls took."""
 
-from papilio.bench.plot_style import COLOURS, GREY, MARKERS, finish, size_label
+from papilio._palette import COLOURS, GREY, MARKERS
+from papilio.bench.plot_style import finish, size_label
 
 
 def _rows(content: dict) -> list:

@@ -1,13 +1,9 @@
-"""What all plots have in common: colours, labels, title and caption."""
+"""What all plots have in common: labels, title and caption."""
 
 from typing import Any
 
+from papilio._palette import GREY
 from papilio.bench import environment
-
-# Okabe and Ito's palette: distinguishable with any colour vision, and in grey by marker.
-COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
-MARKERS = ("o", "s", "^", "D", "v", "P")
-GREY = "#666666"
 
 
 def size_label(size: int) -> str:

@@ -8,8 +8,9 @@ import os
 import statistics
 import sys
 
+from papilio._palette import COLOURS, GREY, MARKERS
 from papilio.bench import fault_plots, output, report
-from papilio.bench.plot_style import COLOURS, GREY, MARKERS, finish, size_label
+from papilio.bench.plot_style import finish, size_label
 
 
 class Missing(Exception):

@@ -4,11 +4,12 @@ import argparse
 from collections.abc import Iterator
 
 from papilio import _native
-from papilio._internet import files, invitation, rates
+from papilio._internet import rates
 from papilio._internet.dialer import Outcome
 from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
 from papilio._internet.entrance import REVOKED
 from papilio._internet.visit import visit
+from papilio._invitations import files, invitation
 from papilio.doctor.facts import Line
 
 

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from papilio._elastic import attachment
-from papilio._elastic.hsdp import fsdp
-from papilio._groups import _backend
+from papilio._api import _backend
+from papilio._job import attachment
+from papilio._state import fsdp
 
 _trainings = 0  # of this process; a restarted rank can only join the training that it is in
 

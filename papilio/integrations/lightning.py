@@ -8,8 +8,8 @@ from typing import Any
 import torch.distributed as dist
 
 import papilio
-from papilio._elastic import exchange
-from papilio._groups import _backend
+from papilio._api import _backend
+from papilio._group import exchange
 from papilio.integrations._callback import AttachingCallback
 
 try:

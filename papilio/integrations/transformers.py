@@ -11,8 +11,9 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, Iterab
 from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainingArguments
 
 import papilio
-from papilio._elastic import companions, exchange
-from papilio._groups import _backend
+from papilio._api import _backend
+from papilio._group import exchange
+from papilio._state import companions
 from papilio.integrations._callback import AttachingCallback
 
 _OWN_FIELDS = ("is_local_process_zero", "is_world_process_zero")

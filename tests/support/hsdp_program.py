@@ -19,7 +19,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import distribute_tensor
 
 import papilio
-from papilio._elastic.snapshot import Received
+from papilio._state.snapshot import Received
 
 SAMPLES, BATCH = 46, 2
 DATA = torch.arange(SAMPLES * 6, dtype=torch.float64).view(-1, 6).square().sin()

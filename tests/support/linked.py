@@ -12,7 +12,7 @@ import torch.distributed as dist
 from cluster import wait_until
 
 import papilio
-from papilio._elastic import pieces, transfer
+from papilio._state import pieces, transfer
 
 SAMPLES = 1200
 MIB = 1 << 20

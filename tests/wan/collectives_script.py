@@ -4,7 +4,7 @@ import torch
 import torch.distributed as dist
 
 import papilio
-from papilio._groups import _backend
+from papilio._api import _backend
 
 dist.init_process_group("papilio")
 rank, size = dist.get_rank(), dist.get_world_size()

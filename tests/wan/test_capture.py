@@ -18,7 +18,7 @@ from bench.wan import rank
 from bench.wan.bed import Bed, Link
 from bench.wan.invited import InvitedJob
 from bench.wan.job import STORE_PORT, Members, program
-from papilio._internet import invitation
+from papilio._invitations import invitation
 
 pytestmark = pytest.mark.timeout(180)
 

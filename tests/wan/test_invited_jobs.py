@@ -5,8 +5,8 @@ from cluster import free_port, wait_until
 from volunteers import Volunteers
 
 from bench.wan.bed import Bed
-from papilio._internet import invitation, revocations
-from papilio._internet.folder import JobFolder
+from papilio._invitations import invitation, revocations
+from papilio._invitations.folder import JobFolder
 
 LINK = (50, 50, 5)
 pytestmark = pytest.mark.timeout(300)

@@ -10,7 +10,7 @@ import pytest
 from cluster import Cluster, Rank, Zygote, free_port, wait_until
 from linked import Training
 
-from papilio._internet.owner import Entry, Owner
+from papilio._invitations.owner import Entry, Owner
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -74,8 +74,8 @@ def ready(rank):
 
 
 CLAIMS = """
-from papilio._elastic import link_discovery
-contacts = link_discovery.of(papilio._groups._backend()).contacts
+from papilio._links import link_discovery
+contacts = link_discovery.of(papilio._api._backend()).contacts
 head = {"known": contacts.view["view"], "asks": True, "attached": True, "page": 0}
 head |= {"kind": "own", "version": [99, 1], "size": 1, "at": 0, "view": None}
 result = []

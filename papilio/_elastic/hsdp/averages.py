@@ -10,9 +10,9 @@ from typing import Any
 
 import torch.distributed as dist
 
-from papilio._elastic import bans, exchange
-from papilio._elastic.membership import Membership
-from papilio._groups import _backend
+from papilio._api import _backend
+from papilio._group import bans, exchange
+from papilio._membership.membership import Membership
 
 _IDLE, _UNIFORM, _MIXED, _EVICTED = range(4)  # a rank's all-reduces since the previous update
 

@@ -11,8 +11,8 @@ import threading
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from papilio._elastic.discovery import Discovery
-from papilio._elastic.membership import Membership
+from papilio._discovery.discovery import Discovery
+from papilio._membership.membership import Membership
 
 LOOK = 0.25  # seconds between looks
 _GRACE = 4  # looks, in which the training thread can raise an ordinary exception

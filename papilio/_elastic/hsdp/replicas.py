@@ -9,15 +9,17 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
-from papilio._elastic import exchange, live
-from papilio._elastic.discovery import Discovery
-from papilio._elastic.followers import Followers
-from papilio._elastic.hsdp import fsdp, restart
+from papilio._discovery.discovery import Discovery
+from papilio._elastic.hsdp import restart
 from papilio._elastic.hsdp.averages import Averages
 from papilio._elastic.hsdp.guard import Guard, drop_out_message
-from papilio._elastic.layout import Layout
-from papilio._elastic.membership import POLL, Membership
 from papilio._errors import Evicted
+from papilio._group import exchange
+from papilio._group.layout import Layout
+from papilio._membership import live
+from papilio._membership.followers import Followers
+from papilio._membership.membership import POLL, Membership
+from papilio._state import fsdp
 
 _ASSEMBLY = 10.0  # seconds that the members wait for the next rank of a joining replica
 

@@ -14,12 +14,12 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio import _native, _torch_compat
-from papilio._elastic import exchange, membership
-from papilio._elastic.discovery import Discovery, connect, own_connection
+from papilio._api import _backend
+from papilio._discovery.discovery import Discovery, connect, own_connection
 from papilio._elastic.hsdp import guard
 from papilio._errors import DeadlineExceeded, QuorumLost
-from papilio._groups import _backend
-from papilio._runtime import _signed
+from papilio._group import exchange, signed
+from papilio._membership import membership
 
 _REPORT = 10.0  # seconds between log lines
 _meetings: dict[tuple, "_Meeting"] = {}
@@ -37,7 +37,7 @@ class _Meeting:
         threading.Thread(target=self._watch, name="papilio-restart", daemon=True).start()
 
     def _registered(self, attempt: int) -> dict[int, str]:
-        read = functools.partial(_signed.read, self._world, self._store)
+        read = functools.partial(signed.read, self._world, self._store)
         return {r: record for r in self._ranks if (record := read(f"{self._place}/{attempt}/{r}"))}
 
     def _await_all(self, wait: float) -> dict[int, str]:
@@ -51,7 +51,7 @@ class _Meeting:
                 self._attempt += 1
             elif rank not in records:
                 key = f"{self._place}/{self._attempt}/{rank}"
-                _signed.write(world, self._store, key, world._record)
+                signed.write(world, self._store, key, world._record)
             elif missing := [other for other in self._ranks if other not in records]:
                 self._require_job(discovery)
                 what = f"rank {rank} has waited {time.monotonic() - began:.0f} s for the restart"

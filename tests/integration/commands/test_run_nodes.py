@@ -12,8 +12,8 @@ from papilio import run
 from papilio._launch.arguments import parse
 from papilio._launch.placement import Placement, first_host
 from papilio._launch.rendezvous import Rendezvous
-from papilio._launch.status import CannotStart
 from papilio._runtime._local_job import open_store
+from papilio._runtime._status import CannotStart
 from papilio._store import client
 
 pytestmark = pytest.mark.timeout(60)

@@ -9,7 +9,8 @@ import pytest
 from cluster import free_port
 from test_run import HEAD, launch  # noqa: F401
 
-from papilio._launch.restarts import Note, Restarts
+from papilio._launch.restarts import Restarts
+from papilio._runtime._notes import Note
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -199,7 +199,7 @@ result.append(slept.query())
 
 
 CHECKSUMS = """
-from papilio._elastic.checksum import checksum
+from papilio._state.checksum import checksum
 torch.manual_seed(0)
 tensors = [torch.randn(3), torch.ones(5, dtype=torch.bool), torch.randn(5_000_001).bfloat16()]
 tensors += [torch.zeros(0), torch.tensor(7), torch.randn(2000, 1100).t(), torch.randn(9).cfloat()]

@@ -8,7 +8,7 @@ import threading
 import torch.distributed as dist
 
 import papilio
-from papilio._elastic.judge import Row
+from papilio._replication.judge import Row
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "support"))
 from audited import audit_every_step, audited, record, work

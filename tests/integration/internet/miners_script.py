@@ -9,8 +9,9 @@ import torch.distributed as dist
 
 import papilio
 from papilio import _native
-from papilio._elastic import exchange, live, roles
-from papilio._groups import _backend
+from papilio._api import _backend
+from papilio._group import exchange, roles
+from papilio._membership import live
 
 dist.init_process_group("papilio")
 rank, backend, native = dist.get_rank(), _backend(), _native.load()

@@ -10,9 +10,9 @@ from paths import TESTS
 from volunteers import own_job
 
 from papilio import _native, invite, revoke, run
-from papilio._internet import addresses, invitation, owner, revocations
-from papilio._internet.folder import JobFolder, RankLock
 from papilio._internet.greeting import Greeting
+from papilio._invitations import addresses, invitation, owner, revocations
+from papilio._invitations.folder import JobFolder, RankLock
 from papilio.doctor.__main__ import main as doctor
 
 RELEASED = TESTS / "released/invitations/format-1"

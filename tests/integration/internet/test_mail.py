@@ -7,10 +7,10 @@ import threading
 import pytest
 import torch
 
-from papilio._elastic import pieces
-from papilio._elastic.contacts import checked_view
-from papilio._elastic.snapshot import Received, Snapshot
-from papilio._internet import mail
+from papilio._links import mail
+from papilio._links.contacts import checked_view
+from papilio._state import pieces
+from papilio._state.snapshot import Received, Snapshot
 
 
 class Network:

@@ -11,7 +11,7 @@ import forked
 import pytest
 from cluster import free_port, wait_until
 
-from papilio._internet import owner
+from papilio._invitations import owner
 
 SCRIPT = pathlib.Path(__file__).with_name("volunteer_script.py")
 

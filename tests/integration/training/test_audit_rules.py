@@ -6,7 +6,7 @@ import statistics
 
 import torch
 
-from papilio._elastic.judge import Evidence, Judge, Row
+from papilio._replication.judge import Evidence, Judge, Row
 from papilio._validation.distance import relative_error
 from papilio._validation.rules import AuditRules, Finding
 

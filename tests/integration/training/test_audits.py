@@ -8,7 +8,7 @@ from scripts import await_line, results_of
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 
 CLIPPED = """
-from papilio._groups import _backend
+from papilio._api import _backend
 from papilio._validation.buckets import take_chunks
 sent = [torch.linspace(1, 2, 200_000) * factor for factor in (1, 2, -1e6, float("nan"))]
 result = []

@@ -3,7 +3,7 @@
 import torch
 from torch.optim import lr_scheduler
 
-from papilio._elastic.companions import forgotten, innermost
+from papilio._state.companions import forgotten, innermost
 
 
 class Wrapped(torch.optim.Optimizer):

@@ -225,7 +225,7 @@ def test_a_lone_restarted_rank_says_that_nobody_is_left():
         for rank in ranks:
             rank.kill()
         ranks.restart(1)
-        job.source = "papilio._elastic.membership._MEET = 2.0\n" + job.source
+        job.source = "papilio._membership.membership._MEET = 2.0\n" + job.source
         job.start([1])
         answer = ranks[1].receive()
         assert answer["error"] == "QuorumLost", answer

@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from papilio._elastic.replica import Replica
-from papilio._elastic.snapshot import Received, Snapshot, unpack
+from papilio._state.replica import Replica
+from papilio._state.snapshot import Received, Snapshot, unpack
 
 
 class Phase(enum.Enum):

@@ -7,10 +7,10 @@ import threading
 import pytest
 import torch
 
-from papilio._elastic import transfer as _transfer
-from papilio._elastic.snapshot import Snapshot
-from papilio._elastic.tree import as_tensor
 from papilio._errors import PeerFailed
+from papilio._state import transfer as _transfer
+from papilio._state.snapshot import Snapshot
+from papilio._state.tree import as_tensor
 
 TREE = {
     "weights": torch.arange(3000, dtype=torch.float64).reshape(30, 100),

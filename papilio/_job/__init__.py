@@ -1,0 +1,1 @@
+"""What synchronous training and DiLoCo share: the job, its loops and its public interface."""

@@ -1,0 +1,49 @@
+"""When a checkpoint is written."""
+
+import pathlib
+
+from papilio._errors import CheckpointError
+from papilio._group import exchange, roles
+from papilio._job.job import Job
+from papilio._state.parts import Position
+
+
+class Saver:
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._saved: tuple | None = None  # what an early save has seen
+
+    @property
+    def due(self) -> bool:
+        position, every = self._job.position, self._job.settings.save_every
+        if not every or not self._job.membership.joined:
+            return False
+        return position.step // every > position.saved_step // every
+
+    def save(self, position: Position, early: bool = False) -> pathlib.Path | None:
+        """``early``: the iteration that ``position`` counts as finished is still running."""
+        self._job.equalize()
+        try:
+            path = self._job.checkpoints.save(position)
+        finally:
+            self._job.stragglers.restart_clock()
+        self._saved = self._fingerprint() if early and path else None
+        return path
+
+    def save_or_log(self) -> None:
+        try:
+            self.save(self._job.position)
+        except CheckpointError as error:
+            self._job.membership.say(f"{str(error).removeprefix('papilio: ')}. Training continues")
+
+    def _fingerprint(self) -> tuple:
+        replica = self._job.replica
+        return replica.hyperparameters(), replica.snapshot(replica.things).digest()
+
+    def amend(self) -> None:
+        """Saves again if the iteration has stepped a scheduler, for example, after its save."""
+        saved, self._saved = self._saved, None
+        if saved is not None:
+            table = exchange.gather(self._job.backend, [saved != self._fingerprint()])
+            if any(changed for (changed,) in roles.trusted(self._job.backend, table).values()):
+                self.save_or_log()

@@ -1,0 +1,1 @@
+"""Keeps the members' replicas equal, and divides the data among them."""

@@ -1,0 +1,57 @@
+"""Carries notes from ranks to their launcher.
+
+They use a datagram socket without a file, because a script may meet at another store than the
+launcher's. Each process gets a random token, which names the sender and keeps other users out.
+"""
+
+import contextlib
+import enum
+import os
+import secrets
+import socket
+from collections.abc import Iterator
+
+VARIABLE = "PAPILIO_LAUNCHER"
+_SEND_LIMIT = 60.0  # seconds
+
+
+class Note(enum.Enum):
+    """What a rank tells its launcher."""
+
+    MEMBER = "member"  # it belongs to the running job
+    OUTSIDE = "outside"  # it needs a member to admit it
+    CHECKPOINTS = "checkpoints"  # the job resumes from a checkpoint when it starts again
+
+
+def tell(note: Note) -> None:
+    """Does nothing in a process that ``papilio run`` has not started."""
+    name, _, token = os.environ.get(VARIABLE, "").partition(" ")
+    if token:
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link:
+            link.settimeout(_SEND_LIMIT)
+            link.connect(f"\0{name}")
+            link.send(f"{token} {note.value}".encode())
+
+
+class Inbox(socket.socket):
+    """The launcher's end."""
+
+    def __init__(self) -> None:
+        super().__init__(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._name = f"papilio-launcher-{secrets.token_hex(8)}"
+        self._tokens: dict[int, str] = {}  # of each rank's newest process
+        self.bind(f"\0{self._name}")
+        self.setblocking(False)
+
+    def variables_for(self, rank: int) -> dict[str, str]:
+        """Call it for each new process. Notes of the rank's earlier processes are then ignored."""
+        self._tokens[rank] = secrets.token_hex(16)
+        return {VARIABLE: f"{self._name} {self._tokens[rank]}"}
+
+    def take(self) -> Iterator[tuple[int, Note]]:
+        senders = {token: rank for rank, token in self._tokens.items()}
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                token, _, word = self.recv(256).decode(errors="replace").partition(" ")
+                with contextlib.suppress(KeyError, ValueError):
+                    yield senders[token], Note(word)

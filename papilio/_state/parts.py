@@ -1,0 +1,150 @@
+"""Adapters that give each kind of training state ``state_dict()`` and ``load_state_dict()``."""
+
+import dataclasses
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from papilio import _native
+from papilio._state import dtensors, rng, tree
+
+
+class Record:
+    """A dataclass whose fields are its state."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+@dataclasses.dataclass
+class Position(Record):
+    """Where the job is in its program. All members hold the same values."""
+
+    step: int = 0
+    epoch: int = 0
+    place: str = ""  # the loop that the members are in
+    seed: int | None = None  # of the data order
+    order: int | None = None  # the fingerprint of this epoch's data; None until the epoch begins
+    cursor: int = 0  # the items of this epoch that were dealt
+    rounds: int = 0  # the batches that each member got in this epoch
+    checkpoints: int = 0  # the number of the newest checkpoint
+    saved_step: int = 0  # of the latest attempt to save
+    saved: list[int] | None = None  # the step and the epoch of the newest checkpoint
+    own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
+    convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
+
+    def begin_epoch(self, epoch: int) -> None:
+        self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+class OptimizerPart:
+    """An optimizer, its parameter groups, and the tensors it updates outside of the model."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
+        self._optimizer = optimizer
+        self._model = model
+
+    def state_dict(self) -> dict[str, Any]:
+        names = {id(parameter): name for name, parameter in self._model.named_parameters()}
+        parameters = parameters_of(self._optimizer)
+        return {
+            "optimizer": self._optimizer.state_dict(),
+            "groups": [
+                [names.get(id(p)) for p in g["params"]] for g in self._optimizer.param_groups
+            ],
+            "outside": {i: p for i, p in enumerate(parameters) if id(p) not in names},
+            "trained": [parameter.requires_grad for parameter in parameters],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        optimizer, named = self._optimizer, dict(self._model.named_parameters())
+        del optimizer.param_groups[len(state["groups"]) :]
+        for names in state["groups"][len(optimizer.param_groups) :]:
+            if not set(names) <= named.keys():
+                raise ValueError(
+                    "a parameter group was added later with tensors that the model does not hold; "
+                    "add the group before attach() or DiLoCo()"
+                )
+            optimizer.add_param_group({"params": [named[name] for name in names]})
+        for index, parameter in enumerate(parameters_of(optimizer)):
+            values = state["optimizer"].get("state", {}).get(index, {})
+            values.update({k: dtensors.shard_like(v, parameter) for k, v in values.items()})
+        optimizer.load_state_dict(state["optimizer"])
+        for index, parameter in enumerate(parameters_of(optimizer)):
+            parameter.requires_grad_(state["trained"][index])
+            if index in state["outside"]:
+                parameter.data.copy_(state["outside"][index])
+            # torch casts all state to the parameter's dtype, which would round master weights.
+            for key, value in state["optimizer"].get("state", {}).get(index, {}).items():
+                loaded = optimizer.state[parameter].get(key)
+                if (
+                    torch.is_tensor(value)
+                    and torch.is_tensor(loaded)
+                    and loaded.dtype != value.dtype
+                ):
+                    optimizer.state[parameter][key] = value.to(loaded.device)
+
+
+class GeneratorPart:
+    def __init__(self, generator: Any) -> None:
+        self._generator = generator
+
+    def state_dict(self) -> Any:
+        return rng.state_of(self._generator)
+
+    def load_state_dict(self, state: Any) -> None:
+        rng.restore(self._generator, state)
+
+
+class DdpPart:
+    """The values that decide which collectives DDP and its communication hooks issue next."""
+
+    def __init__(self, ddp: Any) -> None:
+        self._ddp = ddp
+
+    def _hook_states(self) -> list:
+        return [state for _, state in self._ddp._comm_hooks]
+
+    def state_dict(self) -> dict[str, Any]:
+        hooks = [
+            dict(s) if isinstance(s, dict) else tree.attributes_of(s) for s in self._hook_states()
+        ]
+        for values in hooks:
+            values.pop("error_dict", None)  # PowerSGD's error feedback belongs to one rank
+        syncs_buffers = self._ddp.require_forward_param_sync
+        return {"syncs_buffers": syncs_buffers, "hooks": hooks, "buckets": self._buckets()}
+
+    def _buckets(self) -> dict[str, list]:
+        """The parameters in each bucket, under the ranks that must have the same."""
+        ddp = self._ddp
+        if not ddp._has_rebuilt_buckets:
+            return {}
+        places = {id(parameter): place for place, parameter in enumerate(ddp.module.parameters())}
+        buckets = _native.load().bucket_parameters(ddp.reducer)
+        ranks = str(dist.get_process_group_ranks(ddp.process_group))
+        return {ranks: [[places.get(id(p)) for p in bucket] for bucket in buckets]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        own_buckets = self._buckets()
+        if any(own_buckets.get(ranks, one) != one for ranks, one in state["buckets"].items()):
+            raise ValueError(
+                "DDP has ordered the gradients differently on this rank, so it would average the "
+                "wrong parameters; pass find_unused_parameters=True to DDP, which fixes the order"
+            )
+        self._ddp.require_forward_param_sync = state["syncs_buffers"]
+        for own, values in zip(self._hook_states(), state["hooks"], strict=True):
+            for key, value in values.items():
+                if key.endswith("_memory_dict"):
+                    value = {index: tensor.to(self._ddp.device) for index, tensor in value.items()}
+                if isinstance(own, dict):
+                    own[key] = value
+                else:
+                    setattr(own, key, value)

@@ -1,0 +1,95 @@
+"""Names the pieces of a state by their hashes, so that a receiver fetches only those it lacks.
+
+A piece lies within one tensor. Its name is a hash of its position there, followed by the SHA-256
+of its bytes, so names do not depend on the other tensors of the state.
+"""
+
+import bisect
+import concurrent.futures
+import hashlib
+import itertools
+import os
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from papilio._state import dtensors
+from papilio._state.snapshot import Received, Snapshot
+
+SIZE = 256 << 10  # bytes of a piece at most
+_LABEL = 16
+NAME = _LABEL + 32  # bytes
+_THREADS = 8  # at most, for hashing while the members wait
+
+
+class Piece(NamedTuple):
+    label: bytes  # the hash of its position
+    tensor: int
+    start: int  # among all bytes of the state
+    stop: int
+
+    @property
+    def size(self) -> int:
+        return self.stop - self.start
+
+
+def split(state: Snapshot | Received) -> list[Piece]:
+    found, offset = [], 0
+    for index, (tensor, paths) in enumerate(zip(state.tensors, state.paths, strict=True)):
+        size = dtensors.local(tensor).nbytes
+        for at in range(0, size, SIZE):
+            position = ascii((list(paths), tensor.dtype, tuple(tensor.shape), at)).encode()
+            label = hashlib.sha256(position).digest()[:_LABEL]
+            found.append(Piece(label, index, offset + at, offset + min(at + SIZE, size)))
+        offset += size
+    return found
+
+
+def name_of(label: bytes, data: Any) -> bytes:
+    """``label`` may also be another name for the same position."""
+    return label[:_LABEL] + hashlib.sha256(data).digest()
+
+
+def named(
+    state: Snapshot, threads: int = _THREADS, cancelled: Callable[[], bool] = lambda: False
+) -> dict[bytes, Piece]:
+    """All pieces by name, in order."""
+
+    def hashed(some: list[Piece]) -> list[tuple[bytes, Piece]]:
+        return [
+            (name_of(piece.label, state.read(piece.start, piece.stop).numpy()), piece)
+            for piece in itertools.takewhile(lambda _: not cancelled(), some)
+        ]
+
+    pieces = split(state)
+    if threads == 1:
+        return dict(hashed(pieces))
+    with concurrent.futures.ThreadPoolExecutor(min(threads, len(os.sched_getaffinity(0)))) as pool:
+        batches = (pieces[first : first + 16] for first in range(0, len(pieces), 16))
+        return dict(itertools.chain.from_iterable(pool.map(hashed, batches)))
+
+
+class Selection:
+    """Some pieces of a state as one run of bytes, so that small ones share a round trip."""
+
+    def __init__(self, state: Any, pieces: Sequence[Piece]) -> None:
+        self._state = state
+        self._pieces = pieces
+        self._starts = [0, *itertools.accumulate(piece.size for piece in pieces)]
+        self.nbytes = self._starts[-1]
+
+    def _ranges(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        first = bisect.bisect_right(self._starts, start) - 1
+        for index in range(first, bisect.bisect_left(self._starts, stop)):
+            piece = self._pieces[index]
+            shift = piece.start - self._starts[index]
+            yield max(piece.start, start + shift), min(piece.stop, stop + shift)
+
+    def read(self, start: int, stop: int) -> torch.Tensor:
+        return torch.cat([self._state.read(low, high) for low, high in self._ranges(start, stop)])
+
+    def write(self, start: int, data: torch.Tensor) -> None:
+        for low, high in self._ranges(start, start + data.numel()):
+            self._state.write(low, data[: high - low])
+            data = data[high - low :]

@@ -1,0 +1,180 @@
+"""A training state as a description and a list of tensors, for transfers and checkpoints.
+
+The order of the tensors depends only on the keys, so several donors can serve pieces of one state.
+Tensors are referenced and never copied as a whole, and a receiver writes into its own tensors.
+A DTensor is described with its full shape, but only this rank's shard is read or written.
+"""
+
+import bisect
+import itertools
+import json
+import math
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from papilio import _native
+from papilio._state import dtensors, tree
+from papilio._state.checksum import bytes_of, checksum
+
+
+def _offsets(tensors: list[torch.Tensor]) -> list[int]:
+    """Where each tensor begins among all bytes, and where the last one ends."""
+    return [0, *itertools.accumulate(dtensors.local(tensor).nbytes for tensor in tensors)]
+
+
+def _bytes_within(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
+    """Of a tensor that is not contiguous, only the rows in that range are copied."""
+    if tensor.is_contiguous():
+        return bytes_of(tensor)[start:stop]
+    row = tensor.nbytes // len(tensor)
+    return bytes_of(tensor[start // row : -(-stop // row)])[start % row :][: stop - start]
+
+
+def _overlaps(
+    tensors: list[torch.Tensor], offsets: list[int], start: int, stop: int
+) -> Iterator[tuple[torch.Tensor, slice]]:
+    """Yields the bytes of each tensor within that range of all bytes, and their place in it."""
+    first = bisect.bisect_right(offsets, start) - 1
+    for index in range(first, min(bisect.bisect_left(offsets, stop), len(tensors))):
+        offset = offsets[index]
+        low, high = max(start, offset), min(stop, offsets[index + 1])
+        if low < high:
+            data = _bytes_within(dtensors.local(tensors[index]), low - offset, high - offset)
+            yield data, slice(low - start, high - start)
+
+
+class Snapshot:
+    """This rank's state. It is valid until the tensors change."""
+
+    def __init__(self, state: Any, mesh: Any = None) -> None:
+        self.mesh = mesh
+        self._shards: dict[str, int | None] = {}  # the sharded dimension of each DTensor, by path
+        self.tensors: list[torch.Tensor] = []
+        self.paths: list[list[str]] = []  # of each tensor; tied weights have several
+        self._numbers: dict[tuple, int] = {}
+        self._taken: set[str] = set()
+        encoder = tree.Encoder(self._add)
+        self.nodes = encoder.encode(state)
+        self.skipped = encoder.skipped
+        self._offsets = _offsets(self.tensors)
+        self.nbytes = self._offsets[-1]
+
+    def _add(self, tensor: torch.Tensor, path: str) -> int:
+        while path in self._taken:  # the keys 1 and "1", for example
+            path += "'"
+        self._taken.add(path)
+        if dtensors.is_sharded(tensor):
+            self._shards[path] = dtensors.shard_dim(tensor, self.mesh, path)
+        memory = (
+            tensor.device,
+            dtensors.address(tensor) or path,
+            tensor.dtype,
+            tensor.shape,
+            tensor.stride(),
+        )
+        number = self._numbers.setdefault(memory, len(self.tensors))
+        if number == len(self.tensors):
+            self.tensors.append(tensor.detach())
+            self.paths.append([])
+        self.paths[number].append(path)
+        return number
+
+    def description(self) -> bytes:
+        slots = [[str(t.dtype), t.shape, p] for t, p in zip(self.tensors, self.paths, strict=True)]
+        shards = {"shards": self._shards} if self._shards else {}
+        return json.dumps({"nodes": self.nodes, "tensors": slots, **shards}).encode()
+
+    def read(self, start: int, stop: int) -> torch.Tensor:
+        piece = torch.empty(stop - start, dtype=torch.uint8, device="cpu")
+        for data, place in _overlaps(self.tensors, self._offsets, start, stop):
+            piece[place].copy_(data)
+        return piece
+
+    def digest(self) -> int:
+        """52 bits, exact in a float64, that differ when a tensor, a name or a value does."""
+        return self._digest_with(checksum(self.tensors))
+
+    def stored_digest(self) -> int:
+        """Like ``digest()``, but checkpoints hold it, so its value must never change."""
+        total, add = 0, _native.load().payload_checksum
+        for tensor in self.tensors:
+            total = add(dtensors.local(tensor).cpu().contiguous(), total)
+        return self._digest_with(total)
+
+    def _digest_with(self, of_tensors: int) -> int:
+        return (zlib.crc32(self.description()) & 0xFFFFF) << 32 | of_tensors
+
+    def digest_of_integers(self) -> int:
+        """Covers positions and generator states, but no running averages."""
+        values = json.loads(json.dumps(self.nodes), parse_float=bool, parse_constant=bool)
+        exact = [t for t in self.tensors if not (t.is_floating_point() or dtensors.is_sharded(t))]
+        return zlib.crc32(repr(values).encode(), checksum(exact))
+
+    def pack(self) -> bytes:
+        return self.description() + b"\n" + self.read(0, self.nbytes).numpy().tobytes()
+
+
+class Received:
+    """Another state, whose bytes go into the tensors of ``own`` wherever these fit."""
+
+    def __init__(self, description: bytes, own: Snapshot, most_bytes: float = math.inf) -> None:
+        """Raises ValueError, before anything is allocated, for a description that is malformed or
+        that needs more than ``most_bytes`` of new memory."""
+        mine = {
+            (tensor.dtype, tuple(tensor.shape), tuple(paths)): tensor
+            for tensor, paths in zip(own.tensors, own.paths, strict=True)
+            if dtensors.local(tensor).is_contiguous() and not tensor.is_inference()
+        }
+        try:
+            loaded = json.loads(description)
+            self._nodes = loaded["nodes"]
+            slots = [(tree.dtype_named(d), tuple(s), tuple(p)) for d, s, p in loaded["tensors"]]
+            new = [slot for slot in slots if slot not in mine]
+            shards = {} if own.mesh is None else loaded.get("shards", {})
+            dims = {slot: shards[slot[2][0]] for slot in new if shards and slot[2][0] in shards}
+        except (LookupError, TypeError, AttributeError, RecursionError) as error:
+            raise ValueError(f"its description is malformed ({error!r})") from error
+        if not all(type(size) is int and size >= 0 for _, shape, _ in new for size in shape):
+            raise ValueError("its description has an invalid shape")
+        if not all(dim in (None, *range(len(slot[1]))) for slot, dim in dims.items()):
+            raise ValueError("its description shards a dimension that does not exist")
+        needed = sum(
+            math.prod(slot[1])
+            * slot[0].itemsize
+            // (1 if dims.get(slot) is None else own.mesh.size(1))
+            for slot in new
+        )
+        if needed > most_bytes:
+            raise ValueError(
+                f"it needs {needed} bytes, but this host has {most_bytes} bytes available"
+            )
+        mine |= {slot: dtensors.empty(slot[1], slot[0], own.mesh, d) for slot, d in dims.items()}
+        self.paths = [paths for _, _, paths in slots]
+        self.tensors = [
+            mine[slot] if slot in mine else torch.empty(slot[1], dtype=slot[0], device="cpu")
+            for slot in slots
+        ]
+        self._offsets = _offsets(self.tensors)
+        self.nbytes = self._offsets[-1]
+
+    def write(self, start: int, piece: torch.Tensor) -> None:
+        for data, place in _overlaps(self.tensors, self._offsets, start, start + piece.numel()):
+            data.copy_(piece[place])
+
+    def keys(self) -> list[str]:
+        """The keys of a state that is a dict."""
+        return [key for key, _ in self._nodes[1]]
+
+    def get(self, key: str, own: Any = None) -> Any:
+        return tree.decode(dict(self._nodes[1])[key], own, self.tensors)
+
+
+def unpack(packed: bytes) -> Received:
+    """The reverse of ``Snapshot.pack()``."""
+    description, _, data = packed.partition(b"\n")
+    received = Received(description, Snapshot(None), len(data))
+    received.write(0, tree.as_tensor(data))
+    return received
