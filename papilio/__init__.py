@@ -32,6 +32,7 @@ from papilio._diloco.interface import DiLoCo
 from papilio._diloco.records import Round
 from papilio._discovery import start as _start
 from papilio._elastic.hsdp import restart as _restart
+from papilio._elastic.interface import attach
 from papilio._errors import (
     Aborted,
     CheckpointError,
@@ -43,9 +44,10 @@ from papilio._errors import (
     QuorumLost,
     SchemaMismatch,
 )
+from papilio._group.group import Group as _Group
 from papilio._internet import member as _member
 from papilio._job import attachment as _attachment
-from papilio._job.attachment import Attachment, attach, rejoin, step_boundary
+from papilio._job.attachment import Attachment, rejoin, step_boundary
 from papilio._ledger.tally import Score
 from papilio._links import link_discovery as _link_discovery
 from papilio._membership.live import leader, live_group
@@ -177,24 +179,25 @@ def _create(dist_options, pg_options):
         reconfigures or invited,
         _environment.switch("PAPILIO_REJOIN"),
         publish,
-        recorder.add if recorder is not None else None,
+        (lambda backend: recorder.add(_Group(backend))) if recorder is not None else None,
         _host_backend.maker(settings.as_dict()),
     )
     backend = _member.begin_group(dist_options, settings, create) if invited else create()
+    group = _Group(backend)
     if not dist.is_initialized() and not reconfigures:
-        _notes.tell(_Note.OUTSIDE if backend._alone else _Note.MEMBER)
-    _keeper.on_group(backend, node)
+        _notes.tell(_Note.OUTSIDE if group.is_alone else _Note.MEMBER)
+    _keeper.on_group(group, node)
     if invited or not reconfigures:
-        _link_discovery.on_group(backend)
-    if backend._alone:
-        _start.recall(backend)
+        _link_discovery.on_group(group)
+    if group.is_alone:
+        _start.recall(group)
         _restart.isolate_mesh_groups()
-    if backend._alone or invited:
+    if group.is_alone or invited:
         _nccl_groups.postpone_connections(invited)
     if recorder is not None:
-        recorder.add(backend)
+        recorder.add(group)
     _glance.start()
-    _anew.watch(backend, on_event)
+    _anew.watch(group, on_event)
     _warn_of_the_wrapper(dist_options.group_rank)
     return backend
 

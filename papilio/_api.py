@@ -4,48 +4,26 @@ import contextlib
 import typing
 
 import torch
-import torch.distributed as dist
 
 from papilio import _native
+from papilio._group import bans
+from papilio._group.group import Group, override_mode
 from papilio._ledger import live as _scores
 from papilio._monitoring import _metrics
 from papilio._options import Options
-from papilio._reports import BlacklistEntry, Peer, Report, blacklist_entry_from, report_from
-
-_banning: set[int] = set()  # the numbers of the backends on which ban() was called
-
-
-def _backend(group=None):
-    """The papilio backend behind a process group (None: the default group)."""
-    if group is None:
-        if not dist.is_initialized():
-            raise ValueError("papilio: no process group yet; call init_process_group('papilio')")
-        group = dist.group.WORLD
-    native = _native.load()
-    if isinstance(group, native.Backend):
-        return group
-    for device in group._device_types:
-        try:
-            backend = group._get_backend(device)
-        except RuntimeError:
-            continue
-        while hasattr(backend, "wrapped_pg"):
-            backend = backend.wrapped_pg
-        if isinstance(backend, native.Backend):
-            return backend
-    raise ValueError(f"papilio: group {group} does not use the papilio backend")
+from papilio._reports import BlacklistEntry, Peer, Report, report_from
 
 
 def options(group=None) -> Options:
     """Returns the group's effective options, with every field filled in."""
-    return Options(**_backend(group)._settings.as_dict())
+    return Options(**Group.of(group).settings.as_dict())
 
 
 def reports(group=None, last: int = 100) -> list[Report]:
     """Returns the reports of this rank's most recent collectives, oldest first."""
     if last < 0:
         raise ValueError(f"papilio: last={last} must not be negative")
-    return [report_from(raw) for raw in _backend(group)._reports(last, internal=False)]
+    return Group.of(group).reports(last, internal=False)
 
 
 def last_report(group=None) -> Report | typing.Any:
@@ -62,21 +40,21 @@ def report(work) -> Report | typing.Any:
 
 def peers(group=None) -> list[Peer]:
     """Returns all members as this rank sees them, in rank order."""
-    backend = _backend(group)
-    found = [Peer(**raw) for raw in backend._peers()]
-    for rank, (bandwidth, share) in backend._plan().items():
+    handle = Group.of(group)
+    found = handle.peers()
+    for rank, (bandwidth, share) in handle.link_plan().items():
         found[rank].bandwidth, found[rank].share = bandwidth, share
     return found
 
 
 def blacklist(group=None) -> list[BlacklistEntry]:
     """Returns the members whose contributions are currently excluded, with the reasons."""
-    return [blacklist_entry_from(raw) for raw in _backend(group)._blacklist()]
+    return Group.of(group).blacklist()
 
 
-def _checked_rank(backend, rank: int) -> int:
-    if not 0 <= rank < backend.size():
-        raise ValueError(f"papilio: rank {rank} is not a member of this group of {backend.size()}")
+def _checked_rank(group: Group, rank: int) -> int:
+    if not 0 <= rank < group.size:
+        raise ValueError(f"papilio: rank {rank} is not a member of this group of {group.size}")
     return rank
 
 
@@ -89,23 +67,22 @@ def ban(rank: int, reason: str = "manual", seconds: float | None = None, group=N
     """
     if seconds is not None and seconds <= 0:
         raise ValueError(f"papilio: seconds={seconds} must be positive")
-    backend = _backend(group)
-    _banning.add(backend._number)
-    backend._ban(_checked_rank(backend, rank), reason, seconds)
+    handle = Group.of(group)
+    bans.impose(handle, _checked_rank(handle, rank), reason, seconds)
 
 
 def unban(rank: int, group=None) -> None:
     """Removes the rank from the blacklist. A rank with the wrong model is not readmitted."""
-    backend = _backend(group)
-    backend._unban(_checked_rank(backend, rank))
+    handle = Group.of(group)
+    handle.unban(_checked_rank(handle, rank))
 
 
-def _counted(backend) -> dict:
+def _counted(group: Group) -> dict:
     """Of the group and of its process; what both count is one number."""
-    out = dict(backend._stats())
-    if backend._settings.as_dict()["hierarchy"] == "host":  # released programs read these names
+    out = dict(group.stats())
+    if group.option("hierarchy") == "host":  # released programs read these names
         out |= {f"host.{name}": value for name, value in out.items()}
-    for name, value in backend._engine_stats().items():
+    for name, value in group.engine_stats().items():
         out[name] = out.get(name, 0) + value
     return out
 
@@ -113,7 +90,7 @@ def _counted(backend) -> dict:
 def stats(group=None) -> dict:
     """Returns counters and gauges as nested dicts, as in ``stats()["rounds"]["complete"]``."""
     out: dict = {}
-    for name, value in _counted(_backend(group)).items():
+    for name, value in _counted(Group.of(group)).items():
         *path, leaf = name.split(".")
         node = out
         for part in path:
@@ -124,18 +101,8 @@ def stats(group=None) -> dict:
 
 def prometheus(group=None) -> str:
     """Returns the values of ``stats()``, and any scores, in the Prometheus text format."""
-    backend = _backend(group)
-    return _metrics.text(_counted(backend), backend._group_name) + _scores.metrics(backend)
-
-
-@contextlib.contextmanager
-def _override(mode: int):
-    native = _native.load()
-    before = native.set_mode_override(mode)
-    try:
-        yield
-    finally:
-        native.set_mode_override(before)
+    handle = Group.of(group)
+    return _metrics.text(_counted(handle), handle.name) + _scores.metrics(handle)
 
 
 @contextlib.contextmanager
@@ -145,7 +112,7 @@ def _program_override(strict: bool) -> typing.Iterator[None]:
     before = torch._C._get_obj_in_tls(key) if torch._C._is_key_in_tls(key) else None
     torch._C._stash_obj_in_tls(key, strict)
     try:
-        with _override(1 if strict else 2):
+        with override_mode(1 if strict else 2):
             yield
     finally:
         torch._C._stash_obj_in_tls(key, before)

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import _register_process_group, _world
 from torch.nn.parallel import DistributedDataParallel
 
 # Takes a store, a rank, a size, a timeout and the name of the group.
@@ -71,6 +72,28 @@ def after_fsdp_unshard(module: Any, hook: Callable[[list], None]) -> None:
 
     for group in fsdp_parameter_groups(module):
         group.wait_for_unshard = functools.partial(wait_for_unshard, group)
+
+
+def register_group(
+    backend: Any, name: str, description: str, parent: dist.ProcessGroup, ranks: list[int]
+) -> dist.ProcessGroup:
+    """torch's own ways to make a group need all ranks of the parent, or destroy the parent."""
+    kind, store = _world.pg_map[parent]
+    store = dist.PrefixStore(name, store)
+    group = dist.ProcessGroup(store, backend.rank(), backend.size())
+    group._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
+    for device in parent._device_types:
+        group._register_backend(device, dist.ProcessGroup.BackendType.CUSTOM, backend)
+    group._set_group_name(name)
+    group._set_group_desc(description)
+    _register_process_group(name, group)
+    _world.pg_map[group] = (kind, store)
+    _world.pg_names[group] = name
+    _world.pg_backend_config[group] = _world.pg_backend_config[parent]
+    _world.pg_group_ranks[group] = {dist.get_global_rank(parent, r): i for i, r in enumerate(ranks)}
+    _world.pg_to_tag[group] = f"user:{name}"
+    _world.tags_to_pg[f"user:{name}"] = [group]
+    return group
 
 
 def _edit_new_groups(edit: Callable[[dict[str, Any]], None]) -> None:

@@ -4,32 +4,38 @@ import bisect
 from collections.abc import Iterator
 from typing import Any
 
-from papilio._diloco.handoff import Handoff, Waits
+from papilio._diloco.handoff import Handoff
+from papilio._diloco.meeting_rules import Waits
 from papilio._diloco.shares import Shares
-from papilio._replication.data import Dealer, _Indexed
+from papilio._job.job import Job
+from papilio._replication.data import Indexed
+from papilio._replication.order import Order
 
 
-class ShareDealer(Dealer):
-    def begin(self, shares: Shares, handoff: Handoff, accumulate: int, ahead: int) -> None:
-        """A collective if the epoch has not begun. ``ahead`` units will be dealt at first."""
-        position, size = self._position, self._source.unit * accumulate
-        self._shares, self._handoff = shares, handoff
+class ShareDealer:
+    def __init__(self, order: Order, job: Job, shares: Shares, accumulate: int) -> None:
         self.unit: int | None = None  # the one that was taken
-        if fresh := position.order is None:
-            self._agree_on_order()
-        self._open()
+        self._order = order
+        self._source = order.source
+        self._membership = job.membership
+        self._position = job.position
+        self._shares = shares
+        self._size = order.source.unit * accumulate
+
+    def begin(self, handoff: Handoff, ahead: int) -> None:
+        """A collective if the epoch has not begun. ``ahead`` units will be dealt at first."""
+        position, shares, size = self._position, self._shares, self._size
+        self._handoff, self.unit, fresh = handoff, None, position.order is None
+        self._order.follow(joined=True)
         if fresh or shares.epoch != position.epoch:
             shares.begin(position.epoch, size, position.cursor)
         elif size != shares.size and self._membership.rank not in self._membership.returned:
             shares.resize(size)
-        if position.order != self._order or size != shares.size:
-            self._refuse("the job had when this epoch began")
+        if size != shares.size:
+            self._order.refuse()
         handoff.deals = True
-        if isinstance(self._source, _Indexed):
+        if isinstance(self._source, Indexed):
             self._exists(ahead)
-
-    def exhausted(self) -> bool:
-        return False
 
     def _exists(self, unit: int) -> bool:
         def lacks(unit: int) -> bool:

@@ -1,30 +1,13 @@
 """What the training thread and the rounds' thread tell each other."""
 
 import dataclasses
-import enum
 import threading
 import time
 
+from papilio._diloco.meeting_rules import Outcome, Status, Waits
 from papilio._diloco.records import Round
+from papilio._diloco.round_rules import Result
 from papilio._diloco.shares import ENDLESS
-
-
-class Waits(enum.IntEnum):
-    """Why the training thread does not train."""
-
-    NO = 0
-    FOR_DATA = 1
-    FOR_END = 2
-
-
-class Outcome(enum.IntEnum):
-    """Why the rounds' thread has returned the group to the training thread."""
-
-    RUNNING = 0
-    SAVE = 1
-    REGROUP = 2  # a rank returns to the DDP group of its host
-    SETTLED = 3  # the outer weights contain all progress
-    OUTSIDE = 4  # this rank is no member
 
 
 @dataclasses.dataclass
@@ -40,7 +23,7 @@ class Offer:
 
 
 class Handoff:
-    """``changed`` guards the fields and the shares."""
+    """``changed`` guards the fields and the shares. Hold it for the transitions below."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -74,3 +57,38 @@ class Handoff:
         with self.changed:
             self.calls = True
             self.changed.notify_all()
+
+    # The transitions of the training thread.
+
+    def make_offer(self, step: int, schedule: bytes, due: bool) -> None:
+        self.offer = Offer(self.steps, self.samples, self.used, step, schedule, due)
+        self.steps = self.samples = 0
+        self.calls |= due
+
+    def forget_progress(self) -> None:
+        self.steps = self.samples = self.used = 0
+
+    # The transitions of the rounds' thread.
+
+    def begin_meeting(self, excluded: bool) -> Status:
+        """The training thread may use half of its unused units until the deal is over."""
+        self.calls = False
+        kept = self.used
+        if self.waits != Waits.FOR_END and not excluded:
+            kept += (self.usable - self.used + 1) // 2
+        self.usable = kept
+        due = bool(self.offer and self.offer.due)
+        flags = (self.stops, self.saves, self.regroups, self.deals)
+        return Status(due, self.waits, *flags, self.used, kept, self.end)
+
+    def begin_round(self) -> tuple[Offer, bool]:
+        """Returns the offer, and whether it has all progress that this member will make."""
+        offer, self.offer, self.in_flight = self.offer, None, True
+        self.asked = offer is None  # a late member offers in advance of the next round
+        return offer or Offer(), bool(offer and self.waits and not self.steps)
+
+    def end_round(self, result: Result, rank: int) -> None:
+        self.used -= result.units.get(rank, 0)
+        self.usable -= result.units.get(rank, 0)
+        self.rounds += [result.round] if result.round else []
+        self.rejected |= result.rejected

@@ -3,15 +3,14 @@
 import contextlib
 import os
 import zlib
-from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from papilio._api import _backend
-from papilio._diloco.job import OuterJob
+from papilio._diloco.training import DiLoCoTraining
 from papilio._errors import PapilioError
-from papilio._group import exchange
+from papilio._group.group import Group
+from papilio._group.table import Row
 from papilio._runtime import _nccl_groups
 from papilio._state import companions
 from papilio._state.transfer import Donor, receive
@@ -33,7 +32,7 @@ def group_of(wrappers: list, outer: Any) -> Any:
         return None
     group = groups.pop()
     with contextlib.suppress(ValueError):
-        if not groups and _backend(group)._number != _backend(outer)._number:
+        if not groups and Group.of(group) != Group.of(outer):
             return group
     raise ValueError(
         "papilio: DiLoCo needs a plain model, or one in DDP with a Papilio or NCCL group for the "
@@ -56,44 +55,48 @@ def host_group() -> dist.ProcessGroup:
     return dist.new_group(ranks, use_local_synchronization=True)
 
 
+class _Standing(NamedTuple):
+    apart: bool
+    ready: bool
+
+
 class Host:
     """Without DDP, or until a restarted rank is back in the group, it has only this rank."""
 
-    def __init__(self, job: OuterJob, outer: Any) -> None:
-        self._job = job
-        self._backend: Any = None
+    def __init__(self, training: DiLoCoTraining, outer: Any) -> None:
+        self._training = training
+        self._job = training.job
         self._ranks: list[int] = []  # in the job's group
-        group = group_of(job.replica.wrappers, outer)
-        if group is not None:
-            self._backend = _backend(group)
-            self._backend._train_alone(replicas=True)
-            self._backend._count_alone()
-            ranks = dist.get_process_group_ranks(group)
+        if (found := group_of(training.replica.wrappers, outer)) is not None:
+            self._group = Group.of(found)
+            self._group.train_alone(replicas=True)
+            self._group.count_alone()
+            ranks = dist.get_process_group_ranks(found)
             self._ranks = [dist.get_group_rank(outer or dist.group.WORLD, rank) for rank in ranks]
-            job.membership.followers.release(self._backend)
+            training.membership.followers.release(self._group)
 
-    def columns(self, row: Sequence[float]) -> list[tuple[float, ...]]:
-        """A collective. Returns all ranks' values for each of these."""
-        rows = exchange.gather(self._backend, row).values() if len(self._ranks) > 1 else [row]
+    def gather(self, row: Row) -> list[Row]:
+        """A collective. The ranks of one host trust each other."""
+        rows = list(self._group.gather(row).everyone.values()) if len(self._ranks) > 1 else [row]
         if self._apart:  # until an evicted rank leaves, DDP would scale its gradients down
             self.leave()
-        return list(zip(*rows, strict=True))
+        return rows
 
     def any(self, flag: object) -> bool:
-        return any(self.columns([bool(flag)])[0])
+        return any(self.gather(bool(flag)))
 
     def leave(self) -> None:
-        if len(self._ranks) > 1 and not self._backend._alone:
-            self._backend._withdraw()
+        if len(self._ranks) > 1 and not self._group.is_alone:
+            self._group.withdraw()
 
     @property
     def _apart(self) -> bool:
-        return len(self._ranks) > 1 and not exchange.is_member(self._backend)
+        return len(self._ranks) > 1 and not self._group.is_member
 
     @property
     def _ready(self) -> bool:
         """DDP regroups its buckets once, with a collective, so a new rank must do that alone."""
-        return self._job._steps >= 3
+        return self._job.local_steps >= 3
 
     def should_regroup(self) -> bool:
         members = self._job.membership.members
@@ -104,46 +107,38 @@ class Host:
 
         A rank that waits for data or for the end is at another place than one that ``trains``.
         """
-        job, rank = self._job, self._job.membership.rank
-        table = job.membership.gather([self._apart, self._ready and trains])
+        replica, rank = self._training.replica, self._job.membership.rank
+        table = self._job.membership.gather(_Standing(self._apart, self._ready and trains)).everyone
         present = [one for one in self._ranks if one in table]
-        if len(present) < 2 or not all(table[one][1] for one in present):
+        if len(present) < 2 or not all(table[one].ready for one in present):
             return False
-        donor = min(present, key=lambda one: table[one][0])
-        if not (takers := [one for one in present if table[one][0] and one != donor]):
+        donor = min(present, key=lambda one: table[one].apart)
+        if not (takers := [one for one in present if table[one].apart and one != donor]):
             return False
         self._install(present)
-        parts = job.replica.local_parts()
-        state = job.replica.snapshot(parts, step=job.replica.step)
-        serving = [
-            Donor(self._backend, self._ranks.index(r), state) for r in takers if rank == donor
-        ]
+        parts = replica.local_parts()
+        state = replica.snapshot(parts, step=replica.step)
+        serving = [Donor(self._group, self._ranks.index(r), state) for r in takers if rank == donor]
         if rank in takers:
             self._take_over(donor, state, parts)
-        self.columns([])
+        self.gather(None)
         for one in serving:
             one.thread.join()
         return rank in takers
 
     def _install(self, present: list[int]) -> None:
-        view, replica = self._job.backend._membership(), self._job.replica
+        view, rounds = self._job.group.view(), self._training.replica.totals.rounds
         self.leave()
-        view |= {
-            "id": zlib.crc32(f"{self._ranks} {replica.totals.rounds}".encode(), view["id"]),
-            "step": 1,  # lets the group evict a rank that freezes right now
-            "records": [view["records"][rank] for rank in self._ranks],
-            "absent": [i for i, rank in enumerate(self._ranks) if rank not in present],
-            "fresh": [],
-            "returned": [],
-            "place": self._backend._membership()["place"],
-        }
-        self._backend._install(view)
-        self._backend._set_busy_limit(self._job.busy_limit)
+        identity = zlib.crc32(f"{self._ranks} {rounds}".encode(), view.id)
+        # After a step, the group can evict a rank that freezes right now.
+        view = view.replace(step=1, fresh=(), returned=())
+        self._group.install(view.subview(self._ranks, present, identity, self._group.view().place))
+        self._group.set_busy_limit(self._training.busy_limit)
 
     def _take_over(self, donor: int, state: Any, parts: dict[str, Any]) -> None:
-        replica = self._job.replica
+        replica = self._training.replica
         try:
-            received = receive(self._backend, [self._ranks.index(donor)], state)
+            received = receive(self._group, [self._ranks.index(donor)], state)
         except PapilioError:  # the state is partly overwritten
             self.leave()
             replica.weights.reset()

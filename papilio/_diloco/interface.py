@@ -7,21 +7,23 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from papilio._api import options
 from papilio._diloco.host import Host, adopt_nccl_groups
-from papilio._diloco.job import OuterJob
-from papilio._diloco.loop import OuterLoop
+from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
 from papilio._diloco.records import Round, Rule
+from papilio._diloco.replica import OuterReplica
+from papilio._diloco.training import DiLoCoTraining
+from papilio._group.group import Group
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
+from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
 from papilio._monitoring import _glance
 from papilio._options import Options
-from papilio._state import dtensors
+from papilio._state import dtensors, fsdp
 
 
 def _checked_rule(every: int, codec: Any, rate: float, momentum: float, group: Any) -> Rule:
-    of_group = options(group).codec
+    of_group = Group.of(group).option("codec")
     codec = codec or ("int8" if of_group == "raw" else of_group)
     Options(codec=codec).validate()
     if codec == "raw" != of_group:
@@ -65,8 +67,8 @@ class DiLoCo(Attachment):
             differs from that of the validators. Nobody is banned for that.
     """
 
-    _job: OuterJob
-    _loop: OuterLoop
+    _training: DiLoCoTraining
+    _loops: DiLoCoLoops
 
     def __init__(
         self,
@@ -113,13 +115,17 @@ class DiLoCo(Attachment):
         _require_plain(model)
         require_attachable(group)
         adopt_nccl_groups(model)
-        job = OuterJob(model, optimizers, others, group, settings.checked(), rule)
+        settings = settings.checked()
+        fsdp.mesh_of(model, optimizers, group)  # refuses FullyShardedDataParallel
+        replica = OuterReplica(model, optimizers, others, settings.local, Group.of(group).say)
+        job = Job(open_membership(replica, group, settings), replica, settings)
+        training = DiLoCoTraining(job, replica, rule)
         try:
-            self._member = Member(job, Host(job, group), overlap, on_round)
+            self._member = Member(training, Host(training, group), overlap, on_round)
         except ValueError:
-            job.close(well=False)
+            training.close(well=False)
             raise
-        super().__init__(job, OuterLoop(job, self._member, samples))
+        super().__init__(training, DiLoCoLoops(training, self._member, samples))
         self._begin(hook=True)
         history = self._member.averaging.history
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
@@ -127,27 +133,27 @@ class DiLoCo(Attachment):
     @property
     def step(self) -> int:
         """The number of finished steps. A slower member skips ahead after each round."""
-        return self._job.replica.step
+        return self._training.replica.step
 
     @step.setter
     def step(self, step: int) -> None:
-        self._loop.set_step(checked_integer("job.step", step, 0))
+        self._loops.set_step(checked_integer("job.step", step, 0))
 
     @property
     def samples(self) -> int:
         """The samples of all members that have counted so far. It grows with each round."""
-        return self._job.replica.samples
+        return self._training.replica.samples
 
     def finish(self) -> None:
         """Waits for all members and averages once more, so that their models are equal.
 
         Call it on all ranks after a loop of your own, or after ``break``. Training may continue.
         """
-        self._loop.finish()
+        self._loops.finish()
 
     def outer_state_dict(self) -> dict[str, Any]:
         """Copies the model's state dict with the newest outer weights, on the model's devices."""
-        replica = self._job.replica
+        replica = self._training.replica
         own = replica.model.state_dict()
         with replica.weights.lock:
             return {
@@ -159,11 +165,11 @@ class DiLoCo(Attachment):
 
     def close(self, well: bool = False) -> None:
         """Detaches. A member that is still training leaves the job."""
-        if well and not (self._closed or self._job.replica.settled):
+        if well and not (self._closed or self._training.replica.settled):
             self._job.membership.say(
                 "this rank leaves without job.finish(), so its model is NOT the job's, and its "
                 "last steps do not count"
             )
         _glance.sections.pop("rounds", None)
         self._member.close()
-        super().close(well and self._job.replica.settled)
+        super().close(well and self._training.replica.settled)

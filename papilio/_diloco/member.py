@@ -2,28 +2,46 @@
 
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from papilio._diloco.averaging import Averaging
-from papilio._diloco.handoff import Handoff, Offer, Outcome, Waits
+from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host
-from papilio._diloco.job import OuterJob
+from papilio._diloco.meeting_rules import Outcome, Waits
 from papilio._diloco.records import Round
 from papilio._diloco.rounds import Rounds
-from papilio._job.saver import Saver
+from papilio._diloco.training import DiLoCoTraining
 
 _POLL = 0.02  # seconds; the ranks of a DDP group wait for each other's threads too
 _EXIT = 5.0  # seconds
 
 
+class _Readiness(NamedTuple):
+    """What the ranks of a DDP group compare before they merge or offer."""
+
+    free: bool
+    rounds: int
+    outcome: int
+    rejected: bool
+    asked: bool
+    due: bool
+    trained: bool
+
+
 class Member:
     def __init__(
-        self, job: OuterJob, host: Host, overlap: bool, on_round: Callable[[Round], object] | None
+        self,
+        training: DiLoCoTraining,
+        host: Host,
+        overlap: bool,
+        on_round: Callable[[Round], object] | None,
     ) -> None:
         self.handoff = Handoff()
-        self.averaging = Averaging(job)
+        self.averaging = Averaging(training)
         self.host = host
-        self._job = job
-        self._replica = job.replica
+        self._training = training
+        self._job = training.job
+        self._replica = training.replica
         self._overlap = overlap
         self._on_round = on_round or (lambda _: None)
         self._thread: Rounds | None = None
@@ -40,21 +58,21 @@ class Member:
     def _lend_group(self) -> None:
         with self.handoff.changed:  # the thread begins with this lock
             self.handoff.outcome, self.handoff.seen = Outcome.RUNNING, time.monotonic()
-            self._thread = Rounds(self._job, self.handoff, self.averaging, self._place)
+            self._thread = Rounds(self._training, self.handoff, self.averaging, self._place)
             self._thread.start()
-            self._job.backend._reserve_for(self._thread.ident)
+            self._job.group.reserve_for(self._thread.ident)
 
     def _reclaim_group(self) -> None:
         if self._thread:
             self._thread.join(_EXIT)
         self._thread = None
-        self._job.backend._reserve_for(0)
+        self._job.group.reserve_for(None)
 
     def close(self) -> None:
         if self._thread:
             self.handoff.closed = True
             self.handoff.call()
-            if not self._job.backend._is_shut_down:
+            if not self._job.group.is_shut_down:
                 self._job.membership.withdraw()
             self._reclaim_group()
 
@@ -107,34 +125,31 @@ class Member:
         return Outcome.SETTLED if outcome == Outcome.SETTLED else Outcome.RUNNING
 
     def _is_due(self) -> bool:
-        return not self.handoff.waits and self.handoff.steps >= self._job.rule.every
+        return not self.handoff.waits and self.handoff.steps >= self._training.rule.every
 
     def _merge_and_offer(self) -> tuple[list[Round], Outcome]:
         handoff, replica = self.handoff, self._replica
         usable = handoff.free and handoff.outcome != Outcome.OUTSIDE
-        state = [usable, replica.totals.rounds, handoff.outcome]
+        state = (usable, replica.totals.rounds, handoff.outcome)
         answers = handoff.asked and bool(handoff.steps or handoff.waits)
-        free, numbers, outcomes, rejected, asked, due, steps = self.host.columns(
-            [*state, handoff.rejected, answers, self._is_due(), handoff.steps]
-        )
-        if not all(free) or len(set(numbers)) > 1 or len(set(outcomes)) > 1:
+        own = _Readiness(*state, handoff.rejected, answers, self._is_due(), bool(handoff.steps))
+        rows = self.host.gather(own)
+        if {(one.free, one.rounds, one.outcome) for one in rows} != {state} or not usable:
             return [], Outcome.RUNNING
+        anybody = _Readiness._make(map(any, zip(*rows, strict=True)))
         rounds, handoff.rounds, handoff.rejected = handoff.rounds, [], False
-        if any(rejected):
+        if anybody.rejected:
             replica.weights.reset()
             replica.clear_damage()
-            self._forget_progress()
-        elif rounds and not (self._overlap or any(steps)):
+            self.handoff.forget_progress()
+        elif rounds and not (self._overlap or anybody.trained):
             replica.weights.reset()  # a correction would leave rounding errors
         else:
             replica.weights.merge()
         replica.follow(always=handoff.outcome == Outcome.SETTLED)
-        if not handoff.outcome and (any(asked) or any(due)):
-            self._offer(due=any(due) or not self._overlap)
+        if not handoff.outcome and (anybody.asked or anybody.due):
+            self._offer(due=anybody.due or not self._overlap)
         return rounds, handoff.outcome
-
-    def _forget_progress(self) -> None:
-        self.handoff.steps = self.handoff.samples = self.handoff.used = 0
 
     def _offer(self, due: bool) -> None:
         handoff, replica = self.handoff, self._replica
@@ -145,26 +160,23 @@ class Member:
                 "first, and then freeze the parameters that you will unfreeze later"
             )
         replica.weights.stage()
-        progress = (handoff.steps, handoff.samples, handoff.used)
-        handoff.offer = Offer(*progress, replica.step, replica.schedule(), due)
-        handoff.steps = handoff.samples = 0
-        handoff.calls |= due
+        handoff.make_offer(replica.step, replica.schedule(), due)
         handoff.changed.notify_all()
 
     def _pause(self, outcome: Outcome) -> None:
         if outcome == Outcome.SAVE:
             self.handoff.saves = False
-            Saver(self._job).save_or_log()
+            self._training.loop.saver.save_or_log()
         if self.host.regroup(trains=not self.handoff.waits):
-            self._forget_progress()
+            self.handoff.forget_progress()
         self._lend_group()
 
     def _settle(self) -> None:
         saves, self.handoff, self._replica.settled = self.handoff.saves, Handoff(), True
         self._replica.weights.reset()
-        self._job.share_buffers()
+        self._training.share_buffers()
         if saves:
-            Saver(self._job).save_or_log()
+            self._training.loop.saver.save_or_log()
 
     def _leave(self) -> Outcome:
         self._reclaim_group()

@@ -2,6 +2,8 @@
 
 import dataclasses
 
+from papilio._state.records import Record
+
 
 @dataclasses.dataclass(frozen=True)
 class Rule:
@@ -11,6 +13,16 @@ class Rule:
     codec: str
     outer_lr: float
     outer_momentum: float
+
+
+@dataclasses.dataclass
+class Totals(Record):
+    rounds: int = 0
+    samples: int = 0
+    longest: int = 0  # the most steps that a member had in the last round
+    most_samples: int = 1  # that a validator has had in any round
+    most_steps: int = 1  # the same
+    schedule: bytes = b""  # of the fastest member, at the step of the job's position
 
 
 @dataclasses.dataclass

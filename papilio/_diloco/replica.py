@@ -1,26 +1,15 @@
 """The state of a DiLoCo job, as the state transfer and the checkpoints see it."""
 
-import dataclasses
 from typing import Any
 
 import torch
 
+from papilio._diloco.records import Totals
 from papilio._diloco.shares import Shares
 from papilio._diloco.weights import OuterWeights
 from papilio._state import companions
-from papilio._state.parts import Record
 from papilio._state.replica import Replica
 from papilio._state.snapshot import Received, unpack
-
-
-@dataclasses.dataclass
-class Totals(Record):
-    rounds: int = 0
-    samples: int = 0
-    longest: int = 0  # the most steps that a member had in the last round
-    most_samples: int = 1  # that a validator has had in any round
-    most_steps: int = 1  # the same
-    schedule: bytes = b""  # of the fastest member, at the step of the job's position
 
 
 class _OuterModel:

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from papilio._state.parts import Record
+from papilio._state.records import Record
 
 ENDLESS = 1 << 50  # the end of an epoch whose length is not known yet
 Spans = list[tuple[int, int]]  # of units, each from its start to its stop

@@ -16,8 +16,9 @@ from typing import Any, Protocol
 import torch.distributed as dist
 
 from papilio._group import signed
-from papilio._group.exchange import say
-from papilio._links import link_discovery
+from papilio._group.group import Group
+from papilio._group.view import View
+from papilio._links.link_discovery import LinkDiscovery
 from papilio._store import keeper
 from papilio._store.client import Unreachable
 from papilio._store.link import Link
@@ -35,13 +36,13 @@ class Discovery(Protocol):
     def requests(self) -> dict[int, str]:
         """The records of the processes whose request has no answer yet, by rank."""
 
-    def publish_view(self, view: dict) -> None:
+    def publish_view(self, view: View) -> None:
         """Also answers the requests of the view's new members."""
 
-    def admission(self) -> dict | None:
+    def admission(self) -> View | None:
         """The view that answers the latest request of this process."""
 
-    def newest_view(self) -> dict | None:
+    def newest_view(self) -> View | None:
         """None while the job is in its first view."""
 
     def publish_progress(self, epoch: int, finishing: bool) -> None: ...
@@ -68,21 +69,21 @@ def own_connection(store: dist.Store) -> dist.Store:
     return own
 
 
-def connect(backend: Any, store: dist.Store | None = None) -> Discovery:
+def connect(group: Group, store: dist.Store | None = None) -> Discovery:
     """A group without links uses ``store``, or else a new connection to its own."""
-    if linked := link_discovery.of(backend):
+    if linked := group.find(LinkDiscovery):
         return linked
-    return StoreDiscovery(backend, own_connection(backend._store) if store is None else store)
+    return StoreDiscovery(group, own_connection(group.store) if store is None else store)
 
 
 class StoreDiscovery:
     """Discovery through the store at which the group met."""
 
-    def __init__(self, backend: Any, store: dist.Store) -> None:
-        self._backend = backend
+    def __init__(self, group: Group, store: dist.Store) -> None:
+        self._group = group
         self._store = keeper.shared(store)
-        self._rank = backend.rank()
-        self._place = backend._membership()["place"]
+        self._rank = group.rank
+        self._place = group.view().place
         self._seen = 0
         self._unread: dict[int, float] = {}  # request numbers, and when each appeared
         self._asked: dict[int, str] = {}
@@ -102,16 +103,16 @@ class StoreDiscovery:
         return self._last.get(key)
 
     def _read(self, key: str) -> Any:
-        return signed.read(self._backend, self._store, f"{self._place}/{key}")
+        return signed.read(self._group, self._store, f"{self._place}/{key}")
 
     def _write(self, key: str, value: Any) -> None:
-        signed.write(self._backend, self._store, f"{self._place}/{key}", value)
+        signed.write(self._group, self._store, f"{self._place}/{key}", value)
 
     def _count(self, key: str, by: int) -> int:
         return self._store.add(f"{self._place}/{key}", by)
 
     def ask(self) -> None:
-        record, self._asked_in = self._backend._record, self._generation
+        record, self._asked_in = self._group.record, self._generation
         self._unsent = True
         with contextlib.suppress(Unreachable):  # admission() asks again
             self._store.delete_key(f"{self._place}/admit/{self._rank}/{record}")  # an old answer
@@ -131,35 +132,36 @@ class StoreDiscovery:
                 elif now - since < _UNWRITTEN:
                     continue
             except signed.Forged as error:
-                say(self._backend, str(error).removeprefix("papilio: "))
+                self._group.say(str(error).removeprefix("papilio: "))
             del self._unread[number]
         # A request counts once, because a rank that is evicted again may not be ready to return.
         for rank, record in list(self._asked.items()):
             key = f"{self._place}/admit/{rank}/{record}"
-            if signed.is_authentic(self._backend, self._store, key):
+            if signed.is_authentic(self._group, self._store, key):
                 del self._asked[rank]
         return dict(self._asked)
 
-    def publish_view(self, view: dict) -> None:
-        self._write("view", view)
-        for rank in view["fresh"]:
-            self._write(f"admit/{rank}/{view['records'][rank]}", view)
+    def publish_view(self, view: View) -> None:
+        self._write("view", view.as_dict())
+        for rank in view.fresh:
+            self._write(f"admit/{rank}/{view.records[rank]}", view.as_dict())
 
-    def admission(self) -> dict | None:
+    def admission(self) -> View | None:
         if self._unsent:
             self.ask()
             return None
         view = None
         with contextlib.suppress(Unreachable):
-            view = self._read(f"admit/{self._rank}/{self._backend._record}")
+            view = self._read(f"admit/{self._rank}/{self._group.record}")
         if view is not None:
             self._asked_in = None
         elif self._asked_in not in (None, self._generation):
             self.ask()
-        return view
+        return view and View.from_dict(view)
 
-    def newest_view(self) -> dict | None:
-        return self._poll("view")
+    def newest_view(self) -> View | None:
+        view = self._poll("view")
+        return view and View.from_dict(view)
 
     def publish_progress(self, epoch: int, finishing: bool) -> None:
         self._write("progress", [epoch, finishing])
@@ -186,7 +188,7 @@ class StoreDiscovery:
 
     def finished(self) -> dict[int, list[int]]:
         found = {}
-        for rank in range(self._backend.size()):
+        for rank in range(self._group.size):
             with contextlib.suppress(signed.Forged):
                 if members := self._poll(f"over/{rank}"):
                     found[rank] = members

@@ -13,6 +13,7 @@ from papilio._replication.gradients import Gradients
 _COMPILING_STEPS = 2  # delays in the first steps are no sign of a slow rank
 _EVICTION = 5  # patiences, the longest that a group takes to decide
 # The hook is a plain function, so that a module that has it can still be copied and pickled.
+# Stored modules refer to it by its name, so it must stay in this file.
 _watched: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
 
@@ -28,19 +29,19 @@ class Stragglers:
         self.too_slow = False  # this rank should leave
         self._follows = False
         self._membership = membership
-        self._backend = membership.backend
+        self._group = membership.group
         self._gradients = gradients
-        self._patience = self._backend._settings.as_dict()["patience"]
+        self._patience = self._group.option("patience")
         # A rank of a sharded replica is often late only because it waits in another group, so it
         # gets time for that group's evictions, and no shorter limit within a step.
         self._sharded = membership.layout.sharded
         busy_timeout += _EVICTION * self._patience if self._sharded else 0
-        self._limit = _native.load().BusyLimit(self._backend._settings, busy_timeout)
-        self._pace = _native.load().Pace(self._backend._settings)
-        self._applied: tuple = ()
+        self._limit = _native.load().BusyLimit(self._group.settings, busy_timeout)
+        self._pace = _native.load().Pace(self._group.settings)
         self._stalls = (0, 0.0)  # a view, and its count
         self._step = 0
         self._period = 0.0
+        membership.patient_limit = self._limit.at(0, False)
         self.restart_clock()
 
     def follow(self, wrappers: list | None) -> None:
@@ -50,21 +51,12 @@ class Stragglers:
             if ddp not in _watched:
                 ddp.register_forward_pre_hook(_before_forward)
             _watched[ddp] = weakref.ref(self)
-        self.be_patient()
+        self._membership.be_patient()
 
     def begin_step(self) -> None:
         # An evicted rank needs the store to come back.
         if self._follows and self._membership.watch.reachable:
-            self._apply(self._limit.at(self._step, True))
-
-    def be_patient(self) -> None:
-        self._apply(self._limit.at(self._step, False))
-
-    def _apply(self, limit: float) -> None:
-        wanted = (self._backend._generation, limit)
-        if wanted != self._applied and not self._backend._is_shut_down:
-            self._applied = wanted
-            self._backend._set_busy_limit(limit)
+            self._membership.limit_waits(self._limit.at(self._step, True))
 
     def _waited(self) -> float:
         return _native.load().seconds_waited() + (0 if self._sharded else self._gradients.waited)
@@ -90,9 +82,10 @@ class Stragglers:
         """Call it after each step of a loop that counts for itself."""
         self._step += 1
         if time.perf_counter() - self._began > self._patience and not self._sharded:
-            stalls = (self._backend._generation, self._backend._stats().get("stalls", 0))
+            stalls = (self._group.generation, self._group.stats().get("stalls", 0))
             if stalls[1] and stalls != self._stalls and self._step > _COMPILING_STEPS:
                 self._limit.on_stall(self._step)
             self._stalls = stalls
         self.restart_clock()
-        self.be_patient()
+        self._membership.patient_limit = self._limit.at(self._step, False)
+        self._membership.be_patient()

@@ -2,35 +2,38 @@
 
 import math
 from collections.abc import Iterable
-from typing import Any
 
-from papilio._api import _banning
+from papilio._group.group import Group
 
 Bans = dict[int, int]  # the remaining milliseconds, by rank
 _UNTIL_UNBAN = 2**62
 _BITS = 52  # that a float64 holds exactly
 
 
-def current(backend: Any) -> Bans:
-    bans = {}
-    for entry in backend._blacklist():
-        if entry["reason"] == "manual":
-            left = entry["expires_in"]
-            bans[entry["rank"]] = _UNTIL_UNBAN if left is None else math.ceil(left * 1000)
-    return bans
+class _Banning:
+    """Marks a group in which the program has banned a rank."""
 
 
-def restore(backend: Any, bans: Bans) -> None:
+def impose(group: Group, rank: int, reason: str, seconds: float | None) -> None:
+    group.keep(_Banning, _Banning())
+    group.ban(rank, reason, seconds)
+
+
+def current(group: Group) -> Bans:
+    bans = group.bans().items()
+    return {rank: _UNTIL_UNBAN if left is None else math.ceil(left * 1000) for rank, left in bans}
+
+
+def restore(group: Group, bans: Bans) -> None:
     for rank, left in bans.items():
         if left > 0:
             seconds = None if left == _UNTIL_UNBAN else left / 1000
-            _banning.add(backend._number)
-            backend._ban(rank, "the ban continues in the new view", seconds)
+            impose(group, rank, "the ban continues in the new view", seconds)
 
 
-def as_words(backend: Any) -> list[float]:
+def as_words(group: Group) -> list[float]:
     """The banned ranks as a bit mask, for a gather."""
-    return to_words(current(backend) if backend._number in _banning else (), backend.size())
+    return to_words(group.bans() if group.find(_Banning) else (), group.size)
 
 
 def to_words(ranks: Iterable[int], size: int) -> list[float]:

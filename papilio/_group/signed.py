@@ -8,29 +8,31 @@ from typing import Any
 
 import torch.distributed as dist
 
+from papilio._group.group import Group
+
 
 class Forged(dist.DistBackendError):
     """An entry that no member of this group has written under its key."""
 
 
-def write(backend: Any, store: dist.Store, key: str, value: Any) -> None:
+def write(group: Group, store: dist.Store, key: str, value: Any) -> None:
     """Stores ``value`` as signed JSON."""
-    store.set(key, backend._sign(key, json.dumps(value)))
+    store.set(key, group.sign(key, json.dumps(value)))
 
 
-def is_authentic(backend: Any, store: dist.Store, key: str) -> bool:
+def is_authentic(group: Group, store: dist.Store, key: str) -> bool:
     """Whether the entry exists and has a valid signature."""
-    return store.check([key]) and backend._verify(key, store.get(key)) is not None
+    return store.check([key]) and group.verify(key, store.get(key)) is not None
 
 
-def read(backend: Any, store: dist.Store, key: str) -> Any:
+def read(group: Group, store: dist.Store, key: str) -> Any:
     """Returns what ``write`` has stored, or None if there is no entry. Raises Forged."""
     if not store.check([key]):
         return None
-    content = backend._verify(key, store.get(key))
+    content = group.verify(key, store.get(key))
     if content is None:
         raise Forged(
-            f"papilio: rank {backend.rank()} refuses the store entry {key!r} because it is not "
+            f"papilio: rank {group.rank} refuses the store entry {key!r} because it is not "
             "signed with the job's secret; another program has changed it. Restrict access to the "
             "store's port (MASTER_PORT)"
         )

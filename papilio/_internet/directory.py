@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from papilio import _native
-from papilio._group.roles import is_miner
+from papilio._group.view import is_miner
 from papilio._internet.dialer import Dialer
 from papilio._internet.greeting import Greeting
 from papilio._invitations import addresses, revocations

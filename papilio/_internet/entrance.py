@@ -4,10 +4,11 @@ import contextlib
 import json
 import secrets
 import time
-import zlib
 from collections.abc import Callable
 
+from papilio._group.view import View
 from papilio._internet.directory import CALL_TIMEOUT, REDIAL, Directory
+from papilio._internet.founding import Action, Founding, Observation
 from papilio._internet.greeting import PLACE
 from papilio._invitations.invitation import FOUNDER
 from papilio._links import link_discovery
@@ -29,32 +30,19 @@ class RefusedForGood(Refused):
     """A restart of the rank would be refused too."""
 
 
-def first_view(place: str, records: list[str]) -> dict:
-    return {
-        "id": zlib.crc32(repr((place, records)).encode()),
-        "view": 1,
-        "step": 0,
-        "records": records,
-        "absent": [rank for rank, record in enumerate(records) if not record],
-        "fresh": [],
-        "returned": [],
-        "place": place,
-    }
-
-
 class Entrance:
     def __init__(self, directory: Directory, rank: int, say: Callable[[str], None]) -> None:
         self._directory = directory
         self._rank = rank
         self._say = say
         self._ran_before = bool(directory.known)
-        self._offered: dict | None = None
+        self._offered: View | None = None
         self._awaited = ""
-        self._quiet_since = time.monotonic()
+        self._rules = Founding(time.monotonic(), rank, _LISTEN if self._ran_before else 0)
         directory.mail.serve(_HOLDER, self._on_holder)
         directory.mail.serve(_BEGIN, self._on_begin)
 
-    def find_view(self, wanted: int, timeout: float) -> dict:
+    def find_view(self, wanted: int, timeout: float) -> View:
         """Returns view 1 for the ``wanted`` ranks that begin a run, and view 0 for later ones."""
         began, report_at = time.monotonic(), _FIRST_REPORT
         while not (view := self._offered or self._look(wanted)):
@@ -67,39 +55,54 @@ class Entrance:
             time.sleep(_POLL)
         return view
 
-    def _look(self, wanted: int) -> dict | None:
+    def _look(self, wanted: int) -> View | None:
         directory = self._directory
-        if directory.is_revoked:
-            raise RefusedForGood(REVOKED)
-        if members := directory.validators():
-            self._quiet_since = time.monotonic()
-            self._awaited = "the connected members to answer"
-            for record, heard in sorted(members.items(), key=lambda one: one[1].rank or 0):
-                with contextlib.suppress(OSError, ValueError):
-                    if view := self._join(record, heard.place):
-                        return view
-            return None
-        settled, outcomes = directory.has_dialled_all(), directory.dialer.outcomes()
-        for address, outcome in outcomes.items():
-            if outcome.final and settled and not directory.validators():
-                raise RefusedForGood(f"the member at {address} refuses it: {outcome.why}")
-        if self._rank == 0:
-            return self._found(wanted, settled)
+        # A validator that greets after the first of these calls is still seen by the second.
+        settled, members = directory.has_dialled_all(), directory.validators()
+        outcomes = directory.dialer.outcomes()
+        refusals = [f"{at} refuses it: {one.why}" for at, one in outcomes.items() if one.final]
+        waiting = {one.rank: r for r, one in reversed(directory.ranks().items()) if one.starts}
+        present = (waiting if wanted > 1 else {}) | {0: directory.record}
+        seen = Observation(
+            directory.is_revoked, settled, bool(members), bool(refusals), len(present)
+        )
+        match self._rules.look(time.monotonic(), seen, wanted):
+            case Action.REVOKED:
+                raise RefusedForGood(REVOKED)
+            case Action.REFUSED:
+                raise RefusedForGood(f"the member at {refusals[0]}")
+            case Action.JOIN:
+                self._awaited = "the connected members to answer"
+                for record, heard in sorted(members.items(), key=lambda one: one[1].rank or 0):
+                    with contextlib.suppress(OSError, ValueError):
+                        if view := self._join(record, heard.place):
+                            return view
+            case Action.FOUND:
+                return self._found(present)
+            case Action.LISTEN:
+                self._awaited = f"members that may still be training (usually {_LISTEN:g} s)"
+            case Action.AWAIT_RANKS:
+                self._awaited = f"{wanted} ranks (--wait-for), and has {len(present)} so far"
+            case Action.AWAIT_OTHERS:
+                self._awaited = self._describe_wait()
+        return None
+
+    def _describe_wait(self) -> str:
+        directory, outcomes = self._directory, self._directory.dialer.outcomes()
+        if directory.members():
+            return "a validator, because only miners answer; try --peer HOST:PORT"
         failures = "; ".join(
             f"{one}: {outcomes[one].why if one in outcomes else 'no answer yet'}"
             for one in directory.targets()
         )
-        self._awaited = (
+        return (
             "the founder to begin the job"
             if any(outcome.record for outcome in outcomes.values())
             else f"a member to answer ({failures}). Check that the job is running, or add the "
             "address of a live member with --peer HOST:PORT"
         )
-        if directory.members():
-            self._awaited = "a validator, because only miners answer; try --peer HOST:PORT"
-        return None
 
-    def _join(self, member: str, place: str) -> dict | None:
+    def _join(self, member: str, place: str) -> View | None:
         directory, question = self._directory, bytes([self._rank])
         holder = directory.mail.call(member, _HOLDER, question, _ANSWER).decode()
         if holder and holder != directory.record:
@@ -110,32 +113,21 @@ class Entrance:
                 "job's owner for one invitation per machine"
             )
         view = link_discovery.fetch_view(directory.network, member, place, _ANSWER)
-        if view is None or directory.record in view["records"]:  # the founder's offer is under way
+        if view is None or directory.record in view.records:  # the founder's offer is under way
             return None
-        if len(view["records"]) != directory.invitation.slots:
-            raise Refused(f"the running job has --slots {len(view['records'])}; stop it first")
-        return view | {"view": 0}
+        if len(view.records) != directory.invitation.slots:
+            raise Refused(f"the running job has --slots {len(view.records)}; stop it first")
+        return view.replace(number=0)
 
-    def _found(self, wanted: int, settled: bool) -> dict | None:
+    def _found(self, present: dict[int | None, str]) -> View:
         directory = self._directory
-        listens = self._ran_before and time.monotonic() - self._quiet_since < _LISTEN
-        if listens or not settled or directory.validators():
-            self._awaited = f"members that may still be training (usually {_LISTEN:g} s)"
-            return None
-        waiting = {
-            heard.rank: r for r, heard in reversed(directory.ranks().items()) if heard.starts
-        }
-        present = (waiting if wanted > 1 else {}) | {0: directory.record}
-        if len(present) < wanted:
-            self._awaited = f"{wanted} ranks (--wait-for), and has {len(present)} so far"
-            return None
         if self._ran_before:
             self._say("found no running member, and starts the job again")
         place = f"papilio/{secrets.token_hex(8)}"
         records = [present.get(rank, "") for rank in range(directory.invitation.slots)]
         for record in filter(None, records[1:]):
             directory.mail.notify(record, _BEGIN, json.dumps([place, records]).encode())
-        return first_view(place, records)
+        return View.first(place, records)
 
     def _on_holder(self, sender: str, payload: bytes) -> bytes:
         """Names the connected process that was the first to claim a rank."""
@@ -153,4 +145,4 @@ class Entrance:
                 and all(isinstance(record, str) for record in records)
                 and records[self._rank] == directory.record
             ):
-                self._offered = first_view(place, records)
+                self._offered = View.first(place, records)

@@ -12,17 +12,18 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio import _environment, _options, _torch_compat
-from papilio._group import exchange, roles
+from papilio._group.group import Credentials, Group
+from papilio._group.view import View
 from papilio._internet import rates
 from papilio._internet.directory import Directory
-from papilio._internet.entrance import Entrance, Refused, RefusedForGood, first_view
+from papilio._internet.entrance import Entrance, Refused, RefusedForGood
 from papilio._internet.greeting import Greeting
 from papilio._internet.monitor import Monitor
 from papilio._invitations import addresses, invitation
 from papilio._invitations.folder import JobFolder, RankLock
 from papilio._runtime._status import EXIT_REFUSED
 
-_world: Any = None  # the default group's backend
+_world: Group | None = None
 _cleanup = contextlib.ExitStack()
 _created: collections.Counter[tuple] = collections.Counter()  # groups, by view and ranks
 
@@ -74,10 +75,10 @@ def begin_group(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
             f"papilio: rank {options.group_rank} is a miner, whose weight is always 1; remove the "
             "option weight or PAPILIO_WEIGHT"
         )
-    if dist.is_initialized():
+    if _world is not None and dist.is_initialized():
         backend = create()
         ranks = list(options.global_ranks_in_group or range(options.group_size))
-        backend._begin(_subgroup_view(options.group_id, ranks))
+        Group(backend).begin(_subgroup_view(_world, options.group_id, ranks))
         return backend
     try:
         return _begin_world(options, settings, create)
@@ -108,14 +109,14 @@ def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     directory.start(monitor.tick)
     wanted = int(_environment.text("PAPILIO_WAIT_FOR") or 1)
     view = entrance.find_view(wanted, options.timeout.total_seconds())
-    backend = create()
-    backend._begin(view)
-    os.environ["PAPILIO_REJOIN"] = str(int(backend._alone))
-    _world = monitor.world = backend
+    group = Group(create())
+    group.begin(view)
+    os.environ["PAPILIO_REJOIN"] = str(int(group.is_alone))
+    _world = monitor.world = group
     directory.wake()
-    if backend._alone:
+    if group.is_alone:
         say("has found the job, and joins it when the script trains with attach() or DiLoCo")
-    return backend
+    return group.backend
 
 
 def _open_directory(rank: int, settings: Any) -> Directory:
@@ -127,7 +128,9 @@ def _open_directory(rank: int, settings: Any) -> Directory:
         raise Refused("another process on this host runs this rank; stop it first") from None
     peers = (_environment.text("PAPILIO_PEERS") or "").split()
     seed = folder.member_seed(invited.serial)
-    roles.assume(invited, seed)
+    Group.credentials = Credentials(
+        invited.owner, invited.ticket, invited.seed, seed, invited.serial, invited.name
+    )
     directory = Directory(invited, settings, seed, peers)
     _cleanup.callback(lock.write, "")
     _cleanup.callback(directory.close)
@@ -141,19 +144,18 @@ def _open_directory(rank: int, settings: Any) -> Directory:
     return directory
 
 
-def _subgroup_view(name: str, ranks: list[int]) -> dict:
+def _subgroup_view(world: Group, name: str, ranks: list[int]) -> View:
     """Every member computes the same view from the default group's, so no store is needed."""
-    world = _world._membership()
-    world["records"][_world.rank()] = _world._record
-    gone = {peer["rank"] for peer in _world._peers() if peer["state"] in ("dead", "left")}
-    records = ["" if r in gone or r in world["absent"] else world["records"][r] for r in ranks]
+    view = world.view().with_record(world.rank, world.record)
+    gone = {peer.rank for peer in world.peers() if peer.state in ("dead", "left")}
+    records = ["" if r in gone or r in view.absent else view.records[r] for r in ranks]
     # torch's name for a group counts all earlier ones, some of which a late joiner never created.
-    key = (world["id"], world["view"], *ranks)
+    key = (view.id, view.number, *ranks)
     _created[key] += 1
-    return first_view(f"{world['place']}/{name}-{zlib.crc32(bytes(ranks))}", records) | {
-        "id": zlib.crc32(repr((key, _created[key], records)).encode()),
-        "view": int(exchange.is_member(_world) or len(ranks) == 1),
-    }
+    return View.first(f"{view.place}/{name}-{zlib.crc32(bytes(ranks))}", records).replace(
+        id=zlib.crc32(repr((key, _created[key], records)).encode()),
+        number=int(world.is_member or len(ranks) == 1),
+    )
 
 
 def _say(rank: int, text: str) -> None:

@@ -5,9 +5,9 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from papilio._group import exchange
+from papilio._group.group import Group
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import REVOKED
 from papilio._invitations import addresses
@@ -39,7 +39,7 @@ class Monitor:
     """The thread of Directory calls ``tick()``."""
 
     def __init__(self, directory: Directory, say: Callable[[str], None]) -> None:
-        self.world: Any = None  # the default group's backend, once it has begun
+        self.world: Group | None = None  # the default group, once it has begun
         self._directory = directory
         self._say = say
         self._saved = directory.known, ""
@@ -50,8 +50,8 @@ class Monitor:
         self._save()
         if world is None:
             return
-        place = world._membership()["place"]
-        inside = exchange.is_member(world) and not world._is_shut_down
+        place = world.view().place
+        inside = world.is_member and not world.is_shut_down
         directory.own = dataclasses.replace(
             directory.own, starts=False, place=place if inside else ""
         )

@@ -1,16 +1,17 @@
 """When a checkpoint is written."""
 
 import pathlib
+from collections.abc import Callable
 
 from papilio._errors import CheckpointError
-from papilio._group import exchange, roles
 from papilio._job.job import Job
-from papilio._state.parts import Position
+from papilio._state.records import Position
 
 
 class Saver:
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, equalize: Callable[[], None]) -> None:
         self._job = job
+        self._equalize = equalize
         self._saved: tuple | None = None  # what an early save has seen
 
     @property
@@ -22,11 +23,11 @@ class Saver:
 
     def save(self, position: Position, early: bool = False) -> pathlib.Path | None:
         """``early``: the iteration that ``position`` counts as finished is still running."""
-        self._job.equalize()
+        self._equalize()
         try:
             path = self._job.checkpoints.save(position)
         finally:
-            self._job.stragglers.restart_clock()
+            self._job.on_pause()
         self._saved = self._fingerprint() if early and path else None
         return path
 
@@ -43,7 +44,7 @@ class Saver:
     def amend(self) -> None:
         """Saves again if the iteration has stepped a scheduler, for example, after its save."""
         saved, self._saved = self._saved, None
-        if saved is not None:
-            table = exchange.gather(self._job.backend, [saved != self._fingerprint()])
-            if any(changed for (changed,) in roles.trusted(self._job.backend, table).values()):
-                self.save_or_log()
+        if saved is None:
+            return
+        if any(self._job.group.gather(saved != self._fingerprint()).validators.values()):
+            self.save_or_log()

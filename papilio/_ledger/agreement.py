@@ -6,22 +6,25 @@ that has been evicted meanwhile gets only its own row, and must not add a line f
 
 import contextlib
 import zlib
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
-from papilio._group import exchange, roles
+from papilio._group import roles
+from papilio._group.group import Group
+from papilio._group.table import Table
 from papilio._ledger import lines
 from papilio._ledger.chain import Chain
+from papilio._ledger.rules import CatchUp, Head
 
 _BATCH = 1 << 20  # bytes of earlier lines in one broadcast, before compression
 
 
-class Head(NamedTuple):
-    running: bool  # the rank has added a line since it started
+class _PackedHead(NamedTuple):
+    running: bool
     windows: int
-    digest: str
+    digest: list[float]
 
 
 def _natural(value: float, most: int) -> int:
@@ -39,66 +42,49 @@ def _bytes(words: list[float]) -> bytes:
 class Agreement:
     """With ``any_owner``, earlier lines may come from a run that had another secret."""
 
-    def __init__(self, backend: Any, chain: Chain, owner: str, any_owner: bool) -> None:
+    def __init__(self, group: Group, chain: Chain, owner: str, any_owner: bool) -> None:
         self.chain = chain
         self.confirmed = False  # the chain is the job's, or the beginning of it
-        self._backend, self._owner, self._any_owner = backend, owner, any_owner
+        self._group, self._owner, self._any_owner = group, owner, any_owner
         self._running = False
 
     def catch_up(self) -> tuple[Head, list[int]] | None:
-        """Returns the end of the job's ledger and the members, or None without a validator.
-
-        Validators get all missing lines. Miners get one batch per call, so that they cannot hold
-        the job up by asking again and again.
-        """
-        miners = roles.miners(self._backend)
-        seen: list[dict[int, Head]] = []
+        """Returns the end of the job's ledger and the members, or None without a validator."""
+        rule = CatchUp()
         while True:
             heads = self._gather_heads()
-            voters = {rank: head for rank, head in heads.items() if rank not in miners}
-            if not voters or not exchange.is_member(self._backend):
+            if not (choice := rule.on_heads(heads)) or not self._group.is_member:
                 return None
-            # The file of a latecomer never replaces the ledger that the job is already writing.
-            source = max(voters, key=lambda r: (voters[r].running, voters[r].windows))
-            best = voters[source]
-            behind = {
-                rank: head.windows if head.windows < best.windows else 0
-                for rank, head in heads.items()
-                if head.digest != best.digest
-            }
-            if len(self.chain) >= best.windows and self.chain.head != best.digest:
+            if len(self.chain) >= choice.head.windows and self.chain.head != choice.head.digest:
                 self._forget()
-            wanted = [windows for rank, windows in behind.items() if rank in voters]
-            if not behind or voters in seen or (seen and not wanted):
-                return best, list(heads)
-            seen.append(voters)
-            batch = self._broadcast(source, min(wanted or behind.values()))
-            if self._backend.rank() in behind:
+            if choice.first is None:
+                return choice.head, list(heads.everyone)
+            batch = self._broadcast(choice.source, choice.first)
+            if self._group.rank in choice.behind:
                 self._take(batch)
 
     def _forget(self) -> None:
         self.chain, self.confirmed, self._running = Chain(), False, False
 
-    def _gather_heads(self) -> dict[int, Head]:
-        row = [self._running, len(self.chain), *_words(bytes.fromhex(self.chain.head))]
-        return {
-            rank: Head(running == 1, _natural(windows, 2**32), _bytes(digest).hex())
-            for rank, (running, windows, *digest) in exchange.gather(self._backend, row).items()
-        }
+    def _gather_heads(self) -> Table[Head]:
+        own = _PackedHead(self._running, len(self.chain), _words(bytes.fromhex(self.chain.head)))
+        return self._group.gather(own).map(
+            lambda one: Head(one.running, _natural(one.windows, 2**32), _bytes(one.digest).hex())
+        )
 
     def _broadcast(self, source: int, first: int) -> bytes:
-        backend, batch = self._backend, bytearray()
-        for index in range(first, len(self.chain) if backend.rank() == source else 0):
+        group, batch = self._group, bytearray()
+        for index in range(first, len(self.chain) if group.rank == source else 0):
             batch += self.chain.text(index)
             if len(batch) >= _BATCH:
                 break
         packed = zlib.compress(batch)
-        (announced,) = exchange.gather(backend, [len(packed)]).get(source, [0])
+        announced = group.gather(len(packed)).validators.get(source, 0)
         size = _natural(announced, lines.LONGEST_LINE)
-        if not size or not exchange.is_member(backend):
+        if not size or not group.is_member:
             return b""
-        buffer = bytearray(packed if backend.rank() == source else bytes(size))
-        exchange.broadcast(backend, torch.frombuffer(buffer, dtype=torch.uint8), source)
+        buffer = bytearray(packed if group.rank == source else bytes(size))
+        group.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), source)
         try:
             return zlib.decompressobj().decompress(buffer, _BATCH + lines.LONGEST_LINE)
         except zlib.error:  # the source has died, and the result is a substitute's zeros
@@ -117,20 +103,19 @@ class Agreement:
                 self.chain.append(line)
                 self.confirmed = True
         except ValueError as error:
-            exchange.say(self._backend, f"a validator sent an invalid line of the ledger: {error}")
+            self._group.say(f"a validator sent an invalid line of the ledger: {error}")
 
     def add_line(self, head: Head, own: lines.Report | None) -> None:
         """Omits the report of any validator that fails before it has signed."""
-        backend = self._backend
+        group = self._group
         reports = self._gather_reports(own)
         while reports:
             line = lines.draft(self._owner, head.windows + 1, head.digest, list(reports.values()))
             message = lines.statement(line)
-            agrees = own is not None and reports.get(backend.rank()) == own
-            rows = exchange.gather(
-                backend, _words(roles.sign(backend, message) if agrees else bytes(64))
-            )
-            if not exchange.is_member(backend):
+            agrees = own is not None and reports.get(group.rank) == own
+            signature = roles.sign(group, message) if agrees else bytes(64)
+            rows = group.gather(_words(signature)).validators
+            if not group.is_member:
                 return
             signatures = {rank: _bytes(rows[rank]) for rank in reports if rank in rows}
             signers = [r for r in signatures if lines.is_signed(reports[r], message, signatures[r])]
@@ -142,12 +127,10 @@ class Agreement:
             reports = {rank: reports[rank] for rank in signers}
 
     def _gather_reports(self, own: lines.Report | None) -> dict[int, lines.Report]:
-        miners, reports = roles.miners(self._backend), {}
+        reports = {}
         packed = zlib.compress(lines.encode(own)) if own else b""
-        longest = lines.LONGEST_LINE // (2 * self._backend.size())
-        for rank, data in exchange.gather_bytes(self._backend, packed, limit=0).items():
-            if rank in miners:
-                continue
+        longest = lines.LONGEST_LINE // (2 * self._group.size)
+        for rank, data in self._group.gather_bytes(packed, limit=0).validators.items():
             with contextlib.suppress(ValueError, zlib.error):
                 text = zlib.decompressobj().decompress(data, longest)
                 if (report := lines.parse_report(text, self._owner))["rank"] == rank:

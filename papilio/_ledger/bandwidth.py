@@ -8,9 +8,8 @@ import itertools
 import statistics
 import time
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
 
-from papilio._group import exchange
+from papilio._group.group import Group
 from papilio._ledger.tally import Account
 
 _SECONDS = 3.0  # for which a member sends
@@ -53,36 +52,36 @@ def rate_of(samples: Sequence[tuple[float, int]]) -> float:
 
 
 class Meter:
-    def __init__(self, backend: Any) -> None:
-        self._backend = backend
+    def __init__(self, group: Group) -> None:
+        self._group = group
         self._measured = time.monotonic()
 
     def measure(
         self, members: Mapping[int, str], validators: list[int], accounts: Mapping[str, Account]
     ) -> dict[int, float]:
         """A collective. Returns the rates that this rank has observed, if any were due."""
-        backend, me = self._backend, self._backend.rank()
+        group, me = self._group, self._group.rank
         due = time.monotonic() > self._measured + _PAUSE
         pairs = choose_pairs(members, validators, accounts, due)
-        rows = exchange.gather(backend, [pairs.get(rank, -1) for rank in range(backend.size())])
+        rows = group.gather([pairs.get(rank, -1) for rank in range(group.size)]).everyone
         chosen = next((rows[rank] for rank in validators if rank in rows), [])
         pairs = {rank: int(to) for rank, to in enumerate(chosen) if rank in rows and to in rows}
         if not pairs:
             return {}
-        records, rates = backend._membership()["records"], {}
+        records, rates = group.view().records, {}
         self._measured = time.monotonic()
         sender = next((rank for rank, observer in pairs.items() if observer == me), None)
         if me in pairs:
-            backend._network().measure([records[pairs[me]]], _SECONDS)
+            group.network().measure([records[pairs[me]]], _SECONDS)
         elif sender is not None and (rate := self._observe(records[sender])) is not None:
             rates[sender] = rate
         # A rank that entered the next collective early would find the others slow.
         time.sleep(max(0, self._measured + _SECONDS - time.monotonic()))
-        survivors = exchange.gather(backend)
+        survivors = group.gather().everyone
         return {rank: rate for rank, rate in rates.items() if rank in survivors}
 
     def _observe(self, record: str) -> float | None:
-        network, samples = self._backend._network(), []
+        network, samples = self._group.network(), []
         time.sleep(_COUNTED[0])
         while time.monotonic() < self._measured + _COUNTED[1]:
             links = [link for link in network.links() if link["record"] == record]

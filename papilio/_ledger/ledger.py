@@ -1,14 +1,14 @@
 """A running job's ledger: this rank's observations go in, and all members get the same scores."""
 
 import contextlib
-import functools
 import os
 import pathlib
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from papilio._group import exchange, roles
+from papilio._group import roles
+from papilio._group.group import Group
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import job_id
 from papilio._ledger import lines, live
@@ -17,7 +17,7 @@ from papilio._ledger.bandwidth import Meter
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.file import LedgerFile
 from papilio._ledger.tally import Score
-from papilio._links import link_discovery
+from papilio._links.link_discovery import LinkDiscovery
 
 _LAST_SAVE = 2.0  # seconds that close() waits for another rank that writes the same file
 
@@ -53,10 +53,10 @@ class Ledger:
     Any thread may call ``scores()``. The thread that runs the job's collectives calls the rest.
     """
 
-    def __init__(self, backend: Any, path: str | os.PathLike | None) -> None:
-        self._backend = backend
-        owner, self._proof = roles.credential(backend)
-        invited = bool((links := link_discovery.of(backend)) and links.invited)
+    def __init__(self, group: Group, path: str | os.PathLike | None) -> None:
+        self._group = group
+        owner, self._proof = roles.credential(group)
+        invited = bool((links := group.find(LinkDiscovery)) and links.invited)
         chain, self._file = Chain(), None
         if path is not None:
             path = pathlib.Path(path).expanduser().resolve()
@@ -64,16 +64,16 @@ class Ledger:
                 chain = _load(path, owner if invited else None)
             except (OSError, ValueError) as error:
                 raise ValueError(
-                    f"papilio: rank {backend.rank()} cannot use its ledger: {error}"
+                    f"papilio: rank {group.rank} cannot use its ledger: {error}"
                 ) from None
-            self._file = LedgerFile(path, functools.partial(exchange.say, backend))
+            self._file = LedgerFile(path, group.say)
             # By this folder, `papilio scores` knows the job. Without it, the user passes the id.
             with contextlib.suppress(OSError):
                 JobFolder(owner).path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if backend.rank() == 0:
-                exchange.say(backend, f"writes the ledger of job {job_id(owner)} to {path}")
-        self._agreement = Agreement(backend, chain, owner.hex(), any_owner=not invited)
-        self._meter = Meter(backend)
+            if group.rank == 0:
+                group.say(f"writes the ledger of job {job_id(owner)} to {path}")
+        self._agreement = Agreement(group, chain, owner.hex(), any_owner=not invited)
+        self._meter = Meter(group)
         self._identities: dict[int, roles.Identity] = {}  # of each rank's latest holder
         self._publish()
 
@@ -86,9 +86,9 @@ class Ledger:
 
     def on_view(self) -> None:
         """Notes who holds each rank, so that a member that leaves keeps its last samples."""
-        absent = self._backend._membership()["absent"]
-        for rank in set(range(self._backend.size())) - set(absent):
-            if (identity := roles.identity(self._backend, rank)).key:
+        absent = self._group.view().absent
+        for rank in set(range(self._group.size)) - set(absent):
+            if (identity := roles.identity(self._group, rank)).key:
                 self._identities[rank] = identity
 
     def close_window(
@@ -99,24 +99,24 @@ class Ledger:
         convicted: Mapping[int, str],
     ) -> None:
         """A collective that adds a line. It sometimes pauses to measure links."""
-        backend, agreement = self._backend, self._agreement
+        group, agreement = self._group, self._agreement
         if not (found := agreement.catch_up()):
             return
         head, present = found
         self.on_view()
-        miners = roles.miners(backend)
+        miners = group.miners()
         validators = [rank for rank in present if rank not in miners and rank not in convicted]
         rates = {}
-        if backend._plan():
-            ids = {r: roles.identity(backend, r).id for r in present if r not in convicted}
+        if group.link_plan():
+            ids = {r: roles.identity(group, r).id for r in present if r not in convicted}
             rates = self._meter.measure(ids, validators, agreement.chain.tally.accounts)
         report = None
-        if backend.rank() in validators:
-            own = roles.identity(backend, backend.rank())
+        if group.rank in validators:
+            own = roles.identity(group, group.rank)
             seen = self._observations(present, samples, audits, convicted, rates)
             report = {
                 "id": own.id,
-                "rank": backend.rank(),
+                "rank": group.rank,
                 "key": own.key.hex(),
                 "proof": self._proof.hex(),
                 "step": _whole(step),
@@ -139,7 +139,7 @@ class Ledger:
         convicted: Mapping[int, str],
         rates: Mapping[int, float],
     ) -> list[dict]:
-        rtt = {p["rank"]: p["rtt"] for p in self._backend._peers() if p["rank"] in present}
+        rtt = {p.rank: p.rtt for p in self._group.peers() if p.rank in present}
         ranks = {*present, *samples, *convicted, *(audit.rank for audit in audits)}
         return [
             {
@@ -168,4 +168,4 @@ class Ledger:
     def _publish(self) -> None:
         chain = self._agreement.chain
         self._scores = chain.tally.scores()
-        live.publish(self._backend, len(chain), self._scores)
+        live.publish(self._group, len(chain), self._scores)

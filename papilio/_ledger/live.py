@@ -1,23 +1,29 @@
 """The current scores of this process's groups, for ``papilio top`` and Prometheus."""
 
 import dataclasses
-from typing import Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from papilio._ledger import display
 from papilio._ledger.tally import Score
 from papilio._monitoring import _glance
 
-_current: dict[int, list[Score]] = {}  # by the number of the backend; other threads read it
+if TYPE_CHECKING:  # `papilio top` runs without torch
+    from papilio._group.group import Group
 
 
-def publish(backend: Any, windows: int, scores: list[Score]) -> None:
-    _current[backend._number] = scores
+class _Published(NamedTuple):
+    scores: list[Score]  # other threads read them
+
+
+def publish(group: "Group", windows: int, scores: list[Score]) -> None:
+    group.keep(_Published, _Published(scores))
     section = {"windows": windows, "members": [dataclasses.asdict(one) for one in scores]}
     _glance.sections["scores"] = lambda: section
 
 
-def metrics(backend: Any) -> str:
-    return display.metrics(_current.get(backend._number, []), backend._group_name)
+def metrics(group: "Group") -> str:
+    published = group.find(_Published)
+    return display.metrics(published.scores if published else [], group.name)
 
 
 def top_lines(sections: list[dict | None]) -> list[str]:

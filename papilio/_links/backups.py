@@ -7,7 +7,8 @@ import threading
 import time
 from typing import NamedTuple
 
-from papilio._links.contacts import Contacts, number, parse
+from papilio._group.untrusted import number, parse
+from papilio._links.contacts import Contacts
 
 LARGEST = 4 << 20  # bytes; the store of a group without links refuses values of 8 MiB
 _KINDS = ("own", "start")  # per-rank state, and first results
@@ -44,7 +45,7 @@ class Backups:
     def put(self, kind: str, data: bytes) -> None:
         """Does not wait. A backup that has not been sent yet is replaced."""
         count = next(self._counter)
-        self._own[kind] = _Backup([self._contacts.view["view"], count], data)
+        self._own[kind] = _Backup([self._contacts.view.number, count], data)
         self._changed.set()
         if count == 1:
             self._contacts.mail.spawn(self._send_all)
@@ -91,7 +92,7 @@ class Backups:
 
     def _on_part(self, sender: str, head: dict, data: bytes) -> None:
         key, version = (head["rank"], head["kind"]), _version(head["version"])
-        if head["kind"] not in _KINDS or self._contacts.view["records"][head["rank"]] != sender:
+        if head["kind"] not in _KINDS or self._contacts.view.records[head["rank"]] != sender:
             raise PermissionError("only the process that has a rank may back up its state")
         size = number(head["size"], LARGEST + 1)
         before = self._partial.pop(key) if head["at"] else _Backup(version, b"")

@@ -2,8 +2,7 @@
 
 A process outside the view sends a heartbeat to every member, and gets their status in return: the
 newest view, the epoch, and whether the script has ended. Members send each other no heartbeats.
-A request for admission is a flag in the heartbeat. It holds only for the view that it names, so a
-delayed request cannot admit a rank a second time.
+A request for admission is a flag in the heartbeat.
 
 If the job met at a store, ``view`` and ``over/RANK`` are also left there, for a restarted rank
 that reaches none of the processes of the first view.
@@ -14,37 +13,35 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from papilio._group.exchange import say
+from papilio._group.group import Group
+from papilio._group.untrusted import number, parse, ranks_in
+from papilio._group.view import View
 from papilio._links import mail
 from papilio._links.backups import Backups
-from papilio._links.contacts import Contacts, checked_view, number, parse, ranks_in
+from papilio._links.contacts import Contacts
+from papilio._links.requests import OwnRequest, Requests
 from papilio._store.notes import Notes
 
 _BEAT = 0.25  # seconds between heartbeats; all times below are in seconds too
-_REQUEST = 5.0  # for which a request holds without another heartbeat
 _REPORT = 10.0  # between log lines
 _MINERS = 9.0  # for which a missing link to a miner delays a request
 _STORE = 2.0  # between looks at the store, and the longest wait for one
 _FAREWELL = 0.5  # that the exit waits for its last messages
 
-_groups: dict[int, "LinkDiscovery"] = {}  # by the number of the backend
-_fetched: dict[tuple[str, str], dict] = {}  # views, by this process's record and their place
+_fetched: dict[tuple[str, str], View] = {}  # views, by this process's record and their place
 
 
-def on_group(backend: Any) -> None:
+def on_group(group: Group) -> None:
     """Call it for every new group, once it has begun."""
-    for key in [key for key, one in _groups.items() if one.contacts.closed]:
-        _groups.pop(key).contacts.close()
-    if backend._linked:
-        _groups[backend._number] = LinkDiscovery(backend)
+    for one in Group.find_all(LinkDiscovery):
+        if one.contacts.closed:
+            one.contacts.close()
+            one.contacts.group.discard(LinkDiscovery)
+    if group.has_links:
+        group.keep(LinkDiscovery, LinkDiscovery(group))
 
 
-def of(backend: Any) -> "LinkDiscovery | None":
-    """None for a group without links."""
-    return _groups.get(backend._number)
-
-
-def fetch_view(network: Any, record: str, place: str, timeout: float) -> dict | None:
+def fetch_view(network: Any, record: str, place: str, timeout: float) -> View | None:
     """The newest view that the process ``record`` knows of the group at ``place``.
 
     Returns None if it runs no such group. Raises OSError if it gives no valid reply in time.
@@ -52,8 +49,8 @@ def fetch_view(network: Any, record: str, place: str, timeout: float) -> dict | 
     try:
         if not (reply := mail.of(network).call(record, f"view {place}", b"", timeout)):
             return None
-        _fetched[network.record, place] = checked_view(parse(reply), place)
-        return checked_view(parse(reply), place)  # a copy that the caller may change
+        view = _fetched[network.record, place] = View.parse(parse(reply), place)
+        return view
     except mail.Unserved:
         return None
     except ValueError as error:
@@ -63,24 +60,24 @@ def fetch_view(network: Any, record: str, place: str, timeout: float) -> dict | 
 class LinkDiscovery:
     """Implements ``Discovery``. All threads share the one instance of a group."""
 
-    def __init__(self, backend: Any) -> None:
-        self.contacts = contacts = Contacts(backend)
+    def __init__(self, group: Group) -> None:
+        self.contacts = contacts = Contacts(group)
         self.backups = Backups(contacts)
         self.first_results: bytes | None = None  # as they are sent to a starting rank
         self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
         self.refused = False  # a validator has said that this process is barred
-        self._notes = Notes(backend)
+        self._notes = Notes(group)
         self._progress = (0, False)
         self._finished: dict[int, list[int]] = {}
         self._beats: collections.Counter = collections.Counter()
         self._outsiders: dict[int, str] = {}
-        self._requests: dict[int, tuple[str, int, float]] = {}  # the record, the view and the time
-        self._asked_in: int | None = None  # the view in which this process made its open request
+        self._requests = Requests()
+        self._own_request = OwnRequest(contacts.rank, contacts.record)
         self._attached = False
         self._next_beat = self._next_report = self._next_look = self._asked_at = 0.0
         fetched = _fetched.pop((contacts.record, contacts.place), None)
         self.invited = self._notes.private
-        if fetched and backend._alone:
+        if fetched and group.is_alone:
             contacts.learn(fetched)
         contacts.serve("beat", self._on_beat)
         contacts.serve("status", self._on_status)
@@ -90,7 +87,7 @@ class LinkDiscovery:
 
     def _on_start_wanted(self, sender: str, head: dict, data: bytes) -> bytes | None:
         """No reply means "not yet". A group that is not attached keeps no first results."""
-        trains = any(one._attached and one.first_results for one in list(_groups.values()))
+        trains = any(one._attached and one.first_results for one in Group.find_all(LinkDiscovery))
         return self.first_results or (b"[]" if trains and not self._attached else None)
 
     def _on_beat(self, sender: str, head: dict, data: bytes) -> None:
@@ -100,14 +97,14 @@ class LinkDiscovery:
         self._outsiders[rank] = sender
         self._beats[rank] += bool(head["attached"])
         if head["asks"]:
-            self._requests[rank] = (sender, known, time.monotonic())
-        self.contacts.notify(sender, "status", self._status(known < self.contacts.view["view"]))
+            self._requests.add(time.monotonic(), rank, sender, known)
+        self.contacts.notify(sender, "status", self._status(known < self.contacts.view.number))
 
     def _status(self, with_view: bool = False) -> dict:
         contacts, view = self.contacts, self.contacts.view
         return {
-            "known": view["view"],
-            "view": view if with_view else None,
+            "known": view.number,
+            "view": view.as_dict() if with_view else None,
             "progress": self._progress if contacts.inside else None,
             "finished": self._finished.get(contacts.rank),
         }
@@ -115,24 +112,19 @@ class LinkDiscovery:
     def _listeners(self) -> set[str]:
         """The connected processes that are outside the view."""
         view = self.contacts.view
-        records = {*self._outsiders.copy().values(), *view["records"]}
+        records = {*self._outsiders.copy().values(), *view.records}
         records -= {"", self.contacts.record, *self.contacts.members().values()}
         links = self.contacts.mail.links() if records else {}
         return {record for record in records & links.keys() if links[record]["state"] == "up"}
 
     def requests(self) -> dict[int, str]:
-        current, now = self.contacts.view["view"], time.monotonic()
-        return {
-            rank: record
-            for rank, (record, view, when) in self._requests.copy().items()
-            if view == current and now - when < _REQUEST
-        }
+        return self._requests.valid(time.monotonic(), self.contacts.view)
 
-    def publish_view(self, view: dict) -> None:
+    def publish_view(self, view: View) -> None:
         self.contacts.learn(view)
-        for record in self._listeners() | {view["records"][rank] for rank in view["fresh"]}:
+        for record in self._listeners() | {view.records[rank] for rank in view.fresh}:
             self.contacts.notify(record, "status", self._status(with_view=True))
-        self._notes.leave("view", view)
+        self._notes.leave("view", view.as_dict())
 
     def publish_progress(self, epoch: int, finishing: bool) -> None:
         self._progress = (epoch, finishing)
@@ -141,14 +133,14 @@ class LinkDiscovery:
 
     def beats_of(self, rank: int) -> int:
         """Having been a member counts as one, which gives an evicted rank time for its first."""
-        return self._beats[rank] + bool(self.contacts.view["records"][rank])
+        return self._beats[rank] + bool(self.contacts.view.records[rank])
 
     def back_up(self, state: bytes) -> None:
         self.backups.put("own", state)
 
     def publish_finished(self, members: list[int]) -> None:
         contacts = self.contacts
-        members = [rank for rank in members if contacts.trusts(contacts.view["records"][rank])]
+        members = [rank for rank in members if contacts.trusts(contacts.view.records[rank])]
         self._finished[contacts.rank] = members
         self._notes.leave(f"over/{contacts.rank}", members)
         connected = {link["record"] for link in contacts.links().values() if link["state"] == "up"}
@@ -160,14 +152,14 @@ class LinkDiscovery:
 
     def _on_status(self, sender: str, head: dict, data: bytes) -> None:
         contacts = self.contacts
-        if contacts.view["records"][head["rank"]] != sender or not contacts.trusts(sender):
+        if contacts.view.records[head["rank"]] != sender or not contacts.trusts(sender):
             raise PermissionError("only a validator that was admitted may report on the job")
         self.refused |= bool(head.get("barred"))
         if head["view"] is not None:
-            contacts.learn(checked_view(head["view"], contacts.place))
+            contacts.learn(View.parse(head["view"], contacts.place))
         if head["finished"] is not None:
             self._finished[head["rank"]] = ranks_in(head["finished"], contacts.size)
-        if head["progress"] and head["known"] == contacts.view["view"] and not contacts.inside:
+        if head["progress"] and head["known"] == contacts.view.number and not contacts.inside:
             epoch, finishing = head["progress"]
             self._progress = (number(epoch), bool(finishing))
 
@@ -181,8 +173,8 @@ class LinkDiscovery:
             return
         self._next_beat = now + _BEAT
         view, links = contacts.view, contacts.links()
-        asks = self._is_unanswered(view) and self._reaches_all(links)
-        head = {"known": view["view"], "asks": asks, "attached": self._attached}
+        asks = self._own_request.is_unanswered(view) and self._reaches_all(links)
+        head = {"known": view.number, "asks": asks, "attached": self._attached}
         connected = {link["record"] for link in links.values() if link["state"] == "up"}
         connected = set(filter(contacts.trusts, connected))
         # A rank that is absent from an outdated view may be a member by now.
@@ -198,8 +190,7 @@ class LinkDiscovery:
             missing = [rank for rank in missing if self.contacts.trusts(links[rank]["record"])]
         if missing and time.monotonic() > self._next_report:
             self._next_report = time.monotonic() + _REPORT
-            say(
-                self.contacts.backend,
+            self.contacts.group.say(
                 f"this rank cannot join until it has links to the ranks {missing} "
                 f"({links[missing[0]]['why'] or 'no reply'}); check the network of both ends",
             )
@@ -212,7 +203,7 @@ class LinkDiscovery:
             notes.look_up(["view", *(f"over/{rank}" for rank in ranks)])
         notes.wait(_STORE if wait else 0)
         if view := notes.found.get("view"):
-            self.contacts.learn(view)
+            self.contacts.learn(View.from_dict(view))
         self._finished |= {r: members for r in ranks if (members := notes.found.get(f"over/{r}"))}
 
     def deserted(self) -> bool:
@@ -220,24 +211,16 @@ class LinkDiscovery:
         return all(link["state"] == "ended" for link in self.contacts.validators().values())
 
     def ask(self) -> None:
-        self._asked_in, self._asked_at = self.contacts.view["view"], time.monotonic()
+        self._own_request.make(self.contacts.view)
+        self._asked_at = time.monotonic()
         self._next_beat, self._next_report = 0.0, time.monotonic() + _REPORT
         self._poll()
 
-    def _is_unanswered(self, view: dict) -> bool:
-        """Whether this process has an open request, which that view does not grant."""
-        rank, asked_in = self.contacts.rank, self._asked_in
-        admits = rank in view["fresh"] and view["records"][rank] == self.contacts.record
-        return asked_in is not None and not (admits and view["view"] > asked_in)
-
-    def admission(self) -> dict | None:
+    def admission(self) -> View | None:
         view = self.contacts.view
-        if self._asked_in is None or self._is_unanswered(view):
-            return None
-        self._asked_in = None
-        return view
+        return view if self._own_request.close_if_granted(view) else None
 
-    def newest_view(self) -> dict:
+    def newest_view(self) -> View:
         self._poll()
         return self.contacts.view
 

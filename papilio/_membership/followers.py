@@ -1,95 +1,94 @@
 """The job's other process groups, whose members follow those of the attached group."""
 
-import contextlib
 import zlib
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
-from papilio._api import _backend
 from papilio._group import bans
-from papilio._group.exchange import say
-from papilio._membership import live
+from papilio._group.group import Group
+from papilio._group.view import View
+
+
+class LiveGroups:
+    """The groups that ``live_group()`` has made of one group's members, newest last."""
+
+    DESCRIPTION = "papilio_live"
+
+    def __init__(self) -> None:
+        self.made: list[dist.ProcessGroup] = []
+
+    @staticmethod
+    def of(group: Group) -> "LiveGroups":
+        return group.find(LiveGroups) or group.keep(LiveGroups, LiveGroups())
+
+    def discard(self, keep: int = 0) -> None:
+        while len(self.made) > keep:
+            if (group := self.made.pop(0)) in _world.pg_map:
+                dist.destroy_process_group(group)
 
 
 class Followers:
-    def __init__(self, group: Any, busy_limit: float, attached: Any) -> None:
-        """``attached`` holds the numbers of the backends that have a membership of their own."""
-        self._backend = _backend(group)
-        self._group = group or dist.group.WORLD
+    def __init__(
+        self, process_group: Any, busy_limit: float, is_attached: Callable[[Group], object]
+    ) -> None:
+        """A group that ``is_attached`` has a membership of its own."""
+        self._group = Group.of(process_group)
+        self._process_group = process_group or dist.group.WORLD
         self.busy_limit = busy_limit
-        self._attached = attached
-        self._seen = {self._group}
-        self._groups: list[tuple[Any, list[int]]] = []  # backends, and their attached-group ranks
+        self.live = LiveGroups.of(self._group)
+        self._is_attached = is_attached
+        self._seen = {self._process_group}
+        self._groups: dict[Group, list[int]] = {}  # with their ranks in the attached group
 
     def ignore(self, groups: list) -> None:
         self._seen.update(groups)
 
-    def release(self, backend: Any) -> None:
+    def release(self, group: Group) -> None:
         """The caller manages the members of that group from now on."""
-        self._groups = [one for one in self._groups if one[0]._number != backend._number]
+        self._groups = {one: ranks for one, ranks in self._groups.items() if one != group}
 
     def discover(self, late: bool = False) -> None:
         """Adopts the groups that exist now. A restarted rank would not create a ``late`` one."""
-        ours = _world.pg_group_ranks.get(self._group, {})
-        for group in [g for g in _world.pg_map if g not in self._seen]:
-            if group.group_desc == live.DESCRIPTION:
+        ours = _world.pg_group_ranks.get(self._process_group, {})
+        for found in [g for g in _world.pg_map if g not in self._seen]:
+            if found.group_desc == LiveGroups.DESCRIPTION:
                 continue
-            self._seen.add(group)
-            theirs = _world.pg_group_ranks[group]
+            self._seen.add(found)
+            theirs = _world.pg_group_ranks[found]
             if len(theirs) == 1 or not theirs.keys() <= ours.keys():
                 continue
-            backend = None
-            with contextlib.suppress(ValueError):
-                backend = _backend(group)
-            if late or backend is None or backend._of_parts or backend._store is None:
-                say(
-                    self._backend,
-                    f"a restarted rank does NOT return to process group {group.group_name}; only "
+            group = Group.if_papilio(found)
+            if late or group is None or group.holds_shards or group.store is None:
+                self._group.say(
+                    f"a restarted rank does NOT return to process group {found.group_name}; only "
                     "Papilio groups of replicas that new_group() made before the first step follow "
-                    "the job. Use papilio.live_group() instead",
+                    "the job. Use papilio.live_group() instead"
                 )
                 continue
-            backend._train_alone(replicas=False)
-            backend._set_busy_limit(self.busy_limit)
-            self._groups.append((backend, [ours[rank] for rank in sorted(theirs, key=theirs.get)]))
+            group.train_alone(replicas=False)
+            group.set_busy_limit(self.busy_limit)
+            self._groups[group] = [ours[rank] for rank in sorted(theirs, key=theirs.get)]
 
-    def _open(self) -> list[tuple[Any, list[int]]]:
-        return [
-            (backend, ranks)
-            for backend, ranks in self._groups
-            if not backend._is_shut_down and backend._number not in self._attached
-        ]
+    def _open(self) -> list[Group]:
+        return [g for g in list(self._groups) if not (g.is_shut_down or self._is_attached(g))]
 
     @property
     def evicted(self) -> bool:
-        groups = [*(backend for backend, _ in self._open()), *live.backends_of(self._backend)]
-        return any(backend._left_behind for backend in groups)
+        return any(one.is_evicted for one in (*self._open(), *map(Group.of, self.live.made[-1:])))
 
     def withdraw(self) -> None:
-        for backend, _ in self._open():
-            if not backend._alone:
-                backend._withdraw()
+        for group in self._open():
+            if not group.is_alone:
+                group.withdraw()
 
-    def install(self, view: dict, members: list[int]) -> None:
-        for backend, ranks in self._open():
-            if not set(ranks) & set(view["fresh"]):
-                continue
-            own = {
-                key: [i for i, r in enumerate(ranks) if r in view[key]]
-                for key in ("fresh", "returned")
-            }
-            banned = bans.current(backend)
-            backend._install(
-                {
-                    **view,
-                    **own,
-                    "id": zlib.crc32(f"{backend._group_name} {ranks}".encode(), view["id"]),
-                    "records": [view["records"][rank] for rank in ranks],
-                    "absent": [i for i, rank in enumerate(ranks) if rank not in members],
-                    "place": backend._membership()["place"],
-                }
-            )
-            backend._set_busy_limit(self.busy_limit)
-            bans.restore(backend, banned)
+    def install(self, view: View, members: list[int]) -> None:
+        for group in self._open():
+            if set(ranks := self._groups[group]) & set(view.fresh):
+                banned = bans.current(group)
+                identity = zlib.crc32(f"{group.name} {ranks}".encode(), view.id)
+                group.install(view.subview(ranks, members, identity, group.view().place))
+                group.set_busy_limit(self.busy_limit)
+                bans.restore(group, banned)

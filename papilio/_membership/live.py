@@ -1,30 +1,33 @@
 """Who is alive: ``leader()`` and ``live_group()``."""
 
-import collections
 import zlib
 from collections.abc import Iterable
-from typing import Any
+from typing import NamedTuple
 
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _register_process_group, _world
+from torch.distributed.distributed_c10d import _world
 
-from papilio._api import _backend
+from papilio import _torch_compat
 from papilio._discovery import discovery
-from papilio._group import exchange, roles
-
-DESCRIPTION = "papilio_live"
-busy_limits: dict[int, float] = {}  # of the attached groups, by the number of the backend
-memberships: dict[int, Any] = {}  # the same
-_groups: dict[int, list[dist.ProcessGroup]] = collections.defaultdict(list)  # newest last
+from papilio._group.group import Group
+from papilio._membership.followers import LiveGroups
+from papilio._membership.membership import Membership
 
 
-def _is_member(backend: Any) -> bool:
-    membership = memberships.get(backend._number)
-    return membership.joined if membership else exchange.is_member(backend)
+class _Previous(NamedTuple):
+    """A rank's newest live group."""
+
+    identity: int
+    usable: bool
 
 
-def _in_complete_replicas(backend: Any, ranks: Iterable[int]) -> list[int]:
-    membership = memberships.get(backend._number)
+def _is_member(group: Group) -> bool:
+    membership = group.find(Membership)
+    return membership.joined if membership else group.is_member
+
+
+def _in_complete_replicas(group: Group, ranks: Iterable[int]) -> list[int]:
+    membership = group.find(Membership)
     return membership.layout.complete(ranks) if membership else list(ranks)
 
 
@@ -35,16 +38,14 @@ def leader(group=None) -> int:
     rank. A slow leader remains the leader until it is evicted. A restarted or evicted rank names
     another rank until it has rejoined. A miner is never the leader of a group with validators.
     """
-    backend = _backend(group)
-    view = backend._membership()
-    ranks = set(range(backend.size()))
-    if not _is_member(backend):
-        ranks = set(_in_complete_replicas(backend, ranks - {backend.rank()}))
-        view = discovery.connect(backend, backend._store).newest_view() or view | {"absent": []}
+    handle = Group.of(group)
+    view, ranks = handle.view(), set(range(handle.size))
+    if not _is_member(handle):
+        ranks = set(_in_complete_replicas(handle, ranks - {handle.rank}))
+        view = discovery.connect(handle, handle.store).newest_view() or view.replace(absent=())
     else:
-        gone = ("dead", "left", "suspect")
-        ranks -= {peer["rank"] for peer in backend._peers() if peer["state"] in gone}
-    return min(ranks - set(view["absent"]) - roles.miners_in(view), default=backend.rank())
+        ranks -= {peer.rank for peer in handle.peers() if peer.state in ("dead", "left", "suspect")}
+    return min(ranks - set(view.absent) - view.miners, default=handle.rank)
 
 
 def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:
@@ -55,73 +56,36 @@ def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:
     so all ranks must call it. Call it again for each use; it returns the same group until the
     members change. A rank that is not a member gets a group of its own.
     """
-    backend = _backend(group)
-    made = _groups[backend._number]
-    _is_member(backend)  # leaves the job if the previous live group has evicted this rank
-    usable = made and made[-1] in _world.pg_map and not _backend(made[-1])._left_behind
+    handle = Group.of(group)
+    made = (live := LiveGroups.of(handle)).made
+    _is_member(handle)  # leaves the job if the previous live group has evicted this rank
+    usable = made and made[-1] in _world.pg_map and not Group.of(made[-1]).is_evicted
     newest = int(made[-1].group_name.rpartition("-")[2]) if made else 0
-    table = exchange.gather(backend, [newest, bool(usable)])
-    ranks = _in_complete_replicas(backend, table)
-    ranks = ranks if backend.rank() in ranks else [backend.rank()]
-    table = {rank: table[rank] for rank in ranks}
-    if all(row == [newest, True] for row in table.values()) and made[-1].size() == len(ranks):
+    table = handle.gather(_Previous(newest, bool(usable)))
+    ranks = _in_complete_replicas(handle, table.everyone)
+    ranks = ranks if handle.rank in ranks else [handle.rank]
+    rows = table.only(ranks).everyone
+    if set(rows.values()) == {_Previous(newest, True)} and made[-1].size() == len(ranks):
         return made[-1]
     # The previous group stays open, because an asynchronous save may still use it.
-    discard(backend, keep=1)
-    made.append(_register(_open(backend, table), group or dist.group.WORLD, ranks))
+    live.discard(keep=1)
+    child, parent = _open(handle, rows), group or dist.group.WORLD
+    made.append(
+        _torch_compat.register_group(child.backend, child.name, live.DESCRIPTION, parent, ranks)
+    )
     return made[-1]
 
 
-def _open(backend: Any, table: exchange.Table) -> Any:
-    view, ranks = backend._membership(), list(table)
-    view["records"][backend.rank()] = backend._record
-    records = [view["records"][rank] for rank in ranks]
-    salt = 0 if exchange.is_member(backend) else backend._generation + 1
-    identity = zlib.crc32(repr((records, table, salt)).encode(), view["id"])
-    busy_limit = busy_limits.get(backend._number)
-    view |= {
-        "id": identity,
-        "view": 1,
-        "step": int(busy_limit is not None),  # lets the group evict a rank that freezes right now
-        "records": records,
-        "absent": [],
-        "fresh": [],
-        "returned": [i for i, rank in enumerate(ranks) if rank in view["returned"]],
-    }
-    child = backend._subgroup(f"live-{identity}", view, ranks.index(backend.rank()))
-    if busy_limit is not None:
-        child._train_alone(replicas=True)
-        child._set_busy_limit(busy_limit)
+def _open(group: Group, rows: dict[int, _Previous]) -> Group:
+    view, ranks = group.view().with_record(group.rank, group.record), list(rows)
+    salt = 0 if group.is_member else group.generation + 1
+    identity = zlib.crc32(repr(([view.records[r] for r in ranks], rows, salt)).encode(), view.id)
+    membership = group.find(Membership)
+    # After a step, the group can evict a rank that freezes right now.
+    view = view.replace(number=1, step=int(membership is not None), fresh=())
+    view = view.subview(ranks, ranks, identity, view.place)
+    child = group.subgroup(f"live-{identity}", view, ranks.index(group.rank))
+    if membership is not None:
+        child.train_alone(replicas=True)
+        child.set_busy_limit(membership.followers.busy_limit)
     return child
-
-
-def _register(backend: Any, parent: dist.ProcessGroup, ranks: list[int]) -> dist.ProcessGroup:
-    """torch's own ways to make a group need all ranks of the parent, or destroy the parent."""
-    name = backend._group_name
-    kind, store = _world.pg_map[parent]
-    store = dist.PrefixStore(name, store)
-    group = dist.ProcessGroup(store, backend.rank(), backend.size())
-    group._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
-    for device in parent._device_types:
-        group._register_backend(device, dist.ProcessGroup.BackendType.CUSTOM, backend)
-    group._set_group_name(name)
-    group._set_group_desc(DESCRIPTION)
-    _register_process_group(name, group)
-    _world.pg_map[group] = (kind, store)
-    _world.pg_names[group] = name
-    _world.pg_backend_config[group] = _world.pg_backend_config[parent]
-    _world.pg_group_ranks[group] = {dist.get_global_rank(parent, r): i for i, r in enumerate(ranks)}
-    _world.pg_to_tag[group] = f"user:{name}"
-    _world.tags_to_pg[f"user:{name}"] = [group]
-    return group
-
-
-def backends_of(backend: Any) -> list:
-    return [_backend(group) for group in _groups[backend._number][-1:]]
-
-
-def discard(backend: Any, keep: int = 0) -> None:
-    made = _groups[backend._number]
-    while len(made) > keep:
-        if (group := made.pop(0)) in _world.pg_map:
-            dist.destroy_process_group(group)

@@ -3,16 +3,18 @@
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NoReturn
+from collections.abc import Iterable
+from typing import Any, NamedTuple, NoReturn
 
 from papilio import _native
-from papilio._discovery.discovery import Discovery
+from papilio._discovery.discovery import Discovery, connect
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
-from papilio._group import bans, exchange, roles
+from papilio._group import bans, roles
+from papilio._group.group import Group
 from papilio._group.layout import Layout
-from papilio._links import link_discovery
-from papilio._membership import live
+from papilio._group.table import Row, Table
+from papilio._group.view import View, is_miner
+from papilio._links.link_discovery import LinkDiscovery
 from papilio._membership.followers import Followers
 from papilio._membership.watch import Watch
 from papilio._runtime import _notes
@@ -23,67 +25,84 @@ POLL = 0.02  # seconds between an applicant's looks
 _MEET = 20.0  # seconds in which a member must be met, if there is one
 
 
+class _Presence(NamedTuple):
+    stays: bool
+    bans: list[float]
+    row: Any
+
+
 class Membership:
-    """One training thread calls it. ``connect`` opens a connection to the discovery service."""
+    """One training thread calls it."""
 
     def __init__(
-        self,
-        backend: Any,
-        connect: Callable[[], Discovery],
-        wait: float,
-        followers: Followers,
-        layout: Layout,
+        self, group: Group, followers: Followers, wait: float, layout: Layout | None = None
     ) -> None:
-        self.backend = backend
-        self.rank: int = backend.rank()
-        self.discovery = connect()
+        self.group = group
+        self.rank = group.rank
+        self.discovery = connect(group)
         self.followers = followers
-        self.layout = layout
-        self.links = link_discovery.of(backend)
-        absent = self.links.contacts.view["absent"] if self.links else []
+        self.layout = layout or Layout([[rank] for rank in range(group.size)])
+        self.links = group.find(LinkDiscovery)
+        self.is_first = group.find(Membership) is None  # of this group in this process
+        self.patient_limit = followers.busy_limit  # the busy limit between two steps
+        self._applied_limit: tuple = ()
+        absent = self.links.contacts.view.absent if self.links else ()
         # The members as of the latest gather().
-        self.members = [r for r in range(backend.size()) if r == self.rank or r not in absent]
+        self.members = [r for r in range(group.size) if r == self.rank or r not in absent]
         self.banned: set[int] = set()  # by any validator
         self._barred: frozenset[str] = frozenset()
         self.returned: list[int] = []  # the members that have missed steps
-        self.was_member: bool = not backend._alone
+        self.was_member: bool = not group.is_alone
         self.watch = Watch(
-            backend, connect(), lambda: set(range(backend.size())) - set(self.members)
+            group, connect(group), lambda: set(range(group.size)) - set(self.members)
         )
         self._wait = wait
         meet = max(wait, _MEET) if self.links else _MEET  # links come back after an outage
-        self._applicant = _native.load().Applicant(backend._settings, wait, meet)
+        self._applicant = _native.load().Applicant(group.settings, wait, meet)
         self._view = 0  # the newest one that this process has installed
+        group.train_alone(replicas=True)
+        group.keep(Membership, self)
         self.watch.start()
 
     @property
     def joined(self) -> bool:
+        self._follow_evictions()
+        return self.group.is_member
+
+    def _follow_evictions(self) -> None:
         """A rank that another group has evicted got wrong results there, so it leaves the job."""
-        if (
-            self.followers.evicted
-            and exchange.is_member(self.backend)
-            and not self.backend._is_shut_down
-        ):
+        if self.followers.evicted and self.group.is_member and not self.group.is_shut_down:
             self.say(f"rank {self.rank} was evicted from another group and will rejoin")
             self.withdraw()
-        return exchange.is_member(self.backend)
 
     def say(self, text: str) -> None:
-        exchange.say(self.backend, text)
+        self.group.say(text)
 
-    def gather(self, row: Sequence[float] = (), stays: bool = True) -> exchange.Table:
+    def gather(self, row: Row, stays: bool = True) -> Table[Row]:
         """Also agrees on ``members`` and ``banned``. The last validators cannot leave."""
-        words = bans.as_words(self.backend)
-        mine = [stays, *words, *row]
-        table = exchange.gather(self.backend, mine) if self.joined else {self.rank: mine}
-        trusted = table
-        if miners := roles.miners(self.backend):
-            trusted = roles.trusted(self.backend, table)
-            self.expel(miners - table.keys())  # they would contribute without being checked
-        self.banned = bans.from_words(theirs[1 : 1 + len(words)] for theirs in trusted.values())
-        needed = () if any(theirs[0] for theirs in trusted.values()) else trusted
-        self.members = [rank for rank, theirs in table.items() if theirs[0] or rank in needed]
-        return {rank: theirs[1 + len(words) :] for rank, theirs in table.items()}
+        self._follow_evictions()
+        table = self.group.gather(_Presence(stays, bans.as_words(self.group), row))
+        everyone, validators = table.everyone, table.validators
+        if lost := table.miners - everyone.keys():
+            self.expel(lost)  # they would contribute without being checked
+        self.banned = bans.from_words(one.bans for one in validators.values())
+        needed = () if any(one.stays for one in validators.values()) else validators
+        self.members = [rank for rank, one in everyone.items() if one.stays or rank in needed]
+        return table.map(lambda one: one.row)
+
+    def assemble(self, stays: bool = True) -> None:
+        """A gather without a row."""
+        self.gather(None, stays)
+
+    def limit_waits(self, seconds: float) -> None:
+        """Sets how long the collectives wait for a member that is busy."""
+        wanted = (self.group.generation, seconds)
+        if wanted != self._applied_limit and not self.group.is_shut_down:
+            self._applied_limit = wanted
+            self.group.set_busy_limit(seconds)
+
+    def be_patient(self) -> None:
+        self.limit_waits(self.patient_limit)
 
     def bar(self, ids: Iterable[str]) -> None:
         """Evicts the members with these identities, and keeps them out of later views.
@@ -97,7 +116,7 @@ class Membership:
         self._expel_barred()
 
     def _is_barred(self, rank: int, record: str | None = None) -> bool:
-        return bool(self._barred) and roles.identity(self.backend, rank, record).id in self._barred
+        return bool(self._barred) and roles.identity(self.group, rank, record).id in self._barred
 
     def _expel_barred(self) -> None:
         self.expel(rank for rank in self.members if rank != self.rank and self._is_barred(rank))
@@ -107,46 +126,46 @@ class Membership:
     def expel(self, ranks: Iterable[int]) -> None:
         """Evicts them at once; they may rejoin. On a miner, it does nothing."""
         for rank in ranks if self.joined else ():
-            self.backend._expel(rank)
+            self.group.expel(rank)
 
     def boundary(self) -> bool:
         """Call it between two steps. Returns True if a new view began, or raises Evicted."""
-        if miners := roles.miners(self.backend):
+        if miners := self.group.miners():
             self.expel(miners.difference(self.members))  # they have said that they leave
         if view := self._next_view():
             self._install(view)
         return view is not None
 
-    def _next_view(self) -> dict | None:
-        what, view, ranks = self.backend._boundary()
+    def _next_view(self) -> View | None:
+        what, view, ranks = self.group.boundary()
         if what == "pass":
             return None
-        if what != "install":
-            raise _refusal(what, ranks, self.backend)
+        if view is None:
+            raise _refusal(what, ranks, self.group)
         try:  # before the wait for the new members, which learn from it that they are admitted
             self.discovery.publish_view(view)
         except RuntimeError as error:
             self.say(f"the store does not accept the new view: {str(error).splitlines()[0]}")
         return view
 
-    def _enter(self, view: dict) -> dict:
+    def _enter(self, view: View) -> View:
         """Returns the view in which training continues."""
         with self.watch.view_lock:
-            self.backend._install(view)
+            self.group.install(view)
         return view
 
-    def _install(self, view: dict) -> None:
-        joining = self.rank in view["fresh"]
+    def _install(self, view: View) -> None:
+        joining = self.rank in view.fresh
         if joining:
             _notes.tell(Note.MEMBER)
-            live.discard(self.backend)
-        mine = {} if joining else bans.current(self.backend)
+            self.followers.live.discard()
+        mine = {} if joining else bans.current(self.group)
         view = self._enter(view)
-        self._view, self.returned = view["view"], view["returned"]
-        table = self.gather([mine.get(rank, 0) for rank in range(self.backend.size())])
-        terms = roles.trusted(self.backend, table).values()
+        self._view, self.returned = view.number, list(view.returned)
+        table = self.gather([mine.get(rank, 0) for rank in range(self.group.size)])
+        terms = table.validators.values()
         longest = {rank: int(max(column)) for rank, column in enumerate(zip(*terms, strict=True))}
-        bans.restore(self.backend, longest if joining else mine)
+        bans.restore(self.group, longest if joining else mine)
         if self.joined:
             self.followers.install(view, self.members)
         self._expel_barred()  # the view may be older than the decision
@@ -168,11 +187,14 @@ class Membership:
     def has_outlived_job(self) -> bool:
         if self.rank not in self.returned:
             return False
-        ignored = roles.miners(self.backend) - {self.rank}
-        states = {p["rank"]: p["state"] for p in self.backend._peers() if p["rank"] not in ignored}
+        ignored = self.group.miners() - {self.rank}
+        states = {p.rank: p.state for p in self.group.peers() if p.rank not in ignored}
         present = [r for r, state in states.items() if state in ("self", "live", "blacklisted")]
         left = self.layout.complete(r for r, state in states.items() if state == "left")
         return _native.load().has_outlived_job(present, self.returned, left)
+
+    def on_finished(self) -> None:
+        """All members have ended their loop."""
 
     def close(self, well: bool) -> None:
         self.watch.stop()
@@ -184,15 +206,15 @@ class Membership:
 
     def withdraw(self) -> None:
         self.followers.withdraw()
-        if not self.backend._alone:
+        if not self.group.is_alone:
             with self.watch.view_lock:
-                self.backend._withdraw()
+                self.group.withdraw()
 
     def on_evicted(self, step: int) -> None:
         self.say(f"rank {self.rank} was evicted and will rejoin with the other ranks' state")
         self.withdraw()
         if term := self._applicant.on_evicted(time.monotonic(), step):
-            strikes = self.backend._settings.as_dict()["slow_strikes"]
+            strikes = self.group.option("slow_strikes")
             self._say_backoff(f"reached slow_strikes={strikes} evictions in 10 steps", term)
 
     def on_too_slow(self) -> None:
@@ -211,12 +233,12 @@ class Membership:
         while True:
             self._exit_if_barred()
             view = self.discovery.admission()
-            admitted = view is not None and view["view"] > self._view
+            admitted = view is not None and view.number > self._view
             # This comes first, because a member publishes its end before it exits.
-            reachable = meet_members(self.backend, self.discovery)
+            reachable = meet_members(self.group, self.discovery)
             finished = self.discovery.finished()
             if self.links and not reachable[1]:  # finished() may have found a newer view
-                reachable = meet_members(self.backend, self.discovery)
+                reachable = meet_members(self.group, self.discovery)
             over = _native.load().job_is_over(finished, not reachable[1])
             _, finishing = self.discovery.progress()
             match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
@@ -228,9 +250,9 @@ class Membership:
                     waited = time.monotonic() - began
                     self.say(f"this rank has waited {waited:.0f} s to rejoin at the end of a step")
                 case "job_over":
-                    end(self.backend, "the others have finished the job")
+                    end(self.group, "the others have finished the job")
                 case "no_members":
-                    who = "validator" if roles.is_miner(self.backend._record) else "member"
+                    who = "validator" if is_miner(self.group.record) else "member"
                     raise QuorumLost(
                         f"papilio: rank {self.rank} cannot rejoin, because no {who} of the group "
                         "is left to admit it; start the whole job again"
@@ -256,19 +278,19 @@ class Membership:
         return self.discovery.progress()[0]
 
 
-def meet_members(backend: Any, discovery: Discovery) -> tuple[int, int]:
+def meet_members(group: Group, discovery: Discovery) -> tuple[int, int]:
     """Connects to the validators, so that they can see this process end.
 
     Returns how many are connected, and how many are connected or may still connect.
     """
-    view = discovery.newest_view() or backend._membership() | {"absent": []}
-    skipped = {backend.rank(), *view["absent"], *roles.miners_in(view)}
-    return backend._meet([r for i, r in enumerate(view["records"]) if i not in skipped])
+    view = discovery.newest_view() or group.view().replace(absent=())
+    skipped = {group.rank, *view.absent, *view.miners}
+    return group.meet([r for i, r in enumerate(view.records) if i not in skipped])
 
 
-def end(backend: Any, why: str) -> NoReturn:
+def end(group: Group, why: str) -> NoReturn:
     """Ends this process. Scripts save the final model on rank 0, so there it is an error."""
-    if backend.rank() == 0:
+    if group.rank == 0:
         error = Evicted(
             f"papilio: {why}, so rank 0 cannot finish its loop, and the code after it has "
             "not run on it. Save on papilio.leader(), or loop to the end of job.steps() or "
@@ -276,12 +298,12 @@ def end(backend: Any, why: str) -> NoReturn:
         )
         error.ranks, error.reason = (0,), "left"
         raise error
-    exchange.say(backend, f"{why}; this rank returned too late and exits with status 0")
+    group.say(f"{why}; this rank returned too late and exits with status 0")
     raise SystemExit(0)
 
 
-def _refusal(what: str, ranks: list, backend) -> Exception:
-    rank = backend.rank()
+def _refusal(what: str, ranks: list[int], group: Group) -> Exception:
+    rank = group.rank
     if what == "expelled":
         error = Evicted(f"papilio: rank {rank} was evicted by ranks {ranks}")
         error.ranks, error.reason = tuple(ranks), "slow"

@@ -2,8 +2,8 @@
 
 import math
 import time
+from typing import NamedTuple
 
-from papilio._group import roles
 from papilio._membership.membership import Membership
 
 _LOOK = 5.0  # seconds between two decisions, roughly
@@ -13,20 +13,25 @@ _ANYWAY = 300.0  # paced links would never show that they have become faster
 _SLOWDOWN = 1.5
 
 
+class _Wish(NamedTuple):
+    measure: bool
+    steps: float  # until the next decision
+
+
 class Planner:
     """All members call it at the same boundaries. They count steps, because clocks differ."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._backend = membership.backend
+        self._group = membership.group
         self._measured = self._looked = time.monotonic()
         self._changed = False
         self._usual = math.inf  # the duration of a step after the last measurement
         self._steps = self._left = 1
-        self._planned = bool(self._backend._plan())
+        self._planned = bool(self._group.link_plan())
 
     def on_view(self) -> None:
-        self._planned = bool(self._backend._plan())
+        self._planned = bool(self._group.link_plan())
         self._changed, self._looked = True, time.monotonic()
         self._steps = self._left = 1
 
@@ -38,12 +43,11 @@ class Planner:
         now = time.monotonic()
         step = (now - self._looked) / self._steps
         steps = min(2 * self._steps, _LOOK / max(step, 1e-3))
-        table = self._membership.gather([self._is_due(now, step), steps])
-        rows = roles.trusted(self._backend, table).values()
-        due = self._membership.joined and any(wanted for wanted, _ in rows)
-        self._steps = self._left = int(max(1, min(steps for _, steps in rows)))
+        rows = self._membership.gather(_Wish(self._is_due(now, step), steps)).validators.values()
+        due = self._membership.joined and any(one.measure for one in rows)
+        self._steps = self._left = int(max(1, min(one.steps for one in rows)))
         if due:
-            self._backend._measure_links()
+            self._group.measure_links()
             self._measured, self._changed, self._usual = time.monotonic(), False, math.inf
         elif math.isinf(self._usual) and now - self._measured > _LOOK:
             self._usual = step

@@ -3,11 +3,10 @@
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
 
 from papilio import _native
 from papilio._discovery.discovery import Discovery
-from papilio._group.exchange import is_member, say
+from papilio._group.group import Group
 from papilio._store import keeper
 from papilio._store.client import Unreachable
 
@@ -20,35 +19,32 @@ _RETRY = 5.0  # seconds after a failure that torch logs
 class Watch(threading.Thread):
     """Passes join requests to the ballot, sends and reads heartbeats, and writes backups."""
 
-    def __init__(self, backend: Any, discovery: Discovery, absent: Callable[[], set[int]]) -> None:
+    def __init__(self, group: Group, discovery: Discovery, absent: Callable[[], set[int]]) -> None:
         super().__init__(name="papilio-joins", daemon=True)
         self.admits = False
         self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
         self.reachable = True
         self.backups: list[bytes] = []  # the training thread leaves the newest one here
-        self.latecomers = _native.load().Latecomers(backend._settings)
+        self.latecomers = _native.load().Latecomers(group.settings)
         self.view_lock = threading.Lock()  # held while the backend changes its view
-        self._backend = backend
+        self._group = group
         self._discovery = discovery
         self._absent = absent
         self._told: tuple = ()
         self._next_beat = 0.0
         self._ended = False
         self._wake = threading.Event()
-        keeper.on_attach(backend)
+        keeper.on_attach(group)
 
     def run(self) -> None:
         while not self._is_over():
             try:
                 self._look()
                 self.reachable = True
-                pause = (
-                    max(_LOOK_MISSING, self._backend.size() / _LOOKS) if self._absent() else _LOOK
-                )
+                pause = max(_LOOK_MISSING, self._group.size / _LOOKS) if self._absent() else _LOOK
             except (RuntimeError, ValueError) as error:  # the store's errors are RuntimeErrors
                 if self.reachable and not self._is_over():
-                    say(
-                        self._backend,
+                    self._group.say(
                         f"the store does not answer ({str(error).splitlines()[0]}); training goes "
                         "on, but a rank that is restarted cannot come back until the store does",
                     )
@@ -58,7 +54,7 @@ class Watch(threading.Thread):
         del self._discovery  # closes the connection
 
     def _is_over(self) -> bool:
-        return self._ended or self._backend._is_shut_down
+        return self._ended or self._group.is_shut_down
 
     def _look(self) -> None:
         if self.backups:
@@ -67,14 +63,14 @@ class Watch(threading.Thread):
             self._next_beat = time.monotonic() + _LOOK / 2
             self._discovery.beat()
             self.read_heartbeats(self._discovery)
-        generation, requests = self._backend._generation, self._discovery.requests()
+        generation, requests = self._group.generation, self._discovery.requests()
         with self.view_lock:
-            current = generation == self._backend._generation and is_member(self._backend)
+            current = generation == self._group.generation and self._group.is_member
             if self.admits and current and self._told != (generation, requests):
                 self._told = (generation, requests)
                 for rank, record in requests.items():
                     if not self.is_barred(rank, record):
-                        self._backend._want(rank, record)
+                        self._group.propose(rank, record)
 
     def read_heartbeats(self, discovery: Discovery) -> None:
         for rank in self._absent():

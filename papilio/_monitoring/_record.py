@@ -21,20 +21,20 @@ import threading
 import time
 
 from papilio import _environment
+from papilio._group.group import Group
 from papilio._monitoring import _events
-from papilio._reports import report_from
 
 _VARIABLE = "PAPILIO_EVENTS_FILE"
 _PERIOD = 0.05  # seconds
 
 
-def _unread(backend, last_written) -> tuple[list, bool]:
+def _unread(group: Group, last_written) -> tuple[list, bool]:
     """Reports that finished after the one numbered ``last_written``, and whether some are lost."""
     count = 16
     while True:
-        raw = backend._reports(count)
+        raw = group.reports(count)
         for index in range(len(raw) - 1, -1, -1):
-            if raw[index]["seq"] == last_written:
+            if raw[index].seq == last_written:
                 return raw[index + 1 :], False
         if len(raw) < count:
             return raw, last_written is not None
@@ -48,7 +48,7 @@ class _Recorder:
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
         self._file: int | None = os.open(path, flags, 0o644)
         self._lock = threading.Lock()
-        # backend -> generation of its members, number of the last written report
+        # group -> generation of its members, number of the last written report
         self._groups: dict = {}
         self._ranks: dict = {}  # group name -> rank of this process in it
         self._stop = threading.Event()
@@ -56,11 +56,11 @@ class _Recorder:
         _events.on_event(self._event)
         self._thread.start()
 
-    def add(self, backend) -> None:
+    def add(self, group: Group) -> None:
         with self._lock:
-            self._groups[backend] = (backend._generation, None)
-            self._ranks[backend._group_name] = backend.rank()
-        self._write(backend._group_name, "group", {"size": backend.size()})
+            self._groups[group] = (group.generation, None)
+            self._ranks[group.name] = group.rank
+        self._write(group.name, "group", {"size": group.size})
 
     def finish(self) -> None:
         """Writes what is left; nothing is recorded afterwards. Waits at most two seconds."""
@@ -86,27 +86,27 @@ class _Recorder:
         stopping = False
         while not stopping:
             stopping = self._stop.wait(_PERIOD)
-            for backend in list(self._groups):
-                self._drain(backend)
+            for group in list(self._groups):
+                self._drain(group)
 
-    def _drain(self, backend) -> None:
-        if backend._generation != self._groups[backend][0]:
-            self.add(backend)  # rounds are numbered from 1 again
-        ended = not backend._engine_stats()  # before reading: nothing comes after the last report
-        generation, last = self._groups[backend]
+    def _drain(self, group: Group) -> None:
+        if group.generation != self._groups[group][0]:
+            self.add(group)  # rounds are numbered from 1 again
+        ended = not group.engine_stats()  # before reading: nothing comes after the last report
+        generation, last = self._groups[group]
         try:
-            raw, lost = _unread(backend, last)
+            raw, lost = _unread(group, last)
         except RuntimeError:
             raw, lost = [], False  # no members at present
         if lost:
-            self._write(backend._group_name, "missed", {})
+            self._write(group.name, "missed", {})
         for report in raw:
-            self._write(backend._group_name, "round", report_from(report).asdict())
+            self._write(group.name, "round", report.asdict())
         with self._lock:
             if raw:
-                self._groups[backend] = (generation, raw[-1]["seq"])
+                self._groups[group] = (generation, raw[-1].seq)
             if ended:
-                del self._groups[backend]
+                del self._groups[group]
 
 
 _recorder: _Recorder | None = None

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 
 from papilio._errors import Diverged
-from papilio._group import bans, exchange, roles
+from papilio._group.table import Table
 from papilio._membership.membership import Membership
 from papilio._replication.gradients import norm_of_gradients
 from papilio._replication.judge import Evidence, Judge, Row
 from papilio._replication.sync import synchronize
 from papilio._state import dtensors
 from papilio._state.checksum import checksum, pending_checksum, read
-from papilio._state.parts import Record
+from papilio._state.records import Record
 from papilio._state.replica import Replica
 
 _WINDOWS = 64
@@ -64,8 +64,8 @@ class _Windows:
         ]
 
 
-def _sketch(window: list[torch.Tensor]) -> list[float]:
-    """Returns a tolerance, followed by sums whose distance estimates the distance of windows."""
+def _sketch(window: list[torch.Tensor]) -> tuple[float, list[float]]:
+    """Returns a tolerance, and sums whose distance estimates the distance of windows."""
     sums, tolerance = torch.zeros(_SKETCH, dtype=torch.float64, device="cpu"), 0.0
     for part in window:
         values = (torch.view_as_real(part) if part.is_complex() else part).cpu().double().flatten()
@@ -75,27 +75,19 @@ def _sketch(window: list[torch.Tensor]) -> list[float]:
         if part.is_floating_point() or part.is_complex():
             error = max(_ROUNDING, 4 * torch.finfo(part.dtype).eps) * values.norm().item()
             tolerance = math.hypot(tolerance, error)
-    return [tolerance, *sums.tolist()]
+    return tolerance, sums.tolist()
 
 
-def _without_nan(table: exchange.Table, miners: frozenset[int]) -> exchange.Table:
-    """A miner may report anything, and hash() of a NaN differs between processes."""
-    return table | {
-        rank: [math.inf if math.isnan(value) else value for value in table[rank]]
-        for rank in table.keys() & miners
-    }
-
-
-def _row_of_replica(shards: list[list[float]]) -> Row:
+def _row_of_replica(shards: list[Row]) -> Row:
     norms, scales, weights, settings = zip(*shards, strict=True)
     norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
     return Row(norm, scales[0], hash(weights), hash(settings))
 
 
-def _evidence_of_replica(shards: list[list[float]]) -> Evidence:
-    tolerance = math.hypot(*(row[1] for row in shards))
-    sketch = [value for row in shards for value in row[2:]]
-    return Evidence(any(row[0] for row in shards), tolerance, sketch)
+def _evidence_of_replica(shards: list[Evidence]) -> Evidence:
+    tolerance = math.hypot(*(one.tolerance for one in shards))
+    sketch = [value for one in shards for value in one.sketch]
+    return Evidence(any(one.spoiled for one in shards), tolerance, sketch)
 
 
 @dataclasses.dataclass
@@ -133,26 +125,22 @@ class Check:
         settings = repr(sorted(self._replica.hyperparameters().items())).encode()
         return Row(norm / (scale or 1), scale, int(weights), zlib.crc32(settings))
 
-    def decide(self, table: exchange.Table, scaler: Any) -> bool:
+    def decide(self, table: Table[Row], scaler: Any) -> bool:
         """A collective. Returns True if the step must be skipped."""
         membership, layout = self._membership, self._membership.layout
-        miners = roles.miners(membership.backend)
-        table = _without_nan(table, miners)
-        rows = {rank: _row_of_replica(one) for rank, one in layout.by_replica(table).items()}
+        rows = {r: _row_of_replica(one) for r, one in layout.by_replica(table.everyone).items()}
         evidence = {}
         if self.judge.needs_evidence(rows):
             spoiled = norm_of_gradients(self._replica.parameters()) > _SPOILED_NORM
             spoiled |= self.clipped and not scaler  # a dropped NaN calls for a repair all the same
-            more = exchange.gather(membership.backend, [spoiled, *_sketch(self._window())])
-            more = _without_nan(more, miners)
+            more = membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
             evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
         if not membership.joined:
             return False
-        verdict = self.judge.judge(rows, evidence, membership.returned, miners, self.clipped)
+        verdict = self.judge.judge(rows, evidence, membership.returned, table.miners, self.clipped)
         outcome = "is skipped" if verdict.skip else "is applied"
-        for message in verdict.messages:
-            if layout.sharded:
-                message = message.replace("rank ", "the replica of rank ")
+        for finding in verdict.findings:
+            message = finding.describe("the replica of rank" if layout.sharded else "rank")
             membership.say(f"{message}; step {self._replica.position.step} {outcome}")
         if verdict.scale is not None:
             scaler._scale.fill_(verdict.scale)
@@ -163,14 +151,14 @@ class Check:
         return verdict.skip
 
     def _update_bans(self) -> None:
-        backend = self._membership.backend
+        group = self._membership.group
         excluded = self._membership.layout.expand(self.judge.excluded)
         for rank in self._bans.ranks - excluded:
-            backend._unban(rank)
+            group.unban(rank)
             self._bans.ranks.remove(rank)
         for rank in excluded - self._bans.ranks:
-            if rank not in bans.current(backend):
-                backend._ban(rank, "its gradients failed the check", None)
+            if rank not in group.bans():
+                group.ban(rank, "its gradients failed the check", None)
                 self._bans.ranks.add(rank)
 
     def compare_everything(self) -> None:

@@ -3,24 +3,21 @@
 import contextlib
 import dataclasses
 import pathlib
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.nn import Module
 from torch.optim.lr_scheduler import LRScheduler
 
 from papilio._errors import CheckpointError
-from papilio._group import exchange, roles
 from papilio._membership.membership import Membership
 from papilio._replication.sync import synchronize
 from papilio._runtime import _notes
 from papilio._runtime._notes import Note
 from papilio._state import checkpoint_files, checkpoint_folder, dtensors
 from papilio._state.checksum import checksum
-from papilio._state.parts import Position
+from papilio._state.records import Position
 from papilio._state.replica import Replica
 from papilio._state.snapshot import unpack
-
-_Row = TypeVar("_Row")
 
 
 class Checkpoints:
@@ -39,12 +36,9 @@ class Checkpoints:
     def outdated(self) -> bool:
         return self._position.saved != [self._position.step, self._position.epoch]
 
-    def _trusted(self, table: dict[int, _Row]) -> dict[int, _Row]:
-        return roles.trusted(self._membership.backend, table)
-
     def _share(self, outcome: str) -> dict[int, str]:
-        texts = exchange.gather_bytes(self._membership.backend, outcome.encode(errors="replace"))
-        return {rank: text.decode() for rank, text in self._trusted(texts).items()}
+        texts = self._membership.group.gather_bytes(outcome.encode(errors="replace"))
+        return {rank: text.decode() for rank, text in texts.validators.items()}
 
     def save(self, resume_at: Position) -> pathlib.Path | None:
         """A collective. The lowest replica writes; if it dies or fails, the next one does."""
@@ -52,9 +46,9 @@ class Checkpoints:
         if self._folder is None:
             raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
         self._replica.reshard()
-        own_states = exchange.gather_bytes(membership.backend, self._replica.own_state())
-        writers = self._trusted(own_states)
-        own_states = writers | own_states  # a resume learns from the first what is per rank
+        table = membership.group.gather_bytes(self._replica.own_state())
+        writers = table.validators
+        own_states = writers | table.everyone  # a resume learns from the first what is per rank
         position.saved_step = position.step
         if membership.links:
             self._skip_used_numbers(self._folder)
@@ -91,14 +85,13 @@ class Checkpoints:
         newest = self._position.checkpoints
         with contextlib.suppress(OSError):
             newest = max([newest, *checkpoint_folder.numbered(folder)])
-        table = self._trusted(exchange.gather(self._membership.backend, [newest]))
-        self._position.checkpoints = int(max(number for (number,) in table.values()))
+        self._position.checkpoints = max(self._membership.group.gather(newest).validators.values())
 
     def _write(self, path: pathlib.Path, position: Position) -> str:
         facts = {
             "step": position.step,
             "epoch": position.epoch,
-            "ranks": self._membership.backend.size(),
+            "ranks": self._membership.group.size,
         }
         try:
             state = self._replica.snapshot(
@@ -142,8 +135,7 @@ class Checkpoints:
                 failure = f"was given a single checkpoint; pass the folder {self._folder.parent}"
         except OSError as error:
             failure = f"cannot use the checkpoint folder ({error}); choose another one"
-        table = self._trusted(membership.gather([max(found, default=0)]))
-        newest = {rank: int(n) for rank, (n,) in table.items()}
+        newest = membership.gather(max(found, default=0)).validators
         seen = {first: min(all_) for first, all_ in membership.layout.by_replica(newest).items()}
         reader = max(seen, key=seen.__getitem__)
         if newest.get(membership.rank, 0) > seen[reader]:
@@ -166,7 +158,7 @@ class Checkpoints:
         own_states, self._position.own_states = self._position.own_states, {}
         if membership.rank in own_states:
             replica.load_own_state(own_states[membership.rank])
-        ranks = set(range(membership.backend.size()))
+        ranks = set(range(membership.group.size))
         if membership.links and membership.links.invited:
             ranks &= {*own_states, *membership.members}
             for rank in ranks - set(membership.members):
@@ -232,9 +224,10 @@ class Checkpoints:
                 f"papilio: {', '.join(late)} could not be resumed; create it before attach() "
                 "or DiLoCo()"
             )
-        table = self._membership.gather([len(late)]) if self._resumed and before_step else {}
-        if self._membership.joined and any(count for (count,) in self._trusted(table).values()):
-            self.resume()  # a new scheduler has also reset the learning rate
+        if self._resumed and before_step:
+            counts = self._membership.gather(len(late)).validators
+            if self._membership.joined and any(counts.values()):
+                self.resume()  # a new scheduler has also reset the learning rate
         for name in sorted(self._unclaimed):
             self._membership.say(
                 f"the checkpoint has {name}, which was not passed to attach() or DiLoCo()"

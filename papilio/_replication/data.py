@@ -1,13 +1,8 @@
-"""Deals the samples of an ordinary DataLoader to the current members.
-
-All ranks derive the same order for an epoch. In each round, the members take the next batches in
-rank order, so the job's position in the data is one number, whatever the number of members.
-"""
+"""Reads the batches of an ordinary DataLoader by their position in an epoch."""
 
 import copy
 import functools
 import itertools
-import zlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -15,23 +10,11 @@ import torch
 from torch.utils import data
 from torch.utils._pytree import tree_map
 
-from papilio._errors import Diverged
-from papilio._group import roles
-from papilio._membership.membership import Membership
 from papilio._state import rng
-from papilio._state.parts import Position
 from papilio._state.snapshot import Snapshot
 
 _FINGERPRINTED = 64  # indices
 _DRAWN_AT_ONCE = 4096  # indices
-
-
-class Task(NamedTuple):
-    """A member's work in one iteration, which any other member can repeat."""
-
-    samples: int
-    seed: int  # of the global generators
-    arguments: Callable[[], tuple]  # of the audit function, after the model
 
 
 def _set_epoch(epoch: int, *things: Any) -> None:
@@ -74,7 +57,7 @@ def _length(batch: Any) -> int:
     return len(batch) if getattr(batch, "ndim", 0) else 1
 
 
-def _copy_of(batch: Any) -> Any:
+def copy_of(batch: Any) -> Any:
     """deepcopy() alone would copy the whole dataset of which a tensor is a view."""
     return tree_map(lambda one: one.clone() if torch.is_tensor(one) else copy.deepcopy(one), batch)
 
@@ -104,7 +87,7 @@ class _Feed:
         return self.indices
 
 
-class _Indexed:
+class Indexed:
     """A map-style dataset. Each rank loads only its own batches."""
 
     def __init__(self, loader: data.DataLoader, repeatable: bool) -> None:
@@ -182,7 +165,7 @@ class _Indexed:
         self._iterator, self._expected = iter(()), ()
 
 
-class _Streamed:
+class Streamed:
     """An iterable dataset. It has no index, so each rank reads all batches and keeps its own."""
 
     unit = 1
@@ -215,7 +198,7 @@ class _Streamed:
         return _length(batch)
 
     def reloader(self, item: int) -> Callable[[], tuple]:
-        return functools.partial(_copy_of, (_copy_of(self.load(item, 1)),))
+        return functools.partial(copy_of, (copy_of(self.load(item, 1)),))
 
     def load(self, item: int, stride: int) -> Any:
         if stride == 0 or not self.has(item):
@@ -229,119 +212,13 @@ class _Streamed:
         self._source = iter(())
 
 
-class Dealer:
-    def __init__(
-        self, loader: Any, membership: Membership, position: Position, lists_tasks: bool = False
-    ) -> None:
-        if isinstance(loader, Iterator) or not hasattr(loader, "__iter__"):
-            raise TypeError(
-                "papilio: job.batches() needs a DataLoader, or another object that can be iterated "
-                f"once per epoch, but got a {type(loader).__name__}"
-            )
-        indexed = isinstance(loader, data.DataLoader) and not isinstance(
-            loader.dataset, data.IterableDataset
+def source_of(loader: Any, repeatable: bool) -> Indexed | Streamed:
+    """With ``repeatable``, any member can load a batch again with the same augmentation."""
+    if isinstance(loader, Iterator) or not hasattr(loader, "__iter__"):
+        raise TypeError(
+            "papilio: job.batches() needs a DataLoader, or another object that can be iterated "
+            f"once per epoch, but got a {type(loader).__name__}"
         )
-        self.loader = loader
-        self._source = _Indexed(loader, lists_tasks) if indexed else _Streamed(loader)
-        self.tasks: dict[int, Task] = {}  # of the latest round, by rank
-        self._lists_tasks = lists_tasks
-        self._membership = membership
-        self._position = position
-        self._opened: tuple = ()
-        self._order = 0
-
-    def close(self) -> None:
-        self._opened = ()
-        self._source.close()
-
-    def _open(self) -> None:
-        wanted = (self._position.epoch, self._position.seed)
-        if wanted != self._opened:
-            self._opened = wanted
-            self._order = self._source.open(wanted[0], zlib.crc32(repr(wanted).encode()))
-            if not self._source.has(0):
-                raise ValueError("papilio: the loader of job.batches() has no batch")
-
-    def _agree_on_order(self) -> None:
-        position, gather = self._position, self._membership.gather
-        trusted = functools.partial(roles.trusted, self._membership.backend)
-        if first := position.seed is None:
-            own = getattr(getattr(self.loader, "sampler", None), "generator", None)
-            generator = own if isinstance(own, torch.Generator) else torch.default_generator
-            seeds = trusted(gather([generator.initial_seed() % 2**52]))
-            position.seed = int(next(iter(seeds.values()))[0])
-        self._open()
-        mine: list[float] = [self._order, self._source.unit]
-        table = trusted(gather(mine))
-        returned = self._membership.returned
-        seniors = {rank: row for rank, row in table.items() if rank not in returned} or table
-        if others := [rank for rank, row in seniors.items() if row != mine]:
-            self._refuse(f"rank {others[0]}")
-        position.order = self._order
-        if first and isinstance(self._source, _Indexed):
-            self._compare_samples(self._source)
-
-    def _compare_samples(self, source: _Indexed) -> None:
-        """Only warns, because an augmentation may have a generator of its own."""
-        table = self._membership.gather([source.digest_of_first_batch()])
-        if len({digest for (digest,) in table.values()}) > 1:
-            self._membership.say(
-                "the same indices give different samples on different ranks. If each rank holds "
-                "only its part of the dataset, most of the data is NOT trained on: job.batches() "
-                "needs the whole dataset on every rank"
-            )
-
-    def _refuse(self, whom: str) -> None:
-        raise Diverged(
-            f"papilio: in epoch {self._position.epoch}, the loader of rank {self._membership.rank} "
-            f"has other data, another order or another batch size than {whom}. job.batches() "
-            "splits the data: give all ranks the same loader over the whole dataset, and let its "
-            "order depend only on set_epoch() and the global random number generators"
-        )
-
-    def exhausted(self) -> bool:
-        if self._position.order is None:
-            return False
-        self._open()
-        return not self._source.has(self._position.cursor)
-
-    def next(self, excluded: Any, accumulate: int) -> tuple[Any, bool] | None:
-        """Returns a batch and whether it counts, or None at the end of the epoch."""
-        membership, position, source = self._membership, self._position, self._source
-        if membership.joined and position.order is None:
-            self._agree_on_order()
-        self._open()
-        self.tasks = {}
-        if not membership.joined:
-            return source.load(0, 0), False
-        if position.order != self._order:
-            self._refuse("the job had when this epoch began")
-        if position.rounds % accumulate == 0 and not source.has(position.cursor):
-            return None
-        takers = [rank for rank in membership.members if rank not in excluded] or membership.members
-        if miners := roles.miners(membership.backend):
-            # Clipping needs a validator's gradient, also in the last round of an epoch.
-            takers = sorted(takers, key=lambda rank: rank in miners)
-        first, stride = position.cursor, len(takers) * source.unit
-        position.cursor += stride
-        position.rounds += 1
-        items = {rank: first + place * source.unit for place, rank in enumerate(takers)}
-        # An excluded rank needs changing data to show that it has recovered.
-        own = items.get(membership.rank, first)
-        batch = (
-            self._list_tasks(items, own, stride) if self._lists_tasks else source.load(own, stride)
-        )
-        return batch, membership.rank in items and source.has(own)
-
-    def _list_tasks(self, items: dict[int, int], own: int, stride: int) -> Any:
-        """Returns this rank's batch. A stream can only be read in order."""
-        source, streamed = self._source, isinstance(self._source, _Streamed)
-        batch = None if streamed else source.load(own, stride)
-        for rank, item in items.items():
-            if streamed and item == own:
-                batch = _copy_of(source.load(item, stride))
-            if source.has(item):
-                samples = source.samples(item, source.load(item, stride) if streamed else batch)
-                seed = rng.derive(*self._opened, item)
-                self.tasks[rank] = Task(samples, seed, source.reloader(item))
-        return batch
+    if isinstance(loader, data.DataLoader) and not isinstance(loader.dataset, data.IterableDataset):
+        return Indexed(loader, repeatable)
+    return Streamed(loader)

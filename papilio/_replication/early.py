@@ -11,9 +11,10 @@ import threading
 import time
 from collections.abc import Callable, Container, Iterator
 
-from papilio._group.exchange import say
-from papilio._links.contacts import Contacts, number
+from papilio._group.untrusted import number
+from papilio._links.contacts import Contacts
 from papilio._links.link_discovery import LinkDiscovery
+from papilio._replication.donors import MOST_DONORS
 from papilio._replication.progress import Progress
 from papilio._state import pieces, transfer
 from papilio._state.snapshot import Snapshot
@@ -147,7 +148,7 @@ class Download:
         relayed = {
             link["record"] for link in self._contacts.links().values() if link.get("relayed")
         }
-        return ([r for r in nearest if r not in relayed] or nearest)[: transfer.MOST_DONORS]
+        return ([r for r in nearest if r not in relayed] or nearest)[:MOST_DONORS]
 
     def _is_pointless(self) -> bool:
         """At the end of a loop, the members wait for this rank anyway."""
@@ -175,13 +176,12 @@ class Download:
         return entries
 
     def _fetch(self, entries: Batch, donors: list[str]) -> None:
-        backend = self._contacts.backend
+        group = self._contacts.group
         room = transfer.available_memory() // 2 - sum(map(len, self._kept.values()))
         batches = list(_batches(entries, room))
         total = sum(size for batch in batches for _, size in batch)
         if rest := sum(size for _, size in entries) - total:
-            say(
-                backend,
+            group.say(
                 f"this host lacks the memory to fetch {rest >> 20} MiB of the state in advance, so "
                 "the members will wait for that part; load frozen weights from a file instead",
             )
@@ -201,5 +201,5 @@ class Download:
             with self._lock:
                 progress.advance(at)
 
-        with contextlib.closing(Progress(backend, total)) as progress:
+        with contextlib.closing(Progress(group, total)) as progress:
             transfer.fetch(batches, donors * _IN_FLIGHT, take)

@@ -6,8 +6,9 @@ import statistics
 from collections.abc import Collection
 from typing import NamedTuple
 
-from papilio._replication.sync import prevailing
-from papilio._state.parts import Record
+from papilio._replication.donors import prevailing
+from papilio._replication.findings import Finding, Kind
+from papilio._state.records import Record
 
 _FIRST_TERM = 4  # clean steps that an excluded rank has to show; each relapse doubles it
 _TERM_HALVES = 1000  # steps
@@ -42,7 +43,7 @@ class Verdict:
     repair: set[int] = dataclasses.field(default_factory=set)  # these must take over the state
     diverged: set[int] = dataclasses.field(default_factory=set)  # those of them that differ
     scale: float | None = None  # the loss scale to return to
-    messages: list[str] = dataclasses.field(default_factory=list)
+    findings: list[Finding] = dataclasses.field(default_factory=list)
 
 
 @dataclasses.dataclass
@@ -119,9 +120,7 @@ class Judge(Record):
         for rank in (rank for rank in rows if camps[rank] != common):
             verdict.culprits |= {rank} - self.excluded.keys()
             verdict.diverged.add(rank)
-            verdict.messages.append(
-                f"rank {rank} has other weights than rank {common} and is repaired"
-            )
+            verdict.findings.append(Finding(rank, Kind.WEIGHTS, {"other": common}))
         if not verdict.diverged and self.count >= self.next_rounding_resync:
             verdict.resync = True
             self.rounding_interval = min(4 * self.rounding_interval, _LONGEST_ROUNDING_INTERVAL)
@@ -142,7 +141,7 @@ class Judge(Record):
         common = prevailing({r: v for r, v in votes.items() if r not in returned} or votes, ())
         for rank in (rank for rank in values if values[rank] != common):
             verdict.diverged.add(rank)
-            verdict.messages.append(f"rank {rank} has other hyperparameters and is repaired")
+            verdict.findings.append(Finding(rank, Kind.HYPERPARAMETERS, {}))
 
     def _judge_norms(
         self, rows: dict[int, Row], trusted: dict[int, Row], spoiled: bool, verdict: Verdict
@@ -167,39 +166,34 @@ class Judge(Record):
                     scale = trusted.get(rank, trusted[min(trusted)]).scale
                     self._judge_overflow(rank, scale, verdict)
             elif norm > min(limit, _WARN_RATIO * usual):
-                why = (
-                    f"has a gradient norm of {norm:.3g}, {norm / usual:.3g} times the usual maximum"
-                )
+                facts = {"norm": norm, "ratio": norm / usual, "limit": self.norm_limit}
                 if norm > limit:
-                    self._exclude(rank, f"{why} (norm_limit={self.norm_limit:g})", verdict)
+                    self._exclude(Finding(rank, Kind.NORM, facts), verdict)
                 else:
-                    verdict.messages.append(f"rank {rank} {why}; check its data")
+                    verdict.findings.append(Finding(rank, Kind.NORM, facts))
         return max(norm for norm in counted if norm < math.inf)
 
     def _count_zeros(self, rank: int, zero: bool, verdict: Verdict) -> None:
         self.zeros[rank] = self.zeros.get(rank, 0) + 1 if zero else 0
         if self.zeros[rank] == _RUNNING:  # masked batches are legitimate, so this only warns
-            verdict.messages.append(
-                f"rank {rank} has had zero gradients for {_RUNNING} steps; check its data"
-            )
+            verdict.findings.append(Finding(rank, Kind.ZEROS, {"count": _RUNNING}))
 
     def _judge_overflow(self, rank: int, scale: float, verdict: Verdict) -> None:
         if not scale:
-            return self._exclude(rank, "has NaN or Inf in its gradient", verdict)
+            return self._exclude(Finding(rank, Kind.NOT_FINITE, {}), verdict)
         scales = self.overflows.setdefault(rank, [])
         scales.append(scale)
         if len(scales) >= _RUNNING and scale <= 1:
             verdict.scale = self.overflows.pop(rank)[0]
-            self._exclude(rank, "has NaN or Inf in its gradient at every loss scale", verdict)
+            self._exclude(Finding(rank, Kind.OVERFLOWS, {}), verdict)
 
-    def _exclude(self, rank: int, why: str, verdict: Verdict) -> None:
+    def _exclude(self, finding: Finding, verdict: Verdict) -> None:
+        rank = finding.rank
         term = 2 * self.terms[rank] if rank in self.terms else _FIRST_TERM
         self.terms[rank] = self.excluded[rank] = term
         verdict.culprits.add(rank)
         verdict.repair.add(rank)
-        verdict.messages.append(
-            f"rank {rank} {why}, and is excluded until it has {term} clean steps"
-        )
+        verdict.findings.append(finding._replace(term=term))
 
     def _serve(self, rank: int, clean: bool) -> None:
         self.excluded[rank] = (

@@ -2,9 +2,8 @@
 
 import sys
 import time
-from typing import Any
 
-from papilio._group.exchange import say
+from papilio._group.group import Group
 from papilio._options import log_level
 
 _WIDTH = 20  # characters of the bar
@@ -14,8 +13,8 @@ _REDRAW, _LINE = 0.1, 5.0  # seconds between updates
 class Progress:
     """The caller serializes the calls."""
 
-    def __init__(self, backend: Any, total: int) -> None:
-        self._backend = backend
+    def __init__(self, group: Group, total: int) -> None:
+        self._group = group
         self._total = total
         self._done = 0
         self._redraws = sys.stderr.isatty() and log_level() not in ("error", "off")
@@ -42,4 +41,4 @@ class Progress:
             sys.stderr.write(f"\rstate {text}\x1b[K{end}")
             sys.stderr.flush()
         else:
-            say(self._backend, f"fetches the state before it joins: {text}")
+            self._group.say(f"fetches the state before it joins: {text}")

@@ -9,12 +9,12 @@ import sys
 import threading
 import traceback
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from papilio import _native
+from papilio._group.group import Group
 from papilio._options import log_level
 from papilio._runtime import _nccl_groups
 
@@ -25,10 +25,10 @@ def install() -> None:
     _native.load().set_gpu_hooks(torch.cuda.device_count() > 0, sys.modules[__name__])
 
 
-def watch(backend: Any, tensors: Iterable[torch.Tensor]) -> None:
+def watch(group: Group, tensors: Iterable[torch.Tensor]) -> None:
     """Ends the process if a GPU of these tensors fails, even if no collective uses it."""
     for device in {tensor.device for tensor in tensors if tensor.is_cuda}:
-        backend._watch_device(device)
+        group.watch_device(device)
 
 
 def identify(host_backend: str, index: int) -> int:

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
 from papilio import _torch_compat
-from papilio._api import _backend
+from papilio._group.group import Group
 
 
 def _nccl_backend(group: Any) -> Any:
@@ -40,7 +40,7 @@ def take_over(group: Any) -> None:
     _nccl_backend(group).shutdown()
     kind = dist.ProcessGroup.BackendType.CUSTOM
     for device in ("cpu", "cuda"):
-        group._register_backend(torch.device(device), kind, _backend(twin))
+        group._register_backend(torch.device(device), kind, Group.of(twin).backend)
     group._set_default_backend(kind)
 
 
@@ -55,9 +55,6 @@ def postpone_connections(invited: bool) -> None:
     def postpones(backend: str, description: str) -> bool:
         if backend != "nccl" or description.startswith("mesh_") or not dist.is_initialized():
             return False
-        try:
-            return invited or _backend()._alone
-        except ValueError:  # the default group has another backend
-            return False
+        return invited or bool((world := Group.if_papilio()) and world.is_alone)
 
     _torch_compat.postpone_nccl_groups(postpones)

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from papilio import _torch_compat
-from papilio._api import _backend
+from papilio._group.group import Group
 from papilio._state import dtensors
 from papilio._state.parts import parameters_of
 
@@ -52,14 +52,6 @@ def on_unshard(model: torch.nn.Module, hook: Callable[[list[torch.Tensor]], None
         _torch_compat.after_fsdp_unshard(unit, hook)
 
 
-def papilio_backend(group: dist.ProcessGroup) -> Any:
-    """None for a group of another backend."""
-    try:
-        return _backend(group)
-    except ValueError:
-        return None
-
-
 def mesh_of(model: Any, optimizers: list, group: Any) -> Any:
     """Returns the mesh of an HSDP model, or None without sharding. Refuses all other sharding."""
     wrappers = _units([model], "FullyShardedDataParallel")
@@ -84,12 +76,12 @@ def mesh_of(model: Any, optimizers: list, group: Any) -> Any:
 def _obstacle(mesh: Any, optimizers: list, group: Any) -> str | None:
     if group not in (None, dist.group.WORLD) or mesh.size() != dist.get_world_size():
         return "its mesh must hold all ranks, and `group` must be the default group"
-    across, within = (papilio_backend(mesh.get_group(dim)) for dim in range(2))
+    across, within = (Group.if_papilio(mesh.get_group(dim)) for dim in range(2))
     if across is None:
         return "the first mesh dimension must use Papilio; override only the second one's backend"
-    if across._store is None:
+    if across.store is None:
         return "its groups were split from the default one; remove init_process_group's device_id"
-    if any(one and one._settings.as_dict()["mode"] != "consistent" for one in (across, within)):
+    if any(one and one.option("mode") != "consistent" for one in (across, within)):
         return 'its groups need the default mode="consistent"'
     updated = (p for optimizer in optimizers for p in parameters_of(optimizer))
     if any(p.requires_grad and not dtensors.is_sharded(p) for p in updated):

@@ -1,6 +1,5 @@
 """Adapters that give each kind of training state ``state_dict()`` and ``load_state_dict()``."""
 
-import dataclasses
 from typing import Any
 
 import torch
@@ -8,37 +7,6 @@ import torch.distributed as dist
 
 from papilio import _native
 from papilio._state import dtensors, rng, tree
-
-
-class Record:
-    """A dataclass whose fields are its state."""
-
-    def state_dict(self) -> dict[str, Any]:
-        return dict(vars(self))
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-
-
-@dataclasses.dataclass
-class Position(Record):
-    """Where the job is in its program. All members hold the same values."""
-
-    step: int = 0
-    epoch: int = 0
-    place: str = ""  # the loop that the members are in
-    seed: int | None = None  # of the data order
-    order: int | None = None  # the fingerprint of this epoch's data; None until the epoch begins
-    cursor: int = 0  # the items of this epoch that were dealt
-    rounds: int = 0  # the batches that each member got in this epoch
-    checkpoints: int = 0  # the number of the newest checkpoint
-    saved_step: int = 0  # of the latest attempt to save
-    saved: list[int] | None = None  # the step and the epoch of the newest checkpoint
-    own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
-    convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
-
-    def begin_epoch(self, epoch: int) -> None:
-        self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

@@ -9,7 +9,8 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from papilio._state import companions, dtensors, fsdp, rng, tree
-from papilio._state.parts import DdpPart, GeneratorPart, OptimizerPart, Position, parameters_of
+from papilio._state.parts import DdpPart, GeneratorPart, OptimizerPart, parameters_of
+from papilio._state.records import Position
 from papilio._state.snapshot import Received, Snapshot, unpack
 from papilio._state.unattached import Unattached
 
@@ -68,6 +69,10 @@ class Replica:
         """Those of the model and of the optimizers, each once."""
         updated = (p for optimizer in self.optimizers for p in parameters_of(optimizer))
         return list({id(p): p for p in (*self.model.parameters(), *updated)}.values())
+
+    @property
+    def in_ddp_join(self) -> bool:
+        return any(ddp._join_config.enable for ddp in self.wrappers)
 
     def reshard(self) -> None:
         if self.mesh is not None:

@@ -20,11 +20,11 @@ import torch
 
 from papilio import _native
 from papilio._errors import PapilioError, PeerFailed
+from papilio._group.group import Group
 from papilio._state import pieces
 from papilio._state.snapshot import Received, Snapshot
 from papilio._state.tree import as_tensor
 
-MOST_DONORS = 3
 _PIECE = 8 << 20  # bytes
 _TURNS = 4  # requests per donor at least, where links may differ in speed
 _LARGEST_SKELETON = 256 << 20  # bytes; a model with 100,000 tensors needs about 20 MiB
@@ -35,8 +35,8 @@ _SKELETON, _RANGE, _DONE, _NAMES, _SELECT = range(5)
 class Donor:
     """Serves one receiver on a thread of its own. The state must not change meanwhile."""
 
-    def __init__(self, backend, receiver: int, state: Snapshot):
-        self._backend = backend
+    def __init__(self, group: Group, receiver: int, state: Snapshot):
+        self._group = group
         self._receiver = receiver
         self._skeleton = as_tensor(state.description())
         self._state = state
@@ -61,34 +61,34 @@ class Donor:
 
     def _answer(self) -> bool:
         request = torch.zeros(3, dtype=torch.int64)
-        self._backend._recv_state(request, self._receiver, _REQUEST).wait()
+        self._group.receive_state(request, self._receiver, _REQUEST).wait()
         kind, start, stop = request.tolist()
         if kind == _SKELETON:
             size = torch.tensor([self._skeleton.numel()])
-            self._backend._send_state(size, self._receiver, _ANSWER).wait()
-            self._backend._send_state(self._skeleton, self._receiver, _ANSWER).wait()
+            self._group.send_state(size, self._receiver, _ANSWER).wait()
+            self._group.send_state(self._skeleton, self._receiver, _ANSWER).wait()
         elif kind == _NAMES:
             names = as_tensor(b"".join(pieces.named(self._state)))
-            self._backend._send_state(names, self._receiver, _ANSWER).wait()
+            self._group.send_state(names, self._receiver, _ANSWER).wait()
         elif kind == _SELECT:
             every = pieces.split(self._state)
             wanted = torch.zeros(len(every), dtype=torch.uint8)
-            self._backend._recv_state(wanted, self._receiver, _REQUEST).wait()
+            self._group.receive_state(wanted, self._receiver, _REQUEST).wait()
             chosen = list(itertools.compress(every, wanted.tolist()))
             self._selected = pieces.Selection(self._state, chosen)
         elif kind == _RANGE and 0 <= start < stop <= min(self._selected.nbytes, start + _PIECE):
             part = self._selected.read(start, stop)
-            self._backend._send_state(part, self._receiver, _ANSWER).wait()
+            self._group.send_state(part, self._receiver, _ANSWER).wait()
         return kind in (_SKELETON, _RANGE, _NAMES, _SELECT)
 
 
-def _ask(backend, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
-    backend._send_state(torch.tensor([kind, start, stop]), donor, _REQUEST).wait()
+def _ask(group: Group, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
+    group.send_state(torch.tensor([kind, start, stop]), donor, _REQUEST).wait()
 
 
 def _ask_all(donors: list[int], ask: Callable[[int], Any]) -> dict[int, concurrent.futures.Future]:
     """Asks them at the same time, because all members wait for each round trip."""
-    with concurrent.futures.ThreadPoolExecutor(MOST_DONORS) as pool:
+    with concurrent.futures.ThreadPoolExecutor(max(len(donors), 1)) as pool:
         return {donor: pool.submit(ask, donor) for donor in donors}
 
 
@@ -102,16 +102,16 @@ def available_memory() -> int:
     return available
 
 
-def _skeleton_of(backend, donor: int) -> bytes:
-    _ask(backend, donor, _SKELETON)
+def _skeleton_of(group: Group, donor: int) -> bytes:
+    _ask(group, donor, _SKELETON)
     size = torch.zeros(1, dtype=torch.int64)
-    backend._recv_state(size, donor, _ANSWER).wait()
+    group.receive_state(size, donor, _ANSWER).wait()
     if not 0 < int(size) <= _LARGEST_SKELETON:
         raise ValueError(
             f"it announces {int(size)} bytes outside tensors, and the limit is {_LARGEST_SKELETON}"
         )
     skeleton = torch.zeros(int(size), dtype=torch.uint8)
-    backend._recv_state(skeleton, donor, _ANSWER).wait()
+    group.receive_state(skeleton, donor, _ANSWER).wait()
     return skeleton.numpy().tobytes()
 
 
@@ -146,19 +146,19 @@ def fetch(parts: Iterable, donors: list, take: Callable[[Any, Any], None]) -> No
         missing.clear()  # after Ctrl-C, the exit would wait for the whole download
 
 
-def _fill(backend: Any, donors: list[int], target: Received | pieces.Selection, step: int) -> None:
+def _fill(group: Group, donors: list[int], target: Received | pieces.Selection, step: int) -> None:
     def take(donor: int, start: int) -> None:
         stop = min(start + step, target.nbytes)
-        _ask(backend, donor, _RANGE, start, stop)
+        _ask(group, donor, _RANGE, start, stop)
         part = torch.empty(stop - start, dtype=torch.uint8)
-        backend._recv_state(part, donor, _ANSWER).wait()
+        group.receive_state(part, donor, _ANSWER).wait()
         target.write(start, part)
 
     fetch(range(0, target.nbytes, step), donors, take)
 
 
 def _select(
-    backend: Any, donors: list[int], received: Received, own: Snapshot, early: Mapping[bytes, bytes]
+    group: Group, donors: list[int], received: Received, own: Snapshot, early: Mapping[bytes, bytes]
 ) -> pieces.Selection:
     """Fills in the pieces that this rank has, and tells the donors which ones remain.
 
@@ -166,8 +166,8 @@ def _select(
     """
     every = pieces.split(received)
     names = torch.zeros(len(every) * pieces.NAME, dtype=torch.uint8)
-    _ask(backend, donors[0], _NAMES)
-    answer = backend._recv_state(names, donors[0], _ANSWER)
+    _ask(group, donors[0], _NAMES)
+    answer = group.receive_state(names, donors[0], _ANSWER)
     mine = pieces.named(own)
     answer.wait()
     wanted = []
@@ -182,8 +182,8 @@ def _select(
         wanted.append(not (same or fetched))
 
     def tell(donor: int) -> None:
-        _ask(backend, donor, _SELECT)
-        backend._send_state(torch.tensor(wanted, dtype=torch.uint8), donor, _REQUEST).wait()
+        _ask(group, donor, _SELECT)
+        group.send_state(torch.tensor(wanted, dtype=torch.uint8), donor, _REQUEST).wait()
 
     for donor, told in _ask_all(donors, tell).items():
         try:
@@ -195,11 +195,11 @@ def _select(
     return pieces.Selection(received, list(itertools.compress(every, wanted)))
 
 
-def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, list[int]]:
+def _offers(group: Group, donors: list[int], own: Snapshot) -> tuple[Received, list[int]]:
     """Returns room for the first acceptable state, and the donors whose state has its layout."""
     error = PeerFailed("papilio: no member holds a state")
     skeletons, received = {}, None
-    for donor, answer in _ask_all(donors, lambda donor: _skeleton_of(backend, donor)).items():
+    for donor, answer in _ask_all(donors, lambda donor: _skeleton_of(group, donor)).items():
         try:
             skeleton = answer.result()
             received = received or Received(skeleton, own, available_memory())
@@ -219,7 +219,7 @@ def _offers(backend: Any, donors: list[int], own: Snapshot) -> tuple[Received, l
 
 
 def receive(
-    backend: Any, donors: list[int], own: Snapshot, early: Mapping[bytes, bytes] | None = None
+    group: Group, donors: list[int], own: Snapshot, early: Mapping[bytes, bytes] | None = None
 ) -> Received:
     """Overwrites ``own`` with the donors' state. After PeerFailed it is partly overwritten.
 
@@ -227,15 +227,15 @@ def receive(
     """
     try:
         with torch.device("cpu"):
-            received, alike = _offers(backend, donors, own)
+            received, alike = _offers(group, donors, own)
             if early is None or not received.nbytes:
-                _fill(backend, alike, received, _PIECE)
+                _fill(group, alike, received, _PIECE)
             else:
-                rest = _select(backend, alike, received, own, early)
+                rest = _select(group, alike, received, own, early)
                 step = max(rest.nbytes // (_TURNS * len(alike)), pieces.SIZE)
-                _fill(backend, alike, rest, min(step, _PIECE))
+                _fill(group, alike, rest, min(step, _PIECE))
         return received
     finally:
         for donor in donors:
             with contextlib.suppress(PapilioError), torch.device("cpu"):
-                _ask(backend, donor, _DONE)
+                _ask(group, donor, _DONE)

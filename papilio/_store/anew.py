@@ -14,6 +14,7 @@ import threading
 import time
 
 from papilio._group import signed
+from papilio._group.group import Group
 from papilio._store import keeper, keys
 from papilio._store.node import root_of, torchrun_restarts
 
@@ -26,11 +27,11 @@ _watch: "_Watch | None" = None
 class _Watch:
     """For one group; idle until one of its members has died."""
 
-    def __init__(self, backend):
-        self.backend = backend
-        self._name = backend._group_name
-        self._store = backend._store.clone()
-        self._call = int(backend._membership()["place"].rpartition("/")[2])
+    def __init__(self, group: Group):
+        self.group = group
+        self._name = group.name
+        self._store = group.store.clone()
+        self._call = int(group.view().place.rpartition("/")[2])
         self._died = 0.0
         self._view = 0  # at that time
         self._thread: threading.Thread | None = None
@@ -40,19 +41,19 @@ class _Watch:
     def event(self, event) -> None:
         if (event.kind, event.reason, event.group) != ("peer_lost", "dead", self._name):
             return
-        self._died, self._view = time.monotonic(), self.backend._membership()["view"]
+        self._died, self._view = time.monotonic(), self.group.view().number
         if self._thread is None:
             self._thread = threading.Thread(target=self._look, name="papilio-anew", daemon=True)
             self._thread.start()
 
     def _others_wait(self) -> bool:
-        job, root = self.backend._membership()["place"], root_of(self._store)
-        if any(root.check([keys.starting(job, rank)]) for rank in range(self.backend.size())):
+        job, root = self.group.view().place, root_of(self._store)
+        if any(root.check([keys.starting(job, rank)]) for rank in range(self.group.size)):
             return True
         # Groups other than the default one go straight to their rendezvous.
         call = self._store.add("papilio/calls", 0)
         key = f"papilio/{call}/rank/0"
-        return call > self._call and signed.is_authentic(self.backend, self._store, key)
+        return call > self._call and signed.is_authentic(self.group, self._store, key)
 
     def _look(self) -> None:
         try:
@@ -64,15 +65,15 @@ class _Watch:
             return
         if self.left_behind:
             self._say("torchrun restarted the other ranks; this rank aborts to be restarted too")
-            self.backend.abort()
+            self.group.abort()
 
     def finish(self) -> None:
         """At the end of the script: waits for the restart that may be under way."""
         if self._thread is None:
             return
         left = self._died + _RESTART - time.monotonic()
-        view = self.backend._membership()
-        rejoined = view["view"] > self._view and not view["absent"]
+        view = self.group.view()
+        rejoined = view.number > self._view and not view.absent
         if left > 0 and not rejoined and self._thread.is_alive():
             self._say(
                 f"a rank has died; waiting up to {left:.0f} s for torchrun to restart the job"
@@ -90,14 +91,14 @@ def _on_event(event) -> None:
         _watch.event(event)
 
 
-def watch(backend, on_event) -> None:
+def watch(group: Group, on_event) -> None:
     """Called for every new group; the first one that is open is watched."""
     global _watch
-    if not torchrun_restarts() or (_watch is not None and not _watch.backend._is_shut_down):
+    if not torchrun_restarts() or (_watch is not None and not _watch.group.is_shut_down):
         return
     if _watch is None:
         on_event(_on_event)
-    _watch = _Watch(backend)
+    _watch = _Watch(group)
 
 
 def finish() -> None:

@@ -1,8 +1,4 @@
-"""A starting rank finds out whether its job is running.
-
-It waits for one of two facts: a member sends heartbeats, or every rank has a starting process.
-Silence proves neither, so a slow or unreachable job is never taken for one that has ended.
-"""
+"""A starting rank observes the store to find out whether its job is running."""
 
 import os
 import time
@@ -11,13 +7,12 @@ import torch.distributed as dist
 
 from papilio import _environment
 from papilio._store import keys
+from papilio._store.arrival_rules import Action, Observation, decide
 from papilio._store.client import Client, Unreachable
 from papilio._store.node import Node, torchrun_restarts
 
-_POLL = 0.1  # seconds, like the three below
-_OBSERVE = 1.0  # covers several heartbeats of a process that still has this rank
-_SILENCE = 15.0  # before the rank says what it waits for
-_AFTER_END = 30.0  # in which all ranks of a finished job may still start again
+_POLL = 0.1  # seconds
+_SILENCE = 15.0  # seconds before the rank says what it waits for
 
 
 def job_is_running(node: Node, timeout: float) -> bool:
@@ -65,41 +60,40 @@ class _Arrival:
         everybody = [keys.starting(job, rank) for rank in range(node.world_size)]
         since, before = time.monotonic(), self._heartbeats(job)
         while client.text(keys.JOB) == job:
-            if client.call("check", everybody) and (job or client.claim(keys.OWNER, "-") == "-"):
-                if job and node.rank == 0:
-                    node.say("starts the job again, because all ranks were restarted")
-                return False
+            starting = client.call("check", everybody)
+            starting = starting and bool(job or client.claim(keys.OWNER, "-") == "-")
             waited = time.monotonic() - since
-            members, predecessor = self._heartbeats(job)
-            if members > before[0] and waited >= _OBSERVE:
-                self._require_vacancy(job, predecessor - before[1])
-                return True
-            if not torchrun_restarts() and self._has_ended(job, waited):
-                return True  # the attempt to rejoin reports how the job has ended
+            members, own = (
+                new - old for new, old in zip(self._heartbeats(job), before, strict=True)
+            )
+            action = decide(Observation(waited, starting, members, own, *self._end_of(job)))
+            if action is Action.START and job and node.rank == 0:
+                node.say("starts the job again, because all ranks were restarted")
+            if action is Action.OCCUPIED:
+                raise self._error(
+                    "is already running as another process; give each node its own --node-rank, "
+                    "and each job its own --master-port"
+                )
+            if action is Action.JOIN:
+                self._require_same_command(job)
+            if action is not Action.WAIT:
+                return action is not Action.START
             self._pause(everybody)
         return None
 
-    def _has_ended(self, job: str, waited: float) -> bool:
-        client, node = self._client, self._node
-        if not client.text(keys.ended(job)):
-            return False
-        # The first node keeps its store only briefly after the end, so a restarted rank must not
-        # wait for a new start of the job that a finished node rules out.
+    def _end_of(self, job: str) -> tuple[bool, bool]:
+        client, nodes = self._client, range(self._node.count)
+        if torchrun_restarts() or not client.text(keys.ended(job)):
+            return False, False
         restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-        finished = restarted and any(client.text(keys.done(one)) for one in range(node.count))
-        return finished or waited > _AFTER_END
+        return True, restarted and any(client.text(keys.done(one)) for one in nodes)
 
     def _heartbeats(self, job: str) -> list[int]:
         counters = keys.alive(job), keys.alive(job, self._node.rank)
         return [self._client.call("add", key, 0) if job else 0 for key in counters]
 
-    def _require_vacancy(self, job: str, heartbeats: int) -> None:
+    def _require_same_command(self, job: str) -> None:
         node = self._node
-        if heartbeats > 1:
-            raise self._error(
-                "is already running as another process; give each node its own --node-rank, and "
-                "each job its own --master-port"
-            )
         # "none" is torchrun's default, which does not tell jobs apart.
         identified = node.run_id != "none" or _environment.switch("PAPILIO_REJOIN")
         earlier = self._client.text(keys.command(job, node.rank))

@@ -8,6 +8,7 @@ import threading
 from typing import Any
 
 from papilio import _environment
+from papilio._group.group import Group
 from papilio._store import arrival, keys
 from papilio._store.agents import Agents
 from papilio._store.client import Client, Unreachable
@@ -25,30 +26,30 @@ _keeper: "_Keeper | None" = None
 class _Keeper(threading.Thread):
     """Runs as long as the default group exists."""
 
-    def __init__(self, node: Node, backend: Any) -> None:
+    def __init__(self, node: Node, group: Group) -> None:
         super().__init__(name="papilio-keeper", daemon=True)
         self.node = node
         self.link = Link(Client(*node.store))
-        self.attached: list[Any] = []  # backends
-        self._backend = backend
-        self._linked: bool = backend._linked
-        self._job: str = backend._membership()["place"]
+        self.attached: list[Group] = []
+        self._group = group
+        self._linked: bool = group.has_links
+        self._job: str = group.view().place
         self._mirror = Mirror(node)
         self._agents: Agents | None = None
         self._ending = threading.Event()
-        if not backend._alone:
+        if not group.is_alone:
             self.link.set(keys.command(self._job, node.rank), node.command)
             self.link.set(keys.JOB, self._job)
 
     def _is_member(self) -> bool:
-        return any(not (b._alone or b._left_behind) for b in self.attached or [self._backend])
+        return any(group.is_member for group in self.attached or [self._group])
 
     def admits(self) -> bool:
         """Without attach(), ranks that torchrun starts wait until all have been restarted."""
-        return bool(self.attached or self.node.launch) and not self._backend._is_shut_down
+        return bool(self.attached or self.node.launch) and not self._group.is_shut_down
 
     def _pause(self) -> bool:
-        return not self._ending.wait(_PERIOD) and not self._backend._is_shut_down
+        return not self._ending.wait(_PERIOD) and not self._group.is_shut_down
 
     def run(self) -> None:
         while True:
@@ -66,12 +67,12 @@ class _Keeper(threading.Thread):
             self._agents = Agents(node, client)
         if not self.admits():
             return
-        view, lower = self._backend._membership(), set(range(node.ranks.start, node.rank))
+        view, lower = self._group.view(), set(range(node.ranks.start, node.rank))
         if self._is_member():
             client.post("add", keys.alive(self._job), 1)
-            lower -= set(view["absent"])
+            lower -= set(view.absent)
         if node.index > 0 and len(lower) < _MIRRORS:
-            self._mirror.refresh(client, set(view["absent"]))
+            self._mirror.refresh(client, set(view.absent))
         elif self._mirror.complete:
             self._mirror = Mirror(node)  # the copy would become outdated
 
@@ -129,19 +130,19 @@ def before_default_group(node: Node, timeout: float) -> None:
         os.environ["PAPILIO_REJOIN"] = str(int(running))
 
 
-def on_group(backend: Any, node: Node | None) -> None:
+def on_group(group: Group, node: Node | None) -> None:
     """``node`` is given for the default group of a job on several nodes."""
     global _keeper
     if node is not None:
-        _keeper = _Keeper(node, backend)
+        _keeper = _Keeper(node, group)
         _keeper.start()
     elif _keeper is not None:
         _keeper.link.client.post("add", keys.CHANGES, 1)
 
 
-def on_attach(backend: Any) -> None:
+def on_attach(group: Group) -> None:
     if _keeper is not None:
-        _keeper.attached.append(backend)
+        _keeper.attached.append(group)
 
 
 def admits() -> bool:

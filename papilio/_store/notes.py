@@ -8,6 +8,7 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio._group import signed
+from papilio._group.group import Group
 from papilio._store import keeper
 from papilio._store.client import Client
 from papilio._store.link import Link
@@ -17,11 +18,11 @@ from papilio._store.node import address_of
 class Notes:
     """Signed entries below the group's place. A thread reads and writes them; no call fails."""
 
-    def __init__(self, backend: Any) -> None:
+    def __init__(self, group: Group) -> None:
         self.found: dict[str, Any] = {}  # the results of look_up()
-        self._backend = backend
-        self._place = backend._membership()["place"]
-        store = keeper.shared(backend._store)
+        self._group = group
+        self._place = group.view().place
+        store = keeper.shared(group.store)
         self._address = address_of(store)
         self.private = isinstance(store, dist.HashStore)  # no other process can read it
         self._store = None if self._address or self.private else store
@@ -70,8 +71,8 @@ class Notes:
     def _carry_out(self, store: Any, key: str, value: Any) -> None:
         name = f"{self._place}/{key}"
         if value is not None:
-            signed.write(self._backend, store, name, value)
+            signed.write(self._group, store, name, value)
             store.check([name])  # waits for the write
         else:
             with contextlib.suppress(signed.Forged):
-                self.found[key] = signed.read(self._backend, store, name)
+                self.found[key] = signed.read(self._group, store, name)

@@ -5,10 +5,10 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from papilio._group import exchange, roles
+from papilio._group import roles
 from papilio._ledger.ledger import Audit, Ledger
 from papilio._membership.membership import Membership
-from papilio._state.parts import Record
+from papilio._state.records import Record
 from papilio._state.replica import Replica
 
 WINDOW = 50  # steps
@@ -23,11 +23,11 @@ class _Window(Record):
 
 class Accounts:
     def __init__(self, membership: Membership, replica: Replica, path: Any) -> None:
-        self.ledger = Ledger(membership.backend, path)
+        self.ledger = Ledger(membership.group, path)
         self.audits: list[Audit] = []  # this rank's, in the open window
         self.convicted: dict[str, str] = {}  # the reasons, by the members' ids
         self._membership = membership
-        self._backend = membership.backend
+        self._group = membership.group
         self._position = replica.position
         self._window = replica.runtime["window"] = _Window()
         if not membership.was_member:  # a convicted rank then exits instead of waiting in vain
@@ -35,8 +35,8 @@ class Accounts:
 
     def begin(self) -> None:
         """A collective. A validator's ledger may be newer than the checkpoint."""
-        known = exchange.gather_bytes(self._backend, json.dumps(self.ledger.convicted()).encode())
-        for text in roles.trusted(self._backend, known).values():
+        known = self._group.gather_bytes(json.dumps(self.ledger.convicted()).encode())
+        for text in known.validators.values():
             self.convicted |= json.loads(text)
         self.on_view()
 
@@ -66,11 +66,11 @@ class Accounts:
             return False
         audits, self.audits = self.audits, []
         self._window.load_state_dict(_Window().state_dict())
-        ids = {roles.identity(self._backend, r).id: why for r, why in window.convicted.items()}
+        ids = {roles.identity(self._group, r).id: why for r, why in window.convicted.items()}
         self.ledger.close_window(self._position.step, window.samples, audits, window.convicted)
         self.convicted = self.convicted | self.ledger.convicted() | ids
         self._enforce()
         if window.convicted:
             self._position.saved_step = -1  # makes a checkpoint due
-            self._membership.gather()  # so that the convicted ranks are dealt no more data
+            self._membership.assemble()  # so that the convicted ranks are dealt no more data
         return True

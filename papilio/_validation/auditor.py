@@ -12,11 +12,11 @@ from typing import Any
 import torch
 
 from papilio._errors import Diverged
-from papilio._group import exchange, roles
+from papilio._group.table import Table
 from papilio._ledger.ledger import Audit
 from papilio._membership.membership import Membership
 from papilio._replication.check import Check
-from papilio._replication.data import Task
+from papilio._replication.turns import Task
 from papilio._validation import buckets, distance
 from papilio._validation.accounts import Accounts
 from papilio._validation.replay import Replay
@@ -42,11 +42,11 @@ class Auditor:
         self.rules = AuditRules()
         self.replay = Replay(ddp, function)
         self._membership = membership
-        self._backend = membership.backend
+        self._group = membership.group
         self._check = check
         self._accounts = accounts
-        self._hook = buckets.hook_of(ddp, self._backend)
-        self._codec = self._backend._settings.as_dict()["codec"]
+        self._hook = buckets.hook_of(ddp, self._group)
+        self._codec = self._group.option("codec")
         self._candidates: list[int] = []
         self._target: int | None = None
         self._scale = 1.0
@@ -63,7 +63,7 @@ class Auditor:
         self._target = None if rank in miners else self.rules.target(rank, self._candidates, secret)
         self._scale = scale
         self._hook.terms = buckets.Terms(
-            scales=[float(r in workers) for r in range(self._backend.size())],
+            scales=[float(r in workers) for r in range(self._group.size)],
             miners=list(miners),
             peak=self._check.judge.peak * scale,
             retained=[] if self._target is None else [self._target],
@@ -72,13 +72,13 @@ class Auditor:
     def release(self) -> None:
         self._hook.terms, self._hook.buckets = None, []
 
-    def on_step(self, draws: Mapping[int, float], tasks: Tasks, step: int) -> bool:
+    def on_step(self, draws: Table[float], tasks: Tasks, step: int) -> bool:
         """A collective if the members' random ``draws`` say so. Returns whether it was one."""
-        rules, trusted = self.rules, roles.trusted(self._backend, draws)
+        rules, trusted = self.rules, draws.validators
         rules.count += 1
         if sum(trusted.values()) % 1 >= rules.rate(self._candidates):
             return False
-        own = self._audit(tasks, draws.keys())
+        own = self._audit(tasks, draws.everyone)
         findings = self._share(own)
         controls = self._share(self._control(tasks)) if rules.needs_controls(findings) else {}
         if not self._membership.joined:
@@ -108,9 +108,8 @@ class Auditor:
         return True
 
     def _share(self, own: Finding) -> Findings:
-        table = roles.trusted(self._backend, exchange.gather(self._backend, own))
-        ranks = range(self._backend.size())
-        return {r: Finding(int(rank), error) for r, (rank, error) in table.items() if rank in ranks}
+        findings, ranks = self._group.gather(own).validators, range(self._group.size)
+        return {auditor: one for auditor, one in findings.items() if one.rank in ranks}
 
     def _recompute(self, tasks: list[Task]) -> list[torch.Tensor]:
         gradients = self.replay.gradients(tasks, self._scale)
@@ -143,7 +142,7 @@ class Auditor:
         """A collective. Each validator recomputes the gradient of the next one, or else its own."""
         own = [one.sketch.cpu() for one in self._hook.buckets if one.sketch is not None]
         row = sum(own, torch.zeros(distance.SKETCH, device="cpu")).tolist()
-        table = roles.trusted(self._backend, exchange.gather(self._backend, row))
+        table = self._group.gather(row).validators
         workers = [rank for rank in table if rank in tasks]
         if not own or not workers:
             return _NOTHING

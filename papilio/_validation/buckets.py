@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from papilio import _native
+from papilio._group.group import Group
 from papilio._validation import distance
 
 CEILING = 4.0  # times the largest norm so far, for chunks whose median is zero
@@ -48,10 +49,10 @@ class Bucket:
 
 
 class Hook:
-    def __init__(self, backend: Any) -> None:
+    def __init__(self, group: Group) -> None:
         self.terms: Terms | None = None  # without them, it averages as DDP does
         self.buckets: list[Bucket] = []  # that were averaged under these terms
-        self._backend = backend
+        self._group = group
 
     def __call__(self, _: None, bucket: Any) -> torch.futures.Future:
         flat, terms, clipping = bucket.buffer(), self.terms, None
@@ -61,15 +62,15 @@ class Hook:
             peak = terms.peak or distance.norm([flat])
             ceiling = CEILING * peak if peak < math.inf else 0
             clipping = _native.load().Clipping(terms.scales, terms.miners, ceiling, terms.retained)
-            sketch = None if self._backend.rank() in terms.miners else distance.sketch(flat)
+            sketch = None if self._group.rank in terms.miners else distance.sketch(flat)
             self.buckets.append(Bucket(bucket.parameters(), clipping, sketch))
-        work = self._backend._average(flat, "raw", clipping)
+        work = self._group.start_average(flat, "raw", clipping)
         return work.get_future().then(lambda done: done.value()[0])
 
 
-def hook_of(ddp: Any, backend: Any) -> Hook:
+def hook_of(ddp: Any, group: Group) -> Hook:
     if ddp not in _hooks:
-        hook = Hook(backend)
+        hook = Hook(group)
         try:  # register_comm_hook() would store it in the module, which then could not be copied
             dist._register_comm_hook(ddp.reducer, None, hook)
         except RuntimeError as error:

@@ -2,12 +2,11 @@
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
 import torch
 
 from papilio import _native
-from papilio._group import roles
+from papilio._group.group import Group
 from papilio._ledger.ledger import Audit
 from papilio._validation import auditor, buckets, distance
 
@@ -17,12 +16,12 @@ _DEVIATIONS = 4.0  # of the cosine of a random direction
 class Directions:
     """Belongs to one round. ``scales`` has the expected size of each update that counts."""
 
-    def __init__(self, backend: Any, scales: Mapping[int, float], peak: float) -> None:
-        miners = roles.miners(backend)
-        candidates = sorted((scales.keys() & miners or scales.keys()) - {backend.rank()})
+    def __init__(self, group: Group, scales: Mapping[int, float], peak: float) -> None:
+        miners = group.miners()
+        candidates = sorted((scales.keys() & miners or scales.keys()) - {group.rank})
         self._target = auditor.secret.choice(candidates) if candidates else -1
         retained = sorted(scales.keys() - miners | {self._target}) if candidates else []
-        by_rank = [scales.get(rank, 0) for rank in range(backend.size())]
+        by_rank = [scales.get(rank, 0) for rank in range(group.size)]
         ceiling = buckets.CEILING * peak
         self.clipping = _native.load().Clipping(by_rank, list(miners), ceiling, retained)
 

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from papilio._replication.data import Task
+from papilio._replication.turns import Task
 from papilio._state import rng
 
 _MASK_ELEMENTS = 1 << 21  # GPU models may agree on a mask that is too small to occupy all threads

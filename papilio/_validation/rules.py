@@ -5,7 +5,7 @@ import random
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from papilio._state.parts import Record
+from papilio._state.records import Record
 
 TOLERANCE = 0.1  # the relative error above which an audit fails
 CONTROL_TOLERANCE = TOLERANCE / 2

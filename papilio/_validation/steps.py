@@ -4,24 +4,36 @@ import dataclasses
 import functools
 import sys
 from collections.abc import Collection, Mapping
-from typing import NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 
-from papilio._api import _backend
-from papilio._group import roles
-from papilio._job.settings import Settings
+from papilio._group.group import Group
+from papilio._group.table import Table
 from papilio._membership.membership import Membership
 from papilio._replication.check import Check, why_replicas_may_differ
-from papilio._replication.data import Task
-from papilio._replication.sync import prevailing
+from papilio._replication.donors import prevailing
+from papilio._replication.turns import Task, workers
 from papilio._runtime._status import EXIT_REFUSED
 from papilio._state import companions, rng
-from papilio._state.parts import Record
+from papilio._state.records import Record
 from papilio._state.replica import Replica
 from papilio._validation import auditor
 from papilio._validation.accounts import Accounts
 from papilio._validation.replay import dropout_fingerprint, require_signature
+
+
+class Terms(NamedTuple):
+    """The arguments of ``attach()`` that concern audits and accounts."""
+
+    audit: Any
+    samples: int
+    check: bool | None
+
+
+class _Start(NamedTuple):
+    seed: int
+    masks: int
 
 
 @dataclasses.dataclass
@@ -30,10 +42,10 @@ class _Seed(Record):
     masks: int = 0  # the most common dropout fingerprint of the first validators
 
 
-def _obstacle(membership: Membership, replica: Replica, settings: Settings) -> str | None:
+def _obstacle(membership: Membership, replica: Replica, settings: Terms) -> str | None:
     if len(replica.wrappers) != 1 or replica.mesh is not None:
         return "the model is not in exactly one DistributedDataParallel"
-    if _backend(replica.wrappers[0].process_group)._number != membership.backend._number:
+    if Group.of(replica.wrappers[0].process_group) != membership.group:
         return "DDP uses another group than attach()"
     if any(parameter.is_complex() for parameter in replica.parameters()):
         return "the model has complex parameters"
@@ -47,7 +59,7 @@ class Steps:
         replica: Replica,
         check: Check,
         accounts: Accounts,
-        settings: Settings,
+        settings: Terms,
     ) -> None:
         self._membership = membership
         self._replica = replica
@@ -71,10 +83,9 @@ class Steps:
 
     def begin(self) -> None:
         """A collective of the job's first members."""
-        table = self._membership.gather([torch.initial_seed() % 2**52, self._masks])
-        table = roles.trusted(self._membership.backend, table)
-        self._seed.value = int(next(iter(table.values()))[0])
-        self._seed.masks = int(prevailing({rank: row[1] for rank, row in table.items()}, ()))
+        rows = self._membership.gather(_Start(torch.initial_seed() % 2**52, self._masks)).validators
+        self._seed.value = next(iter(rows.values())).seed
+        self._seed.masks = prevailing({rank: one.masks for rank, one in rows.items()}, ())
 
     def begin_loop(self, kind: str, outer: list[str]) -> None:
         if "steps" in outer:
@@ -90,7 +101,7 @@ class Steps:
         """An iteration of ``job.steps()`` begins."""
         step, members = self._replica.position.step, self._membership.members
         tasks = {}
-        for rank in [rank for rank in members if rank not in excluded] or members:
+        for rank in workers(members, excluded):
             seed = rng.derive(self._seed.value, rank, step)
             tasks[rank] = Task(self._settings.samples, seed, functools.partial(tuple, (rank, step)))
         self.assign(tasks)
@@ -102,7 +113,7 @@ class Steps:
             return
         if self._auditor.rules.accusers.get(rank) and self._masks != self._seed.masks:
             self._leave_unconvicted()
-        self._miners = roles.miners(self._membership.backend)
+        self._miners = self._membership.group.miners()
         if rank not in self._miners and (not self._tasks or self._auditor.has_averaged):
             self._auditor.replay.begin_step()
         if rank in tasks:
@@ -138,13 +149,13 @@ class Steps:
     def draw(self) -> float:
         return auditor.secret.random()
 
-    def on_gradients(self, draws: Mapping[int, float], uncounted: Collection[int]) -> bool:
+    def on_gradients(self, draws: Table[float], uncounted: Collection[int]) -> bool:
         """Takes the members' ``draw()``. Returns True if it has paused for an audit."""
         if not self._tasks:  # an earlier optimizer has used these gradients
             return False
         banned = self._membership.banned
         tasks = {rank: some for rank, some in self._tasks.items() if rank not in banned}
-        counted = [rank for rank in tasks if rank in draws and rank not in uncounted]
+        counted = [rank for rank in tasks if rank in draws.everyone and rank not in uncounted]
         self._accounts.count({rank: sum(one.samples for one in tasks[rank]) for rank in counted})
         step = self._replica.position.step
         return bool(self._auditor and self._auditor.on_step(draws, tasks, step))

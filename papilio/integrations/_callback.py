@@ -1,9 +1,11 @@
 """What the callbacks of all frameworks have in common."""
 
-from typing import Any
+from typing import Any, cast
 
-from papilio._api import _backend
-from papilio._job import attachment
+from papilio._elastic.interface import attach
+from papilio._elastic.loops import SyncLoops
+from papilio._group.group import Group
+from papilio._job.attachment import Attachment
 from papilio._state import fsdp
 
 _trainings = 0  # of this process; a restarted rank can only join the training that it is in
@@ -12,7 +14,7 @@ _trainings = 0  # of this process; a restarted rank can only join the training t
 class AttachingCallback:
     """``others`` and ``options`` go to ``papilio.attach()``; ``job`` is its result."""
 
-    job: attachment.Attachment
+    job: Attachment
 
     def __init__(self, *others: Any, **options: Any) -> None:
         if refused := options.keys() & {"checkpoint", "save_every", "keep", "hook", "group"}:
@@ -35,16 +37,17 @@ class AttachingCallback:
             )
         _trainings += 1
         self._place = f"training run {_trainings} of the script"
-        if previous := attachment._attached.get(_backend()._number):
+        if previous := Group.of().find(Attachment):
             previous.close()
-        self.job = attachment.attach(model, optimizers, *schedulers, *self._others, **self._options)
-        self.job._loop.external = True
+        self.job = attach(model, optimizers, *schedulers, *self._others, **self._options)
+        self._loops = cast(SyncLoops, self.job._loops)
+        self._loops.external = True
         self.job._job.replica.runtime["framework"] = progress
         if self.job.joined:
             self.job.step = step
 
     def _has_moved(self) -> bool:
-        return self.job._loop.before_batch(self._place)
+        return self._loops.before_batch(self._place)
 
     def _finish(self) -> None:
-        self.job._job.finish(self._place)
+        self._loops.finish_external(self._place)

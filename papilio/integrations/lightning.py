@@ -8,8 +8,7 @@ from typing import Any
 import torch.distributed as dist
 
 import papilio
-from papilio._api import _backend
-from papilio._group import exchange
+from papilio._group.group import Group
 from papilio.integrations._callback import AttachingCallback
 
 try:
@@ -70,7 +69,7 @@ def _among_members(base: Any) -> type:
 
         def broadcast(self, obj: Any, src: int = 0) -> Any:
             if self.attached:  # before that, a restarted rank replays its predecessor's results
-                members = exchange.gather(_backend())
+                members = Group.of().gather().everyone
                 src = src if src in members else min(members)
             return super().broadcast(obj, src)
 
@@ -88,20 +87,18 @@ def _among_members(base: Any) -> type:
 
 
 def _leads() -> bool:
-    return exchange.is_member(_backend()) and papilio.leader() == dist.get_rank()
+    return Group.of().is_member and papilio.leader() == dist.get_rank()
 
 
 class PapilioCallback(AttachingCallback, Callback):
     """Attaches the training, and moves a returning rank to the others' epoch and batch."""
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        strategy, backend = trainer.strategy, _backend()
+        strategy, group = trainer.strategy, Group.of()
         if not hasattr(strategy, "sharing"):
             strategy.__class__ = _among_members(type(strategy))
         # In fit(), a rank that returns needs a share of the same length as the others'.
-        strategy.sharing = list(
-            range(backend.size()) if stage == "fit" else exchange.gather(backend)
-        )
+        strategy.sharing = list(range(group.size) if stage == "fit" else group.gather().everyone)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]

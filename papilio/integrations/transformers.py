@@ -11,8 +11,7 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, Iterab
 from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainingArguments
 
 import papilio
-from papilio._api import _backend
-from papilio._group import exchange
+from papilio._group.group import Group
 from papilio._state import companions
 from papilio.integrations._callback import AttachingCallback
 
@@ -53,10 +52,10 @@ class _Progress:
 
 def _evaluate_all(trainer: Any, evaluate: Callable, loader: Any, *args: Any, **kwargs: Any) -> Any:
     """The Trainer splits the data among all ranks. Without one, each member evaluates all of it."""
-    backend = _backend()
-    if len(exchange.gather(backend)) == backend.size():
+    group = Group.of()
+    if len(group.gather().everyone) == group.size:
         output = evaluate(loader, *args, **kwargs)
-        if len(exchange.gather(backend)) == backend.size():
+        if len(group.gather().everyone) == group.size:
             return output
     dataset = loader.dataset
     whole = DataLoaderShard(
@@ -72,7 +71,7 @@ def _evaluate_all(trainer: Any, evaluate: Callable, loader: Any, *args: Any, **k
 
 def _save_as_leader(save: Callable, *args: Any, **kwargs: Any) -> None:
     """The Trainer saves only on rank 0, so the lowest member takes that role while it is absent."""
-    if not exchange.is_member(_backend()):
+    if not Group.of().is_member:
         return
     with contextlib.ExitStack() as stack:
         if papilio.leader() == dist.get_rank() != 0:

@@ -4,7 +4,7 @@ import torch
 import torch.distributed as dist
 
 import papilio
-from papilio._api import _backend
+from papilio._group.group import Group
 
 dist.init_process_group("papilio")
 rank, size = dist.get_rank(), dist.get_world_size()
@@ -38,7 +38,7 @@ for _ in range(2):
     # The plan changes while an all-reduce is under way.
     result = rows[rank].clone()
     work = dist.all_reduce(result, async_op=True)
-    _backend()._measure_links()
+    Group.of().measure_links()
     work.wait()
     assert torch.equal(result, rows.sum(0))
 print("shares:", [peer.share for peer in papilio.peers()])

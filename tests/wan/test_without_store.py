@@ -75,8 +75,8 @@ def ready(rank):
 
 CLAIMS = """
 from papilio._links import link_discovery
-contacts = link_discovery.of(papilio._api._backend()).contacts
-head = {"known": contacts.view["view"], "asks": True, "attached": True, "page": 0}
+contacts = papilio._Group.of().find(link_discovery.LinkDiscovery).contacts
+head = {"known": contacts.view.number, "asks": True, "attached": True, "page": 0}
 head |= {"kind": "own", "version": [99, 1], "size": 1, "at": 0, "view": None}
 result = []
 for topic, slot in zip(["beat", "hold", "held", "offer", "hold", "status"], [5, 1, 1, 5, 7, 7]):

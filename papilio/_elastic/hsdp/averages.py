@@ -6,22 +6,30 @@ update, and discard the step unless all of them are equal.
 """
 
 import zlib
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from papilio._api import _backend
-from papilio._group import bans, exchange
+from papilio._group import bans
+from papilio._group.group import Group
+from papilio._group.table import Table
 from papilio._membership.membership import Membership
 
 _IDLE, _UNIFORM, _MIXED, _EVICTED = range(4)  # a rank's all-reduces since the previous update
+
+
+class Contributors(NamedTuple):
+    """What a rank adds to the gather before an update."""
+
+    state: int
+    ranks: list[float]  # a bit mask
 
 
 class Averages:
     """Owns this rank's replicate group, whose members and bans follow the job's."""
 
     def __init__(self, membership: Membership, mesh: Any, busy_limit: float) -> None:
-        self.backend = _backend(mesh.get_group(0))
+        self.group = Group.of(mesh.get_group(0))
         self._membership = membership
         self._ranks = dist.get_process_group_ranks(mesh.get_group(0))
         self._busy_limit = busy_limit
@@ -29,21 +37,23 @@ class Averages:
         self._banned: set[int] = set()  # ranks of the replicate group
         self._identity = 0
         self._seen = self._newest_round()
-        self.backend._train_alone(replicas=True)
-        self.backend._set_busy_limit(busy_limit)
+        self.group.train_alone(replicas=True)
+        self.group.set_busy_limit(busy_limit)
 
     def _newest_round(self) -> int:
-        return max((report["seq"] for report in self.backend._reports(1)), default=0)
+        return max((report.seq for report in self.group.reports(1)), default=0)
 
     def _contributors(self) -> set[tuple[int, ...]]:
         seen = self._seen
         count = self._newest_round() - seen
         # Rounds can finish out of order, so the last report need not be the newest round's.
-        while len(reports := self.backend._reports(count + 1)) > count and reports[0]["seq"] > seen:
+        while len(reports := self.group.reports(count + 1)) > count and reports[0].seq > seen:
             count = 2 * count + 1
-        reports = [report for report in reports if report["seq"] > seen]
-        self._seen = max((report["seq"] for report in reports), default=seen)
-        found = {chunk[3] for one in reports if one["op"] == "allreduce" for chunk in one["chunks"]}
+        reports = [report for report in reports if report.seq > seen]
+        self._seen = max((report.seq for report in reports), default=seen)
+        found = {
+            chunk.contributors for one in reports if one.op == "allreduce" for chunk in one.chunks
+        }
         if len(reports) < self._seen - seen:
             # The history has lost the first rounds. Contributors only drop out within a step, so
             # those rounds were complete if the later ones are.
@@ -51,51 +61,41 @@ class Averages:
             found.add(tuple(i for i in present if i not in self._banned))
         return found
 
-    def row(self) -> list[float]:
-        """What this rank adds to the gather before an update."""
+    def row(self) -> Contributors:
         found = self._contributors()
-        state = _EVICTED if self.backend._left_behind else min(len(found), _MIXED)
+        state = _EVICTED if self.group.is_evicted else min(len(found), _MIXED)
         ranks = self._membership.layout.expand(self._ranks[i] for one in found for i in one)
-        return [state, *bans.to_words(ranks, self._membership.backend.size())]
+        return Contributors(state, bans.to_words(ranks, self._membership.group.size))
 
-    def decide(self, table: exchange.Table, step: int) -> bool:
+    def decide(self, rows: Table[Contributors], step: int) -> bool:
         """A collective on the members' rows. Returns True if the step must be discarded."""
-        membership = self._membership
+        membership, table = self._membership, rows.everyone
         first = next(iter(table.values()))
         # A lost replica's last gradients may stem from a reduce-scatter that did not complete.
         allowed = table.keys() - membership.layout.expand(membership.banned) or table.keys()
         valid = (
             all(row == first for row in table.values())
-            and first[0] in (_IDLE, _UNIFORM)
-            and bans.from_words([first[1:]]) <= allowed
+            and first.state in (_IDLE, _UNIFORM)
+            and bans.from_words([first.ranks]) <= allowed
         )
         if not valid:
             membership.say(f"step {step} is discarded, because the replicas changed during it")
-        if list(table) != self._members or any(row[0] == _EVICTED for row in table.values()):
+        if list(table) != self._members or any(row.state == _EVICTED for row in table.values()):
             self.install(list(table))
         return not valid
 
     def install(self, members: list[int], new_view: bool = False) -> None:
         """A collective that rebuilds the group, which undoes evictions that only it has decided."""
-        view, ranks = self._membership.backend._membership(), self._ranks
-        if self.backend._left_behind:
-            self.backend._withdraw()
+        view, ranks = self._membership.group.view(), self._ranks
+        if self.group.is_evicted:
+            self.group.withdraw()
         previous = 0 if new_view else self._identity
-        name = f"{self.backend._group_name} {ranks} {previous}"
-        self._identity = zlib.crc32(name.encode(), view["id"])
-        self.backend._install(
-            {
-                **view,
-                "id": self._identity,
-                "step": 1,  # lets the group evict a rank that freezes right now
-                "records": [view["records"][rank] for rank in ranks],
-                "absent": [i for i, rank in enumerate(ranks) if rank not in members],
-                "fresh": [],
-                "returned": [i for i, rank in enumerate(ranks) if rank in view["returned"]],
-                "place": self.backend._membership()["place"],
-            }
-        )
-        self.backend._set_busy_limit(self._busy_limit)
+        name = f"{self.group.name} {ranks} {previous}"
+        self._identity = zlib.crc32(name.encode(), view.id)
+        # After a step, the group can evict a rank that freezes right now.
+        view = view.replace(step=1, fresh=())
+        self.group.install(view.subview(ranks, members, self._identity, self.group.view().place))
+        self.group.set_busy_limit(self._busy_limit)
         self._members, self._banned, self._seen = members, set(), self._newest_round()
 
     def exclude(self, ranks: set[int]) -> None:
@@ -105,7 +105,7 @@ class Averages:
             ranks = set()
         banned = {i for i, rank in enumerate(self._ranks) if rank in ranks}
         for rank in banned - self._banned:
-            self.backend._ban(rank, "a rank of its replica is banned", None)
+            self.group.ban(rank, "a rank of its replica is banned", None)
         for rank in self._banned - banned:
-            self.backend._unban(rank)
+            self.group.unban(rank)
         self._banned = banned

@@ -8,10 +8,10 @@ import contextlib
 import os
 import sys
 import threading
-from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from papilio._discovery.discovery import Discovery
+from papilio._discovery.discovery import connect
+from papilio._group.group import Group
 from papilio._membership.membership import Membership
 
 LOOK = 0.25  # seconds between looks
@@ -35,22 +35,20 @@ def exit_now(message: str) -> NoReturn:
 
 
 class Guard(threading.Thread):
-    def __init__(
-        self, membership: Membership, replicate: Any, connect: Callable[[], Discovery]
-    ) -> None:
-        """``replicate`` is the backend of this rank's replicate group."""
+    def __init__(self, membership: Membership, replicate: Group) -> None:
+        """``replicate`` is this rank's replicate group."""
         super().__init__(name="papilio-replica", daemon=True)
         self.armed = membership.was_member
         self._membership = membership
         self._replica = membership.layout.replica_of[membership.rank]
         self._replicate = replicate
-        self._discovery = connect()
-        self._patience = membership.backend._settings.as_dict()["patience"]
+        self._discovery = connect(membership.group)
+        self._patience = membership.group.option("patience")
         self._looks = 0  # in a row that found the replica broken
         self._ended = threading.Event()
 
     def run(self) -> None:
-        while not self._ended.wait(LOOK) and not self._membership.backend._is_shut_down:
+        while not self._ended.wait(LOOK) and not self._membership.group.is_shut_down:
             with contextlib.suppress(RuntimeError):  # the group is changing its members
                 self._look()
         del self._discovery  # closes the connection
@@ -71,10 +69,10 @@ class Guard(threading.Thread):
 
     def _states(self) -> dict[int, str]:
         return {
-            peer["rank"]: "silent"
-            if peer["state"] in _PRESENT and peer["last_seen"] > self._patience + _PING
-            else peer["state"]
-            for peer in self._membership.backend._peers()
+            peer.rank: "silent"
+            if peer.state in _PRESENT and peer.last_seen > self._patience + _PING
+            else peer.state
+            for peer in self._membership.group.peers()
         }
 
     def _look(self) -> None:
@@ -93,9 +91,9 @@ class Guard(threading.Thread):
     def _release_others(self, silent: int) -> None:
         """The others can then end their backward pass and evict the silent rank. This process
         stays until they have, because they may need its vote for a majority."""
-        if not self._replicate._is_shut_down:
+        if not self._replicate.is_shut_down:
             self._say(f"rank {silent} does not respond")
-            self._replicate.shutdown()
+            self._replicate.shut_down()
 
     def _has_failed(self, rank: int) -> bool:
         """A rank leaves the group both after an exception and at the end of its script."""

@@ -9,16 +9,15 @@ import functools
 import threading
 import time
 import zlib
-from typing import Any
 
 import torch.distributed as dist
 
 from papilio import _native, _torch_compat
-from papilio._api import _backend
 from papilio._discovery.discovery import Discovery, connect, own_connection
 from papilio._elastic.hsdp import guard
 from papilio._errors import DeadlineExceeded, QuorumLost
-from papilio._group import exchange, signed
+from papilio._group import signed
+from papilio._group.group import Group
 from papilio._membership import membership
 
 _REPORT = 10.0  # seconds between log lines
@@ -26,11 +25,11 @@ _meetings: dict[tuple, "_Meeting"] = {}
 
 
 class _Meeting:
-    def __init__(self, world: Any, ranks: list[int], wait: float) -> None:
+    def __init__(self, world: Group, ranks: list[int], wait: float) -> None:
         """Blocks until all ranks have registered in the same attempt."""
-        self._world, self._ranks, self._rank = world, ranks, world.rank()
-        self._store = own_connection(world._store)
-        self._place = f"{world._membership()['place']}/replica/{'-'.join(map(str, ranks))}"
+        self._world, self._ranks, self._rank = world, ranks, world.rank
+        self._store = own_connection(world.store)
+        self._place = f"{world.view().place}/replica/{'-'.join(map(str, ranks))}"
         self._attempt = 0
         self.records = self._await_all(wait)
         self.identity = zlib.crc32(repr(self.records).encode())
@@ -46,12 +45,12 @@ class _Meeting:
         began = reported = time.monotonic()
         while True:
             records = self._registered(self._attempt)
-            taken = records.get(rank, world._record) != world._record
+            taken = records.get(rank, world.record) != world.record
             if taken or self._registered(self._attempt + 1):
                 self._attempt += 1
             elif rank not in records:
                 key = f"{self._place}/{self._attempt}/{rank}"
-                signed.write(world, self._store, key, world._record)
+                signed.write(world, self._store, key, world.record)
             elif missing := [other for other in self._ranks if other not in records]:
                 self._require_job(discovery)
                 what = f"rank {rank} has waited {time.monotonic() - began:.0f} s for the restart"
@@ -61,7 +60,7 @@ class _Meeting:
                     )
                 if time.monotonic() - reported > _REPORT:
                     reported = time.monotonic()
-                    exchange.say(world, f"{what} of ranks {missing} of its replica")
+                    world.say(f"{what} of ranks {missing} of its replica")
                 time.sleep(5 * membership.POLL)
             else:
                 return records
@@ -78,7 +77,7 @@ class _Meeting:
 
     def _watch(self) -> None:
         """Until it has joined, this rank may be blocked by a process that has died again."""
-        while self._world._generation == 0 and not self._world._is_shut_down:
+        while self._world.generation == 0 and not self._world.is_shut_down:
             with contextlib.suppress(RuntimeError):
                 if newer := list(self._registered(self._attempt + 1)):
                     why = f"rank {newer[0]} was restarted again"
@@ -87,39 +86,29 @@ class _Meeting:
         del self._store, self._world
 
 
-def _meet(world: Any, ranks: list[int], wait: float) -> _Meeting:
-    key = (world._number, *sorted(ranks))
+def _meet(world: Group, ranks: list[int], wait: float) -> _Meeting:
+    key = (world, *sorted(ranks))
     if key not in _meetings:
         _meetings[key] = _Meeting(world, sorted(ranks), wait)
     return _meetings[key]
 
 
-def rebuild(world: Any, replica: list[int], groups: list, wait: float) -> None:
+def rebuild(world: Group, replica: list[int], groups: list, wait: float) -> None:
     """Connects these Papilio groups, in which a restarted rank is alone, within its replica."""
     meeting = _meet(world, replica, wait)
-    for group in groups:
-        backend, ranks = _backend(group), dist.get_process_group_ranks(group)
-        if backend._alone:
-            backend._end_first_results()
-            backend._install(
-                {
-                    **backend._membership(),
-                    "id": zlib.crc32(f"{group.group_name} {ranks}".encode(), meeting.identity),
-                    "view": 1,
-                    "records": [meeting.records[rank] for rank in ranks],
-                    "absent": [],
-                }
-            )
+    for one in groups:
+        group, ranks = Group.of(one), dist.get_process_group_ranks(one)
+        if group.is_alone:
+            group.end_first_results()
+            identity = zlib.crc32(f"{one.group_name} {ranks}".encode(), meeting.identity)
+            records = tuple(meeting.records[rank] for rank in ranks)
+            group.install(group.view().replace(id=identity, number=1, records=records, absent=()))
 
 
 def _store_for(store: dist.Store, backend: str, ranks: list[int], description: str) -> dist.Store:
     if "papilio" in backend or not description.startswith("mesh_") or dist.get_rank() not in ranks:
         return store
-    try:
-        world = _backend()
-    except ValueError:
-        return store
-    if not world._alone or len(ranks) == world.size():
+    if not (world := Group.if_papilio()) or not world.is_alone or len(ranks) == world.size:
         return store
     meeting = _meet(world, ranks, dist.constants.default_pg_timeout.total_seconds())
     return dist.PrefixStore(f"papilio-restart-{meeting.identity}", store)

@@ -166,7 +166,7 @@ def test_a_slow_gpu_counts_as_busy_although_its_host_only_waits():
 from scripts import *
 model, optimizer = usual(device="cuda")
 job = papilio.attach(model, optimizer)
-stragglers = job._job.stragglers
+stragglers = job._training.stragglers
 for step in range(4):
     loss = loss_at(model, step)
     stragglers.restart_clock()

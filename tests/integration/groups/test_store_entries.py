@@ -56,7 +56,7 @@ def test_an_entry_under_another_key_is_refused(ranks):
 
 
 def test_a_changed_list_of_members_is_refused(ranks):
-    records = ranks.run("result = papilio._api._backend()._record", ranks=[0, 1])
+    records = ranks.run("result = papilio._Group.of().record", ranks=[0, 1])
     change(ranks, "/all", records[1].encode(), records[0].encode())
     answer = ranks.start_again(2, "1")
     assert not answer["ok"] and "entry in the store was changed" in answer["text"], answer

@@ -18,7 +18,7 @@ rank, (model, optimizer) = dist.get_rank(), audited()
 audit_every_step()
 job = papilio.attach(model, optimizer, audit=work)
 if rank == 2:
-    inner, honest = job._job, job._job.check.row
+    inner, honest = job._training, job._training.check.row
     inner.check.row = lambda *_: Row(*[math.nan] * 4) if job.step == 2 else honest(1.0, None)
     inner.validation.draw = lambda: math.nan
 

@@ -9,20 +9,19 @@ import torch.distributed as dist
 
 import papilio
 from papilio import _native
-from papilio._api import _backend
-from papilio._group import exchange, roles
-from papilio._membership import live
+from papilio._group import roles
+from papilio._group.group import Group
 
 dist.init_process_group("papilio")
-rank, backend, native = dist.get_rank(), _backend(), _native.load()
-assert roles.miners(backend) == {2, 3}
+rank, group, native = dist.get_rank(), Group.of(), _native.load()
+assert group.miners() == {2, 3}
 
-signatures = exchange.gather_bytes(backend, roles.sign(backend, b"test"))
+signatures = group.gather_bytes(roles.sign(group, b"test")).everyone
 if rank == 0:
-    ben = roles.identity(backend, 3)
+    ben = roles.identity(group, 3)
     assert (ben.id, ben.name) == ("invitation 3", "ben")
     assert native.verify(ben.key, b"test", signatures[3])
-assert exchange.gather_bytes(backend, bytes(rank), limit=2) == {0: b"", 2: bytes(2), 3: b""}
+assert group.gather_bytes(bytes(rank), limit=2).everyone == {0: b"", 2: bytes(2), 3: b""}
 
 
 def values(of):
@@ -40,9 +39,9 @@ for root in (0, 3):
     assert rank != root or all(torch.equal(pieces[r], values(r)) for r in (0, 2, 3))
 
 dist.barrier()
-while rank != 3 and not backend._is_awaited():  # all must notice that a miner has begun
+while rank != 3 and not group.is_awaited():  # all must notice that a miner has begun
     threading.Event().wait(0.01)
-assert list(exchange.gather(backend)) == [0, 2, 3]
+assert list(group.gather().everyone) == [0, 2, 3]
 
 saved = pathlib.Path(sys.argv[1], f"saved{rank}")
 if rank != 0:
@@ -69,7 +68,7 @@ for step in job.steps(6):
 print("weights", [round(weight, 6) for weight in layer.weight[0].tolist()], flush=True)
 
 if rank != 3:
-    live.memberships[backend._number].bar(["invitation 3"])
+    job._job.membership.bar(["invitation 3"])
 for _ in job.steps(10**6):
     threading.Event().wait(0.05)
     train()

@@ -26,14 +26,14 @@ BOASTFUL = """
 import math, sys
 sys.path.append({support!r})
 from diloco_scripts import *
-from papilio._diloco import averaging, rounds
+from papilio._diloco import meeting_rules, round_rules
 dist.init_process_group("papilio")
 rank, (model, optimizer) = dist.get_rank(), tally(1000)
 job = papilio.DiLoCo(model, optimizer, audit=True)
-def lie(row=(), *others, gather=job._job.membership.gather, **more):
-    if isinstance(row, averaging._Entry):
+def lie(row, *others, gather=job._job.membership.gather, **more):
+    if isinstance(row, round_rules.Entry):
         row = row._replace(step=1e300, samples=math.inf, weight=1e9, units=math.nan, norm=1)
-    elif isinstance(row, rounds._Status):
+    elif isinstance(row, meeting_rules.Status):
         row = row._replace(used=math.nan, kept=-math.inf)
     return gather(row, *others, **more)
 if rank == 1:

@@ -7,8 +7,8 @@ import threading
 import pytest
 import torch
 
+from papilio._group.view import View
 from papilio._links import mail
-from papilio._links.contacts import checked_view
 from papilio._state import pieces
 from papilio._state.snapshot import Received, Snapshot
 
@@ -80,9 +80,9 @@ def test_only_the_called_process_can_reply(ends):
 def test_a_malformed_view_is_refused(damage):
     view = {"id": 1, "view": 2, "step": 3, "records": ["a", ""], "place": "p"}
     view |= {"absent": [1], "fresh": [], "returned": []}
-    assert checked_view(view, "p") == view
+    assert View.parse(view, "p").as_dict() == view
     with pytest.raises(ValueError):
-        checked_view(view | damage, "p")
+        View.parse(view | damage, "p")
 
 
 @pytest.mark.parametrize("step", [1, 37, 10_000])

@@ -8,14 +8,14 @@ from scripts import await_line, results_of
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 
 CLIPPED = """
-from papilio._api import _backend
+from papilio._group.group import Group
 from papilio._validation.buckets import take_chunks
 sent = [torch.linspace(1, 2, 200_000) * factor for factor in (1, 2, -1e6, float("nan"))]
 result = []
 for codec, limit in (("raw", 1e-6), ("int8", 0.04)):
     for scales, mean in (([1, 1, 1, 1], (1 + 2 - 4) / 3), ([1, 2, 0, 0], (1 + 2) / 4)):
         clipping, tensor = papilio._C.Clipping(scales, [], 1e30, [2]), sent[rank].clone()
-        _backend()._average(tensor, codec, clipping).wait()
+        Group.of().start_average(tensor, codec, clipping).wait()
         assert (tensor - mean * sent[0]).abs().max() < limit
         chunks = take_chunks(clipping, torch.float32)
         for _, start, values in chunks:

@@ -15,7 +15,7 @@ from papilio._ledger.tally import Account
 OPEN = """
 from papilio._ledger import agreement, ledger
 agreement._BATCH = 1
-papilio.test_ledger = ledger.Ledger(papilio._api._backend(None), f"%s")
+papilio.test_ledger = ledger.Ledger(papilio._Group.of(), f"%s")
 papilio.test_ledger.on_view()
 result = papilio.test_ledger.convicted()
 """

@@ -29,7 +29,7 @@ class Done:
 
 
 class Donors:
-    """Stands for the backend of the receiver: ranks that answer from one state, up to a number of
+    """Stands for the group of the receiver: ranks that answer from one state, up to a number of
     pieces each, and are dead from then on."""
 
     def __init__(self, tree, gives: dict, last=None):
@@ -43,7 +43,7 @@ class Donors:
         self.given: dict = dict.fromkeys(gives, 0)
         self.asked: dict = {}  # donor -> answers it owes, oldest first
 
-    def _send_state(self, request, donor, _channel):
+    def send_state(self, request, donor, _channel):
         kind, start, stop = request.tolist()
         if kind == _transfer._SKELETON:
             skeleton = self.skeleton
@@ -58,7 +58,7 @@ class Donors:
             raise PeerFailed(f"rank {donor} is gone")
         return Done()
 
-    def _recv_state(self, tensor, donor, _channel):
+    def receive_state(self, tensor, donor, _channel):
         answer = self.asked[donor].pop(0)
         if answer.dtype == torch.uint8 and answer is not self.skeleton:
             if self.gives[donor] <= 0:

@@ -1,0 +1,186 @@
+"""The loops of a DiLoCo job. The members begin and end each one together, with equal weights."""
+
+import contextlib
+import functools
+import pathlib
+from collections.abc import Iterator
+from typing import Any
+
+from papilio._diloco.dealer import ShareDealer
+from papilio._diloco.meeting_rules import Outcome, Waits
+from papilio._diloco.member import Member
+from papilio._diloco.rounds import AHEAD
+from papilio._diloco.training import DiLoCoTraining
+from papilio._replication.order import Order
+
+
+class DiLoCoLoops:
+    def __init__(self, training: DiLoCoTraining, member: Member, samples: int) -> None:
+        self._training = training
+        self._job = training.job
+        self._loop = training.loop
+        self._membership = training.membership
+        self._replica = training.replica
+        self._member = member
+        self._samples = samples  # per step
+        self._dealt = 0  # samples, in the step under way
+        self._dealer: ShareDealer | None = None
+        self._finished = False  # since the last step
+        training.before_update = self._begin_own_loop
+
+    def set_step(self, step: int) -> None:
+        if not self._replica.settled:
+            raise RuntimeError("papilio: with DiLoCo, set job.step before the loop, on all ranks")
+        position = self._job.position
+        self._replica.step = position.step = position.saved_step = step
+
+    # Between the settled state and training.
+
+    def _begin_own_loop(self) -> None:
+        if self._replica.settled and self._membership.joined and not self._loop.running:
+            self._loop.place = ""
+            self._training.equalize()
+            self._start()
+
+    def _begin_loop(self) -> None:
+        self._loop.attempted = False
+        self._training.equalize()
+        self._membership.assemble()  # waits for ranks that still evaluate or save
+        self._loop.in_place = self._job.boundary(self._loop.place)
+        if self._loop.saver.due:
+            self._loop.saver.save_or_log()
+        self._start()
+
+    def _start(self) -> None:
+        self._finished = False
+        if self._loop.in_place:
+            if self._dealer:
+                ahead = AHEAD * self._training.rule.every * len(self._membership.members)
+                self._dealer.begin(self._member.handoff, ahead)
+            self._member.start(self._loop.place)
+
+    def rejoin(self) -> None:
+        """Does nothing while the rounds' thread runs, which notices an eviction by itself."""
+        if self._replica.settled and not self._membership.joined:
+            if not self._membership.was_member:
+                self._replica.clear_damage()
+            self._loop.in_place = self._job.boundary(self._loop.place)
+            self._start()
+
+    def _handle(self, outcome: Outcome) -> None:
+        if outcome == Outcome.OUTSIDE:
+            if self._membership.joined:  # evicted at a boundary, which the backend has not seen
+                self._membership.on_evicted(self._job.local_steps)
+            self.rejoin()
+
+    def _end_step(self) -> None:
+        self._training.on_local_step()
+        self._handle(self._member.after_step())
+
+    def _settle(self, stops: bool = False) -> None:
+        while not self._replica.settled:
+            self._member.handoff.stops |= stops
+            self._handle(self._member.wait(Waits.FOR_END))
+
+    def _finish(self, loop: str) -> None:
+        self._loop.finish(loop)
+        self._finished = self._loop.in_place = True
+
+    def finish(self) -> None:
+        if self._loop.running not in ([], ["epochs"]):
+            raise RuntimeError(f"papilio: leave job.{self._loop.running[-1]}() before job.finish()")
+        if self._loop.running:
+            self._settle()
+        elif not self._finished:
+            self._training.prepare(before_step=True)
+            if not self._loop.place:  # other members may have made steps
+                self._begin_own_loop()
+            self._settle(stops=True)
+            self._finish(self._loop.place or "the script's own loop")
+
+    def save(self) -> pathlib.Path | None:
+        if self._replica.settled or self._job.settings.checkpoint is None:
+            return self._loop.save()
+        self._member.handoff.saves = True
+        return None
+
+    # The loops.
+
+    def on_step(self) -> None:
+        self._loop.require_batches()
+        if not self._replica.settled:
+            self._member.count(self._dealt if self._dealer else self._samples)
+        if not self._loop.running:
+            # The script steps its scheduler later, so the schedule is still that of the old step.
+            if not self._replica.settled:
+                self._end_step()
+            elif self._loop.in_place:
+                self.rejoin()
+        if self._loop.running != ["steps"]:
+            self._replica.step += 1
+
+    @contextlib.contextmanager
+    def _run(self, kind: str) -> Iterator[None]:
+        if kind == "batches" and self._loop.running == ["steps"]:
+            raise RuntimeError(
+                "papilio: with DiLoCo, job.batches() cannot run inside job.steps(). Put it inside "
+                "job.epochs(), or draw random batches"
+            )
+        if not self._loop.running or self._loop.running == ["epochs"]:
+            self._settle()  # the previous loop may have ended with `break`
+        with self._loop.run(kind):
+            if len(self._loop.running) == 1:
+                self._training.prepare(before_step=True)
+                self._training.update_hooks()
+            yield
+
+    def steps(self, total: int) -> Iterator[int]:
+        replica = self._replica
+        with self._run("steps"):
+            self._loop.place = f"job.steps({total})"
+            self._begin_loop()
+            while replica.step < total and self._loop.in_place:
+                yield replica.step
+                replica.step += 1
+                if self._loop.attempted and replica.step < total:
+                    if self._member.host.any(self._member.handoff.stops):
+                        break
+                    self._end_step()
+            self._settle(stops=True)
+            if replica.step < total and not self._job.position.place.endswith(self._loop.place):
+                self._loop.refuse()
+            self._finish(self._loop.place)
+
+    def epochs(self, total: int) -> Iterator[int]:
+        name = f"job.epochs({total})"
+        with self._run("epochs"):
+            for epoch in self._loop.epochs(total, name):
+                yield epoch
+                self._settle()
+            self._finish(name)
+
+    def batches(self, loader: Any, accumulate: int) -> Iterator[Any]:
+        with self._run("batches"):
+            outermost = len(self._loop.running) == 1
+            yield from self._loop.batches(loader, functools.partial(self._deal, accumulate))
+            if outermost:
+                self._finish(self._loop.place)
+
+    def _deal(self, accumulate: int, order: Order) -> Iterator[Any]:
+        self._training.gradients.watch(self._replica.weights.parameters)
+        self._dealer = dealer = ShareDealer(order, self._job, self._replica.shares, accumulate)
+        try:
+            self._begin_loop()
+            while not self._replica.settled:
+                taken = self._member.host.any(dealer.take())
+                if not taken and (outcome := self._member.wait(Waits.FOR_DATA, dealer.take)):
+                    self._handle(outcome)
+                    continue
+                for batch, samples in dealer.batches():
+                    self._dealt += samples
+                    yield from self._loop.lend(batch, samples > 0, dealer.put_back)
+                if self._loop.attempted:
+                    self._dealt = 0
+                    self._end_step()
+        finally:
+            self._dealer, self._dealt = None, 0

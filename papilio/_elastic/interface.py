@@ -1,0 +1,98 @@
+"""The public interface of synchronous training."""
+
+import functools
+import os
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from papilio._elastic.hsdp.replicas import ReplicaMembership
+from papilio._elastic.loops import SyncLoops
+from papilio._elastic.training import SyncTraining
+from papilio._group.group import Group
+from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
+from papilio._job.job import Job, open_membership
+from papilio._job.settings import Settings
+from papilio._membership.membership import Membership
+from papilio._state import fsdp
+from papilio._state.replica import Replica
+
+
+def attach(
+    model: Any,
+    optimizer: Any,
+    *others: Any,
+    group: Any = None,
+    hook: bool = True,
+    wait: float = 1800.0,
+    local: Sequence = (),
+    checkpoint: str | os.PathLike | None = None,
+    save_every: int | None = None,
+    keep: int = 2,
+    check: bool | None = None,
+    norm_limit: float | None = 1000.0,
+    busy_timeout: float = 600.0,
+    audit: Callable[..., Any] | None = None,
+    samples: int = 1,
+    ledger: str | os.PathLike | None = None,
+) -> Attachment:
+    """Lets ranks of this training leave and return, and keeps their replicas equal.
+
+    Call it on every rank once the model and the optimizer exist, and loop with ``job.steps()``, or
+    with ``job.epochs()`` and ``job.batches()``. A restarted rank runs two steps alone, which do not
+    count, and then takes over the others' state and position.
+
+    Args:
+        model: the module: plain, wrapped in DDP, or sharded with ``fully_shard()`` on a 2-D mesh
+            (replicate, shard).
+        optimizer: an optimizer, or a list of them; the last one's step ends a training step.
+        others: generators, and objects with ``state_dict()`` and ``load_state_dict()``.
+        group: the process group (None: the default one).
+        hook: False if you call ``step_boundary()`` yourself, once per step on every rank.
+        wait: seconds that a restarted rank waits to be let in.
+        local: like ``others``, but each rank keeps its own state of these.
+        checkpoint: a folder for checkpoints. The job resumes from the newest one there.
+        save_every: the number of steps between checkpoints in a job-driven loop.
+        keep: the number of checkpoints to keep.
+        check: whether to compare weights, hyperparameters and gradient norms at each step. By
+            default, DDP models, sharded models and job-driven loops are checked.
+        norm_limit: a rank is excluded if its gradient norm exceeds the largest one so far by this
+            factor. With None, the check only warns.
+        busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
+        audit: a function that returns any member's loss: ``audit(model, batch)`` in
+            ``job.batches()``, and ``audit(model, rank, step)`` in ``job.steps()``. With it,
+            gradients are clipped and audited, and members that fail the audits are banned.
+        samples: each member's samples per iteration of ``job.steps()``, for the scores.
+        ledger: a file for the signed record of each member's work.
+
+    Raises ValueError for any other sharding and for a group that is attached already, and
+    CheckpointError if the newest checkpoint cannot be loaded.
+    """
+    if not (audit is None or callable(audit)):
+        raise TypeError(f"papilio: audit={audit!r} must be a function that returns the loss")
+    settings = Settings(
+        wait,
+        local,
+        check,
+        norm_limit,
+        busy_timeout,
+        checkpoint,
+        save_every,
+        keep,
+        audit,
+        samples,
+        ledger,
+    )
+    optimizers = checked_optimizers(model, optimizer)
+    require_attachable(group)
+    handle, settings = Group.of(group), settings.checked()
+    mesh = fsdp.mesh_of(model, optimizers, group)
+    if handle.is_alone:
+        fsdp.clear_uninitialized(model)
+    replica = Replica(model, optimizers, others, settings.local, handle.say, mesh)
+    kind: Any = Membership if mesh is None else functools.partial(ReplicaMembership, mesh=mesh)
+    membership = open_membership(replica, group, settings, kind)
+    training = SyncTraining(Job(membership, replica, settings))
+    fsdp.on_unshard(model, training.gradients.watch_gathered)
+    attachment = Attachment(training, SyncLoops(training))
+    attachment._begin(hook)
+    return attachment

@@ -1,0 +1,165 @@
+"""The loops of a synchronous training, with a boundary after each optimizer step."""
+
+import contextlib
+import functools
+import pathlib
+from collections.abc import Iterator
+from typing import Any
+
+from papilio._elastic.dealer import Dealer
+from papilio._elastic.training import SyncTraining
+from papilio._job.job import WARM_UP_STEP
+from papilio._membership.membership import end
+from papilio._replication.order import Order
+
+
+class SyncLoops:
+    def __init__(self, training: SyncTraining) -> None:
+        self.external = False  # a framework's callback calls the boundaries
+        self._training = training
+        self._job = training.job
+        self._loop = training.loop
+        self._position = training.job.position
+        self._membership = training.job.membership
+        self._next_step: int | None = None  # in job.steps()
+        self._untrained: tuple[int, int] | None = None  # the data position of the step under way
+
+    def set_step(self, step: int) -> None:
+        self._position.step = self._position.saved_step = step
+        if self._next_step is not None:
+            self._next_step = step
+
+    def on_step(self) -> None:
+        """The last optimizer has stepped."""
+        loop, membership, position = self._loop, self._membership, self._position
+        loop.attempted = True
+        loop.require_batches()
+        if membership.was_member:
+            position.step = position.step + 1 if self._next_step is None else self._next_step
+        if loop.running or self.external:
+            return
+        if self._job.settings.save_every and not loop.place:
+            raise ValueError(
+                "papilio: save_every needs a loop over job.steps() or job.batches(); in another "
+                "loop, call job.save() on all ranks at the end of an iteration"
+            )
+        if not self._training.end_step(""):
+            loop.refuse()
+        if membership.has_outlived_job():
+            end(membership.group, f"the others have finished the job before step {position.step}")
+
+    def before_batch(self, place: str) -> bool:
+        """A framework's loop is about to fetch a batch. Returns True if this rank has rejoined, or
+        has found that the loop is over; the framework must then move to the job's position."""
+        self._loop.place, joins = place, self._job.joins
+        if not self._loop.attempted:
+            return False
+        if not self._training.end_step(place) and not self._position.place.endswith(place):
+            self._loop.refuse()
+        return self._job.joins != joins
+
+    def finish_external(self, place: str) -> None:
+        self._loop.finish(place)
+
+    def rejoin(self) -> None:
+        if self._loop.running or self.external:
+            self._membership.withdraw()  # it joins at the end of the iteration
+        elif not self._job.join(""):
+            self._loop.refuse()
+
+    def save(self) -> pathlib.Path | None:
+        return self._loop.save(self._untrained)
+
+    @contextlib.contextmanager
+    def _run(self, kind: str) -> Iterator[None]:
+        training, outer = self._training, list(self._loop.running)
+        with self._loop.run(kind):
+            try:
+                if not outer:
+                    training.prepare(before_step=True)
+                    training.update_hooks()
+                    training.stragglers.follow(self._job.replica.wrappers)
+                if training.validation:
+                    training.validation.begin_loop(kind, outer)
+                yield
+            finally:
+                if not outer:
+                    self._next_step = None
+                    training.stragglers.follow(None)
+
+    def _assemble(self) -> None:
+        """Waits for ranks that still evaluate or save, so that they delay no training step."""
+        loop = self._loop
+        self._membership.assemble()
+        if loop.attempted:  # the previous loop has ended with `break`
+            self._end_iteration()
+        elif loop.between_steps:
+            loop.in_place = self._training.boundary(loop.place)
+            loop.save_if_due()  # a rank may join here while the others end an iteration
+        self._training.stragglers.restart_clock()
+
+    def _begin_iteration(self) -> None:
+        if not self._job.replica.wrappers:  # DDP's forward pass marks the beginning otherwise
+            self._training.stragglers.begin_step()
+
+    def _end_iteration(self) -> None:
+        loop = self._loop
+        loop.between_steps = loop.attempted
+        if loop.between_steps:
+            self._untrained = None
+            loop.saver.amend()
+            loop.in_place = self._training.end_step(loop.place)
+            loop.save_if_due()
+
+    def steps(self, total: int) -> Iterator[int]:
+        loop, position, membership = self._loop, self._position, self._membership
+        with self._run("steps"):
+            loop.place = f"job.steps({total})"
+            self._assemble()
+            while position.step < total or (total and not membership.was_member):
+                if not loop.in_place:
+                    loop.refuse()
+                self._next_step = position.step + 1
+                self._begin_iteration()
+                if self._training.validation:
+                    self._training.validation.assign_step(self._training.excluded)
+                yield position.step
+                warms_up = loop.attempted and not membership.was_member
+                position.step = WARM_UP_STEP if warms_up else self._next_step
+                self._end_iteration()
+            loop.finish(loop.place)
+
+    def epochs(self, total: int) -> Iterator[int]:
+        name = f"job.epochs({total})"
+        with self._run("epochs"):
+            yield from self._loop.epochs(total, name)
+            self._loop.finish(name)
+
+    def batches(self, loader: Any, accumulate: int) -> Iterator[Any]:
+        loop, deal = self._loop, functools.partial(self._deal, accumulate)
+        with self._run("batches"):
+            outermost = len(loop.running) == 1
+            yield from loop.batches(loader, deal, repeatable=bool(self._training.validation))
+            if outermost:
+                loop.finish(loop.place)
+
+    def _deal(self, accumulate: int, order: Order) -> Iterator[Any]:
+        training, loop, position = self._training, self._loop, self._position
+        dealer = Dealer(order, self._membership, position, bool(training.validation))
+        if drives := loop.running[0] != "steps":
+            self._assemble()
+        while loop.in_place:
+            before = (position.cursor, position.rounds)
+            if not (dealt := dealer.next(training.excluded, accumulate)):
+                break
+            self._untrained = self._untrained or before
+            self._begin_iteration()
+            if training.validation:
+                training.validation.assign(dealer.tasks)
+            yield from loop.lend(*dealt, functools.partial(self._return_to, *before))
+            if drives:
+                self._end_iteration()
+        self._untrained = None
+
+    def _return_to(self, cursor: int, rounds: int) -> None:
+        self._position.cursor, self._position.rounds = cursor, rounds

@@ -1,0 +1,199 @@
+"""What happens around each optimizer step of a synchronous training."""
+
+from typing import Any, NamedTuple
+
+from papilio._elastic.hsdp.averages import Contributors
+from papilio._elastic.hsdp.replicas import ReplicaMembership
+from papilio._elastic.stragglers import Stragglers
+from papilio._group.table import Table
+from papilio._job.job import Job
+from papilio._job.loop import Loop
+from papilio._job.step_hooks import StepHooks
+from papilio._replication.check import Check, why_replicas_may_differ
+from papilio._replication.gradients import Gradients
+from papilio._replication.judge import Row
+from papilio._state import companions
+from papilio._validation.steps import Steps, Terms
+
+
+class _StepRow(NamedTuple):
+    """What each member reports before an update. None stands for a feature that is off."""
+
+    busy: float  # seconds
+    contributors: Contributors | None
+    check: Row | None
+    draw: float  # decides whether the step is audited
+
+
+class SyncTraining:
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self._membership = membership = job.membership
+        self._replica = replica = job.replica
+        self._hsdp = membership if isinstance(membership, ReplicaMembership) else None
+        self.gradients = Gradients(self._on_backward)
+        self.loop = Loop(job, self.gradients, self._equalize)
+        self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
+        self.check = Check(membership, replica, job.settings.norm_limit)
+        self.validation: Steps | None = None
+        self._updates = 0  # calls of the last optimizer that have begun
+        self._skips = False
+        job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
+        # The ranks of a sharded replica must ask together, which downloads would prevent.
+        if not self._hsdp:
+            job.allow_prefetch(lambda: self._updates)
+        self._hooks = StepHooks(replica.optimizers, self._before_update)
+
+    def begin(self) -> None:
+        job, settings = self.job, self.job.settings
+        job.open_accounts()
+        if job.accounts:
+            terms = Terms(settings.audit, settings.samples, settings.check)
+            self.validation = Steps(job.membership, job.replica, self.check, job.accounts, terms)
+        self.update_hooks()
+        job.begin()
+        if self.validation and job.membership.was_member:
+            self.validation.begin()
+
+    def close(self, well: bool) -> None:
+        if self.validation:
+            self.validation.end_step()
+        self._hooks.close()
+        self.gradients.close()
+        self.job.close(well)
+
+    def prepare(self, before_step: bool = False) -> None:
+        if not self.job.prepared:
+            self.job.prepare(before_step)
+            self.update_hooks()
+
+    def update_hooks(self) -> None:
+        replica, checks, driven = self._replica, self.job.settings.check, self.loop.driven
+        if checks is None:
+            checks = bool(replica.wrappers or self._hsdp) or driven
+            if checks and (why := why_replicas_may_differ(replica)):
+                replica.say_once(f"the continuous check is off, because {why}")
+                checks = False
+        self.gradients.measures = checks
+        if checks or driven or self._hsdp:
+            self.gradients.watch(replica.parameters())
+            self._hooks.add_scalers(companions.scalers_in(replica.things.values()))
+
+    @property
+    def excluded(self) -> set[int]:
+        """The ranks whose gradients do not count."""
+        membership = self._membership
+        return membership.layout.expand({*self.check.judge.excluded, *membership.banned})
+
+    # Within a step.
+
+    def _on_backward(self) -> None:
+        self.loop.work += 1
+        if self.validation and self.loop.driven:
+            self.validation.on_backward()
+        if self._hsdp:  # prepare() would free the parameters that the backward pass is using
+            self._hsdp.guard.armed = self._membership.joined
+        elif not self.job.group.is_shut_down:
+            self.prepare()
+            self.stragglers.begin_step()
+
+    def _before_update(self, optimizer: Any, scaler: Any) -> bool:
+        """Returns True if the update must be skipped."""
+        membership, loop = self._membership, self.loop
+        if membership.group.is_shut_down:
+            return False
+        self.prepare()
+        if self.validation and not loop.driven:
+            raise RuntimeError(
+                "papilio: `audit` and `ledger` need a loop over job.steps() or job.batches()"
+            )
+        last = optimizer is self._replica.optimizers[-1]
+        loop.attempted |= last
+        loop.work += 1
+        self._updates += last
+        norm = self.gradients.take_norm()
+        if self._replica.in_ddp_join:
+            self._replica.say_once(
+                "the continuous check is off, because ranks in join() skip steps"
+            )
+        elif membership.joined and (self.gradients.measures or loop.driven or self._hsdp):
+            self._skips |= self._compare(norm, scaler, last and loop.driven)
+        if self.validation:
+            self.validation.end_step()
+        skips, self._skips = self._skips, self._skips and not last
+        # The loop body continues on an evicted rank, and must not see an unaveraged update.
+        return skips or (loop.driven and membership.was_member and not membership.joined)
+
+    def _compare(self, norm: Any, scaler: Any, timed: bool) -> bool:
+        membership, stragglers = self._membership, self.stragglers
+        own = _StepRow(
+            stragglers.take_busy_time() if timed else 0,
+            self._hsdp.averages.row() if self._hsdp else None,
+            self.check.row(norm, scaler) if self.gradients.measures else None,
+            self.validation.draw() if self.validation else 0,
+        )
+        table: Table = membership.gather(own, stays=not (timed and stragglers.too_slow))
+        membership.be_patient()
+        if timed and membership.joined:
+            busy = {rank: one.busy for rank, one in table.validators.items()}
+            stragglers.compare(busy | {membership.rank: own.busy})
+            for rank in table.everyone.keys() - {membership.rank, *membership.members}:
+                membership.say(f"rank {rank} is left out for now; the job is faster without it")
+        skips = False
+        if self._hsdp:
+            contributors = table.map(lambda one: one.contributors)
+            skips = self._hsdp.averages.decide(contributors, self.job.position.step)
+        if own.check:
+            skips |= self.check.decide(table.map(lambda one: one.check), scaler)
+        self._apply_exclusions()
+        if self.validation and membership.joined:
+            uncounted = table.everyone.keys() if skips else self.excluded
+            if self.validation.on_gradients(table.map(lambda one: one.draw), uncounted):
+                stragglers.restart_clock()
+        return skips
+
+    def _apply_exclusions(self) -> None:
+        if self._hsdp:
+            self._hsdp.averages.exclude(self.excluded)
+
+    # Between two steps.
+
+    def end_step(self, place: str) -> bool:
+        """Returns what ``Job.boundary()`` returns."""
+        job, replica = self.job, self._replica
+        self.prepare()
+        self.loop.attempted = False
+        job.local_steps += 1
+        if job.local_steps == 1:
+            job.snapshot()  # names optimizer state that cannot travel
+            if replica.undecided:
+                replica.classify(job.membership.gather(replica.fingerprints()).validators.values())
+        job.membership.followers.discover(late=job.warmed_up)
+        if not job.warmed_up and job.local_steps >= self._warm_up_steps():
+            job.end_warm_up()
+        if not self.loop.driven:
+            self.stragglers.count_stalls()
+        job.back_up()
+        return self.boundary(place)
+
+    def _warm_up_steps(self) -> int:
+        """DDP regroups its buckets once, with a collective, so new ranks must do that alone."""
+        return 2 + any(ddp.static_graph for ddp in self._replica.wrappers)
+
+    def boundary(self, place: str) -> bool:
+        return self.job.boundary(place, self._repair)
+
+    def _repair(self) -> None:
+        self.job.states_received += self.check.repair()
+
+    def _on_view(self) -> None:
+        self._apply_exclusions()
+        self.stragglers.too_slow = False
+        self.stragglers.restart_clock()
+
+    def _equalize(self) -> None:
+        """A collective that compares everything, before the state is saved or handed back."""
+        self._membership.be_patient()
+        self._repair()
+        if self.gradients.measures and self._membership.joined:
+            self.job.synchronize()

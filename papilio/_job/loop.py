@@ -1,0 +1,181 @@
+"""Where the script is in the job-driven loops, which all kinds of training track alike.
+
+Members change only between two iterations, so a rank that joins continues at the same line as the
+others. If it finds them in a later epoch or loop, it leaves again, runs there alone, and rejoins.
+"""
+
+import contextlib
+import dataclasses
+import pathlib
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+from papilio._errors import Diverged
+from papilio._job.job import Job
+from papilio._job.saver import Saver
+from papilio._replication.gradients import Gradients
+from papilio._replication.order import Order
+
+
+class Loop:
+    def __init__(self, job: Job, gradients: Gradients, equalize: Callable[[], None]) -> None:
+        """``equalize`` is the training's collective that makes the replicas equal."""
+        self.running: list[str] = []  # the kinds of the loops, outermost first
+        self.place = ""
+        self.in_place = True  # the members are in the same loop and epoch
+        self.between_steps = True
+        self.epoch_dealt = False
+        self.counts = True  # the current batch
+        self.work = 0  # backward passes and optimizer steps of this process
+        self.attempted = False  # an optimizer step, since the last boundary
+        self.saver = Saver(job, equalize)
+        self._job = job
+        self._position = job.position
+        self._membership = job.membership
+        self._gradients = gradients
+        self._equalize = equalize
+        self._order: Order | None = None
+
+    @property
+    def driven(self) -> bool:
+        return bool(self.running)
+
+    def refuse(self) -> NoReturn:
+        raise Diverged(
+            f"papilio: rank {self._membership.rank} is in {self.place or 'its own loop'}, but "
+            f"the others are in {self._position.place or 'their own loop'}; all ranks must run "
+            "the same loops with the same arguments"
+        )
+
+    def require_batches(self) -> None:
+        """Call it after each optimizer step."""
+        if self.running == ["epochs"]:
+            raise RuntimeError(
+                "papilio: inside job.epochs(), train in a loop over job.batches(loader)"
+            )
+
+    @contextlib.contextmanager
+    def run(self, kind: str) -> Iterator[None]:
+        if self.running and (kind != "batches" or kind in self.running):
+            raise RuntimeError(
+                f"papilio: job.{kind}() cannot run inside job.{self.running[-1]}(). Put one "
+                "job.batches() inside job.epochs() or job.steps(), and evaluate with a plain loader"
+            )
+        running, outermost = self.running, not self.running
+        self.in_place |= outermost
+        running.append(kind)
+        try:
+            yield
+        except GeneratorExit:
+            if kind == "epochs" and self.epoch_dealt and self.in_place:
+                self._position.begin_epoch(self._position.epoch + 1)
+            if outermost and self._membership.was_member and not self._membership.joined:
+                self._membership.say(
+                    "this rank has left its loop while it was outside the job, so its model is NOT "
+                    "the job's; stop early only if job.joined is true"
+                )
+            raise
+        finally:
+            running.remove(kind)
+            if outermost:  # an inner generator may stay suspended for ever
+                self.running = []
+                self._count(True)
+            self._membership.be_patient()
+
+    def _count(self, counts: bool) -> None:
+        self.counts = counts
+        self._gradients.zeroes = not counts
+        if not counts:
+            self._gradients.watch(self._job.replica.parameters())
+
+    def lend(self, batch: Any, counts: bool, put_back: Callable[[], None]) -> Iterator[Any]:
+        """Yields the batch, and calls ``put_back`` if the script has only looked at it."""
+        self._count(counts)
+        work = self.work
+        try:
+            yield batch
+        finally:
+            self._count(True)
+            if self.work == work:
+                put_back()
+        if self.work == work:
+            raise RuntimeError(
+                "papilio: job.batches() was asked for a batch before the backward pass of the "
+                "previous one, so samples would be lost. Prefetch with the loader's "
+                "num_workers, and evaluate with a plain loader"
+            )
+
+    def save_if_due(self) -> None:
+        # After an epoch's last batch, the save waits for the end of the epoch's body. A job that
+        # resumed in between would run an epoch without batches.
+        order = self._order if self.running[0] != "steps" else None
+        if self.between_steps and self.saver.due and not (order and order.exhausted()):
+            self.saver.save_or_log()
+
+    def save(self, untrained: tuple[int, int] | None = None) -> pathlib.Path | None:
+        """A job resumes at the beginning of an iteration, so this picks the nearer one.
+
+        ``untrained`` is the data position of the step under way.
+        """
+        position = dataclasses.replace(self._position)
+        ends_epoch = self.running == ["epochs"] and self.epoch_dealt
+        if ends_epoch:
+            position.begin_epoch(position.epoch + 1)
+        elif untrained and not self.attempted:
+            position.cursor, position.rounds = untrained
+        return self.saver.save(
+            position, early=bool(self.running) and (ends_epoch or self.attempted)
+        )
+
+    def finish(self, loop: str) -> None:
+        job = self._job
+        job.finish(loop, self._equalize)
+        if job.settings.checkpoint is not None and job.checkpoints.outdated:
+            job.checkpoints.save(self._position)
+
+    # The bodies of the loops. Call them within run().
+
+    def epochs(self, total: int, loop: str) -> Iterator[int]:
+        position, membership = self._position, self._membership
+        while True:
+            if self._job.group.is_alone:  # skips to the epoch in which it can join
+                position.epoch = max(position.epoch, membership.current_epoch())
+                if not membership.was_member:
+                    position.epoch = min(position.epoch, max(total - 1, 0))
+            if (epoch := position.epoch) >= total:
+                break
+            membership.publish_progress(epoch)
+            self.place = f"epoch {epoch} of {loop}"
+            self.in_place, self.epoch_dealt = True, False
+            self._job.checkpoints.hold_schedule(position.order is not None)
+            yield epoch
+            if self.in_place:
+                position.begin_epoch(epoch + 1)
+                self.saver.amend()
+                self.save_if_due()
+            elif position.epoch < total and not position.place.endswith(loop):
+                self.refuse()
+
+    def batches(
+        self, loader: Any, deal: Callable[[Order], Iterator[Any]], repeatable: bool = False
+    ) -> Iterator[Any]:
+        outer = self.running[0]
+        if outer == "epochs" and self.epoch_dealt:
+            raise RuntimeError(
+                "papilio: job.batches() has dealt this epoch's data already; evaluate with "
+                "a plain loader, and combine training data with ConcatDataset"
+            )
+        if self._order is None or self._order.loader is not loader:
+            self._order = Order(loader, self._membership, self._position, repeatable)
+        if outer == "batches":
+            self.place = "job.batches()"
+        self._job.checkpoints.restore_schedule()
+        with contextlib.closing(self._order):
+            yield from deal(self._order)
+        if outer == "epochs":
+            self.epoch_dealt = True
+            self._membership.publish_progress(self._position.epoch + 1)
+        elif self.in_place:
+            self._position.begin_epoch(self._position.epoch + 1)
+        elif not self._position.place.endswith(self.place):
+            self.refuse()
