@@ -1,11 +1,14 @@
-"""Checks what no compiler checks: purity of the core rooms, include arrows, file sizes, leftovers,
-links and anchors of the docs, and that the README stays short.
+"""Checks what no compiler checks: purity of the core rooms, include arrows, the layers of the
+Python package, file sizes, leftovers, links and anchors of the docs, and that the README stays
+short.
 
     tools/check_layout.py          # one line per finding, exit status 1 when there is any
 
 Works on a plain copy of the tree, without git.
 """
 
+import ast
+import functools
 import itertools
 import pathlib
 import re
@@ -77,6 +80,28 @@ IMPURE_WORDS = re.compile(
     r"\bnow\(\)|::now\b|\bsleep|\bgetenv\b|\brand\(|random_device|unordered_|"
     r"(?:steady|system|high_resolution)_clock|\bmutex\b|\bthread_local\b|std::thread|std::atomic"
 )
+# Each part of the Python package may import only those before it; see docs/architecture.md.
+LAYERS = [
+    "_C", "_keys", "_built", "_environment", "_errors", "_reports", "_palette", "_native",
+    "_options", "_torch_compat", "_group", "_runtime", "_monitoring", "_invitations", "_state",
+    "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
+    "_job", "_elastic.hsdp", "_elastic", "_diloco", "_internet", "_launch", "_api", "__init__",
+    "integrations", "bench", "doctor", "invite", "revoke", "run", "scores", "top", "__main__",
+]  # fmt: skip
+# These modules import only each other and the standard modules below, so they see no clock, thread,
+# group or tensor.
+PURE_MODULES = {f"papilio.{name}" for name in [
+    "_group.layout", "_group.table", "_group.untrusted", "_group.view", "_state.records",
+    "_store.arrival_rules", "_links.requests", "_replication.donors", "_replication.findings",
+    "_replication.judge", "_replication.turns", "_ledger.rules", "_validation.rules",
+    "_diloco.meeting_rules", "_diloco.records", "_diloco.round_rules", "_diloco.shares",
+    "_internet.founding",
+]}  # fmt: skip
+PURE_IMPORTS = {
+    "collections", "dataclasses", "enum", "functools", "itertools", "json", "math", "random",
+    "statistics", "typing", "zlib", "papilio._native",
+}  # fmt: skip
+OWN = ("self", "super()")  # the package's classes have private members with the backend's names
 LEFTOVERS = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.$}])/(?:home|root|work|Users|mnt)/")
 # A page that nobody else has: its reason belongs into the comment.
@@ -181,6 +206,42 @@ def check_purity(lines: list):
             yield number, f"a core room is pure: no '{match[0].strip()}'"
 
 
+def layer_of(module: str) -> str | None:
+    name = module.removeprefix("papilio").removeprefix(".") or "__init__"
+    return max((one for one in LAYERS if f"{name}.".startswith(f"{one}.")), key=len, default=None)
+
+
+@functools.cache
+def private_backend_members() -> set[str]:
+    stub = (ROOT / "papilio/_C.pyi").read_text().partition("class Backend(")[2]
+    return set(re.findall(r"^    (?:def )?(_[a-z_]+)", stub, re.MULTILINE))
+
+
+def imported_by(node: ast.AST) -> list[str]:
+    if isinstance(node, ast.ImportFrom):
+        return [f"{node.module}.{alias.name}" for alias in node.names]
+    return [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
+
+
+def check_package(path: pathlib.PurePath, text: str) -> Iterator[tuple[int, str]]:
+    module = ".".join(path.with_suffix("").parts)
+    if (own := layer_of(module)) is None:
+        yield 1, f"{module} is in none of the layers of tools/check_layout.py"
+        return
+    allowed = tuple(f"{one}." for one in PURE_MODULES | PURE_IMPORTS)
+    for node in ast.walk(ast.parse(text)):
+        for name in imported_by(node):
+            theirs = (layer_of(name) or "__init__") if name.split(".")[0] == "papilio" else own
+            # The loader adds the extension's folder to the package's path.
+            if LAYERS.index(theirs) > LAYERS.index(own) and (own, name) != ("_native", "papilio"):
+                yield node.lineno, f"{own} must not import {theirs}, which is a higher layer"
+            elif module in PURE_MODULES and not f"{name}.".startswith(allowed):
+                yield node.lineno, f"{module} is pure: no {name}"
+        private = isinstance(node, ast.Attribute) and node.attr in private_backend_members()
+        if private and module != "papilio._group.group" and ast.unparse(node.value) not in OWN:
+            yield node.lineno, f"only Group may use the backend's {node.attr}"
+
+
 def check_test(path: str, lines: list, allowed: dict):
     for number, line in enumerate(lines, 1):
         match = TEST_HOLES.search(line)
@@ -207,6 +268,8 @@ def check_file(path: pathlib.PurePath, text: str, allowed: dict):
         yield from check_includes(room, lines)
         if room in PURE_ROOMS:
             yield from check_purity(lines)
+    if path.parts[0] == "papilio" and path.suffix == ".py":
+        yield from check_package(path, text)
     if path.parts[0] == "tests" and not this_tool:
         yield from check_test(path.as_posix(), lines, allowed)
 

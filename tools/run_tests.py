@@ -76,6 +76,7 @@ BESIDE = [
 ]
 # These check durations or are much slower under load, so they run after all other Python tests.
 ALONE = [
+    "tests/simulation/training",
     "tests/integration/commands/test_demo.py",
     "tests/integration/commands/test_bench_faults.py",
     "tests/integration/collectives/test_matrix.py",

@@ -126,7 +126,7 @@ class DiLoCo(Attachment):
             training.close(well=False)
             raise
         super().__init__(training, DiLoCoLoops(training, self._member, samples))
-        self._begin(hook=True)
+        self._start(hook=True)
         history = self._member.averaging.history
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
 

@@ -94,5 +94,5 @@ def attach(
     training = SyncTraining(Job(membership, replica, settings))
     fsdp.on_unshard(model, training.gradients.watch_gathered)
     attachment = Attachment(training, SyncLoops(training))
-    attachment._begin(hook)
+    attachment._start(hook)
     return attachment

@@ -43,7 +43,7 @@ class Attachment:
         self._loops = loops
         self._closed = False
 
-    def _begin(self, hook: bool) -> None:
+    def _start(self, hook: bool) -> None:
         job = self._job
         try:
             self._training.begin()

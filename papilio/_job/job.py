@@ -234,6 +234,8 @@ class Job:
         if self.accounts:
             self.accounts.close_window(last=True)
         while self.boundary(place) and self.warmed_up:
+            if self.accounts:  # for the ranks that have joined since the last line
+                self.accounts.ledger.catch_up()
             late = membership.latecomers() if time.monotonic() < deadline else []
             counts = membership.gather(len(late)).validators
             if membership.joined and not any(counts.values()):

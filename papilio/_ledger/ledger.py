@@ -126,6 +126,12 @@ class Ledger:
         self._save()
         self._publish()
 
+    def catch_up(self) -> None:
+        """A collective that gives the existing lines to members that lack them."""
+        if self._agreement.catch_up():
+            self._save()
+            self._publish()
+
     def close(self) -> None:
         deadline = time.monotonic() + _LAST_SAVE
         while not self._save() and time.monotonic() < deadline:

@@ -39,6 +39,6 @@ class CatchUp:
             if head.digest != best.digest
         }
         wanted = [windows for rank, windows in behind.items() if rank in voters]
-        over = not behind or voters in self._seen or (self._seen and not wanted)
+        over = not behind or voters in self._seen or (bool(self._seen) and not wanted)
         self._seen.append(voters)
         return Choice(source, best, list(behind), None if over else min(wanted or behind.values()))

@@ -71,6 +71,7 @@ class LinkDiscovery:
         self._finished: dict[int, list[int]] = {}
         self._beats: collections.Counter = collections.Counter()
         self._outsiders: dict[int, str] = {}
+        self._left_in: dict[str, int] = {}  # the view in which a validator has said it is outside
         self._requests = Requests()
         self._own_request = OwnRequest(contacts.rank, contacts.record)
         self._attached = False
@@ -159,7 +160,9 @@ class LinkDiscovery:
             contacts.learn(View.parse(head["view"], contacts.place))
         if head["finished"] is not None:
             self._finished[head["rank"]] = ranks_in(head["finished"], contacts.size)
-        if head["progress"] and head["known"] == contacts.view.number and not contacts.inside:
+        if head["progress"] is None:
+            self._left_in[sender] = number(head["known"])
+        elif head["known"] == contacts.view.number and not contacts.inside:
             epoch, finishing = head["progress"]
             self._progress = (number(epoch), bool(finishing))
 
@@ -209,6 +212,14 @@ class LinkDiscovery:
     def deserted(self) -> bool:
         """Whether all known validators have certainly ended."""
         return all(link["state"] == "ended" for link in self.contacts.validators().values())
+
+    def has_only_outsiders(self) -> bool:
+        """Whether each validator of the newest view has ended or waits for admission itself."""
+        current, links = self.contacts.view.number, self.contacts.validators().values()
+        return all(
+            link["state"] == "ended" or self._left_in.get(link["record"]) == current
+            for link in links
+        )
 
     def ask(self) -> None:
         self._own_request.make(self.contacts.view)

@@ -239,7 +239,10 @@ class Membership:
             finished = self.discovery.finished()
             if self.links and not reachable[1]:  # finished() may have found a newer view
                 reachable = meet_members(self.group, self.discovery)
-            over = _native.load().job_is_over(finished, not reachable[1])
+            deserted = not reachable[1] or bool(
+                finished and self.links and self.links.has_only_outsiders()
+            )
+            over = _native.load().job_is_over(finished, deserted)
             _, finishing = self.discovery.progress()
             match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
                 case "enter" if view is not None:

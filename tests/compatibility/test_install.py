@@ -1,14 +1,16 @@
 """What a build does with other versions of torch and nvcc. The installs: `make packages`."""
 
 import os
+import re
 import sys
 import warnings
 
+import check_layout
 import pytest
 import torch
 from test_packaging import FIND, output
 
-from papilio import _built
+from papilio import _built, _native
 from papilio._runtime import _kernels
 
 # Stands in for CMake, and fails wherever the kernels are asked for.
@@ -99,3 +101,8 @@ def test_a_gpu_without_code_is_named_at_the_start(monkeypatch):
             _kernels.check({"gpu_direct": "off"})
             with pytest.warns(UserWarning, match=rf"GPU 1 \(sm_{gpu[0]}0\).*through host memory"):
                 _kernels.check({"gpu_direct": "auto"})
+
+
+def test_the_stub_declares_exactly_the_private_members_of_the_backend():
+    members = {name for name in vars(_native.load().Backend) if re.fullmatch("_[a-z_]*[a-z]", name)}
+    assert members == check_layout.private_backend_members()

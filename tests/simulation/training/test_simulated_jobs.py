@@ -1,0 +1,37 @@
+"""The training layer under deaths, freezes and lying miners, in virtual time."""
+
+import collections
+
+import pytest
+from cluster import SOAK, Cluster
+from paths import TESTS
+
+JOBS = 40_000 if SOAK else 2000
+# The fakes replace parts of the package, so they get processes of their own.
+IMPORT = f"import sys; sys.path.insert(0, {str(TESTS / 'simulation/training')!r})\n"
+
+
+@pytest.mark.timeout(3600 if SOAK else 300)
+def test_survivors_decide_alike_count_each_sample_once_and_end():
+    source = f"""
+import simulated_job
+with simulated_job.fakes():
+    result = simulated_job.simulate(range(rank, {JOBS}, n))
+"""
+    with Cluster(2, init=False) as ranks:
+        results = ranks.run(IMPORT + source, timeout=3600)
+    assert [failure for failure, _ in results] == [None, None]
+    counts = sum((collections.Counter(some) for _, some in results), collections.Counter())
+    assert counts["jobs"] == JOBS
+    for event in ("deaths", "evictions", "lies", "joins", "rounds", "lines of ledgers"):
+        assert counts[event] > JOBS / 2, event
+
+
+def test_the_simulation_notices_each_disabled_rule():
+    source = """
+import mutants
+result = [[rule, mutants.first_failure(rule), one[-1]] for rule, one in mutants.MUTANTS.items()]
+"""
+    with Cluster(1, init=False) as ranks:
+        for rule, failure, expected in ranks[0].run(IMPORT + source, timeout=280):
+            assert failure and failure.startswith("seed ") and expected in failure, rule
