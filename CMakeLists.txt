@@ -3,7 +3,7 @@ project(papilio VERSION 0.1.0 LANGUAGES CXX)
 
 option(PAPILIO_PYTHON "Build the Python extension papilio/_C.so (needs torch)" ON)
 option(PAPILIO_TESTS "Build the C++ tests" ON)
-option(PAPILIO_BENCH "Offer papilio_micro, papilio_sim and papilio_perf (need Google Benchmark)" ON)
+option(PAPILIO_BENCH "Offer papilio_micro and papilio_perf (need Google Benchmark)" ON)
 option(PAPILIO_UCX "Build the UCX data lane" ON)
 option(PAPILIO_CUDA "Build the CUDA kernels (needs nvcc)" OFF)
 option(PAPILIO_WHEEL "For other hosts: relative run paths, OpenSSL within" OFF)
@@ -115,13 +115,6 @@ if(PAPILIO_BENCH)
     add_executable(papilio_micro EXCLUDE_FROM_ALL ${micro_sources})
     target_link_libraries(papilio_micro PRIVATE papilio_engine papilio_fault papilio_core
                           benchmark::benchmark benchmark::benchmark_main)
-    # The same for `make bench-sim`: the protocol in the simulator of the tests.
-    file(GLOB sim_sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/tests/simulation/sim/*.cpp")
-    list(FILTER sim_sources EXCLUDE REGEX "_test.cpp$")
-    add_executable(papilio_sim EXCLUDE_FROM_ALL bench/sim/allreduce_bench.cpp ${sim_sources})
-    target_include_directories(papilio_sim PRIVATE ${PAPILIO_TEST_INCLUDES})
-    target_link_libraries(papilio_sim PRIVATE papilio_fault papilio_core benchmark::benchmark
-                          benchmark::benchmark_main)
   endif()
   # The same for `make bench-perf`: engine and lanes between processes, without torch and Python.
   if(benchmark_FOUND AND PAPILIO_UCX)

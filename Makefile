@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PY := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help help-all setup build extension demo test test-all conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-sim bench-perf bench-breakdown bench-ddp train-faults benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
+.PHONY: help help-all setup build extension demo test test-all conformance soak soak-sim mutants model chaos chaos-docs bounds bounds-docs bench bench-faults bench-peers bench-micro bench-perf bench-ddp benchmarks frameworks lint lint-new format asan tsan fuzz cuda gpu-check wheel wheels clean
 
 define HELP
   build      Create .venv, then build the extension and the C++ tests
@@ -74,11 +74,8 @@ Measure
   bench-faults     Measure a kill, a freeze and a straggler
   bench-ddp        Compare a DDP step with Gloo
   bench-attach     Measure the replica check and a slow rank
-  train-faults     Compare the loss under kills with Gloo and checkpoints
   bench-perf       Measure the engine without torch
   bench-micro      Measure kernels and state machines
-  bench-sim        Measure the protocol in virtual time
-  bench-breakdown  Profile an all-reduce
 endef
 
 help:
@@ -249,29 +246,15 @@ bench-micro: setup
 	@tools/build.sh release papilio_micro
 	@build/release/papilio_micro $(BENCH_ARGS)
 
-# The protocol alone in virtual time, up to 128 ranks; BENCH_ARGS as above.
-bench-sim: setup
-	@tools/build.sh release papilio_sim
-	@build/release/papilio_sim $(BENCH_ARGS)
-
 # Engine and lanes between processes, without torch and Python; BENCH_ARGS as above.
 bench-perf: setup
 	@tools/build.sh release papilio_perf
 	@build/release/papilio_perf $(BENCH_ARGS)
 
-# Where the processor time of an all-reduce goes. BENCH_ARGS takes e.g. --ranks 4 --bytes 67108864
-bench-breakdown: setup
-	@tools/build.sh release papilio_perf
-	@$(PY) bench/breakdown.py $(BENCH_ARGS)
-
 # A training step under DDP beside Gloo's, and what of its communication costs time. BENCH_ARGS takes
 # e.g. --link 1gbit
 bench-ddp: extension
 	@$(PY) bench/ddp.py $(BENCH_ARGS)
-
-# A training whose ranks are killed: its loss with Papilio, and with Gloo and checkpoints.
-train-faults: extension
-	@$(PY) bench/train_faults.py $(BENCH_ARGS)
 
 # The recipes of docs/frameworks.md with Gloo and with Papilio, in an environment of their own (some
 # minutes, installs Lightning and others in build/frameworks). FRAMEWORKS_ARGS takes e.g. accelerate ray

@@ -18,7 +18,7 @@ from typing import Any
 
 import launch
 import torch
-from faulted_training import Checkpoints, start_group
+import torch.distributed as dist
 from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
@@ -63,7 +63,7 @@ def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, seed: int) -
 
 def with_papilio(model: Model, optimizer: torch.optim.Adam, folder: pathlib.Path) -> Iterator[int]:
     """Trains, and yields the number of completed steps after each of them."""
-    start_group("papilio", folder)
+    dist.init_process_group("papilio")
     replica = DistributedDataParallel(model)
     attachment = papilio.attach(replica, optimizer)
     for step in attachment.steps(10**9):
@@ -73,14 +73,21 @@ def with_papilio(model: Model, optimizer: torch.optim.Adam, folder: pathlib.Path
 
 
 def with_gloo(model: Model, optimizer: torch.optim.Adam, folder: pathlib.Path) -> Iterator[int]:
-    start_group("gloo", folder)
-    replica = DistributedDataParallel(model)
-    checkpoints = Checkpoints(folder, 1, model, optimizer)
+    # A store for each start: in that of torchrun, Gloo finds the addresses of the ranks before.
+    size, attempt = int(os.environ["WORLD_SIZE"]), os.environ["TORCHELASTIC_RESTART_COUNT"]
+    store = dist.FileStore(str(folder / f"store-{attempt}"), size)
+    dist.init_process_group("gloo", store=store, rank=RANK, world_size=size)
+    replica, checkpoint, first = DistributedDataParallel(model), folder / "checkpoint.pt", 0
+    if checkpoint.exists():
+        first, weights, moments = torch.load(checkpoint)
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(moments)
     saved = time.monotonic()
-    for step in itertools.count(checkpoints.load()):
+    for step in itertools.count(first):
         train(replica, optimizer, step << 8 | RANK)
-        if time.monotonic() - saved >= launch.CHECKPOINT_SECONDS:
-            checkpoints.save(step + 1)
+        if RANK == 0 and time.monotonic() - saved >= launch.CHECKPOINT_SECONDS:
+            torch.save((step + 1, model.state_dict(), optimizer.state_dict()), folder / "new.pt")
+            (folder / "new.pt").replace(checkpoint)
             saved = time.monotonic()
         yield step + 1
 

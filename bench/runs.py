@@ -121,18 +121,6 @@ EXTRA = [
     Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
     Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
     Run("native", "Without torch and Python", "", program="bench/native.py"),
-    Run(
-        "breakdown-small",
-        "Where the time of a small all-reduce goes",
-        "--ranks 2 --bytes 8",
-        program="bench/breakdown.py",
-    ),
-    Run(
-        "breakdown-large",
-        "Where the time of a large all-reduce goes",
-        "--ranks 4 --bytes 67108864",
-        program="bench/breakdown.py",
-    ),
 ]
 
 GROUPS = {"async": [run.name for run in RUNS if run.name.startswith("async-")]}

@@ -14,10 +14,10 @@ import tempfile
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import InvitedJob
+from bench.bed.job import Step
 from bench.diloco import page, runs
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import InvitedJob
-from bench.wan.job import Step
 from examples import finetune_diloco as example
 
 VICTIM, BEHIND_NAT = 1, 2

@@ -15,10 +15,10 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import InvitedJob
+from bench.bed.job import Members
 from bench.diloco import page, runs, verdict
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import InvitedJob
-from bench.wan.job import Members
 
 _LAST_RETURN = 90  # seconds
 

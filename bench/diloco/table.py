@@ -15,16 +15,16 @@ import torch
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
+from bench.bed.internet import Bed, Link
+from bench.bed.job import STORE_PORT, Members
 from bench.diloco import page, runs
 from bench.diloco.training import TOKENS_PER_STEP, Training
-from bench.wan.bed import Bed, Link
-from bench.wan.job import STORE_PORT, Members
 from examples import train_gpt
 
 
 def _train(bed: Bed, name: str, path: str) -> Members:
     job = Members(bed)
-    for rank in range(len(bed.hosts)):
+    for rank in range(len(bed.names)):
         env = {
             "RANK": str(rank),
             "WORLD_SIZE": str(runs.MEMBERS),

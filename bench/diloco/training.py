@@ -55,5 +55,5 @@ def checksum(state: State) -> int:
 
 
 def record(**fields: object) -> None:
-    """Prints a line for bench.wan.job.Members, in one write because other threads also log."""
+    """Prints a line for bench.bed.job.Members, in one write because other threads also log."""
     os.write(1, f"step record: {json.dumps(fields)}\n".encode())

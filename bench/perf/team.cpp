@@ -9,9 +9,6 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <cstdlib>
-#include <fstream>
-#include <iomanip>
 #include <new>
 #include <stdexcept>
 
@@ -22,21 +19,6 @@ namespace papilio::perf {
 namespace {
 
 constexpr int kSilence = 60'000;  // ms
-
-// For bench/breakdown.py: begin and end of each round, in seconds of the monotonic clock.
-void note(const Span& round) {
-  static std::ofstream file = [] {
-    const char* path = std::getenv("PAPILIO_PERF_SPANS");
-    return path != nullptr ? std::ofstream(path) : std::ofstream();
-  }();
-  if (!file.is_open()) return;
-  const auto seconds = [](auto when) {
-    return std::chrono::duration<double>(when.time_since_epoch()).count();
-  };
-  file << std::fixed << std::setprecision(9) << seconds(round.begin) << ' ' << seconds(round.end)
-       << '\n'
-       << std::flush;  // ranks are forks: they must not find it in the buffer
-}
 
 void readAll(int pipe, char* to, std::size_t bytes) {
   while (bytes > 0) {
@@ -155,7 +137,6 @@ std::vector<double> Team::measured(std::string_view what, std::uint64_t numel,
       all.end = std::max(all.end, board_->spans[r][k].end);
     }
     out[k] = std::chrono::duration<double>(all.end - all.begin).count();
-    if (what == kAllreduce) note(all);
   }
   return out;
 }

@@ -14,9 +14,9 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import InvitedJob
-from bench.wan.job import Step
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import InvitedJob
+from bench.bed.job import Step
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FAST, HOME, SLOW = Link(100, 100, 10), Link(50, 50, 10), Link(10, 10, 10)

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import InvitedJob
-from bench.wan.job import Step
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import InvitedJob
+from bench.bed.job import Step
 from papilio import Score
 from papilio._ledger import display
 

@@ -3,7 +3,7 @@
 import dataclasses
 import statistics
 
-from bench.wan.bed import Link
+from bench.bed.internet import Link
 
 BACKENDS = ("papilio", "gloo")
 CONGESTIONS = ("default", "reno")

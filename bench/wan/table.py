@@ -12,8 +12,8 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from bench.wan.bed import Bed
-from bench.wan.job import Job
+from bench.bed.internet import Bed
+from bench.bed.job import Job
 from bench.wan.rows import BACKENDS, CONGESTIONS, ROWS, Cell, Row
 
 START_SECONDS = 12

@@ -5,6 +5,7 @@ they, with all links and rules inside, are gone after ``close()``. What a proces
 left behind goes when the next one makes some. Needs root and iproute2.
 """
 
+import concurrent.futures
 import contextlib
 import ctypes
 import itertools
@@ -13,7 +14,6 @@ import pathlib
 import re
 import shutil
 import subprocess
-import threading
 from multiprocessing.process import BaseProcess
 
 _CLONE_NEWNS = 0x00020000
@@ -45,7 +45,7 @@ def run(*command: str, text: str = "") -> str:
     return done.stdout
 
 
-def _system(name: str, *arguments) -> None:
+def system_call(name: str, *arguments) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if getattr(libc, name)(*arguments) != 0:
         raise OSError(ctypes.get_errno(), name)
@@ -54,18 +54,18 @@ def _system(name: str, *arguments) -> None:
 def _set_network(host: str) -> None:
     """Of the thread that calls, and of those that it starts."""
     with open(f"/run/netns/{host}") as namespace:
-        _system("setns", namespace.fileno(), _CLONE_NEWNET)
+        system_call("setns", namespace.fileno(), _CLONE_NEWNET)
 
 
 def enter(host: str) -> None:
     """Moves this process, which has no other thread yet, to the host. Its /sys shows the devices
     there: UCX looks for them in it."""
     _set_network(host)
-    _system("unshare", _CLONE_NEWNS)
-    _system("mount", None, b"/", None, _PRIVATE_AND_RECURSIVE, None)
-    _system("mount", b"sysfs", b"/sys", b"sysfs", 0, None)
+    system_call("unshare", _CLONE_NEWNS)
+    system_call("mount", None, b"/", None, _PRIVATE_AND_RECURSIVE, None)
+    system_call("mount", b"sysfs", b"/sys", b"sysfs", 0, None)
     if os.readlink("/proc/self") != str(os.getpid()):  # Hosts.start() gave it a pid namespace.
-        _system("mount", b"proc", b"/proc", b"proc", 0, None)
+        system_call("mount", b"proc", b"/proc", b"proc", 0, None)
 
 
 def _remove_strays() -> None:
@@ -133,14 +133,14 @@ class Hosts:
             try:
                 if host in self._inits:
                     with open(f"/proc/{self._inits[host].pid}/ns/pid") as namespace:
-                        _system("setns", namespace.fileno(), _CLONE_NEWPID)
+                        system_call("setns", namespace.fileno(), _CLONE_NEWPID)
                 else:
-                    _system("unshare", _CLONE_NEWPID)
+                    system_call("unshare", _CLONE_NEWPID)
                     # It keeps the namespace alive until its input closes.
                     self._inits[host] = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
                 process.start()
             finally:
-                _system("setns", own.fileno(), _CLONE_NEWPID)
+                system_call("setns", own.fileno(), _CLONE_NEWPID)
 
     def close(self) -> None:
         while self._inits:
@@ -155,16 +155,13 @@ class Hosts:
         """Runs ``action`` on a thread in the namespace of the host, or of the switch; what it
         returned."""
         name = self.switch if host is None else self.names[host]
-        result = []
 
         def work():
             _set_network(name)
-            result.append(action())
+            return action()
 
-        thread = threading.Thread(target=work)
-        thread.start()
-        thread.join()
-        return result[0]
+        with concurrent.futures.ThreadPoolExecutor(1) as thread:
+            return thread.submit(work).result()
 
     def limit(self, host: int, rate: str, burst: str = "16kb") -> None:
         """Both directions of the link carry that much only. ``burst``: more for a fast link, whose

@@ -9,8 +9,9 @@ import sys
 import threading
 
 import pytest
-import zygote
 from cluster import Cluster, Zygote, wait_until
+
+from bench.bed import fork_server
 
 NUMEL = 400_000
 TCP = "ucx tcp/eth0"
@@ -255,7 +256,7 @@ class ForkedZygote(Zygote):
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if os.fork() == 0:
             self._socket.close()
-            zygote.serve(theirs)
+            fork_server.serve(theirs)
             os._exit(0)
 
 

@@ -4,8 +4,9 @@ import sys
 
 import logged_training as training
 import pytest
-from machines import Machines
 from step_log import Steps
+
+from bench.bed.machines import Machines
 
 HOSTS, PER_HOST = 3, 2
 RANKS = set(range(HOSTS * PER_HOST))

@@ -14,8 +14,9 @@ import subprocess
 import logged_training as training
 import pytest
 from cluster import REPOSITORY, wait_until
-from machines import Machines
 from step_log import Steps
+
+from bench.bed.machines import Machines
 
 CONTROL = 4  # the hosts before it run three pods and one replacement
 CONTROL_PLANE = """

@@ -9,8 +9,9 @@ import signal
 import logged_training as training
 import pytest
 from cluster import REPOSITORY, wait_until
-from machines import Machines, children
 from step_log import Steps
+
+from bench.bed.machines import Machines, children
 
 NODES = CONTROLLER = 3
 # Nothing outside the test can reach its network, so the daemons need no authentication.

@@ -4,20 +4,19 @@ The parent hosts the store, so that any rank may be killed. Inputs are integer-v
 (rank, salt, index): every sum is exact, and the oracle below knows them without asking anybody.
 """
 
-import atexit
 import contextlib
 import json
 import os
 import queue
-import select
 import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
 
+import paths  # noqa: F401 - it makes `bench` importable
 import torch.distributed as dist
+
+from bench.bed.processes import Host, Process, Server
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 REPOSITORY = os.path.dirname(os.path.dirname(HERE))
@@ -28,32 +27,18 @@ class RankDied(Exception):
     """The rank's process ended before it answered."""
 
 
-class Zygote:
-    """The process that forks ranks (zygote.py). A test run has one, and one on the stand-in."""
+class Zygote(Server):
+    """The server that forks ranks. A test run has one, and one on the stand-in."""
 
     _instances: dict = {}
 
     def __init__(self, stand_in: bool):
-        self._lock = threading.Lock()
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        environment = os.environ | {
-            "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": REPOSITORY + os.pathsep + HERE,
-        }
+        environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": REPOSITORY + os.pathsep + HERE}
         if stand_in:
             assert os.path.exists(STAND_IN), "`make build` has not built the stand-in for CUDA"
             environment["LD_PRELOAD"] = STAND_IN
-        self._process = subprocess.Popen(
-            [sys.executable, os.path.join(HERE, "zygote.py"), str(theirs.fileno())],
-            pass_fds=[theirs.fileno()],
-            stdin=subprocess.DEVNULL,
-            env=environment,
-        )
-        theirs.close()
-        self._socket.settimeout(120)
-        atexit.register(self.end)
-        if stand_in:
-            self.load("stand_in")
+        modules = ["exit_time", "torch._dynamo", "worker"] + ["stand_in"] * stand_in
+        super().__init__(modules, environment)
 
     @classmethod
     def get(cls, device: str | None = None) -> "Zygote":
@@ -63,28 +48,13 @@ class Zygote:
             cls._instances[stand_in] = cls(stand_in)
         return cls._instances[stand_in]
 
-    def _ask(self, request: dict, descriptors: list) -> dict:
-        with self._lock:
-            socket.send_fds(self._socket, [json.dumps(request).encode()], descriptors)
-            return json.loads(self._socket.recv(1 << 16))
 
-    def fork(self, environment: dict, descriptors: list) -> int:
-        return self._ask({"fork": environment}, descriptors)["pid"]
+class Rank(Process):
+    """One process. ``send`` starts a command, ``receive`` waits for its answer.
 
-    def load(self, module: str) -> None:
-        """Imports it before the next rank is forked, so that ranks need not."""
-        self._ask({"import": module}, [])
-
-    def reap(self, pid: int) -> int:
-        return self._ask({"reap": pid}, [])["status"]
-
-    def end(self) -> None:
-        self._socket.close()
-        self._process.wait()
-
-
-class Rank:
-    """One process. ``send`` starts a command, ``receive`` waits for its answer."""
+    TEST_NETWORK in the environment names a network namespace for it alone, and TEST_HOST one that
+    it shares with others.
+    """
 
     def __init__(self, rank: int, environment: dict):
         self.rank = rank
@@ -93,12 +63,12 @@ class Rank:
             read, write = os.pipe()
             ours.append(read if parent_reads else write)
             theirs.append(write if parent_reads else read)
-        self._zygote = Zygote.get(environment.get("DEVICE_UNDER_TEST"))
-        self.pid = self._zygote.fork(environment, theirs)
+        shared = environment.get("TEST_HOST")
+        host = Host(shared or environment.get("TEST_NETWORK"), bool(shared))
+        zygote = Zygote.get(environment.get("DEVICE_UNDER_TEST"))
+        super().__init__(zygote, "worker:main", environment, theirs, host)
         for descriptor in theirs:
             os.close(descriptor)
-        self._pidfd = os.pidfd_open(self.pid)
-        self.status: int | None = None  # exit code, once it has ended
         self._stdin = os.fdopen(ours[0], "w")
         self.errors: list = []
         self._answers: queue.SimpleQueue = queue.SimpleQueue()
@@ -154,15 +124,10 @@ class Rank:
         """Is there an answer that nobody has received yet?"""
         return not self._answers.empty()
 
-    def signal(self, number: int) -> None:
-        os.kill(self.pid, number)  # not reaped before `wait`: the pid is still its own
-
     def wait(self, timeout: float = 20) -> int:
         """Exit code, negative for a signal; TimeoutError when it does not end."""
-        if self.status is None:
-            if not select.select([self._pidfd], [], [], timeout)[0]:
-                raise TimeoutError(f"rank {self.rank} has not ended after {timeout} s")
-            self.status = self._zygote.reap(self.pid)
+        if not self.ends_within(timeout):
+            raise TimeoutError(f"rank {self.rank} has not ended after {timeout} s")
         return self.status
 
     def kill(self) -> float:
@@ -176,7 +141,6 @@ class Rank:
         if self.status is None:
             self.signal(signal.SIGKILL)
             self.wait()
-        os.close(self._pidfd)
         with contextlib.suppress(BrokenPipeError):
             self._stdin.close()
 
@@ -195,16 +159,12 @@ class Cluster:
         self.options = options
         self.init = init
         self.store = None
-        port = free_port() if store_in_rank0 else 0
-        if not store_in_rank0:
-            self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-            port = self.store.port
-        self.port = port
+        address, self.port = ("127.0.0.1", free_port()) if store_in_rank0 else self._open_store()
         environment = os.environ | {
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(port),
+            "MASTER_ADDR": address,
+            "MASTER_PORT": str(self.port),
             "WORLD_SIZE": str(n),
-            "TORCHELASTIC_USE_AGENT_STORE": "True" if self.store else "False",
+            "TORCHELASTIC_USE_AGENT_STORE": str(not store_in_rank0),
         }
         environment.update(options.pop("environment", {}))
         own = options.pop("environments", [{}] * n)  # by rank
@@ -212,7 +172,14 @@ class Cluster:
             environment | {"RANK": str(rank), "LOCAL_RANK": str(rank)} | own[rank]
             for rank in range(n)
         ]
-        self.ranks = [Rank(rank, mine) for rank, mine in enumerate(self._environments)]
+        self.ranks = [self._launch(rank, mine) for rank, mine in enumerate(self._environments)]
+
+    def _open_store(self, address: str = "127.0.0.1") -> tuple:
+        self.store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+        return address, self.store.port
+
+    def _launch(self, rank: int, environment: dict) -> Rank:
+        return Rank(rank, environment)
 
     def __enter__(self):
         if self.init:

@@ -5,7 +5,6 @@ import os
 import pathlib
 import subprocess
 import sys
-from collections import Counter
 
 import pytest
 from cluster import SOAK
@@ -16,7 +15,6 @@ from papilio.bench import cli, hosts
 REPOSITORY = pathlib.Path(__file__).resolve().parent.parent.parent
 sys.path.insert(0, str(REPOSITORY / "bench"))
 
-import breakdown  # noqa: E402
 import ddp  # noqa: E402
 import document  # noqa: E402
 import latency  # noqa: E402
@@ -232,49 +230,3 @@ def test_what_google_benchmark_says_becomes_rows():
     (row,) = native.costs([{"name": "checksums/ranks:4/bytes:4096/manual_time"} | cost])[1:]
     assert row == ["4", "4 KiB", "97.7", "87.5", "10.2", "11.7%"]
     assert document.microseconds(-29930.4) == "-29930"
-
-
-def test_samples_count_only_within_rounds():
-    text = """
- 10.000000100:      56501a4276d6 papilio::fault::Machine::prune (/build/papilio_perf)
- 10.000000300:  ffffffff823040c6 do_syscall_64 ([kernel.kallsyms])
- 10.000000500:      7f9bc22b5662 malloc (/usr/lib/libc.so.6)
- 10.000000700:      56501a4276d6 std::function<void (int)>::call(papilio::shm::Link&) (/perf)
- 10.000000900:      56501a4276d6 papilio::perf::(anonymous namespace)::meet (/build/papilio_perf)
-"""
-    seen = Counter(breakdown.samples(text, [10.0000002, 10.0000006], [10.0000004, 10.0000008]))
-    assert seen.total() == 2
-    assert breakdown.table(seen)[1:] == [
-        ["the kernel", "50%"],
-        ["lanes (csrc/shm_transport, csrc/control)", "50%"],
-    ]
-    whole = Counter(breakdown.samples(text, [9.0], [11.0]))
-    assert {part for part, _ in breakdown.table(whole)[1:]} == {
-        "the kernel",
-        "allocation",
-        "protocol (csrc/fault)",
-        "lanes (csrc/shm_transport, csrc/control)",
-        "the benchmark",
-    }
-
-
-@pytest.mark.parametrize(
-    ("function", "source", "part"),
-    [
-        ("sumWholeLines", "engine/kernels/checked_rows.cpp", "sums"),
-        ("sumHalfLines", "engine/kernels/checked_rows.cpp", "sums"),
-        ("sumLines", "engine/kernels/float_sum.cpp", "sums"),
-        ("divideLines", "engine/kernels/float_sum.cpp", "sums"),
-        ("reduceChecked", "engine/kernels/checked_sum.cpp", "sums"),
-        ("rowsAhead", "core/checksum_loops.cpp", "copies"),
-        ("replaceRows<(papilio::Store)0>", "core/checksum_loops.cpp", "copies"),
-        ("wideRows<(Copy)1>", "core/checksum_loops.cpp", "copies"),
-        ("bands<(Copy)2, (Copy)0>", "core/checksum_loops.cpp", "copies"),
-        ("bands<(Copy)0, (Copy)0>", "core/checksum_loops.cpp", "checks"),
-    ],
-)
-def test_the_loops_over_payloads_do_not_count_as_the_engine(function, source, part):
-    name = function.partition("<")[0]
-    assert name in (breakdown.ROOT / "csrc" / source).read_text(), "it has another name now"
-    symbol = f"papilio::engine::(anonymous namespace)::{function}"
-    assert breakdown.part_of(symbol, "/build/papilio_perf").startswith(part)

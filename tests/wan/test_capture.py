@@ -14,10 +14,10 @@ import threading
 
 import pytest
 
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import InvitedJob
+from bench.bed.job import STORE_PORT, Members, program
 from bench.wan import rank
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import InvitedJob
-from bench.wan.job import STORE_PORT, Members, program
 from papilio._invitations import invitation
 
 pytestmark = pytest.mark.timeout(180)
@@ -49,7 +49,7 @@ def capture(bed):
                 frames.extend(tap.recv(1 << 17))
 
     with contextlib.ExitStack() as stack, concurrent.futures.ThreadPoolExecutor(1) as thread:
-        taps = [stack.enter_context(bed.inside(k, open_tap)) for k in range(len(bed.hosts))]
+        taps = [stack.enter_context(bed.inside(open_tap, k)) for k in range(len(bed.names))]
         recording = thread.submit(record)
         try:
             yield frames
@@ -70,7 +70,7 @@ def visible(frames, bed, secrets):
     needles = {
         # A rank's factor and DDP's divisor are both powers of two.
         "tensor": [(part * 2.0**k).numpy().tobytes() for part in samples for k in range(-3, 4)],
-        "host name": [bed.host_name(k).encode() for k in range(len(bed.hosts))],
+        "host name": [bed.host_name(k).encode() for k in range(len(bed.names))],
         "secret": [encode(secret[:15]) for secret in secrets for encode in encodings],
     }
     return {kind for kind, some in needles.items() if any(needle in frames for needle in some)}

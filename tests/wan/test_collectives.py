@@ -4,7 +4,7 @@ import ast
 import pathlib
 import re
 
-from bench.wan.bed import Bed, Link
+from bench.bed.internet import Bed, Link
 
 SCRIPT = str(pathlib.Path(__file__).with_name("collectives_script.py"))
 

@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from bench.wan.bed import Bed, Link
-from bench.wan.job import Job
+from bench.bed.internet import Bed, Link
+from bench.bed.job import Job
 
 BUFFER_BYTES = 4 * 4096
 PATIENCE = 5

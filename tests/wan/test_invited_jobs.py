@@ -4,7 +4,7 @@ import pytest
 from cluster import free_port, wait_until
 from volunteers import Volunteers
 
-from bench.wan.bed import Bed
+from bench.bed.internet import Bed
 from papilio._invitations import invitation, revocations
 from papilio._invitations.folder import JobFolder
 

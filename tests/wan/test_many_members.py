@@ -1,7 +1,7 @@
 """Sixteen members, twelve of them behind NAT, so that four members forward 66 links."""
 
-from bench.wan.bed import Bed, Link
-from bench.wan.job import Job
+from bench.bed.internet import Bed, Link
+from bench.bed.job import Job
 
 
 def test_they_start_and_survive_the_death_of_a_forwarder():

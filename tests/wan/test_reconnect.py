@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from bench.wan.bed import Bed, Link
-from bench.wan.job import Job
+from bench.bed.internet import Bed, Link
+from bench.bed.job import Job
 
 
 @pytest.mark.timeout(180)

@@ -6,8 +6,8 @@ import pathlib
 import pytest
 from cluster import REPOSITORY
 
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import InvitedJob
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import InvitedJob
 
 VALIDATOR = Link(60, 200, 5)
 LINKS = [VALIDATOR, VALIDATOR, Link(2, 20, 15), Link(100, 100, 5), Link(20, 50, 45), VALIDATOR]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bench.wan.bed import Bed, Link
-from bench.wan.job import Job
+from bench.bed.internet import Bed, Link
+from bench.bed.job import Job
 
 FAST, HOME = Link(100, 100, 10), Link(10, 100, 10)
 PATIENCE = 5

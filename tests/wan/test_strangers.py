@@ -15,9 +15,9 @@ import time
 
 import pytest
 
-from bench.wan.bed import Bed, Link
-from bench.wan.invited import PORT, InvitedJob
-from bench.wan.job import program
+from bench.bed.internet import Bed, Link
+from bench.bed.invited import PORT, InvitedJob
+from bench.bed.job import program
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -58,7 +58,7 @@ def refusing(job, counter, calls):
 
 def call(job):
     address = (job.bed.address(0), PORT)
-    return job.bed.inside(STRANGER, lambda: socket.create_connection(address, timeout=3))
+    return job.bed.inside(lambda: socket.create_connection(address, timeout=3), STRANGER)
 
 
 def is_closed(connection):
@@ -107,7 +107,7 @@ def test_a_thousand_silent_connections(job):
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
     with contextlib.ExitStack() as stack, refusing(job, "handshake_timeout", 1000):
         still_open = stack.enter_context(selectors.DefaultSelector())
-        for connection in job.bed.inside(STRANGER, lambda: [socket.socket() for _ in range(1000)]):
+        for connection in job.bed.inside(lambda: [socket.socket() for _ in range(1000)], STRANGER):
             stack.enter_context(connection).setblocking(False)
             connection.connect_ex((job.bed.address(0), PORT))
             still_open.register(connection, selectors.EVENT_READ)

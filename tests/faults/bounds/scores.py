@@ -5,12 +5,14 @@ import socket
 import statistics
 import time
 
-import network
 import test_peers
 from cases import Plan
 from cluster import Cluster
 from figures import Figure
 from job import Job
+
+from bench.bed import network
+from bench.bed.internet import Bed
 
 NEAR = 15  # per cent of the truth
 RANKS, VICTIM = 4, 2
@@ -38,12 +40,10 @@ result = {{p.rank: [p.rtt, p.goodput, p.lag] for p in papilio.peers() if p.state
 """
 
 
-def on_link(ranks: int, spoil, steps: str, check) -> list:
-    """What each rank says of the others, by rank; ``spoil`` and ``check`` take the network."""
-    hosts = network.Network(ranks)
+def on_link(hosts, steps: str, check) -> list:
+    """What each rank says of the others, by rank; it closes the hosts after ``check``."""
     try:
-        spoil(hosts)
-        with Job(ranks, Plan(0, (), ()), {}, network=hosts) as job:
+        with Job(len(hosts.names), Plan(0, (), ()), {}, network=hosts) as job:
             for rank in job.ranks:
                 rank.send("collective", source=steps)
             said = []
@@ -86,7 +86,8 @@ def delay():
         seen["connect"] = hosts.inside(lambda: connect_time(peers[VICTIM]["address"]))
         assert 2 * DELAY <= seen["connect"] < 2.5 * DELAY, f"the link takes {seen['connect']} s"
 
-    said = on_link(RANKS, lambda hosts: hosts.delay(VICTIM, DELAY), _steps(8, 1000, 0.02), check)
+    links = [(0, 0, DELAY * 1e3 * (rank == VICTIM)) for rank in range(RANKS)]
+    said = on_link(Bed(links, switch=True), _steps(8, 1000, 0.02), check)
     values = [said[rank][VICTIM][0] for rank in range(RANKS) if rank != VICTIM]
     truth = f"{2 * DELAY * 1e3:.0f} ms (a connection takes {seen['connect'] * 1e3:.3g} ms)"
     return Figure("scores", "rtt behind a link with delay, error", off(values, 2 * DELAY), NEAR,
@@ -101,7 +102,8 @@ def rate():
     def check(hosts, _):
         assert hosts.limited(0) > 0 and hosts.limited(1) > 0, "the limit was never reached"
 
-    said = on_link(2, spoil, _steps(8, _NUMEL, 0.0), check)
+    spoil(hosts := network.Network(2))
+    said = on_link(hosts, _steps(8, _NUMEL, 0.0), check)
     values = [said[0][1][1], said[1][0][1]]
     true = RATE / 8 * 1e6 * PAYLOAD
     truth = f"{true / 1e6:.3g} MB/s of payload in {RATE} Mbit/s"

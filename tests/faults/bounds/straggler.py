@@ -9,13 +9,13 @@ import math
 import os
 
 import midround
-import network
 import numpy as np
 from cases import Plan
 from cluster import Cluster
 from figures import Figure
 from job import Job
 
+from bench.bed import network
 from papilio.bench.stats import nearest_rank
 
 RANKS, SLOW = 4, 3

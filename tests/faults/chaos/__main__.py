@@ -26,10 +26,11 @@ import paths  # noqa: E402, F401
 
 
 import cases  # noqa: E402
-import network  # noqa: E402
 import page  # noqa: E402
 import runner  # noqa: E402
 import table  # noqa: E402
+
+from bench.bed import network  # noqa: E402
 
 
 def repeated(case, arguments, net, where: str):

@@ -1,18 +1,16 @@
 """The ranks of one chaos case, with the hooks that hold its victims, and the store they meet at."""
 
 import os
-import select
 import tempfile
 
-import torch.distributed as dist
-from cluster import Rank, free_port
+from cluster import Cluster, Rank
 from hook import Hook
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 TIMEOUT = 60.0  # of the group: a call that has not returned by then is a hang
 
 
-class Job:
+class Job(Cluster):
     """``store``: "outside" (of all ranks), "process" (one of its own, ``store_rank``), "rank0".
 
     ``network``: each rank on a host of its own there; the store is at its switch.
@@ -28,42 +26,31 @@ class Job:
         fault=None,
         backend="papilio",
     ):
-        self.n = n
         self.backend = backend
         self.network = network
-        self.options = options
         self.own = fault.own if fault else {}  # options by rank
-        self.ranks: list = []
-        self.hooks: dict = {}
         self.store_rank = None
-        self.store = None  # only if it is outside
-        self._environments: list = []
+        self._kind = store
         self._folder = tempfile.TemporaryDirectory(prefix="papilio-chaos-")
-        address, port = self._open_store(store, network)
-        # The cases say themselves which PAPILIO_* variables count.
-        ours = {k: v for k, v in os.environ.items() if not k.startswith("PAPILIO_")}
-        environment = ours | {
-            "MASTER_ADDR": address,
-            "MASTER_PORT": str(port),
-            "WORLD_SIZE": str(n),
-            "TORCHELASTIC_USE_AGENT_STORE": "False" if store == "rank0" else "True",
+        self.hooks = {
+            victim: Hook(self._folder.name, victim, phase, plan.round)
+            for victim, phase in plan.hooks.items()
         }
-        for victim, phase in plan.hooks.items():
-            self.hooks[victim] = Hook(self._folder.name, victim, phase, plan.round)
-        for rank in range(n):
-            mine = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
-            if network:
-                mine["TEST_NETWORK"] = network.names[rank]
-            self._environments.append(environment | mine)
-            faulty = fault.environments.get(rank, {}) if fault else {}
-            if rank in self.hooks:
-                faulty = faulty | self.hooks[rank].environment
-            self.ranks.append(Rank(rank, environment | mine | faulty))
+        self._faulty = fault.environments if fault else {}
+        places = [{"TEST_NETWORK": network.names[rank]} if network else {} for rank in range(n)]
+        super().__init__(n, store_in_rank0=store == "rank0", environments=places)
+        self.options = options
 
-    def _open_store(self, kind: str, network) -> tuple:
-        if kind == "rank0":
-            return "127.0.0.1", free_port()
-        if kind == "process":
+    def _launch(self, rank: int, environment: dict) -> Rank:
+        # The cases say themselves which PAPILIO_* variables count.
+        ours = {k: v for k, v in environment.items() if not k.startswith("PAPILIO_")}
+        if "PAPILIO_REJOIN" in environment:
+            return Rank(rank, ours | {"PAPILIO_REJOIN": "1"})
+        hook = self.hooks[rank].environment if rank in self.hooks else {}
+        return Rank(rank, ours | self._faulty.get(rank, {}) | hook)
+
+    def _open_store(self) -> tuple:
+        if self._kind == "process":
             self.store_rank = Rank(-1, os.environ | {"RANK": "0", "WORLD_SIZE": "1"})
             port = self.store_rank.run(
                 "import builtins\n"
@@ -72,13 +59,9 @@ class Job:
                 "result = builtins.store.port"
             )
             return "127.0.0.1", port
-        address = network.gateway if network else "127.0.0.1"
-
-        def make():
-            return dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
-
-        self.store = network.inside(make) if network else make()
-        return address, self.store.port
+        if self.network:
+            return self.network.inside(lambda: Cluster._open_store(self, self.network.gateway))
+        return super()._open_store()
 
     def __enter__(self):
         try:
@@ -101,14 +84,13 @@ class Job:
     def restart(self, rank: int) -> None:
         """A new process, with nothing wrong in it, in the slot of one that has ended."""
         self.ranks[rank].end()
-        self.ranks[rank] = Rank(rank, self._environments[rank] | {"PAPILIO_REJOIN": "1"})
+        self.ranks[rank] = self._launch(rank, self._environments[rank] | {"PAPILIO_REJOIN": "1"})
         self._init(self.ranks[rank])
         answer = self.ranks[rank].receive(timeout=90)
         assert answer["ok"], answer
 
     def __exit__(self, *_):
-        for rank in self.ranks:
-            rank.end()
+        super().__exit__()
         if self.store_rank:
             self.store_rank.end()
         for hook in self.hooks.values():
@@ -136,10 +118,5 @@ class Job:
 
     def ended(self, rank: int, timeout: float) -> int | None:
         """Exit status; None: it runs on."""
-        pidfd = os.pidfd_open(self.ranks[rank].pid)
-        try:
-            if not select.select([pidfd], [], [], timeout)[0]:
-                return None
-        finally:
-            os.close(pidfd)
-        return self.ranks[rank].wait()
+        self.ranks[rank].ends_within(timeout)
+        return self.ranks[rank].status

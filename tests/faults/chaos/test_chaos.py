@@ -2,10 +2,11 @@
 each size and each number of ranks at least once. The whole matrix: `make chaos`."""
 
 import cases
-import network
 import pytest
 import runner
 import table
+
+from bench.bed import network
 
 SMALL, MIDDLE, LARGE = cases.SIZES
 

@@ -1,10 +1,11 @@
 """What a rank sends last, before ``destroy_process_group``, arrives whole, however far it is to the
 others; and what ``papilio.peers()`` says of links whose rate is known."""
 
-import network
 import pytest
 from cluster import SOAK, Cluster, wait_until
-from torch.distributed import TCPStore
+
+from bench.bed import network
+from bench.bed.internet import Bed
 
 # Each rank ends as soon as it has its own result; the others may still wait for its data.
 LAST = """
@@ -49,38 +50,28 @@ class Far(Cluster):
     """Each rank on a host of its own; the store at the switch."""
 
     def __init__(self, net, **options):
-        self.switch_store = net.inside(
-            lambda: TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
-        )
+        self._net = net
         super().__init__(
             len(net.names),
-            environment={
-                "MASTER_ADDR": net.gateway,
-                "MASTER_PORT": str(self.switch_store.port),
-            },
             environments=[{"TEST_HOST": name} for name in net.names],
             init=False,
             **options,
         )
 
+    def _open_store(self):
+        return self._net.inside(lambda: Cluster._open_store(self, self._net.gateway))
+
 
 # None where there are no namespaces; `make chaos` says why.
-DISTANCES = [(0.15, "")] + [(0.02, ""), (0.05, ""), (0.0, "50mbit")] * SOAK
+DISTANCES = [(0.15, 0)] + [(0.02, 0), (0.05, 0), (0.0, 50)] * SOAK
 
 
 @pytest.fixture(params=[] if network.unavailable() else DISTANCES, ids=str)
 def far(request):
-    """Three hosts; the link of the first one takes so long one way, and carries so much."""
+    """Three hosts; the link of the first one takes so long one way, and carries so many Mbit/s."""
     seconds, rate = request.param
-    net = network.Network(3)
-    try:
-        if seconds:
-            net.delay(0, seconds)
-        if rate:
-            net.limit(0, rate)
+    with Bed([(rate, rate, seconds * 1e3), (0, 0, 0), (0, 0, 0)], switch=True) as net:
         yield net
-    finally:
-        net.close()
 
 
 def test_the_last_data_is_whole(far):
@@ -113,24 +104,17 @@ PAYLOAD = 1448 / 1514  # of a frame
 @pytest.mark.parametrize("link", [] if network.unavailable() else LINKS, ids=str)
 def test_rate_of_a_link(link):
     rate, seconds, mib = link
-    net = network.Network(2)
-    try:
-        if seconds:
-            net.delay(0, seconds)
-        net.limit(0, f"{rate}mbit", "256kb" if rate == 1000 else "16kb")
-        with Far(net) as ranks:
-            ranks.start()
-            for _, goodput in ranks.run("dist.barrier()" + PEER):
-                assert goodput == 0, "nothing was sent that would tell"
-            ranks.run(SEND.format(mib=mib) + "\nresult = None", timeout=120)
-            for _, goodput in ranks.run(PEER):
-                assert goodput == pytest.approx(rate / 8 * 1e6 * PAYLOAD, rel=0.2)
-            # Pings come once a second, and the first ones had data in their way.
-            longest = 2 * seconds * 1.2 + 0.002
-            wait_until(
-                lambda: all(2 * seconds <= rtt <= longest for rtt, _ in ranks.run(PEER)),
-                timeout=15,
-                what=f"a round trip of {2 * seconds} s",
-            )
-    finally:
-        net.close()
+    with Bed([(rate, rate, seconds * 1e3), (0, 0, 0)], switch=True) as net, Far(net) as ranks:
+        ranks.start()
+        for _, goodput in ranks.run("dist.barrier()" + PEER):
+            assert goodput == 0, "nothing was sent that would tell"
+        ranks.run(SEND.format(mib=mib) + "\nresult = None", timeout=120)
+        for _, goodput in ranks.run(PEER):
+            assert goodput == pytest.approx(rate / 8 * 1e6 * PAYLOAD, rel=0.2)
+        # Pings come once a second, and the first ones had data in their way.
+        longest = 2 * seconds * 1.2 + 0.002
+        wait_until(
+            lambda: all(2 * seconds <= rtt <= longest for rtt, _ in ranks.run(PEER)),
+            timeout=15,
+            what=f"a round trip of {2 * seconds} s",
+        )

@@ -7,10 +7,11 @@ Every round is judged by the oracle: whatever its report says, the tensor must h
 import os
 import signal
 
-import network
 import pytest
 from cluster import SOAK, Cluster, wait_until
 from torch.distributed import TCPStore
+
+from bench.bed import network
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROUNDS = 20

@@ -2,9 +2,10 @@
 paths is broken, or TCP has lost the same packet again and again."""
 
 import cases
-import network
 import pytest
 from job import Job
+
+from bench.bed import network
 
 WARM = 25  # rounds; after twenty the budget for a late peer is one second
 NUMEL = 1 << 18

@@ -1,8 +1,9 @@
 """One short training of `make trainings`."""
 
-import network
 import ordeal
 import pytest
+
+from bench.bed import network
 
 
 @pytest.mark.timeout(180)

@@ -20,11 +20,12 @@ import paths  # noqa: E402, F401
 # isort: split
 
 
-import network  # noqa: E402
 import ordeal  # noqa: E402
 import page  # noqa: E402
 from cluster import Zygote  # noqa: E402
 from programs import KINDS  # noqa: E402
+
+from bench.bed import network  # noqa: E402
 
 BEGIN = "<!-- trainings: begin (make trainings-docs writes what is between these lines) -->"
 END = "<!-- trainings: end -->"

@@ -7,11 +7,12 @@ import signal
 import tempfile
 import threading
 
-import network
 from cluster import Cluster, wait_until
 from faults import stopped
 from programs import write
 from torch.distributed import TCPStore
+
+from bench.bed import network
 
 HERE = pathlib.Path(__file__).resolve().parent
 NOISE = 0.05  # of the loss on held-out data; an untrained model has nine times that loss

@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from forked import run_module
 
+from bench.bed.processes import run_module
 from papilio.bench import (
     cases,
     channel,

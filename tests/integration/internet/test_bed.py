@@ -5,9 +5,9 @@ import zlib
 import pytest
 import torch
 
+from bench.bed.internet import Bed, Link
+from bench.bed.job import Job
 from bench.wan import rank
-from bench.wan.bed import Bed, Link
-from bench.wan.job import Job
 from bench.wan.rows import ROWS
 
 
@@ -17,7 +17,7 @@ def test_two_members_behind_nat_lose_no_gradient_in_a_reset():
         job = Job(bed, mib=1, compute=0, buffers=True)
         before = job.reach(3, members=4, host=3)[-1]
         assert before["lanes"][:3] == ["tls", "tls", "tls relayed"]
-        bed.reset(3)
+        bed.reset_connections(3)
         last = job.reach(5, members=4, host=3)[-1]["step"]
         resumed = before["link"].get("resumed", 0) + 3
         job.wait(lambda: job.steps(3)[-1]["link"]["resumed"] >= resumed, 20, "three resumed links")

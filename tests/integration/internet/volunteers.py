@@ -7,10 +7,10 @@ import pathlib
 import re
 import signal
 
-import forked
 import pytest
 from cluster import free_port, wait_until
 
+from bench.bed.invited import papilio_command
 from papilio._invitations import owner
 
 SCRIPT = pathlib.Path(__file__).with_name("volunteer_script.py")
@@ -23,26 +23,6 @@ def own_job(port=29600, slots=4, name="default"):
         job.local = f"127.0.0.1:{port}"
         job.announced = [f"localhost:{port}"]
     return job
-
-
-class LocalProcess:
-    """Offers the interface of a bed's processes on loopback."""
-
-    def __init__(self, arguments, variables, log):
-        log.touch()
-        environment = os.environ | variables | {"PAPILIO_INTERFACE": "127.0.0.1"}
-        self._child = forked._CONTEXT.Process(
-            target=forked._main, args=(arguments, environment, [log, log])
-        )
-        self._child.start()
-        self.pid, self.kill, self.text = self._child.pid, self._child.kill, log.read_text
-
-    def poll(self):
-        return self._child.exitcode
-
-    def wait(self, seconds):
-        self._child.join(seconds)
-        return self.poll()
 
 
 class Command:
@@ -98,11 +78,7 @@ class Volunteers(contextlib.ExitStack):
         self.enter_context(pytest.MonkeyPatch.context()).setenv("PAPILIO_HOME", f"{folder}/0")
 
     def command(self, host, *arguments):
-        line, home = ["papilio", *map(str, arguments)], {"PAPILIO_HOME": f"{self.folder}/{host}"}
-        if self.bed:
-            command = Command(self.bed.python(host, ["-m", *line], home))
-        else:
-            command = Command(LocalProcess(line, home, self.folder / f"{len(self.commands)}.log"))
+        command = Command(papilio_command(self.bed, host, f"{self.folder}/{host}", arguments))
         self.commands.append(command)
         self.callback(lambda: print(f"host {host}:", re.sub(r'.*\{"step".*\n', "", command.text)))
         self.callback(command.kill)

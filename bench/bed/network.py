@@ -1,14 +1,6 @@
-"""The network of the chaos cases: hosts of our own (papilio.bench.hosts), and what can be done to
-their links. The data of a rank that has such a host goes through its link: its pid namespace is
-another one too (zygote.py), so that papilio takes it for another machine.
-"""
+"""Hosts on one switch, and the faults of their links."""
 
-import os
 import re
-import subprocess
-import sys
-
-import delay_line
 
 from papilio.bench import hosts
 from papilio.bench.hosts import run
@@ -26,18 +18,11 @@ def _nft(namespace: str, text: str) -> str:
 class Network(hosts.Hosts):
     def __init__(self, count: int):
         self._lost: dict = {}  # direction: (namespace, table) that loses packets
-        self._lines: list = []  # processes between devices
         super().__init__(count)
 
     def reset(self) -> None:
         super().reset()
         self._lost.clear()
-
-    def close(self) -> None:
-        for line in self._lines:
-            line.stdin.close()
-            line.wait(10)
-        super().close()
 
     def drop(self, host: int, directions=("input", "output"), rules=("",)) -> None:
         """Loses IP packets (that a rule matches) on the wire: what comes in before the host sees
@@ -73,25 +58,6 @@ class Network(hosts.Hosts):
 
     def has_carrier(self, host: int) -> bool:
         return "NO-CARRIER" not in run("ip", "-n", self.names[host], "link", "show", "eth0")
-
-    def delay(self, host: int, seconds: float) -> None:
-        """Replaces the link by one whose frames take that long, in both directions. Before there
-        are ranks."""
-        port = f"p{host}"
-        run("ip", "-n", self.names[host], "link", "del", "eth0")  # its other end goes with it
-        ends = [
-            self.inside(lambda: delay_line.open_tap("eth0"), host),
-            self.inside(lambda: delay_line.open_tap(port)),
-        ]
-        program = [sys.executable, delay_line.__file__, *map(str, ends), str(seconds)]
-        line = subprocess.Popen(program, pass_fds=ends, stdin=subprocess.PIPE)
-        for end in ends:
-            os.close(end)
-        card = f"addr add 10.213.0.{host + 1}/24 dev eth0\nlink set eth0 up\n"
-        run("ip", "-n", self.names[host], "-batch", "-", text=card)
-        switch = f"link set {port} master br0\nlink set {port} up\n"
-        run("ip", "-n", self.switch, "-batch", "-", text=switch)
-        self._lines.append(line)
 
     def busiest_connection(self, host: int, other: int) -> tuple:
         """Ports here and there of the TCP connection between them that has carried most."""

@@ -8,9 +8,9 @@ import signal
 import subprocess
 import sys
 
-from cluster import REPOSITORY
-
 from papilio.bench.hosts import Hosts, run
+
+REPOSITORY = str(pathlib.Path(__file__).resolve().parents[2])
 
 
 class Machines(Hosts):

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from bench.wan.bed import Bed
-from bench.wan.processes import Process
+from bench.bed.internet import Bed
+from bench.bed.processes import Program
 
 Step = dict[str, Any]
 STORE_PORT = 29500
@@ -18,7 +18,7 @@ _MARK = "step record: "
 
 def program(**plan: object) -> list[str]:
     """The command line of rank.py with these arguments for its ``main()``."""
-    return [str(pathlib.Path(__file__).with_name("rank.py")), json.dumps(plan)]
+    return [str(pathlib.Path(__file__).parents[1] / "wan/rank.py"), json.dumps(plan)]
 
 
 class Members:
@@ -26,12 +26,12 @@ class Members:
 
     def __init__(self, bed: Bed) -> None:
         self.bed = bed
-        self.processes: dict[int, Process] = {}
-        self._started: list[tuple[int, Process]] = []
-        self._lines_read: dict[Process, int] = {}
+        self.processes: dict[int, Program] = {}
+        self._started: list[tuple[int, Program]] = []
+        self._lines_read: dict[Program, int] = {}
         self._steps: list[Step] = []
 
-    def add(self, host: int, process: Process) -> Process:
+    def add(self, host: int, process: Program) -> Program:
         self.processes[host] = process
         self._started.append((host, process))
         self._lines_read[process] = 0
@@ -112,7 +112,7 @@ class Job(Members):
 
     def __init__(self, bed: Bed, env: Mapping[str, str] | None = None, **plan: object) -> None:
         super().__init__(bed)
-        ranks = range(len(bed.hosts))
+        ranks = range(len(bed.names))
         store_rank = min(rank for rank in ranks if rank not in bed.nat)
         self._program = program(store_rank=store_rank, **plan)
         self._env = {
@@ -124,6 +124,6 @@ class Job(Members):
         for rank in ranks:
             self.start(rank)
 
-    def start(self, rank: int, **env: str) -> Process:
+    def start(self, rank: int, **env: str) -> Program:
         env = {**self._env, "RANK": str(rank), **env}
         return self.add(rank, self.bed.python(rank, self._program, env))

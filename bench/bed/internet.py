@@ -1,27 +1,23 @@
-"""The test bed: hosts with internet links, made of network namespaces that wire.c connects.
+"""Hosts with internet links, made of network namespaces that wire.c connects.
 
 No packet leaves the namespaces. The bed needs root, iproute2, nftables and a C compiler. On a busy
 machine the wire delivers frames late, and ``Bed.stats()`` reports by how much.
 """
 
-import concurrent.futures
-import itertools
 import json
 import os
 import pathlib
 import shlex
 import subprocess
 import tempfile
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
-from bench.wan.processes import CLONE_NEWNET, Process, system_call
+from bench.bed.processes import Host, Program
+from papilio.bench.hosts import Hosts
 
-_PREFIX = "papilio-wan-"
 _GATEWAY = "198.51.100.254"
 _AT_HOME = "192.168.7.2"  # All homes use the same private address, as real ones often do.
-_numbers = itertools.count()
-T = TypeVar("T")
 
 
 class Link(NamedTuple):
@@ -39,19 +35,12 @@ def _shell(command: str, check: bool = True) -> str:
     return done.stdout
 
 
-def _remove_strays() -> None:
-    """Deletes the namespaces of beds whose process was killed."""
-    for path in pathlib.Path("/run/netns").glob(f"{_PREFIX}*"):
-        owner = path.name.removeprefix(_PREFIX).split("-")[0]
-        if not os.path.exists(f"/proc/{owner}"):
-            _shell(f"ip netns delete {shlex.quote(path.name)}", check=False)
-
-
-class Bed:
+class Bed(Hosts):
     """One host per link. The hosts in ``nat`` are behind home routers and cannot be dialled.
 
     ``congestion`` is the hosts' default congestion control; None keeps this machine's. A frame
     holds up to ``segments`` TCP segments, which are lost together, so use 1 on lossy links.
+    With ``switch``, a further host without limits has the address ``gateway``.
     """
 
     def __init__(
@@ -61,34 +50,36 @@ class Bed:
         queue_ms: float = 60,
         congestion: str | None = "reno",
         segments: int = 8,
+        switch: bool = False,
     ) -> None:
         if os.geteuid() != 0:
             raise PermissionError("the test bed creates network namespaces; run it as root")
-        _remove_strays()
-        base = f"{_PREFIX}{os.getpid()}-{next(_numbers)}"
         self.nat = nat
-        # The wire ends at the host itself, or at its router.
-        self._edges = [f"{base}h{k}" for k in range(len(links))]
-        self.hosts = [f"{edge}home" if k in nat else edge for k, edge in enumerate(self._edges)]
-        self._addresses = [f"198.51.100.{k + 1}" for k in range(len(links))]
-        self._processes: list[Process] = []
+        self._links = [*links, *[(0, 0, 0)] * switch]
+        self._tuning = (queue_ms, congestion, segments)
+        self._addresses = [f"198.51.100.{k + 1}" for k in range(len(self._links))]
+        self._processes: list[Program] = []
         self._wire: subprocess.Popen[str] | None = None
-        try:
-            self._start_wire()
-            for k, (up, down, delay) in enumerate(links):
-                self._connect(k)
-                self.run(k, f"ip link set eth0 gso_max_segs {segments}")
-                if congestion:
-                    self.run(k, f"sysctl -qw net.ipv4.tcp_congestion_control={congestion}")
-                self.tell(f"rate {k} {up} {down}")
-                self.tell(f"delay {k} {delay}")
-                self.tell(f"queue {k} {queue_ms}")
-        except BaseException:
-            self.close()
-            raise
+        super().__init__(len(links))
+        self.gateway = self._addresses[-1]
+
+    def _build(self) -> None:
+        queue_ms, congestion, segments = self._tuning
+        self._hosts = [*self.names, self.switch][: len(self._links)]
+        # The wire ends at the host itself, or at its router.
+        self._edges = [f"{one}nat" if k in self.nat else one for k, one in enumerate(self._hosts)]
+        self._start_wire()
+        for k, (up, down, delay) in enumerate(self._links):
+            self._connect(k)
+            self.run(k, f"ip link set eth0 gso_max_segs {segments}")
+            if congestion:
+                self.run(k, f"sysctl -qw net.ipv4.tcp_congestion_control={congestion}")
+            self.tell(f"rate {k} {up} {down}")
+            self.tell(f"delay {k} {delay}")
+            self.tell(f"queue {k} {queue_ms}")
 
     def _start_wire(self) -> None:
-        for name in {*self._edges, *self.hosts}:
+        for name in {*self._edges, *self._hosts}:
             _shell(f"ip netns add {name}; ip -n {name} link set lo up")
         source = pathlib.Path(__file__).with_name("wire.c")
         with tempfile.TemporaryDirectory() as folder:
@@ -102,7 +93,7 @@ class Bed:
                 raise OSError("the wire did not start; it needs /dev/net/tun")
 
     def _connect(self, k: int) -> None:
-        edge, host = self._edges[k], self.hosts[k]
+        edge, host = self._edges[k], self._hosts[k]
         _shell(f"ip -n {edge} link set eth0 address 02:00:00:00:00:{k:02x} gso_max_size 12000 up")
         self._assign_address(k)
         if host != edge:
@@ -148,26 +139,15 @@ class Bed:
 
     def run(self, k: int, command: str) -> str:
         """Runs a shell command in the network of host k, and returns its output."""
-        return _shell(f"ip netns exec {self.hosts[k]} {command}")
+        return _shell(f"ip netns exec {self._hosts[k]} {command}")
 
-    def inside(self, k: int, action: Callable[[], T]) -> T:
-        """Calls ``action`` in the network of host k. Sockets that it opens stay in that network."""
-
-        def call() -> T:
-            with open(f"/run/netns/{self.hosts[k]}") as namespace:
-                system_call("setns", namespace.fileno(), CLONE_NEWNET)
-            return action()
-
-        with concurrent.futures.ThreadPoolExecutor(1) as thread:
-            return thread.submit(call).result()
-
-    def python(self, k: int, arguments: Sequence[str], env: Mapping[str, str]) -> Process:
+    def python(self, k: int, arguments: Sequence[str], env: Mapping[str, str]) -> Program:
         """Starts ``python SCRIPT ...`` or ``python -m MODULE ...`` on host k."""
-        process = Process(self.hosts[k], self.host_name(k), arguments, env)
+        process = Program(Host(self.names[k], name=self.host_name(k)), arguments, env)
         self._processes.append(process)
         return process
 
-    def reset(self, k: int) -> None:
+    def reset_connections(self, k: int) -> None:
         """Resets all TCP connections of host k. New connections work at once."""
         if not self.run(k, "ss -HKtn state established").strip():
             raise OSError("no connection was reset; does the kernel have INET_DIAG_DESTROY?")
@@ -189,8 +169,9 @@ class Bed:
             if self._wire:
                 self._wire.kill()
                 self._wire.communicate()
-            for name in {*self._edges, *self.hosts}:
+            for name in set(self._edges) - set(self._hosts):
                 _shell(f"ip netns delete {name}", check=False)
+            super().close()
 
     def __enter__(self) -> "Bed":
         return self

@@ -3,11 +3,19 @@
 import pathlib
 from collections.abc import Mapping, Sequence
 
-from bench.wan.bed import Bed
-from bench.wan.job import Members
-from bench.wan.processes import Process
+from bench.bed.internet import Bed
+from bench.bed.job import Members
+from bench.bed.processes import Host, Program
 
 PORT = 29600
+
+
+def papilio_command(bed: Bed | None, host: int, home: object, arguments: Sequence) -> Program:
+    """Without a bed, all hosts use loopback."""
+    command, env = ["-m", "papilio", *map(str, arguments)], {"PAPILIO_HOME": str(home)}
+    if bed is None:
+        return Program(Host(), command, env | {"PAPILIO_INTERFACE": "127.0.0.1"})
+    return bed.python(host, command, env)
 
 
 class InvitedJob(Members):
@@ -28,9 +36,8 @@ class InvitedJob(Members):
         self._invite_flags, self._script_flags = invite_flags or {}, script_flags or {}
         self.folder, self._script = folder, script
 
-    def papilio(self, host: int, *arguments: str) -> Process:
-        env = {"PAPILIO_HOME": str(self.folder / f"home{host}")}
-        return self.bed.python(host, ["-m", "papilio", *arguments], env)
+    def papilio(self, host: int, *arguments: str) -> Program:
+        return papilio_command(self.bed, host, self.folder / f"home{host}", arguments)
 
     def as_owner(self, *arguments: str) -> str:
         process = self.papilio(0, *arguments)
@@ -38,7 +45,7 @@ class InvitedJob(Members):
             raise OSError(f"papilio {' '.join(arguments)} failed:\n{process.text()}")
         return process.text()
 
-    def _run(self, host: int, *flags: str) -> Process:
+    def _run(self, host: int, *flags: str) -> Program:
         script = [*self._script, *self._script_flags.get(host, ())]
         process = self.papilio(host, "run", *flags, "--listen", str(PORT), *script)
         return self.add(host, process)
@@ -60,7 +67,7 @@ class InvitedJob(Members):
         flags = ["--name", f"host{host}", *self._invite_flags.get(host, ())]
         self.invitation(host).write_text(self.as_owner("invite", *flags))
 
-    def join(self, host: int) -> Process:
+    def join(self, host: int) -> Program:
         return self._run(host, "--join", str(self.invitation(host)))
 
     def revoke(self, host: int) -> None:
