@@ -1,5 +1,5 @@
 // The CPU's part of the checksum of a training state. A GPU computes the same sum with ordinary
-// operators (papilio/_elastic/checksum.py).
+// operators (papilio/_state/checksum.py).
 #pragma once
 
 #include <cstddef>
