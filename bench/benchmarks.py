@@ -66,7 +66,7 @@ def measure(run) -> bool:
 
 def stored() -> dict[str, dict]:
     """The last successful result of each run that has one."""
-    paths = {run.name: RESULTS / run.name / "bench.json" for run in runs.RUNS + runs.EXTRA}
+    paths = {run.name: RESULTS / run.name / "bench.json" for run in runs.RUNS}
     return {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
 
 
@@ -83,7 +83,7 @@ def write_pages(results: dict[str, dict]) -> None:
 def main() -> int:
     names = [run.name for run in runs.RUNS]
     parser = argparse.ArgumentParser(description="Measures and writes docs/benchmarks.md.")
-    choices = [*names, *(run.name for run in runs.EXTRA), *runs.GROUPS]
+    choices = [*names, *runs.GROUPS]
     parser.add_argument(
         "--only", nargs="+", choices=choices, default=names, metavar="NAME", help="%(choices)s"
     )

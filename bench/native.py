@@ -1,8 +1,8 @@
-"""All-reduces without torch and Python: engine and lanes alone, between processes (papilio_perf).
+"""What checksums of payloads add to all-reduces, without torch and Python (papilio_perf).
 
-    python bench/native.py [--checksums] [--seconds 1] [--output-dir build/native]
+    python bench/native.py --checksums [--seconds 1] [--output-dir build/native]
 
-Prints one table, of the times or of what checksums of payloads add to them, and writes bench.json.
+Prints one table and writes bench.json.
 Exit status 1: the program is not there or failed. `make bench-perf` builds it and has more rows.
 """
 
@@ -22,20 +22,19 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 PROGRAM = ROOT / "build" / "release" / "papilio_perf"
 
 
-def measure(name: str, seconds: float, program: pathlib.Path | None = None) -> list:
+def measure(name: str, seconds: float) -> list:
     """Google Benchmark's results. Raises RuntimeError with what the program said."""
-    program = program or PROGRAM
-    command = [str(program), f"--benchmark_filter=^{name}/", f"--benchmark_min_time={seconds}"]
+    command = [str(PROGRAM), f"--benchmark_filter=^{name}/", f"--benchmark_min_time={seconds}"]
     try:
         done = subprocess.run(
             [*command, "--benchmark_format=json"], capture_output=True, text=True, check=True
         )
     except FileNotFoundError:
-        raise RuntimeError(f"there is no {program}; `make bench-perf` builds it") from None
+        raise RuntimeError(f"there is no {PROGRAM}; `make bench-perf` builds it") from None
     except subprocess.CalledProcessError as error:
         raise RuntimeError(error.stderr.strip() or f"exit status {error.returncode}") from None
     if not done.stdout.strip():
-        raise RuntimeError(f"{program} has no {name}; --benchmark_list_tests shows what it has")
+        raise RuntimeError(f"{PROGRAM} has no {name}; --benchmark_list_tests shows what it has")
     results = json.loads(done.stdout)["benchmarks"]
     for result in results:
         if result.get("error_occurred"):
@@ -54,15 +53,6 @@ def _start(result: dict) -> list:
     return [str(of["ranks"]), size_label(of["bytes"])]
 
 
-def times(results: list) -> list:
-    lines = [["ranks", "size", "p50", "p99", "back to back", "of the memory's limit"]]
-    for one in results:
-        share = f"{one['of_limit']:.0%}" if "of_limit" in one else "-"
-        took = [microseconds(one.get(key)) for key in ("p50_us", "p99_us", "back_to_back_us")]
-        lines.append([*_start(one), *took, share])
-    return lines
-
-
 def costs(results: list) -> list:
     lines = [["ranks", "size", "p50 with checksums", "without", "cost", "share"]]
     for one in results:
@@ -73,20 +63,19 @@ def costs(results: list) -> list:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
-    parser.add_argument("--checksums", action="store_true", help="what they cost")
+    parser.add_argument("--checksums", action="store_true", required=True, help="what they cost")
     parser.add_argument("--seconds", type=float, default=1, help="at least, for each row (1)")
     parser.add_argument("--output-dir", type=pathlib.Path, default=ROOT / "build" / "native")
     options = parser.parse_args()
     facts = environment.collect()
-    name, table = ("checksums", costs) if options.checksums else ("allreduce/auto", times)
     try:
-        results = measure(name, options.seconds)
+        results = measure("checksums", options.seconds)
     except RuntimeError as error:
         print(f"native: {error}", file=sys.stderr)
         return 1
     place = "processes " + environment.place(None)
     rows = [result | arguments(result) for result in results]
-    tables.keep(options.output_dir, facts, place, table(results), rows=rows)
+    tables.keep(options.output_dir, facts, place, costs(results), rows=rows)
     return 0
 
 

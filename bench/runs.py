@@ -28,8 +28,6 @@ _BESIDE_GLOO = "--interleave papilio,gloo "
 _BARE = "--import bench.bare_backends --interleave papilio,"
 _FEW = "--max-iters 100 -w 5 "
 _BACK_TO_BACK = "--mode streaming --block 50 "
-_SMALL = _BESIDE_GLOO + _BACK_TO_BACK + "-n 500 -b 64 -e 64K -f 4"
-_LARGE = _BESIDE_GLOO + _FEW + "-b 256K -e 64M -f 4"
 _TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 4M -e 64M -f 4 --transport ucx"
 _STRICT = _BARE + "strict,bare,bare_strict " + _FEW + "-b 4K -e 64M -f 4"
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
@@ -111,22 +109,10 @@ RUNS = [
     Run("checksums", "What checksums cost", "--checksums", program="bench/native.py"),
 ]
 
-# No target depends on these. They run only when --only names them, and are not on the page.
-EXTRA = [
-    Run("small", "Small all-reduces back to back, 4 ranks", _SMALL, "latency"),
-    Run("small-2", "Small all-reduces back to back, 2 ranks", _SMALL + " --ranks 2"),
-    Run("small-8", "Small all-reduces back to back, 8 ranks", _SMALL + " --ranks 8"),
-    Run("large-2", "Large all-reduces, 2 ranks", _LARGE + " --ranks 2"),
-    Run("large-8", "Large all-reduces, 8 ranks", _LARGE + " --ranks 8"),
-    Run("strict-2", "Strict all-reduces, 2 ranks", _STRICT + " --ranks 2"),
-    Run("barrier", "Barrier", _BESIDE_GLOO + "--collective barrier"),
-    Run("native", "Without torch and Python", "", program="bench/native.py"),
-]
-
 GROUPS = {"async": [run.name for run in RUNS if run.name.startswith("async-")]}
 
 
 def named(names: list[str]) -> list[Run]:
     """The runs for the names of runs and groups."""
     wanted = {member for name in names for member in GROUPS.get(name, [name])}
-    return [run for run in RUNS + EXTRA if run.name in wanted]
+    return [run for run in RUNS if run.name in wanted]

@@ -222,6 +222,13 @@ def log_level() -> str:
     return level
 
 
+def log(line: str) -> None:
+    """Writes a warning in one piece, unless PAPILIO_LOG hides warnings."""
+    if log_level() not in ("error", "off"):
+        sys.stderr.write(f"{line}\n")
+        sys.stderr.flush()
+
+
 def nearest_known(variable: str) -> str | None:
     """The known name nearest to an unknown PAPILIO_* variable; None for a known one."""
     known = {_PREFIX + name.upper() for name in _DEFAULTS} | _OTHER_VARIABLES

@@ -59,19 +59,18 @@ def _shared_host(network: str) -> dict[int, int]:
     return {kind: os.open(f"/proc/{first}/ns/{name}", os.O_RDONLY) for kind, name in kinds.items()}
 
 
-def _fork_on_host(network: str | None, shared: bool, name: str | None) -> int:
+def _fork_on_host(network: str | None, name: str | None) -> int:
     """Papilio tells hosts apart by their PID namespaces."""
     if network is None:
         return os.fork()
-    spaces, call = _shared_host(network) if shared else {}, _hosts().system_call
+    spaces, call = {} if name else _shared_host(network), _hosts().system_call
     if pid := _fork(spaces.get(_NEW_PIDS)):
         return pid
-    if shared:
+    if name is None:
         for kind in (_NEW_MOUNTS, _NEW_NETWORK):
             call("setns", spaces[kind], kind)
     else:
         _hosts().enter(network)
-    if name:
         call("unshare", _NEW_NAME)
         socket.sethostname(name)
         call("mount", b"tmpfs", b"/dev/shm", b"tmpfs", 0, None)

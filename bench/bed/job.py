@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from bench.bed.internet import Bed
-from bench.bed.processes import Program
+from bench.bed.processes import Program, children
 
 Step = dict[str, Any]
 STORE_PORT = 29500
@@ -56,11 +56,11 @@ class Members:
     def rank_pid(self, rank: int) -> int:
         """Finds a rank among the children of the processes, which must be launchers."""
         for pid in (process.pid for process in self.processes.values()):
-            for child in pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            for child in children(pid):
                 with contextlib.suppress(OSError):  # Another rank may be exiting.
                     variables = pathlib.Path(f"/proc/{child}/environ").read_bytes().split(b"\0")
                     if f"RANK={rank}".encode() in variables:
-                        return int(child)
+                        return child
         raise ProcessLookupError(f"rank {rank} is not running\n{self.log()}")
 
     def wait(self, condition: Callable[[], object], seconds: float, what: str) -> None:

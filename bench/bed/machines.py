@@ -1,6 +1,5 @@
 """Commands on emulated hosts, each with its own network, processes, host name and /dev/shm."""
 
-import contextlib
 import os
 import pathlib
 import shlex
@@ -8,6 +7,7 @@ import signal
 import subprocess
 import sys
 
+from bench.bed.processes import children
 from papilio.bench.hosts import Hosts, run
 
 REPOSITORY = str(pathlib.Path(__file__).resolve().parents[2])
@@ -102,11 +102,3 @@ class Machines(Hosts):
 
     def log(self, host):
         return (self.folder / f"node{host}.log").read_text(errors="replace")
-
-
-def children(pid):
-    found = []
-    for file in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            found += map(int, file.read_text().split())
-    return found

@@ -20,12 +20,19 @@ from typing import Any, NamedTuple
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 
+def children(pid: int) -> list[int]:
+    found: list[int] = []
+    for file in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            found += map(int, file.read_text().split())
+    return found
+
+
 class Host(NamedTuple):
-    """Where a process runs. With a network, it also gets a PID namespace."""
+    """Where a process runs. Those that name the same network share a PID namespace."""
 
     network: str | None = None
-    shared: bool = False  # with the other processes that name this network
-    name: str | None = None  # a named host also has its own /dev/shm
+    name: str | None = None  # with a name, it is the first process of a host of its own
 
 
 class Server:
@@ -146,11 +153,11 @@ class Program(Process):
 
     def child(self, inner_pid: int) -> int:
         """Translates the pid that a child of the program has in its own namespace."""
-        for pid in pathlib.Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split():
+        for pid in children(self.pid):
             with contextlib.suppress(OSError):  # Another child may be exiting.
                 status = pathlib.Path(f"/proc/{pid}/status").read_text()
                 if re.search(rf"NSpid:.*\t{inner_pid}\n", status):
-                    return int(pid)
+                    return pid
         raise ProcessLookupError(f"{self.name} has no child {inner_pid}")
 
     def kill(self, number: int = signal.SIGKILL) -> None:

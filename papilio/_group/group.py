@@ -1,7 +1,6 @@
 """A process group as the Python package sees it. It is the only way to the backend."""
 
 import contextlib
-import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, overload
 
@@ -13,7 +12,7 @@ from torch.distributed.distributed_c10d import AllgatherOptions, BroadcastOption
 from papilio import _native
 from papilio._group.table import Row, Table, decode, encode
 from papilio._group.view import View
-from papilio._options import log_level
+from papilio._options import log
 from papilio._reports import BlacklistEntry, Chunk, Peer, Report, blacklist_entry_from, report_from
 
 if TYPE_CHECKING:
@@ -183,12 +182,10 @@ class Group:
 
     def say(self, text: str) -> None:
         """Logs a line in the engine's format, with the suffix of its globalRanksNote()."""
-        if log_level() not in ("error", "off"):
-            ranks = self.global_ranks().items()
-            pairs = ", ".join(f"{local}={rank}" for rank, local in ranks if local != rank)
-            note = f" [global ranks: {pairs}]" if pairs else ""
-            sys.stderr.write(f"papilio[rank {self.rank}/{self.size} {self.name}] {text}{note}\n")
-            sys.stderr.flush()
+        ranks = self.global_ranks().items()
+        pairs = ", ".join(f"{local}={rank}" for rank, local in ranks if local != rank)
+        note = f" [global ranks: {pairs}]" if pairs else ""
+        log(f"papilio[rank {self.rank}/{self.size} {self.name}] {text}{note}")
 
     def sign(self, key: str, content: str) -> str:
         """Signs with the job's secret."""

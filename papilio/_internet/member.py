@@ -159,8 +159,7 @@ def _subgroup_view(world: Group, name: str, ranks: list[int]) -> View:
 
 
 def _say(rank: int, text: str) -> None:
-    if _options.log_level() not in ("error", "off"):
-        print(f"papilio: rank {rank} {text}", file=sys.stderr, flush=True)
+    _options.log(f"papilio: rank {rank} {text}")
 
 
 def stop() -> None:

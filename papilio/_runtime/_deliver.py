@@ -5,6 +5,7 @@ import sys
 import time
 
 from papilio import _native
+from papilio._options import log
 
 _SILENCE = 1.0  # seconds before a word about the wait
 _LIMIT = 10.0  # seconds after which the process ends all the same
@@ -27,4 +28,4 @@ def finish() -> None:
 
 def _say(text: str) -> None:
     rank = os.environ.get("RANK", "?")
-    print(f"papilio: rank {rank} {text} (isend without wait())", file=sys.stderr, flush=True)
+    log(f"papilio: rank {rank} {text} (isend without wait())")

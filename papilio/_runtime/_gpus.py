@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from papilio import _native
 from papilio._group.group import Group
-from papilio._options import log_level
+from papilio._options import log
 from papilio._runtime import _nccl_groups
 
 
@@ -56,8 +56,8 @@ def _number_of(index: int) -> int:
 
 @functools.cache
 def _say_once(text: str) -> None:
-    if log_level() not in ("error", "off") and os.environ.get("LOCAL_RANK", "0") == "0":
-        print(f"papilio: rank {os.environ.get('RANK', '?')}: {text}", file=sys.stderr, flush=True)
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        log(f"papilio: rank {os.environ.get('RANK', '?')}: {text}")
 
 
 def nccl_timeout() -> float:

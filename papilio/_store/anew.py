@@ -15,6 +15,7 @@ import time
 
 from papilio._group import signed
 from papilio._group.group import Group
+from papilio._options import log
 from papilio._store import keeper, keys
 from papilio._store.node import root_of, torchrun_restarts
 
@@ -83,7 +84,7 @@ class _Watch:
         self._thread.join(timeout=2 * _LOOK)
 
     def _say(self, text: str) -> None:
-        print(f"papilio: rank {os.environ.get('RANK', '?')}: {text}", file=sys.stderr, flush=True)
+        log(f"papilio: rank {os.environ.get('RANK', '?')}: {text}")
 
 
 def _on_event(event) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 
 import torch.distributed as dist
 
+from papilio._options import log
+
 
 def digest(command: Sequence[str]) -> str:
     return hashlib.sha256(os.fsencode("\0".join(command))).hexdigest()[:12]
@@ -71,4 +73,4 @@ class Node:
         )
 
     def say(self, text: str) -> None:
-        print(f"papilio: rank {self.rank} {text}", file=sys.stderr, flush=True)
+        log(f"papilio: rank {self.rank} {text}")

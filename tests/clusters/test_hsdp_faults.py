@@ -8,7 +8,6 @@ import sys
 import pytest
 from cluster import REPOSITORY, Cluster, Zygote
 from hsdp_program import BATCH, SAMPLES, Program, check, entries, run
-from torch.distributed import TCPStore
 
 from papilio.bench.hosts import Hosts
 
@@ -54,9 +53,7 @@ def test_the_second_of_two_hosts_survives_a_frozen_rank_on_the_first(tmp_path):
     """Rank 3 has no majority in its replicate group, so the default group has to decide."""
     program = Program(faults=((1, 2, "backward", "SIGSTOP"),))
     with contextlib.closing(Hosts(2)) as hosts:
-        store = hosts.inside(lambda: TCPStore(hosts.gateway, 0, None, True, wait_for_workers=False))
-        address = {"MASTER_ADDR": hosts.gateway, "MASTER_PORT": str(store.port)}
-        outcome = run(program, tmp_path, hosts.names, PAPILIO_PATIENCE="2", **address)
+        outcome = run(program, tmp_path, hosts, PAPILIO_PATIENCE="2")
     assert check(program, tmp_path, outcome)[2] == () and sorted(outcome.failures) == [0, 1]
 
 

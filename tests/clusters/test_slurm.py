@@ -11,7 +11,8 @@ import pytest
 from cluster import REPOSITORY, wait_until
 from step_log import Steps
 
-from bench.bed.machines import Machines, children
+from bench.bed.machines import Machines
+from bench.bed.processes import children
 
 NODES = CONTROLLER = 3
 # Nothing outside the test can reach its network, so the daemons need no authentication.

@@ -7,7 +7,6 @@ import signal
 import time
 
 import pytest
-import torch.distributed as dist
 from cluster import SOAK, Cluster, wait_until
 
 from papilio.bench import hosts
@@ -85,13 +84,7 @@ def test_stopped_amid_a_large_message(seconds):
     try:
         for host in range(2):
             net.limit(host, "1gbit")
-        store = net.inside(
-            lambda: dist.TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
-        )
-        place = {"MASTER_ADDR": net.gateway, "MASTER_PORT": str(store.port)}
-        with Cluster(
-            2, environment=place, environments=[{"TEST_NETWORK": name} for name in net.names]
-        ) as ranks:
+        with Cluster(2, net=net) as ranks:
             ranks.run(f"dist.distributed_c10d._set_pg_timeout(timedelta(seconds={2 * seconds}))")
             before = net.sent(0)
             for rank in ranks:

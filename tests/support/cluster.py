@@ -5,6 +5,7 @@ The parent hosts the store, so that any rank may be killed. Inputs are integer-v
 """
 
 import contextlib
+import functools
 import json
 import os
 import queue
@@ -50,11 +51,8 @@ class Zygote(Server):
 
 
 class Rank(Process):
-    """One process. ``send`` starts a command, ``receive`` waits for its answer.
-
-    TEST_NETWORK in the environment names a network namespace for it alone, and TEST_HOST one that
-    it shares with others.
-    """
+    """One process, on the host that TEST_HOST names. ``send`` starts a command, ``receive`` waits
+    for its answer."""
 
     def __init__(self, rank: int, environment: dict):
         self.rank = rank
@@ -63,8 +61,7 @@ class Rank(Process):
             read, write = os.pipe()
             ours.append(read if parent_reads else write)
             theirs.append(write if parent_reads else read)
-        shared = environment.get("TEST_HOST")
-        host = Host(shared or environment.get("TEST_NETWORK"), bool(shared))
+        host = Host(environment.get("TEST_HOST"))
         zygote = Zygote.get(environment.get("DEVICE_UNDER_TEST"))
         super().__init__(zygote, "worker:main", environment, theirs, host)
         for descriptor in theirs:
@@ -152,9 +149,13 @@ def free_port() -> int:
 
 
 class Cluster:
-    """``with Cluster(4) as ranks: ...``: n ranks in one group named by ``init``."""
+    """``with Cluster(4) as ranks: ...``: n ranks in one group named by ``init``.
 
-    def __init__(self, n: int, init: bool = True, store_in_rank0: bool = False, **options):
+    With a ``net``, the ranks fill its hosts in order, and the store is at its switch.
+    """
+
+    def __init__(self, n, init=True, store_in_rank0=False, net=None, **options):
+        self.net = net
         self.n = n
         self.options = options
         self.init = init
@@ -168,14 +169,18 @@ class Cluster:
         }
         environment.update(options.pop("environment", {}))
         own = options.pop("environments", [{}] * n)  # by rank
+        if net:
+            own = [own[r] | {"TEST_HOST": net.names[net.of_rank(r, n)]} for r in range(n)]
         self._environments = [
             environment | {"RANK": str(rank), "LOCAL_RANK": str(rank)} | own[rank]
             for rank in range(n)
         ]
         self.ranks = [self._launch(rank, mine) for rank, mine in enumerate(self._environments)]
 
-    def _open_store(self, address: str = "127.0.0.1") -> tuple:
-        self.store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+    def _open_store(self) -> tuple:
+        address = self.net.gateway if self.net else "127.0.0.1"
+        make = functools.partial(dist.TCPStore, address, 0, None, True, wait_for_workers=False)
+        self.store = self.net.inside(make) if self.net else make()
         return address, self.store.port
 
     def _launch(self, rank: int, environment: dict) -> Rank:
@@ -187,14 +192,20 @@ class Cluster:
         return self
 
     def start(self):
-        for answer in self.all("init", timeout=90, options=self.options):
+        for rank in self.ranks:
+            self._init(rank)
+        for answer in [rank.receive(90) for rank in self.ranks]:
             assert answer["ok"], answer
+
+    def _init(self, rank: Rank) -> None:
+        rank.send("init", options=self.options)
 
     def start_again(self, rank: int, rejoin: str) -> dict:
         """A new process in the slot of one that has ended; what its init answers."""
         self.ranks[rank].end()
-        self.ranks[rank] = Rank(rank, self._environments[rank] | {"PAPILIO_REJOIN": rejoin})
-        return self.ranks[rank].call("init", options=self.options)
+        self.ranks[rank] = self._launch(rank, self._environments[rank] | {"PAPILIO_REJOIN": rejoin})
+        self._init(self.ranks[rank])
+        return self.ranks[rank].receive(90)
 
     def restart(self, rank: int) -> None:
         """The same, for one that comes back into the group."""

@@ -5,7 +5,6 @@ import os
 
 import torch
 from cluster import Cluster, Zygote
-from torch.distributed import TCPStore
 
 from papilio.bench import hosts
 
@@ -39,11 +38,6 @@ class Gpus(Cluster):
 
     def __init__(self, n, net=None, environment=None, **options):
         environment = {"DEVICE_UNDER_TEST": DEVICE} | (environment or {})
-        if net:
-            self._switch_store = net.inside(
-                lambda: TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
-            )
-            environment |= {"MASTER_ADDR": net.gateway, "MASTER_PORT": str(self._switch_store.port)}
         places = [rank * len(net.names) // n if net else 0 for rank in range(n)]
         gpus, own = visible_gpus(), []
         for rank, host in enumerate(places):
@@ -56,7 +50,5 @@ class Gpus(Cluster):
                     "GROUP_RANK": str(host),
                     "CUDA_VISIBLE_DEVICES": ",".join(visible),
                 }
-                | ({"TEST_HOST": net.names[host]} if net else {})
             )
-        super().__init__(n, environment=environment, environments=own, **options)
-        self.store = self._switch_store if net else self.store
+        super().__init__(n, net=net, environment=environment, environments=own, **options)

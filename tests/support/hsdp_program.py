@@ -227,8 +227,7 @@ def _start(program, hosts, variables):
         preload("hsdp_program")
         return Gpus(size, hosts)
     Zygote.get().load("hsdp_program")
-    places = [{"TEST_HOST": hosts[r // program.shape[1]]} if hosts else {} for r in range(size)]
-    return Cluster(size, environment=variables, environments=places)
+    return Cluster(size, environment=variables, net=hosts)
 
 
 def run(program, folder, hosts=None, **variables):

@@ -27,7 +27,7 @@ PAGE = (REPOSITORY / "docs/benchmarks.md").read_text()
 
 
 def of_bench() -> list:
-    return [run for run in runs.RUNS + runs.EXTRA if run.program == "-m papilio.bench"]
+    return [run for run in runs.RUNS if run.program == "-m papilio.bench"]
 
 
 @pytest.mark.parametrize("run", of_bench(), ids=lambda run: run.name)
@@ -38,7 +38,7 @@ def test_every_run_can_be_asked_for(run):
 
 
 def test_names_are_unique():
-    names = [run.name for run in runs.RUNS + runs.EXTRA]
+    names = [run.name for run in runs.RUNS]
     assert len(set(names)) == len(names)
 
 
@@ -215,17 +215,6 @@ def test_how_busy_compute_keeps_the_processors():
 
 
 def test_what_google_benchmark_says_becomes_rows():
-    large = {"p50_us": 75102.4, "p99_us": 98025.6, "of_limit": 0.6417}
-    small = {"p50_us": 27.153, "p99_us": 58.671, "back_to_back_us": 5.25}
-    names = [
-        "allreduce/auto/ranks:2/bytes:8/manual_time",
-        "allreduce/auto/ranks:4/bytes:67108864/m",
-    ]
-    results = [{"name": name} | one for name, one in zip(names, (small, large), strict=True)]
-    assert native.times(results)[1:] == [
-        ["2", "8 B", "27.15", "58.67", "5.25", "-"],
-        ["4", "64 MiB", "75102", "98026", "-", "64%"],
-    ]
     cost = {"with_us": 97.7, "without_us": 87.5, "cost_us": 10.2, "cost_percent": 11.66}
     (row,) = native.costs([{"name": "checksums/ranks:4/bytes:4096/manual_time"} | cost])[1:]
     assert row == ["4", "4 KiB", "97.7", "87.5", "10.2", "11.7%"]

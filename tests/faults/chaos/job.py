@@ -37,14 +37,13 @@ class Job(Cluster):
             for victim, phase in plan.hooks.items()
         }
         self._faulty = fault.environments if fault else {}
-        places = [{"TEST_NETWORK": network.names[rank]} if network else {} for rank in range(n)]
-        super().__init__(n, store_in_rank0=store == "rank0", environments=places)
+        super().__init__(n, store_in_rank0=store == "rank0", net=network)
         self.options = options
 
     def _launch(self, rank: int, environment: dict) -> Rank:
         # The cases say themselves which PAPILIO_* variables count.
         ours = {k: v for k, v in environment.items() if not k.startswith("PAPILIO_")}
-        if "PAPILIO_REJOIN" in environment:
+        if "PAPILIO_REJOIN" in environment:  # a restarted rank has nothing wrong in it
             return Rank(rank, ours | {"PAPILIO_REJOIN": "1"})
         hook = self.hooks[rank].environment if rank in self.hooks else {}
         return Rank(rank, ours | self._faulty.get(rank, {}) | hook)
@@ -59,17 +58,11 @@ class Job(Cluster):
                 "result = builtins.store.port"
             )
             return "127.0.0.1", port
-        if self.network:
-            return self.network.inside(lambda: Cluster._open_store(self, self.network.gateway))
         return super()._open_store()
 
     def __enter__(self):
         try:
-            for rank in self.ranks:
-                self._init(rank)
-            for rank in self.ranks:
-                answer = rank.receive(timeout=90)
-                assert answer["ok"], answer
+            self.start()
             for rank, hook in self.hooks.items():
                 self.ask(rank, f"obey({hook.path!r})")
         except BaseException:
@@ -80,14 +73,6 @@ class Job(Cluster):
     def _init(self, rank: Rank) -> None:
         options = self.options | self.own.get(rank.rank, {})
         rank.send("init", options=options, timeout=TIMEOUT, backend=self.backend)
-
-    def restart(self, rank: int) -> None:
-        """A new process, with nothing wrong in it, in the slot of one that has ended."""
-        self.ranks[rank].end()
-        self.ranks[rank] = self._launch(rank, self._environments[rank] | {"PAPILIO_REJOIN": "1"})
-        self._init(self.ranks[rank])
-        answer = self.ranks[rank].receive(timeout=90)
-        assert answer["ok"], answer
 
     def __exit__(self, *_):
         super().__exit__()

@@ -46,22 +46,6 @@ assert float(again.sum()) == 3000
 LIMIT = 15
 
 
-class Far(Cluster):
-    """Each rank on a host of its own; the store at the switch."""
-
-    def __init__(self, net, **options):
-        self._net = net
-        super().__init__(
-            len(net.names),
-            environments=[{"TEST_HOST": name} for name in net.names],
-            init=False,
-            **options,
-        )
-
-    def _open_store(self):
-        return self._net.inside(lambda: Cluster._open_store(self, self._net.gateway))
-
-
 # None where there are no namespaces; `make chaos` says why.
 DISTANCES = [(0.15, 0)] + [(0.02, 0), (0.05, 0), (0.0, 50)] * SOAK
 
@@ -78,7 +62,7 @@ def test_the_last_data_is_whole(far):
     cases = [(REDUCE, SMALL), (HANDED_ON, SMALL)]
     if SOAK:
         cases = [*cases, (REDUCE, LARGE), (GATHER, SMALL), (ONE_OF_TWO, SMALL)] * 4
-    with Far(far) as ranks:
+    with Cluster(3, init=False, net=far) as ranks:
         for call, numel in cases:
             ranks.start()
             for low, high, took in ranks.run(LAST.format(numel=numel, call=call)):
@@ -104,7 +88,10 @@ PAYLOAD = 1448 / 1514  # of a frame
 @pytest.mark.parametrize("link", [] if network.unavailable() else LINKS, ids=str)
 def test_rate_of_a_link(link):
     rate, seconds, mib = link
-    with Bed([(rate, rate, seconds * 1e3), (0, 0, 0)], switch=True) as net, Far(net) as ranks:
+    with (
+        Bed([(rate, rate, seconds * 1e3), (0, 0, 0)], switch=True) as net,
+        Cluster(2, init=False, net=net) as ranks,
+    ):
         ranks.start()
         for _, goodput in ranks.run("dist.barrier()" + PEER):
             assert goodput == 0, "nothing was sent that would tell"

@@ -9,7 +9,6 @@ import signal
 
 import pytest
 from cluster import SOAK, Cluster, wait_until
-from torch.distributed import TCPStore
 
 from bench.bed import network
 
@@ -35,20 +34,8 @@ class Hosts(Cluster):
     """Ranks 0 and 1 on the first host, 2 and 3 on the second one; the store at the switch."""
 
     def __init__(self, net, hierarchy: str | None = None, **options):
-        self.net = net
-        self.switch_store = net.inside(
-            lambda: TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
-        )
-        super().__init__(
-            4,
-            environment={
-                "MASTER_ADDR": net.gateway,
-                "MASTER_PORT": str(self.switch_store.port),
-                **({"PAPILIO_HIERARCHY": hierarchy} if hierarchy else {}),
-            },
-            environments=[{"TEST_HOST": net.names[rank // 2]} for rank in range(4)],
-            **options,
-        )
+        environment = {"PAPILIO_HIERARCHY": hierarchy} if hierarchy else {}
+        super().__init__(4, net=net, environment=environment, **options)
 
     def crossed(self) -> int:
         """Bytes that left either host so far."""

@@ -10,7 +10,6 @@ import threading
 from cluster import Cluster, wait_until
 from faults import stopped
 from programs import write
-from torch.distributed import TCPStore
 
 from bench.bed import network
 
@@ -164,18 +163,12 @@ def run(plan):
     """How many ranks ended well, and their loss over that of a run without faults."""
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="papilio-")))
-        net, where = None, {"environment": {}}
-        if not plan.loses_the_stopped:
-            where["environment"]["TORCHELASTIC_RUN_ID"] = "none"
+        net, variables = None, {} if plan.loses_the_stopped else {"TORCHELASTIC_RUN_ID": "none"}
         if plan.hosts > 1:
             net = stack.enter_context(contextlib.closing(network.Network(plan.hosts)))
-            store = net.inside(
-                lambda: TCPStore(net.gateway, 0, is_master=True, wait_for_workers=False)
-            )
-            hosts = [net.names[rank * plan.hosts // plan.ranks] for rank in range(plan.ranks)]
-            where["environment"] |= {"MASTER_ADDR": net.gateway, "MASTER_PORT": str(store.port)}
-            where["environments"] = [{"TEST_HOST": host} for host in hosts]
-        ranks = stack.enter_context(Cluster(plan.ranks, patience=plan.patience, **where))
+        ranks = stack.enter_context(
+            Cluster(plan.ranks, net=net, patience=plan.patience, environment=variables)
+        )
         ranks.run("dist.group.WORLD.set_timeout(timedelta(minutes=30))")
         try:
             return Ordeal(plan, ranks, net, folder).run()

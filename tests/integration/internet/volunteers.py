@@ -11,6 +11,7 @@ import pytest
 from cluster import free_port, wait_until
 
 from bench.bed.invited import papilio_command
+from bench.bed.processes import children
 from papilio._invitations import owner
 
 SCRIPT = pathlib.Path(__file__).with_name("volunteer_script.py")
@@ -49,11 +50,7 @@ class Command:
         self._wait(lambda: self.text.count(wanted, start) >= 3, wanted)
 
     def rank_pid(self):
-        for status in pathlib.Path("/proc").glob("[0-9]*/status"):
-            with contextlib.suppress(OSError):
-                if f"PPid:\t{self.process.pid}\n" in status.read_text():
-                    return int(status.parent.name)
-        raise AssertionError("the launcher has no rank")
+        return children(self.process.pid)[0]
 
     def crash_rank(self):
         os.kill(self.rank_pid(), signal.SIGKILL)

@@ -25,8 +25,6 @@ class Checker {
   void mark(Rank rank) { guilty_.insert(rank); }
   // Nothing was done to anybody: every report must be complete.
   void expectFaultFree() { fault_free_ = true; }
-  // Rounds may take at most this long on the caller's clock.
-  void setBound(Duration bound) { bound_ = bound; }
 
   void finished(Rank rank, const Finished& round);
   void noticed(Rank rank, const fault::Event& event);
@@ -66,7 +64,7 @@ class Checker {
   std::map<Seq, std::map<Rank, std::uint32_t>> equal_;
   std::set<Rank> excepted_;
   bool fault_free_ = false;
-  Duration bound_ = 121s;
+  Duration bound_ = 121s;  // of a round, on the caller's clock
   std::vector<std::string> violations_;
   Tally tally_;
 };

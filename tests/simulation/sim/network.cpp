@@ -9,7 +9,7 @@
 namespace papilio::sim {
 
 Network::Network(EventQueue& queue, Random& random, std::uint32_t n)
-    : queue_(queue), random_(random), n_(n), links_(n * n), wires_(n), endpoints_(n, nullptr) {}
+    : queue_(queue), random_(random), n_(n), links_(n * n), endpoints_(n, nullptr) {}
 
 void Network::sendData(Rank from, Rank to, SharedBytes header, SharedBytes payload,
                        std::function<void()> taken) {
@@ -42,7 +42,6 @@ void Network::carryData(Rank from, Rank to, DataMessage message) {
   const Link& link = d.link;
   const double bytes = static_cast<double>(message.header->size() + message.payload->size());
   d.data_free = std::max(d.data_free, queue_.now()) + fromSeconds(bytes / link.bytes_per_second);
-  d.data_free = throughWires(from, to, bytes, d.data_free);
   if (link.forged != Seq{}) forge(link.forged, message);
   if (random_.chance(link.corrupt_payload) && !message.payload->empty()) {
     message.payload = damaged(message.payload);
@@ -61,17 +60,6 @@ void Network::carryData(Rank from, Rank to, DataMessage message) {
   ++counters_.duplicated;
   message.taken = nullptr;
   send(message, link.latency * 2 + random_.upTo(link.jitter * 2));
-}
-
-// Its wires carry one message after the other; each begins when both ends are free.
-Instant Network::throughWires(Rank from, Rank to, double bytes, Instant earliest) {
-  for (const auto& [wire, free] :
-       {std::pair{&wires_[from.value], &Wire::out}, std::pair{&wires_[to.value], &Wire::in}}) {
-    if (wire->rate == std::numeric_limits<double>::infinity()) continue;
-    wire->*free = std::max(wire->*free, queue_.now()) + fromSeconds(bytes / wire->rate);
-    earliest = std::max(earliest, wire->*free);
-  }
-  return earliest;
 }
 
 void Network::deliver(Rank from, Rank to, const std::shared_ptr<Transit>& transit) {

@@ -67,8 +67,6 @@ class Network {
   void sendControl(Rank from, Rank to, Bytes frame);
   // From now on; what waits in front of the link goes at the new rate as well.
   void setRate(Rank from, Rank to, double bytes_per_second);
-  // All data to and from that rank goes over one wire per direction, whoever the other end is.
-  void shareWire(Rank rank, double bytes_per_second) { wires_[rank.value].rate = bytes_per_second; }
   void block(Rank from, Rank to);
   void unblock(Rank from, Rank to);
   // Every link is as good as new; connections that broke stay so.
@@ -98,11 +96,6 @@ class Network {
     std::uint64_t blocks = 0;  // counts block(), so that an old timer finds itself outdated
     bool broken = false;
   };
-  struct Wire {
-    double rate = std::numeric_limits<double>::infinity();
-    Instant out{}, in{};  // when it has taken all that was sent so far
-  };
-  Instant throughWires(Rank from, Rank to, double bytes, Instant earliest);
   Direction& direction(Rank from, Rank to) { return links_[from.value * n_ + to.value]; }
   void hold(Rank from, Rank to, std::function<void()> carry);
   void carryData(Rank from, Rank to, DataMessage message);
@@ -116,7 +109,6 @@ class Network {
   Random& random_;
   std::uint32_t n_;
   std::vector<Direction> links_;
-  std::vector<Wire> wires_;
   std::vector<Endpoint*> endpoints_;
   NetworkCounters counters_;
 };

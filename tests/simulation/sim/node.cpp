@@ -379,7 +379,6 @@ bool Node::keep(Rank from, const DataHeader& header, const SharedBytes& payload)
   auto& list = contributions_[{header.seq, header.schema, fault::slotOf(header)}];
   if (!work_.hosts.empty()) std::erase_if(list, [&](const Kept& old) { return old.rank == from; });
   list.push_back(std::move(kept));
-  most_contribution_bytes_ = std::max(most_contribution_bytes_, contributionBytes());
   return true;
 }
 
@@ -410,14 +409,6 @@ bool Node::place(Rank from, const DataHeader& header, const Bytes& payload) {
 
 std::byte* Node::chunkAt(Local& local, ChunkIndex chunk) {
   return local.tensor.data() + local.layout.range(chunk).start * local.layout.elementSize();
-}
-
-std::uint64_t Node::contributionBytes() const {
-  std::uint64_t total = 0;
-  for (const auto& [key, kept] : contributions_) {
-    for (const auto& one : kept) total += one.bytes->size();
-  }
-  return total;
 }
 
 std::uint64_t Node::resultBytes() const {

@@ -68,8 +68,6 @@ class Node final : public Endpoint {
   Time now() const;  // its own clock
   const fault::Machine& machine() const { return *machine_; }
   // Bytes kept for other ranks, and what still waits to be sent.
-  std::uint64_t contributionBytes() const;
-  std::uint64_t mostContributionBytes() const { return most_contribution_bytes_; }
   std::uint64_t resultBytes() const;
   std::size_t queuedMessages() const;
   std::size_t unanswered() const;
@@ -189,7 +187,6 @@ class Node final : public Endpoint {
   Time asked_left_{};
   bool draining_ = false;
   std::optional<Instant> armed_;
-  std::uint64_t most_contribution_bytes_ = 0;
 };
 
 }  // namespace papilio::sim

@@ -92,7 +92,6 @@ class FakeNetwork {
     bool from_device;
   };
 
-  FakeNode& nodeOf(ProcessId process);
   bool passes(const Held& message) const;
   void deliver(const Held& message);
   void flush();
