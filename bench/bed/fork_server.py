@@ -88,9 +88,9 @@ def _run(request: dict[str, Any], descriptors: list[int]) -> None:
     if isinstance(command := request["command"], str):
         return pkgutil.resolve_name(command)()
     _hosts().system_call("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
-    os.chdir(request["folder"])
+    os.chdir(request["cwd"])
     if command[0] == "-m":
-        sys.argv, sys.path[0] = command[1:], os.getcwd()
+        sys.argv, sys.path[:] = command[1:], [os.getcwd(), *request["path"]]
         runpy.run_module(command[1], run_name="__main__", alter_sys=True)
     else:
         sys.argv, sys.path[0] = command, os.path.dirname(command[0])

@@ -82,7 +82,7 @@ class Process:
         host: Host,
     ) -> None:
         """``descriptors`` become its stdin, stdout and stderr."""
-        request = {"command": command, "env": dict(env), "host": host, "folder": os.getcwd()}
+        request = dict(command=command, env=dict(env), host=host, cwd=os.getcwd(), path=sys.path)
         self.pid: int = server.ask(request, descriptors)
         self.status: int | None = None  # negative after a signal
         self._server = server

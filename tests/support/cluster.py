@@ -170,7 +170,7 @@ class Cluster:
         environment.update(options.pop("environment", {}))
         own = options.pop("environments", [{}] * n)  # by rank
         if net:
-            own = [own[r] | {"TEST_HOST": net.names[net.of_rank(r, n)]} for r in range(n)]
+            own = [own[r] | {"TEST_HOST": net.names[min(r, net.of_rank(r, n))]} for r in range(n)]
         self._environments = [
             environment | {"RANK": str(rank), "LOCAL_RANK": str(rank)} | own[rank]
             for rank in range(n)

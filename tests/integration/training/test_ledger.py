@@ -72,7 +72,7 @@ def test_a_restarted_job_continues_a_shared_file_whose_end_was_cut_off(tmp_path)
     assert not list(tmp_path.glob("*.old*"))
 
 
-@pytest.mark.parametrize("place", ["Agreement.add_line", "roles.sign", "exchange.broadcast"])
+@pytest.mark.parametrize("place", ["Agreement.add_line", "roles.sign", "Group.broadcast"])
 def test_a_validator_dies_while_another_catches_up(ranks, tmp_path, place):
     ranks[1].run(OPEN % (tmp_path / "late"))
     ranks[0].run(DIE_IN % place)
