@@ -104,6 +104,7 @@ thread.join()
 begin = time.monotonic()
 dist.destroy_process_group()
 result = [result, time.monotonic() - begin]
+del work, backend  # this scope is a reference cycle, which would keep the engine until a collection
 """
 
 
