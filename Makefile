@@ -7,7 +7,7 @@ PY := .venv/bin/python
 define HELP
   build      Create .venv, then build the extension and the C++ tests
   demo       Train a small GPT through a kill, a freeze and a wrong model
-  test       Test each feature once, in under five minutes
+  test       Test each feature once, in 5 to 7 minutes
   test-all   Run all tests of CI; the network faults need root
   lint       Check format, style, types and layout
   format     Format the sources
@@ -33,7 +33,7 @@ Check
   demo             Train a small GPT through a kill, a freeze and a wrong model
   demo-wan         Train with six members on an emulated internet; needs root
   demo-miners      Convict three cheating miners and score the others; needs root
-  test             Test each feature once, in under five minutes
+  test             Test each feature once, in 5 to 7 minutes
   test-all         Run all tests of CI; the network faults need root
   lint             Check format, style, types and layout
   lint-new         Check the C++ lines that are new since the last release

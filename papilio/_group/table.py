@@ -30,7 +30,7 @@ class Table(Generic[Row]):
     @property
     def validators(self) -> dict[int, Row]:
         """An evicted miner has only its own row, and keeps it."""
-        rows = {rank: row for rank, row in self.everyone.items() if rank not in self.miners}
+        rows = self.miners and {r: row for r, row in self.everyone.items() if r not in self.miners}
         return rows or dict(self.everyone)
 
     def map(self, convert: Callable[[Row], _Other]) -> "Table[_Other]":
@@ -40,10 +40,14 @@ class Table(Generic[Row]):
         return Table({rank: self.everyone[rank] for rank in ranks}, self.miners)
 
 
-def encode(row: Any) -> list[float]:
-    if isinstance(row, (tuple, list)):
-        return [value for field in row for value in encode(field)]
-    return [] if row is None else [row]
+def encode(*rows: Any) -> list[float]:
+    values: list[float] = []
+    for row in rows:
+        if isinstance(row, tuple):
+            values += encode(*row)
+        elif row is not None:
+            values += row if isinstance(row, list) else [row]
+    return values
 
 
 def decode(rows: Mapping[int, list[float]], own: Row, miners: frozenset[int]) -> Table[Row]:
@@ -52,7 +56,7 @@ def decode(rows: Mapping[int, list[float]], own: Row, miners: frozenset[int]) ->
     for rank, values in rows.items():
         if rank in miners:
             values = [math.inf if math.isnan(value) else value for value in values]
-        decoded[rank] = _read(iter(values), own, Any)
+        (decoded[rank],) = _read(iter(values), [own], [Any])
     return Table(decoded, miners)
 
 
@@ -61,16 +65,19 @@ def _annotations(kind: Any) -> list:
     return list(typing.get_type_hints(kind).values())
 
 
-def _read(values: Iterator[float], own: Any, kind: Any) -> Any:
-    kind = type(own) if kind is Any else kind
-    if kind is float:
-        return next(values)
-    if kind is bool:
-        return next(values) != 0
-    if kind is int:
-        return int(max(-_LARGEST, min(next(values), _LARGEST)))
-    if isinstance(own, list):
-        return list(itertools.islice(values, len(own)))
-    if own is None:
-        return None
-    return own._make(map(_read, itertools.repeat(values), own, _annotations(own.__class__)))
+def _read(values: Iterator[float], owns: Iterable, kinds: list) -> list:
+    fields: list = []
+    for own, kind in zip(owns, kinds, strict=True):
+        kind = type(own) if kind is Any else kind
+        if kind is float:
+            own = next(values)
+        elif kind is bool:
+            own = next(values) != 0
+        elif kind is int:
+            own = int(max(-_LARGEST, min(next(values), _LARGEST)))
+        elif isinstance(own, list):
+            own = list(itertools.islice(values, len(own)))
+        elif own is not None:
+            own = own._make(_read(values, own, _annotations(own.__class__)))
+        fields.append(own)
+    return fields

@@ -77,6 +77,8 @@ class Followers:
 
     @property
     def evicted(self) -> bool:
+        if not (self._groups or self.live.made):  # each step asks several times
+            return False
         return any(one.is_evicted for one in (*self._open(), *map(Group.of, self.live.made[-1:])))
 
     def withdraw(self) -> None:
