@@ -11,7 +11,7 @@ from bench.bed.job import Job
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize(
     ("fault", "offline", "limit"),
-    [(Bed.reset, 0, 5), (Bed.renumber, 0, 15), (Bed.renumber, 20, 15)],
+    [(Bed.reset_connections, 0, 5), (Bed.renumber, 0, 15), (Bed.renumber, 20, 15)],
     ids=["reset", "new address", "new address after an outage"],
 )
 def test_the_member_counts_again(fault, offline, limit):
