@@ -23,13 +23,13 @@ class _OuterModel:
         self.outer = {name: outer[id(one)] for name, one in state.items() if id(one) in outer}
 
     def state_dict(self) -> dict[str, Any]:
-        state = self._replica.model.state_dict()
+        state = self._replica.model_part.state_dict()
         state.update(self.outer)
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if self._replica.settled:
-            self._replica.model.load_state_dict(state)
+            self._replica.model_part.load_state_dict(state)
         for name, outer in self.outer.items():
             outer.copy_(state[name])
 
@@ -92,6 +92,9 @@ class OuterReplica(Replica):
             self.totals.schedule = self.schedule()
         outer = {"outer": self._rest, "totals": self.totals, "shares": self.shares}
         return parts | {"model": self.outer_model} | outer
+
+    def try_out(self) -> None:
+        self.try_parts(self.local_parts())
 
     def load(self, received: Received, parts: dict[str, Any], source: str) -> None:
         if "outer" not in parts:

@@ -126,6 +126,8 @@ class DiLoCoTraining:
     def on_local_step(self) -> None:
         self.loop.attempted = False
         self.job.local_steps += 1
+        if self.job.local_steps == 1:
+            self.replica.try_out()
         self.job.back_up()
 
     def equalize(self) -> None:

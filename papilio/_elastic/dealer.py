@@ -29,12 +29,12 @@ class Dealer:
         self.tasks = {}
         if not membership.joined:
             return source.load(0, 0), False
-        if position.rounds % accumulate == 0 and not source.has(position.cursor):
+        if not (position.rounds % accumulate or position.again or source.has(position.cursor)):
             return None
         first, takers = position.cursor, turns.workers(membership.members, excluded)
         items = turns.deal(position, takers, membership.group.miners(), source.unit)
         # An excluded rank needs changing data to show that it has recovered.
-        own, stride = items.get(membership.rank, first), position.cursor - first
+        own, stride = items.get(membership.rank, first), len(takers) * source.unit
         batch = (
             self._list_tasks(items, own, stride) if self._lists_tasks else source.load(own, stride)
         )
@@ -51,5 +51,6 @@ class Dealer:
             if source.has(item):
                 samples = source.samples(item, source.load(item, stride) if streamed else batch)
                 seed = rng.derive(*self._order.opened, item)
-                self.tasks[rank] = Task(samples, seed, source.reloader(item))
+                again = None if streamed else item
+                self.tasks[rank] = Task(samples, seed, source.reloader(item), again)
         return batch

@@ -165,7 +165,7 @@ class SyncTraining:
         self.loop.attempted = False
         job.local_steps += 1
         if job.local_steps == 1:
-            job.snapshot()  # names optimizer state that cannot travel
+            replica.try_out()
             if replica.undecided:
                 replica.classify(job.membership.gather(replica.fingerprints()).validators.values())
         job.membership.followers.discover(late=job.warmed_up)

@@ -16,6 +16,7 @@ class Task(NamedTuple):
     samples: int
     seed: int  # of the global generators
     arguments: Callable[[], tuple]  # of the audit function, after the model
+    item: int | None = None  # of a batch that ``Position.again`` can have dealt again
 
 
 def workers(members: list[int], excluded: Collection[int]) -> list[int]:
@@ -28,7 +29,9 @@ def deal(
     """Advances the position by one round. Returns the first item of each rank's batch."""
     # Clipping needs a validator's gradient, also in the last round of an epoch.
     takers = sorted(takers, key=lambda rank: rank in miners)
-    items = {rank: position.cursor + place * batch_size for place, rank in enumerate(takers)}
-    position.cursor += len(takers) * batch_size
+    again, position.again = position.again[: len(takers)], position.again[len(takers) :]
+    fresh = [position.cursor + place * batch_size for place in range(len(takers) - len(again))]
+    items = dict(zip(takers, again + fresh, strict=True))
+    position.cursor += len(fresh) * batch_size
     position.rounds += 1
     return items

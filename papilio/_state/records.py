@@ -25,6 +25,7 @@ class Position(Record):
     order: int | None = None  # the fingerprint of this epoch's data; None until the epoch begins
     cursor: int = 0  # the items of this epoch that were dealt
     rounds: int = 0  # the batches that each member got in this epoch
+    again: list[int] = dataclasses.field(default_factory=list)  # items whose work did not count
     checkpoints: int = 0  # the number of the newest checkpoint
     saved_step: int = 0  # of the latest attempt to save
     saved: list[int] | None = None  # the step and the epoch of the newest checkpoint
@@ -33,3 +34,4 @@ class Position(Record):
 
     def begin_epoch(self, epoch: int) -> None:
         self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0
+        self.again = []

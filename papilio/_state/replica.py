@@ -29,6 +29,7 @@ class Replica:
     ) -> None:
         self.mesh = mesh  # of a sharded model
         self.model = companions.unwrapped(model)
+        self.model_part: Any = self.model  # reads and loads the model's state
         self.optimizers = optimizers
         self.position = Position()
         self.wrappers: list = []  # the DDP modules
@@ -131,6 +132,13 @@ class Replica:
                 "state_dict() return tensors, arrays and plain values"
             )
         return snapshot
+
+    def try_out(self) -> None:
+        """Call it after the first optimizer step. It names the state that cannot travel."""
+        self.try_parts(self.parts())
+
+    def try_parts(self, parts: dict[str, Any]) -> None:
+        self.snapshot(parts)
 
     def load(self, received: Received, parts: dict[str, Any], source: str) -> None:
         names = received.keys()

@@ -162,7 +162,7 @@ class FakeReplica:
     def hyperparameters(self):
         return {"job.step": str(self.position.step)}
 
-    open = reshard = restore_random = classify = clear_damage = _NOTHING
+    open = reshard = restore_random = classify = clear_damage = try_out = _NOTHING
     discover = parameters = trained = fingerprints = _EMPTY
 
 

@@ -21,7 +21,7 @@ MUTANTS = {
         "_diloco.shares:Shares._shorten", "self.free + returned", "self.free", "never counted",
     ),
     "each member gets its own batch": (
-        "_replication.turns:deal", "len(takers) * batch_size", "batch_size", "counted twice",
+        "_replication.turns:deal", "len(fresh) * batch_size", "batch_size", "counted twice",
     ),
     "miners do not donate": (
         "_replication.donors:plan", "r not in digests.miners", "True", "a miner donates",
