@@ -209,6 +209,14 @@ def _register() -> None:
     dist.Backend.register_backend("papilio", _create, extended_api=True, devices=["cpu", "cuda"])
 
 
+def _report_exception(report, kind, error, traceback) -> None:
+    """Ctrl-C is how a member leaves, so it gets no traceback."""
+    if issubclass(kind, KeyboardInterrupt):
+        print("papilio: this rank has left the job after Ctrl-C", file=sys.stderr)
+    else:
+        report(kind, error, traceback)
+
+
 @atexit.register
 def _shutdown_all() -> None:
     # Interpreter exit without destroy_process_group: end the threads while Python still works.
@@ -227,3 +235,4 @@ def _shutdown_all() -> None:
 _register()
 if _member.is_invited():
     _member.prepare_torch()
+    sys.excepthook = functools.partial(_report_exception, sys.excepthook)

@@ -95,7 +95,8 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_store.arrival_rules", "_links.requests", "_replication.donors", "_replication.findings",
     "_replication.judge", "_replication.turns", "_ledger.rules", "_validation.rules",
     "_diloco.meeting_rules", "_diloco.records", "_diloco.round_rules", "_diloco.shares",
-    "_internet.founding",
+    "_internet.founding", "_replication.definition_rules", "_replication.lineage",
+    "_replication.shard_rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "collections", "dataclasses", "enum", "functools", "itertools", "json", "math", "random",
@@ -113,6 +114,8 @@ TEST_HOLES = re.compile(
 )
 # (file, word) -> why it is all right there.
 ALLOWED = {
+    ("tests/integration/pools/pool_member.py", "time.sleep("): "stands for computation",
+    ("tests/wan/joining_member.py", "time.sleep("): "stands for computation",
     ("tests/support/cluster.py", "time.sleep("): "polls real processes, always with a deadline",
     (
         "tests/integration/commands/test_run.py",

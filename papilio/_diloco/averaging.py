@@ -14,6 +14,7 @@ from papilio._validation.accounts import WINDOW
 from papilio._validation.directions import Directions
 
 _HISTORY = 8  # rounds for papilio top
+_IDLE_ROUNDS = 3
 
 
 class Averaging:
@@ -25,6 +26,9 @@ class Averaging:
         self._membership = training.membership
         self._weights = training.replica.weights
         self._totals = training.replica.totals
+        self._replica = training.replica
+        self._catch_up = training.catch_up
+        self._idle = 0  # rounds in a row that have changed no weight
         self._misses = 0  # rounds in a row in which this member did not count
         self.restart_clock()
 
@@ -38,10 +42,16 @@ class Averaging:
         self._weights.begin_round()
         table = self._compare(offer, last)
         entries = round_rules.limit_claims(table, self._totals, bool(self._job.settings.audit))
-        for one in round_rules.judge_progress(entries, self._judge, self._rule.every, table.miners):
+        for one in round_rules.judge_progress(
+            self._lengths(table, entries), self._judge, self._rule.every
+        ):
             membership.say(one.describe(update="weight update", period="round"))
         skipped = round_rules.skipped_members(entries, membership.banned, self._judge.excluded)
         self._share_schedule(offer, table.validators, skipped)
+        round_rules.add_work(self._totals, entries, skipped)
+        statistics, places = self._share_statistics(offer, table, skipped), None
+        if self._job.position.shards:
+            places = self._job.group.gather_bytes(round_rules.pack_places(offer.places))
         samples = {rank: one.samples for rank, one in entries.items() if rank not in skipped}
         began = time.monotonic()
         if samples and membership.joined:
@@ -50,12 +60,27 @@ class Averaging:
             return None
         seconds = time.monotonic() - began
         result = round_rules.conclude(entries, skipped, membership.rank)
+        result = result._replace(statistics=statistics, places=places)
         if any(one.steps for one in entries.values()):
             norm = self._step() if samples else 0.0
             result = result._replace(round=self._record(entries, skipped, seconds, norm))
             self._explain(skipped.get(membership.rank, IDLE))
         self._weights.end_round()
         return result
+
+    def _lengths(self, table: Table[Entry], entries: dict[int, Entry]) -> Table[Entry]:
+        """Any member may have made the steps of one round, however few of them count."""
+        claims = {rank: min(one.steps, self._rule.every) for rank, one in table.everyone.items()}
+        rows = {r: one._replace(steps=max(one.steps, claims[r])) for r, one in entries.items()}
+        return Table(rows, table.miners)
+
+    def _share_statistics(self, offer: Offer, table: Table[Entry], skipped: dict) -> bytes:
+        donor, lagging = round_rules.statistics_flow(table, self._totals.work, skipped)
+        if not (lagging and self._replica.has_statistics):
+            return b""
+        rank = self._membership.rank
+        texts = self._job.group.gather_bytes(offer.statistics if rank == donor else b"", limit=0)
+        return texts.validators.get(donor, b"") if rank in lagging else b""
 
     def _compare(self, offer: Offer, last: bool) -> Table[Entry]:
         """Also repairs outer weights that differ."""
@@ -94,9 +119,10 @@ class Averaging:
             job.accounts.audits += directions.audits(buffer.dtype, job.position.step)
         else:
             chunks = job.group.average(buffer, self._rule.codec)
-        self._weights.normalize(
-            chunks, {r: n / mean * entries[r].weight for r, n in samples.items()}
-        )
+        factors = {rank: n / mean * entries[rank].weight for rank, n in samples.items()}
+        if self._catch_up:
+            self._catch_up.record(chunks, factors, alone=len(entries) == 1)
+        self._weights.normalize(chunks, factors)
         return {rank for chunk in chunks for rank in samples.keys() - chunk.contributors}
 
     def _step(self) -> float:
@@ -104,6 +130,12 @@ class Averaging:
             self._weights.step(self._rule.outer_lr, self._rule.outer_momentum)
         else:
             self._membership.say("the mean of this round is not finite, and is not applied")
+        self._idle = 0 if norm else self._idle + 1
+        if self._idle == _IDLE_ROUNDS:
+            self._replica.say_once(
+                f"the last {_IDLE_ROUNDS} rounds have changed no weight; check that the learning "
+                "rate is above 0, and that the loss depends on the trained parameters"
+            )
         return norm
 
     def _record(

@@ -1,41 +1,39 @@
 """Loads the batches of this member's shares."""
 
 import bisect
+import math
 from collections.abc import Iterator
 from typing import Any
 
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.meeting_rules import Waits
-from papilio._diloco.shares import Shares
-from papilio._job.job import Job
+from papilio._diloco.training import DiLoCoTraining
+from papilio._replication import shard_rules
 from papilio._replication.data import Indexed
 from papilio._replication.order import Order
+from papilio._replication.shards import Reader
+from papilio._replication.streams import Streamed
 
 
-class ShareDealer:
-    def __init__(self, order: Order, job: Job, shares: Shares, accumulate: int) -> None:
-        self.unit: int | None = None  # the one that was taken
+class UnitDealer:
+    """If a step has another size than a unit, it takes as many units as fill whole steps."""
+
+    def __init__(self, order: Order, training: DiLoCoTraining, handoff: Handoff) -> None:
         self._order = order
         self._source = order.source
-        self._membership = job.membership
-        self._position = job.position
-        self._shares = shares
-        self._size = order.source.unit * accumulate
+        self._accumulate = order.accumulate
+        self._replica = training.replica
+        self._shares = training.replica.shares
+        self._rank = training.membership.rank
+        self._handoff = handoff
+        self._units: list[int] = []  # those that were taken
+        step = order.source.unit * order.accumulate
+        self._wanted = math.lcm(step, self._shares.size) // self._shares.size
+        self._retained_in = -1  # the round
 
-    def begin(self, handoff: Handoff, ahead: int) -> None:
-        """A collective if the epoch has not begun. ``ahead`` units will be dealt at first."""
-        position, shares, size = self._position, self._shares, self._size
-        self._handoff, self.unit, fresh = handoff, None, position.order is None
-        self._order.follow(joined=True)
-        if fresh or shares.epoch != position.epoch:
-            shares.begin(position.epoch, size, position.cursor)
-        elif size != shares.size and self._membership.rank not in self._membership.returned:
-            shares.resize(size)
-        if size != shares.size:
-            self._order.refuse()
-        handoff.deals = True
+    def look_ahead(self, unit: int) -> None:
         if isinstance(self._source, Indexed):
-            self._exists(ahead)
+            self._exists(unit)
 
     def _exists(self, unit: int) -> bool:
         def lacks(unit: int) -> bool:
@@ -48,31 +46,120 @@ class ShareDealer:
 
     def _next(self) -> int | None:
         with (handoff := self._handoff).changed:
-            usable = handoff.used < handoff.usable
-            return self._shares.unit(self._membership.rank, handoff.used) if usable else None
+            return self._shares.unit(self._rank, handoff.used) if handoff.has_unit else None
+
+    def _retain(self, stream: Streamed) -> None:
+        """This member may be dealt any unit that has not counted yet, also one behind it."""
+        with self._handoff.changed:
+            spans, size = self._shares.remaining(), self._shares.size
+        self._retained_in = self._replica.totals.rounds
+        self._order.exchange_marks()
+        stream.retain(lambda item: any(start <= item // size < stop for start, stop in spans))
 
     def take(self) -> bool:
-        """Takes the next unit of the queue, if there is one."""
-        self.unit = None
-        # Reading ahead in a stream takes time, in which the unit may go to another member.
-        if (unit := self._next()) is not None and self._exists(unit):
+        """Takes the next units of the queue, if there are any."""
+        self._units = []
+        if isinstance(self._source, Streamed) and self._retained_in != self._replica.totals.rounds:
+            self._retain(self._source)
+        while len(self._units) < self._wanted:
+            # Reading ahead in a stream takes time, in which the unit may go to another member.
+            if (unit := self._next()) is None or not self._exists(unit):
+                break
             with (handoff := self._handoff).changed:
-                if self._next() == unit:
-                    self.unit, handoff.waits = unit, Waits.NO
-                    handoff.used += 1
-        return self.unit is not None
+                if self._next() != unit:
+                    break
+                handoff.used, handoff.waits = handoff.used + 1, Waits.NO
+            self._units.append(unit)
+        return bool(self._units)
 
     def put_back(self) -> None:
         with self._handoff.changed:
-            self._handoff.used -= self.unit is not None
+            self._handoff.used -= len(self._units)
 
     def batches(self) -> Iterator[tuple[Any, int]]:
-        """Yields the unit's batches with their numbers of samples, which is 0 for placeholders."""
+        """Yields the units' batches with their numbers of samples, which is 0 for placeholders."""
         source, size = self._source, self._shares.size
-        for offset in range(0, size, source.unit):
-            item = (self.unit or 0) * size + offset
-            if self.unit is not None and source.has(item):
-                batch = source.load(item, source.unit)
-                yield batch, source.samples(item, batch)
-            else:
-                yield source.load(0, 0), 0
+        items = [item for unit in self._units for item in range(unit * size, (unit + 1) * size)]
+        for index, start in enumerate(range(0, self._wanted * size, source.unit)):
+            some = items[start : start + source.unit]
+            if some and source.has(some[0]):
+                yield self._load(some)
+            elif index % self._accumulate or not index or self._replica.wrappers:
+                yield source.placeholder(), 0
+            else:  # only the ranks of a DDP group need equally many steps
+                return
+
+    def _load(self, items: list[int]) -> tuple[Any, int]:
+        source, first = self._source, items[0]
+        if isinstance(source, Indexed) and items != list(range(first, first + source.unit)):
+            items = [item for item in items if source.has(item, 1)]
+            return source.load_items(items), len(items)
+        batch = source.load(first, (source.unit,))
+        return batch, source.samples(first, batch)
+
+
+class ShardDealer:
+    """A unit is a shard, which stays in the queue until all of its samples have counted."""
+
+    def __init__(
+        self, order: Order, reader: Reader, training: DiLoCoTraining, handoff: Handoff
+    ) -> None:
+        self._order = order
+        self._reader = reader
+        self._position = training.job.position
+        self._shares = training.replica.shares
+        self._rank = training.membership.rank
+        self._handoff = handoff
+        self._resets = -1
+        self._before: shard_rules.Places = {}
+        handoff.end = reader.shards.count
+
+    def take(self) -> bool:
+        """Opens further shards of the queue. Returns whether there is a batch."""
+        handoff, reader = self._handoff, self._reader
+        if self._resets != handoff.resets or handoff.yields:
+            self._resets = handoff.resets
+            reader.close()
+        while len(reader) < reader.most_lanes:
+            with handoff.changed:
+                if handoff.yields or not handoff.has_unit:
+                    break
+                shard = self._shares.unit(self._rank, handoff.used)
+                start = handoff.places[shard] = shard_rules.place_in(self._position, shard)
+                handoff.used += 1
+            reader.add(shard, start, handoff.places)
+        if len(reader):
+            handoff.waits = Waits.NO
+        return bool(len(reader))
+
+    def put_back(self) -> None:
+        self._handoff.places = self._before
+
+    def batches(self) -> Iterator[tuple[Any, int]]:
+        for index in range(self._order.accumulate):
+            if index:
+                self.take()
+            self._before = dict(self._handoff.places)
+            yield self._reader.next(self._handoff.places)
+
+
+def open_dealer(
+    order: Order, training: DiLoCoTraining, handoff: Handoff, ahead: int
+) -> UnitDealer | ShardDealer:
+    """A collective if the epoch has not begun. ``ahead`` units will be dealt at first."""
+    position, shares = training.job.position, training.replica.shares
+    fresh, size = position.order is None, training.replica.totals.unit
+    order.follow(joined=True)
+    if fresh or shares.epoch != position.epoch:
+        if position.shards:
+            shares.begin(position.epoch, 1, position.cursor, position.begun, position.shards)
+        else:
+            shares.begin(position.epoch, size, position.cursor)
+    elif size != shares.size and not position.shards:
+        shares.resize(size)
+    handoff.deals, handoff.by_shard = True, order.reader is not None
+    if order.reader is not None:
+        return ShardDealer(order, order.reader, training, handoff)
+    dealer = UnitDealer(order, training, handoff)
+    dealer.look_ahead(ahead)
+    return dealer

@@ -8,6 +8,7 @@ from papilio._diloco.meeting_rules import Outcome, Status, Waits
 from papilio._diloco.records import Round
 from papilio._diloco.round_rules import Result
 from papilio._diloco.shares import ENDLESS
+from papilio._replication.shard_rules import Places
 
 
 @dataclasses.dataclass
@@ -20,6 +21,8 @@ class Offer:
     step: int = -1  # the job.step to which the schedule belongs
     schedule: bytes = b""
     due: bool = False  # it starts a round
+    statistics: bytes = b""  # of the norm layers
+    places: Places = dataclasses.field(default_factory=dict)
 
 
 class Handoff:
@@ -37,8 +40,15 @@ class Handoff:
         self.deals = False  # job.batches() runs
         self.used = 0  # units at the front of this member's queue
         self.end = ENDLESS  # of the epoch, in units
+        self.by_shard = False
+        self.places: Places = {}  # in the shards, of the unsent progress
+        self.resets = 0  # how often the progress was discarded
+        self.quits = -1  # the step at which the script has left job.steps()
         # From the rounds' thread.
         self.usable = 0  # units at the front of the queue
+        self.yields = False  # this member leaves its shards to others
+        self.statistics = b""  # of a member that does much more work
+        self.is_told = False  # who has ended job.steps()
         self.asked = False  # for an offer
         self.in_flight = False  # a round uses the buffer and changes the outer state
         self.rounds: list[Round] = []  # that the training thread has not merged
@@ -53,6 +63,10 @@ class Handoff:
         """Whether the training thread may use the buffer and read the outer state."""
         return self.offer is None and not self.in_flight
 
+    @property
+    def has_unit(self) -> bool:
+        return self.used < self.usable
+
     def call(self) -> None:
         with self.changed:
             self.calls = True
@@ -60,26 +74,31 @@ class Handoff:
 
     # The transitions of the training thread.
 
-    def make_offer(self, step: int, schedule: bytes, due: bool) -> None:
-        self.offer = Offer(self.steps, self.samples, self.used, step, schedule, due)
-        self.steps = self.samples = 0
+    def make_offer(self, step: int, schedule: bytes, due: bool, statistics: bytes) -> None:
+        counts = (self.steps, self.samples, self.used)
+        self.offer = Offer(*counts, step, schedule, due, statistics, self.places)
+        self.steps, self.samples, self.places = 0, 0, {}
         self.calls |= due
 
     def forget_progress(self) -> None:
         self.steps = self.samples = self.used = 0
+        self.places, self.resets = {}, self.resets + 1
 
     # The transitions of the rounds' thread.
 
     def begin_meeting(self, excluded: bool) -> Status:
         """The training thread may use half of its unused units until the deal is over."""
         self.calls = False
+        unsent = self.steps or self.places or self.offer
+        if self.by_shard and self.waits == Waits.FOR_DATA and not unsent:
+            self.used = 0  # it has closed its shards
         kept = self.used
-        if self.waits != Waits.FOR_END and not excluded:
+        if self.waits != Waits.FOR_END and not (excluded or self.by_shard):
             kept += (self.usable - self.used + 1) // 2
         self.usable = kept
         due = bool(self.offer and self.offer.due)
         flags = (self.stops, self.saves, self.regroups, self.deals)
-        return Status(due, self.waits, *flags, self.used, kept, self.end)
+        return Status(due, self.waits, *flags, self.used, kept, self.end, self.quits)
 
     def begin_round(self) -> tuple[Offer, bool]:
         """Returns the offer, and whether it has all progress that this member will make."""
@@ -92,3 +111,4 @@ class Handoff:
         self.usable -= result.units.get(rank, 0)
         self.rounds += [result.round] if result.round else []
         self.rejected |= result.rejected
+        self.statistics = result.statistics or self.statistics

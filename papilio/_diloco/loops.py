@@ -1,12 +1,11 @@
 """The loops of a DiLoCo job. The members begin and end each one together, with equal weights."""
 
 import contextlib
-import functools
 import pathlib
 from collections.abc import Iterator
 from typing import Any
 
-from papilio._diloco.dealer import ShareDealer
+from papilio._diloco.dealer import ShardDealer, UnitDealer, open_dealer
 from papilio._diloco.meeting_rules import Outcome, Waits
 from papilio._diloco.member import Member
 from papilio._diloco.rounds import AHEAD
@@ -24,7 +23,7 @@ class DiLoCoLoops:
         self._member = member
         self._samples = samples  # per step
         self._dealt = 0  # samples, in the step under way
-        self._dealer: ShareDealer | None = None
+        self._dealer: UnitDealer | ShardDealer | None = None
         self._finished = False  # since the last step
         training.before_update = self._begin_own_loop
 
@@ -45,7 +44,10 @@ class DiLoCoLoops:
     def _begin_loop(self) -> None:
         self._loop.attempted = False
         self._training.equalize()
-        self._membership.assemble()  # waits for ranks that still evaluate or save
+        order = self._job.order
+        # This also waits for ranks that still evaluate or save.
+        units = self._membership.gather(order.source.unit * order.accumulate if order else 1)
+        self._replica.totals.unit = next(iter(units.validators.values()))
         self._loop.in_place = self._job.boundary(self._loop.place)
         if self._loop.saver.due:
             self._loop.saver.save_or_log()
@@ -54,9 +56,9 @@ class DiLoCoLoops:
     def _start(self) -> None:
         self._finished = False
         if self._loop.in_place:
-            if self._dealer:
+            if order := self._job.order:
                 ahead = AHEAD * self._training.rule.every * len(self._membership.members)
-                self._dealer.begin(self._member.handoff, ahead)
+                self._dealer = open_dealer(order, self._training, self._member.handoff, ahead)
             self._member.start(self._loop.place)
 
     def rejoin(self) -> None:
@@ -95,6 +97,8 @@ class DiLoCoLoops:
             self._training.prepare(before_step=True)
             if not self._loop.place:  # other members may have made steps
                 self._begin_own_loop()
+            if self._loop.place.startswith("job.steps") and not self._member.handoff.stops:
+                self._member.handoff.quits = -1 if self._replica.settled else self._replica.step
             self._settle(stops=True)
             self._finish(self._loop.place or "the script's own loop")
 
@@ -102,6 +106,10 @@ class DiLoCoLoops:
         if self._replica.settled or self._job.settings.checkpoint is None:
             return self._loop.save()
         self._member.handoff.saves = True
+        has_left = self._loop.place and not self._loop.running  # it may exit next
+        is_miner = self._membership.rank in self._job.group.miners()
+        if has_left and not (is_miner or self._replica.wrappers):
+            self._member.await_save()
         return None
 
     # The loops.
@@ -110,6 +118,7 @@ class DiLoCoLoops:
         self._loop.require_batches()
         if not self._replica.settled:
             self._member.count(self._dealt if self._dealer else self._samples)
+        self._dealt = 0
         if not self._loop.running:
             # The script steps its scheduler later, so the schedule is still that of the old step.
             if not self._replica.settled:
@@ -120,7 +129,7 @@ class DiLoCoLoops:
             self._replica.step += 1
 
     @contextlib.contextmanager
-    def _run(self, kind: str) -> Iterator[None]:
+    def _run(self, kind: str, name: str = "") -> Iterator[None]:
         if kind == "batches" and self._loop.running == ["steps"]:
             raise RuntimeError(
                 "papilio: with DiLoCo, job.batches() cannot run inside job.steps(). Put it inside "
@@ -131,12 +140,13 @@ class DiLoCoLoops:
         with self._loop.run(kind):
             if len(self._loop.running) == 1:
                 self._training.prepare(before_step=True)
+                self._job.definition.begin_loop(name)
                 self._training.update_hooks()
             yield
 
     def steps(self, total: int) -> Iterator[int]:
         replica = self._replica
-        with self._run("steps"):
+        with self._run("steps", f"job.steps({total})"):
             self._loop.place = f"job.steps({total})"
             self._begin_loop()
             while replica.step < total and self._loop.in_place:
@@ -153,7 +163,7 @@ class DiLoCoLoops:
 
     def epochs(self, total: int) -> Iterator[int]:
         name = f"job.epochs({total})"
-        with self._run("epochs"):
+        with self._run("epochs", name):
             for epoch in self._loop.epochs(total, name):
                 yield epoch
                 self._settle()
@@ -162,16 +172,15 @@ class DiLoCoLoops:
     def batches(self, loader: Any, accumulate: int) -> Iterator[Any]:
         with self._run("batches"):
             outermost = len(self._loop.running) == 1
-            yield from self._loop.batches(loader, functools.partial(self._deal, accumulate))
+            yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
             if outermost:
                 self._finish(self._loop.place)
 
-    def _deal(self, accumulate: int, order: Order) -> Iterator[Any]:
+    def _deal(self, order: Order) -> Iterator[Any]:
         self._training.gradients.watch(self._replica.weights.parameters)
-        self._dealer = dealer = ShareDealer(order, self._job, self._replica.shares, accumulate)
         try:
             self._begin_loop()
-            while not self._replica.settled:
+            while not self._replica.settled and (dealer := self._dealer):
                 taken = self._member.host.any(dealer.take())
                 if not taken and (outcome := self._member.wait(Waits.FOR_DATA, dealer.take)):
                     self._handle(outcome)
@@ -180,7 +189,6 @@ class DiLoCoLoops:
                     self._dealt += samples
                     yield from self._loop.lend(batch, samples > 0, dealer.put_back)
                 if self._loop.attempted:
-                    self._dealt = 0
                     self._end_step()
         finally:
             self._dealer, self._dealt = None, 0

@@ -46,6 +46,7 @@ class Member:
         self._on_round = on_round or (lambda _: None)
         self._thread: Rounds | None = None
         self._place = ""
+        self._hurries = False  # it starts a round, however few steps it has made
 
     def start(self, place: str) -> None:
         """All members call it, with equal parameters."""
@@ -101,6 +102,14 @@ class Member:
         self.handoff.waits = Waits.NO
         return outcome
 
+    def await_save(self) -> Outcome:
+        """Starts a round, and returns after its checkpoint."""
+        handoff, self._hurries = self.handoff, True
+        while not (outcome := self._exchange()) and handoff.saves:
+            self._sleep()
+        self._hurries = False
+        return outcome
+
     def _sleep(self) -> None:
         with self.handoff.changed:
             self.handoff.changed.wait(_POLL)
@@ -125,7 +134,8 @@ class Member:
         return Outcome.SETTLED if outcome == Outcome.SETTLED else Outcome.RUNNING
 
     def _is_due(self) -> bool:
-        return not self.handoff.waits and self.handoff.steps >= self._training.rule.every
+        enough = self._hurries or self.handoff.steps >= self._training.rule.every
+        return enough and not self.handoff.waits
 
     def _merge_and_offer(self) -> tuple[list[Round], Outcome]:
         handoff, replica = self.handoff, self._replica
@@ -146,10 +156,25 @@ class Member:
             replica.weights.reset()  # a correction would leave rounding errors
         else:
             replica.weights.merge()
-        replica.follow(always=handoff.outcome == Outcome.SETTLED)
+        self._follow()
         if not handoff.outcome and (anybody.asked or anybody.due):
             self._offer(due=anybody.due or not self._overlap)
         return rounds, handoff.outcome
+
+    def _follow(self) -> None:
+        handoff, replica, membership = self.handoff, self._replica, self._job.membership
+        if handoff.statistics:
+            replica.load_statistics(handoff.statistics)
+            handoff.statistics = b""
+        before = replica.step
+        replica.follow(always=handoff.outcome == Outcome.SETTLED)
+        skips = replica.step > before + 1 and not (self._job.counts_steps or handoff.waits)
+        validators = set(membership.members) - self._job.group.miners()
+        if skips and min(validators, default=0) == membership.rank:
+            replica.say_once(
+                "this rank is the leader, but skips the steps that faster members have made. To "
+                "save or evaluate periodically, use job.every(N) instead of step % N"
+            )
 
     def _offer(self, due: bool) -> None:
         handoff, replica = self.handoff, self._replica
@@ -160,7 +185,7 @@ class Member:
                 "first, and then freeze the parameters that you will unfreeze later"
             )
         replica.weights.stage()
-        handoff.make_offer(replica.step, replica.schedule(), due)
+        handoff.make_offer(replica.step, replica.schedule(), due, replica.statistics())
         handoff.changed.notify_all()
 
     def _pause(self, outcome: Outcome) -> None:
@@ -174,7 +199,7 @@ class Member:
     def _settle(self) -> None:
         saves, self.handoff, self._replica.settled = self.handoff.saves, Handoff(), True
         self._replica.weights.reset()
-        self._training.share_buffers()
+        self._training.share()
         if saves:
             self._training.loop.saver.save_or_log()
 

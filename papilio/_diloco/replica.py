@@ -66,11 +66,41 @@ class OuterReplica(Replica):
         self.settled = True  # the parameters equal the outer weights, and no round can run
         self.resumes = False  # the transfer includes the optimizers
         self.compares_frozen = False
-        self.per_rank |= set(self.undecided) - self._schedulers().keys()
+        averages = set(filter(self._is_average, self.undecided))
+        self.per_rank |= set(self.undecided) - self._schedulers().keys() - averages
+        norms = [one for one in self.model.modules() if getattr(one, "track_running_stats", False)]
+        self._norms, self.has_statistics = norms, bool(norms)
         self.undecided = []
         self._lazy = [optimizer for optimizer in self.optimizers if not optimizer.state]
         self.outer_model = _OuterModel(self)
         self._rest = _OuterRest(self.weights, self.outer_model)
+
+    def _is_average(self, name: str) -> bool:
+        """Whether that object holds tensors like the trained parameters, as an EMA does."""
+        shapes = {one.shape for one in self.snapshot({name: self.things[name]}).tensors}
+        return shapes >= {one.shape for one in self.weights.parameters}
+
+    def followers(self) -> dict[str, Any]:
+        """The shared objects that follow this member's own weights, such as an EMA."""
+        trained, others = set(map(id, self.parameters())), self.per_rank | self._schedulers().keys()
+
+        def follows(thing: Any) -> bool:
+            if isinstance(thing, torch.nn.Module):
+                return trained.isdisjoint(map(id, thing.parameters()))
+            return not isinstance(thing, torch.optim.Optimizer | torch.amp.GradScaler)
+
+        return {n: one for n, one in self.things.items() if n not in others and follows(one)}
+
+    def _statistics(self) -> list[torch.Tensor]:
+        return [one for norm in self._norms for one in norm.buffers(recurse=False)]
+
+    def statistics(self) -> bytes:
+        """The running statistics of the norm layers."""
+        return self.snapshot({}, values=self._statistics()).pack() if self._norms else b""
+
+    def load_statistics(self, packed: bytes) -> None:
+        for own, theirs in zip(self._statistics(), unpack(packed).get("values"), strict=True):
+            own.detach().copy_(theirs)
 
     def trained(self) -> list[torch.Tensor]:
         frozen = {id(p) for p in self.model.parameters() if not p.requires_grad}
@@ -95,6 +125,15 @@ class OuterReplica(Replica):
 
     def try_out(self) -> None:
         self.try_parts(self.local_parts())
+
+    def is_outer(self, tensor: torch.Tensor) -> bool:
+        """Whether only a round changes it."""
+        arrays = [one for one in (self.weights.outer[0], self.weights.momentum) if one is not None]
+        if type(tensor) is not torch.Tensor:
+            return False
+        return tensor.untyped_storage().data_ptr() in [
+            a.untyped_storage().data_ptr() for a in arrays
+        ]
 
     def load(self, received: Received, parts: dict[str, Any], source: str) -> None:
         if "outer" not in parts:

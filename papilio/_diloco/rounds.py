@@ -7,6 +7,7 @@ due, and ends with a step boundary of the job, at which members leave and join.
 import threading
 import time
 
+from papilio._diloco import round_rules
 from papilio._diloco.averaging import Averaging
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.meeting_rules import Meeting, Outcome
@@ -14,6 +15,7 @@ from papilio._diloco.round_rules import Result
 from papilio._diloco.training import DiLoCoTraining
 
 AHEAD = 4  # rounds for which a member holds data
+_SHARDS_AHEAD = 1  # that a member holds unopened, besides as many as any member has begun
 _LOOKS = (0.001, 0.2)  # the least and most seconds between looks for another member's call
 _REMINDER = 1.0  # seconds between the calls of a waiting member, which find lost members
 
@@ -49,10 +51,13 @@ class Rounds(threading.Thread):
 
     def _await_call(self) -> bool:
         handoff, began = self._handoff, time.monotonic()
-        with handoff.changed:
-            while not (handoff.closed or handoff.calls or self._job.group.is_awaited()):
+        while True:
+            if self._job.prefetch:
+                self._job.prefetch.on_boundary()
+            with handoff.changed:
                 waited = time.monotonic() - began
-                if handoff.waits and waited > _REMINDER:
+                reminds = handoff.waits and waited > _REMINDER
+                if handoff.closed or handoff.calls or reminds or self._job.group.is_awaited():
                     break
                 handoff.changed.wait(min(max(waited / 8, _LOOKS[0]), _LOOKS[1]))
         return not handoff.closed
@@ -64,6 +69,13 @@ class Rounds(threading.Thread):
         meeting = Meeting(self._membership.gather(status), self._shares)
         if not self._membership.joined or (meeting.anybody.waits and self._hangs()):
             return Outcome.OUTSIDE
+        for rank, step in list(meeting.quitters.items())[:1]:
+            if not handoff.is_told:
+                handoff.is_told = True
+                self._membership.say(
+                    f"rank {rank} has left {self._place} at step {step} and called job.finish(), "
+                    "which ends the loop for all members; to leave alone, exit without that call"
+                )
         if meeting.anybody.stops:
             handoff.stops = True
         if meeting.anybody.deals:
@@ -96,7 +108,13 @@ class Rounds(threading.Thread):
         training, handoff = self._training, self._handoff
         ahead = AHEAD * max(training.rule.every, training.replica.totals.longest)
         with handoff.changed:
-            meeting.deal(training.excluded, ahead)
+            if self._job.position.shards:
+                ahead = _SHARDS_AHEAD + meeting.most_used
+                meeting.deal({*training.excluded, *self._shares.outpaced}, ahead)
+                meeting.relieve(training.replica.totals.work)
+                handoff.yields = self._membership.rank not in meeting.takers
+            else:
+                meeting.deal(training.excluded, ahead)
             handoff.usable = self._shares.count(self._membership.rank)
             handoff.changed.notify_all()
 
@@ -116,9 +134,14 @@ class Rounds(threading.Thread):
         if (result := self._averaging.run(offer, last)) is None:
             return None
         with handoff.changed:
-            for member, units in result.units.items():
-                self._shares.commit(member, units)
+            position, shares = self._job.position, self._shares
+            if result.places:
+                units = round_rules.commit_shards(position, shares, result.units, result.places)
+                result = result._replace(units=units)
+            else:
+                for member, count in result.units.items():
+                    shares.commit(member, count)
+                if handoff.deals and (left := shares.remaining()):  # where attach() would resume
+                    position.cursor = left[0][0] * shares.size
             handoff.end_round(result, rank)
-            if handoff.deals and (left := self._shares.remaining()):  # where attach() would resume
-                self._job.position.cursor = left[0][0] * self._shares.size
         return result

@@ -3,10 +3,11 @@
 The epoch is cut into units, each with the data of one optimizer step. A member holds a queue of
 units, and uses them from the front without asking. A unit stays in the queue until the progress
 made on it is in the outer weights, so the units of a lost member are dealt again.
+In a stream that is dealt by shard, a unit is a shard.
 """
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from papilio._state.records import Record
@@ -53,9 +54,14 @@ class Shares(Record):
     size: int = 1  # items per unit
     free: Spans = dataclasses.field(default_factory=list)
     held: dict[int, Spans] = dataclasses.field(default_factory=dict)
+    outpaced: list[int] = dataclasses.field(default_factory=list)  # they take no further shard
 
-    def begin(self, epoch: int, size: int, cursor: int) -> None:
-        self.epoch, self.size, self.free, self.held = epoch, size, [(cursor // size, ENDLESS)], {}
+    def begin(
+        self, epoch: int, size: int, cursor: int, earlier: Iterable[int] = (), end: int = ENDLESS
+    ) -> None:
+        spans = [(unit, unit + 1) for unit in earlier] + [(cursor // size, end)]
+        self.epoch, self.size, self.held, self.outpaced = epoch, size, {}, []
+        self.free = _merged([(start, stop) for start, stop in spans if start < stop])
 
     def resize(self, size: int) -> None:
         """After a resume with another batch size, a few items are repeated and none is skipped."""
@@ -74,6 +80,15 @@ class Shares(Record):
 
     def commit(self, rank: int, count: int) -> None:
         self.held[rank] = _split(self.held.get(rank, []), count)[1]
+
+    def first(self, rank: int, count: int) -> list[int]:
+        front = _split(self.held.get(rank, []), count)[0]
+        return [unit for start, stop in front for unit in range(start, stop)]
+
+    def remove(self, rank: int, units: Collection[int]) -> None:
+        """Shards may end in any order."""
+        queue = self.first(rank, self.count(rank))
+        self.held[rank] = [(unit, unit + 1) for unit in queue if unit not in units]
 
     def end_at(self, end: int) -> None:
         for spans in (self.free, *self.held.values()):

@@ -3,42 +3,22 @@
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
+from papilio._diloco.catch_up import CatchUp
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
-from papilio._errors import Diverged
 from papilio._job.job import Job
 from papilio._job.loop import Loop
 from papilio._job.step_hooks import StepHooks
-from papilio._replication.donors import prevailing
+from papilio._replication import sharing
+from papilio._replication.definition_rules import Section
 from papilio._replication.gradients import Gradients
 from papilio._replication.judge import Judge
 from papilio._replication.sync import synchronize
 from papilio._state import companions
-from papilio._state.checksum import pending_checksum, read
-from papilio._state.snapshot import Received, Snapshot
 
-
-class _Start(NamedTuple):
-    setup: int
-    state: int
-
-
-class _Setup:
-    """What a member must have in common with the job. Loading another setup is an error."""
-
-    def __init__(self, rule: Rule, replica: OuterReplica) -> None:
-        trained = sum(parameter.numel() for parameter in replica.weights.parameters)
-        self._values = dataclasses.asdict(rule) | {"trained parameters": trained}
-
-    def state_dict(self) -> dict[str, Any]:
-        return self._values
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        for name, value in self._values.items():
-            if state[name] != value:
-                raise Diverged(f"DiLoCo has {name}={value} here, but {state[name]} in the job")
+_MINER_LEAD = 10  # in work, beyond which a validator's buffers deserve a warning
 
 
 class DiLoCoTraining:
@@ -59,7 +39,16 @@ class DiLoCoTraining:
         )
         job.warmed_up = True
         replica.open(with_momentum=rule.outer_momentum > 0)
-        replica.runtime |= {"judge": self.judge, "setup": _Setup(rule, replica)}
+        replica.runtime["judge"] = self.judge
+        trained = sum(parameter.numel() for parameter in replica.weights.parameters)
+        job.definition.setup[Section.RULES] |= {
+            "the kind of job": "DiLoCo",
+            **dataclasses.asdict(rule),
+            "the number of trained parameters": trained,
+        }
+        self.catch_up: CatchUp | None = None
+        if links := job.membership.links:
+            job.prefetch = self.catch_up = CatchUp(links, replica, rule, job.settings.wait)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
 
     @contextlib.contextmanager
@@ -86,12 +75,9 @@ class DiLoCoTraining:
         self.job.close(well)
 
     def _start_alike(self) -> None:
-        """All take the weights of the first rank that has the most common setup."""
-        setup = Snapshot(self.replica.runtime["setup"].state_dict()).digest()
-        own = _Start(setup, self.replica.digest())
-        rows = self.membership.gather(own).validators
-        common = prevailing({rank: one.setup for rank, one in rows.items()}, ())
-        first = next(one for one in rows.values() if one.setup == common)
+        """All take the weights of the lowest validator."""
+        own = self.replica.digest()
+        first = next(iter(self.membership.gather(own).validators.values()))
         synchronize(self.membership, self.replica, lacks=own != first)
 
     def prepare(self, before_step: bool = False) -> None:
@@ -125,9 +111,7 @@ class DiLoCoTraining:
 
     def on_local_step(self) -> None:
         self.loop.attempted = False
-        self.job.local_steps += 1
-        if self.job.local_steps == 1:
-            self.replica.try_out()
+        self.job.on_local_step()
         self.job.back_up()
 
     def equalize(self) -> None:
@@ -136,22 +120,17 @@ class DiLoCoTraining:
             self.replica.weights.capture(only_changes=True)
             with self._setting("compares_frozen"):
                 self.job.synchronize()
-            self.share_buffers()
+        if self.membership.joined:
+            self.share()
 
-    def share_buffers(self) -> None:
-        """As in DDP, one rank's buffers win. Caches are not in the state dict, and stay local."""
-        model, membership = self.replica.model, self.membership
-        state = model.state_dict()
-        buffers = [one for name, one in model.named_buffers() if name in state and one.numel()]
-        table = membership.gather(read([pending_checksum([one]) for one in buffers]))
-        donors = table.validators
-        root = min(donors, key=lambda rank: (rank in self.excluded, rank in membership.returned))
-        sums = zip(buffers, *table.everyone.values(), strict=True)
-        if different := [buffer for buffer, *theirs in sums if len(set(theirs)) > 1]:
-            own = Snapshot(different)
-            data = own.read(0, own.nbytes)
-            self.job.group.broadcast(data, root)
-            received = Received(own.description(), own)
-            received.write(0, data)
-            for buffer, theirs in zip(own.tensors, received.tensors, strict=True):
-                buffer.copy_(theirs)
+    def share(self) -> None:
+        """Gives all members the buffers and the averaged models of the busiest validator."""
+        replica, totals = self.replica, self.replica.totals
+        work, totals.work = totals.work, {}
+        donor = sharing.share(self.membership, replica, replica.followers(), self.excluded, work)
+        of_miners = max((work.get(rank, 0) for rank in self.job.group.miners()), default=0)
+        if donor is not None and of_miners > _MINER_LEAD * work.get(donor, 0):
+            replica.say_once(
+                f"the buffers and averaged models come from rank {donor}, although miners have "
+                "done most of the work, so they may lag behind the weights; invite a fast validator"
+            )

@@ -1,55 +1,171 @@
 """Loads this rank's batch of each round."""
 
+import json
 from collections.abc import Collection
-from typing import Any
+from typing import Any, NamedTuple
 
-from papilio._membership.membership import Membership
-from papilio._replication import turns
-from papilio._replication.data import Streamed, copy_of
+from papilio._group.table import Table
+from papilio._job.job import Job
+from papilio._replication import marks, shard_rules, turns
+from papilio._replication.data import copy_of
+from papilio._replication.definition_rules import Difference, Section
 from papilio._replication.order import Order
-from papilio._replication.turns import Task
+from papilio._replication.shard_rules import MOST_LANES, Place, Places
+from papilio._replication.shards import Reader
+from papilio._replication.streams import Streamed
+from papilio._replication.turns import Size, Task
 from papilio._state import rng
 from papilio._state.records import Position
 
+_MARK_STEPS = 4 * marks.EVERY
+
+
+class Dealt(NamedTuple):
+    batch: Any
+    weight: float  # of its gradient; 0 for a placeholder
+    averages: bool = True  # DDP must skip the average unless all members have a backward pass here
+
+
+class Progress:
+    """What this rank has read of its shards since the last step, which the step's row reports."""
+
+    def __init__(self, position: Position) -> None:
+        self.places: Places = {}
+        self._position = position
+
+    def row(self) -> list[float] | None:
+        if not self._position.shards:
+            return None
+        values = [x for shard, one in self.places.items() for x in (shard, one.done, one.ended)]
+        return [*values, *[-1.0] * 3 * MOST_LANES][: 3 * MOST_LANES]
+
+    def commit(self, rows: Table[list[float] | None]) -> None:
+        position, self.places = self._position, {}
+        for rank, row in rows.everyone.items():
+            for shard, done, ended in zip(*[iter(row or ())] * 3, strict=True):
+                if (shard, rank) in position.holders.items() and 0 <= done < 2**52:
+                    shard_rules.commit(position, int(shard), Place(int(done), ended == 1))
+
 
 class Dealer:
-    def __init__(
-        self, order: Order, membership: Membership, position: Position, lists_tasks: bool
-    ) -> None:
+    def __init__(self, order: Order, job: Job, progress: Progress, lists_tasks: bool) -> None:
         self.tasks: dict[int, Task] = {}  # of the latest round, by rank
         self._order = order
-        self._membership = membership
-        self._position = position
+        self._job = job
+        self._membership = job.membership
+        self._position = job.position
+        self._progress = progress
         self._lists_tasks = lists_tasks
+        self._sizes: dict[int, Size] = {}
+        self._view, self._joins = -1, job.joins
+        self._marks: dict[int, Any] = {}  # the newest of each shard that this rank reads
 
-    def next(self, excluded: Collection[int], accumulate: int) -> tuple[Any, bool] | None:
-        """Returns a batch and whether it counts, or None at the end of the epoch."""
-        membership, position, source = self._membership, self._position, self._order.source
-        self._order.follow(membership.joined)
+    def next(self, excluded: Collection[int]) -> Dealt | None:
+        """Returns None at the end of the epoch. It is sometimes a collective."""
+        order, membership, position = self._order, self._membership, self._position
+        order.follow(membership.joined)
         self.tasks = {}
+        if membership.joined and self._view != self._job.views:
+            self._agree_on_sizes()
         if not membership.joined:
-            return source.load(0, 0), False
-        if not (position.rounds % accumulate or position.again or source.has(position.cursor)):
+            source = order.source if order.reader is None else order.reader
+            return Dealt(source.placeholder(), 0)
+        index = position.rounds % order.accumulate
+        if index == 0 and order.exhausted():
             return None
-        first, takers = position.cursor, turns.workers(membership.members, excluded)
-        items = turns.deal(position, takers, membership.group.miners(), source.unit)
+        takers = {rank: self._sizes[rank] for rank in turns.workers(membership.members, excluded)}
+        last, position.rounds = index + 1 == order.accumulate, (index + 1) % order.accumulate
+        if order.reader is not None:
+            batch, weight = self._from_shards(order.reader, takers, index)
+        elif len({one[:2] for one in self._sizes.values()}) == 1:
+            batch, weight = self._in_turn(list(takers))
+        else:
+            batch, weight = self._by_step(takers, index, last)
+        alike = len({one.accumulate for one in self._sizes.values()}) == 1
+        return Dealt(batch, weight, alike or last)
+
+    def _agree_on_sizes(self) -> None:
+        order, reader, membership = self._order, self._order.reader, self._membership
+        own = Size(order.source.unit, order.accumulate, order.source.least, 1)
+        if reader is not None:
+            own = own._replace(batch=reader.shards.unit, lanes=reader.most_lanes)
+        self._view, table = self._job.views, membership.gather(own)
+        self._position.least = min(one.least for one in table.validators.values())
+        if self._lists_tasks:  # the definition has compared them
+            self._sizes = dict.fromkeys(table.everyone, own)
+            return
+        self._sizes = turns.limit_sizes(table)
+        if (allowed := self._sizes[membership.rank]) != own:
+            found = Difference(Section.BATCHES, "the size of a step", own.step, allowed.step)
+            order.definition.refuse([found], f"A miner may have {turns.MINER_LEAD} times that")
+
+    def _in_turn(self, takers: list[int]) -> tuple[Any, float]:
+        membership, source, first = self._membership, self._order.source, self._position.cursor
+        items = turns.deal(self._position, takers, membership.group.miners(), source.unit)
         # An excluded rank needs changing data to show that it has recovered.
-        own, stride = items.get(membership.rank, first), len(takers) * source.unit
-        batch = (
-            self._list_tasks(items, own, stride) if self._lists_tasks else source.load(own, stride)
-        )
+        own, strides = items.get(membership.rank, first), (len(takers) * source.unit,)
+        if self._lists_tasks:
+            batch = self._list_tasks(items, own, strides)
+        else:
+            batch = source.load(own, strides)
         return batch, membership.rank in items and source.has(own)
 
-    def _list_tasks(self, items: dict[int, int], own: int, stride: int) -> Any:
+    def _by_step(self, takers: dict[int, Size], index: int, last: bool) -> tuple[Any, float]:
+        source, rank, first = self._order.source, self._membership.rank, self._position.cursor
+        starts, size = turns.deal_step(self._position, takers, last), self._sizes[rank]
+        item = starts.get(rank, first) + index * size.batch
+        jump = sum(one.step for one in takers.values()) - size.step + size.batch
+        strides = (*[size.batch] * (size.accumulate - 1), max(jump, 1))
+        batch = source.load(item, (*strides[index:], *strides[:index]))
+        counts = rank in takers and source.has(item)
+        return batch, counts and turns.weight(rank, takers, len(takers))
+
+    def _from_shards(
+        self, reader: Reader, takers: dict[int, Size], index: int
+    ) -> tuple[Any, float]:
+        position, rank, places = self._position, self._membership.rank, self._progress.places
+        if self._joins != self._job.joins:  # others may have continued its shards
+            self._joins = self._job.joins
+            reader.close()
+            places.clear()
+        if index == 0 and reader.shards.has_marks and position.step % _MARK_STEPS == 0:
+            self._share_marks()
+        lanes = {one: size.lanes for one, size in takers.items()}
+        changed = index == 0 and shard_rules.assign(position, lanes)
+        reader.keep(lambda shard: position.holders.get(shard) == rank)
+        for shard, holder in position.holders.items():
+            if holder == rank and shard not in reader and not places.get(shard, Place(0)).ended:
+                reader.add(
+                    shard, places.get(shard) or shard_rules.place_in(position, shard), places
+                )
+        if changed:  # opening a shard may take longer than the others would wait within a step
+            self._membership.assemble()
+            self._job.on_pause()
+        batch, samples = reader.next(places)
+        self._marks |= {shard: one.mark for shard, one in places.items() if one.mark}
+        readers = {one: takers[one] for one in takers if one in position.holders.values()}
+        return batch, samples and turns.weight(rank, readers, len(takers))
+
+    def _share_marks(self) -> None:
+        """A miner's state of a dataset is never loaded."""
+        own = [[shard, at, state.hex()] for shard, (at, state) in self._marks.items()]
+        self._marks = {}
+        table = self._membership.group.gather_bytes(json.dumps(own).encode(), limit=0)
+        for text in table.validators.values():
+            for shard, at, state in json.loads(text or "[]"):
+                if shard in self._position.begun:
+                    self._position.marks[shard] = (at, bytes.fromhex(state))
+
+    def _list_tasks(self, items: dict[int, int], own: int, strides: tuple[int, ...]) -> Any:
         """Returns this rank's batch. A stream can only be read in order."""
         source = self._order.source
         streamed = isinstance(source, Streamed)
-        batch = None if streamed else source.load(own, stride)
+        batch = None if streamed else source.load(own, strides)
         for rank, item in items.items():
             if streamed and item == own:
-                batch = copy_of(source.load(item, stride))
+                batch = copy_of(source.load(item, strides))
             if source.has(item):
-                samples = source.samples(item, source.load(item, stride) if streamed else batch)
+                samples = source.samples(item, source.load(item, strides) if streamed else batch)
                 seed = rng.derive(*self._order.opened, item)
                 again = None if streamed else item
                 self.tasks[rank] = Task(samples, seed, source.reloader(item), again)

@@ -11,6 +11,7 @@ from papilio._elastic.training import SyncTraining
 from papilio._job.job import WARM_UP_STEP
 from papilio._membership.membership import end
 from papilio._replication.order import Order
+from papilio._replication.shard_rules import Places
 
 
 class SyncLoops:
@@ -71,12 +72,13 @@ class SyncLoops:
         return self._loop.save(self._untrained)
 
     @contextlib.contextmanager
-    def _run(self, kind: str) -> Iterator[None]:
+    def _run(self, kind: str, name: str = "") -> Iterator[None]:
         training, outer = self._training, list(self._loop.running)
         with self._loop.run(kind):
             try:
                 if not outer:
                     training.prepare(before_step=True)
+                    self._job.definition.begin_loop(name)
                     training.update_hooks()
                     training.stragglers.follow(self._job.replica.wrappers)
                 if training.validation:
@@ -113,7 +115,7 @@ class SyncLoops:
 
     def steps(self, total: int) -> Iterator[int]:
         loop, position, membership = self._loop, self._position, self._membership
-        with self._run("steps"):
+        with self._run("steps", f"job.steps({total})"):
             loop.place = f"job.steps({total})"
             self._assemble()
             while position.step < total or (total and not membership.was_member):
@@ -131,35 +133,42 @@ class SyncLoops:
 
     def epochs(self, total: int) -> Iterator[int]:
         name = f"job.epochs({total})"
-        with self._run("epochs"):
+        with self._run("epochs", name):
             yield from self._loop.epochs(total, name)
             self._loop.finish(name)
 
     def batches(self, loader: Any, accumulate: int) -> Iterator[Any]:
-        loop, deal = self._loop, functools.partial(self._deal, accumulate)
+        loop, repeatable = self._loop, bool(self._training.validation)
         with self._run("batches"):
             outermost = len(loop.running) == 1
-            yield from loop.batches(loader, deal, repeatable=bool(self._training.validation))
+            yield from loop.batches(loader, accumulate, self._deal, repeatable)
             if outermost:
                 loop.finish(loop.place)
 
-    def _deal(self, accumulate: int, order: Order) -> Iterator[Any]:
+    def _deal(self, order: Order) -> Iterator[Any]:
         training, loop, position = self._training, self._loop, self._position
-        dealer = Dealer(order, self._membership, position, bool(training.validation))
+        dealer = Dealer(order, self._job, training.progress, bool(training.validation))
         if drives := loop.running[0] != "steps":
             self._assemble()
         while loop.in_place:
             before = (position.cursor, position.rounds)
-            if not (dealt := dealer.next(training.excluded, accumulate)):
+            places = dict(training.progress.places)
+            if not (dealt := dealer.next(training.excluded)):
                 break
             self._untrained = self._untrained or before
             self._begin_iteration()
             if training.validation:
                 training.validation.assign(dealer.tasks)
-            yield from loop.lend(*dealt, functools.partial(self._return_to, *before))
+            put_back = functools.partial(self._return_to, *before, places)
+            with contextlib.ExitStack() as stack:
+                for ddp in () if dealt.averages else self._job.replica.wrappers:
+                    stack.enter_context(ddp.no_sync())
+                yield from loop.lend(dealt.batch, dealt.weight, put_back)
             if drives:
                 self._end_iteration()
         self._untrained = None
 
-    def _return_to(self, cursor: int, rounds: int) -> None:
-        self._position.cursor, self._position.rounds = cursor, rounds
+    def _return_to(self, cursor: int, rounds: int, places: Places) -> None:
+        self._position.rounds, self._training.progress.places = rounds, places
+        if not self._position.shards:
+            self._position.cursor = cursor

@@ -2,6 +2,7 @@
 
 from typing import Any, NamedTuple
 
+from papilio._elastic.dealer import Progress
 from papilio._elastic.hsdp.averages import Contributors
 from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.stragglers import Stragglers
@@ -9,7 +10,10 @@ from papilio._group.table import Table
 from papilio._job.job import Job
 from papilio._job.loop import Loop
 from papilio._job.step_hooks import StepHooks
+from papilio._replication import sharing
 from papilio._replication.check import Check, why_replicas_may_differ
+from papilio._replication.definition_rules import Section
+from papilio._replication.early import Prefetch
 from papilio._replication.gradients import Gradients
 from papilio._replication.judge import Row
 from papilio._state import companions
@@ -23,6 +27,7 @@ class _StepRow(NamedTuple):
     contributors: Contributors | None
     check: Row | None
     draw: float  # decides whether the step is audited
+    shards: list[float] | None
 
 
 class SyncTraining:
@@ -36,12 +41,18 @@ class SyncTraining:
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
         self.check = Check(membership, replica, job.settings.norm_limit)
         self.validation: Steps | None = None
+        self.progress = Progress(job.position)
         self._updates = 0  # calls of the last optimizer that have begun
         self._skips = False
         job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
         # The ranks of a sharded replica must ask together, which downloads would prevent.
-        if not self._hsdp:
-            job.allow_prefetch(lambda: self._updates)
+        if membership.links and not self._hsdp:
+            job.prefetch = Prefetch(
+                membership.links, replica, job.settings.wait, lambda: self._updates
+            )
+        job.definition.setup[Section.RULES]["the kind of job"] = "attach()"
+        if job.settings.audit or job.settings.ledger is not None:
+            job.definition.setup[Section.SETTINGS]["samples"] = job.settings.samples
         self._hooks = StepHooks(replica.optimizers, self._before_update)
 
     def begin(self) -> None:
@@ -131,6 +142,7 @@ class SyncTraining:
             self._hsdp.averages.row() if self._hsdp else None,
             self.check.row(norm, scaler) if self.gradients.measures else None,
             self.validation.draw() if self.validation else 0,
+            self.progress.row(),
         )
         table: Table = membership.gather(own, stays=not (timed and stragglers.too_slow))
         membership.be_patient()
@@ -139,6 +151,8 @@ class SyncTraining:
             stragglers.compare(busy | {membership.rank: own.busy})
             for rank in table.everyone.keys() - {membership.rank, *membership.members}:
                 membership.say(f"rank {rank} is left out for now; the job is faster without it")
+        if own.shards and membership.joined:
+            self.progress.commit(table.map(lambda one: one.shards))
         skips = False
         if self._hsdp:
             contributors = table.map(lambda one: one.contributors)
@@ -163,11 +177,9 @@ class SyncTraining:
         job, replica = self.job, self._replica
         self.prepare()
         self.loop.attempted = False
-        job.local_steps += 1
-        if job.local_steps == 1:
-            replica.try_out()
-            if replica.undecided:
-                replica.classify(job.membership.gather(replica.fingerprints()).validators.values())
+        job.on_local_step()
+        if job.local_steps == 1 and replica.undecided:
+            replica.classify(job.membership.gather(replica.fingerprints()).validators.values())
         job.membership.followers.discover(late=job.warmed_up)
         if not job.warmed_up and job.local_steps >= self._warm_up_steps():
             job.end_warm_up()
@@ -197,3 +209,5 @@ class SyncTraining:
         self._repair()
         if self.gradients.measures and self._membership.joined:
             self.job.synchronize()
+        if self.job.definition.invited and self._membership.joined:
+            sharing.share(self._membership, self._replica, {}, self.excluded)

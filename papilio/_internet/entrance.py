@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import Callable
 
-from papilio._group.view import View
+from papilio._group.view import View, is_miner
 from papilio._internet.directory import CALL_TIMEOUT, REDIAL, Directory
 from papilio._internet.founding import Action, Founding, Observation
 from papilio._internet.greeting import PLACE
@@ -62,7 +62,11 @@ class Entrance:
         outcomes = directory.dialer.outcomes()
         refusals = [f"{at} refuses it: {one.why}" for at, one in outcomes.items() if one.final]
         waiting = {one.rank: r for r, one in reversed(directory.ranks().items()) if one.starts}
-        present = (waiting if wanted > 1 else {}) | {0: directory.record}
+        if wanted == 1:  # a waiting validator may have a newer checkpoint than the founder
+            waiting = {
+                r: one for r, one in waiting.items() if self._ran_before and not is_miner(one)
+            }
+        present = waiting | {0: directory.record}
         seen = Observation(
             directory.is_revoked, settled, bool(members), bool(refusals), len(present)
         )

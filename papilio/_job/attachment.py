@@ -42,6 +42,7 @@ class Attachment:
         self._job = training.job
         self._loops = loops
         self._closed = False
+        self._asked: dict[tuple, tuple[int, int]] = {}  # by every(): the joins and the step then
 
     def _start(self, hook: bool) -> None:
         job = self._job
@@ -116,6 +117,20 @@ class Attachment:
                 of the epoch, so that no gradient is left over.
         """
         return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1))
+
+    def every(self, steps: int) -> bool:
+        """Replaces ``job.step % steps == 0``, which may never hold on a member that skips ahead.
+
+        It is true if ``step`` has reached or passed a multiple of ``steps`` since this place in
+        the script last asked. It is false while this rank is outside the job.
+        """
+        steps, caller, job = checked_integer("steps", steps, 1), sys._getframe(1), self._job
+        key, step, job.counts_steps = (steps, caller.f_code, caller.f_lasti), self.step, True
+        joins, before = self._asked.get(key, (-1, 0))
+        self._asked[key] = (job.joins, step)
+        if joins != job.joins:  # the steps before its arrival were the others' business
+            before = step - 1
+        return self.joined and step // steps > before // steps
 
     def save(self) -> pathlib.Path | None:
         """Writes a checkpoint. Call it on all ranks, best at the end of an iteration or an epoch.

@@ -1,5 +1,6 @@
 """What every training has: its members, their shared state, and its checkpoints."""
 
+import pathlib
 import time
 from collections.abc import Callable
 from typing import Any
@@ -7,18 +8,24 @@ from typing import Any
 from papilio._discovery import start
 from papilio._errors import Evicted, PeerFailed
 from papilio._group.group import Group
+from papilio._job import setup
+from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
 from papilio._links import backups
 from papilio._membership.followers import Followers
 from papilio._membership.membership import POLL, Membership
 from papilio._membership.planner import Planner
-from papilio._replication import early
 from papilio._replication.checkpoints import Checkpoints
+from papilio._replication.definition import Definition
+from papilio._replication.definition_rules import Section
+from papilio._replication.early import Prefetch
+from papilio._replication.order import Order
+from papilio._replication.resume import Resume
+from papilio._replication.shelf import Shelf
 from papilio._replication.sync import synchronize
 from papilio._runtime import _gpus
 from papilio._state import companions
 from papilio._state.replica import Replica
-from papilio._state.snapshot import Snapshot
 from papilio._validation.accounts import Accounts
 
 # The step number of a restarted rank until it has the state. Unlike 0, it is no multiple of a save
@@ -54,27 +61,32 @@ class Job:
         self.replica = replica
         self.position = replica.position
         self.settings = settings
-        self.checkpoints = Checkpoints(membership, replica, settings.checkpoint, settings.keep)
+        self.definition = definition = Definition(membership, self.position)
+        definition.setup[Section.RULES] |= setup.rules_of(settings)
+        definition.setup[Section.SETTINGS] |= setup.settings_of(
+            replica, settings, with_schedules=definition.invited
+        )
+        self.checkpoints: Checkpoints | None = None
+        self._resume: Resume | None = None
+        if settings.checkpoint is not None:
+            shelf = Shelf(pathlib.Path(settings.checkpoint).expanduser().absolute())
+            self.checkpoints = Checkpoints(membership, replica, definition, shelf, settings.keep)
+            self._resume = Resume(membership, replica, definition, shelf)
+        self.prefetch: Prefetch | None = None  # fetches state before this rank joins
+        self.order: Order | None = None  # while job.batches() runs
         self.accounts: Accounts | None = None
         self.states_received = 0
-        self.joins = 0
+        self.joins = self.views = 0
         self.local_steps = 0  # of this process
         self.prepared = False
+        self.counts_steps = False  # the script uses job.every()
         self.warmed_up = False  # this rank may join
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
         self._planner = Planner(membership)
-        self._offer: early.Offer | None = None
+        self._schedule_watch = ScheduleWatch(membership, replica)
         self._catching_up = False  # it has the state, and runs to the place of the members
         self._next_backup = 0.0
-
-    def snapshot(self) -> Snapshot:
-        return self.replica.snapshot(self.replica.parts())
-
-    def allow_prefetch(self, updates: Callable[[], int]) -> None:
-        """Ranks then fetch the constant part of the state before they join over links."""
-        if links := self.membership.links:
-            self._offer = early.Offer(links.contacts, self.snapshot, updates)
 
     def open_accounts(self) -> None:
         if self.settings.audit or self.settings.ledger is not None:
@@ -85,14 +97,17 @@ class Job:
         self.membership.be_patient()
         if not self.membership.was_member:
             self.position.step = WARM_UP_STEP
-            self.checkpoints.check_folder()
+            if self._resume:
+                self._resume.check_folder()
             if backup := self.membership.discovery.backup():
                 self.replica.load_own_state(backup)
             return
         self._publish_start()
+        self.definition.establish(self.definition.setup)
         if trainer := companions.running_trainer(self.replica.optimizers):
             self.position.step = trainer.state.global_step  # it may have resumed
-        self.checkpoints.resume()
+        if self._resume:
+            self._resume.run()
         if self.accounts:
             self.accounts.begin()
         unknown = sorted(set(self.replica.undecided) - self.replica.per_rank)
@@ -105,8 +120,8 @@ class Job:
     def close(self, well: bool) -> None:
         if self.accounts:
             self.accounts.ledger.close()
-        if self._offer:
-            self._offer.close()
+        if self.prefetch:
+            self.prefetch.close()
         self.membership.close(well)
 
     def _publish_start(self) -> None:
@@ -123,7 +138,9 @@ class Job:
     def prepare(self, before_step: bool) -> None:
         """Takes in what the script has created since ``attach()``. Call it once."""
         self.prepared = True
-        self.checkpoints.complete_resume(self.replica.discover(), before_step)
+        late = self.replica.discover()
+        if self._resume:
+            self._resume.complete(late, before_step)
         self.membership.followers.discover()
         if self.membership.was_member:
             self.replica.restore_random()
@@ -134,6 +151,12 @@ class Job:
             self._publish_start()
         self.group.end_first_results()
         self.membership.watch.admits = True
+
+    def on_local_step(self) -> None:
+        self.local_steps += 1
+        if self.local_steps == 1:
+            self.replica.try_out()
+        self._schedule_watch.on_step()
 
     def back_up(self) -> None:
         began = time.monotonic()
@@ -167,8 +190,8 @@ class Job:
             membership.on_too_slow()
         self.position.place = place
         repair()
-        if self._offer:
-            self._offer.on_boundary()
+        if self.prefetch:
+            self.prefetch.on_boundary()
         if not self.admit(place):
             membership.on_evicted(self.local_steps)
         return membership.joined or not self.warmed_up or self.join(place)
@@ -190,20 +213,23 @@ class Job:
     def join(self, place: str) -> bool:
         """A rank may be evicted again before it has the state, or its donors may die."""
         error = PeerFailed(f"papilio: rank {self.membership.rank} was evicted each time it joined")
-        if self._offer and self.membership.links and not self._catching_up:
+        if not self.joins:
+            self.definition.verify_in_advance()
+        for tries_left in reversed(range(_TRIES)):
             self.membership.withdraw()
-            download = early.Download(self.membership.links, self.settings.wait)
-            self.replica.early = download.run(self.snapshot())
-        for _ in range(_TRIES):
-            self.membership.withdraw()
+            if self.prefetch and not self._catching_up:
+                self.prefetch.before_admission()
             self.membership.join()
             try:
-                self._enter_view(place, joining=True)
+                ready = self._enter_view(place, joining=True, insists=not tries_left)
             except PeerFailed as failure:
                 error = failure
                 self.membership.say(f"this rank was admitted but got no state ({error}); retrying")
                 continue
-            if self.membership.joined:
+            if not ready and self.order:
+                self.membership.withdraw()
+                self.order.catch_up()
+            elif self.membership.joined:
                 self.membership.was_member = True
                 self.joins += 1
                 self.replica.restore_random()
@@ -215,14 +241,27 @@ class Job:
                 return self.membership.joined
         raise error
 
-    def _enter_view(self, place: str, joining: bool) -> None:
-        self.membership.be_patient()
+    def _enter_view(self, place: str, joining: bool, insists: bool = False) -> bool:
+        """Returns False if this rank stays outside to read its data, unless it ``insists``."""
+        membership, ready, newer = self.membership, True, 0
+        membership.be_patient()
+        if joining and self.prefetch:
+            self.prefetch.after_admission()
         self.synchronize(lacks=joining)
-        self.membership.assemble(stays=self.position.place == place)
+        stays = self.position.place == place
+        if joining and membership.joined:
+            self.definition.verify_joiner()
+            ready = not stays or self.order is None or self.order.is_ready() or insists
+            newer = self._resume.newer_step() if self._resume else 0
+        steps = membership.gather(newer, stays and ready).validators
+        if self._resume:
+            self._resume.announce(steps)
+        self.views += 1
         self.on_view()
         self._planner.on_view()
-        if self.accounts and self.membership.joined:
+        if self.accounts and membership.joined:
             self.accounts.on_view()
+        return ready
 
     def finish(self, loop: str, equalize: Callable[[], None]) -> None:
         """At the end of a loop, the members wait for live ranks that need the final state."""

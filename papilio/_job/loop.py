@@ -14,6 +14,7 @@ from papilio._errors import Diverged
 from papilio._job.job import Job
 from papilio._job.saver import Saver
 from papilio._replication.gradients import Gradients
+from papilio._replication.held_schedule import HeldSchedule
 from papilio._replication.order import Order
 
 
@@ -35,6 +36,8 @@ class Loop:
         self._gradients = gradients
         self._equalize = equalize
         self._order: Order | None = None
+        self._schedule = HeldSchedule(job.replica)
+        self._raised = False  # an inner loop has ended with an error
 
     @property
     def driven(self) -> bool:
@@ -63,39 +66,44 @@ class Loop:
             )
         running, outermost = self.running, not self.running
         self.in_place |= outermost
+        self._raised = False
         running.append(kind)
         try:
             yield
         except GeneratorExit:
             if kind == "epochs" and self.epoch_dealt and self.in_place:
                 self._position.begin_epoch(self._position.epoch + 1)
-            if outermost and self._membership.was_member and not self._membership.joined:
+            outside = self._membership.was_member and not self._membership.joined
+            if outermost and outside and not self._raised:
                 self._membership.say(
                     "this rank has left its loop while it was outside the job, so its model is NOT "
                     "the job's; stop early only if job.joined is true"
                 )
             raise
+        except BaseException:
+            self._raised = True
+            raise
         finally:
             running.remove(kind)
             if outermost:  # an inner generator may stay suspended for ever
                 self.running = []
-                self._count(True)
+                self._weigh(1)
             self._membership.be_patient()
 
-    def _count(self, counts: bool) -> None:
-        self.counts = counts
-        self._gradients.zeroes = not counts
-        if not counts:
+    def _weigh(self, weight: float) -> None:
+        self.counts = weight > 0
+        self._gradients.weight = weight
+        if weight != 1:
             self._gradients.watch(self._job.replica.parameters())
 
-    def lend(self, batch: Any, counts: bool, put_back: Callable[[], None]) -> Iterator[Any]:
+    def lend(self, batch: Any, weight: float, put_back: Callable[[], None]) -> Iterator[Any]:
         """Yields the batch, and calls ``put_back`` if the script has only looked at it."""
-        self._count(counts)
+        self._weigh(weight)
         work = self.work
         try:
             yield batch
         finally:
-            self._count(True)
+            self._weigh(1)
             if self.work == work:
                 put_back()
         if self.work == work:
@@ -122,7 +130,8 @@ class Loop:
         if ends_epoch:
             position.begin_epoch(position.epoch + 1)
         elif untrained and not self.attempted:
-            position.cursor, position.rounds = untrained
+            position.rounds = untrained[1]
+            position.cursor = position.cursor if position.shards else untrained[0]
         return self.saver.save(
             position, early=bool(self.running) and (ends_epoch or self.attempted)
         )
@@ -130,7 +139,7 @@ class Loop:
     def finish(self, loop: str) -> None:
         job = self._job
         job.finish(loop, self._equalize)
-        if job.settings.checkpoint is not None and job.checkpoints.outdated:
+        if job.checkpoints and job.checkpoints.outdated:
             job.checkpoints.save(self._position)
 
     # The bodies of the loops. Call them within run().
@@ -147,7 +156,7 @@ class Loop:
             membership.publish_progress(epoch)
             self.place = f"epoch {epoch} of {loop}"
             self.in_place, self.epoch_dealt = True, False
-            self._job.checkpoints.hold_schedule(position.order is not None)
+            self._schedule.hold(position.order is not None)
             yield epoch
             if self.in_place:
                 position.begin_epoch(epoch + 1)
@@ -157,7 +166,7 @@ class Loop:
                 self.refuse()
 
     def batches(
-        self, loader: Any, deal: Callable[[Order], Iterator[Any]], repeatable: bool = False
+        self, loader: Any, accumulate: int, deal: Callable[[Order], Iterator[Any]], repeatable: bool
     ) -> Iterator[Any]:
         outer = self.running[0]
         if outer == "epochs" and self.epoch_dealt:
@@ -166,12 +175,18 @@ class Loop:
                 "a plain loader, and combine training data with ConcatDataset"
             )
         if self._order is None or self._order.loader is not loader:
-            self._order = Order(loader, self._membership, self._position, repeatable)
+            self._order = Order(
+                loader, self._membership, self._position, self._job.definition, repeatable
+            )
+        self._order.accumulate, self._job.order = accumulate, self._order
         if outer == "batches":
             self.place = "job.batches()"
-        self._job.checkpoints.restore_schedule()
-        with contextlib.closing(self._order):
+        self._schedule.restore()
+        try:
             yield from deal(self._order)
+        finally:
+            self._order.close()
+            self._job.order = None
         if outer == "epochs":
             self.epoch_dealt = True
             self._membership.publish_progress(self._position.epoch + 1)

@@ -23,6 +23,8 @@ class Saver:
 
     def save(self, position: Position, early: bool = False) -> pathlib.Path | None:
         """``early``: the iteration that ``position`` counts as finished is still running."""
+        if self._job.checkpoints is None:
+            raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
         self._equalize()
         try:
             path = self._job.checkpoints.save(position)

@@ -1,23 +1,27 @@
-"""Reads the batches of an ordinary DataLoader by their position in an epoch."""
+"""Reads the batches of a DataLoader over a map-style dataset by their position in an epoch."""
 
 import copy
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+import random
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
 from torch.utils import data
 from torch.utils._pytree import tree_map
 
+from papilio._replication import samples
+from papilio._replication.definition_rules import Fields
 from papilio._state import rng
 from papilio._state.snapshot import Snapshot
 
 _FINGERPRINTED = 64  # indices
 _DRAWN_AT_ONCE = 4096  # indices
+_PROBED = 16  # pairs of samples; a collate function may need an even number
 
 
-def _set_epoch(epoch: int, *things: Any) -> None:
+def set_epoch(epoch: int, *things: Any) -> None:
     for thing in things:
         if hasattr(thing, "set_epoch"):
             thing.set_epoch(epoch)
@@ -37,29 +41,39 @@ def _for_whole_dataset(sampler: Any, epoch: int) -> Any:
             sampler.generator = torch.default_generator
         if hasattr(sampler, "sampler"):
             sampler.sampler = _for_whole_dataset(sampler.sampler, epoch)
-    _set_epoch(epoch, sampler)
+    set_epoch(epoch, sampler)
     return sampler
 
 
-def _variant(loader: data.DataLoader, **attributes: Any) -> data.DataLoader:
+def variant_of(loader: data.DataLoader, **attributes: Any) -> data.DataLoader:
     """A copy keeps the subclass and all options; DataLoader forbids setting these directly."""
     variant = copy.copy(loader)
     vars(variant).update(attributes, _iterator=None, in_order=True, generator=torch.Generator())
     return variant
 
 
-def _length(batch: Any) -> int:
+def _slices_its_sampler(batch_sampler: Any) -> bool:
+    kind = type(batch_sampler)
+    of_torchdata = kind.__name__ == "BatchSampler" and kind.__module__.startswith("torchdata.")
+    return kind is data.BatchSampler or of_torchdata
+
+
+def length_of(batch: Any) -> int:
     """The first dimension of the first tensor, or 1."""
     if isinstance(batch, Mapping):
         batch = list(batch.values())
     if isinstance(batch, list | tuple):
-        return next((size for size in map(_length, batch) if size != 1), 1)
+        return next((size for size in map(length_of, batch) if size != 1), 1)
     return len(batch) if getattr(batch, "ndim", 0) else 1
 
 
 def copy_of(batch: Any) -> Any:
     """deepcopy() alone would copy the whole dataset of which a tensor is a view."""
     return tree_map(lambda one: one.clone() if torch.is_tensor(one) else copy.deepcopy(one), batch)
+
+
+def unchanged(batch: Any) -> Any:
+    return batch
 
 
 def _after_seeding(seed: int, indices: Any) -> Any:
@@ -93,17 +107,17 @@ class Indexed:
     def __init__(self, loader: data.DataLoader, repeatable: bool) -> None:
         self._repeatable = repeatable
         self._batches = loader.batch_sampler
-        self._by_sample = type(self._batches) is data.BatchSampler
+        self._by_sample = _slices_its_sampler(self._batches)
         self.unit: int = self._batches.batch_size if self._by_sample else 1
-        self._least = self.unit if self._by_sample and self._batches.drop_last else 1
+        self.least = self.unit if self._by_sample and self._batches.drop_last else 1  # items
         self._role = role = "sampler" if self._batches is None else "batch_sampler"
         self._sampler = self._batches.sampler if self._by_sample else getattr(loader, role)
         self._feed = _Feed()
-        self._loader = _variant(loader, **{role: self._feed})
+        self._loader = variant_of(loader, **{role: self._feed})
 
     def open(self, epoch: int, seed: int) -> int:
         """Begins an epoch, and returns the fingerprint of its order."""
-        _set_epoch(epoch, self._loader.dataset)
+        set_epoch(epoch, self._loader.dataset)
         self._seed, self._sandbox = seed, rng.Sandbox(seed)
         with self._sandbox.active():
             self._source = iter(_for_whole_dataset(self._sampler, epoch))
@@ -115,22 +129,42 @@ class Indexed:
         split = list(dataset.indices[:_FINGERPRINTED]) if isinstance(dataset, data.Subset) else None
         return Snapshot([size, self._order[:_FINGERPRINTED], split]).stored_digest()
 
-    def digest_of_first_batch(self) -> int:
-        with rng.Sandbox(self._seed).active():
-            digest = Snapshot(self.load(0, 0)).digest()
-        self._loader._iterator = None  # these workers have the same seed on all ranks
-        self.close()
-        return digest
+    def describe(self) -> Fields:
+        dataset = self._loader.dataset
+        return {"the number of samples": len(dataset) if hasattr(dataset, "__len__") else None}
 
-    def has(self, item: int) -> bool:
-        """Draws lazily, because a sampler may be endless."""
-        if (missing := item + self.unit - len(self._order)) > 0:
+    def probe(self, thorough: bool) -> dict[str, list[Fields]]:
+        """Loads some samples twice each, in batches whose size is the same on all machines."""
+        dataset, width = self._loader.dataset, 2 if self._by_sample else 1
+        self.has(count := width * (_PROBED if thorough else 1))
+        keys = self._order[:count]
+        size = len(dataset) if hasattr(dataset, "__len__") else 0
+        if thorough and all(isinstance(key, int) and 0 <= key < size for key in keys):
+            keys = random.Random(0).sample(range(size), min(size, count))
+        chosen = [keys[at : at + 2] for at in range(0, len(keys), 2)] if self._by_sample else keys
+        try:
+            loads = self._summarize(chosen * 2)
+        except Exception:  # the collate function may insist on the loader's batch size
+            loads = self._summarize(chosen * 2, collate_fn=unchanged)
+        names = (f"the samples {one!s:.60}" for one in chosen)
+        return {name: loads[index :: len(chosen)] for index, name in enumerate(names)}
+
+    def _summarize(self, chosen: list, **attributes: Any) -> list[Fields]:
+        requests, outside = (self._seeded(0, one) for one in chosen), rng.global_state()
+        try:
+            return list(map(samples.summarize, self._loader_of(requests, **attributes)))
+        finally:
+            rng.restore_global(outside)
+
+    def has(self, item: int, least: int = 0) -> bool:
+        """Whether a batch begins there. It draws lazily, because a sampler may be endless."""
+        if (missing := item + max(self.unit, least) - len(self._order)) > 0:
             with self._sandbox.active():
                 self._order += itertools.islice(self._source, max(missing, _DRAWN_AT_ONCE))
-        return item + self._least <= len(self._order)
+        return item + (least or self.least) <= len(self._order)
 
     def samples(self, item: int, batch: Any) -> int:
-        return _length(batch) if self._batches is None else len(self._indices(item))
+        return length_of(batch) if self._batches is None else len(self._indices(item))
 
     def _indices(self, item: int) -> Any:
         item = item if self.has(item) else 0
@@ -148,77 +182,32 @@ class Indexed:
         return functools.partial(self._reload, rng.derive(self._seed, item), self._indices(item))
 
     def _reload(self, seed: int, indices: Any) -> tuple:
-        workers = min(self._loader.num_workers, 1)  # a dataset may work only in a worker
-        only = {self._role: [self._seeded(seed, indices)]}
-        return tuple(_variant(self._loader, num_workers=workers, persistent_workers=False, **only))
+        return tuple(self._loader_of([self._seeded(seed, indices)]))
 
-    def load(self, item: int, stride: int) -> Any:
-        """The batch that begins at ``item``, or the first batch if there is none."""
-        if (item, stride) != self._expected:
-            self._feed.indices = map(self._request, itertools.count(item, stride))
+    def _loader_of(self, requests: Iterable, **attributes: Any) -> data.DataLoader:
+        workers = min(self._loader.num_workers, 1)  # a dataset may work only in a worker
+        attributes |= {self._role: requests, "persistent_workers": False}
+        return variant_of(self._loader, num_workers=workers, **attributes)
+
+    def load(self, item: int, strides: tuple[int, ...]) -> Any:
+        """The batch that begins at ``item``, or the first batch if there is none.
+
+        The loader's workers prefetch the batches that follow at these distances, in turn.
+        """
+        if (item, strides) != self._expected:
+            items = itertools.accumulate(itertools.cycle(strides), initial=item)
+            self._feed.indices = map(self._request, items)
             self._loader.generator.manual_seed(self._seed + item)
             self._iterator = iter(self._loader)
-        self._expected = (item + stride, stride)
+        self._expected = (item + strides[0], (*strides[1:], strides[0]))
         return next(self._iterator)
+
+    def load_items(self, items: list[int]) -> Any:
+        """A batch of samples that do not follow each other, or that do not fill one."""
+        return next(iter(self._loader_of([[self._order[item] for item in items]])))
+
+    def placeholder(self) -> Any:
+        return self.load(0, (0,))
 
     def close(self) -> None:
         self._iterator, self._expected = iter(()), ()
-
-
-class Streamed:
-    """An iterable dataset. It has no index, so each rank reads all batches and keeps its own."""
-
-    unit = 1
-
-    def __init__(self, loader: Any) -> None:
-        # Persistent workers would carry random states that a restarted rank does not have.
-        is_loader = isinstance(loader, data.DataLoader)
-        self._loader = _variant(loader, persistent_workers=False) if is_loader else loader
-
-    def open(self, epoch: int, seed: int) -> int:
-        _set_epoch(epoch, getattr(self._loader, "dataset", self._loader))
-        self._opened, self._sandbox = (epoch, seed), rng.Sandbox(seed)
-        if isinstance(self._loader, data.DataLoader):
-            self._loader.generator.manual_seed(seed)
-        with self._sandbox.active():
-            self._source: Iterator = enumerate(self._loader)
-        self._index, self._batch = -1, None
-        self.has(0)
-        self._first = copy.deepcopy(self._batch)
-        return Snapshot(self._first).stored_digest()
-
-    def has(self, item: int) -> bool:
-        if item > self._index:
-            with self._sandbox.active():
-                for self._index, self._batch in itertools.islice(self._source, item - self._index):  # noqa: B020
-                    pass
-        return item <= self._index
-
-    def samples(self, item: int, batch: Any) -> int:
-        return _length(batch)
-
-    def reloader(self, item: int) -> Callable[[], tuple]:
-        return functools.partial(copy_of, (copy_of(self.load(item, 1)),))
-
-    def load(self, item: int, stride: int) -> Any:
-        if stride == 0 or not self.has(item):
-            return copy.deepcopy(self._first)
-        if item < self._index:
-            self.open(*self._opened)
-            self.has(item)
-        return self._batch
-
-    def close(self) -> None:
-        self._source = iter(())
-
-
-def source_of(loader: Any, repeatable: bool) -> Indexed | Streamed:
-    """With ``repeatable``, any member can load a batch again with the same augmentation."""
-    if isinstance(loader, Iterator) or not hasattr(loader, "__iter__"):
-        raise TypeError(
-            "papilio: job.batches() needs a DataLoader, or another object that can be iterated "
-            f"once per epoch, but got a {type(loader).__name__}"
-        )
-    if isinstance(loader, data.DataLoader) and not isinstance(loader.dataset, data.IterableDataset):
-        return Indexed(loader, repeatable)
-    return Streamed(loader)

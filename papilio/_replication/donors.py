@@ -39,3 +39,13 @@ def plan(digests: Table[int], layout: Layout, returned: Collection[int]) -> list
         receivers = [rank for rank in theirs if theirs[rank] != common]
         transfers.append(Transfer(common, donors[:MOST_DONORS], receivers))
     return transfers
+
+
+def busiest(
+    ranks: Collection[int],
+    work: Mapping[int, float],
+    excluded: Collection[int],
+    returned: Collection[int],
+) -> int:
+    """A tie goes to a rank that never left, and then to the lowest one."""
+    return min(ranks, key=lambda r: (r in excluded, -work.get(r, 0), r in returned, r))

@@ -17,6 +17,7 @@ from papilio._links.link_discovery import LinkDiscovery
 from papilio._replication.donors import MOST_DONORS
 from papilio._replication.progress import Progress
 from papilio._state import pieces, transfer
+from papilio._state.replica import Replica
 from papilio._state.snapshot import Snapshot
 
 _ENTRY = struct.Struct(f"<{pieces.NAME}sI")  # of an offer: the name and the size of a piece
@@ -35,9 +36,13 @@ class Offer:
     """A member's side. It does no work until a rank asks."""
 
     def __init__(
-        self, contacts: Contacts, snapshot: Callable[[], Snapshot], updates: Callable[[], int]
+        self,
+        contacts: Contacts,
+        snapshot: Callable[[], Snapshot],
+        updates: Callable[[], int] | None,
     ) -> None:
-        """``updates()`` counts the optimizer steps that have begun."""
+        """``updates()`` counts the optimizer steps that have begun. Without it, the snapshot is a
+        frozen copy, which is offered whole."""
         self._contacts = contacts
         self._snapshot = snapshot
         self._updates = updates
@@ -53,20 +58,29 @@ class Offer:
         self._contacts.serve("pieces", None)
         self._ready = None
 
+    @property
+    def is_wanted(self) -> bool:
+        return time.monotonic() <= self._wanted_until
+
     def on_boundary(self) -> None:
-        """Only the training thread may call ``state_dict()``, so snapshots are taken here."""
+        """The state is consistent only between two steps or rounds, so snapshots are taken here."""
         if self._hashing is not None and self._hashing.is_alive():
             return
-        if time.monotonic() > self._wanted_until:
+        if not self.is_wanted:
             self._first = self._ready = None
-        elif self._ready is None and (self._first is None or self._updates() > self._first[1]):
+        elif self._ready is None and self._has_stepped():
             self._hashing = self._contacts.mail.spawn(self._hash, self._snapshot())
+
+    def _has_stepped(self) -> bool:
+        return not (self._first and self._updates) or self._updates() > self._first[1]
 
     def _hash(self, state: Snapshot) -> None:
         named = {}
         with contextlib.suppress(RuntimeError):  # the script has resized a tensor meanwhile
             named = pieces.named(state, threads=1, cancelled=lambda: self._contacts.closed)
-        if self._first is None:
+        if self._updates is None:
+            self._ready = (state, named)
+        elif self._first is None:
             self._first = (set(named), self._updates())
         else:
             self._ready = (state, {n: piece for n, piece in named.items() if n in self._first[0]})
@@ -113,8 +127,10 @@ def _batches(entries: Batch, room: int) -> Iterator[Batch]:
 class Download:
     """The side of the rank outside. Whatever it fails to fetch comes on admission."""
 
-    def __init__(self, discovery: LinkDiscovery, wait: float) -> None:
+    def __init__(self, discovery: LinkDiscovery, wait: float, donors: int = MOST_DONORS) -> None:
         """``wait`` limits the seconds until a member has an offer."""
+        self.donor = ""  # whose offer has been fetched
+        self._most_donors = donors
         self._discovery = discovery
         self._contacts = discovery.contacts
         self._wait = wait
@@ -135,6 +151,7 @@ class Download:
                 self._fetch(
                     [e for e in offered if not (e[0] in mine or e[0] in self._kept)], donors
                 )
+                self.donor = donors[0]
                 break
             except TimeoutError:
                 break
@@ -148,7 +165,7 @@ class Download:
         relayed = {
             link["record"] for link in self._contacts.links().values() if link.get("relayed")
         }
-        return ([r for r in nearest if r not in relayed] or nearest)[:MOST_DONORS]
+        return ([r for r in nearest if r not in relayed] or nearest)[: self._most_donors]
 
     def _is_pointless(self) -> bool:
         """At the end of a loop, the members wait for this rank anyway."""
@@ -203,3 +220,34 @@ class Download:
 
         with contextlib.closing(Progress(group, total)) as progress:
             transfer.fetch(batches, donors * _IN_FLIGHT, take)
+
+
+class Prefetch:
+    """Both sides, as a job uses them."""
+
+    def __init__(
+        self, links: LinkDiscovery, replica: Replica, wait: float, updates: Callable[[], int] | None
+    ) -> None:
+        self._links = links
+        self._replica = replica
+        self._wait = wait
+        self._offer = Offer(links.contacts, self._offered, updates)
+
+    def _snapshot(self) -> Snapshot:
+        return self._replica.snapshot(self._replica.parts())
+
+    def _offered(self) -> Snapshot:
+        return self._snapshot()
+
+    def on_boundary(self) -> None:
+        self._offer.on_boundary()
+
+    def before_admission(self) -> None:
+        if not self._replica.early:  # an earlier attempt to join may have left it
+            self._replica.early = Download(self._links, self._wait).run(self._snapshot())
+
+    def after_admission(self) -> None:
+        """The members wait for this rank, which has not asked for their state yet."""
+
+    def close(self) -> None:
+        self._offer.close()

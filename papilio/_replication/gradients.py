@@ -40,7 +40,7 @@ def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
 class Gradients:
     def __init__(self, on_backward: Callable[[], None]) -> None:
         self.measures = False
-        self.zeroes = False  # backward passes contribute nothing
+        self.weight = 1.0  # of what backward passes contribute
         self.waited = 0.0  # seconds that backward passes have waited for DDP's averages
         self._on_backward = on_backward
         self._hooks: dict[int, tuple] = {}  # also keeps the autograd nodes alive
@@ -79,7 +79,9 @@ class Gradients:
         if self.measures:
             self._norms.append(_norm_of(gradients[0]))
         self._latest = time.monotonic()
-        return (torch.zeros_like(gradients[0]),) if self.zeroes else None
+        if self.weight == 1:
+            return None
+        return (gradients[0] * self.weight if self.weight else torch.zeros_like(gradients[0]),)
 
     def _on_end(self) -> None:
         if self._latest is not None:  # a GPU finishes the pass later than its host

@@ -1,88 +1,204 @@
 """The order of an epoch's data, which all members derive alike and compare."""
 
 import zlib
-from typing import Any, NamedTuple, NoReturn
+from typing import Any
 
 import torch
 
-from papilio._errors import Diverged
 from papilio._membership.membership import Membership
-from papilio._replication.data import Indexed, source_of
+from papilio._replication import samples, shard_rules, splitting
+from papilio._replication.data import Indexed
+from papilio._replication.definition import Definition
+from papilio._replication.definition_rules import Difference, Fields, Section, Sections
+from papilio._replication.shards import Reader, shards_of
+from papilio._replication.streams import Streamed, source_of
 from papilio._state.records import Position
 
-
-class _Fingerprint(NamedTuple):
-    order: int
-    batch_size: int
+_SHORT_WAIT = 1.0  # seconds for which a rank that joins may keep the members waiting for its data
+_ORDER = "the checksum of the order"
 
 
 class Order:
+    """An epoch is dealt either by shard, through ``reader``, or by position, through ``source``."""
+
     def __init__(
-        self, loader: Any, membership: Membership, position: Position, repeatable: bool
+        self,
+        loader: Any,
+        membership: Membership,
+        position: Position,
+        definition: Definition,
+        repeatable: bool,
     ) -> None:
+        """With ``repeatable``, every member needs to know the others' batches."""
         self.loader = loader
-        self.source = source_of(loader, repeatable)
+        self.accumulate = 1
+        self.definition = definition
+        self.source = source_of(splitting.inner_loader(loader), repeatable)
+        shards = shards_of(splitting.inner_loader(loader))
+        self._reader = Reader(shards, membership.group.size) if shards else None
+        self.reader: Reader | None = None
         self.opened: tuple = ()  # the epoch and the seed
         self._membership = membership
         self._position = position
+        self._repeatable = repeatable
         self._fingerprint = 0
+        self._verified = False
+        self._said: set[str] = set()
 
     def close(self) -> None:
         self.opened = ()
         self.source.close()
+        if self._reader is not None:
+            self._reader.close()
+
+    def say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            self._membership.say(text)
+
+    def _deals_shards(self) -> bool:
+        if self._reader is None or self._repeatable:
+            return False
+        if self._position.order is not None:
+            return self._position.shards > 0
+        return self._reader.shards.count >= max(2, len(self._membership.members))
 
     def _open(self) -> None:
         wanted = (self._position.epoch, self._position.seed)
-        if wanted != self.opened:
-            self.opened = wanted
-            self._fingerprint = self.source.open(wanted[0], zlib.crc32(repr(wanted).encode()))
-            if not self.source.has(0):
-                raise ValueError("papilio: the loader of job.batches() has no batch")
+        reader = self._reader if self._deals_shards() else None
+        if wanted == self.opened and reader is self.reader:
+            return
+        self.close()
+        self.opened, self.reader, self._verified = wanted, reader, False
+        seed = zlib.crc32(repr(wanted).encode())
+        if reader is not None:
+            reader.shards.open(wanted[0], seed)
+            self._fingerprint = reader.shards.count
+            return
+        self._fingerprint = self.source.open(wanted[0], seed)
+        if not self.source.has(0):
+            raise ValueError("papilio: the loader of job.batches() has no batch")
 
     def follow(self, joined: bool) -> None:
-        """Opens the job's epoch. For members, it is a collective if that epoch has not begun."""
-        if joined and self._position.order is None:
+        """Opens the job's epoch. For members, it is a collective if that epoch has not begun, or
+        has been resumed."""
+        position = self._position
+        if joined and (position.order is None or Section.BATCHES not in self.definition):
             self._agree()
         self._open()
-        if joined and self._position.order != self._fingerprint:
-            self.refuse()
+        if joined and not self._verified and self._membership.joined:
+            self._verify(self._describe(compares_samples=self.definition.invited))
+        if joined:
+            self.exchange_marks()
+
+    @property
+    def _stream(self) -> Streamed | None:
+        return self.source if isinstance(self.source, Streamed) and self.reader is None else None
+
+    def exchange_marks(self) -> None:
+        """Skips ahead to the job's mark in the stream, or gives the job a newer one."""
+        if not (stream := self._stream):
+            return
+        position = self._position
+        if mark := position.marks.get(0):
+            stream.seek(mark)
+        if (newer := stream.newest_mark(position.cursor)) and newer[0] > (mark or [0])[0]:
+            position.marks = {0: newer}
 
     def _agree(self) -> None:
-        position, gather = self._position, self._membership.gather
+        position, definition = self._position, self.definition
         if first := position.seed is None:
             own = getattr(getattr(self.loader, "sampler", None), "generator", None)
             generator = own if isinstance(own, torch.Generator) else torch.default_generator
-            position.seed = next(iter(gather(generator.initial_seed() % 2**52).validators.values()))
+            seeds = self._membership.gather(generator.initial_seed() % 2**52).validators
+            position.seed = next(iter(seeds.values()))
         self._open()
-        mine = _Fingerprint(self._fingerprint, self.source.unit)
-        rows = gather(mine).validators
-        returned = self._membership.returned
-        seniors = {rank: row for rank, row in rows.items() if rank not in returned} or rows
-        if others := [rank for rank, row in seniors.items() if row != mine]:
-            self.refuse(f"rank {others[0]}")
-        position.order = self._fingerprint
-        if first and isinstance(self.source, Indexed):
-            self._compare_samples(self.source)
+        sections = self._describe(compares_samples=first or definition.invited)
+        if position.order is not None:
+            self._verify(sections)
+        elif Section.BATCHES not in definition and definition.invited:  # it has been resumed
+            content = {Section.SAMPLES: sections[Section.SAMPLES]}
+            definition.mention(content, "the last epoch of the checkpoint")
+        definition.establish(sections)
+        position.order, self._verified = self._fingerprint, self._membership.joined
+        position.shards = 0 if self.reader is None else self.reader.shards.count
+        self._explain_cost()
 
-    def _compare_samples(self, source: Indexed) -> None:
-        """Only warns, because an augmentation may have a generator of its own."""
-        if len(set(self._membership.gather(source.digest_of_first_batch()).everyone.values())) > 1:
-            self._membership.say(
-                "the same indices give different samples on different ranks. If each rank holds "
-                "only its part of the dataset, most of the data is NOT trained on: job.batches() "
-                "needs the whole dataset on every rank"
+    def _verify(self, sections: Sections) -> None:
+        self.definition.verify(sections)
+        theirs = self._position.order
+        if Section.ORDER not in self.definition and theirs != self._fingerprint:  # format 1
+            self.definition.refuse([Difference(Section.ORDER, _ORDER, self._fingerprint, theirs)])
+        self._verified = True
+
+    def _describe(self, compares_samples: bool) -> Sections:
+        order: Fields = {}
+        content: Fields = {}
+        if self._reader is not None:
+            order["the number of shards"] = self._reader.shards.count
+        if self.reader is not None:
+            order |= self.reader.shards.describe() | self._repeating(self.reader.shards.probe())
+        elif isinstance(self.source, Indexed):
+            order |= self.source.describe() | {_ORDER: self._fingerprint}
+            if compares_samples:
+                content = self._repeating(self.source.probe(thorough=self.definition.invited))
+        else:
+            order |= self.source.describe()
+        sizes = {"the batch size": self.source.unit, "accumulate": self.accumulate}
+        batches = {f"{name} of a job with scores": size for name, size in sizes.items()}
+        return {
+            Section.ORDER: order,
+            Section.BATCHES: batches if self._repeatable else {},
+            Section.SAMPLES: content,
+        }
+
+    def _repeating(self, loads: dict[str, list[Fields]]) -> Fields:
+        fields, varying = samples.compare_loads(loads)
+        if varying and self.definition.invited:
+            self.say_once(
+                f"the dataset returns another {', '.join(varying[:3])} each time, so the members "
+                f"compare {'only the rest of' if fields else 'NONE of'} their samples; draw random "
+                "augmentation from the global generators"
             )
+        return fields
 
-    def refuse(self, whom: str = "the job had when this epoch began") -> NoReturn:
-        raise Diverged(
-            f"papilio: in epoch {self._position.epoch}, the loader of rank {self._membership.rank} "
-            f"has other data, another order or another batch size than {whom}. job.batches() "
-            "splits the data: give all ranks the same loader over the whole dataset, and let its "
-            "order depend only on set_epoch() and the global random number generators"
-        )
+    def _explain_cost(self) -> None:
+        if self._stream and self.definition.invited:
+            why = "it has no shards that can be dealt separately"
+            if self._reader is not None:
+                why = "scores need it" if self._repeatable else "it has too few shards"
+            self.say_once(f"each member reads the whole stream, because {why}")
+
+    # A rank that joins.
+
+    def is_ready(self) -> bool:
+        """Compares this rank's data with the job's. Returns False if it has much to read."""
+        if self._position.order is None or Section.BATCHES not in self.definition:
+            return True
+        self.follow(joined=True)
+        stream = self._stream
+        return not stream or stream.seconds_to(self._position.cursor) < _SHORT_WAIT
+
+    def catch_up(self) -> None:
+        """Reads up to the job's position, outside the job."""
+        if not (stream := self._stream):
+            return
+        cursor = self._position.cursor
+        if not (stream.can_seek or "catch up" in self._said):
+            self._said.add("catch up")
+            self._membership.say(
+                f"this rank reads {cursor} batches from the start of the stream before it joins, "
+                f"which takes about {stream.seconds_to(cursor):.0f} s; a dataset with shards or "
+                "with state_dict() avoids that"
+            )
+        stream.retain(lambda item: item >= cursor)
+        stream.has(cursor - 1)
 
     def exhausted(self) -> bool:
-        if self._position.order is None:
+        position = self._position
+        if position.order is None or position.again:
             return False
+        if position.shards:
+            return not shard_rules.remain(position)
         self._open()
-        return not self.source.has(self._position.cursor)
+        return not self.source.has(position.cursor, position.least)

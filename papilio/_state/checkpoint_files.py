@@ -19,7 +19,7 @@ from papilio._state import checkpoint_folder, dtensors
 from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
 
-FORMAT = 1
+FORMAT = 2
 
 
 @contextlib.contextmanager
@@ -108,7 +108,7 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
         raise OSError("the ranks of a replica must share the checkpoint folder")
 
 
-def write(path: pathlib.Path, state: Snapshot, facts: dict[str, int], keep: int) -> None:
+def write(path: pathlib.Path, state: Snapshot, facts: dict[str, Any]) -> None:
     folder, description = path.parent, state.description()
     first = state.mesh is None or state.mesh.get_coordinate()[1] == 0
     names = on_all_shards(state.mesh, lambda: checkpoint_folder.begin(path) if first else "")
@@ -125,13 +125,11 @@ def write(path: pathlib.Path, state: Snapshot, facts: dict[str, int], keep: int)
     except BaseException:
         checkpoint_folder.remove(partial)
         raise
-    for old in list(checkpoint_folder.numbered(folder).values())[:-keep]:
-        checkpoint_folder.remove(old)
 
 
 def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
     manifest = json.loads((path / "papilio.json").read_bytes())
-    if manifest["format"] != FORMAT:
+    if manifest["format"] not in (1, FORMAT):
         raise ValueError(f"it has format {manifest['format']}, which needs a newer Papilio")
     description = (path / "structure.json").read_bytes()
     received = Received(description, own)

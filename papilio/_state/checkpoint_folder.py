@@ -14,12 +14,15 @@ import uuid
 _PARTIAL = ".papilio-partial-"
 
 
-def numbered(folder: pathlib.Path) -> dict[int, pathlib.Path]:
-    """The complete checkpoints in the folder, oldest first."""
+def number_of(path: pathlib.Path) -> int:
+    return int(path.name.partition("-")[0])
+
+
+def complete_in(folder: pathlib.Path) -> list[pathlib.Path]:
+    """The complete checkpoints in the folder, by their numbers."""
     names = {path.name for path in folder.iterdir()}
-    found = (re.fullmatch(r"(\d+)-step-\d+", name) for name in names)
-    complete = (match for match in found if match and _PARTIAL + match[0] not in names)
-    return dict(sorted((int(match[1]), folder / match[0]) for match in complete))
+    found = (n for n in sorted(names) if re.fullmatch(r"\d+-step-\d+", n))
+    return sorted((folder / name for name in found if _PARTIAL + name not in names), key=number_of)
 
 
 def _flush(path: pathlib.Path) -> None:

@@ -46,9 +46,13 @@ def split(state: Snapshot | Received) -> list[Piece]:
     return found
 
 
+def label_of(name: bytes) -> bytes:
+    return name[:_LABEL]
+
+
 def name_of(label: bytes, data: Any) -> bytes:
     """``label`` may also be another name for the same position."""
-    return label[:_LABEL] + hashlib.sha256(data).digest()
+    return label_of(label) + hashlib.sha256(data).digest()
 
 
 def named(

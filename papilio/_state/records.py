@@ -3,6 +3,8 @@
 import dataclasses
 from typing import Any
 
+Mark = tuple[int, bytes]  # a place in a stream, and the state from which a reader continues there
+
 
 class Record:
     """A dataclass whose fields are its state."""
@@ -24,14 +26,24 @@ class Position(Record):
     seed: int | None = None  # of the data order
     order: int | None = None  # the fingerprint of this epoch's data; None until the epoch begins
     cursor: int = 0  # the items of this epoch that were dealt
-    rounds: int = 0  # the batches that each member got in this epoch
+    rounds: int = 0  # the batches that this rank has got, modulo those of one step
+    least: int = 0  # items that the last batch of the epoch needs
+    shards: int = 0  # if they are dealt instead of items; see shard_rules.py
+    begun: dict[int, int] = dataclasses.field(default_factory=dict)
+    holders: dict[int, int] = dataclasses.field(default_factory=dict)  # ranks, by shard
+    marks: dict[int, Mark] = dataclasses.field(default_factory=dict)  # by shard, or under 0
     again: list[int] = dataclasses.field(default_factory=list)  # items whose work did not count
     checkpoints: int = 0  # the number of the newest checkpoint
+    job: str = ""  # the id that checkpoints carry
+    run: str = ""  # the id of the time since the job's last start
+    lineage: dict[str, int] = dataclasses.field(default_factory=dict)  # see lineage.py
     saved_step: int = 0  # of the latest attempt to save
     saved: list[int] | None = None  # the step and the epoch of the newest checkpoint
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
+    definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section
+    loops: list[str] = dataclasses.field(default_factory=list)  # that this run has begun
 
     def begin_epoch(self, epoch: int) -> None:
         self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0
-        self.again = []
+        self.again, self.shards, self.begun, self.holders, self.marks = [], 0, {}, {}, {}

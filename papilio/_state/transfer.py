@@ -173,12 +173,13 @@ def _select(
     wanted = []
     for piece, row in zip(every, names.numpy().reshape(-1, pieces.NAME), strict=True):
         name = row.tobytes() if row.tobytes().startswith(piece.label) else b""
-        fetched = len(early.get(name, b"")) == piece.size
+        data = early.get(name) or early.get(piece.label, b"")
+        fetched = len(data) == piece.size
         if same := mine.get(name):
             if received.tensors[piece.tensor] is not own.tensors[same.tensor]:
                 received.write(piece.start, own.read(same.start, same.stop))
         elif fetched:
-            received.write(piece.start, as_tensor(early[name]))
+            received.write(piece.start, as_tensor(data))
         wanted.append(not (same or fetched))
 
     def tell(donor: int) -> None:
@@ -224,6 +225,7 @@ def receive(
     """Overwrites ``own`` with the donors' state. After PeerFailed it is partly overwritten.
 
     Unless ``early`` is None, pieces that it or ``own`` holds under the same name are not fetched.
+    Nor are those that ``early`` holds under their label alone, for which an older value will do.
     """
     try:
         with torch.device("cpu"):

@@ -155,7 +155,7 @@ for step in job.steps(5):
     with Cluster(2) as ranks:
         first, second = ranks.all("collective", source=HEAD + source)
     assert "trains a parameter that was frozen" in first["text"], first["trace"]
-    assert "every=3 here, but 2 in the job" in second["text"], second["trace"]
+    assert "every is 3 here, but 2 in the job" in second["text"], second["trace"]
 
 
 def test_top_shows_the_rounds():

@@ -45,7 +45,7 @@ def test_a_kill_at_any_file_operation_leaves_a_checkpoint_in_a_bucket(tmp_path):
             break
         except RankDied:
             steps.update(results_of(run(NO_FOLDER_RENAMES + saving(folder))))
-            assert list(folder.iterdir()) == list(checkpoint_folder.numbered(folder).values())
+            assert list(folder.iterdir()) == checkpoint_folder.complete_in(folder)
     assert operation > 8 and steps == {1, 2}
 
 

@@ -9,14 +9,20 @@ from papilio._diloco.records import Totals
 from papilio._diloco.shares import Shares
 from papilio._errors import PeerFailed
 from papilio._replication.data import Indexed
+from papilio._replication.shard_rules import Place
+from papilio._replication.shards import Read
 from papilio._state.records import Position
+from papilio._state.snapshot import Snapshot
 
+_NO_STATE = Snapshot({}).pack()
 _NOTHING = lambda *_, **__: None  # noqa: E731
 _EMPTY = lambda *_, **__: []  # noqa: E731
 
 
 class Stream:
     """The samples 0 to size - 1."""
+
+    least = 1
 
     def __init__(self, size, unit):
         self._size, self.unit = size, unit
@@ -25,11 +31,14 @@ class Stream:
         self._epoch = epoch
         return self._size
 
-    def has(self, item):
+    def has(self, item, least=0):
         return item < self._size
 
-    def load(self, item, stride):
-        return [(self._epoch, one) for one in range(item, min(item + self.unit, self._size))]
+    def load(self, item, strides):
+        return self.load_items(range(item, min(item + self.unit, self._size)))
+
+    def load_items(self, items):
+        return [(self._epoch, one) for one in items]
 
     def samples(self, item, batch):
         return len(batch)
@@ -37,14 +46,34 @@ class Stream:
     def reloader(self, item):
         return tuple
 
-    def digest_of_first_batch(self):
-        return 0
+    def describe(self):
+        return {"the number of samples": self._size}
+
+    def probe(self, thorough=False):
+        return {}
 
     close = _NOTHING
+    placeholder = _EMPTY
 
 
 class Dataset(Stream, Indexed):
     pass
+
+
+class Shards(Dataset):
+    """The same samples, in shards of four."""
+
+    workers, has_marks = 2, False
+
+    def __init__(self, size, unit):
+        super().__init__(size, unit)
+        self.count = -(-size // 4)
+
+    def read(self, shard, start):
+        items = range(self._size)[4 * shard : 4 * shard + 4]
+        for done in range(start.done, len(items), self.unit):
+            batch = self.load_items(items[done : done + self.unit])
+            yield Read(batch, len(batch), Place(done + len(batch)))
 
 
 class Weights:
@@ -123,7 +152,7 @@ class FakeReplica:
         state_dict=dict, **dict.fromkeys(("modules", "parameters"), _EMPTY), named_buffers=_EMPTY
     )
     model.named_parameters = _EMPTY
-    mesh, in_ddp_join, settled = None, False, True
+    mesh, in_ddp_join, settled, has_statistics = None, False, True, False
     step = samples = 0
 
     def __init__(self, say):
@@ -138,12 +167,12 @@ class FakeReplica:
         return {name: getattr(self, name) for name in names} | self.runtime
 
     def snapshot(self, parts, **more):
-        return types.SimpleNamespace(parts=parts, nbytes=0, pack=_NOTHING)
+        return types.SimpleNamespace(parts=parts, nbytes=0, pack=lambda: _NO_STATE)
 
     def load(self, received, parts, source):
         for name, part in parts.items():
             part.load_state_dict(received[name])
-        if self.settled:
+        if self.settled and parts:
             self.weights.reset()
             self.follow(always=True)
 
@@ -152,6 +181,12 @@ class FakeReplica:
 
     def follow(self, always):
         self.step = self.position.step if always else max(self.step, self.position.step)
+
+    def followers(self):
+        return {}
+
+    def statistics(self):
+        return b""
 
     def schedule(self):
         return b"schedule"

@@ -45,7 +45,7 @@ from papilio._ledger.chain import Chain
 from papilio._links import link_discovery, mail
 from papilio._membership import watch
 from papilio._membership.membership import Membership
-from papilio._replication import order, sync
+from papilio._replication import order, shards, sync
 from papilio._validation import accounts
 
 _LIMIT = 300.0  # virtual seconds
@@ -67,6 +67,7 @@ class Plan:
     diloco: bool
     ledger: bool
     calm: bool  # no member dies or freezes
+    unequal: bool = False  # the members' batches
 
     @classmethod
     def draw(cls, draw):
@@ -77,7 +78,7 @@ class Plan:
         liars = {rank for rank in sorted(miners) if draw.random() < 0.6}
         batch, epochs = draw.choice((1, 2)), draw.choice((1, 1, 1, 2))
         samples = draw.randint(3 * slots, 5 * slots) * batch // epochs + draw.randrange(batch)
-        kinds = (draw.random() < share for share in (0.5, 0.15, 0.1))
+        kinds = (draw.random() < share for share in (0.5, 0.15, 0.1, 0.4))
         return cls(slots, founders, anchor, miners, liars, samples, batch, epochs, *kinds)
 
 
@@ -139,9 +140,13 @@ class World:
         self.require(not alive, "the run does not end for %s", alive)
         counted = collections.Counter(self.final or ())
         twice = [sample for sample, count in counted.items() if count > 1]
-        self.require(not twice, "the samples %s have counted twice", twice)
-        # A synchronous step loses the batch of a lost member, and a liar may drop its share.
-        if not plan.liars and (plan.diloco or not self.counts["evictions"] + self.counts["deaths"]):
+        # A synchronous step cannot tell whether the batch of a lost member has counted. A shard
+        # continues before that batch, and other data after it. A liar may drop its share.
+        losses = 0 if plan.diloco else self.counts["evictions"] + self.counts["deaths"]
+        by_shard = self.counts["shards"]
+        repeats = 3 * losses if by_shard else 0
+        self.require(len(twice) <= repeats, "the samples %s have counted twice", twice)
+        if not plan.liars and not losses:
             everything = {(e, sample) for e in range(plan.epochs) for sample in range(plan.samples)}
             self.require(counted.keys() == everything, "%s never counted", everything - {*counted})
 
@@ -237,7 +242,8 @@ class Process(virtual_time.Host):
         world, plan = self.world, self.world.plan
         job, training, replica = self._attach()
         weights, (optimizer,) = replica.weights, replica.optimizers
-        loader = (fake_state.Dataset, fake_state.Stream)[plan.samples % 2](plan.samples, plan.batch)
+        batch = plan.batch if plan.ledger or not plan.unequal else 1 + self.rank % 3
+        loader = (fake_state.Dataset, fake_state.Shards)[plan.samples % 2](plan.samples, batch)
 
         def apply(gradient):
             if plan.diloco:
@@ -248,6 +254,7 @@ class Process(virtual_time.Host):
 
         for _ in job.epochs(plan.epochs):
             for batch in job.batches(loader):
+                world.counts["shards"] |= bool(replica.position.shards)
                 world.scheduler.block(self._speed * (0.5 + world.random.random()))
                 training._on_backward()
                 training.gradients._norms.append(1.0)
@@ -321,6 +328,8 @@ def fakes():
         (sync, "Donor", fake_state.Donor),
         (sync, "receive", fake_state.receive),
         (order, "source_of", lambda loader, repeatable: loader),
+        (order, "shards_of", lambda loader: hasattr(loader, "count") and loader),
+        (shards, "copy_of", list),
         (ledger, "_load", _load_ledger),
         (ledger, "LedgerFile", _LedgerFile),
         (ledger, "JobFolder", lambda owner: folder),

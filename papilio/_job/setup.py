@@ -1,0 +1,81 @@
+"""Describes the model, the optimizers and the arguments of a job for its definition."""
+
+import contextlib
+import numbers
+import zlib
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from papilio._job.settings import Settings
+from papilio._replication.definition_rules import Fields
+from papilio._state.replica import Replica
+
+# Steps at which the function of a LambdaLR is compared, because state_dict() omits it.
+_PROBED_STEPS = (1, 10, 100, 1000, 10_000, 100_000)
+
+
+def _text(value: Any) -> str | None:
+    """Of numbers only, because switches such as ``fused`` depend on the device. They are rounded,
+    because math libraries differ in the last digits."""
+    items = value if isinstance(value, tuple | list) else [value]
+    items = [one.item() if torch.is_tensor(one) and one.numel() == 1 else one for one in items]
+    if not all(isinstance(one, numbers.Real) and not isinstance(one, bool) for one in items):
+        return None
+    return ", ".join(f"{float(one):.6g}" for one in items) or None
+
+
+def _numbers(values: dict[str, Any], owner: str) -> Fields:
+    texts = {key: _text(one) for key, one in values.items() if not key.startswith(("_", "params"))}
+    return {f"{key} of {owner}": text for key, text in texts.items() if text is not None}
+
+
+def _of_model(model: torch.nn.Module) -> Fields:
+    fields: Fields = {}
+    for name, one in model.named_parameters():
+        frozen = "" if one.requires_grad else ", frozen"
+        shape = "lazy" if torch.nn.parameter.is_lazy(one) else list(one.shape)
+        fields[f"parameter {name}"] = f"{str(one.dtype).removeprefix('torch.')} {shape}{frozen}"
+    names = zlib.crc32(" ".join(sorted(fields)).encode())
+    return fields | {"the list of parameters": f"{len(fields)} names with checksum {names:08x}"}
+
+
+def _of_optimizer(optimizer: Any, owner: str) -> Fields:
+    """A rank may have loaded a checkpoint of its own, whose groups have left their first values."""
+    fields = {f"the class of {owner}": type(optimizer).__name__}
+    fields |= _numbers(getattr(optimizer, "defaults", {}), owner)
+    for index, group in enumerate(optimizer.param_groups):
+        values = {key: group[key] for key in group if key == "initial_lr" or not optimizer.state}
+        fields |= _numbers(values, f"group {index} of {owner}")
+    return fields
+
+
+def _of_scheduler(scheduler: LRScheduler, owner: str) -> Fields:
+    fields = _numbers(vars(scheduler), owner) if getattr(scheduler, "last_epoch", 1) <= 0 else {}
+    for function in getattr(scheduler, "lr_lambdas", ())[:1]:
+        for step in _PROBED_STEPS:
+            with contextlib.suppress(Exception):  # it may be undefined there, or need the job
+                fields |= _numbers({f"the factor at step {step}": function(step)}, owner)
+    return fields
+
+
+def settings_of(replica: Replica, settings: Settings, with_schedules: bool) -> Fields:
+    fields = _of_model(replica.model) | {"norm_limit": _text(settings.norm_limit)}
+    for index, optimizer in enumerate(replica.optimizers):
+        fields |= _of_optimizer(optimizer, f"optimizer {index}" if index else "the optimizer")
+    for name, thing in replica.things.items() if with_schedules else ():
+        # Accelerate wraps a scheduler.
+        scheduler = getattr(thing, "scheduler", thing)
+        if isinstance(scheduler, LRScheduler) and name not in replica.per_rank:
+            fields |= _of_scheduler(scheduler, type(scheduler).__name__ + name[name.rfind("_") :])
+    return fields
+
+
+def rules_of(settings: Settings) -> Fields:
+    return {
+        "checkpoint": "None" if settings.checkpoint is None else "a folder",
+        "save_every": settings.save_every,
+        "audit": "on" if settings.audit else "off",
+        "scoring (audit or ledger)": "on" if settings.audit or settings.ledger else "off",
+    }

@@ -1,0 +1,161 @@
+"""The one definition of a job, which the start, each join and each resume compare."""
+
+import contextlib
+import json
+import zlib
+from collections.abc import Iterable
+from typing import NoReturn
+
+from papilio._errors import Diverged
+from papilio._links import mail
+from papilio._membership.membership import Membership
+from papilio._replication import definition_rules
+from papilio._replication.definition_rules import DATA, SETUP, Difference, Section, Sections
+from papilio._state.records import Position
+
+_LISTED = 3  # differences in a message
+_LARGEST = 64 << 20  # bytes
+_SAME_SCRIPT = "Run the script with the same arguments and files as the others, and start it again"
+_SAME_DATA = (
+    "job.batches() splits the data, so all ranks need the whole dataset with the same labels, in "
+    "an order that depends only on set_epoch() and the global random number generators. Sort lists "
+    "of files and classes, compare the versions of files and tokenizers, and start it again"
+)
+
+
+def _decode(texts: dict[str, str]) -> Sections:
+    return {Section(name): json.loads(text) for name, text in texts.items()}
+
+
+def _encode(sections: Sections) -> dict[str, str]:
+    return {section.value: json.dumps(fields) for section, fields in sections.items()}
+
+
+def _pack(texts: dict[str, str]) -> bytes:
+    return zlib.compress(json.dumps(texts).encode())
+
+
+def _unpack(data: bytes) -> dict[str, str]:
+    return json.loads(zlib.decompressobj().decompress(data, _LARGEST))
+
+
+class Definition:
+    """The job's definition is a part of its position, so transfers and checkpoints carry it."""
+
+    def __init__(self, membership: Membership, position: Position) -> None:
+        self.invited = bool(membership.links and membership.links.invited)
+        self.setup: Sections = {section: {} for section in SETUP}  # this rank's own
+        self._membership = membership
+        self._position = position
+        self._loop = ""  # the outermost one that this rank is in
+        self._said: set[str] = set()
+        if membership.links:
+            membership.links.contacts.serve("definition", self._on_wanted)
+
+    def __contains__(self, section: Section) -> bool:
+        return section.value in self._position.definition
+
+    def _of_job(self, sections: Iterable[Section]) -> dict[str, str]:
+        texts = self._position.definition
+        return {one.value: texts[one.value] for one in sections if one.value in texts}
+
+    @property
+    def digest(self) -> int:
+        """Of the job's model and hyperparameters."""
+        return zlib.crc32(self._position.definition.get(Section.SETTINGS.value, "").encode())
+
+    # At the start of the job, of a loop and of an epoch.
+
+    def establish(self, own: Sections) -> None:
+        """A collective that fixes these sections of the definition, and compares this rank's."""
+        membership, texts = self._membership, _encode(own)
+        digest = zlib.crc32(json.dumps(texts).encode())
+        while membership.joined:
+            table = membership.gather(digest)
+            if len(set(table.everyone.values())) == 1:
+                break
+            rank = definition_rules.reference(table.validators, membership.returned, self.invited)
+            data = _pack(texts) if rank == membership.rank else b""
+            if data := membership.group.gather_bytes(data, limit=0).validators.get(rank, b""):
+                texts = _unpack(data)
+                self._judge(own, _decode(texts))
+                membership.assemble()  # without the refused ranks
+                break
+        if membership.joined:
+            self._position.definition = self._position.definition | texts
+
+    def begin_loop(self, name: str) -> None:
+        """A collective. ``name`` includes the length of the loop, and is empty if it has none."""
+        self._loop = name
+        if name and self._membership.joined:
+            self.establish({Section.LOOP: {"the loop": name}})
+            if self.invited and name not in self._position.loops:
+                self._position.loops = [*self._position.loops, name]
+
+    # At a join.
+
+    def _on_wanted(self, sender: str, head: dict, data: bytes) -> bytes | None:
+        packed = _pack(self._of_job(SETUP))
+        return packed if len(packed) < mail.LARGEST else None
+
+    def verify_in_advance(self) -> None:
+        """Spares a rank that will be refused the download, and the members a change of view."""
+        links = self._membership.links
+        for record in links.contacts.nearest()[:1] if links else ():
+            with contextlib.suppress(OSError, ValueError, zlib.error):
+                reply = links.contacts.call(record, "definition", {}) if links else b""
+                self._judge(self.setup, _decode(_unpack(reply)))
+
+    def verify_joiner(self) -> None:
+        """Call it once this rank has the job's position. The job may be in a later loop."""
+        self.verify(self.setup)
+        if self._loop and (loops := self._position.loops) and self._loop not in loops:
+            self.refuse([Difference(Section.LOOP, "the loop", self._loop, loops[-1])])
+
+    def verify(self, own: Sections) -> None:
+        self._judge(own, _decode(self._of_job(own)))
+
+    # At a resume.
+
+    def adopt_checkpoint(self, before: Position) -> None:
+        """The position has been loaded. The owner may change the setup between two runs."""
+        position = self._position
+        if self.invited:
+            self.mention(_decode(before.definition), "the checkpoint, whose stored values apply")
+        data = self._of_job([Section.ORDER, Section.SAMPLES])
+        position.definition, position.loops = before.definition | data, before.loops
+
+    def mention(self, own: Sections, other: str) -> None:
+        if found := list(definition_rules.differences(own, _decode(self._of_job(own)))):
+            self._say_once("; ".join(one.describe(other) for one in found[:_LISTED]))
+
+    def _judge(self, own: Sections, job: Sections) -> None:
+        found = list(definition_rules.differences(own, job))
+        if fatal := [one for one in found if one.refuses(self.invited)]:
+            self.refuse(fatal)
+        if samples := [one for one in found if one.section in DATA]:
+            self._say_once(
+                "the same indices give different samples on different ranks "
+                f"({samples[0].describe()}). If each rank holds only its part of the dataset, most "
+                "of the data is NOT trained on: job.batches() needs the whole dataset on every rank"
+            )
+        elif found:
+            self._say_once(f"this rank differs from the others: {found[0].describe()}")
+
+    def _say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            self._membership.say(text)
+
+    def refuse(self, found: list[Difference], remedy: str = "") -> NoReturn:
+        membership, of_data = self._membership, found[0].section in DATA
+        listed = "; ".join(one.describe() for one in found[:_LISTED])
+        more = f", and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
+        error = Diverged(
+            f"papilio: rank {membership.rank} cannot take part, because its "
+            f"{'data' if of_data else 'script'} differs from the job's: {listed}{more}. "
+            f"{remedy or (_SAME_DATA if of_data else _SAME_SCRIPT)}"
+        )
+        error.ranks, error.reason = (membership.rank,), "schema"
+        membership.withdraw()
+        raise error

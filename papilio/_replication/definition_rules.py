@@ -1,0 +1,72 @@
+"""How a member's definition of a job is compared with the job's. The rules are pure.
+
+A definition consists of sections, and a section of named plain values. A value that only one side
+has is not compared.
+"""
+
+import enum
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from papilio._replication.donors import prevailing
+
+Fields = dict[str, Any]
+_TOLERANCE = 0.02  # of a norm; image decoders differ by much more than processors do
+
+
+class Section(str, enum.Enum):
+    RULES = "rules"  # they decide which collectives follow
+    SETTINGS = "settings"  # the model and the hyperparameters
+    LOOP = "loop"
+    ORDER = "order"  # of this epoch's data, and the content of a stream
+    BATCHES = "batches"  # their size, where it cannot differ
+    SAMPLES = "samples"
+
+
+Sections = dict[Section, Fields]
+SETUP = (Section.RULES, Section.SETTINGS)
+DATA = (Section.ORDER, Section.BATCHES, Section.SAMPLES)
+# The ranks of a cluster have one owner, who may let these differ on purpose.
+_FREE_IN_CLUSTERS = (Section.SETTINGS, Section.SAMPLES)
+
+
+class Difference(NamedTuple):
+    section: Section
+    name: str
+    own: Any
+    theirs: Any
+
+    def refuses(self, invited: bool) -> bool:
+        return invited or self.section not in _FREE_IN_CLUSTERS
+
+    def describe(self, other: str = "the job") -> str:
+        own, theirs = (one["text"] if isinstance(one, dict) else one for one in self[2:])
+        return f"{self.name} is {own} here, but {theirs} in {other}"
+
+
+def agree(own: Any, theirs: Any) -> bool:
+    """A dict summarizes data: ``exact`` must be equal, and ``sums`` close, relative to ``norm``."""
+    if not (isinstance(own, dict) and isinstance(theirs, dict)):
+        return own == theirs
+    margin = _TOLERANCE * max(own["norm"], theirs["norm"])
+    pairs = zip(own["sums"], theirs["sums"], strict=False)
+    return own["exact"] == theirs["exact"] and all(abs(a - b) <= margin for a, b in pairs)
+
+
+def differences(own: Sections, job: Sections) -> Iterator[Difference]:
+    for section, fields in own.items():
+        theirs = job.get(section, {})
+        for name, value in fields.items():
+            if name in theirs and not agree(value, theirs[name]):
+                yield Difference(section, name, value, theirs[name])
+
+
+def reference(digests: Mapping[int, int], returned: Collection[int], invited: bool) -> int:
+    """The validator whose definition becomes the job's.
+
+    With invitations, that is the founder, or else a member that was compared with it. A cluster has
+    no founder, so the majority decides.
+    """
+    common = prevailing(digests, returned)
+    ranks = [rank for rank, digest in digests.items() if invited or digest == common]
+    return min(ranks, key=lambda rank: (rank in returned and not invited, rank))

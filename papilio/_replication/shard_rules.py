@@ -1,0 +1,63 @@
+"""How far the job is in each shard of a stream, and who reads which one. The rules are pure.
+
+Shards are numbered in the order of the epoch. The position's ``cursor`` is the first one that has
+never been begun, and ``begun`` has the samples that have counted of each unfinished earlier one.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from papilio._state.records import Mark, Position
+
+MOST_LANES = 8  # shards that a member reads in turn
+
+
+class Place(NamedTuple):
+    """Where a reader is in a shard."""
+
+    done: int  # samples
+    ended: bool = False
+    mark: Mark | None = None
+
+
+Places = dict[int, Place]  # by shard
+
+
+def remain(position: Position) -> bool:
+    return bool(position.begun) or position.cursor < position.shards
+
+
+def place_in(position: Position, shard: int) -> Place:
+    done, mark = position.begun.get(shard, 0), position.marks.get(shard)
+    return Place(done, False, mark if mark and mark[0] <= done else None)
+
+
+def _begin(position: Position, shard: int) -> None:
+    position.begun |= dict.fromkeys(range(position.cursor, shard + 1), 0)
+    position.cursor = max(position.cursor, shard + 1)
+
+
+def commit(position: Position, shard: int, place: Place) -> None:
+    """The work up to that place has counted."""
+    _begin(position, shard)
+    if place.ended:
+        for table in (position.begun, position.marks, position.holders):
+            table.pop(shard, None)
+        return
+    position.begun[shard] = max(position.begun[shard], place.done)
+    if place.mark:
+        position.marks[shard] = place.mark
+
+
+def assign(position: Position, lanes: Mapping[int, int]) -> bool:
+    """Gives each member up to that many shards. Returns whether any member got a new one."""
+    holders = position.holders = {s: rank for s, rank in position.holders.items() if rank in lanes}
+    before = len(holders)
+    for lane in range(max(lanes.values())):
+        for rank, most in lanes.items():
+            if list(holders.values()).count(rank) <= lane < most:
+                shard = min(position.begun.keys() - holders.keys(), default=position.cursor)
+                if shard < position.shards:
+                    _begin(position, shard)
+                    holders[shard] = rank
+    return len(holders) > before

@@ -1,0 +1,61 @@
+"""Members with unequal machines, files and arguments get the right model, and lose no work."""
+
+import shutil
+
+import pytest
+from generated_pools import draw_plan, run
+from pools import Pool
+
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.mark.parametrize("seed", [0, 2, 18, 19])
+def test_a_generated_pool(seed, tmp_path):
+    run(draw_plan(seed), tmp_path)
+
+
+def test_a_newer_checkpoint_that_turns_up_late_is_named_and_kept(tmp_path):
+    with Pool(tmp_path, diloco=True) as pool:
+        owner, anna = pool.owner.start(wait_for=2), pool.invite("anna").start()
+        owner.wait(owner.saved_steps, "a checkpoint")
+        owner.leave()
+        pool.release()
+        assert anna.ends() == 0
+        (*_, old), (*_, new) = owner.saved_steps(), anna.saved_steps()
+        pool.hold.touch()
+        owner.start().trains()
+        anna.start().trains()
+        pool.release()
+        assert (owner.ends(), anna.ends()) == (0, 0)
+        assert f"resumes at step {old}" in owner.said
+        assert all(f"has a checkpoint of step {new}" in one.said for one in (owner, anna))
+        assert new in anna.saved_steps() and len(anna.saved_steps()) == 4
+        assert len(owner.saved_steps()) == 2
+
+
+def test_a_checkpoint_of_another_job_is_not_used_and_a_failed_write_is_logged(tmp_path):
+    (tmp_path / "other").mkdir()
+    with Pool(tmp_path / "other", diloco=True, batch=100) as other:
+        other.release()
+        assert other.owner.start().ends() == 0
+    with Pool(tmp_path, diloco=True, batch=10) as pool:
+        anna = pool.invite("anna")
+        shutil.copytree(other.owner.folder / "saved", anna.folder / "saved")
+        theirs = set(anna.folder.glob("saved/*"))
+        owner = pool.owner.start(wait_for=2)
+        anna.start().trains()
+        shutil.rmtree(owner.folder / "saved")
+        (owner.folder / "saved").touch()
+        pool.finish(owner, anna)
+        assert "does not use" in anna.said and "resumes" not in pool.log()
+        assert theirs < set(anna.folder.glob("saved/*"))
+        assert "this rank cannot write the checkpoint" in owner.said
+
+
+@pytest.mark.parametrize("diloco", [False, True])
+def test_a_member_reads_only_its_own_shards(tmp_path, diloco):
+    with Pool(tmp_path, diloco=diloco, data="sharded", batch=10, seconds=0.005) as pool:
+        pool.release()
+        members = [pool.owner.start(wait_for=2), pool.invite("anna").start()]
+        pool.finish(*members)
+        assert max(one.overhead() for one in members) <= 1.1

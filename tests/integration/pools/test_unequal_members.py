@@ -1,0 +1,145 @@
+"""What a slow member, a member that leaves, and a member that starts late get."""
+
+import itertools
+import shutil
+
+import pytest
+from cluster import Cluster
+from diloco_scripts import HEAD
+from paths import TESTS
+
+pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
+
+# Rank 0 makes one step in each round.
+SLOW_LEADER = """
+class Average:
+    def __init__(self, model):
+        self.values, self.updates = [p.detach().clone() for p in model.parameters()], 0
+    def state_dict(self):
+        return dict(vars(self))
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+model, optimizer = network(0)
+ema, due, tracked = Average(model), [], []
+job = papilio.DiLoCo(model, optimizer, ema, every=25, overlap=False)
+for step in job.steps(201):
+    due += [step] * job.every(50)
+    tracked.append(int(model[1].num_batches_tracked))
+    if rank == 0:
+        with (handoff := job._member.handoff).changed:
+            handoff.changed.wait_for(lambda: handoff.asked, 1)
+    optimizer.zero_grad()
+    model(torch.randn(16, 8) + 3).square().mean().backward()
+    optimizer.step()
+    ema.updates += 1
+result = [due, tracked, ema.updates, state_of(model)]
+"""
+
+
+def test_buffers_averages_and_periodic_actions_follow_the_work():
+    with Cluster(2) as ranks:
+        slow, fast = ranks.run(HEAD + SLOW_LEADER)
+    assert len(slow[1]) < 30 and max(slow[1]) > 100, "the statistics follow in each round"
+    assert slow[2:] == fast[2:] and slow[2] == len(fast[1])
+    assert fast[0] == [0, 50, 100, 150, 200]
+    assert [step // 50 for step in slow[0]][:4] == [0, 1, 2, 3] and len(slow[0]) <= 5
+
+
+def test_all_members_log_who_has_ended_the_loop(tmp_path):
+    source = f"""
+model, optimizer = tally()
+job = papilio.DiLoCo(model, optimizer, every=10**6, checkpoint={str(tmp_path)!r})
+for step in job.steps(10**9):
+    if rank == 1 and step == 7:
+        break
+    add(model, optimizer, [rank])
+if rank == 1:
+    job.save()
+    result = [len(os.listdir({str(tmp_path)!r})), job.step]
+job.finish()
+"""
+    with Cluster(2) as ranks:
+        checkpoints, step = ranks.run(HEAD + "import os\nresult = None" + source)[1]
+        assert checkpoints == 1
+        for rank in ranks:
+            assert f"rank 1 has left job.steps(1000000000) at step {step}" in "".join(rank.errors)
+
+
+def test_a_job_that_learns_nothing_says_so():
+    source = """
+model, optimizer = tally()
+optimizer.param_groups[0]["lr"] = 0
+for _ in papilio.DiLoCo(model, optimizer, every=5, overlap=False).steps(60):
+    add(model, optimizer, [0])
+result = None
+"""
+    with Cluster(1) as ranks:
+        ranks.run(HEAD + source)
+        said = "".join(ranks[0].errors)
+    assert "rounds have changed no weight" in said and "learning rate has been 0" in said
+
+
+FAR = """
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, start=0):
+        self.next = start
+    def __iter__(self):
+        while True:
+            self.next += 1000
+            produced.append(self.next)
+            yield torch.arange(self.next - 1000, self.next)
+    def state_dict(self):
+        return {{"next": self.next}}
+    def load_state_dict(self, state):
+        self.next = state["next"]
+
+if {sharded}:
+    Stream.num_shards, Stream.shard = 2, lambda self, count, index: Stream(index * 10**9)
+produced, (model, optimizer) = [], tally()
+job = papilio.{kind}(model, optimizer, checkpoint={folder!r})
+for batch in job.batches(torch.utils.data.DataLoader(Stream(), batch_size=None), accumulate=100):
+    model([0]).backward()
+    if int(batch[-1]) % 100_000 == 99_999:
+        optimizer.step()
+        if batch[0] > {stop}:
+            break
+job.save()
+result = [int(batch[-1]) + 1, len(produced)]
+"""
+
+
+@pytest.mark.parametrize(("kind", "sharded"), itertools.product(["attach", "DiLoCo"], [0, 1]))
+def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, kind, sharded):
+    results = []
+    for stop in (9_900_000, 0):
+        with Cluster(1) as ranks:
+            source = FAR.format(kind=kind, sharded=sharded, folder=str(tmp_path), stop=stop)
+            results += ranks.run(HEAD + source, timeout=100)
+    (saved, _), (resumed, batches) = results
+    assert (saved, resumed) == (10_000_000, 10_100_000) and batches < 150
+
+
+@pytest.mark.parametrize("codec", ["int8", "int4", "bf16", "raw"])
+def test_a_missed_mean_is_sent_exactly_and_in_the_size_of_its_codec(codec):
+    source = f"""
+from papilio._diloco import means
+mean = torch.randn(700_001, generator=torch.Generator().manual_seed(rank))
+chunks = papilio._Group.of().average(mean, {codec!r})
+copy, size = torch.zeros_like(mean), 0
+for part in means.parts(chunks, 4):
+    size += len(packed := means.encode(mean.numpy()[part], {codec!r}, rounds=False))
+    means.decode(packed, copy.numpy()[part])
+result = [torch.equal(copy, mean), size / len(mean)]
+"""
+    with Cluster(3) as ranks:
+        equal, size = ranks.run(HEAD + source)[0]
+    assert equal and size < {"int8": 1.05, "int4": 0.6, "bf16": 2.05, "raw": 4.05}[codec]
+
+
+def test_a_checkpoint_of_format_2_resumes_within_a_shard(tmp_path):
+    folder = shutil.copytree(TESTS / "released/checkpoints/format-2", tmp_path / "saved")
+    source = FAR.format(kind="DiLoCo", sharded=1, folder=str(folder), stop=0)
+    with Cluster(1) as ranks:
+        resumed, batches = ranks.run(HEAD + source)[0]
+    assert resumed == 400_000 and batches < 150
