@@ -51,6 +51,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   bounds           Measure the promised recovery figures
   trainings        Run DDP programs through every fault
   programs         Compare 400 generated training programs with their replays
+  pools            Compare 200 generated pools of unequal machines with their samples
   clusters         Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root
   clusters-setup   Install the Debian packages that `clusters` needs; needs root
   wan-tests        Test members behind NAT and slow links; needs root
@@ -131,6 +132,11 @@ soak: build
 programs: stand-in
 	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/integration/training/test_generated_programs.py \
 	  tests/integration/gpu/test_gpu_programs.py $(PROGRAMS_ARGS)
+
+# Generated pools of unequal machines, each compared with an account of its samples.
+.PHONY: pools
+pools: extension
+	@$(PY) tests/integration/pools/generated_pools.py 0 200
 
 # Several hosts in namespaces and emulators. CLUSTERS_ARGS takes pytest's flags, e.g. -k slurm
 .PHONY: clusters
@@ -261,7 +267,7 @@ bench-ddp: extension
 frameworks: stand-in
 	@tests/compatibility/frameworks/environment.sh
 	@build/frameworks/bin/python tests/compatibility/frameworks/run.py $(FRAMEWORKS_ARGS)
-	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/compatibility/frameworks/test_callbacks*.py)
+	@$(if $(FRAMEWORKS_ARGS),true,build/frameworks/bin/python -m pytest -q tests/compatibility/frameworks/test_*.py)
 
 # distilgpt2 through a kill of rank 0 and a restart of the whole job, beside undisturbed runs.
 .PHONY: finetune

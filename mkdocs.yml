@@ -61,6 +61,7 @@ nav:
       - Run on Kubernetes: kubernetes.md
       - Train over the internet: internet.md
       - Train over slow links: diloco.md
+      - Pool unequal machines: pools.md
       - Validate members: validation.md
       - Score members: scores.md
       - Use RDMA: rdma.md

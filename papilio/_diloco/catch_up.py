@@ -31,7 +31,8 @@ _KEPT = 4  # times the size of the outer weights, at most
 class _Mean(NamedTuple):
     chunks: list[Chunk]
     factors: list[tuple[int, float]]
-    parts: list[bytes]
+    ends: tuple[int, ...]
+    parts: tuple[bytes, ...]
 
     @property
     def size(self) -> int:
@@ -68,13 +69,9 @@ class CatchUp(Prefetch):
         if not self._rounds_left:
             self._means = {}
             return
-        values, codec = self._weights.buffer.numpy(), self._rule.codec
-        slices = means.parts(chunks, values.itemsize)
-        mean = _Mean(
-            chunks,
-            list(factors.items()),
-            [means.encode(values[one], codec, alone) for one in slices],
-        )
+        values = self._weights.buffer.numpy()
+        ends, parts = zip(*means.encode(values, self._rule.codec, rounds=alone), strict=True)
+        mean = _Mean(chunks, list(factors.items()), ends, parts)
         kept = self._means | {self._weights.expected_digest: mean}
         room = min(_KEPT * values.nbytes, transfer.available_memory() // 2)
         while sum(one.size for one in kept.values()) > room:
@@ -89,7 +86,7 @@ class CatchUp(Prefetch):
         if "part" in head:
             return mean.parts[number(head["part"], len(mean.parts))]
         missed = list(kept.values())[list(kept).index(digest) :]
-        return json.dumps([mean.chunks, mean.factors, sum(one.size for one in missed)]).encode()
+        return json.dumps([*mean[:3], sum(one.size for one in missed)]).encode()
 
     # Outside the job.
 
@@ -134,7 +131,7 @@ class CatchUp(Prefetch):
         backlogs = [math.inf] * 3
         with contextlib.suppress(OSError, ValueError, TypeError, zlib.error):
             while self._donor and (found := self._describe()):
-                chunks, factors, backlog = found
+                chunks, factors, ends, backlog = found
                 if backlog >= backlogs[-3] and backlog > self._weights.buffer.nbytes:
                     self._outer.say_once(
                         "this rank receives the results more slowly than the rounds produce them, "
@@ -144,14 +141,14 @@ class CatchUp(Prefetch):
                 if backlog >= backlogs[-3] and not self._links.contacts.inside:
                     return
                 backlogs.append(backlog)
-                self._repeat([Chunk(*one) for one in chunks], dict(factors))
+                self._repeat([Chunk(*one) for one in chunks], dict(factors), ends)
 
-    def _repeat(self, chunks: list[Chunk], factors: dict[int, float]) -> None:
+    def _repeat(self, chunks: list[Chunk], factors: dict[int, float], ends: list[int]) -> None:
         values = self._weights.buffer.numpy()
 
-        def take(donor: str, part: tuple[int, slice]) -> None:
-            means.decode(self._ask(part=part[0]), values[part[1]])
+        def take(donor: str, part: int) -> None:
+            means.decode(self._ask(part=part), values[ends[part - 1] if part else 0 : ends[part]])
 
-        transfer.fetch(enumerate(means.parts(chunks, values.itemsize)), [""] * _IN_FLIGHT, take)
+        transfer.fetch(range(len(ends)), [self._donor] * _IN_FLIGHT, take)
         self._weights.normalize(chunks, factors)
         self._weights.step(self._rule.outer_lr, self._rule.outer_momentum)

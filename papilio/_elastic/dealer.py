@@ -17,7 +17,7 @@ from papilio._replication.turns import Size, Task
 from papilio._state import rng
 from papilio._state.records import Position
 
-_MARK_STEPS = 4 * marks.EVERY
+_SHARED_MARKS = 4 * marks.EVERY  # batches between two exchanges of them
 
 
 class Dealt(NamedTuple):
@@ -128,7 +128,8 @@ class Dealer:
             self._joins = self._job.joins
             reader.close()
             places.clear()
-        if index == 0 and reader.shards.has_marks and position.step % _MARK_STEPS == 0:
+        steps = max(1, _SHARED_MARKS // max(one.accumulate for one in takers.values()))
+        if index == 0 and reader.shards.has_marks and position.step % steps == 0:
             self._share_marks()
         lanes = {one: size.lanes for one, size in takers.items()}
         changed = index == 0 and shard_rules.assign(position, lanes)

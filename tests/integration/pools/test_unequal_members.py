@@ -86,9 +86,9 @@ class Stream(torch.utils.data.IterableDataset):
         self.next = start
     def __iter__(self):
         while True:
-            self.next += 1000
+            self.next += 10_000
             produced.append(self.next)
-            yield torch.arange(self.next - 1000, self.next)
+            yield torch.arange(self.next - 10_000, self.next)
     def state_dict(self):
         return {{"next": self.next}}
     def load_state_dict(self, state):
@@ -97,8 +97,9 @@ class Stream(torch.utils.data.IterableDataset):
 if {sharded}:
     Stream.num_shards, Stream.shard = 2, lambda self, count, index: Stream(index * 10**9)
 produced, (model, optimizer) = [], tally()
-job = papilio.{kind}(model, optimizer, checkpoint={folder!r})
-for batch in job.batches(torch.utils.data.DataLoader(Stream(), batch_size=None), accumulate=100):
+rounds = dict(every=4, overlap=False) if {kind!r} == "DiLoCo" else {{}}
+job = papilio.{kind}(model, optimizer, checkpoint={folder!r}, **rounds)
+for batch in job.batches(torch.utils.data.DataLoader(Stream(), batch_size=None), accumulate=10):
     model([0]).backward()
     if int(batch[-1]) % 100_000 == 99_999:
         optimizer.step()
@@ -109,7 +110,7 @@ result = [int(batch[-1]) + 1, len(produced)]
 """
 
 
-@pytest.mark.parametrize(("kind", "sharded"), itertools.product(["attach", "DiLoCo"], [0, 1]))
+@pytest.mark.parametrize(("kind", "sharded"), list(itertools.product(["attach", "DiLoCo"], [0, 1])))
 def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, kind, sharded):
     results = []
     for stop in (9_900_000, 0):
@@ -117,7 +118,7 @@ def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, k
             source = FAR.format(kind=kind, sharded=sharded, folder=str(tmp_path), stop=stop)
             results += ranks.run(HEAD + source, timeout=100)
     (saved, _), (resumed, batches) = results
-    assert (saved, resumed) == (10_000_000, 10_100_000) and batches < 150
+    assert (saved, resumed) == (10_000_000, 10_100_000) and batches < 100
 
 
 @pytest.mark.parametrize("codec", ["int8", "int4", "bf16", "raw"])
@@ -125,11 +126,11 @@ def test_a_missed_mean_is_sent_exactly_and_in_the_size_of_its_codec(codec):
     source = f"""
 from papilio._diloco import means
 mean = torch.randn(700_001, generator=torch.Generator().manual_seed(rank))
-chunks = papilio._Group.of().average(mean, {codec!r})
-copy, size = torch.zeros_like(mean), 0
-for part in means.parts(chunks, 4):
-    size += len(packed := means.encode(mean.numpy()[part], {codec!r}, rounds=False))
-    means.decode(packed, copy.numpy()[part])
+papilio._Group.of().average(mean, {codec!r})
+copy, start, size = torch.zeros_like(mean), 0, 0
+for stop, packed in means.encode(mean.numpy(), {codec!r}, rounds=False):
+    means.decode(packed, copy.numpy()[start:stop])
+    start, size = stop, size + len(packed)
 result = [torch.equal(copy, mean), size / len(mean)]
 """
     with Cluster(3) as ranks:
@@ -142,4 +143,4 @@ def test_a_checkpoint_of_format_2_resumes_within_a_shard(tmp_path):
     source = FAR.format(kind="DiLoCo", sharded=1, folder=str(folder), stop=0)
     with Cluster(1) as ranks:
         resumed, batches = ranks.run(HEAD + source)[0]
-    assert resumed == 400_000 and batches < 150
+    assert resumed == 400_000 and batches < 30
