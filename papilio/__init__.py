@@ -163,6 +163,8 @@ def _create(dist_options, pg_options):
     _kernels.check(settings.as_dict())
     name = dist_options.group_id or "world"
     invited, reconfigures = _member.is_invited(), _torch_compat.reconfigures(dist_options)
+    if invited and not dist.is_initialized():
+        sys.excepthook = functools.partial(_report_exception, sys.excepthook)
     node = None
     if not dist.is_initialized() and not reconfigures:
         node = _Node.of(dist_options.store, dist_options.group_rank, dist_options.group_size)
@@ -235,4 +237,3 @@ def _shutdown_all() -> None:
 _register()
 if _member.is_invited():
     _member.prepare_torch()
-    sys.excepthook = functools.partial(_report_exception, sys.excepthook)

@@ -141,6 +141,9 @@ class CatchUp(Prefetch):
                 if backlog >= backlogs[-3] and not self._links.contacts.inside:
                     return
                 backlogs.append(backlog)
+                self._links.contacts.group.say(
+                    f"repeats the rounds that it has missed: {backlog / 2**20:.1f} MiB left"
+                )
                 self._repeat([Chunk(*one) for one in chunks], dict(factors), ends)
 
     def _repeat(self, chunks: list[Chunk], factors: dict[int, float], ends: list[int]) -> None:

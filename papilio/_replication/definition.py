@@ -17,9 +17,14 @@ _LISTED = 3  # differences in a message
 _LARGEST = 64 << 20  # bytes
 _SAME_SCRIPT = "Run the script with the same arguments and files as the others, and start it again"
 _SAME_DATA = (
-    "job.batches() splits the data, so all ranks need the whole dataset with the same labels, in "
-    "an order that depends only on set_epoch() and the global random number generators. Sort lists "
-    "of files and classes, compare the versions of files and tokenizers, and start it again"
+    "job.batches() splits the data, so give all ranks the same loader over the whole dataset, and "
+    "let its order depend only on set_epoch() and the global random number generators. Sort lists "
+    "of files and classes, and compare the versions of files and tokenizers"
+)
+_OTHER_SAMPLES = (
+    "the same indices give different samples on different ranks. If each rank holds only its part "
+    "of the dataset, most of the data is NOT trained on: job.batches() needs the whole dataset on "
+    "every rank"
 )
 
 
@@ -78,11 +83,25 @@ class Definition:
             data = _pack(texts) if rank == membership.rank else b""
             if data := membership.group.gather_bytes(data, limit=0).validators.get(rank, b""):
                 texts = _unpack(data)
-                self._judge(own, _decode(texts))
-                membership.assemble()  # without the refused ranks
+                self._compare(own, _decode(texts), list(table.everyone))
                 break
         if membership.joined:
             self._position.definition = self._position.definition | texts
+
+    def _compare(self, own: Sections, job: Sections, present: list[int]) -> None:
+        membership = self._membership
+        table = membership.gather(self._judge(own, job))
+        if not membership.joined:
+            return
+        if any(table.validators.values()):
+            self._say_once(_OTHER_SAMPLES)
+        if refused := [rank for rank in present if rank not in table.everyone]:
+            text = f"ranks {refused} have left, because their script or data differs"
+            # The ranks of a cluster that all differ have split the data themselves.
+            if Section.ORDER in own and not self.invited and 2 * len(refused) >= len(present):
+                membership.withdraw()
+                raise Diverged(f"papilio: {text} from that of rank {membership.rank}. {_SAME_DATA}")
+            membership.say(f"{text}; their logs name the difference")
 
     def begin_loop(self, name: str) -> None:
         """A collective. ``name`` includes the length of the loop, and is empty if it has none."""
@@ -129,18 +148,14 @@ class Definition:
         if found := list(definition_rules.differences(own, _decode(self._of_job(own)))):
             self._say_once("; ".join(one.describe(other) for one in found[:_LISTED]))
 
-    def _judge(self, own: Sections, job: Sections) -> None:
+    def _judge(self, own: Sections, job: Sections) -> bool:
+        """Returns whether this rank stays although its samples differ."""
         found = list(definition_rules.differences(own, job))
         if fatal := [one for one in found if one.refuses(self.invited)]:
             self.refuse(fatal)
-        if samples := [one for one in found if one.section in DATA]:
-            self._say_once(
-                "the same indices give different samples on different ranks "
-                f"({samples[0].describe()}). If each rank holds only its part of the dataset, most "
-                "of the data is NOT trained on: job.batches() needs the whole dataset on every rank"
-            )
-        elif found:
+        if found:
             self._say_once(f"this rank differs from the others: {found[0].describe()}")
+        return any(one.section in DATA for one in found)
 
     def _say_once(self, text: str) -> None:
         if text not in self._said:

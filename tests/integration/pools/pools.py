@@ -96,6 +96,7 @@ class Machine:
     def leave(self):
         self.runs[-1].kill(signal.SIGINT)
         self.ends()
+        assert "Traceback" not in self.said
 
 
 class Pool(contextlib.ExitStack):

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from cluster import Cluster
-from diloco_scripts import HEAD
+from diloco_scripts import HEAD, with_restarts
 from paths import TESTS
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
@@ -119,6 +119,45 @@ def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, k
             results += ranks.run(HEAD + source, timeout=100)
     (saved, _), (resumed, batches) = results
     assert (saved, resumed) == (10_000_000, 10_100_000) and batches < 100
+
+
+def test_a_member_downloads_a_frozen_copy_and_repeats_the_rounds_that_it_has_missed(tmp_path):
+    source = f"""
+import cluster, pathlib
+from papilio._replication import early
+from papilio._state import transfer
+rounds = pathlib.Path({str(tmp_path)!r}, "rounds")
+def fetch(*arguments, original=early.Download._fetch):
+    before = rounds.stat().st_size
+    cluster.wait_until(lambda: rounds.stat().st_size >= before + 3)
+    original(*arguments)
+def fill(group, donors, target, step, original=transfer._fill):
+    sizes.append(target.nbytes)
+    original(group, donors, target, step)
+def on_round(one):
+    digests[one.number] = one.digest
+    if rank == 0:
+        rounds.open("a").write(".")
+early.Download._fetch, transfer._fill, sizes, digests = fetch, fill, [], {{}}
+model, optimizer = tally(400_000)
+ema = torch.optim.swa_utils.AveragedModel(model)
+job = papilio.DiLoCo(model, optimizer, ema, every=10, outer_momentum=0.5, on_round=on_round)
+for step in job.steps(10**6):
+    die_once(rank == 2 and step >= 3)
+    if job.states_received and len(digests) >= 2:
+        break
+    add(model, optimizer, slice(None))
+    model.counts.data += torch.randn(400_000)
+    ema.update_parameters(model)
+    compute(0.05)
+job.finish()
+result = [sizes, digests, float(ema.module.counts.sum()), float(model.counts.sum())]
+"""
+    with Cluster(3, transport="tls", patience=5.0) as ranks:
+        first, _, late = with_restarts(ranks, [2], source)
+        assert "repeats the rounds that it has missed" in "".join(ranks[2].errors)
+    assert late[0] and max(late[0]) < 50_000, "the members have waited for the weights"
+    assert late[1].items() <= first[1].items() and late[2:] == first[2:]
 
 
 @pytest.mark.parametrize("codec", ["int8", "int4", "bf16", "raw"])

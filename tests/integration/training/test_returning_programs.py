@@ -90,7 +90,6 @@ for driven in (False, True):
     [
         ("job.batches(range(rank, 9, n))", "same loader over the whole dataset"),
         ("job.batches(DataLoader(Subset(range(8), range(rank, 8, n))))", "same loader"),
-        ("job.batches(DataLoader(range(9), rank + 1))", "another batch size"),
         ("job.batches(iter(range(9)))", "once per epoch"),
         ("list(job.batches(range(9)))", "before the backward pass"),
         ("job.epochs(2)", "job.batches(loader)"),
