@@ -9,7 +9,9 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import _create_work_from_future
 from torch.distributed.distributed_c10d import _register_process_group, _world
 from torch.nn.parallel import DistributedDataParallel
 
@@ -72,6 +74,42 @@ def after_fsdp_unshard(module: Any, hook: Callable[[list], None]) -> None:
 
     for group in fsdp_parameter_groups(module):
         group.wait_for_unshard = functools.partial(wait_for_unshard, group)
+
+
+class _Answers(dist.ProcessGroup):
+    """A group of one rank whose broadcasts return the given values."""
+
+    def __init__(self, *answers: list[int]) -> None:
+        super().__init__(0, 1)  # type: ignore[call-arg,arg-type]
+        self._answers = iter(answers)
+
+    def broadcast(self, tensors: Any, *_: Any, **__: Any) -> Any:
+        tensors[0].copy_(torch.tensor(next(self._answers), device="cpu"))
+        done: torch.futures.Future = torch.futures.Future()
+        done.set_result(tensors)
+        return _create_work_from_future(done)
+
+
+def set_ddp_buckets(ddp: Any, buckets: list[list[int]], rebuilt: bool, due: bool) -> None:
+    """Gives DDP these buckets without a collective. Unless they count as ``rebuilt``, DDP will
+    rebuild them: in the next forward pass if that is ``due``, or else after a backward pass.
+
+    The reducer accepts buckets only as the results of its own two broadcasts.
+    """
+    reducer = ddp.reducer
+    indices = [index for bucket in buckets for index in bucket]
+    answers = _Answers([*indices, len(buckets)], [len(bucket) for bucket in buckets])
+    reducer._reset_state()
+    reducer._push_all_rebuilt_params()
+    reducer._update_process_group(answers)
+    try:
+        ddp._has_rebuilt_buckets = reducer._rebuild_buckets() and rebuilt
+    finally:
+        reducer._update_process_group(ddp.process_group)
+    if not rebuilt:
+        reducer._reset_state()
+    if due:
+        reducer._push_all_rebuilt_params()
 
 
 def register_group(

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from papilio._diloco.host_memory import HostArray, transfer_buffer
+from papilio._state import subclasses
 from papilio._state.checksum import checksum
 
 # Both bound the temporary memory, in elements. The second is for copies to and from a GPU.
@@ -28,6 +29,8 @@ class _Holds(enum.Enum):
 def _is_copy(value: object, parameter: torch.Tensor) -> bool:
     """A parameter with few different values might equal a moment by chance."""
     if not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != parameter.shape:
+        return False
+    if subclasses.is_wrapper(value):  # a quantized moment only appears to have a wide dtype
         return False
     if value.element_size() <= parameter.element_size():  # an average or an initial value
         return False

@@ -13,7 +13,7 @@ from papilio._membership.membership import Membership
 from papilio._replication.gradients import norm_of_gradients
 from papilio._replication.judge import Evidence, Judge, Row
 from papilio._replication.sync import synchronize
-from papilio._state import dtensors
+from papilio._state import modules, subclasses
 from papilio._state.checksum import checksum, pending_checksum, read
 from papilio._state.records import Record
 from papilio._state.replica import Replica
@@ -37,30 +37,35 @@ def why_replicas_may_differ(replica: Replica) -> str | None:
     return None
 
 
+def _weights_of(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    return modules.scales(model) | dict(model.named_parameters())
+
+
 class _Windows:
     """Cuts the parameters into up to 64 windows, of which each step compares one."""
 
     def __init__(self, parameters: list[torch.Tensor]) -> None:
-        size = max(
-            _SMALLEST_WINDOW, -(-sum(dtensors.local(p).numel() for p in parameters) // _WINDOWS)
-        )
-        self._windows: list[list[tuple[torch.Tensor, slice]]] = [[]]
+        plain = [(p, i, t.numel()) for p in parameters for i, t in enumerate(subclasses.plain(p))]
+        size = max(_SMALLEST_WINDOW, -(-sum(numel for *_, numel in plain) // _WINDOWS))
+        self._windows: list[list[tuple[torch.Tensor, int, slice]]] = [[]]
         room = size
-        for parameter in parameters:
-            start, numel = 0, dtensors.local(parameter).numel()
+        for parameter, index, numel in plain:
+            start = 0
             while start < numel:
                 if room == 0:
                     self._windows.append([])
                     room = size
                 stop = min(numel, start + room)
-                self._windows[-1].append((parameter, slice(start, stop)))
+                self._windows[-1].append((parameter, index, slice(start, stop)))
                 start, room = stop, room - (stop - start)
 
     def at(self, count: int) -> list[torch.Tensor]:
         """The first step compares all windows."""
         chosen = [self._windows[count % len(self._windows)]] if count else self._windows
         return [
-            dtensors.local(p).detach().reshape(-1)[part] for window in chosen for p, part in window
+            subclasses.plain(parameter)[index].detach().reshape(-1)[part]
+            for window in chosen
+            for parameter, index, part in window
         ]
 
 
@@ -114,8 +119,8 @@ class Check:
     def _window(self) -> list[torch.Tensor]:
         if self._windows is None:
             self._replica.reshard()
-            modules = self._replica.wrappers or [self._replica.model]
-            self._windows = _Windows([p for module in modules for p in module.parameters()])
+            models = self._replica.wrappers or [self._replica.model]
+            self._windows = _Windows([t for one in models for t in _weights_of(one).values()])
         return self._windows.at(self.judge.count)
 
     def row(self, norm: float | torch.Tensor, scaler: Any) -> Row:
@@ -173,14 +178,15 @@ class Check:
             return False
         before = self._inventory() if diverged else {}
         received = synchronize(self._membership, self._replica, lacks)
+        self._windows = None  # a quantized layer may have replaced its scales
         if received and diverged:
             self._report(before)
         return received
 
     def _inventory(self) -> dict[str, Any]:
         self._replica.reshard()
-        named = self._replica.model.named_parameters()
-        return self._replica.hyperparameters() | {name: checksum([p.detach()]) for name, p in named}
+        named = _weights_of(self._replica.model).items()
+        return self._replica.hyperparameters() | {name: checksum([p]) for name, p in named}
 
     def _report(self, before: dict[str, Any]) -> None:
         rank, step = self._membership.rank, self._replica.position.step

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from papilio import _native
-from papilio._state import dtensors
+from papilio._state import subclasses
 
 _COLUMNS, _ROWS = 4096, 1024
 _BLOCK = 4 * _COLUMNS * _ROWS  # bytes; a GPU needs three times as many for a moment
@@ -47,7 +47,7 @@ def _block_key(block: int) -> int:
 def _pieces(tensors: Iterable[torch.Tensor]) -> Iterator[_Piece]:
     """Each tensor begins at a whole word, and each piece lies within one block."""
     position = 0
-    for tensor in map(dtensors.local, tensors):
+    for tensor in itertools.chain.from_iterable(map(subclasses.plain, tensors)):
         tensor = (tensor if tensor.is_cuda else tensor.cpu()).contiguous()
         start, size = 0, tensor.nbytes
         while start < size:

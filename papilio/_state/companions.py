@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
+from torch.distributed.distributed_c10d import _world
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
@@ -76,15 +77,24 @@ def _identities(module: torch.nn.Module) -> set[int]:
     return {id(p) for p in module.parameters()} if "_modules" in vars(module) else set()
 
 
+def all_wrappers(among: list) -> list[DistributedDataParallel]:
+    """The DDP modules that can still issue collectives."""
+    return [
+        ddp
+        for ddp in among
+        if isinstance(ddp, DistributedDataParallel)
+        and hasattr(ddp, "reducer")
+        and ddp.process_group in _world.pg_map
+    ]
+
+
 def wrappers_of(parameters: Iterable[torch.Tensor], among: list) -> list[DistributedDataParallel]:
     """The DDP modules that train these parameters, in the same order on all ranks."""
     places = {id(parameter): place for place, parameter in enumerate(parameters)}
     found = [
         (min(places[one] for one in common), ddp)
-        for ddp in among
-        if isinstance(ddp, DistributedDataParallel)
-        and hasattr(ddp, "reducer")
-        and (common := _identities(ddp) & places.keys())
+        for ddp in all_wrappers(among)
+        if (common := _identities(ddp) & places.keys())
     ]
     return [ddp for _, ddp in sorted(found, key=lambda pair: pair[0])]
 

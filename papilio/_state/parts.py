@@ -3,10 +3,8 @@
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
-from papilio import _native
-from papilio._state import dtensors, rng, tree
+from papilio._state import dtensors, rng
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -70,49 +68,3 @@ class GeneratorPart:
 
     def load_state_dict(self, state: Any) -> None:
         rng.restore(self._generator, state)
-
-
-class DdpPart:
-    """The values that decide which collectives DDP and its communication hooks issue next."""
-
-    def __init__(self, ddp: Any) -> None:
-        self._ddp = ddp
-
-    def _hook_states(self) -> list:
-        return [state for _, state in self._ddp._comm_hooks]
-
-    def state_dict(self) -> dict[str, Any]:
-        hooks = [
-            dict(s) if isinstance(s, dict) else tree.attributes_of(s) for s in self._hook_states()
-        ]
-        for values in hooks:
-            values.pop("error_dict", None)  # PowerSGD's error feedback belongs to one rank
-        syncs_buffers = self._ddp.require_forward_param_sync
-        return {"syncs_buffers": syncs_buffers, "hooks": hooks, "buckets": self._buckets()}
-
-    def _buckets(self) -> dict[str, list]:
-        """The parameters in each bucket, under the ranks that must have the same."""
-        ddp = self._ddp
-        if not ddp._has_rebuilt_buckets:
-            return {}
-        places = {id(parameter): place for place, parameter in enumerate(ddp.module.parameters())}
-        buckets = _native.load().bucket_parameters(ddp.reducer)
-        ranks = str(dist.get_process_group_ranks(ddp.process_group))
-        return {ranks: [[places.get(id(p)) for p in bucket] for bucket in buckets]}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        own_buckets = self._buckets()
-        if any(own_buckets.get(ranks, one) != one for ranks, one in state["buckets"].items()):
-            raise ValueError(
-                "DDP has ordered the gradients differently on this rank, so it would average the "
-                "wrong parameters; pass find_unused_parameters=True to DDP, which fixes the order"
-            )
-        self._ddp.require_forward_param_sync = state["syncs_buffers"]
-        for own, values in zip(self._hook_states(), state["hooks"], strict=True):
-            for key, value in values.items():
-                if key.endswith("_memory_dict"):
-                    value = {index: tensor.to(self._ddp.device) for index, tensor in value.items()}
-                if isinstance(own, dict):
-                    own[key] = value
-                else:
-                    setattr(own, key, value)

@@ -1,15 +1,18 @@
 """The inventory of a rank's training state: what all ranks share, and what is its own."""
 
 import gc
+import itertools
 import numbers
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
-from papilio._state import companions, dtensors, fsdp, rng, tree
-from papilio._state.parts import DdpPart, GeneratorPart, OptimizerPart, parameters_of
+from papilio._state import companions, ddp, dtensors, fsdp, modules, rng, tree, trial
+from papilio._state.checksum import checksum
+from papilio._state.parts import GeneratorPart, OptimizerPart, parameters_of
 from papilio._state.records import Position
 from papilio._state.snapshot import Received, Snapshot, unpack
 from papilio._state.unattached import Unattached
@@ -29,7 +32,7 @@ class Replica:
     ) -> None:
         self.mesh = mesh  # of a sharded model
         self.model = companions.unwrapped(model)
-        self.model_part: Any = self.model  # reads and loads the model's state
+        self.model_part: Any = modules.ModulePart(self.model)  # reads and loads the model's state
         self.optimizers = optimizers
         self.position = Position()
         self.wrappers: list = []  # the DDP modules
@@ -37,7 +40,11 @@ class Replica:
         self.runtime: dict[str, Any] = {}  # shared with ranks that join, but not saved
         self.per_rank: set[str] = set()  # names of things
         self.early: dict[bytes, bytes] = {}  # pieces of the members' state, until it is loaded
+        # With either of these, state that cannot travel is an error and not only logged.
+        self.has_checkpoints = self.expects_joins = False
         self._say = say
+        self._scales: dict[str, Any] = {}  # a part, if the modules have hidden scales
+        self._initial: set[str] = set()  # the saved parts, and the paths of their first objects
         self._said: set[str] = set()
         self._random: dict[str, Any] = {}  # generator states that are not restored yet
         self._optimizer_parts = {
@@ -73,7 +80,7 @@ class Replica:
 
     @property
     def in_ddp_join(self) -> bool:
-        return any(ddp._join_config.enable for ddp in self.wrappers)
+        return any(one._join_config.enable for one in self.wrappers)
 
     def reshard(self) -> None:
         if self.mesh is not None:
@@ -81,17 +88,23 @@ class Replica:
 
     def discover(self) -> list[str]:
         """Adds the state that nobody passed to attach(), and returns its names."""
+        first = not self._initial
         self.reshard()
         if self.mesh is not None:  # refuses sharded per-rank state
             Snapshot({name: one.state_dict() for name, one in self._named(self.per_rank).items()})
         covered = self._addresses()
         among = companions.candidates(self.model)
-        if self.mesh is not None or companions.copies_of(self.model, covered, among):
+        if (
+            self.mesh is not None
+            or len(companions.all_wrappers(among)) > 1
+            or companions.copies_of(self.model, covered, among)
+        ):
             among.clear()
             gc.collect()  # discarded models are no state
             among = companions.candidates(self.model)
         self.wrappers = companions.wrappers_of(self.parameters(), among)
-        self.runtime |= {f"ddp_{i}": DdpPart(ddp) for i, ddp in enumerate(self.wrappers)}
+        for wrapper in self.wrappers if first else ():
+            ddp.share_scales(wrapper)
         copies = companions.copies_of(self.model, covered, among)
         if len({type(module).__qualname__ for module in copies}) < len(copies):
             self.say_once(
@@ -108,9 +121,25 @@ class Replica:
                 "DiLoCo(), after the optimizer"
             )
         names = [self._add(thing) for thing in found]
+        self._add_ddp_parts(among)
         if self.mesh is not None:
             self.runtime["unattached"] = Unattached(among, self._addresses())
+        hidden = modules.HiddenScales(self._modules().items())
+        self._scales = {"scales": hidden} if hidden.state_dict() else {}
+        new = Replica.parts(self, runtime=False) if first else self._named(names)
+        self._initial |= {*new, *self.snapshot(new).objects}
         return names
+
+    def _modules(self) -> dict[str, torch.nn.Module]:
+        shared = self._named(self.things.keys() - self.per_rank).items()
+        return {"model": self.model} | {n: m for n, m in shared if isinstance(m, torch.nn.Module)}
+
+    def _add_ddp_parts(self, among: list) -> None:
+        others = (p for module in self._modules().values() for p in module.parameters())
+        known = companions.wrappers_of([*self.parameters(), *others], among)
+        rest = (one for one in companions.all_wrappers(among) if one not in known)
+        self.runtime |= {f"ddp_{i}": ddp.DdpPart(one) for i, one in enumerate(known)}
+        self.runtime |= ddp.unattached_parts(rest, self.say_once)
 
     def _addresses(self) -> set[int]:
         parts = {"model": self.model, **self._optimizer_parts, **self.things, **self.runtime}
@@ -119,7 +148,8 @@ class Replica:
     def parts(self, runtime: bool = True) -> dict[str, Any]:
         """The state that all ranks share, in the order in which it is loaded."""
         shared = {name: one for name, one in self.things.items() if name not in self.per_rank}
-        saved = {"model": self.model, **self._optimizer_parts, **shared, "position": self.position}
+        saved = self._scales | {"model": self.model_part, **self._optimizer_parts, **shared}
+        saved["position"] = self.position
         return saved | self.runtime if runtime else saved
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
@@ -138,19 +168,36 @@ class Replica:
         self.try_parts(self.parts())
 
     def try_parts(self, parts: dict[str, Any]) -> None:
-        self.snapshot(parts)
+        state = self.snapshot(parts | self._named(self.per_rank))
+        obstacles = trial.opaque(state)
+        if self.has_checkpoints:
+            obstacles = itertools.chain(obstacles, trial.not_resumable(state, self._initial))
+        if (obstacle := next(obstacles, None)) is None:
+            return
+        if self.has_checkpoints or self.expects_joins:
+            need = "resume from its checkpoints" if self.has_checkpoints else "admit new members"
+            rank = dist.get_rank() if dist.is_initialized() else 0
+            raise ValueError(f"papilio: this job could not {need}: on rank {rank}, {obstacle}")
+        self.say_once(f"a restarted rank could NOT rejoin: {obstacle}")
 
     def load(self, received: Received, parts: dict[str, Any], source: str) -> None:
         names = received.keys()
         for name, part in parts.items():
             if name in names:
+                if isinstance(part, torch.nn.Module) and name in self.things:
+                    part = modules.ModulePart(part)
                 part.load_state_dict(received.get(name, part.state_dict()))
             else:
                 self.say_once(f"{source} has no {name}, so this rank keeps its own state of it")
 
     def digest(self) -> int:
         """Covers what must be equal on all members. Buffers, such as running means, need not be."""
-        return self.snapshot(self._optimizer_parts, model=list(self.model.parameters())).digest()
+        more = {"scales": self.scales_checksum(), "model": list(self.model.parameters())}
+        return self.snapshot(self._optimizer_parts, **more).digest()
+
+    def scales_checksum(self) -> int:
+        """Equal quantized weights with other scales have other values."""
+        return checksum(modules.scales(self.model).values())
 
     def hyperparameters(self) -> dict[str, str]:
         """Rounded, because math libraries differ in the last digits of a schedule."""

@@ -58,7 +58,7 @@ class Snapshot:
         self._taken: set[str] = set()
         encoder = tree.Encoder(self._add)
         self.nodes = encoder.encode(state)
-        self.skipped = encoder.skipped
+        self.skipped, self.opaque, self.objects = encoder.skipped, encoder.opaque, encoder.objects
         self._offsets = _offsets(self.tensors)
         self.nbytes = self._offsets[-1]
 

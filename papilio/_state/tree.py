@@ -2,7 +2,8 @@
 
 A node is a plain JSON value or a list ``[kind, ...]``. Objects are never created from a peer's
 description: the decoder updates the object that its own state has at the same place. Dataclasses,
-namespaces and enums are the exception, because they only hold data.
+namespaces and enums are the exception, because they only hold data, and so are the tensor
+subclasses that this process has registered with ``torch.serialization.add_safe_globals()``.
 """
 
 import argparse
@@ -23,7 +24,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from papilio._state import dtensors, rng
+from papilio._state import dtensors, rng, subclasses
 
 _SEQUENCES: dict[str, Any] = {
     kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset, collections.deque)
@@ -75,12 +76,12 @@ class Encoder:
         self._add = add
         self._objects: list[int] = []  # those that are being encoded
         self.skipped: list[str] = []  # the values that cannot be transferred
+        self.opaque: dict[str, str] = {}  # what such tensors are, by path
+        self.objects: dict[str, Any] = {}  # the nodes that a decoder may be unable to create
 
     def encode(self, node: Any, path: str = "") -> Any:
         if isinstance(node, torch.Tensor):
-            if not node.is_sparse:
-                return ["tensor", self._add(node, path)]
-            return ["sparse", self.encode([node._indices(), node._values(), node.shape], path)]
+            return self._encode_tensor(node, path)
         if isinstance(node, np.ndarray | np.generic) and node.dtype.kind not in "OV":
             shape = node.shape if isinstance(node, np.ndarray) else None
             return ["numpy", self._add(as_tensor(node.tobytes()), path), node.dtype.str, shape]
@@ -103,11 +104,25 @@ class Encoder:
             return [name, encoded, getattr(node, "maxlen", None)]
         return self._encode_object(node, path)
 
+    def _encode_tensor(self, node: torch.Tensor, path: str) -> Any:
+        if node.is_sparse:
+            return ["sparse", self.encode([node._indices(), node._values(), node.shape], path)]
+        if subclasses.is_wrapper(node):
+            inner, context = subclasses.flatten(node)
+            parts = self.encode(inner, path), self.encode(context, f"{path}.context")
+            self.objects[path] = ["subclass", _name_of(type(node)), *parts, node.shape, node.stride()]
+            return self.objects[path]
+        if what := subclasses.why_opaque(node):
+            self.opaque[path] = what
+            return ["opaque", f"{path} is {what}"]
+        return ["tensor", self._add(node, path)]
+
     def _encode_object(self, node: Any, path: str) -> Any:
         if isinstance(node, _LOCAL) or inspect.isroutine(node) or id(node) in self._objects:
             return ["own"]
         if isinstance(node, rng.GENERATORS):
-            return ["generator", self.encode(rng.state_of(node), path)]
+            self.objects[path] = ["generator", self.encode(rng.state_of(node), path)]
+            return self.objects[path]
         has_state = is_stateful(node) or attributes_of(node) or isinstance(node, _NAMESPACES)
         if not has_state or hasattr(node, "fileno") or len(self._objects) == _MOST_NESTED_OBJECTS:
             self.skipped.append(f"{path} ({type(node).__name__})")
@@ -115,7 +130,8 @@ class Encoder:
         self._objects.append(id(node))
         state = self.encode(node.state_dict() if is_stateful(node) else attributes_of(node), path)
         self._objects.pop()
-        return ["object", _name_of(type(node)), state]
+        self.objects[path] = ["object", _name_of(type(node)), state]
+        return self.objects[path]
 
 
 def dtype_named(name: str) -> torch.dtype:
@@ -140,16 +156,36 @@ def _data_class(name: str) -> Any:
     )
 
 
+def _wrapper_class(name: str, own: Any) -> tuple[Any, Any, Any]:
+    """Returns the class, and the inner tensors and the context of ``own`` if that is one of it."""
+    path = name.partition(":")[2]
+    if type(own).__qualname__ == path and torch.is_tensor(own) and subclasses.is_wrapper(own):
+        return type(own), *subclasses.flatten(own)
+    for kind in subclasses.declared_safe():
+        if _name_of(kind) == name:
+            return kind, None, None
+    raise ValueError(
+        f"the state holds a {path}, but this process has none there and may not create one; call "
+        f"torch.serialization.add_safe_globals([{path}]) before attach() or DiLoCo()"
+    )
+
+
 def decode(node: Any, own: Any, tensors: Sequence[torch.Tensor]) -> Any:
     """Rebuilds a value. ``own`` is what this process has at the same place, or None."""
     match node:
         case ["tensor", number]:
-            if not isinstance(own, torch.Tensor):
+            if not isinstance(own, torch.Tensor) or subclasses.why_opaque(own):
                 return tensors[number]
             in_place = own.numel() > 0 and dtensors.address(own) == dtensors.address(
                 tensors[number]
             )
             return own if in_place else tensors[number].to(own.device)
+        case ["subclass", name, inner, context, shape, stride]:
+            kind, mine, my_context = _wrapper_class(name, own)
+            parts = decode(inner, mine, tensors), decode(context, my_context, tensors)
+            return kind.__tensor_unflatten__(*parts, torch.Size(shape), tuple(stride))
+        case ["opaque", text]:
+            raise ValueError(f"{text}, which cannot be transferred or saved")
         case ["sparse", parts]:
             return torch.sparse_coo_tensor(*decode(parts, None, tensors), check_invariants=True)
         case ["numpy", number, dtype, shape]:

@@ -1,0 +1,143 @@
+"""The state of DDP modules that decides which collectives they issue next.
+
+DDP sorts its gradients into new buckets once, with a broadcast in the forward pass that follows
+its first backward pass. A rank that joins may have used a module more or less often than the
+members, so it takes over their buckets and whether that broadcast is still to come.
+"""
+
+import collections
+import weakref
+import zlib
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from papilio import _native, _torch_compat
+from papilio._state import modules, tree
+from papilio._state.checksum import checksum
+
+
+def share_scales(ddp: Any) -> None:
+    """A collective if the module has quantized layers. DDP has given all ranks the quantized
+    weights of its first rank, but not their scales, so a majority may hold a mixture of two models.
+    """
+    if ddp.parameters_to_ignore or not (scales := list(modules.scales(ddp.module).values())):
+        return
+    own = checksum(scales)
+    extremes = torch.tensor([own, -own], device=ddp.device)
+    dist.all_reduce(extremes, dist.ReduceOp.MAX, ddp.process_group)
+    if extremes.sum().item():
+        for tensor in (*modules.quantized(ddp.module), *scales):  # init_sync may have been off
+            dist.broadcast(tensor.detach(), group=ddp.process_group, group_src=0)
+
+
+class DdpPart:
+    def __init__(self, ddp: Any) -> None:
+        self._reference = weakref.ref(ddp)  # the script may delete a teacher to free its memory
+        self._ranks = str(dist.get_process_group_ranks(ddp.process_group))
+        # The reducer does not tell whether it has seen a backward pass, but it times each one.
+        self._times_at_load: list[int] | None = None
+        self._due_at_load = False
+
+    def state_dict(self) -> dict[str, Any] | None:
+        if (ddp := self._reference()) is None:
+            return None
+        hooks = [dict(_values_of(state)) for _, state in ddp._comm_hooks]
+        for values in hooks:
+            values.pop("error_dict", None)  # PowerSGD's error feedback belongs to one rank
+        return {
+            "syncs_buffers": ddp.require_forward_param_sync,
+            "hooks": hooks,
+            "reducers": {self._ranks: self._reducer(ddp)},  # only these ranks must have the same
+        }
+
+    def _reducer(self, ddp: Any) -> dict[str, Any]:
+        buckets = _native.load().bucket_parameters(ddp.reducer)
+        reduced = {id(parameter) for bucket in buckets for parameter in bucket}
+        parameters = (p for p in ddp.module.parameters() if id(p) in reduced)
+        places = {id(parameter): place for place, parameter in enumerate(parameters)}
+        times = ddp.reducer.get_backward_stats()
+        used = self._due_at_load or (any(times) and times != self._times_at_load)
+        rebuilds = ddp.static_graph or not ddp.find_unused_parameters
+        return {
+            "buckets": [[places.get(id(p)) for p in bucket] for bucket in buckets],
+            "rebuilt": ddp._has_rebuilt_buckets,
+            "due": used and rebuilds and not ddp._has_rebuilt_buckets,
+            "traced": ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued,
+        }
+
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        if (ddp := self._reference()) is None or state is None:
+            return
+        if theirs := state["reducers"].get(self._ranks):
+            self._load_reducer(ddp, theirs)
+        ddp.require_forward_param_sync = state["syncs_buffers"]
+        for (_, own), values in zip(ddp._comm_hooks, state["hooks"], strict=True):
+            for key, value in values.items():
+                if key.endswith("_memory_dict"):
+                    value = {index: tensor.to(ddp.device) for index, tensor in value.items()}
+                if isinstance(own, dict):
+                    own[key] = value
+                else:
+                    setattr(own, key, value)
+
+    def _load_reducer(self, ddp: Any, theirs: dict[str, Any]) -> None:
+        if theirs == (own := self._reducer(ddp)):
+            return
+        name = type(ddp.module).__name__
+        if theirs["traced"] != own["traced"]:
+            raise ValueError(
+                f"only one of the two ranks has trained the {name} in DDP yet, and DDP cannot take "
+                "over a static graph; replace its static_graph=True by find_unused_parameters=True"
+            )
+        indices = [sorted(i for bucket in one["buckets"] for i in bucket) for one in (own, theirs)]
+        if indices[0] != indices[1] or not all(theirs["buckets"]):
+            raise ValueError(f"DDP averages other parameters of the {name} on this rank")
+        if theirs["buckets"] != own["buckets"]:
+            for _, state in ddp._comm_hooks:
+                _values_of(state).get("error_dict", {}).clear()  # it has the old buckets' shapes
+        _torch_compat.set_ddp_buckets(ddp, theirs["buckets"], theirs["rebuilt"], theirs["due"])
+        self._times_at_load, self._due_at_load = ddp.reducer.get_backward_stats(), theirs["due"]
+        if theirs != self._reducer(ddp):
+            raise ValueError(
+                f"DDP orders the gradients of the {name} differently on this rank, so it would "
+                "average the wrong parameters; pass the same arguments to DDP on all ranks"
+            )
+
+
+def _values_of(hook_state: Any) -> dict:
+    return hook_state if isinstance(hook_state, dict) else tree.attributes_of(hook_state)
+
+
+class _UnattachedPart(DdpPart):
+    """Of a module whose weights are not part of the job's state, such as a frozen teacher."""
+
+    def __init__(self, ddp: Any, say: Callable[[str], None]) -> None:
+        super().__init__(ddp)
+        self._say = say
+
+    def _load_reducer(self, ddp: Any, theirs: dict[str, Any]) -> None:
+        super()._load_reducer(ddp, theirs)
+        if theirs["rebuilt"] or theirs["due"]:
+            self._say(
+                f"this rank does NOT get the weights of a {type(ddp.module).__name__} in DDP that "
+                "the others compute gradients for; pass it and its optimizer to attach()"
+            )
+
+
+def unattached_parts(wrappers: Iterable, say: Callable[[str], None]) -> dict[str, DdpPart]:
+    """Nothing orders these modules, so their names derive from their structure."""
+    by_name = collections.defaultdict(list)
+    for ddp in wrappers:
+        shapes = [(name, p.shape) for name, p in ddp.module.named_parameters()]
+        structure = repr((shapes, dist.get_process_group_ranks(ddp.process_group))).encode()
+        by_name[f"ddp_{type(ddp.module).__name__}_{zlib.crc32(structure):08x}"].append(ddp)
+    for first, *twins in by_name.values():
+        if twins:
+            say(
+                f"this job cannot tell {len(twins) + 1} {type(first.module).__name__} modules in "
+                "DDP apart, so a restarted rank may be unable to rejoin; pass them to attach()"
+            )
+    return {name: _UnattachedPart(one[0], say) for name, one in by_name.items() if len(one) == 1}
