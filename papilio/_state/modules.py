@@ -95,8 +95,13 @@ def load(module: Module, state: dict[str, Any]) -> None:
         return
     except RuntimeError:
         own = module.state_dict(keep_vars=True)
-        if not (extras := _extras(module, own)) or own.keys() != state.keys():
+        if not (extras := _extras(module, own)):
             raise
+    if different := own.keys() ^ state.keys():
+        raise ValueError(
+            f"only one of the two states has {min(different)}; build the same layers, with the "
+            "same quantization"
+        )
     rest = copy.copy(state)  # keeps the _metadata
     for key, tensor in extras.items():
         theirs = rest.pop(key)

@@ -110,7 +110,13 @@ class Encoder:
         if subclasses.is_wrapper(node):
             inner, context = subclasses.flatten(node)
             parts = self.encode(inner, path), self.encode(context, f"{path}.context")
-            self.objects[path] = ["subclass", _name_of(type(node)), *parts, node.shape, node.stride()]
+            self.objects[path] = [
+                "subclass",
+                _name_of(type(node)),
+                *parts,
+                node.shape,
+                node.stride(),
+            ]
             return self.objects[path]
         if what := subclasses.why_opaque(node):
             self.opaque[path] = what

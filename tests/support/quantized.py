@@ -1,11 +1,13 @@
 """Small stand-ins for quantized layers and optimizers, and a job that tries any such model."""
 
+import pathlib
 import signal
 import types
 
+import pytest
 import torch
-from cluster import Cluster
-from scripts import die_once, pace, results_of, train
+from cluster import Cluster, RankDied, wait_until
+from scripts import die_once, results_of, train
 from torch import nn
 
 import papilio
@@ -140,11 +142,14 @@ def member(build, kind, folder, seed, victim=None, **of_ddp):
         job = papilio.attach(wrapped, optimizer, checkpoint=folder)
     else:
         wrapped, job = model, papilio.DiLoCo(model, optimizer, every=2, checkpoint=folder)
-    began = job.step
+    began, restarted = job.step, pathlib.Path(folder, "restarted")
+    if not job.joined:
+        restarted.touch()
     for step in job.steps(30):
         die_once(torch.distributed.get_rank() == victim and step >= 6)
         train(wrapped, optimizer, step)
-        pace()
+        if step >= 12:  # the end of the loop then waits for the restarted rank
+            wait_until(restarted.exists, 60, "the restart")
     job.save()
     job.close(well=True)
     result = {"began": began, "received": job.states_received, "final": outputs(model)}
@@ -168,7 +173,9 @@ def check_rejoin_and_resume(build, kind, folder, **of_ddp):
     with Cluster(2) as ranks:
         for rank in ranks:
             start(rank, seed=rank.rank, victim=1)
-        assert ranks[1].wait(60) == -signal.SIGKILL, ranks[1].receive()
+        with pytest.raises(RankDied):
+            results_of([ranks[1].receive()])
+        assert ranks[1].wait() == -signal.SIGKILL
         ranks.restart(1)
         start(ranks[1], seed=2)
         (back,) = results_of([ranks[1].receive()])

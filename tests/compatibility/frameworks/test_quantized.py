@@ -20,4 +20,5 @@ pytestmark = pytest.mark.timeout(400)
 )
 def test_a_rejoin_and_a_resume_give_the_values_of_the_job(build, kind, tmp_path):
     Zygote.get().load("quantized_libraries")
-    check_rejoin_and_resume(f"quantized_libraries.{build}", kind, tmp_path)
+    init_sync = not build.startswith("torchao_base")  # DDP cannot broadcast its tensors
+    check_rejoin_and_resume(f"quantized_libraries.{build}", kind, tmp_path, init_sync=init_sync)
