@@ -90,26 +90,26 @@ class _Answers(dist.ProcessGroup):
         return _create_work_from_future(done)
 
 
-def set_ddp_buckets(ddp: Any, buckets: list[list[int]], rebuilt: bool, due: bool) -> None:
-    """Gives DDP these buckets without a collective. Unless they count as ``rebuilt``, DDP will
-    rebuild them: in the next forward pass if that is ``due``, or else after a backward pass.
+def rebuild_ddp_buckets(ddp: Any, buckets: list[list[int]]) -> None:
+    """Gives these buckets, without a collective, to a DDP module that has not rebuilt its own.
 
-    The reducer accepts buckets only as the results of its own two broadcasts.
+    The reducer accepts buckets only as the results of its two broadcasts.
     """
-    reducer = ddp.reducer
     indices = [index for bucket in buckets for index in bucket]
     answers = _Answers([*indices, len(buckets)], [len(bucket) for bucket in buckets])
-    reducer._reset_state()
-    reducer._push_all_rebuilt_params()
-    reducer._update_process_group(answers)
+    schedule_ddp_rebuild(ddp, due=True)
+    ddp.reducer._update_process_group(answers)
     try:
-        ddp._has_rebuilt_buckets = reducer._rebuild_buckets() and rebuilt
+        ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()
     finally:
-        reducer._update_process_group(ddp.process_group)
-    if not rebuilt:
-        reducer._reset_state()
+        ddp.reducer._update_process_group(ddp.process_group)
+
+
+def schedule_ddp_rebuild(ddp: Any, due: bool) -> None:
+    """DDP then rebuilds its buckets in its next forward pass, or only after a backward pass."""
+    ddp.reducer._reset_state()
     if due:
-        reducer._push_all_rebuilt_params()
+        ddp.reducer._push_all_rebuilt_params()
 
 
 def register_group(

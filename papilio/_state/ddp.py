@@ -37,6 +37,7 @@ class DdpPart:
     def __init__(self, ddp: Any) -> None:
         self._reference = weakref.ref(ddp)  # the script may delete a teacher to free its memory
         self._ranks = str(dist.get_process_group_ranks(ddp.process_group))
+        self._buckets: list[list] | None = None  # once they are rebuilt
         # The reducer does not tell whether it has seen a backward pass, but it times each one.
         self._times_at_load: list[int] | None = None
         self._due_at_load = False
@@ -54,17 +55,14 @@ class DdpPart:
         }
 
     def _reducer(self, ddp: Any) -> dict[str, Any]:
-        buckets = _native.load().bucket_parameters(ddp.reducer)
-        reduced = {id(parameter) for bucket in buckets for parameter in bucket}
-        parameters = (p for p in ddp.module.parameters() if id(p) in reduced)
-        places = {id(parameter): place for place, parameter in enumerate(parameters)}
+        if ddp._has_rebuilt_buckets and self._buckets is None:
+            self._buckets = _buckets_of(ddp)
         times = ddp.reducer.get_backward_stats()
         used = self._due_at_load or (any(times) and times != self._times_at_load)
         rebuilds = ddp.static_graph or not ddp.find_unused_parameters
         return {
-            "buckets": [[places.get(id(p)) for p in bucket] for bucket in buckets],
-            "rebuilt": ddp._has_rebuilt_buckets,
-            "due": used and rebuilds and not ddp._has_rebuilt_buckets,
+            "buckets": self._buckets,
+            "due": used and rebuilds and self._buckets is None,
             "traced": ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued,
         }
 
@@ -92,19 +90,27 @@ class DdpPart:
                 f"only one of the two ranks has trained the {name} in DDP yet, and DDP cannot take "
                 "over a static graph; replace its static_graph=True by find_unused_parameters=True"
             )
-        indices = [sorted(i for bucket in one["buckets"] for i in bucket) for one in (own, theirs)]
-        if indices[0] != indices[1] or not all(theirs["buckets"]):
-            raise ValueError(f"DDP averages other parameters of the {name} on this rank")
-        if theirs["buckets"] != own["buckets"]:
-            for _, state in ddp._comm_hooks:
-                _values_of(state).get("error_dict", {}).clear()  # it has the old buckets' shapes
-        _torch_compat.set_ddp_buckets(ddp, theirs["buckets"], theirs["rebuilt"], theirs["due"])
-        self._times_at_load, self._due_at_load = ddp.reducer.get_backward_stats(), theirs["due"]
-        if theirs != self._reducer(ddp):
+        if own["buckets"]:  # the reducer would keep the old buckets' parameters in a cache
             raise ValueError(
-                f"DDP orders the gradients of the {name} differently on this rank, so it would "
-                "average the wrong parameters; pass the same arguments to DDP on all ranks"
+                f"DDP has ordered the gradients of the {name} differently on this rank, so it "
+                "would average the wrong parameters; pass find_unused_parameters=True to DDP, "
+                "which fixes the order"
             )
+        if theirs["buckets"]:
+            _torch_compat.rebuild_ddp_buckets(ddp, theirs["buckets"])
+        else:
+            _torch_compat.schedule_ddp_rebuild(ddp, theirs["due"])
+        self._buckets = theirs["buckets"]
+        self._times_at_load, self._due_at_load = ddp.reducer.get_backward_stats(), theirs["due"]
+
+
+def _buckets_of(ddp: Any) -> list[list]:
+    """The reducer numbers the parameters that it averages in the order of the module."""
+    buckets = _native.load().bucket_parameters(ddp.reducer)
+    reduced = {id(parameter) for bucket in buckets for parameter in bucket}
+    parameters = (p for p in ddp.module.parameters() if id(p) in reduced)
+    places = {id(parameter): place for place, parameter in enumerate(parameters)}
+    return [[places.get(id(p)) for p in bucket] for bucket in buckets]
 
 
 def _values_of(hook_state: Any) -> dict:
@@ -120,7 +126,7 @@ class _UnattachedPart(DdpPart):
 
     def _load_reducer(self, ddp: Any, theirs: dict[str, Any]) -> None:
         super()._load_reducer(ddp, theirs)
-        if theirs["rebuilt"] or theirs["due"]:
+        if theirs["buckets"] or theirs["due"]:
             self._say(
                 f"this rank does NOT get the weights of a {type(ddp.module).__name__} in DDP that "
                 "the others compute gradients for; pass it and its optimizer to attach()"

@@ -88,20 +88,33 @@ def _are_equal(own: torch.Tensor, theirs: torch.Tensor) -> bool:
     return alike and torch.equal(bytes_of(own.detach()), bytes_of(theirs.to(own.device)))
 
 
+def _require_same_quantization(module: Module, state: dict[str, Any]) -> None:
+    """torch would copy a weight of the right shape, whatever its numbers stand for."""
+    frozen = {name: p for name, p in module.named_parameters() if not p.requires_grad}
+    different = {
+        name
+        for name, own in frozen.items()
+        if name in state and subclasses.is_wrapper(own) != subclasses.is_wrapper(state[name])
+    }
+    if scales(module):
+        different |= module.state_dict().keys() ^ state.keys()
+    if different:
+        raise ValueError(
+            f"the two models differ in {min(different)}; build the same layers, with the same "
+            "quantization"
+        )
+
+
 def load(module: Module, state: dict[str, Any]) -> None:
     """If the module rejects the extra keys that it writes itself, their tensors are overwritten."""
+    _require_same_quantization(module, state)
     try:
         module.load_state_dict(state)
         return
     except RuntimeError:
         own = module.state_dict(keep_vars=True)
-        if not (extras := _extras(module, own)):
+        if not (extras := _extras(module, own)) or own.keys() != state.keys():
             raise
-    if different := own.keys() ^ state.keys():
-        raise ValueError(
-            f"only one of the two states has {min(different)}; build the same layers, with the "
-            "same quantization"
-        )
     rest = copy.copy(state)  # keeps the _metadata
     for key, tensor in extras.items():
         theirs = rest.pop(key)

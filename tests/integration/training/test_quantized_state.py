@@ -79,8 +79,12 @@ def test_a_scale_that_cannot_be_loaded_is_an_error():
     ours.factor = 3.0
     with pytest.raises(ValueError, match=r"1\.factor has other values here"):
         transfer(replica(theirs), replica(ours))
-    with pytest.raises(ValueError, match=r"only one of the two states has 1\.factor"):
-        transfer(replica(torch.nn.Linear(4, 4)), replica(ours))
+
+
+@pytest.mark.parametrize("layer", [ExtraKeys, Wrapped])
+def test_a_plain_weight_is_not_loaded_into_a_quantized_one(layer):
+    with pytest.raises(ValueError, match=r"models differ in 1\.weight"):
+        transfer(replica(torch.nn.Linear(4, 4, bias=False)), replica(layer(4)))
 
 
 def test_a_description_creates_only_registered_subclasses():

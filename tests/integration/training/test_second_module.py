@@ -1,8 +1,10 @@
 """A rank rejoins a training whose second DDP module is not used in every step."""
 
+import signal
+
 import pytest
 from cluster import Cluster
-from scripts import await_line, results_of, with_restart
+from scripts import PREAMBLE, await_line, results_of, with_restart
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 
@@ -48,11 +50,10 @@ TRAINED = "trained(step)"
 TEACHES = "with torch.no_grad(): loss_at(second.eval(), step)"
 
 
-def run(ranks, victim=0, before=0, alone=0, given="[trains, optimizer]", use=TRAINED, **options):
-    source = SOURCE.format(
+def script(victim=0, before=0, alone=0, given="[trains, optimizer]", use=TRAINED, **options):
+    return SOURCE.format(
         victim=victim, before=before, alone=alone, given=given, use=use, options=options
     )
-    return with_restart(ranks, victim, source)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +64,7 @@ def run(ranks, victim=0, before=0, alone=0, given="[trains, optimizer]", use=TRA
         {"before": 1, "victim": 1, "gradient_as_bucket_view": True},
         {"before": 6},
         {"before": 6, "given": "optimizer, second, trains"},
-        {"before": 0, "alone": 2},
+        {"before": 0, "alone": 1},
         {"before": 2, "alone": 1, "static_graph": True},
         {"before": 3, "given": "optimizer", "use": TEACHES},
     ],
@@ -71,12 +72,24 @@ def run(ranks, victim=0, before=0, alone=0, given="[trains, optimizer]", use=TRA
 )
 def test_a_rank_rejoins_at_any_time(case):
     with Cluster(2) as ranks:
-        results = results_of(run(ranks, **case))
-        back, other = results.pop(case.get("victim", 0)), results.pop()
+        victim = case.get("victim", 0)
+        results = results_of(with_restart(ranks, victim, script(**case)))
+        back, other = results[victim], results[1 - victim]
         assert back == [*other[:2], True, 1] and other[2:] == [True, 0]
+
+
+def test_a_static_graph_that_the_rank_has_not_traced_is_refused():
+    with Cluster(2) as ranks:
+        source = script(before=3, static_graph=True)
+        for rank in ranks:
+            rank.send("collective", source=PREAMBLE + source)
+        assert ranks[0].wait(60) == -signal.SIGKILL
+        ranks.restart(0)
+        answer = ranks[0].call("collective", source=PREAMBLE + source)
+    assert answer["error"] == "Diverged" and "replace its static_graph=True" in answer["text"]
 
 
 def test_a_trained_module_that_the_job_was_not_given_is_named():
     with Cluster(2) as ranks:
-        results_of(run(ranks, before=3, given="optimizer"))
+        results_of(with_restart(ranks, 0, script(before=3, given="optimizer")))
         await_line(ranks[0], "does NOT get the weights of a Sequential in DDP")
