@@ -152,8 +152,9 @@ class OuterReplica(Replica):
     def digest(self) -> int:
         trained = set(map(id, self.weights.parameters))
         frozen = [p for p in self.parameters() if self.compares_frozen and id(p) not in trained]
+        scales = self.scales_checksum() if self.compares_frozen else 0
         return self.snapshot(
-            {}, outer=self.weights.outer, momentum=self.weights.momentum, frozen=frozen
+            {}, outer=self.weights.outer, momentum=self.weights.momentum, frozen=[frozen, scales]
         ).digest()
 
     def clear_damage(self) -> None:

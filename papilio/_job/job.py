@@ -74,6 +74,7 @@ class Job:
             self._resume = Resume(membership, replica, definition, shelf)
         self.prefetch: Prefetch | None = None  # fetches state before this rank joins
         self.order: Order | None = None  # while job.batches() runs
+        replica.has_checkpoints, replica.expects_joins = bool(self.checkpoints), definition.invited
         self.accounts: Accounts | None = None
         self.states_received = 0
         self.joins = self.views = 0

@@ -129,3 +129,33 @@ def test_what_a_resume_could_not_create_is_an_error_only_with_checkpoints():
     one.has_checkpoints = False
     one.try_out()
     assert lines == []
+
+
+def test_diloco_begins_with_the_same_scales():
+    source = """
+from quantized import *
+torch.manual_seed(0)
+model, optimizer = extra_keys()
+expected = outputs(model)
+model[1].weight.scales.offset += rank
+papilio.DiLoCo(model, optimizer)
+result = outputs(model) == expected
+"""
+    with Cluster(2) as ranks:
+        assert ranks.run(source) == [True, True]
+
+
+@pytest.mark.parametrize("kind", ["attach", "DiLoCo"])
+def test_a_job_with_checkpoints_stops_after_its_first_step(kind, tmp_path):
+    source = f"""
+from quantized import *
+model, trained = around(ExtraKeys(4), 4)
+optimizer = Momentum8bit(trained, Unregistered)
+job = papilio.{kind}(model, optimizer, checkpoint={str(tmp_path)!r})
+for step in job.steps(9):
+    assert step == 0
+    train(model, optimizer, step)
+"""
+    with Cluster(1) as ranks:
+        (answer,) = ranks.all("collective", source=source)
+    assert answer["error"] == "ValueError" and "on rank 0, optimizer_0" in answer["text"], answer

@@ -23,6 +23,9 @@ MUTANTS = {
     "each member gets its own batch": (
         "_replication.turns:deal", "len(fresh) * batch_size", "batch_size", "counted twice",
     ),
+    "a shard continues where its samples have counted": (
+        "_replication.shard_rules:place_in", "position.begun.get(shard, 0)", "0", "counted twice",
+    ),
     "miners do not donate": (
         "_replication.donors:plan", "r not in digests.miners", "True", "a miner donates",
     ),
