@@ -184,6 +184,8 @@ class Loop:
         self._schedule.restore()
         try:
             yield from deal(self._order)
+            if self.in_place:
+                self._order.end_epoch()
         finally:
             self._order.close()
             self._job.order = None

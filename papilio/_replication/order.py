@@ -194,6 +194,10 @@ class Order:
         stream.retain(lambda item: item >= cursor)
         stream.has(cursor - 1)
 
+    def end_epoch(self) -> None:
+        if stream := self._stream:
+            stream.drain()
+
     def exhausted(self) -> bool:
         position = self._position
         if position.order is None or position.again:

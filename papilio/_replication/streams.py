@@ -4,6 +4,7 @@ import collections
 import contextlib
 import copy
 import functools
+import sys
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -33,7 +34,8 @@ class Streamed:
         # Persistent workers would carry random states that a restarted rank does not have.
         is_loader = isinstance(loader, data.DataLoader)
         self._loader = variant_of(loader, persistent_workers=False) if is_loader else loader
-        dataset = loader.dataset if is_loader and not loader.num_workers else None
+        # A worker has its own copy of the dataset. In this process, it may keep its position.
+        dataset = (None if loader.num_workers else loader.dataset) if is_loader else loader
         self._dataset = dataset if tree.is_stateful(dataset) else None
         # The object whose state is the position in the stream.
         self._holder = self._loader if tree.is_stateful(loader) else self._dataset
@@ -166,6 +168,12 @@ class Streamed:
 
     def placeholder(self) -> Any:
         return copy.deepcopy(self._first)
+
+    def drain(self) -> None:
+        """Others may have taken the last batches, but this dataset must end its epoch too."""
+        if self._dataset is not None:
+            self.retain(_nothing)
+            self.has(sys.maxsize)
 
     def close(self) -> None:
         self._source = iter(())
