@@ -3,36 +3,21 @@
 import sys
 from collections.abc import Sequence
 
-from papilio._internet.directory import CALL_TIMEOUT, wait_for
-from papilio._internet.visit import visit
+from papilio._internet.visit import deliver
 from papilio._invitations import owner
 from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import FOUNDER, Invitation
+from papilio._invitations.invitation import FOUNDER
 from papilio._launch.invited_flags import add_peer_flag
 from papilio._runtime._status import EXIT_CANNOT_START, Parser
 
 EXIT_NOT_DELIVERED = 1
 
 
-def _deliver(invitation: Invitation, peers: Sequence[str]) -> list[int]:
-    """Returns the ranks that have confirmed the revocations. They pass them on to the others."""
-    with visit(invitation, peers) as directory:
-
-        def confirmed() -> list[int]:
-            ranks = directory.ranks().values()
-            return sorted(one.rank or 0 for one in ranks if one.revoked == directory.revoked)
-
-        wait_for(
-            lambda: directory.has_dialled_all() and len(confirmed()) == len(directory.ranks()),
-            CALL_TIMEOUT,
-        )
-        return confirmed()
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = Parser(
         prog="papilio revoke",
-        description="Revokes an invitation, removes its machine from the job and frees its slots.",
+        description="Revokes an invitation, removes its machine from the job and frees its slots. "
+        "The member forfeits its score, unless you also run `papilio pardon`.",
         epilog=f"The exit status is {EXIT_NOT_DELIVERED} if no member could be told.",
     )
     parser.add_argument("invitation", help="its name, number or file")
@@ -45,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         own = job.issue(FOUNDER)
         # A rank that restarts on this host reads the list here, even if no member hears it now.
         JobFolder(own.owner).remember({}, own.revoked)
-        told = _deliver(own, options.peer)
+        told = deliver(own, options.peer)
     except (OSError, ValueError, RuntimeError) as error:
         print(f"papilio.revoke: {error}", file=sys.stderr)
         return EXIT_CANNOT_START

@@ -90,6 +90,8 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
     tally, scores = chain.tally, chain.tally.scores(weights)
     if not any(one.score for one in scores):
         _say("no member has earned anything, so all scores are 0")
+    if unverified := sum(one.unverified for one in scores):
+        _say(f"{unverified} samples are unverified and not paid; the validators' logs say why")
     title = f"job {jobs[-1]}, verified up to window {len(chain)} (step {tally.step})"
     if options.json:
         content = {
@@ -100,14 +102,17 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
             "last_hash": chain.head,
             "cut_line": cut_line,
             "signed": tally.signed,
+            "decisions": [one._asdict() for one in tally.decisions],
             "weights": weights._asdict(),
             "members": [dataclasses.asdict(one) for one in scores],
         }
         print(json.dumps(content, indent=2))
     else:
         signed = ", ".join(f"{count} by {member}" for member, count in sorted(tally.signed.items()))
-        rows = [title, f"last hash: {chain.head}", f"lines signed: {signed}", ""]
-        text = "\n".join([*map(display.plain, rows), *display.table(scores)])
+        rows = [title, f"last hash: {chain.head}", f"lines signed: {signed}"]
+        rows += [f"{one.kind} of {one.member} by the owner: {one.time}" for one in tally.decisions]
+        rows += [f"{one.id} is convicted: it {one.reason}" for one in scores if one.reason]
+        text = "\n".join([*map(display.plain, rows), "", *display.table(scores)])
         encoding = sys.stdout.encoding or "utf-8"
         print(text.encode(encoding, "backslashreplace").decode(encoding))
     try:

@@ -86,7 +86,8 @@ LAYERS = [
     "_options", "_torch_compat", "_group", "_runtime", "_monitoring", "_invitations", "_state",
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
     "_job", "_elastic.hsdp", "_elastic", "_diloco", "_internet", "_launch", "_api", "__init__",
-    "integrations", "bench", "doctor", "invite", "revoke", "run", "scores", "top", "__main__",
+    "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
+    "__main__",
 ]  # fmt: skip
 # These modules import only each other and the standard modules below, so they see no clock, thread,
 # group or tensor.
@@ -95,7 +96,8 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_store.arrival_rules", "_links.requests", "_replication.donors", "_replication.findings",
     "_replication.judge", "_replication.turns", "_ledger.rules", "_validation.rules",
     "_diloco.meeting_rules", "_diloco.records", "_diloco.round_rules", "_diloco.shares",
-    "_internet.founding",
+    "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
+    "_validation.trail",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "collections", "dataclasses", "enum", "functools", "itertools", "json", "math", "random",

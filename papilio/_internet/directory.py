@@ -1,4 +1,4 @@
-"""Finds the processes of a job, and exchanges addresses, revocations and deaths with them."""
+"""Finds the processes of a job, and exchanges addresses, deaths and the owner's decisions."""
 
 import contextlib
 import dataclasses
@@ -12,7 +12,7 @@ from papilio import _native
 from papilio._group.view import is_miner
 from papilio._internet.dialer import Dialer
 from papilio._internet.greeting import Greeting
-from papilio._invitations import addresses, revocations
+from papilio._invitations import addresses, decisions, revocations
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import Invitation
 from papilio._links import mail
@@ -44,7 +44,9 @@ class Directory:
         self, invitation: Invitation, settings: Any, seed: bytes, extra: Sequence[str] = ()
     ) -> None:
         self.invitation = invitation
-        self.known, stored = JobFolder(invitation.owner).recall()
+        folder = JobFolder(invitation.owner)
+        self.known, stored = folder.recall()
+        self.decisions = folder.decisions()
         self.revoked = revocations.newest(stored, invitation.revoked)
         serials = revocations.verify(invitation.owner, self.revoked)
         self.is_revoked = invitation.serial in serials
@@ -171,7 +173,9 @@ class Directory:
         if peer.heard and peer.heard.rank is not None and peer.link["state"] == "up":
             usable = sorted({reached, peer.heard.announced} - {""}) if reached else []
             self.known = self.known | {peer.heard.rank: usable}
-        greeting = dataclasses.replace(self.own, reached=reached, revoked=self.revoked)
+        greeting = dataclasses.replace(
+            self.own, reached=reached, revoked=self.revoked, decisions=self.decisions
+        )
         if peer.told is None:
             for notice in self._own_notices:
                 self.mail.notify(record, _ENDED, notice)
@@ -197,11 +201,12 @@ class Directory:
             if (peer := self._peers.get(sender)) is None:
                 return
             first, count = peer.link["first_slot"], peer.link["slots"]
-            heard = Greeting.decode(payload, range(first, first + count))
+            heard = Greeting.decode(payload, range(first, first + count), self.invitation.owner)
             serials = revocations.verify(self.invitation.owner, heard.revoked)
             if peer.heard is None:
                 peer.told = None  # ours may have arrived before the peer served the topic
             peer.heard = heard
+            self.decisions = decisions.newest([*self.decisions, *heard.decisions])
             if revocations.newest(self.revoked, heard.revoked) != self.revoked:
                 self.revoked = heard.revoked
                 self.is_revoked |= self.invitation.serial in serials

@@ -5,6 +5,7 @@ import json
 import re
 
 from papilio._invitations import addresses
+from papilio._invitations.decisions import Decision, verify
 
 PLACE = re.compile(r"papilio/[0-9a-f]{16}")
 
@@ -17,12 +18,14 @@ class Greeting:
     announced: str = ""  # its address as the user wrote it, which may contain a name
     reached: str | None = None  # where it has dialled the receiver; "" if that failed
     revoked: str = ""
+    decisions: tuple[Decision, ...] = ()
 
     def encode(self) -> bytes:
-        return json.dumps(dataclasses.asdict(self)).encode()
+        decisions = [one._asdict() for one in self.decisions]
+        return json.dumps(vars(self) | {"decisions": decisions}).encode()
 
     @classmethod
-    def decode(cls, payload: bytes, ranks: range) -> "Greeting":
+    def decode(cls, payload: bytes, ranks: range, owner: bytes) -> "Greeting":
         """``ranks`` are those of the sender's invitation. Raises ValueError."""
         match json.loads(payload):
             case {
@@ -32,6 +35,7 @@ class Greeting:
                 "announced": str(announced),
                 "reached": str() | None as reached,
                 "revoked": str(revoked),
+                "decisions": list(decisions),
             } if rank is None or rank in ranks:
                 if not place or (rank is not None and PLACE.fullmatch(place)):
                     return cls(
@@ -41,5 +45,6 @@ class Greeting:
                         announced and addresses.normalize(announced),
                         reached and addresses.normalize(reached),
                         revoked,
+                        tuple(verify(owner, one) for one in decisions),
                     )
         raise ValueError("the greeting is malformed, or names a rank of another invitation")

@@ -42,7 +42,7 @@ class Monitor:
         self.world: Group | None = None  # the default group, once it has begun
         self._directory = directory
         self._say = say
-        self._saved = directory.known, ""
+        self._saved = directory.known, "", directory.decisions
         self._due: dict[str, float] = {}
 
     def tick(self) -> None:
@@ -91,13 +91,17 @@ class Monitor:
         return False
 
     def _save(self) -> None:
-        known, revoked = current = self._directory.known, self._directory.revoked
+        directory = self._directory
+        known, revoked, decided = current = directory.known, directory.revoked, directory.decisions
         if current == self._saved:
             return
         changed = {rank: some for rank, some in known.items() if self._saved[0].get(rank) != some}
         self._saved = current
         try:
-            JobFolder(self._directory.invitation.owner).remember(changed, revoked)
+            folder = JobFolder(directory.invitation.owner)
+            folder.remember(changed, revoked)
+            if decided:  # the ledger takes them from there
+                folder.add_decisions(decided)
         except (OSError, ValueError) as error:
             self._say(f"cannot save addresses and revocations ({error}); check PAPILIO_HOME")
 

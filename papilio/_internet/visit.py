@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Iterator, Sequence
 
 from papilio import _native, _options
-from papilio._internet.directory import Directory
+from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
 from papilio._invitations import addresses
 from papilio._invitations.invitation import Invitation
 
@@ -30,3 +30,18 @@ def visit(
             directory.report_ended(record)
         directory.start()
         yield directory
+
+
+def deliver(invitation: Invitation, peers: Sequence[str]) -> list[int]:
+    """Returns the ranks that have confirmed the owner's decisions. They tell the others."""
+    with visit(invitation, peers) as directory:
+
+        def confirmed() -> list[int]:
+            own, ranks = (directory.revoked, directory.decisions), directory.ranks().values()
+            return sorted(one.rank or 0 for one in ranks if (one.revoked, one.decisions) == own)
+
+        wait_for(
+            lambda: directory.has_dialled_all() and len(confirmed()) == len(directory.ranks()),
+            CALL_TIMEOUT,
+        )
+        return confirmed()

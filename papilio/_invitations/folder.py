@@ -1,11 +1,13 @@
-"""What a host stores about one job: its key, the members' addresses and the revocations."""
+"""What a host stores about one job: its key, the members' addresses and the owner's decisions."""
 
 import fcntl
 import os
 import pathlib
 import secrets
+from collections.abc import Iterable
 
-from papilio._invitations import files, revocations
+from papilio._invitations import decisions, files, revocations
+from papilio._invitations.decisions import Decision
 from papilio._invitations.invitation import Invitation, job_id
 
 
@@ -15,6 +17,7 @@ class JobFolder:
     def __init__(self, owner: bytes) -> None:
         self.path = files.home() / "jobs" / job_id(owner)
         self._members = self.path / "members.json"
+        self._decisions = self.path / "decisions.json"
 
     def keep(self, invitation: Invitation) -> pathlib.Path:
         path = self.path / f"{invitation.serial}.invite"
@@ -42,6 +45,14 @@ class JobFolder:
                 "revoked": revocations.newest(earlier, revoked),
             }
             files.write(self._members, content)
+
+    def decisions(self) -> tuple[Decision, ...]:
+        return tuple(Decision(**one) for one in files.read(self._decisions) or ())
+
+    def add_decisions(self, more: Iterable[Decision]) -> None:
+        with files.locked(self.path):
+            merged = decisions.newest([*self.decisions(), *more])
+            files.write(self._decisions, [one._asdict() for one in merged])
 
 
 class RankLock:

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterator
 
 from papilio import _native
-from papilio._invitations import addresses, files, invitation, revocations
+from papilio._invitations import addresses, decisions, files, invitation, revocations
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import FOUNDER, LONGEST_NAME, MINER, Invitation
 
@@ -107,17 +107,29 @@ class Owner:
         name = own.name if own.role else ""
         return invitation.issue(seed, serial, own.ranks, terms, own.role == MINER, name)
 
-    def revoke(self, which: str) -> int:
+    def find(self, which: str, first: int = 1) -> int:
         """Takes a name, a serial number or an invitation's file, and returns the serial number."""
-        serials = range(1, len(self.entries))
+        serials = range(first, len(self.entries))
         found = [n for n in serials if which and which in (str(n), self.entries[n].name)]
         if not found and os.path.isfile(which):
             given = invitation.read(which)
             found = [n for n in serials if (n, self.public_key) == (given.serial, given.owner)]
         if not found:
             raise ValueError(f"{which!r} is no invitation to this job; see `papilio invite --list`")
-        self.entries[found[-1]].revoked = True
         return found[-1]
+
+    def revoke(self, which: str) -> int:
+        """Takes and returns the same as ``find()``."""
+        serial = self.find(which)
+        self.entries[serial].revoked = True
+        self.decide(decisions.REVOCATION, serial)
+        return serial
+
+    def decide(self, kind: str, serial: int) -> None:
+        """Signs a decision, and stores it where the ranks of this host find it."""
+        folder, member = JobFolder(self.public_key), f"invitation {serial}"
+        when = decisions.time_after(one.time for one in folder.decisions())
+        folder.add_decisions([decisions.sign(bytes.fromhex(self.seed), when, kind, member)])
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ that has been evicted meanwhile gets only its own row, and must not add a line f
 """
 
 import contextlib
+import io
 import zlib
 from typing import NamedTuple
 
@@ -92,7 +93,7 @@ class Agreement:
 
     def _take(self, batch: bytes) -> None:
         try:
-            for text in batch.splitlines():
+            for text in io.BytesIO(batch):
                 line = lines.parse(text)
                 if line["owner"] != self._owner and not self._any_owner:
                     raise ValueError("it belongs to another job")

@@ -1,14 +1,17 @@
 """A ledger in memory, and how to read one from a file."""
 
 import io
+import itertools
 import json
 import os
 import zlib
+from typing import TextIO
 
 from papilio._ledger import lines
 from papilio._ledger.tally import Tally
 
 _START = '{"format":'  # of every line as Papilio writes it
+_PIECE = 1 << 16  # characters that are read at once
 
 
 class Chain:
@@ -43,8 +46,19 @@ class Chain:
 
 def _is_cut_off(text: str) -> bool:
     # After a power failure, some file systems fill the unwritten part with zeros.
-    unfinished = not text.endswith("\n") and len(text) < lines.LONGEST_LINE
-    return unfinished and _START.startswith(text.rstrip("\0")[: len(_START)])
+    return not text.endswith("\n") and _START.startswith(text.rstrip("\0")[: len(_START)])
+
+
+def _read_line(file: TextIO) -> str:
+    """Raises ValueError as soon as the line is too long."""
+    pieces, length, is_ascii = [], 0, True
+    while piece := file.readline(_PIECE):
+        pieces.append(piece)
+        length, is_ascii = length + len(piece), is_ascii and piece.isascii()
+        lines.check_size(length, is_ascii)
+        if piece.endswith("\n"):
+            break
+    return "".join(pieces)
 
 
 def read(path: str | os.PathLike) -> tuple[Chain, int | None]:
@@ -55,10 +69,12 @@ def read(path: str | os.PathLike) -> tuple[Chain, int | None]:
     chain = Chain()
     with open(path, "rb") as raw:
         file = io.TextIOWrapper(raw, json.detect_encoding(raw.peek(4)[:4]), errors="replace")
-        for number, text in enumerate(iter(lambda: file.readline(lines.LONGEST_LINE), ""), 1):
+        for number in itertools.count(1):
             try:
-                if text.strip():
-                    chain.append(lines.parse(text.strip()))
+                if not (text := _read_line(file)):
+                    break
+                if not text.isspace():
+                    chain.append(lines.parse(text))
             except ValueError as error:
                 if isinstance(error, lines.NotJson) and _is_cut_off(text):
                     return chain, number

@@ -10,7 +10,10 @@ from papilio._ledger.tally import Score
 from papilio._monitoring import _metrics
 from papilio._palette import COLOURS
 
-_HEAD = ("member", "ranks", "score", "samples", "Mbit/s", "rtt ms", "audits", "failed", "convicted")
+_HEAD = (
+    "member", "ranks", "score", "samples", "Mbit/s", "rtt ms", "audits", "failed", "convicted",
+    "unverified",
+)  # fmt: skip
 _MBIT = 8e-6  # per byte
 
 
@@ -20,6 +23,14 @@ def plain(text: str) -> str:
 
 def _number(value: float | None, scale: float, style: str) -> str:
     return "-" if value is None else format(value * scale, style)
+
+
+def _standing(one: Score) -> str:
+    if one.convicted_at is not None:
+        return f"step {one.convicted_at}"
+    if (one.revoked or "") > (one.pardoned or ""):
+        return "revoked"
+    return "pardoned" if one.pardoned else "no"
 
 
 def table(scores: Sequence[Score]) -> list[str]:
@@ -35,7 +46,8 @@ def table(scores: Sequence[Score]) -> list[str]:
             _number(one.rtt, 1e3, ".1f"),
             str(one.audits),
             str(one.failed_audits),
-            "no" if one.convicted_at is None else f"step {one.convicted_at}",
+            _standing(one),
+            str(one.unverified),
         )
         for one in scores
     ]
@@ -52,6 +64,7 @@ def metrics(scores: Sequence[Score], group: str) -> str:
     families: list[tuple[str, str, Sequence[float | None]]] = [
         ("score", "share of the reward", [s.score for s in scores]),
         ("samples", "samples that counted", [s.samples for s in scores]),
+        ("unverified_samples", "samples that are not paid", [s.unverified for s in scores]),
         ("bytes_per_second", "upload rate", [s.bandwidth for s in scores]),
         ("rtt_seconds", "round-trip time", [s.rtt for s in scores]),
         ("audits", "audits of its work", [s.audits for s in scores]),

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import BinaryIO
 
 from papilio._ledger.chain import Chain
+from papilio._ledger.lines import LONGEST_LINE
 
 
 class LedgerFile:
@@ -57,9 +58,9 @@ class LedgerFile:
         """Returns False if the file has other lines than the chain."""
         file.seek(self._bytes)
         while self._lines < len(chain):
-            text, found = chain.text(self._lines), file.readline()
+            text, found = chain.text(self._lines), file.readline(LONGEST_LINE)
             if found != text:
-                if b"\n" in found or b"\r" in found:
+                if b"\n" in found or b"\r" in found or len(found) == LONGEST_LINE:
                     return False
                 file.truncate(self._bytes)  # drops a line that was cut off
                 file.seek(self._bytes)

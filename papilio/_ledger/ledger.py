@@ -1,17 +1,20 @@
 """A running job's ledger: this rank's observations go in, and all members get the same scores."""
 
 import contextlib
+import functools
 import os
 import pathlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from papilio._group import roles
 from papilio._group.group import Group
+from papilio._invitations import decisions
+from papilio._invitations.decisions import Decision
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import job_id
-from papilio._ledger import lines, live
+from papilio._ledger import inbox, lines, live
 from papilio._ledger.agreement import Agreement
 from papilio._ledger.bandwidth import Meter
 from papilio._ledger.chain import Chain, read
@@ -20,6 +23,7 @@ from papilio._ledger.tally import Score
 from papilio._links.link_discovery import LinkDiscovery
 
 _LAST_SAVE = 2.0  # seconds that close() waits for another rank that writes the same file
+_MOST_DECISIONS = 16  # in one report, whose size is limited; the others follow in the next one
 
 
 class Audit(NamedTuple):
@@ -50,13 +54,17 @@ def _load(path: pathlib.Path, owner: bytes | None) -> Chain:
 class Ledger:
     """Continues the file at ``path``, if any. Raises ValueError if that file cannot be used.
 
-    Any thread may call ``scores()``. The thread that runs the job's collectives calls the rest.
+    Any thread may call ``scores()`` and ``pardons()``. The thread that runs the job's collectives
+    calls the rest.
     """
 
     def __init__(self, group: Group, path: str | os.PathLike | None) -> None:
         self._group = group
         owner, self._proof = roles.credential(group)
         invited = bool((links := group.find(LinkDiscovery)) and links.invited)
+        self._inbox: Callable[[], list[Decision]] = list
+        if invited:
+            self._inbox = functools.partial(inbox.of_owner, owner)
         chain, self._file = Chain(), None
         if path is not None:
             path = pathlib.Path(path).expanduser().resolve()
@@ -67,6 +75,9 @@ class Ledger:
                     f"papilio: rank {group.rank} cannot use its ledger: {error}"
                 ) from None
             self._file = LedgerFile(path, group.say)
+            if not invited:
+                seed = roles._seed_from_secret(group, "owner")
+                self._inbox = functools.partial(inbox.beside_ledger, path, seed)
             # By this folder, `papilio scores` knows the job. Without it, the user passes the id.
             with contextlib.suppress(OSError):
                 JobFolder(owner).path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -84,6 +95,11 @@ class Ledger:
         """The reasons by the members' ids, including those of earlier runs."""
         return self._agreement.chain.tally.convicted()
 
+    def pardons(self, awaited: bool = False) -> dict[str, str]:
+        """The times by the members' ids. With ``awaited``, also those that are in no line yet."""
+        more = self._inbox() if awaited else []
+        return decisions.pardons([*self._agreement.chain.tally.decisions, *more])
+
     def on_view(self) -> None:
         """Notes who holds each rank, so that a member that leaves keeps its last samples."""
         absent = self._group.view().absent
@@ -97,8 +113,12 @@ class Ledger:
         samples: Mapping[int, int],
         audits: Sequence[Audit],
         convicted: Mapping[int, str],
+        unverified: Mapping[int, int] | None = None,
     ) -> None:
-        """A collective that adds a line. It sometimes pauses to measure links."""
+        """A collective that adds a line. It sometimes pauses to measure links.
+
+        ``unverified`` may include samples of earlier windows.
+        """
         group, agreement = self._group, self._agreement
         if not (found := agreement.catch_up()):
             return
@@ -113,7 +133,7 @@ class Ledger:
         report = None
         if group.rank in validators:
             own = roles.identity(group, group.rank)
-            seen = self._observations(present, samples, audits, convicted, rates)
+            seen = self._observations(present, samples, unverified or {}, audits, convicted, rates)
             report = {
                 "id": own.id,
                 "rank": group.rank,
@@ -121,6 +141,7 @@ class Ledger:
                 "proof": self._proof.hex(),
                 "step": _whole(step),
                 "members": [member for member in seen if member["id"] != own.id],
+                "decisions": [one._asdict() for one in self._new_decisions()[:_MOST_DECISIONS]],
             }
         agreement.add_line(head, report)
         self._save()
@@ -137,22 +158,29 @@ class Ledger:
         while not self._save() and time.monotonic() < deadline:
             time.sleep(0.01)
 
+    def _new_decisions(self) -> list[Decision]:
+        """The signature does not count, because it changes with the job's secret."""
+        known = {one._replace(signature="") for one in self._agreement.chain.tally.decisions}
+        return [one for one in self._inbox() if one._replace(signature="") not in known]
+
     def _observations(
         self,
         present: list[int],
         samples: Mapping[int, int],
+        unverified: Mapping[int, int],
         audits: Sequence[Audit],
         convicted: Mapping[int, str],
         rates: Mapping[int, float],
     ) -> list[dict]:
         rtt = {p.rank: p.rtt for p in self._group.peers() if p.rank in present}
-        ranks = {*present, *samples, *convicted, *(audit.rank for audit in audits)}
+        ranks = {*present, *samples, *unverified, *convicted, *(audit.rank for audit in audits)}
         return [
             {
                 "id": identity.id,
                 "rank": rank,
                 "name": "" if identity.name == identity.id else identity.name[: lines.LONGEST_TEXT],
                 "samples": _whole(samples.get(rank, 0)),
+                "unverified": _whole(unverified.get(rank, 0)),
                 "rtt_us": _whole(1e6 * rtt.get(rank, 0)) or None,
                 "bytes_per_second": _whole(rates[rank]) if rank in rates else None,
                 "audits": [

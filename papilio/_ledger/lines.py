@@ -5,6 +5,7 @@ signatures cover the canonical JSON, which has only ASCII and no fractions. They
 other encodings, spaces and orders of keys. Invalid input raises ValueError.
 """
 
+import contextlib
 import functools
 import hashlib
 import json
@@ -13,13 +14,18 @@ from collections.abc import Sequence
 from typing import Any
 
 from papilio import _native
+from papilio._invitations import decisions
 
-FORMAT = 1
+FORMAT = 2  # adds `unverified` and `decisions` to format 1
 NO_LINE = "0" * 64  # what the first line names as its predecessor
 LONGEST_LINE = 32 << 20  # bytes
+LONGEST_UNICODE = 1 << 20  # characters, if an editor has replaced the escapes in names
 LONGEST_TEXT = 300  # characters in a name or a reason
 LARGEST_NUMBER = 2**53 - 1  # other JSON programs would round larger ones
 _PURPOSE = b"papilio ledger 1\0"
+# Parsed values take up to 30 times the memory of their text. These limits allow for 256 validators
+# that all report on each other.
+_MOST_CONTAINERS, _MOST_COMMAS, _MOST_FIELDS = 160_000, 680_000, 16
 
 Line = dict[str, Any]
 Report = dict[str, Any]
@@ -44,12 +50,16 @@ _REPORT = {
     "step": int,
     "members": [_MEMBER],
 }
+_DECISION = {"time": str, "kind": str, "member": str, "signature": _BYTES}
+_REPORTS = {
+    1: _REPORT,
+    2: _REPORT | {"members": [_MEMBER | {"unverified": int}], "decisions": [_DECISION]},
+}
 _LINE = {
     "format": int,
     "owner": _KEY,
     "window": int,
     "previous": _KEY,
-    "reports": [_REPORT],
     "signatures": [_BYTES],
 }
 
@@ -82,7 +92,7 @@ def is_signed(report: Report, message: bytes, signature: bytes) -> bool:
 
 def parse_report(data: bytes, owner: str) -> Report:
     report = _decode(data)
-    _check_shape(report, _REPORT, "report")
+    _check_shape(report, _REPORTS[FORMAT], "report")
     _check_report(report, owner)
     return report
 
@@ -90,10 +100,10 @@ def parse_report(data: bytes, owner: str) -> Report:
 def parse(data: str | bytes) -> Line:
     """Verifies everything except the line's place in the chain, and whose job it belongs to."""
     line = _decode(data)
-    match line:
-        case {"format": int(version)} if version != FORMAT:
-            raise ValueError(f"it has format {version}, but this Papilio reads format {FORMAT}")
-    _check_shape(line, _LINE, "line")
+    version = line["format"] if isinstance(line.get("format"), int) else FORMAT
+    if version not in _REPORTS:
+        raise ValueError(f"it has format {version}, but this Papilio reads formats 1 to {FORMAT}")
+    _check_shape(line, _LINE | {"reports": [_REPORTS[version]]}, "line")
     reports, message = line["reports"], statement(line)
     if not 0 < len(reports) == len(line["signatures"]):
         raise ValueError("a report or a signature was removed or added")
@@ -111,16 +121,28 @@ def _require_distinct(values: Sequence[object], what: str) -> None:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(pairs) > _MOST_FIELDS:
+        raise ValueError("it has an object with more fields than any in a ledger")
     # Another program might read the first value, while the signature covers the second.
     _require_distinct([key for key, _ in pairs], "a field")
     return dict(pairs)
 
 
-def _decode(data: str | bytes) -> Any:
-    try:
-        return json.loads(data, object_pairs_hook=_object)
-    except (json.JSONDecodeError, RecursionError):
-        raise NotJson("it is not one complete JSON object") from None
+def check_size(length: int, is_ascii: bool) -> None:
+    """One wide character makes Python store each character of a text in four bytes."""
+    if length > (limit := LONGEST_LINE if is_ascii else LONGEST_UNICODE):
+        raise ValueError(f"it is longer than the limit of {limit >> 20} MiB")
+
+
+def _decode(data: str | bytes) -> dict[str, Any]:
+    check_size(len(data), data.isascii())
+    text = data if isinstance(data, str) else data.decode()
+    if re.match(r"\s*\{", text):
+        if text.count("{") + text.count("[") > _MOST_CONTAINERS or text.count(",") > _MOST_COMMAS:
+            raise ValueError("it has more values than any line of a ledger")
+        with contextlib.suppress(json.JSONDecodeError, RecursionError):
+            return json.loads(text, object_pairs_hook=_object)
+    raise NotJson("it is not one complete JSON object")
 
 
 def _check_shape(value: Any, shape: Any, name: str) -> None:
@@ -163,3 +185,5 @@ def _check_author(owner: str, key: str, proof: str, rank: int, member: str) -> N
 def _check_report(report: Report, owner: str) -> None:
     _check_author(owner, report["key"], report["proof"], report["rank"], report["id"])
     _require_distinct([member["rank"] for member in report["members"]], "a rank in a report")
+    for one in report.get("decisions", ()):
+        decisions.verify(bytes.fromhex(owner), one)

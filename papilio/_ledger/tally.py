@@ -6,9 +6,14 @@ import statistics
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from papilio._invitations import decisions
+from papilio._invitations.decisions import Decision
+from papilio._ledger import bans
 from papilio._ledger.lines import Line, Report
 
 _LOCAL_RTT = 1e-3  # seconds; differences below this come from the scheduler, not from the network
+# Scores sum to 1, so the few steps before all audits began to fail would earn the whole reward.
+_LEAST_VERIFIED = 0.1  # of a member's samples
 
 
 class Weights(NamedTuple):
@@ -34,8 +39,11 @@ class Score:
         rtt: its round-trip time in seconds, or None.
         audits: how often its work was recomputed.
         failed_audits: how many of these audits it failed.
-        convicted_at: the step of its conviction, or None.
+        convicted_at: the step of its conviction, or None if it has none or was pardoned since.
         reason: why it was convicted.
+        unverified: how many of its samples are not paid, because audits could not confirm them.
+        pardoned: the time of the owner's latest pardon, or None.
+        revoked: the time at which the owner revoked its invitation, or None.
     """
 
     id: str
@@ -49,6 +57,9 @@ class Score:
     failed_audits: int
     convicted_at: int | None
     reason: str
+    unverified: int = 0
+    pardoned: str | None = None
+    revoked: str | None = None
 
 
 @dataclasses.dataclass
@@ -63,10 +74,15 @@ class Account:
     failed_audits: int = 0
     convicted_at: int | None = None
     reason: str = ""
+    unverified: int = 0
+    pardoned: str | None = None
+    revoked: str | None = None
 
     @property
     def earned(self) -> int:
-        return self.samples if self.convicted_at is None else 0
+        forfeits = self.convicted_at is not None or (self.revoked or "") > (self.pardoned or "")
+        verified = self.samples - self.unverified
+        return 0 if forfeits or verified < _LEAST_VERIFIED * self.samples else verified
 
     @property
     def bandwidth(self) -> float | None:
@@ -88,6 +104,7 @@ class Tally:
         self.accounts: dict[str, Account] = {}
         self.signed: collections.Counter[str] = collections.Counter()  # lines, by the author's id
         self.step = 0
+        self.decisions: tuple[Decision, ...] = ()  # the owner's
 
     def convicted(self) -> dict[str, str]:
         return {k: one.reason for k, one in self.accounts.items() if one.convicted_at is not None}
@@ -95,8 +112,11 @@ class Tally:
     def add(self, line: Line) -> None:
         self.signed.update({report["id"] for report in line["reports"]})
         self.step = statistics.median_low(report["step"] for report in line["reports"])
-        convicted = self.convicted()
-        reports = [report for report in line["reports"] if report["id"] not in convicted]
+        new = {Decision(**one) for report in line["reports"] for one in report.get("decisions", ())}
+        self.decisions = tuple(sorted({*self.decisions, *new}))
+        revoked = {one.member for one in self.decisions if one.kind == decisions.REVOCATION}
+        ignored = revoked | self.convicted().keys()
+        reports = [report for report in line["reports"] if report["id"] not in ignored]
         observations = collections.defaultdict(list)
         for report in reports:
             for seen in report["members"]:
@@ -107,14 +127,31 @@ class Tally:
             account.ranks.add(rank)
             self._add_work(account, some, sum(report["id"] != member for report in reports))
             self._add_link(account, some)
+        self._honour_decisions()
+
+    def _honour_decisions(self) -> None:
+        for decision in self.decisions:
+            if (account := self.accounts.get(decision.member)) is None:
+                continue
+            if decision.kind == decisions.REVOCATION:
+                account.revoked = decision.time
+            else:
+                account.pardoned = decision.time
+                if not bans.stands(account.reason, decision.time):
+                    account.convicted_at, account.reason = None, ""
 
     def _add_work(
         self, account: Account, observations: list[tuple[Report, dict]], voters: int
     ) -> None:
         account.name = statistics.mode(seen["name"] for _, seen in observations)
         # A validator that omits the member has seen none of its samples.
-        counts = [seen["samples"] for _, seen in observations] + [0] * (voters - len(observations))
-        account.samples += statistics.median_low(counts)
+        omitted = [0] * (voters - len(observations))
+        samples, unverified = (
+            statistics.median_low([seen.get(field, 0) for _, seen in observations] + omitted)
+            for field in ("samples", "unverified")
+        )
+        account.samples += samples
+        account.unverified = min(account.unverified + unverified, account.samples)
         audits = [audit for _, seen in observations for audit in seen["audits"]]
         account.audits += len(audits)
         account.failed_audits += sum(not audit["passed"] for audit in audits)
@@ -159,6 +196,9 @@ class Tally:
                 failed_audits=one.failed_audits,
                 convicted_at=one.convicted_at,
                 reason=one.reason,
+                unverified=one.unverified,
+                pardoned=one.pardoned,
+                revoked=one.revoked,
             )
             for member, one in self.accounts.items()
         ]

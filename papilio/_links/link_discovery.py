@@ -27,6 +27,7 @@ _REPORT = 10.0  # between log lines
 _MINERS = 9.0  # for which a missing link to a miner delays a request
 _STORE = 2.0  # between looks at the store, and the longest wait for one
 _FAREWELL = 0.5  # that the exit waits for its last messages
+_LONGEST_REASON = 500  # characters
 
 _fetched: dict[tuple[str, str], View] = {}  # views, by this process's record and their place
 
@@ -64,8 +65,9 @@ class LinkDiscovery:
         self.contacts = contacts = Contacts(group)
         self.backups = Backups(contacts)
         self.first_results: bytes | None = None  # as they are sent to a starting rank
-        self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
-        self.refused = False  # a validator has said that this process is barred
+        # None for a process that may join, and "" for one that has to wait for its pardon.
+        self.why_barred: Callable[[int, str], str | None] = lambda rank, record: None
+        self.refused = ""  # why a validator has said that this process is barred
         self._notes = Notes(group)
         self._progress = (0, False)
         self._finished: dict[int, list[int]] = {}
@@ -93,11 +95,11 @@ class LinkDiscovery:
 
     def _on_beat(self, sender: str, head: dict, data: bytes) -> None:
         rank, known = head["rank"], number(head["known"])
-        if self.is_barred(rank, sender):
-            return self.contacts.notify(sender, "status", self._status() | {"barred": True})
+        if why := self.why_barred(rank, sender):
+            return self.contacts.notify(sender, "status", self._status() | {"barred": why})
         self._outsiders[rank] = sender
         self._beats[rank] += bool(head["attached"])
-        if head["asks"]:
+        if head["asks"] and why is None:
             self._requests.add(time.monotonic(), rank, sender, known)
         self.contacts.notify(sender, "status", self._status(known < self.contacts.view.number))
 
@@ -155,7 +157,8 @@ class LinkDiscovery:
         contacts = self.contacts
         if contacts.view.records[head["rank"]] != sender or not contacts.trusts(sender):
             raise PermissionError("only a validator that was admitted may report on the job")
-        self.refused |= bool(head.get("barred"))
+        if why := head.get("barred"):
+            self.refused = "".join(filter(str.isprintable, str(why)[:_LONGEST_REASON]))
         if head["view"] is not None:
             contacts.learn(View.parse(head["view"], contacts.place))
         if head["finished"] is not None:

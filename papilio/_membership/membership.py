@@ -1,9 +1,10 @@
 """Carries out the decisions of csrc/fault/membership for one group."""
 
 import contextlib
+import shlex
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from papilio import _native
@@ -50,7 +51,8 @@ class Membership:
         # The members as of the latest gather().
         self.members = [r for r in range(group.size) if r == self.rank or r not in absent]
         self.banned: set[int] = set()  # by any validator
-        self._barred: frozenset[str] = frozenset()
+        self._barred: dict[str, str] = {}  # the reasons, by the members' ids
+        self.awaits_pardon: Callable[[str], bool] = lambda member: False  # any thread calls it
         self.returned: list[int] = []  # the members that have missed steps
         self.was_member: bool = not group.is_alone
         self.watch = Watch(
@@ -104,19 +106,25 @@ class Membership:
     def be_patient(self) -> None:
         self.limit_waits(self.patient_limit)
 
-    def bar(self, ids: Iterable[str]) -> None:
-        """Evicts the members with these identities, and keeps them out of later views.
+    def bar(self, reasons: Mapping[str, str]) -> None:
+        """Evicts the members whose ids are the keys, and keeps them out of later views.
 
         It replaces the earlier set. It is not a collective, but all members must pass the same.
         """
-        self._barred = frozenset(ids)
+        self._barred = dict(reasons)
         self.watch.is_barred = self._is_barred
         if self.links:
-            self.links.is_barred = self._is_barred
+            self.links.why_barred = self._why_barred
         self._expel_barred()
 
     def _is_barred(self, rank: int, record: str | None = None) -> bool:
         return bool(self._barred) and roles.identity(self.group, rank, record).id in self._barred
+
+    def _why_barred(self, rank: int, record: str) -> str | None:
+        if not (barred := self._barred):
+            return None
+        member = roles.identity(self.group, rank, record).id
+        return "" if member in barred and self.awaits_pardon(member) else barred.get(member)
 
     def _expel_barred(self) -> None:
         self.expel(rank for rank in self.members if rank != self.rank and self._is_barred(rank))
@@ -268,13 +276,19 @@ class Membership:
             time.sleep(POLL * max(1, reachable[1] / 4))  # a look takes time for each member
 
     def _exit_if_barred(self) -> None:
-        if self._is_barred(self.rank) or (self.links and self.links.refused):
-            print(
-                f"papilio: rank {self.rank} cannot join the job: the validators have banned it, "
-                "because its work failed their audits; contact the job's owner",
-                file=sys.stderr,
-            )
-            raise SystemExit(EXIT_REFUSED)
+        why = self._barred and self._barred.get(roles.identity(self.group, self.rank).id)
+        if not (why := why or (self.links and self.links.refused)):
+            return
+        if own := self.group.credentials:
+            command = f"papilio pardon {shlex.quote(own.name or str(own.serial))}"
+        else:
+            command = f"papilio pardon --rank {self.rank} --ledger FILE"
+        print(
+            f"papilio: rank {self.rank} cannot join the job: the validators have banned it, "
+            f"because it {why}. The job's owner can lift the ban with `{command}`",
+            file=sys.stderr,
+        )
+        raise SystemExit(EXIT_REFUSED)
 
     def current_epoch(self) -> int:
         """The epoch in which the members would admit this rank."""

@@ -6,19 +6,29 @@ from collections.abc import Mapping
 from typing import Any
 
 from papilio._group import roles
+from papilio._ledger import bans
 from papilio._ledger.ledger import Audit, Ledger
 from papilio._membership.membership import Membership
 from papilio._state.records import Record
 from papilio._state.replica import Replica
 
 WINDOW = 50  # steps
+_LONGEST_REASON = 250  # characters, so that the ledger has room for the time of a pardon
 
 
 @dataclasses.dataclass
 class _Window(Record):
     steps: int = 0
     samples: dict[int, int] = dataclasses.field(default_factory=dict)
+    unverified: dict[int, int] = dataclasses.field(default_factory=dict)
     convicted: dict[int, str] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class _Pardons(Record):
+    """They travel with the state, because the ledger of a rank that joins may be old."""
+
+    times: dict[str, str] = dataclasses.field(default_factory=dict)  # by the members' ids
 
 
 class Accounts:
@@ -30,23 +40,37 @@ class Accounts:
         self._group = membership.group
         self._position = replica.position
         self._window = replica.runtime["window"] = _Window()
-        if not membership.was_member:  # a convicted rank then exits instead of waiting in vain
+        self._pardons = replica.runtime["pardons"] = _Pardons()
+        membership.awaits_pardon = self._awaits_pardon
+        # A convicted rank then exits instead of waiting in vain. Over links, the validators tell
+        # it, and they also know whether it has been pardoned since.
+        if not membership.was_member and not membership.links:
             membership.bar(self.ledger.convicted())
 
     def begin(self) -> None:
         """A collective. A validator's ledger may be newer than the checkpoint."""
-        known = self._group.gather_bytes(json.dumps(self.ledger.convicted()).encode())
-        for text in known.validators.values():
-            self.convicted |= json.loads(text)
-        self.on_view()
+        own = json.dumps([self.ledger.convicted(), self.ledger.pardons(awaited=True)])
+        known = self._group.gather_bytes(own.encode()).validators.values()
+        convictions, pardons = zip(*map(json.loads, known), strict=True)
+        self._pardons.times = bans.latest(*pardons)
+        self.ledger.on_view()
+        self._enforce(*convictions)
 
     def on_view(self) -> None:
         self.ledger.on_view()
         self._enforce()
 
-    def _enforce(self) -> None:
-        self.convicted = self._position.convicted = self._position.convicted | self.convicted
-        self._membership.bar(self.convicted.keys())
+    def _enforce(self, *more: Mapping[str, str]) -> None:
+        position = self._position
+        position.convicted = bans.standing(
+            self._pardons.times, position.convicted, self.convicted, *more
+        )
+        self.convicted = position.convicted
+        self._membership.bar(self.convicted)
+
+    def _awaits_pardon(self, member: str) -> bool:
+        pardon = self.ledger.pardons(awaited=True).get(member)
+        return not bans.stands(self.convicted.get(member, ""), pardon)
 
     def count(self, samples: Mapping[int, int], steps: int = 1) -> None:
         window = self._window
@@ -54,8 +78,15 @@ class Accounts:
         for rank, number in samples.items():
             window.samples[rank] = window.samples.get(rank, 0) + number
 
+    def withhold(self, samples: Mapping[int, int]) -> None:
+        """Marks samples of this window or of earlier ones as unverified."""
+        unverified = self._window.unverified
+        for rank, number in samples.items():
+            unverified[rank] = unverified.get(rank, 0) + number
+
     def convict(self, rank: int, reason: str) -> None:
-        self._window.convicted[rank] = reason
+        pardon = self._pardons.times.get(roles.identity(self._group, rank).id)
+        self._window.convicted[rank] = bans.reason(reason[:_LONGEST_REASON], pardon)
         self._membership.say(f"rank {rank} is convicted: it {reason}")
 
     def close_window(self, last: bool = False) -> bool:
@@ -67,9 +98,14 @@ class Accounts:
         audits, self.audits = self.audits, []
         self._window.load_state_dict(_Window().state_dict())
         ids = {roles.identity(self._group, r).id: why for r, why in window.convicted.items()}
-        self.ledger.close_window(self._position.step, window.samples, audits, window.convicted)
-        self.convicted = self.convicted | self.ledger.convicted() | ids
-        self._enforce()
+        self.ledger.close_window(
+            self._position.step, window.samples, audits, window.convicted, window.unverified
+        )
+        banned = self.convicted
+        self._pardons.times = bans.latest(self._pardons.times, self.ledger.pardons())
+        self._enforce(self.ledger.convicted(), ids)
+        for member in banned.keys() - self.convicted.keys():
+            self._membership.say(f"the job's owner has pardoned {member}, which may join again")
         if window.convicted:
             self._position.saved_step = -1  # makes a checkpoint due
             self._membership.assemble()  # so that the convicted ranks are dealt no more data

@@ -37,7 +37,7 @@ def take_chunks(clipping: Any, dtype: torch.dtype) -> list[tuple[int, int, torch
 class Bucket:
     parameters: list[torch.Tensor]
     clipping: Any
-    sketch: torch.Tensor | None  # of a validator's own gradient
+    sketch: torch.Tensor  # of this rank's own gradient
 
     def flatten(self, gradients: Mapping[torch.Tensor, torch.Tensor]) -> torch.Tensor:
         """DDP stores each gradient in its parameter's memory format."""
@@ -62,8 +62,7 @@ class Hook:
             peak = terms.peak or distance.norm([flat])
             ceiling = CEILING * peak if peak < math.inf else 0
             clipping = _native.load().Clipping(terms.scales, terms.miners, ceiling, terms.retained)
-            sketch = None if self._group.rank in terms.miners else distance.sketch(flat)
-            self.buckets.append(Bucket(bucket.parameters(), clipping, sketch))
+            self.buckets.append(Bucket(bucket.parameters(), clipping, distance.sketch(flat)))
         work = self._group.start_average(flat, "raw", clipping)
         return work.get_future().then(lambda done: done.value()[0])
 

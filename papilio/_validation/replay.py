@@ -2,16 +2,14 @@
 
 import contextlib
 import inspect
-import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, NoReturn
 
 import torch
 
 from papilio._replication.turns import Task
 from papilio._state import rng
-
-_MASK_ELEMENTS = 1 << 21  # GPU models may agree on a mask that is too small to occupy all threads
+from papilio._state.checksum import pending_checksum, read
 
 
 def require_signature(function: Callable, loop: str) -> None:
@@ -23,17 +21,6 @@ def require_signature(function: Callable, loop: str) -> None:
             f"papilio: in job.{loop}(), `audit` must be a function of ({', '.join(names)}) that "
             "returns the loss"
         ) from None
-
-
-def dropout_fingerprint(device: torch.device) -> int:
-    """Is equal on devices that draw the same dropout masks from the same seed."""
-    generators = rng.global_state()
-    try:
-        rng.seed_global(0)
-        ones = torch.ones(_MASK_ELEMENTS, dtype=torch.float32, device=device)
-        return zlib.crc32(torch.nn.functional.dropout(ones).bool().cpu().numpy().tobytes())
-    finally:
-        rng.restore_global(generators)
 
 
 def _refuse_wrapper(*_: Any) -> NoReturn:
@@ -50,15 +37,24 @@ class Replay:
         self._owners = [module for module in ddp.module.modules() if module._buffers]
         self._before: list[dict] = []
 
-    def begin_step(self) -> None:
+    def keep_buffers(self) -> None:
         """A forward pass may change buffers on which it depends, as spectral norm does."""
         self._before = _copies(module._buffers for module in self._owners)
 
+    def buffer_checksums(self) -> list[float]:
+        return read([pending_checksum([one.contiguous()]) for one in _tensors(self._before)])
+
     @contextlib.contextmanager
-    def _as_before_step(self) -> Iterator[None]:
+    def _as_before_step(self, altered: Collection[int]) -> Iterator[None]:
         generators = rng.global_state()
         current = [dict(module._buffers) for module in self._owners]
-        self._set_buffers(_copies(self._before))
+        before = _copies(self._before)
+        for buffer in (one for index, one in enumerate(_tensors(before)) if index in altered):
+            if buffer.is_floating_point():
+                buffer.mul_(2).add_(1)
+            else:  # it may be an index
+                buffer.fill_(not buffer.any())
+        self._set_buffers(before)
         try:
             with torch.enable_grad(), self._ddp.register_forward_pre_hook(_refuse_wrapper):
                 yield
@@ -71,11 +67,16 @@ class Replay:
             for name, buffer in named.items():
                 module._buffers[name] = buffer
 
-    def gradients(self, tasks: Iterable[Task], scale: float) -> dict[torch.Tensor, torch.Tensor]:
-        """Call it before the optimizer changes the parameters. Unused parameters are missing."""
+    def gradients(
+        self, tasks: Iterable[Task], scale: float, altered: Collection[int] = ()
+    ) -> dict[torch.Tensor, torch.Tensor]:
+        """Call it before the optimizer changes the parameters. Unused parameters are missing.
+
+        The buffers at the ``altered`` places of ``buffer_checksums()`` get other values.
+        """
         parameters = [p for p in self._ddp.module.parameters() if p.requires_grad]
         sums: dict[torch.Tensor, torch.Tensor] = {}
-        with self._as_before_step():
+        with self._as_before_step(altered):
             for loss in self._losses(tasks):
                 found = torch.autograd.grad(loss * scale, parameters, allow_unused=True)
                 for parameter, one in zip(parameters, found, strict=True):
@@ -96,6 +97,12 @@ class Replay:
                         f"{loss!r:.80}"
                     )
                 yield loss
+
+
+def _tensors(buffers: Iterable[dict]) -> list[torch.Tensor]:
+    """A missing or sparse buffer keeps its place, so that all members have equally many."""
+    found = [one for named in buffers for one in named.values()]
+    return [torch.zeros(1) if one is None or one.layout != torch.strided else one for one in found]
 
 
 def _copies(buffers: Iterable[dict]) -> list[dict]:

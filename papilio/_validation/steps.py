@@ -12,7 +12,6 @@ from papilio._group.group import Group
 from papilio._group.table import Table
 from papilio._membership.membership import Membership
 from papilio._replication.check import Check, why_replicas_may_differ
-from papilio._replication.donors import prevailing
 from papilio._replication.turns import Task, workers
 from papilio._runtime._status import EXIT_REFUSED
 from papilio._state import companions, rng
@@ -20,7 +19,7 @@ from papilio._state.records import Record
 from papilio._state.replica import Replica
 from papilio._validation import auditor
 from papilio._validation.accounts import Accounts
-from papilio._validation.replay import dropout_fingerprint, require_signature
+from papilio._validation.replay import require_signature
 
 
 class Terms(NamedTuple):
@@ -31,15 +30,9 @@ class Terms(NamedTuple):
     check: bool | None
 
 
-class _Start(NamedTuple):
-    seed: int
-    masks: int
-
-
 @dataclasses.dataclass
 class _Seed(Record):
     value: int = 0
-    masks: int = 0  # the most common dropout fingerprint of the first validators
 
 
 def _obstacle(membership: Membership, replica: Replica, settings: Terms) -> str | None:
@@ -71,21 +64,16 @@ class Steps:
         self._assigned: Mapping[int, Task] = {}  # in this iteration
         self._tasks: dict[int, list[Task]] = {}  # those that a backward pass has followed
         self._auditor = None
-        self._masks = 0
         if settings.audit:
             if why := _obstacle(membership, replica, settings):
                 raise ValueError(f"papilio: attach() cannot audit this job, because {why}")
-            ddp = replica.wrappers[0]
-            self._auditor = auditor.Auditor(membership, check, accounts, ddp, settings.audit)
-            replica.runtime["audits"] = self._auditor.rules
+            self._auditor = auditor.Auditor(membership, replica, check, accounts, settings.audit)
             check.clipped = True
-            self._masks = dropout_fingerprint(next(ddp.parameters()).device)
 
     def begin(self) -> None:
         """A collective of the job's first members."""
-        rows = self._membership.gather(_Start(torch.initial_seed() % 2**52, self._masks)).validators
-        self._seed.value = next(iter(rows.values())).seed
-        self._seed.masks = prevailing({rank: one.masks for rank, one in rows.items()}, ())
+        seeds = self._membership.gather(torch.initial_seed() % 2**52).validators
+        self._seed.value = next(iter(seeds.values()))
 
     def begin_loop(self, kind: str, outer: list[str]) -> None:
         if "steps" in outer:
@@ -111,21 +99,19 @@ class Steps:
         rank, self._assigned = self._membership.rank, tasks
         if not self._auditor:
             return
-        if self._auditor.rules.accusers.get(rank) and self._masks != self._seed.masks:
-            self._leave_unconvicted()
+        if cause := self._auditor.cause_to_leave:
+            self._leave_unconvicted(cause)
         self._miners = self._membership.group.miners()
-        if rank not in self._miners and (not self._tasks or self._auditor.has_averaged):
-            self._auditor.replay.begin_step()
+        if not self._tasks or self._auditor.has_averaged:
+            self._auditor.begin_step()
         if rank in tasks:
             rng.seed_global(tasks[rank].seed)
 
-    def _leave_unconvicted(self) -> NoReturn:
-        """The validators cannot tell other masks from cheating, so the member itself must stop."""
+    def _leave_unconvicted(self, cause: str) -> NoReturn:
         print(
-            f"papilio: rank {self._membership.rank} leaves the job, because it has failed an audit "
-            "and its device draws other dropout masks than the validators' devices. Further audits "
-            "would ban it. Use their kind of device and torch version, or ask the job's owner to "
-            "train without dropout",
+            f"papilio: rank {self._membership.rank} leaves the job, because the validators cannot "
+            f"reproduce its work: {cause}. It is not banned, and can join again once this is "
+            "corrected",
             file=sys.stderr,
         )
         self._membership.withdraw()
@@ -138,7 +124,8 @@ class Steps:
                     "papilio: with `audit`, DDP may average only once per optimizer step; run all "
                     "forward and backward passes but the last one under model.no_sync()"
                 )
-            self.end_step()  # the script has discarded that step
+            self._tasks = {}  # the script has discarded that step
+            self._auditor.release()
         for rank, task in self._assigned.items():
             if task not in self._tasks.setdefault(rank, []):
                 self._tasks[rank].append(task)
@@ -156,11 +143,11 @@ class Steps:
         banned = self._membership.banned
         tasks = {rank: some for rank, some in self._tasks.items() if rank not in banned}
         counted = [rank for rank in tasks if rank in draws.everyone and rank not in uncounted]
-        self._accounts.count({rank: sum(one.samples for one in tasks[rank]) for rank in counted})
-        step = self._replica.position.step
-        return bool(self._auditor and self._auditor.on_step(draws, tasks, step))
+        samples = {rank: sum(one.samples for one in tasks[rank]) for rank in counted}
+        self._accounts.count(samples)
+        return bool(self._auditor and self._auditor.on_step(draws, tasks, samples))
 
     def end_step(self) -> None:
         self._tasks = {}
         if self._auditor:
-            self._auditor.release()
+            self._auditor.end_step()

@@ -96,7 +96,7 @@ def test_other_changes_are_refused(run):
         (canonical(fewer | {"reports": [], "signatures": []}), "was removed"),
         (three_lines(101)[1], "two ledgers were mixed"),
         (second.replace('"samples"', '"samples":9,"samples"'), "occurs twice"),
-        (second.replace('"format":1', '"format":2'), "it has format 2"),
+        (second.replace('"format":1', '"format":3'), "it has format 3"),
         (second.replace(":300", ":NaN"), "'samples' has an invalid value"),
         ("[" * 100_000, "JSON"),
         ("my notes", "JSON"),

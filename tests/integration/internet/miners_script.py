@@ -68,7 +68,7 @@ for step in job.steps(6):
 print("weights", [round(weight, 6) for weight in layer.weight[0].tolist()], flush=True)
 
 if rank != 3:
-    job._job.membership.bar(["invitation 3"])
+    job._job.membership.bar({"invitation 3": "cheated"})
 for _ in job.steps(10**6):
     threading.Event().wait(0.05)
     train()

@@ -221,8 +221,8 @@ def test_a_copied_lock_file_proves_no_death():
 
 def test_greetings_are_validated():
     good = Greeting(2, place="papilio/" + "0" * 16, announced=addresses.normalize("::1", 7))
-    assert Greeting.decode(good.encode(), range(2, 3)) == good
+    assert Greeting.decode(good.encode(), range(2, 3), bytes(32)) == good
     bad = [Greeting(0), Greeting(2.0), Greeting(2, place="x"), Greeting(2, reached="\x1b:1")]
     for payload in [b"", b"[]", b"\xff", *(one.encode() for one in bad)]:
         with pytest.raises(ValueError):
-            Greeting.decode(payload, range(2, 3))
+            Greeting.decode(payload, range(2, 3), bytes(32))
