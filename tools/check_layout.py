@@ -97,7 +97,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_replication.judge", "_replication.turns", "_ledger.rules", "_validation.rules",
     "_diloco.meeting_rules", "_diloco.records", "_diloco.round_rules", "_diloco.shares",
     "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
-    "_validation.trail",
+    "_validation.outcomes", "_validation.trail",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "collections", "dataclasses", "enum", "functools", "itertools", "json", "math", "random",

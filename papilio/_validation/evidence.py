@@ -41,9 +41,9 @@ class Evidence(Record):
         self.steps = {at: self.steps[at] for at in recent}
         self.steps[count] = {rank: votes >= 0 for rank, votes in balance.items()}
 
-    def forget(self, rank: int) -> None:
-        for results in self.steps.values():
-            results.pop(rank, None)
+    def forget(self, rank: int) -> list[bool]:
+        """Returns whether the member failed, for each of its results."""
+        return [results.pop(rank) for results in self.steps.values() if rank in results]
 
     def latest(self) -> dict[int, bool]:
         return {rank: failed for one in self.steps.values() for rank, failed in one.items()}
