@@ -114,6 +114,7 @@ class Tally:
         self.step = statistics.median_low(report["step"] for report in line["reports"])
         new = {Decision(**one) for report in line["reports"] for one in report.get("decisions", ())}
         self.decisions = tuple(sorted({*self.decisions, *new}))
+        self._honour_decisions()  # this line may convict a pardoned member again
         revoked = {one.member for one in self.decisions if one.kind == decisions.REVOCATION}
         ignored = revoked | self.convicted().keys()
         reports = [report for report in line["reports"] if report["id"] not in ignored]
@@ -127,7 +128,7 @@ class Tally:
             account.ranks.add(rank)
             self._add_work(account, some, sum(report["id"] != member for report in reports))
             self._add_link(account, some)
-        self._honour_decisions()
+        self._honour_decisions()  # also for the new accounts
 
     def _honour_decisions(self) -> None:
         for decision in self.decisions:

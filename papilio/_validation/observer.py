@@ -22,7 +22,8 @@ _observed: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 def _observer_of(ddp: torch.nn.Module) -> "Observer | None":
     if torch.compiler.is_compiling() or not torch.is_grad_enabled() or ddp not in _observed:
         return None
-    return _observed[ddp]()
+    observer = _observed[ddp]()
+    return observer if observer and observer.in_step else None
 
 
 def _before_forward(ddp: torch.nn.Module, _: Any) -> None:
@@ -62,6 +63,7 @@ def _digest(*values: object) -> int:
 class Observer:
     def __init__(self, ddp: Any, keep_buffers: Callable[[], None]) -> None:
         """It calls ``keep_buffers`` whenever the buffers may be those that the step begins with."""
+        self.in_step = False
         self._ddp = ddp
         self._keep_buffers = keep_buffers
         self._device = next(ddp.parameters()).device
@@ -76,11 +78,11 @@ class Observer:
         _observed[ddp] = weakref.ref(self)
 
     def begin_step(self) -> None:
-        self._first_pass = True
+        self.in_step = self._first_pass = True
         self._keep_buffers()
 
     def end_step(self) -> None:
-        self._first_pass, self._roots = False, []
+        self.in_step, self._roots = False, []
 
     def before_forward(self) -> None:
         kind, module = self._device.type, self._ddp.module

@@ -69,6 +69,7 @@ def decide(
     crossed = [one for auditor, one in results.controls.items() if one.rank != auditor]
     compared = [*findings.values(), *results.witnesses, *crossed]
     evidence.add(rules.count, [(one.rank, one.error > TOLERANCE) for one in compared])
+    rules.reproduced |= any(one.error <= TOLERANCE for one in results.witnesses)
     ruling = rules.decide(
         validators,
         candidates,

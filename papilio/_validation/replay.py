@@ -100,9 +100,15 @@ class Replay:
 
 
 def _tensors(buffers: Iterable[dict]) -> list[torch.Tensor]:
-    """A missing or sparse buffer keeps its place, so that all members have equally many."""
+    """A buffer without plain values keeps its place, so that all members have equally many."""
     found = [one for named in buffers for one in named.values()]
-    return [torch.zeros(1) if one is None or one.layout != torch.strided else one for one in found]
+    return [one if _is_plain(one) else torch.zeros(1) for one in found]
+
+
+def _is_plain(buffer: Any) -> bool:
+    return (
+        type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_quantized
+    )
 
 
 def _copies(buffers: Iterable[dict]) -> list[dict]:

@@ -52,5 +52,6 @@ def record(job):
         "samples": [one.samples for one in scores],
         "scores": [one.score for one in scores],
         "audits": sum(one.audits for one in scores),
+        "unverified": [one.unverified for one in scores],
         "failed": [one.failed_audits for one in scores],
     }

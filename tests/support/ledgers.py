@@ -40,12 +40,23 @@ def report(author, *members, owner=OWNER, miner=False, **fields):
     } | fields
 
 
+def decision(kind, rank, second, owner=OWNER):
+    fields = {
+        "time": f"2030-01-01T00:00:{second:02}Z",
+        "kind": kind,
+        "member": f"invitation {rank}",
+    }
+    message = b"papilio decision 1\0" + canonical(list(fields.values())).encode()
+    return fields | {"signature": _native.load().sign(owner, message).hex()}
+
+
 def signed(*windows, owner=OWNER):
-    """Takes the reports of each window, and returns the lines."""
+    """Takes the reports of each window, and returns the lines. Only format 2 has decisions."""
     native, previous, texts = _native.load(), bytes(32), []
     seeds = {native.public_key(_seed(rank)).hex(): _seed(rank) for rank in range(8)}
     for window, reports in enumerate(windows, 1):
-        line = {"format": 1, "owner": native.public_key(owner).hex(), "window": window}
+        version = 1 + any("decisions" in one for one in reports)
+        line = {"format": version, "owner": native.public_key(owner).hex(), "window": window}
         line |= {"previous": previous.hex(), "reports": reports}
         previous = hashlib.sha256(canonical(line).encode()).digest()
         message = b"papilio ledger 1\0" + previous

@@ -3,11 +3,12 @@
 import json
 import pathlib
 import re
+import tracemalloc
 from xml.etree import ElementTree
 
 import pytest
 from cluster import REPOSITORY
-from ledgers import canonical, job_of, report, seen, signed
+from ledgers import canonical, decision, job_of, report, seen, signed
 
 from papilio import scores
 from papilio._ledger import chain, display
@@ -159,9 +160,59 @@ def test_invalid_options_are_refused(run, flags):
         run(three_lines(), *flags.split())
 
 
-def test_a_ledger_of_format_1_gives_the_same_scores_as_ever(run):
+def test_unverified_samples_of_earlier_windows_are_not_paid(run):
+    later = [seen(1, unverified=0), seen(2, unverified=150), seen(3, unverified=190)]
+    lines = signed([report(0, seen(1), seen(2), seen(3))], [report(0, *later, decisions=[])])
+    outcome = run(lines, "--json")
+    assert column(outcome, "unverified") == [0, 150, 190]
+    assert column(outcome, "score") == pytest.approx([0.8, 0.2, 0])
+    assert "340 samples are unverified" in outcome[2]
+    assert re.search(r"unverified  name\n(.*\n){2}.* 190\n", run(lines)[1])
+
+
+def test_the_owners_decisions_are_shown_and_honoured(run):
+    def decided(*decisions, author=0):
+        return [report(author, seen(1, unverified=0), decisions=decisions)]
+
+    windows = [[report(0, seen(1, 200), seen(2, convicted="failed"), seen(3, 200))]]
+    windows.append(decided(decision("pardon", 2, 1), decision("revocation", 3, 2)))
+    windows.append(decided(author=3))  # a revoked validator's report does not count
+    assert column(run(signed(*windows), "--json"), "score") == [0.75, 0.25, 0]
+    out = run(signed(*windows))[1]
+    assert "pardon of invitation 2 by the owner: 2030-01-01T00:00:01Z" in out
+    assert re.search(r" pardoned .*\n.* revoked ", out)
+    windows.append(decided(decision("pardon", 3, 3)))
+    assert column(run(signed(*windows), "--json"), "score") == pytest.approx([4 / 7, 1 / 7, 2 / 7])
+    for forged in (decision("pardon", 2, 1, STRANGER), decision("pardon", 3, 1) | {"member": "x"}):
+        assert "not signed by the job's owner" in refusal(run(signed(decided(forged))))
+
+
+@pytest.mark.parametrize(
+    ("start", "unit", "count", "why"),
+    [
+        ("[", "[],", 3_000_000, "JSON"),
+        ('{"reports":[', "[],", 3_000_000, "more values"),
+        ('{"reports":[', '"ab",', 2_000_000, "more values"),
+        ('{"owner":"\U0001f600', "a", 10_000_000, "limit of 1 MiB"),
+        ('{"owner":"', "a", 60_000_000, "limit of 32 MiB"),
+    ],
+)
+def test_a_huge_line_is_refused_before_it_is_parsed(tmp_path, start, unit, count, why):
+    (tmp_path / "huge").write_text(start + unit * count + "\n", encoding="utf-8")
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match=f"line 1: .*{why}"):
+            chain.read(tmp_path / "huge")
+        assert tracemalloc.get_traced_memory()[1] < 40 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_stored_ledger_gives_the_same_scores_as_ever(run, version):
     folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
-    expected = json.loads((folder / "format-1.json").read_text())
-    outcome = run((folder / "format-1.jsonl").read_text(), "--json", "--trust", *expected["jobs"])
-    for field in ("id", "name", "score", "samples", "bandwidth", "rtt", "convicted_at"):
+    expected = json.loads((folder / f"format-{version}.json").read_text())
+    text = (folder / f"format-{version}.jsonl").read_text()
+    outcome = run(text, "--json", "--trust", *expected["jobs"])
+    for field in expected["members"][0].keys() - {"ranks"}:
         assert column(outcome, field) == pytest.approx([one[field] for one in expected["members"]])

@@ -1,6 +1,7 @@
 """Rank 2 reports nonsense and then sends NaNs that it denies."""
 
 import math
+import os
 import pathlib
 import sys
 import threading
@@ -16,7 +17,7 @@ from audited import audit_every_step, audited, record, work
 dist.init_process_group("papilio")
 rank, (model, optimizer) = dist.get_rank(), audited()
 audit_every_step()
-job = papilio.attach(model, optimizer, audit=work)
+job = papilio.attach(model, optimizer, audit=work, ledger=f"{os.environ['PAPILIO_HOME']}/ledger")
 if rank == 2:
     inner, honest = job._training, job._training.check.row
     inner.check.row = lambda *_: Row(*[math.nan] * 4) if job.step == 2 else honest(1.0, None)
@@ -29,4 +30,4 @@ for step in job.steps(10**6):
     assert rank == 2 or all(parameter.isfinite().all() for parameter in model.parameters())
     if job.convicted:
         print(record(job)["convicted"], flush=True)
-        threading.Event().wait(0.1)
+        threading.Event().wait(0.02)

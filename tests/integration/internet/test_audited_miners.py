@@ -1,12 +1,20 @@
 """Audits in a job with invitations, with the real commands on loopback."""
 
+import json
+
 import pytest
+from cluster import wait_until
 from volunteers import SCRIPT, Volunteers
+
+from papilio import pardon, revoke, scores
 
 pytestmark = pytest.mark.timeout(180)
 
 
-def test_a_lying_miner_harms_nobody_and_stays_banned_after_its_restart(tmp_path):
+def test_a_lying_miner_harms_nobody_and_stays_banned_until_its_pardon(
+    tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
     script = SCRIPT.with_name("audited_script.py")
     with Volunteers(tmp_path) as job:
         flags = ("--start", "--slots", 3, "--listen", job.port, "--wait-for", 3)
@@ -17,9 +25,23 @@ def test_a_lying_miner_harms_nobody_and_stays_banned_after_its_restart(tmp_path)
         for host in (2, 3):  # the second host has a new key
             liar = job.command(host, "run", "--join", invitation, script)
             assert liar.status() == 2 and "the validators have banned it" in liar.text
+            assert "audits up to step" in liar.text and "`papilio pardon ben`" in liar.text
         honest.says("['invitation 2']")
         assert "rank 2 has NaN or Inf" in founder.text and "is skipped" not in founder.text
         assert founder.text.count("is convicted") == 1 and founder.process.poll() is None
+
+        assert pardon.main(["ben"]) == 0
+        liar = job.command(2, "run", "--join", invitation, script)
+        assert liar.status() == 2 and "has rejoined" in liar.text
+        assert "after the pardon of" in liar.text and "has pardoned invitation 2" in founder.text
+        assert revoke.main(["anna"]) == 0
+        ledger = tmp_path / "0/ledger"
+        wait_until(lambda: "revocation" in ledger.read_text(), 70)
+        capsys.readouterr()
+        assert scores.main([str(ledger), "--json"]) == 0
+        anna, ben = json.loads(capsys.readouterr().out)["members"]
+        assert anna["revoked"] and anna["samples"] > anna["unverified"] == anna["score"] == 0
+        assert ben["pardoned"] and ben["convicted_at"] and ben["unverified"]
 
 
 BOASTFUL = """
