@@ -67,7 +67,7 @@ class LinkDiscovery:
         self.first_results: bytes | None = None  # as they are sent to a starting rank
         # None for a process that may join, and "" for one that has to wait for its pardon.
         self.why_barred: Callable[[int, str], str | None] = lambda rank, record: None
-        self.refused = ""  # why a validator has said that this process is barred
+        self.refusal = ""  # why a validator has said that this process is barred
         self._notes = Notes(group)
         self._progress = (0, False)
         self._finished: dict[int, list[int]] = {}
@@ -153,12 +153,16 @@ class LinkDiscovery:
 
     # Outside the view.
 
+    @property
+    def refused(self) -> bool:
+        return bool(self.refusal)
+
     def _on_status(self, sender: str, head: dict, data: bytes) -> None:
         contacts = self.contacts
         if contacts.view.records[head["rank"]] != sender or not contacts.trusts(sender):
             raise PermissionError("only a validator that was admitted may report on the job")
         if why := head.get("barred"):
-            self.refused = "".join(filter(str.isprintable, str(why)[:_LONGEST_REASON]))
+            self.refusal = "".join(filter(str.isprintable, str(why)[:_LONGEST_REASON]))
         if head["view"] is not None:
             contacts.learn(View.parse(head["view"], contacts.place))
         if head["finished"] is not None:

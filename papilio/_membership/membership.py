@@ -276,8 +276,10 @@ class Membership:
             time.sleep(POLL * max(1, reachable[1] / 4))  # a look takes time for each member
 
     def _exit_if_barred(self) -> None:
-        why = self._barred and self._barred.get(roles.identity(self.group, self.rank).id)
-        if not (why := why or (self.links and self.links.refused)):
+        why = self.links.refusal if self.links else ""
+        if self._is_barred(self.rank):
+            why = self._barred[roles.identity(self.group, self.rank).id]
+        elif not why:
             return
         if own := self.group.credentials:
             command = f"papilio pardon {shlex.quote(own.name or str(own.serial))}"
