@@ -12,6 +12,7 @@ from papilio._job.job import WARM_UP_STEP
 from papilio._membership.membership import end
 from papilio._replication.order import Order
 from papilio._replication.shard_rules import Places
+from papilio._state.records import DataPosition
 
 
 class SyncLoops:
@@ -23,7 +24,7 @@ class SyncLoops:
         self._position = training.job.position
         self._membership = training.job.membership
         self._next_step: int | None = None  # in job.steps()
-        self._untrained: tuple[int, int] | None = None  # the data position of the step under way
+        self._untrained: DataPosition | None = None  # of the step under way
 
     def set_step(self, step: int) -> None:
         self._position.step = self._position.saved_step = step
@@ -151,7 +152,7 @@ class SyncLoops:
         if drives := loop.running[0] != "steps":
             self._assemble()
         while loop.in_place:
-            before = (position.cursor, position.rounds)
+            before = position.data
             places = dict(training.progress.places)
             if not (dealt := dealer.next(training.excluded)):
                 break
@@ -159,7 +160,7 @@ class SyncLoops:
             self._begin_iteration()
             if training.validation:
                 training.validation.assign(dealer.tasks)
-            put_back = functools.partial(self._return_to, *before, places)
+            put_back = functools.partial(self._return_to, before, places)
             with contextlib.ExitStack() as stack:
                 for ddp in () if dealt.averages else self._job.replica.wrappers:
                     stack.enter_context(ddp.no_sync())
@@ -168,7 +169,6 @@ class SyncLoops:
                 self._end_iteration()
         self._untrained = None
 
-    def _return_to(self, cursor: int, rounds: int, places: Places) -> None:
-        self._position.rounds, self._training.progress.places = rounds, places
-        if not self._position.shards:
-            self._position.cursor = cursor
+    def _return_to(self, before: DataPosition, places: Places) -> None:
+        self._position.rewind(before)
+        self._training.progress.places = places

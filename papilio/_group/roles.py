@@ -22,7 +22,7 @@ def identity(group: Group, rank: int, record: str | None = None) -> Identity:
     """
     label = f"rank {rank}"
     if (own := group.credentials) is None:
-        return Identity(label, _native.load().public_key(_seed_from_secret(group, rank)), label)
+        return Identity(label, _native.load().public_key(seed_from_secret(group, rank)), label)
     if record is None and rank == group.rank:
         return _invited(own.serial, _native.load().public_key(own.seed), own.name)
     record = record or group.view().records[rank]
@@ -37,7 +37,7 @@ def identity(group: Group, rank: int, record: str | None = None) -> Identity:
 def sign(group: Group, message: bytes) -> bytes:
     """The key has other uses, so ``message`` must begin with a text that names its purpose."""
     own = group.credentials
-    return _native.load().sign(own.seed if own else _seed_from_secret(group, group.rank), message)
+    return _native.load().sign(own.seed if own else seed_from_secret(group, group.rank), message)
 
 
 def credential(group: Group) -> tuple[bytes, bytes]:
@@ -45,8 +45,8 @@ def credential(group: Group) -> tuple[bytes, bytes]:
     native = _native.load()
     if own := group.credentials:
         return own.owner, native.make_proof(own.owner, own.ticket, own.ticket_seed, own.seed)
-    rank, owner_seed = group.rank, _seed_from_secret(group, "owner")
-    owner, seed = native.public_key(owner_seed), _seed_from_secret(group, rank)
+    rank, owner_seed = group.rank, seed_from_secret(group, "owner")
+    owner, seed = native.public_key(owner_seed), seed_from_secret(group, rank)
     ticket = native.issue_ticket(owner_seed, owner, 0, rank, 1, False, f"rank {rank}")
     return owner, native.make_proof(owner, ticket, owner_seed, seed)
 
@@ -56,6 +56,6 @@ def _invited(serial: int, key: bytes, name: str) -> Identity:
     return Identity(label, key, name or label)
 
 
-def _seed_from_secret(group: Group, holder: int | str) -> bytes:
+def seed_from_secret(group: Group, holder: int | str) -> bytes:
     """Without invitations, everybody who knows the job's secret has the keys of all ranks."""
     return hashlib.sha256(group.sign("member key", str(holder)).encode()).digest()

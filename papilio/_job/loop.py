@@ -16,6 +16,7 @@ from papilio._job.saver import Saver
 from papilio._replication.gradients import Gradients
 from papilio._replication.held_schedule import HeldSchedule
 from papilio._replication.order import Order
+from papilio._state.records import DataPosition
 
 
 class Loop:
@@ -120,7 +121,7 @@ class Loop:
         if self.between_steps and self.saver.due and not (order and order.exhausted()):
             self.saver.save_or_log()
 
-    def save(self, untrained: tuple[int, int] | None = None) -> pathlib.Path | None:
+    def save(self, untrained: DataPosition | None = None) -> pathlib.Path | None:
         """A job resumes at the beginning of an iteration, so this picks the nearer one.
 
         ``untrained`` is the data position of the step under way.
@@ -130,8 +131,7 @@ class Loop:
         if ends_epoch:
             position.begin_epoch(position.epoch + 1)
         elif untrained and not self.attempted:
-            position.rounds = untrained[1]
-            position.cursor = position.cursor if position.shards else untrained[0]
+            position.rewind(untrained)
         return self.saver.save(
             position, early=bool(self.running) and (ends_epoch or self.attempted)
         )

@@ -64,13 +64,13 @@ class Watch(threading.Thread):
             self._discovery.beat()
             self.read_heartbeats(self._discovery)
         generation, requests = self._group.generation, self._discovery.requests()
+        requests = {r: one for r, one in requests.items() if not self.is_barred(r, one)}
         with self.view_lock:
             current = generation == self._group.generation and self._group.is_member
             if self.admits and current and self._told != (generation, requests):
                 self._told = (generation, requests)
                 for rank, record in requests.items():
-                    if not self.is_barred(rank, record):
-                        self._group.propose(rank, record)
+                    self._group.propose(rank, record)
 
     def read_heartbeats(self, discovery: Discovery) -> None:
         for rank in self._absent():

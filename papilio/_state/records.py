@@ -4,6 +4,7 @@ import dataclasses
 from typing import Any
 
 Mark = tuple[int, bytes]  # a place in a stream, and the state from which a reader continues there
+DataPosition = tuple[int, int, tuple[int, ...]]
 
 
 class Record:
@@ -43,6 +44,16 @@ class Position(Record):
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section
     loops: list[str] = dataclasses.field(default_factory=list)  # that this run has begun
+
+    @property
+    def data(self) -> DataPosition:
+        return self.cursor, self.rounds, tuple(self.again)
+
+    def rewind(self, earlier: DataPosition) -> None:
+        """Takes back the batches that were dealt since. Shards advance only with a step."""
+        cursor, self.rounds, again = earlier
+        if not self.shards:
+            self.cursor, self.again = cursor, list(again)
 
     def begin_epoch(self, epoch: int) -> None:
         self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0

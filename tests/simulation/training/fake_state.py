@@ -14,7 +14,7 @@ from papilio._replication.shards import Read
 from papilio._state.records import Position
 from papilio._state.snapshot import Snapshot
 
-_NO_STATE = Snapshot({}).pack()
+_NO_STATE = Snapshot({"rates": []}).pack()
 _NOTHING = lambda *_, **__: None  # noqa: E731
 _EMPTY = lambda *_, **__: []  # noqa: E731
 
