@@ -10,7 +10,7 @@ from papilio._errors import Diverged
 from papilio._links import mail
 from papilio._membership.membership import Membership
 from papilio._replication import definition_rules
-from papilio._replication.definition_rules import DATA, SETUP, Difference, Section, Sections
+from papilio._replication.definition_rules import DATA, SETUP, Claim, Difference, Section, Sections
 from papilio._state.records import Position
 
 _LISTED = 3  # differences in a message
@@ -53,6 +53,7 @@ class Definition:
         self._membership = membership
         self._position = position
         self._loop = ""  # the outermost one that this rank is in
+        self._proven: set[Section] = set()
         self._said: set[str] = set()
         if membership.links:
             membership.links.contacts.serve("definition", self._on_wanted)
@@ -74,12 +75,12 @@ class Definition:
     def establish(self, own: Sections) -> None:
         """A collective that fixes these sections of the definition, and compares this rank's."""
         membership, texts = self._membership, _encode(own)
-        digest = zlib.crc32(json.dumps(texts).encode())
+        claim = Claim(zlib.crc32(json.dumps(texts).encode()), self._proven >= own.keys())
         while membership.joined:
-            table = membership.gather(digest)
-            if len(set(table.everyone.values())) == 1:
+            table = membership.gather(claim)
+            if len({one.digest for one in table.everyone.values()}) == 1:
                 break
-            rank = definition_rules.reference(table.validators, membership.returned, self.invited)
+            rank = definition_rules.reference(table.validators, self.invited)
             data = _pack(texts) if rank == membership.rank else b""
             if data := membership.group.gather_bytes(data, limit=0).validators.get(rank, b""):
                 texts = _unpack(data)
@@ -87,6 +88,7 @@ class Definition:
                 break
         if membership.joined:
             self._position.definition = self._position.definition | texts
+            self._proven.update(own)
 
     def _compare(self, own: Sections, job: Sections, present: list[int]) -> None:
         membership = self._membership
@@ -133,6 +135,7 @@ class Definition:
 
     def verify(self, own: Sections) -> None:
         self._judge(own, _decode(self._of_job(own)))
+        self._proven.update(own)
 
     # At a resume.
 

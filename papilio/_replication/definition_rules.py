@@ -5,7 +5,7 @@ has is not compared.
 """
 
 import enum
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from papilio._replication.donors import prevailing
@@ -61,12 +61,17 @@ def differences(own: Sections, job: Sections) -> Iterator[Difference]:
                 yield Difference(section, name, value, theirs[name])
 
 
-def reference(digests: Mapping[int, int], returned: Collection[int], invited: bool) -> int:
-    """The validator whose definition becomes the job's.
+class Claim(NamedTuple):
+    digest: int
+    proven: bool  # the rank has passed an earlier comparison of the same sections
 
-    With invitations, that is the founder, or else a member that was compared with it. A cluster has
-    no founder, so the majority decides.
+
+def reference(claims: Mapping[int, Claim], invited: bool) -> int:
+    """The validator whose definition becomes the job's. A newcomer never overrules the members.
+
+    With invitations, the lowest rank decides, which is the founder at the start. A cluster has no
+    founder, so the majority decides.
     """
-    common = prevailing(digests, returned)
-    ranks = [rank for rank, digest in digests.items() if invited or digest == common]
-    return min(ranks, key=lambda rank: (rank in returned and not invited, rank))
+    proven = {rank: one for rank, one in claims.items() if one.proven} or claims
+    common = prevailing({rank: one.digest for rank, one in proven.items()}, ())
+    return min(rank for rank, one in proven.items() if invited or one.digest == common)

@@ -9,7 +9,7 @@ import torch
 from papilio._diloco import round_rules
 from papilio._group.table import Table
 from papilio._replication import lineage, samples, shard_rules, stash
-from papilio._replication.definition_rules import Section, differences, reference
+from papilio._replication.definition_rules import Claim, Section, differences, reference
 from papilio._replication.judge import Judge
 from papilio._replication.lineage import Saved
 from papilio._state.records import Position
@@ -39,7 +39,9 @@ def test_only_what_repeats_in_all_batches_is_compared():
 
 
 def test_the_founder_defines_a_pool_and_the_majority_a_cluster():
-    assert [reference({0: 5, 1: 6, 2: 6}, (), invited) for invited in (True, False)] == [0, 1]
+    claims = {0: Claim(5, False), 1: Claim(6, False), 2: Claim(6, False)}
+    assert [reference(claims, invited) for invited in (True, False)] == [0, 1]
+    assert reference(claims | {2: Claim(7, True)}, invited=True) == 2
 
 
 def saved(number, step, run, job="job", definition=1, **earlier):
