@@ -9,6 +9,7 @@ import json
 import os
 import pathlib
 import random
+import signal
 import sys
 import time
 
@@ -160,6 +161,7 @@ def train(settings):
 if __name__ == "__main__":
     papilio._member.prepare_torch()  # the process was forked after the import
     entrance._LISTEN = 3.0  # all members of the test can be dialled
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     dist.init_process_group("papilio")
     train(json.loads(sys.argv[1]))
     dist.destroy_process_group()
