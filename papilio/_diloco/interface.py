@@ -4,7 +4,7 @@ import copy
 import dataclasses
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from papilio._diloco.host import Host, adopt_nccl_groups
@@ -92,6 +92,7 @@ class DiLoCo(Attachment):
         busy_timeout: float = 600.0,
         audit: bool = False,
         ledger: str | os.PathLike | None = None,
+        compare: Mapping[str, Any] | None = None,
     ) -> None:
         if not isinstance(audit, bool):
             raise TypeError("papilio: DiLoCo cannot recompute a member's work; pass audit=True")
@@ -106,6 +107,7 @@ class DiLoCo(Attachment):
             keep,
             audit,
             ledger=ledger,
+            compare=compare,
         )
         optimizers = checked_optimizers(model, optimizer)
         rule = _checked_rule(every, codec, outer_lr, outer_momentum, group)

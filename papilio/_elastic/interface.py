@@ -2,7 +2,7 @@
 
 import functools
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from papilio._elastic.hsdp.replicas import ReplicaMembership
@@ -34,6 +34,7 @@ def attach(
     audit: Callable[..., Any] | None = None,
     samples: int = 1,
     ledger: str | os.PathLike | None = None,
+    compare: Mapping[str, Any] | None = None,
 ) -> Attachment:
     """Lets ranks of this training leave and return, and keeps their replicas equal.
 
@@ -63,6 +64,8 @@ def attach(
             gradients are clipped and audited, and members that fail the audits are banned.
         samples: each member's samples per iteration of ``job.steps()``, for the scores.
         ledger: a file for the signed record of each member's work.
+        compare: further values that must be equal on all members, by name. A ``pathlib.Path``
+            stands for the content of that file or folder.
 
     Raises ValueError for any other sharding and for a group that is attached already, and
     CheckpointError if the newest checkpoint cannot be loaded.
@@ -81,6 +84,7 @@ def attach(
         audit,
         samples,
         ledger,
+        compare,
     )
     optimizers = checked_optimizers(model, optimizer)
     require_attachable(group)

@@ -102,7 +102,7 @@ class Entrance:
         return (
             "the founder to begin the job"
             if any(outcome.record for outcome in outcomes.values())
-            else f"a member to answer ({failures}). Check that the job is running, or add the "
+            else f"a member to answer ({failures}). If the job is running, add the "
             "address of a live member with --peer HOST:PORT"
         )
 

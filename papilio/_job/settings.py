@@ -4,7 +4,7 @@ import dataclasses
 import math
 import numbers
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 _YEAR = 365 * 24 * 3600.0  # longer waits mean "for ever"
@@ -35,6 +35,7 @@ class Settings:
     audit: Any = None
     samples: int = 1
     ledger: Any = None
+    compare: Mapping[str, Any] | None = None
 
     def checked(self) -> "Settings":
         folder, every, limit = self.checkpoint, self.save_every, self.norm_limit
@@ -44,6 +45,8 @@ class Settings:
             raise ValueError(f"papilio: checkpoint={folder!r} must be a folder of a file system")
         if self.ledger is not None and not isinstance(self.ledger, str | os.PathLike):
             raise TypeError(f"papilio: ledger={self.ledger!r} must be the path of a file")
+        if not isinstance(self.compare, Mapping | None):
+            raise TypeError(f"papilio: compare={self.compare!r} must be a dict of names and values")
         return dataclasses.replace(
             self,
             wait=min(checked_number("wait", self.wait, 0), _YEAR),

@@ -1,7 +1,10 @@
 """Describes the model, the optimizers and the arguments of a job for its definition."""
 
 import contextlib
+import json
 import numbers
+import os
+import pathlib
 import zlib
 from typing import Any
 
@@ -14,6 +17,8 @@ from papilio._state.replica import Replica
 
 # Steps at which the function of a LambdaLR is compared, because state_dict() omits it.
 _PROBED_STEPS = (1, 10, 100, 1000, 10_000, 100_000)
+_BLOCK, _BLOCKS = 16 << 10, 64  # bytes and samples of a file
+_SHOWN = 60  # characters of a value
 
 
 def _text(value: Any) -> str | None:
@@ -72,8 +77,45 @@ def settings_of(replica: Replica, settings: Settings, with_schedules: bool) -> F
     return fields
 
 
+def _sample_file(path: pathlib.Path, checksum: int) -> int:
+    """Reads all of a small file, and evenly spaced blocks of a large one."""
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        for start in range(0, size, max(_BLOCK, size // _BLOCKS)):
+            file.seek(start)
+            checksum = zlib.crc32(file.read(_BLOCK), checksum)
+    return checksum
+
+
+def _of_files(root: pathlib.Path) -> str:
+    found = [root] if not root.is_dir() else sorted(root.rglob("*"))
+    shown = (
+        one for one in found if not any(p.startswith(".") for p in one.relative_to(root).parts)
+    )
+    files, checksum = [one for one in shown if not one.is_dir()], 0
+    for path in files:
+        checksum = _sample_file(path, zlib.crc32(os.fsencode(path.relative_to(root)), checksum))
+    size = sum(path.stat().st_size for path in files)
+    return f"{len(files)} file(s) of {size} bytes with checksum {checksum:08x}"
+
+
+def _of_value(name: str, value: Any) -> str:
+    try:
+        if isinstance(value, os.PathLike):
+            return _of_files(pathlib.Path(value).expanduser())
+        text = json.dumps(value, sort_keys=True)
+    except OSError as error:
+        raise ValueError(f"papilio: cannot read {value} for compare[{name!r}]: {error}") from None
+    except TypeError:
+        raise TypeError(
+            f"papilio: compare[{name!r}] must be a pathlib.Path, or a value that JSON can hold"
+        ) from None
+    return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}... ({zlib.crc32(text.encode()):08x})"
+
+
 def rules_of(settings: Settings) -> Fields:
-    return {
+    own = (settings.compare or {}).items()
+    return {f"compare[{name!r}]": _of_value(name, value) for name, value in own} | {
         "checkpoint": "None" if settings.checkpoint is None else "a folder",
         "save_every": settings.save_every,
         "audit": "on" if settings.audit else "off",

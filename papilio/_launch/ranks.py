@@ -20,7 +20,7 @@ from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.restarts import Restarts
 from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
-from papilio._runtime._notes import Inbox
+from papilio._runtime._notes import Inbox, Note
 from papilio._runtime._status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
 _PR_SET_PDEATHSIG = 1
@@ -32,6 +32,7 @@ class _Child:
     process: subprocess.Popen
     started: float  # time.monotonic()
     restarts: int = 0
+    refused: bool = False
     ended: float | None = None
     pipes: list = dataclasses.field(default_factory=list)
 
@@ -131,6 +132,7 @@ class Launcher:
 
     def _read_notes(self) -> None:
         for rank, note in self._inbox.take():
+            self.children[rank].refused |= note is Note.REFUSED
             if self.children[rank].ended is None:
                 self._restarts.on_note(rank, note)
 
@@ -140,7 +142,8 @@ class Launcher:
             return
         self._read_notes()
         self._bury(child)
-        if status == EXIT_REFUSED and isinstance(self._rendezvous, InvitedJob):
+        refused = status == EXIT_REFUSED or (child.refused and status != 0)
+        if refused and isinstance(self._rendezvous, InvitedJob):
             return say(f"rank {child.rank} is not restarted, because the job refuses it")
         lifetime = time.monotonic() - child.started
         self._rendezvous.on_rank_ended(child.rank)

@@ -11,15 +11,17 @@ from papilio._links import mail
 from papilio._membership.membership import Membership
 from papilio._replication import definition_rules
 from papilio._replication.definition_rules import DATA, SETUP, Claim, Difference, Section, Sections
+from papilio._runtime import _notes
 from papilio._state.records import Position
 
 _LISTED = 3  # differences in a message
+_LONGEST_REASON = 300  # bytes
 _LARGEST = 64 << 20  # bytes
 _SAME_SCRIPT = "Run the script with the same arguments and files as the others, and start it again"
 _SAME_DATA = (
     "job.batches() splits the data, so give all ranks the same loader over the whole dataset, and "
     "let its order depend only on set_epoch() and the global random number generators. Sort lists "
-    "of files and classes, and compare the versions of files and tokenizers"
+    "of files and classes, and check that no file is missing or has another version"
 )
 _OTHER_SAMPLES = (
     "the same indices give different samples on different ranks. If each rank holds only its part "
@@ -44,6 +46,14 @@ def _unpack(data: bytes) -> dict[str, str]:
     return json.loads(zlib.decompressobj().decompress(data, _LARGEST))
 
 
+def _distinct(found: list[Difference]) -> list[Difference]:
+    """One argument, such as the learning rate, may show in several fields."""
+    first: dict[str, Difference] = {}
+    for one in found:
+        first.setdefault(repr((one.own, one.theirs)), one)
+    return list(first.values())
+
+
 class Definition:
     """The job's definition is a part of its position, so transfers and checkpoints carry it."""
 
@@ -54,9 +64,11 @@ class Definition:
         self._position = position
         self._loop = ""  # the outermost one that this rank is in
         self._proven: set[Section] = set()
+        self._refused: set[int] = set()
         self._said: set[str] = set()
         if membership.links:
             membership.links.contacts.serve("definition", self._on_wanted)
+            membership.links.contacts.serve("refusal", self._on_refusal)
 
     def __contains__(self, section: Section) -> bool:
         return section.value in self._position.definition
@@ -119,6 +131,12 @@ class Definition:
         packed = _pack(self._of_job(SETUP))
         return packed if len(packed) < mail.LARGEST else None
 
+    def _on_refusal(self, sender: str, head: dict, data: bytes) -> None:
+        if head["rank"] not in self._refused:  # so that a member cannot flood the log
+            self._refused.add(head["rank"])
+            why = ascii(data[:_LONGEST_REASON].decode(errors="replace"))
+            self._membership.say(f"rank {head['rank']} cannot take part, and reports: {why}")
+
     def verify_in_advance(self) -> None:
         """Spares a rank that will be refused the download, and the members a change of view."""
         links = self._membership.links
@@ -167,6 +185,7 @@ class Definition:
 
     def refuse(self, found: list[Difference], remedy: str = "") -> NoReturn:
         membership, of_data = self._membership, found[0].section in DATA
+        found = _distinct(found)
         listed = "; ".join(one.describe() for one in found[:_LISTED])
         more = f", and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
         error = Diverged(
@@ -176,4 +195,9 @@ class Definition:
         )
         error.ranks, error.reason = (membership.rank,), "schema"
         membership.withdraw()
+        _notes.tell(_notes.Note.REFUSED)
+        if self.invited and (links := membership.links):
+            for record in links.contacts.nearest():
+                with contextlib.suppress(OSError):
+                    links.contacts.call(record, "refusal", {}, listed.encode())
         raise error

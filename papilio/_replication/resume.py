@@ -63,6 +63,9 @@ class Resume:
             self._resumed = True
             synchronize(membership, self._replica, lacks=reader != self._first)
             self._restore_own_states()
+            if invited and reader != self._first:
+                text = f"continues at step {position.step} with the checkpoint of rank {reader}"
+                self._replica.say_once(text)
         self.announce(membership.gather(self.newer_step()).validators)
 
     def _choose_in_cluster(self) -> tuple[int | None, pathlib.Path | None, str]:

@@ -21,6 +21,7 @@ class Note(enum.Enum):
     MEMBER = "member"  # it belongs to the running job
     OUTSIDE = "outside"  # it needs a member to admit it
     CHECKPOINTS = "checkpoints"  # the job resumes from a checkpoint when it starts again
+    REFUSED = "refused"  # it differs from the job, and would do so again after a restart
 
 
 def tell(note: Note) -> None:

@@ -114,7 +114,10 @@ class Replica:
             )
             copies = []
         found = [*companions.forgotten(self.optimizers, self.things.values(), among), *copies]
-        for kind in (type(thing).__name__ for thing in found):
+        # A scheduler that reads the job's counters can only be created after the job.
+        for kind in (
+            type(one).__name__ for one in found if first or not isinstance(one, LRScheduler)
+        ):
             self._say(
                 f"this job was not given the {kind} of this training; a restarted rank gets its "
                 "state all the same. To silence this line, pass that object to attach() or "

@@ -55,6 +55,7 @@ def draw_plan(seed):
 def _require_refusal(machine, kind):
     assert machine.ends() == 1 and not machine.reports("batch"), "the odd member has trained"
     assert "Diverged" in machine.said and ODD[kind] in machine.said
+    assert "cannot take part, and reports" in machine.pool.owner.said
 
 
 def _stop_and_resume(pool, running):

@@ -66,6 +66,26 @@ job.finish()
             assert f"rank 1 has left job.steps(1000000000) at step {step}" in "".join(rank.errors)
 
 
+def test_a_member_with_another_file_is_refused(tmp_path):
+    for rank in range(3):
+        (tmp_path / f"{rank}/shards").mkdir(parents=True)
+        (tmp_path / f"{rank}/.cache").write_text(str(rank))
+        (tmp_path / f"{rank}/shards/7.txt").write_text("text " * 10**6 if rank else "TEXT " * 10**6)
+    source = f"""
+import pathlib
+model, optimizer = tally()
+folder = pathlib.Path({str(tmp_path)!r}, str(rank))
+job = papilio.DiLoCo(model, optimizer, compare=dict(data=folder))
+for step in job.steps(5):
+    add(model, optimizer, [rank])
+result = weights(model)[0]
+"""
+    with Cluster(3) as ranks:
+        odd, *others = ranks.all("collective", source=HEAD + source)
+    assert "compare['data'] is 1 file(s) of 5000000 bytes" in odd["text"], odd
+    assert [one["result"] for one in others] == [0, 0]
+
+
 def test_a_job_that_learns_nothing_says_so():
     source = """
 model, optimizer = tally()
