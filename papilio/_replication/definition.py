@@ -139,11 +139,13 @@ class Definition:
 
     def verify_in_advance(self) -> None:
         """Spares a rank that will be refused the download, and the members a change of view."""
-        links = self._membership.links
-        for record in links.contacts.nearest()[:1] if links else ():
+        if not (links := self._membership.links):
+            return
+        for record in links.contacts.nearest():  # one that is still joining has no definition
             with contextlib.suppress(OSError, ValueError, zlib.error):
-                reply = links.contacts.call(record, "definition", {}) if links else b""
-                self._judge(self.setup, _decode(_unpack(reply)))
+                if job := _decode(_unpack(links.contacts.call(record, "definition", {}))):
+                    self._judge(self.setup, job)
+                    return
 
     def verify_joiner(self) -> None:
         """Call it once this rank has the job's position. The job may be in a later loop."""

@@ -3,15 +3,17 @@
 import bisect
 import collections
 import contextlib
+import itertools
 import json
 import os
 import pathlib
 import signal
+import socket
 import threading
 from unittest import mock
 
 import pytest
-from cluster import free_port, wait_until
+from cluster import wait_until
 
 from bench.bed import processes
 from papilio._invitations import invitation, owner
@@ -19,13 +21,22 @@ from papilio._invitations.folder import JobFolder
 
 SCRIPT = pathlib.Path(__file__).with_name("pool_member.py")
 SLOTS, TOTAL = 4, 2400
+_ports = itertools.count(10_000 + os.getpid() % 1000 * 16, 2)
 _environment = threading.Lock()
+
+
+def _unused_port():
+    """It is below the ephemeral range, because a machine listens on it again after a pause."""
+    while True:
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port := next(_ports)))
+            return port
 
 
 class Machine:
     def __init__(self, pool, name, invited, settings):
         self.pool, self.name, self.invited, self.settings = pool, name, invited, settings
-        self.folder, self.port = pool.folder / name, free_port()
+        self.folder, self.port = pool.folder / name, _unused_port()
         self.runs = []
         self._read, self._reports = collections.Counter(), collections.defaultdict(list)
 
