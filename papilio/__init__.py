@@ -55,7 +55,15 @@ from papilio._monitoring import _events, _glance, _record
 from papilio._monitoring._events import on_event, publish
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
-from papilio._runtime import _deliver, _gpus, _host_backend, _kernels, _nccl_groups, _notes
+from papilio._runtime import (
+    _deliver,
+    _gpus,
+    _host_backend,
+    _interrupts,
+    _kernels,
+    _nccl_groups,
+    _notes,
+)
 from papilio._runtime._notes import Note as _Note
 from papilio._store import anew as _anew
 from papilio._store import keeper as _keeper
@@ -164,7 +172,7 @@ def _create(dist_options, pg_options):
     name = dist_options.group_id or "world"
     invited, reconfigures = _member.is_invited(), _torch_compat.reconfigures(dist_options)
     if invited and not dist.is_initialized():
-        sys.excepthook = functools.partial(_report_exception, sys.excepthook)
+        _interrupts.install()
     node = None
     if not dist.is_initialized() and not reconfigures:
         node = _Node.of(dist_options.store, dist_options.group_rank, dist_options.group_size)
@@ -209,14 +217,6 @@ def _register() -> None:
     if "PAPILIO" in dist.Backend._plugins:
         return
     dist.Backend.register_backend("papilio", _create, extended_api=True, devices=["cpu", "cuda"])
-
-
-def _report_exception(report, kind, error, traceback) -> None:
-    """Ctrl-C is how a member leaves, so it gets no traceback."""
-    if issubclass(kind, KeyboardInterrupt):
-        print("papilio: this rank has left the job after Ctrl-C", file=sys.stderr)
-    else:
-        report(kind, error, traceback)
 
 
 @atexit.register

@@ -86,6 +86,23 @@ result = weights(model)[0]
     assert [one["result"] for one in others] == [0, 0]
 
 
+def test_ctrl_c_is_not_lost_in_a_destructor():
+    source = """
+import cluster, signal
+class Workers:
+    def __del__(self):
+        raise KeyboardInterrupt
+signal.signal(signal.SIGINT, signal.default_int_handler)
+papilio._interrupts.install()
+with pytest.raises(KeyboardInterrupt):
+    Workers()
+    cluster.wait_until(lambda: False)
+result = None
+"""
+    with Cluster(1, init=False) as ranks:
+        ranks.run(HEAD + source)
+
+
 def test_a_job_that_learns_nothing_says_so():
     source = """
 model, optimizer = tally()
