@@ -63,7 +63,7 @@ class DiLoCoTraining:
         self.job.open_accounts()
         self.update_hooks()
         with self._setting("resumes"):
-            self.job.begin()
+            self.job.begin(waits=True)
         self.replica.step = self.job.position.step
         if self.membership.joined:
             with self._setting("compares_frozen"):

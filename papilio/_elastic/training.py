@@ -62,7 +62,9 @@ class SyncTraining:
             terms = Terms(settings.audit, settings.samples, settings.check)
             self.validation = Steps(job.membership, job.replica, self.check, job.accounts, terms)
         self.update_hooks()
-        job.begin()
+        # A plain attach() in a cluster is no collective, and programs may rely on that.
+        shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare)
+        job.begin(waits=any(shared))
         if self.validation and job.membership.was_member:
             self.validation.begin()
 

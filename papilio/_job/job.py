@@ -93,8 +93,11 @@ class Job:
         if self.settings.audit or self.settings.ledger is not None:
             self.accounts = Accounts(self.membership, self.replica, self.settings.ledger)
 
-    def begin(self) -> None:
-        """A collective of the job's first members, which resumes from a checkpoint."""
+    def begin(self, waits: bool) -> None:
+        """The job's first members compare their definitions, and resume from a checkpoint.
+
+        Unless it ``waits``, it is no collective, and the first loop compares the definitions.
+        """
         self.membership.be_patient()
         if not self.membership.was_member:
             self.position.step = WARM_UP_STEP
@@ -104,7 +107,8 @@ class Job:
                 self.replica.load_own_state(backup)
             return
         self._publish_start()
-        self.definition.establish(self.definition.setup)
+        if waits:
+            self.definition.establish(self.definition.setup)
         if trainer := companions.running_trainer(self.replica.optimizers):
             self.position.step = trainer.state.global_step  # it may have resumed
         if self._resume:

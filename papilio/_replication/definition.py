@@ -121,7 +121,8 @@ class Definition:
         """A collective. ``name`` includes the length of the loop, and is empty if it has none."""
         self._loop = name
         if name and self._membership.joined:
-            self.establish({Section.LOOP: {"the loop": name}})
+            setup = {} if Section.RULES in self else self.setup
+            self.establish(setup | {Section.LOOP: {"the loop": name}})
             if self.invited and name not in self._position.loops:
                 self._position.loops = [*self._position.loops, name]
 

@@ -45,7 +45,8 @@ def test_a_member_with_other_conditions_leaves_unbanned_and_unpaid(bf16, dropout
         assert "leaving" in answers.pop(2), answers
         await_line(ranks[2], cause)
     result, _ = results_of(answers)
-    assert not result["convicted"] and result["scores"] == [0.5, 0.5, 0]
+    assert not result["convicted"] and result["scores"][2] == 0
+    assert result["scores"][:2] == pytest.approx([0.5, 0.5], abs=0.03)  # latency counts a little
     assert result["unverified"] == [0, 0, result["samples"][2]]
 
 
