@@ -90,7 +90,7 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
     tally, scores = chain.tally, chain.tally.scores(weights)
     if not any(one.score for one in scores):
         _say("no member has earned anything, so all scores are 0")
-    if unverified := sum(one.unverified for one in scores):
+    if (unverified := sum(one.unverified for one in scores)) and not options.json:
         _say(f"{unverified} samples are unverified and not paid; the validators' logs say why")
     title = f"job {jobs[-1]}, verified up to window {len(chain)} (step {tally.step})"
     if options.json:
