@@ -39,6 +39,7 @@ CHECKS = {
     "NCCL on emulated hosts": Check(f"{GPU}/test_nccl_hosts.py", 4),
     "DDP, HSDP, audits and checkpoints": Check(f"{GPU}/test_gpu_training.py", 4),
     "DiLoCo": Check(f"{GPU}/test_gpu_diloco.py", 4),
+    "unequal members": Check(f"{GPU}/test_gpu_pools.py", 2),
     "generated programs": Check(f"{GPU}/test_gpu_programs.py", 4),
     "framework callbacks": Check(
         "tests/compatibility/frameworks/test_callbacks_on_gpus.py",
