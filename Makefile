@@ -69,6 +69,7 @@ Measure
   benchmarks       Measure and write docs/benchmarks.md (30 minutes)
   wan              Compare with Gloo on emulated internet links; needs root
   diloco           Compare DiLoCo with torchft and DDP on those links; needs root
+  diloco-worth     Measure how many machines a pool of 4 or 8 is worth; needs root
   diloco-sweep     Measure what each setting of DiLoCo costs in loss; needs root
   bench            Compare collectives with Gloo
   bench-peers      Compare collectives with MPICH and Open MPI
@@ -167,10 +168,14 @@ audit-soak: extension
 	@$(PY) tests/faults/audits
 
 # Each target writes a section of docs/diloco-results.md. DILOCO_ARGS takes the program's flags.
-.PHONY: diloco diloco-sweep finetune-diloco soak-diloco
+.PHONY: diloco diloco-worth diloco-sweep finetune-diloco soak-diloco
 diloco: extension
 	@tools/peers.sh
 	@$(PY) bench/diloco/table.py $(DILOCO_ARGS)
+
+diloco-worth: extension
+	@tools/peers.sh
+	@$(PY) bench/diloco/worth.py $(DILOCO_ARGS)
 
 diloco-sweep: extension
 	@$(PY) bench/diloco/table.py --only 'sweep-*' $(DILOCO_ARGS)

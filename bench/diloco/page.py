@@ -1,11 +1,12 @@
 """Writes the measured parts of docs/diloco-results.md from the kept results."""
 
+import statistics
 import textwrap
 
 import numpy
 from matplotlib.figure import Figure
 
-from bench.diloco import plots, runs, verdict
+from bench.diloco import plots, runs, verdict, worth_runs, worth_verdict
 
 PAGE = runs.ROOT / "docs/diloco-results.md"
 Results = dict[str, runs.Result]
@@ -32,6 +33,34 @@ def _conditions(results: list[runs.Result]) -> str:
         f"was up to {max(result['load'] for result in results):.1f}.",
         120,
     )
+
+
+def _worth_table(rows: list[worth_verdict.Row]) -> str:
+    return _table(["Figure", "Measured", "Target", "Result"], [row.cells for row in rows])
+
+
+def _worth(results: Results) -> list[str]:
+    pools = [trial for trial in worth_runs.trials("llama") if trial.processes > 1]
+    delay = statistics.mean(results[trial.name]["delay"] for trial in pools)
+    races = [results[name] for name in worth_runs.RACES]
+    ours = " and ".join(f"{race['seconds']['papilio']:.0f}" for race in races)
+    theirs = " and ".join(f"{race['seconds'][race['rival']]:.0f}" for race in races)
+    overrun = max(run["overrun"] for race in races for run in race["runs"].values())
+    notes = (
+        f"The mean arrived {delay:.1f} steps after the members had sent their updates. Papilio "
+        f"reached the loss of {runs.RACE_LOSS} after {ours} s. torchft was fastest with "
+        f"{runs.RACE[races[0]['rival']].label}, and took {theirs} s. Busy CPUs cost these runs up "
+        f"to {100 * overrun:.0f} % of their time."
+    )
+    return [
+        _worth_table(worth_verdict.judge(results)),
+        _image(plots.worth(results), "worth", "Held-out loss over time for 1, 4 and 8 members"),
+        textwrap.fill(notes, 120),
+    ]
+
+
+def _conv(results: Results) -> list[str]:
+    return [_worth_table(worth_verdict.pools("conv", results))]
 
 
 def _links(results: Results) -> list[str]:
@@ -101,11 +130,18 @@ def _soak(results: Results) -> list[str]:
 
 
 _SECTIONS = {
+    "worth": (_worth, [*(one.name for one in worth_runs.trials("llama")), *worth_runs.RACES]),
+    "conv": (_conv, [one.name for one in worth_runs.trials("conv")]),
     "links": (_links, list(runs.TABLE)),
     "sweep": (_sweep, list(runs.SWEEP)),
     "finetune": (_finetune, ["finetune-alone", "finetune-three"]),
     "soak": (_soak, ["soak"]),
 }
+
+
+def missing(section: str) -> list[str]:
+    """The section's runs that have no result."""
+    return sorted(set(_SECTIONS[section][1]) - runs.kept().keys())
 
 
 def write(*sections: str) -> None:

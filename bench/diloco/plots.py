@@ -3,8 +3,42 @@
 import numpy
 from matplotlib.figure import Figure
 
-from bench.diloco import runs, verdict
+from bench.diloco import runs, verdict, worth_runs
 from papilio._palette import COLOURS, GREY, MARKERS
+
+
+def worth(results: dict[str, runs.Result]) -> Figure:
+    def curve(method: str, members: int = 1, length: int = 1) -> tuple[numpy.ndarray, ...]:
+        trial = worth_runs.Trial("llama", method, members, length)
+        seeds = [results[trial._replace(seed=seed).name] for seed in worth_runs.SEEDS]
+        steps, losses = (numpy.mean([one[k] for one in seeds], 0) for k in ("steps", "losses"))
+        return steps / worth_runs.STEPS, losses
+
+    figure = Figure(figsize=(10, 4.5), layout="constrained")
+    titles = {"plain": "Plain mean", "default": "Default", "orthogonalize": "orthogonalize=True"}
+    singles = [curve("alone", length=length) for length in worth_runs.LENGTHS]
+    ends = [losses[-1] for _, losses in singles]
+    for axes, method in zip(figure.subplots(1, 3, sharey=True), titles, strict=True):
+        for single in singles:
+            axes.plot(*single, color=GREY, linewidth=0.7, alpha=0.6)
+        axes.plot(worth_runs.LENGTHS, ends, "o-", color=GREY, ms=4, label="1 machine, end of a run")
+        for k, size in enumerate(worth_runs.SIZES):
+            times, losses = curve(method, size)
+            style = {"color": COLOURS[k], "marker": MARKERS[k + 1], "markevery": [-1]}
+            axes.plot(times, losses, label=f"{size} members", **style)
+            alone = dict(zip(worth_runs.LENGTHS, ends, strict=True))
+            equal = worth_runs.steps_alone(losses[-1], alone)
+            axes.plot([1, equal], [losses[-1]] * 2, ":", color=COLOURS[k])
+        axes.set_xscale("log", base=2)
+        axes.set_xticks(ticks := (0.25, 0.5, *worth_runs.LENGTHS), map(str, ticks))
+        axes.set(title=titles[method], xlim=(0.2, 9), ylim=(ends[-1] - 0.03, ends[0] + 0.2))
+    figure.axes[0].set_ylabel("held-out loss")
+    figure.axes[1].set_xlabel(
+        f"time on equally fast machines, in units of {worth_runs.STEPS:,} steps"
+    )
+    legend = figure.axes[0].get_legend_handles_labels()
+    figure.legend(*legend, loc="outside lower center", ncols=3, frameon=False)
+    return figure
 
 
 def links(results: dict[str, runs.Result]) -> Figure:

@@ -2,6 +2,7 @@
 
 import datetime
 import itertools
+import json
 import os
 import pathlib
 import sys
@@ -14,7 +15,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 import papilio
 from bench.diloco import runs
-from bench.diloco.runs import BATCH, EVERY, MEMBERS, SECONDS, STEPS
+from bench.diloco.runs import BATCH, EVERY, MEMBERS, SECONDS
 from bench.diloco.training import State, Training, checksum, record
 from examples import train_gpt
 
@@ -55,7 +56,7 @@ class Member:
         )
         if RANK == 0:
             self._points.append((seconds, steps, {k: v.clone() for k, v in state.items()}))
-            enough = steps >= STEPS or not self.run.needs_all_tokens
+            enough = steps >= (self.run.steps or runs.STEPS * self.run.needs_all_tokens)
             if seconds >= SECONDS and enough and not self.run.decay:
                 self.save()
 
@@ -126,7 +127,7 @@ def with_torchft(member: Member) -> None:
         init_sync=False,
     )
     manager.start_quorum()  # As with Papilio, the members connect before the clock starts.
-    outer, state = torch.optim.SGD(model.parameters(), lr=1), {}
+    outer, state = torch.optim.SGD(model.parameters(), **member.run.outer), {}
     # With overlap, the model holds the shared weights only directly after the outer step.
     outer.register_step_post_hook(
         lambda *_: state.update({k: v.clone() for k, v in model.state_dict().items()})
@@ -144,8 +145,8 @@ def with_torchft(member: Member) -> None:
 METHODS = {"alone": plain_loop, "ddp": with_ddp, "diloco": with_diloco, "torchft": with_torchft}
 
 
-def main(name: str, path: str) -> None:
-    member = Member((runs.TABLE | runs.SWEEP)[name], path)
+def main(run: str, path: str) -> None:
+    member = Member(runs.Run(*json.loads(run)), path)
     METHODS[member.run.method](member)
     member.save()
 

@@ -26,6 +26,8 @@ class Run(NamedTuple):
     mbit: int = 0  # Zero means neither a limit nor a delay.
     decay: bool = False  # The learning rate falls to zero, and only the final loss is measured.
     seed: int = 0
+    steps: int = 0  # If it is set, the run does not end before them.
+    outer: dict[str, Any] = {"lr": 1}  # the arguments of SGD for torchft's outer step
 
     @property
     def needs_all_tokens(self) -> bool:
@@ -58,12 +60,27 @@ SWEEP = {
         "seed": Run(f"`every={EVERY}`, other batches", "diloco", seed=1),
         "100": Run("`every=100`", "diloco", {"every": 100}),
         "int4": Run('`codec="int4"`', "diloco", {"codec": "int4"}),
+        "int2": Run('`codec="int2"`', "diloco", {"codec": "int2"}),
+        "orthogonalize": Run("`orthogonalize=True`", "diloco", {"orthogonalize": True}),
         "blocking": Run("`overlap=False`", "diloco", {"overlap": False}),
         "delayed": Run("Overlap on a link of 10 Mbit/s", "diloco", mbit=10),
+        "plain": Run("`outer_momentum=0`, the plain mean", "diloco", {"outer_momentum": 0}),
         "momentum": Run(
             "`outer_lr=0.7, outer_momentum=0.9`", "diloco", {"outer_lr": 0.7, "outer_momentum": 0.9}
         ),
         "alone": Run("One member alone", "alone"),
+    }.items()
+}
+RACE_LOSS = 2.40  # Both systems reach it after about STEPS steps with the plain mean.
+_NESTEROV = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
+RACE = {
+    name: SYSTEMS[system]._replace(label=label, outer=outer, mbit=10, steps=450)
+    for name, (system, label, outer) in {
+        "nesterov": ("torchft", "Nesterov", _NESTEROV),
+        "plain": ("torchft", "the plain mean", {"lr": 1}),
+        "papilio": ("int8", "Papilio", {}),
+        "plain-overlap": ("torchft-overlap", "the plain mean and overlap", {"lr": 1}),
+        "nesterov-overlap": ("torchft-overlap", "Nesterov and overlap", _NESTEROV),
     }.items()
 }
 FINETUNINGS = {  # The number of members, and the flags of examples/finetune_diloco.py.
@@ -79,7 +96,8 @@ def keep(name: str, result: Result) -> None:
 
     RESULTS.mkdir(parents=True, exist_ok=True)
     conditions = {"facts": environment.collect(), "load": os.getloadavg()[0]}
-    (RESULTS / f"{name}.json").write_text(json.dumps(result | conditions))
+    (RESULTS / f"{name}.part").write_text(json.dumps(result | conditions))
+    (RESULTS / f"{name}.part").replace(RESULTS / f"{name}.json")  # Another thread may be reading.
 
 
 def kept() -> dict[str, Result]:
