@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from papilio._diloco import means
-from papilio._diloco.records import Rule
+from papilio._diloco.records import Rule, Step
 from papilio._diloco.replica import OuterReplica
 from papilio._group.untrusted import number, parse
 from papilio._links.link_discovery import LinkDiscovery
@@ -32,6 +32,7 @@ class _Mean(NamedTuple):
     chunks: list[Chunk]
     factors: list[tuple[int, float]]
     ends: tuple[int, ...]
+    step: Step
     parts: tuple[bytes, ...]
 
     @property
@@ -63,7 +64,7 @@ class CatchUp(Prefetch):
         state.tensors = [one.clone() if self._outer.is_outer(one) else one for one in state.tensors]
         return state
 
-    def record(self, chunks: list[Chunk], factors: Mapping[int, float], alone: bool) -> None:
+    def record(self, chunks: list[Chunk], factors: Mapping[int, float], step: Step, alone: bool) -> None:
         """The buffer holds the average, which has skipped the codec if this member is ``alone``."""
         self._rounds_left -= self._rounds_left > 0 and not self._offer.is_wanted
         if not self._rounds_left:
@@ -71,7 +72,7 @@ class CatchUp(Prefetch):
             return
         values = self._weights.buffer.numpy()
         ends, parts = zip(*means.encode(values, self._rule.codec, rounds=alone), strict=True)
-        mean = _Mean(chunks, list(factors.items()), ends, parts)
+        mean = _Mean(chunks, list(factors.items()), ends, step, parts)
         kept = self._means | {self._weights.expected_digest: mean}
         room = min(_KEPT * values.nbytes, transfer.available_memory() // 2)
         while sum(one.size for one in kept.values()) > room:
@@ -86,7 +87,7 @@ class CatchUp(Prefetch):
         if "part" in head:
             return mean.parts[number(head["part"], len(mean.parts))]
         missed = list(kept.values())[list(kept).index(digest) :]
-        return json.dumps([*mean[:3], sum(one.size for one in missed)]).encode()
+        return json.dumps([*mean[:4], sum(one.size for one in missed)]).encode()
 
     # Outside the job.
 
@@ -131,7 +132,7 @@ class CatchUp(Prefetch):
         backlogs = [math.inf] * 3
         with contextlib.suppress(OSError, ValueError, TypeError, zlib.error):
             while self._donor and (found := self._describe()):
-                chunks, factors, ends, backlog = found
+                chunks, factors, ends, step, backlog = found
                 if backlog >= backlogs[-3] and backlog > self._weights.buffer.nbytes:
                     self._outer.say_once(
                         "this rank receives the results more slowly than the rounds produce them, "
@@ -144,9 +145,9 @@ class CatchUp(Prefetch):
                 self._links.contacts.group.say(
                     f"repeats the rounds that it has missed: {backlog / 2**20:.1f} MiB left"
                 )
-                self._repeat([Chunk(*one) for one in chunks], dict(factors), ends)
+                self._repeat([Chunk(*one) for one in chunks], dict(factors), ends, Step(*step))
 
-    def _repeat(self, chunks: list[Chunk], factors: dict[int, float], ends: list[int]) -> None:
+    def _repeat(self, chunks: list[Chunk], factors: dict[int, float], ends: list[int], step: Step) -> None:
         values = self._weights.buffer.numpy()
 
         def take(donor: str, part: int) -> None:
@@ -154,4 +155,4 @@ class CatchUp(Prefetch):
 
         transfer.fetch(range(len(ends)), [self._donor] * _IN_FLIGHT, take)
         self._weights.normalize(chunks, factors)
-        self._weights.step(self._rule.outer_lr, self._rule.outer_momentum)
+        self._weights.step(step)

@@ -75,6 +75,10 @@ class Host:
             self._ranks = [dist.get_group_rank(outer or dist.group.WORLD, rank) for rank in ranks]
             training.membership.followers.release(self._group)
 
+    @property
+    def first(self) -> int:
+        return min(self._ranks, default=self._job.membership.rank)
+
     def gather(self, row: Row) -> list[Row]:
         """A collective. The ranks of one host trust each other."""
         rows = list(self._group.gather(row).everyone.values()) if len(self._ranks) > 1 else [row]
@@ -141,7 +145,7 @@ class Host:
             received = receive(self._group, [self._ranks.index(donor)], state)
         except PapilioError:  # the state is partly overwritten
             self.leave()
-            replica.weights.reset()
+            replica.weights.reset(trains=True)
             replica.clear_damage()
         else:
             replica.load(received, parts, f"rank {donor}")

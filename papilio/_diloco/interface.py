@@ -5,11 +5,12 @@ import dataclasses
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from papilio._diloco.host import Host, adopt_nccl_groups
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
+from papilio._diloco.outer_rules import SHORTEST
 from papilio._diloco.records import Round, Rule
 from papilio._diloco.replica import OuterReplica
 from papilio._diloco.training import DiLoCoTraining
@@ -22,17 +23,30 @@ from papilio._options import Options
 from papilio._state import dtensors, fsdp
 
 
-def _checked_rule(every: int, codec: Any, rate: float, momentum: float, group: Any) -> Rule:
+def _checked_codec(codec: Any, group: Any) -> str:
     of_group = Group.of(group).option("codec")
     codec = codec or ("int8" if of_group == "raw" else of_group)
     Options(codec=codec).validate()
     if codec == "raw" != of_group:
         raise ValueError(f"papilio: codec='raw' needs a group without a codec, not {of_group!r}")
+    return codec
+
+
+def _checked_outer_step(rate: float | None, momentum: float | None) -> tuple[float | None, float]:
+    if rate is None and momentum is None:
+        return None, 0.0
+    rate, momentum = 1.0 if rate is None else rate, 0.0 if momentum is None else momentum
     if not 0 < checked_number("outer_lr", rate, 0) < math.inf:
         raise ValueError(f"papilio: outer_lr={rate!r} must be positive and finite")
     if checked_number("outer_momentum", momentum, 0) >= 1:
         raise ValueError(f"papilio: outer_momentum={momentum!r} must be below 1")
-    return Rule(checked_integer("every", every, 1), codec, float(rate), float(momentum))
+    return float(rate), float(momentum)
+
+
+def _checked_every(every: Any) -> int:
+    if isinstance(every, str) and every != "auto":
+        raise ValueError(f"papilio: every={every!r} must be a number of steps or 'auto'")
+    return SHORTEST if every == "auto" else checked_integer("every", every, 1)
 
 
 def _require_plain(model: Any) -> None:
@@ -54,11 +68,16 @@ class DiLoCo(Attachment):
     Args:
         model: a plain module, or one in DDP over ``host_group()`` or an NCCL group of this host.
         every: the number of optimizer steps after which the fastest member starts a round.
+            With "auto", the job chooses the shortest round that its links carry.
         samples: this member's samples per optimizer step, by which its progress is weighted.
             ``batches()`` counts them itself.
         codec: how the progress travels. The default is the group's codec, or else "int8".
-        outer_lr: the factor with which the mean progress is applied.
-        outer_momentum: the Nesterov momentum of the outer step.
+        outer_lr: the factor with which the mean progress is applied. If neither this nor
+            ``outer_momentum`` is given, the momentum follows the size of the pool. Otherwise
+            they default to 1 and 0.
+        outer_momentum: the fixed Nesterov momentum of the outer step.
+        orthogonalize: whether each member orthogonalizes the progress of its weight matrices.
+            Use it to train from scratch, and not to fine-tune.
         overlap: if False, this member waits for the result of each round.
         on_round: called with each ``Round``, between two steps.
         norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
@@ -75,11 +94,12 @@ class DiLoCo(Attachment):
         model: Any,
         optimizer: Any,
         *others: Any,
-        every: int = 50,
+        every: int | Literal["auto"] = 50,
         samples: int = 1,
         codec: str | None = None,
-        outer_lr: float = 1.0,
-        outer_momentum: float = 0.0,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
+        orthogonalize: bool = False,
         overlap: bool = True,
         on_round: Callable[[Round], object] | None = None,
         group: Any = None,
@@ -110,7 +130,15 @@ class DiLoCo(Attachment):
             compare=compare,
         )
         optimizers = checked_optimizers(model, optimizer)
-        rule = _checked_rule(every, codec, outer_lr, outer_momentum, group)
+        if not isinstance(orthogonalize, bool):
+            raise TypeError(f"papilio: orthogonalize={orthogonalize!r} must be True or False")
+        rule = Rule(
+            _checked_every(every),
+            _checked_codec(codec, group),
+            *_checked_outer_step(outer_lr, outer_momentum),
+            orthogonalize,
+            adapts=every == "auto",
+        )
         samples = checked_integer("samples", samples, 1)
         if not (on_round is None or callable(on_round)):
             raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
@@ -154,7 +182,11 @@ class DiLoCo(Attachment):
         self._loops.finish()
 
     def outer_state_dict(self) -> dict[str, Any]:
-        """Copies the model's state dict with the newest outer weights, on the model's devices."""
+        """Copies the model's state dict with the newest outer weights, on the model's devices.
+
+        Inside a loop, the model's own parameters differ between the members and look ahead, so
+        evaluate and save these weights instead.
+        """
         replica = self._training.replica
         own = replica.model.state_dict()
         with replica.weights.lock:

@@ -57,7 +57,7 @@ class DiLoCoLoops:
         self._finished = False
         if self._loop.in_place:
             if order := self._job.order:
-                ahead = AHEAD * self._training.rule.every * len(self._membership.members)
+                ahead = AHEAD * self._training.every * len(self._membership.members)
                 self._dealer = open_dealer(order, self._training, self._member.handoff, ahead)
             self._member.start(self._loop.place)
 

@@ -37,7 +37,7 @@ class Member:
         on_round: Callable[[Round], object] | None,
     ) -> None:
         self.handoff = Handoff()
-        self.averaging = Averaging(training)
+        self.averaging = Averaging(training, host.first, overlap)
         self.host = host
         self._training = training
         self._job = training.job
@@ -52,6 +52,7 @@ class Member:
         """All members call it, with equal parameters."""
         self._replica.totals.schedule = self._replica.schedule()
         self._replica.settled = False
+        self._replica.weights.look_ahead()
         self._place = self._job.position.place = place
         self.averaging.restart_clock()
         self._lend_group()
@@ -134,7 +135,7 @@ class Member:
         return Outcome.SETTLED if outcome == Outcome.SETTLED else Outcome.RUNNING
 
     def _is_due(self) -> bool:
-        enough = self._hurries or self.handoff.steps >= self._training.rule.every
+        enough = self._hurries or self.handoff.steps >= self._training.every
         return enough and not self.handoff.waits
 
     def _merge_and_offer(self) -> tuple[list[Round], Outcome]:
@@ -149,11 +150,11 @@ class Member:
         anybody = _Readiness._make(map(any, zip(*rows, strict=True)))
         rounds, handoff.rounds, handoff.rejected = handoff.rounds, [], False
         if anybody.rejected:
-            replica.weights.reset()
+            replica.weights.reset(trains=True)
             replica.clear_damage()
             self.handoff.forget_progress()
         elif rounds and not (self._overlap or anybody.trained):
-            replica.weights.reset()  # a correction would leave rounding errors
+            replica.weights.reset(trains=True)  # a correction would leave rounding errors
         else:
             replica.weights.merge()
         self._follow()

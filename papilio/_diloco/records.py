@@ -1,18 +1,52 @@
 """The plain values of DiLoCo."""
 
 import dataclasses
+import enum
+from typing import Any, NamedTuple
 
 from papilio._state.records import Record
+
+
+class Momentum(enum.Enum):
+    """What the outer step keeps besides the weights. The value is its key in the state."""
+
+    NONE = ""
+    NESTEROV = "momentum"
+    LOOK_AHEAD = "ahead"
+
+
+class Step(NamedTuple):
+    """The coefficients of one outer step; see csrc/engine/kernels/outer_step.hpp."""
+
+    rate: float
+    momentum: float
 
 
 @dataclasses.dataclass(frozen=True)
 class Rule:
     """The arguments that must be equal on all members."""
 
-    every: int
+    every: int  # the least, if the length of a round adapts to the links
     codec: str
-    outer_lr: float
-    outer_momentum: float
+    outer_lr: float | None = None  # None selects the step that follows the size of the pool
+    outer_momentum: float = 0.0
+    orthogonalize: bool = False
+    adapts: bool = False
+
+    @property
+    def momentum(self) -> Momentum:
+        if self.outer_lr is None:
+            return Momentum.LOOK_AHEAD
+        return Momentum.NESTEROV if self.outer_momentum else Momentum.NONE
+
+    def describe(self) -> dict[str, Any]:
+        fixed = f"outer_lr={self.outer_lr}, outer_momentum={self.outer_momentum}"
+        return {
+            "every": "auto" if self.adapts else self.every,
+            "codec": self.codec,
+            "the outer step": "the default" if self.outer_lr is None else fixed,
+            "orthogonalize": self.orthogonalize,
+        }
 
 
 @dataclasses.dataclass
@@ -24,6 +58,9 @@ class Totals(Record):
     most_steps: int = 1  # the same
     unit: int = 1  # the items of one step, of the lowest validator when the loop began
     work: dict[int, float] = dataclasses.field(default_factory=dict)  # recent steps, by rank
+    full_round: int = 0  # the steps of a round that was not cut short
+    wishes: list[int] = dataclasses.field(default_factory=list)  # recent lengths that links carry
+    longest_every: int = 0
     schedule: bytes = b""  # of the fastest member, at the step of the job's position
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from papilio._diloco.records import Totals
+from papilio._diloco.records import Momentum, Totals
 from papilio._diloco.shares import Shares
 from papilio._diloco.weights import OuterWeights
 from papilio._state import companions
@@ -40,26 +40,29 @@ class _OuterRest:
     def __init__(self, weights: OuterWeights, model: _OuterModel) -> None:
         named = set(map(id, model.outer.values()))
         self._outside = [one for one in weights.outer if id(one) not in named]
-        self._momentum = weights.momentum
+        self._momentum = {} if weights.momentum is None else {weights.kind.value: weights.momentum}
         self._master_keys = weights.master_keys
 
     def state_dict(self) -> dict[str, Any]:
-        return {"outside": self._outside, "momentum": self._momentum, "masters": self._master_keys}
+        state = {"outside": self._outside, "momentum": None, "masters": self._master_keys}
+        return state | self._momentum
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """A checkpoint of another outer step has no momentum of this kind, so it starts at 0."""
         self._master_keys |= state["masters"]
         for own, theirs in zip(self._outside, state["outside"], strict=True):
             own.copy_(theirs)
-        if self._momentum is not None and state["momentum"] is not None:
-            self._momentum.copy_(state["momentum"])
+        for key, own in self._momentum.items():
+            if state.get(key) is not None:
+                own.copy_(state[key])
 
 
 class OuterReplica(Replica):
     """Members share the outer state. Their parameters and optimizers differ while they train."""
 
-    def open(self, with_momentum: bool) -> None:
+    def open(self, momentum: Momentum) -> None:
         shared = any(ddp.process_group.size() > 1 for ddp in self.wrappers)
-        self.weights = OuterWeights(self.trained(), with_momentum, self.optimizers, shared)
+        self.weights = OuterWeights(self.trained(), momentum, self.optimizers, shared)
         self.totals = Totals()
         self.shares = Shares()
         self.step = self.samples = 0  # as the script sees them

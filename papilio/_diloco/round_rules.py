@@ -45,6 +45,8 @@ class Entry(NamedTuple):
     intact: bool  # the outer weights have not changed since the last round
     weight: float  # the group's option
     last: bool
+    host: int = 0  # the first of the ranks with which this one shares its gradients
+    wish: int = 0  # the steps of a round that this member's links carry
 
 
 class Result(NamedTuple):

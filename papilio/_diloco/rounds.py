@@ -106,7 +106,7 @@ class Rounds(threading.Thread):
 
     def _deal(self, meeting: Meeting) -> None:
         training, handoff = self._training, self._handoff
-        ahead = AHEAD * max(training.rule.every, training.replica.totals.longest)
+        ahead = AHEAD * max(training.every, training.replica.totals.longest)
         with handoff.changed:
             if self._job.position.shards:
                 ahead = _SHARDS_AHEAD + meeting.most_used

@@ -1,10 +1,10 @@
 """A job whose members share the outer weights, and take their optimizer steps alone."""
 
 import contextlib
-import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from papilio._diloco import outer_rules
 from papilio._diloco.catch_up import CatchUp
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
@@ -38,12 +38,12 @@ class DiLoCoTraining:
             job.settings.busy_timeout + 2 * self.patience
         )
         job.warmed_up = True
-        replica.open(with_momentum=rule.outer_momentum > 0)
+        replica.open(rule.momentum)
         replica.runtime["judge"] = self.judge
         trained = sum(parameter.numel() for parameter in replica.weights.parameters)
         job.definition.setup[Section.RULES] |= {
             "the kind of job": "DiLoCo",
-            **dataclasses.asdict(rule),
+            **rule.describe(),
             "the number of trained parameters": trained,
         }
         self.catch_up: CatchUp | None = None
@@ -92,6 +92,10 @@ class DiLoCoTraining:
 
     def update_hooks(self) -> None:
         self._hooks.add_scalers(companions.scalers_in(self.replica.things.values()))
+
+    @property
+    def every(self) -> int:
+        return outer_rules.every(self.rule, self.replica.totals)
 
     @property
     def excluded(self) -> set[int]:

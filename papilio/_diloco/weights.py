@@ -5,37 +5,66 @@ import itertools
 import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import NamedTuple
 
-import numpy as np
 import torch
 
+from papilio import _native
 from papilio._diloco.host_memory import HostArray, transfer_buffer
-from papilio._state import subclasses
-from papilio._state.checksum import checksum
+from papilio._diloco.own_parameters import OwnParameters, Part
+from papilio._diloco.records import Momentum, Step
 
-# Both bound the temporary memory, in elements. The second is for copies to and from a GPU.
-_SLICE, _PART = 1 << 18, 1 << 22
+_SLICE = 1 << 16  # elements, which the checksum finds in the cache after a step
 
 
 class _Holds(enum.Enum):
-    """What the buffer holds between two rounds."""
+    """What the buffer holds."""
 
     NOTHING = enum.auto()
     PARAMETERS = enum.auto()
     CORRECTION = enum.auto()
 
 
-def _is_copy(value: object, parameter: torch.Tensor) -> bool:
-    """A parameter with few different values might equal a moment by chance."""
-    if not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != parameter.shape:
-        return False
-    if subclasses.is_wrapper(value):  # a quantized moment only appears to have a wide dtype
-        return False
-    if value.element_size() <= parameter.element_size():  # an average or an initial value
-        return False
-    pairs = ((value.flatten()[:16], parameter.flatten()[:16]), (value, parameter))
-    return all(torch.equal(a.to(b), b) for a, b in pairs) and len(pairs[0][1].unique()) > 8
+class _Slice(NamedTuple):
+    """The same elements of all arrays."""
+
+    place: slice
+    buffer: torch.Tensor
+    base: torch.Tensor
+    outer: torch.Tensor
+    momentum: torch.Tensor | None
+
+
+class _Base:
+    """A value for each element of the parameters, in the dtype of its parameter."""
+
+    def __init__(self, parameters: list[torch.Tensor], shared: bool) -> None:
+        sizes = dict.fromkeys((parameter.dtype for parameter in parameters), 0)
+        self._offsets: dict[int, int] = {}  # from the flat arrays to its own, by parameter
+        self.runs: list[tuple[slice, torch.Tensor]] = []  # of one dtype, with their first parameter
+        start = 0
+        for dtype, alike in itertools.groupby(parameters, lambda parameter: parameter.dtype):
+            run = list(alike)
+            self._offsets |= dict.fromkeys(map(id, run), sizes[dtype] - start)
+            size = sum(parameter.numel() for parameter in run)
+            self.runs.append((slice(start, start := start + size), run[0]))
+            sizes[dtype] += size
+        self.arrays = {dtype: HostArray(size, dtype, shared) for dtype, size in sizes.items()}
+
+    def _own(self, place: slice, parameter: torch.Tensor) -> slice:
+        offset = self._offsets[id(parameter)]
+        return slice(place.start + offset, place.stop + offset)
+
+    def at(self, place: slice, parameter: torch.Tensor) -> torch.Tensor:
+        return self.arrays[parameter.dtype].tensor[self._own(place, parameter)]
+
+    def share(self, place: slice, parameter: torch.Tensor) -> None:
+        self.arrays[parameter.dtype].share(self._own(place, parameter))
+
+
+def _norm(squares: float) -> float:
+    """It is inf if and only if one of the values is not finite."""
+    return math.sqrt(squares) if math.isfinite(squares) else math.inf
 
 
 class OuterWeights:
@@ -43,111 +72,136 @@ class OuterWeights:
 
     They take turns with ``buffer``, which carries the parameters to a round and their correction
     back. The member's unsent progress is its parameters, with that correction, minus the base.
+    Members train from the outer weights plus the look-ahead, if the momentum is of that kind.
     """
 
     def __init__(
         self,
         parameters: list[torch.Tensor],
-        with_momentum: bool,
+        kind: Momentum,
         optimizers: Sequence = (),
         shared: bool = False,
     ) -> None:
         """With ``shared``, other ranks of this host hold the same weights."""
-        self._optimizers = optimizers
-        self.master_keys: set = set()  # under which their states hold copies of the parameters
+        self._kernels = _native.load()
+        self._own = OwnParameters(parameters, optimizers)
+        self.master_keys = self._own.master_keys
         self.parameters = parameters
+        self.kind = kind
         dtypes = {parameter.dtype for parameter in parameters}
         wide = torch.float64 if torch.float64 in dtypes else torch.float32
         size = sum(parameter.numel() for parameter in parameters)
         self._gpus = sorted({p.device for p in parameters if p.is_cuda}, key=lambda gpu: gpu.index)
-        self._flat = HostArray(size, wide, shared)
-        self._momentum = [HostArray(size, wide, shared)] if with_momentum else []
-        self._base = HostArray(size, dtypes.pop() if len(dtypes) == 1 else wide, shared)
+        self._state = [HostArray(size, wide, shared) for _ in range(1 + (kind != Momentum.NONE))]
+        self._flat = self._state[0].tensor
+        self.momentum = None if kind == Momentum.NONE else self._state[1].tensor
+        self._ahead = self.momentum if kind == Momentum.LOOK_AHEAD else None
+        self._base = _Base(parameters, shared)
         self.buffer = transfer_buffer(size, wide, next(iter(self._gpus), None))
-        self.momentum = self._momentum[0].tensor if with_momentum else None
-        self.outer = self._views(self._flat.tensor)
+        self.outer = self.views(self._flat)
+        self._slices = [
+            (self._slice(slice(at, min(at + _SLICE, run.stop)), first), first)
+            for run, first in self._base.runs
+            for at in range(run.start, run.stop, _SLICE)
+        ]
         self._holds = _Holds.NOTHING
         self._copies: list[tuple[torch.device, torch.cuda.Event]] = []  # of the buffer, under way
         self.lock = threading.Lock()  # held while a round changes the outer weights
         self.capture()
 
-    def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
+    def views(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        """Of an array like the buffer, in the shapes of the parameters."""
         parts = flat.split([parameter.numel() for parameter in self.parameters])
         return [part.view(p.shape) for part, p in zip(parts, self.parameters, strict=True)]
 
-    def _each(self, *written: HostArray) -> Iterator[tuple[torch.Tensor, slice]]:
-        """Yields the parameters in parts, with their places in the flat arrays."""
-        start = 0
-        for parameter in self.parameters:
-            whole = torch.atleast_1d(parameter.detach())
-            part = _PART if whole.is_cuda else _SLICE
-            for own in whole.split(max(1, part * len(whole) // max(1, whole.numel()))):
-                place = slice(start, start := start + own.numel())
-                yield own, place
-                for array in written:
-                    array.share(place)
+    def _slice(self, place: slice, parameter: torch.Tensor) -> _Slice:
+        momentum = None if self.momentum is None else self.momentum[place]
+        base = self._base.at(place, parameter)
+        return _Slice(place, self.buffer[place], base, self._flat[place], momentum)
 
-    def _update_masters(self) -> None:
-        """Master weights in an optimizer's state follow, or its next step would undo a change."""
-        for parameter, key, value in self._optimizer_states():
-            if key in self.master_keys and torch.is_tensor(value):
-                value.detach().copy_(parameter.detach())
+    def _writing_base(self) -> Iterator[_Slice]:
+        for one, parameter in self._slices:
+            yield one
+            self._base.share(one.place, parameter)
 
-    def _find_masters(self) -> None:
-        for parameter, key, value in self._optimizer_states():
-            if key not in self.master_keys and _is_copy(value, parameter.detach()):
-                self.master_keys.add(key)
+    def _parts(self, gathers: bool = False) -> Iterator[tuple[Part, torch.Tensor]]:
+        """Yields the parts of the parameters with their base, which may be written."""
+        for part in self._own.parts(gathers):
+            yield part, self._base.at(part.place, part.parameter)
+            self._base.share(part.place, part.parameter)
 
-    def _optimizer_states(self) -> Iterator[tuple[torch.Tensor, object, Any]]:
-        for parameter, optimizer in itertools.product(self.parameters, self._optimizers):
-            for key, value in optimizer.state.get(parameter, {}).items():
-                yield parameter, key, value
+    def _share_state(self, place: slice) -> None:
+        for array in self._state:
+            array.share(place)
+
+    def _start_at(self, place: slice) -> torch.Tensor:
+        return self._flat[place] if self._ahead is None else self._flat[place] + self._ahead[place]
+
+    def _checksum(self, one: _Slice, before: int) -> int:
+        total = self._kernels.payload_checksum(one.outer, before)
+        if one.momentum is None:
+            return total
+        return self._kernels.payload_checksum(one.momentum, total)
 
     def digest(self) -> int:
-        return checksum(array.tensor for array in (self._flat, *self._momentum))
+        total = 0
+        for one, _ in self._slices:
+            total = self._checksum(one, total)
+        return total
 
-    # On the training thread.
+    # On the training thread. The methods that read sharded parameters are collectives.
 
     def capture(self, only_changes: bool = False) -> None:
         """The parameters become the outer weights, which may have had more digits."""
-        base, self._holds = self._base.tensor, _Holds.NOTHING
-        for own, place in self._each(self._base, self._flat):
-            values = own.cpu().reshape(-1).to(base.dtype)
-            if not (only_changes and torch.equal(values, base[place])):
-                self._flat.tensor[place] = base[place].copy_(values)
+        self._holds, changed = _Holds.NOTHING, set()
+        for part, base in self._parts(gathers=True):
+            values = part.values.cpu().reshape(-1)
+            if not (only_changes and torch.equal(values, base)):
+                self._flat[part.place] = base.copy_(values)
+                changed.add(id(part.parameter))
+            self._state[0].share(part.place)
+        if self._ahead is not None:
+            # The momentum belongs to other weights, or would move frozen ones.
+            for parameter, ahead in zip(self.parameters, self.views(self._ahead), strict=True):
+                if (id(parameter) in changed or not parameter.requires_grad) and ahead.any():
+                    ahead.zero_()
         self.expected_digest = self.digest()
 
     def on_loaded(self) -> None:
         """The outer weights and the momentum have been overwritten."""
-        for array in (self._flat, *self._momentum):
-            array.share(slice(0, len(array.tensor)))
+        self._share_state(slice(0, len(self._flat)))
         self.expected_digest = self.digest()
 
-    def reset(self) -> None:
-        """Discards the unsent progress."""
-        self._find_masters()
-        base, self._holds = self._base.tensor, _Holds.NOTHING
-        for own, place in self._each(self._base):
-            base[place] = self._flat.tensor[place].to(own.dtype)
-            own.copy_(base[place].view(own.shape))
-        self._update_masters()
+    def reset(self, trains: bool = False) -> None:
+        """Discards the unsent progress. Only a member that ``trains`` on gets the look-ahead."""
+        self._own.find_masters()
+        self._holds = _Holds.NOTHING
+        for part, base in self._parts():
+            base.copy_(self._start_at(part.place) if trains else self._flat[part.place])
+            part.values.copy_(part.select(base))
+        self._own.update_masters()
+
+    def look_ahead(self) -> None:
+        """Call it when the parameters equal the outer weights, and training continues."""
+        if self._ahead is not None and self._ahead.any():
+            self.reset(trains=True)
 
     def stage(self) -> None:
         """Starts to copy the parameters into the buffer. Call ``merge()`` first."""
-        for own, place in self._each():
+        for part in self._own.parts(gathers=True):
+            own = part.values
             values = own.to(self.buffer.dtype) if own.is_cuda else own
-            self.buffer[place].view(own.shape).copy_(values, non_blocking=own.is_cuda)
+            part.select(self.buffer[part.place]).copy_(values, non_blocking=own.is_cuda)
         self._mark_copies(_Holds.PARAMETERS)
 
     def merge(self) -> None:
-        """The parameters become the outer weights plus the unsent progress."""
+        """The parameters become the point from which all train, plus the unsent progress."""
         if self._holds is _Holds.CORRECTION:
-            self._find_masters()
-            for own, place in self._each():
-                own.add_(
-                    self.buffer[place].view(own.shape).to(own.device, non_blocking=own.is_cuda)
-                )
-            self._update_masters()
+            self._own.find_masters()
+            for part in self._own.parts():
+                own, correction = part.values, part.select(self.buffer[part.place])
+                own.add_(correction.to(own.device, non_blocking=own.is_cuda))
+            self._own.update_masters()
             self._mark_copies(_Holds.NOTHING)
 
     def _mark_copies(self, holds: _Holds) -> None:
@@ -156,71 +210,52 @@ class OuterWeights:
         for gpu, event in self._copies:
             event.record(torch.cuda.current_stream(gpu))
 
-    # On the rounds' thread.
+    # On the rounds' thread. The kernels give the same bits on all processors, which torch's
+    # optimizers do not promise.
 
-    def begin_round(self) -> None:
-        """Leaves the staged progress in the buffer, if there is any."""
+    def begin_round(self) -> float:
+        """Leaves the staged progress in the buffer, if there is any, and returns its norm."""
         for gpu, event in self._copies:
             torch.cuda.set_device(gpu)  # a new thread would create a context on GPU 0
             event.synchronize()
         holds, self._holds, self._copies = self._holds, _Holds.NOTHING, []
-        if holds is _Holds.NOTHING:
-            return
-        for own, place in self._each(self._base):
-            buffer, base = self.buffer[place], self._base.tensor[place]
-            if holds is _Holds.PARAMETERS:
-                progress = buffer - base
-                base.copy_(buffer)
-                buffer.copy_(progress)
-            else:  # this member has not merged the last round, so the next correction covers both
-                base.copy_((self._flat.tensor[place] - buffer).to(own.dtype))
+        if holds is _Holds.PARAMETERS:
+            take = self._kernels.take_progress
+            return _norm(sum(take(one.buffer, one.base) for one in self._writing_base()))
+        if holds is _Holds.CORRECTION:
+            # This member has not merged the last round, so the next correction covers both.
+            for one in self._writing_base():
+                one.base.copy_(self._start_at(one.place) - one.buffer)
+        return 0.0
 
-    def end_round(self) -> None:
-        """Leaves the correction in the buffer."""
-        for own, place in self._each(self._base):
-            outer, base = self._flat.tensor[place], self._base.tensor[place]
-            torch.sub(outer, base, out=self.buffer[place])
-            base.copy_(outer.to(own.dtype))
-        self._holds = _Holds.CORRECTION
+    def scale(self, factor: float) -> None:
+        if factor != 1:
+            self._kernels.scale_buffer(self.buffer, factor)
 
-    # NumPy rounds each operation separately, so all processors get the same bits, which torch's
-    # optimizers do not promise.
-
-    def _slices(self) -> Iterator[slice]:
-        size = len(self.buffer)
-        return (slice(at, min(at + _SLICE, size)) for at in range(0, size, _SLICE))
-
-    def norm(self) -> float:
-        """Of the buffer. It is inf if and only if the buffer is not finite."""
-        values = self.buffer.numpy()
-        total = sum(np.square(values[part], dtype=np.float64).sum() for part in self._slices())
-        return math.sqrt(total) if math.isfinite(total) else math.inf
-
-    def scale(self, factor: float, start: int = 0, stop: int | None = None) -> None:
-        values = self.buffer.numpy()[start:stop]
-        if factor == 0:
-            values.fill(0)  # a product would keep NaNs
-        else:
-            values *= values.dtype.type(factor)
-
-    def normalize(self, chunks: list, factors: Mapping[int, float]) -> None:
-        """Turns the average of the scaled buffers into the weighted mean of their contributors."""
+    def normalize(self, chunks: list, factors: Mapping[int, float]) -> float:
+        """Turns the average of the scaled buffers into the weighted mean of their contributors,
+        and returns its norm."""
+        squares = 0.0
         for chunk in chunks:
             total = math.fsum(factors.get(rank, 0) for rank in chunk.contributors)
-            self.scale(chunk.weight / total if total else 0, chunk.start, chunk.stop)
+            values = self.buffer[chunk.start : chunk.stop]
+            squares += self._kernels.scale_buffer(values, chunk.weight / total if total else 0)
+        return _norm(squares)
 
-    def step(self, rate: float, momentum: float) -> None:
-        """Applies the mean in the buffer with Nesterov's momentum."""
-        number = self.buffer.numpy().dtype.type
+    def step(self, step: Step) -> None:
+        """Applies the mean in the buffer, and leaves the correction there."""
+        total = 0
         with self.lock:
-            for part in self._slices():
-                update = self.buffer.numpy()[part]
-                if self.momentum is not None:
-                    velocity = self.momentum.numpy()[part]
-                    velocity *= number(momentum)
-                    velocity += update
-                    update += number(momentum) * velocity
-                self._flat.tensor.numpy()[part] += number(rate) * update
-                for array in (self._flat, *self._momentum):
-                    array.share(part)
-        self.expected_digest = self.digest()
+            for one in self._writing_base():
+                self._kernels.apply_mean(*one[1:], self._ahead is not None, *step)
+                total = self._checksum(one, total)
+                self._share_state(one.place)
+        self.expected_digest, self._holds = total, _Holds.CORRECTION
+
+    def end_round(self) -> None:
+        """Leaves the correction in the buffer, also if the round had no step."""
+        if self._holds is not _Holds.CORRECTION:
+            for one in self._writing_base():
+                ahead = None if self._ahead is None else one.momentum
+                self._kernels.leave_correction(one.buffer, one.base, one.outer, ahead)
+        self._holds = _Holds.CORRECTION

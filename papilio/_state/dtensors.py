@@ -33,6 +33,17 @@ def full(tensor: Any) -> torch.Tensor:
     return tensor.to(tensor.device_mesh.device_type).full_tensor()
 
 
+def held(tensor: Any) -> list[slice]:
+    """For each dimension, which of its indices this rank holds. A scalar has one dimension."""
+    spans = [slice(0, length) for length in tensor.shape or (1,)]
+    for axis, placement in enumerate(tensor.placements if is_sharded(tensor) else ()):
+        if placement.is_shard():
+            mesh, length = tensor.device_mesh, tensor.shape[placement.dim]
+            start = min(-(-length // mesh.size(axis)) * mesh.get_local_rank(axis), length)
+            spans[placement.dim] = slice(start, start + local(tensor).shape[placement.dim])
+    return spans
+
+
 def shard_dim(tensor: Any, mesh: Any, name: str) -> int | None:
     """Returns None if each rank holds all of it. Refuses a tensor that has no replicas."""
     if mesh is not None and tensor.device_mesh == mesh:

@@ -100,7 +100,7 @@ class Weights:
         self.load_state_dict(self.outer + self.unsent)
         self.reset()
 
-    def reset(self):
+    def reset(self, trains=False):
         self.unsent, self._staged = [], False
 
     def stage(self):
@@ -108,6 +108,7 @@ class Weights:
 
     def begin_round(self):
         self.buffer, self._staged = self.buffer if self._staged else [], False
+        return 1.0
 
     def scale(self, factor):
         self.buffer = self.buffer if factor else []
@@ -115,10 +116,10 @@ class Weights:
     def step(self, *_):
         self.load_state_dict(self.outer + self.buffer)
 
-    def norm(self):
+    def normalize(self, *_):
         return 1.0
 
-    merge = normalize = end_round = _NOTHING
+    merge = look_ahead = end_round = _NOTHING
 
 
 class Optimizer:
