@@ -28,6 +28,7 @@ from papilio._api import (
     unban,
 )
 from papilio._diloco.host import host_group
+from papilio._diloco.host_mesh import host_mesh
 from papilio._diloco.interface import DiLoCo
 from papilio._diloco.records import Round
 from papilio._discovery import start as _start
@@ -97,6 +98,7 @@ __all__ = [
     "blacklist",
     "fingerprint",
     "host_group",
+    "host_mesh",
     "last_report",
     "leader",
     "live_group",

@@ -84,9 +84,9 @@ class UnitDealer:
             some = items[start : start + source.unit]
             if some and source.has(some[0]):
                 yield self._load(some)
-            elif index % self._accumulate or not index or self._replica.wrappers:
+            elif index % self._accumulate or not index or self._replica.in_lockstep:
                 yield source.placeholder(), 0
-            else:  # only the ranks of a DDP group need equally many steps
+            else:  # only the ranks that share their gradients need equally many steps
                 return
 
     def _load(self, items: list[int]) -> tuple[Any, int]:

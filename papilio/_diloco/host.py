@@ -1,16 +1,17 @@
-"""DDP within a host. Each of its ranks is a member, and they take all decisions together."""
+"""DDP or FSDP within a host. Each rank is a member, and they take all decisions together."""
 
 import contextlib
-import os
 import zlib
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from papilio._diloco.host_link import HostLink
+from papilio._diloco.host_mesh import host_ranks
 from papilio._diloco.training import DiLoCoTraining
 from papilio._errors import PapilioError
 from papilio._group.group import Group
-from papilio._group.table import Row
+from papilio._group.table import Row, decode, encode
 from papilio._runtime import _nccl_groups
 from papilio._state import companions
 from papilio._state.transfer import Donor, receive
@@ -45,14 +46,36 @@ def host_group() -> dist.ProcessGroup:
 
     Call it once on every rank. It is meant for DDP within a host, under ``DiLoCo``.
     """
-    if not {"LOCAL_RANK", "LOCAL_WORLD_SIZE"} <= os.environ.keys():
-        raise ValueError(
-            "papilio: host_group() needs LOCAL_RANK and LOCAL_WORLD_SIZE; start the script with "
-            "`papilio run` or torchrun"
-        )
-    first = dist.get_rank() - int(os.environ["LOCAL_RANK"])
-    ranks = list(range(first, first + int(os.environ["LOCAL_WORLD_SIZE"])))
-    return dist.new_group(ranks, use_local_synchronization=True)
+    return dist.new_group(host_ranks("host_group()"), use_local_synchronization=True)
+
+
+class ShardedHost:
+    """The ranks that share a sharded model. Unlike those of DDP, they are never apart."""
+
+    def __init__(self, training: DiLoCoTraining, link: HostLink) -> None:
+        self.first = link.ranks[0]
+        self._membership = training.membership
+        self._link = link
+
+    def gather(self, row: Row) -> list[Row]:
+        rows = self._link.gather("the end of a step", encode(row))
+        return list(decode(dict(enumerate(rows)), row, frozenset()).everyone.values())
+
+    def any(self, flag: object) -> bool:
+        return any(self.gather(bool(flag)))
+
+    def must_leave(self, is_outside: bool) -> bool:
+        return self.any(is_outside)
+
+    def leave(self) -> None:
+        pass
+
+    def should_regroup(self) -> bool:
+        return False
+
+    def regroup(self, trains: bool) -> bool:
+        self._membership.gather(_Standing(apart=False, ready=trains))  # other hosts may use DDP
+        return False
 
 
 class _Standing(NamedTuple):
@@ -88,6 +111,9 @@ class Host:
 
     def any(self, flag: object) -> bool:
         return any(self.gather(bool(flag)))
+
+    def must_leave(self, is_outside: bool) -> bool:
+        return is_outside
 
     def leave(self) -> None:
         if len(self._ranks) > 1 and not self._group.is_alone:

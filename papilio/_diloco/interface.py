@@ -7,12 +7,15 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
-from papilio._diloco.host import Host, adopt_nccl_groups
+from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
+from papilio._diloco.host_link import HostLink
+from papilio._diloco.host_mesh import link_of
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
 from papilio._diloco.outer_rules import SHORTEST
 from papilio._diloco.records import Round, Rule
 from papilio._diloco.replica import OuterReplica
+from papilio._diloco.sharded import ShardedReplica
 from papilio._diloco.training import DiLoCoTraining
 from papilio._group.group import Group
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
@@ -20,7 +23,7 @@ from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
 from papilio._monitoring import _glance
 from papilio._options import Options
-from papilio._state import dtensors, fsdp
+from papilio._state import fsdp
 
 
 def _checked_codec(codec: Any, group: Any) -> str:
@@ -50,12 +53,18 @@ def _checked_every(every: Any) -> int:
 
 
 def _require_plain(model: Any) -> None:
-    if any(dtensors.is_sharded(p) or p.is_complex() for p in model.parameters()):
-        raise ValueError(
-            "papilio: DiLoCo supports neither sharded nor complex parameters; use attach()"
-        )
+    if any(parameter.is_complex() for parameter in model.parameters()):
+        raise ValueError("papilio: DiLoCo does not support complex parameters; use attach()")
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ValueError("papilio: DiLoCo found no parameter that requires a gradient")
+
+
+def _begin_together(link: HostLink, group: Group) -> None:
+    """The job may have begun with only some of the ranks, which then join later with the rest."""
+    if group != Group.of():
+        raise ValueError("papilio: with a sharded model, call DiLoCo() without `group`")
+    if not all(link.gather("the creation of DiLoCo", group.is_member)) and not group.is_alone:
+        group.withdraw()
 
 
 class DiLoCo(Attachment):
@@ -66,7 +75,8 @@ class DiLoCo(Attachment):
     other loop, call ``finish()``. The arguments that are not listed are those of ``attach()``.
 
     Args:
-        model: a plain module, or one in DDP over ``host_group()`` or an NCCL group of this host.
+        model: a plain module, one in DDP over ``host_group()`` or an NCCL group of this host, or
+            one that ``fully_shard()`` has sharded over ``host_mesh()``.
         every: the number of optimizer steps after which the fastest member starts a round.
             With "auto", the job chooses the shortest round that its links carry.
         samples: this member's samples per optimizer step, by which its progress is weighted.
@@ -146,12 +156,21 @@ class DiLoCo(Attachment):
         require_attachable(group)
         adopt_nccl_groups(model)
         settings = settings.checked()
-        fsdp.mesh_of(model, optimizers, group)  # refuses FullyShardedDataParallel
-        replica = OuterReplica(model, optimizers, others, settings.local, Group.of(group).say)
+        state = (model, optimizers, others, settings.local, Group.of(group).say)
+        if link := link_of(model, optimizers):
+            _begin_together(link, Group.of(group))
+            replica: OuterReplica = ShardedReplica(*state, link.ranks[0] == Group.of().rank)
+        else:
+            replica = OuterReplica(*state)
         job = Job(open_membership(replica, group, settings), replica, settings)
         training = DiLoCoTraining(job, replica, rule)
+        self._link = link
         try:
-            self._member = Member(training, Host(training, group), overlap, on_round)
+            if link:
+                job.unit, link.limit = link, training.busy_limit
+                fsdp.on_unshard(model, training.gradients.watch_gathered)
+            host = ShardedHost(training, link) if link else Host(training, group)
+            self._member = Member(training, host, overlap, on_round)
         except ValueError:
             training.close(well=False)
             raise
@@ -185,10 +204,11 @@ class DiLoCo(Attachment):
         """Copies the model's state dict with the newest outer weights, on the model's devices.
 
         Inside a loop, the model's own parameters differ between the members and look ahead, so
-        evaluate and save these weights instead.
+        evaluate and save these weights instead. For a sharded model, the tensors are whole and
+        those of parameters are on the CPU. It is never a collective.
         """
         replica = self._training.replica
-        own = replica.model.state_dict()
+        own = (replica.outer_model if replica.is_sharded else replica.model).state_dict()
         with replica.weights.lock:
             return {
                 key: value.to(own[key].device, copy=True)
@@ -205,5 +225,7 @@ class DiLoCo(Attachment):
                 "last steps do not count"
             )
         _glance.sections.pop("rounds", None)
+        if self._link:
+            self._link.is_needed = not self._training.replica.settled
         self._member.close()
         super().close(well and self._training.replica.settled)

@@ -36,7 +36,7 @@ class DiLoCoLoops:
     # Between the settled state and training.
 
     def _begin_own_loop(self) -> None:
-        if self._replica.settled and self._membership.joined and not self._loop.running:
+        if self._replica.settled and not self._loop.running and self._job.keep_together():
             self._loop.place = ""
             self._training.equalize()
             self._start()
@@ -108,7 +108,7 @@ class DiLoCoLoops:
         self._member.handoff.saves = True
         has_left = self._loop.place and not self._loop.running  # it may exit next
         is_miner = self._membership.rank in self._job.group.miners()
-        if has_left and not (is_miner or self._replica.wrappers):
+        if has_left and not (is_miner or self._replica.in_lockstep):
             self._member.await_save()
         return None
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from papilio._diloco.averaging import Averaging
 from papilio._diloco.handoff import Handoff
-from papilio._diloco.host import Host
+from papilio._diloco.host import Host, ShardedHost
 from papilio._diloco.meeting_rules import Outcome, Waits
 from papilio._diloco.records import Round
 from papilio._diloco.rounds import Rounds
@@ -32,7 +32,7 @@ class Member:
     def __init__(
         self,
         training: DiLoCoTraining,
-        host: Host,
+        host: Host | ShardedHost,
         overlap: bool,
         on_round: Callable[[Round], object] | None,
     ) -> None:
@@ -119,7 +119,7 @@ class Member:
         handoff = self.handoff
         handoff.seen = time.monotonic()
         handoff.regroups = not handoff.waits and self.host.should_regroup()
-        if handoff.outcome == Outcome.OUTSIDE:
+        if self.host.must_leave(handoff.outcome == Outcome.OUTSIDE):
             return self._leave()
         news = handoff.rounds or handoff.asked or handoff.outcome or self._is_due()
         # A rank may wait long for its DDP group here, so it must not hold the lock yet.
@@ -149,6 +149,7 @@ class Member:
             return [], Outcome.RUNNING
         anybody = _Readiness._make(map(any, zip(*rows, strict=True)))
         rounds, handoff.rounds, handoff.rejected = handoff.rounds, [], False
+        replica.between_steps()
         if anybody.rejected:
             replica.weights.reset(trains=True)
             replica.clear_damage()
@@ -205,6 +206,10 @@ class Member:
             self._training.loop.saver.save_or_log()
 
     def _leave(self) -> Outcome:
+        if self.handoff.outcome != Outcome.OUTSIDE and (thread := self._thread):
+            self.close()  # another rank of this host is outside
+            thread.join()
+            self.handoff.error = None
         self._reclaim_group()
         error, self.handoff, self._replica.settled = self.handoff.error, Handoff(), True
         self.host.leave()

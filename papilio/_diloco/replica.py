@@ -7,7 +7,7 @@ import torch
 from papilio._diloco.records import Momentum, Totals
 from papilio._diloco.shares import Shares
 from papilio._diloco.weights import OuterWeights
-from papilio._state import companions
+from papilio._state import companions, dtensors
 from papilio._state.replica import Replica
 from papilio._state.snapshot import Received, unpack
 
@@ -60,8 +60,10 @@ class _OuterRest:
 class OuterReplica(Replica):
     """Members share the outer state. Their parameters and optimizers differ while they train."""
 
+    is_sharded = False
+
     def open(self, momentum: Momentum) -> None:
-        shared = any(ddp.process_group.size() > 1 for ddp in self.wrappers)
+        shared = self.is_sharded or any(ddp.process_group.size() > 1 for ddp in self.wrappers)
         self.weights = OuterWeights(self.trained(), momentum, self.optimizers, shared)
         self.totals = Totals()
         self.shares = Shares()
@@ -77,6 +79,24 @@ class OuterReplica(Replica):
         self._lazy = [optimizer for optimizer in self.optimizers if not optimizer.state]
         self.outer_model = _OuterModel(self)
         self._rest = _OuterRest(self.weights, self.outer_model)
+
+    @property
+    def in_lockstep(self) -> bool:
+        """Whether each step of this rank is a collective of its host."""
+        return self.is_sharded or bool(self.wrappers)
+
+    def between_steps(self) -> None:
+        """All ranks of the host call it together, before they use the parameters."""
+
+    def capture_changes(self) -> None:
+        self.weights.capture(only_changes=True)
+
+    def release_whole_state(self) -> None:
+        """The job has saved or resumed."""
+
+    def _frozen(self) -> list[torch.Tensor]:
+        trained = set(map(id, self.weights.parameters))
+        return [parameter for parameter in self.parameters() if id(parameter) not in trained]
 
     def _is_average(self, name: str) -> bool:
         """Whether that object holds tensors like the trained parameters, as an EMA does."""
@@ -145,7 +165,8 @@ class OuterReplica(Replica):
             super().load(received, parts, source)
         else:  # a checkpoint of attach()
             super().load(received, {name: parts[name] for name in parts if name in names}, source)
-            self.weights.capture()
+            if not self.is_sharded:  # for the tensors that the model does not hold
+                self.weights.capture()
             self.totals.schedule = self.schedule()
         self.weights.on_loaded()
         if self.settled:
@@ -153,8 +174,7 @@ class OuterReplica(Replica):
             self.follow(always=True)
 
     def digest(self) -> int:
-        trained = set(map(id, self.weights.parameters))
-        frozen = [p for p in self.parameters() if self.compares_frozen and id(p) not in trained]
+        frozen = self._frozen() if self.compares_frozen else []
         scales = self.scales_checksum() if self.compares_frozen else 0
         return self.snapshot(
             {}, outer=self.weights.outer, momentum=self.weights.momentum, frozen=[frozen, scales]
@@ -168,7 +188,7 @@ class OuterReplica(Replica):
             for state in optimizer.state.values():
                 for value in state.values() if isinstance(state, dict) else ():
                     if torch.is_tensor(value):
-                        value.nan_to_num_(0, 0, 0)
+                        dtensors.local(value).nan_to_num_(0, 0, 0)
         for module in self.model.modules():
             resets = hasattr(module, "reset_running_stats")
             if resets and not all(one.isfinite().all() for one in module.buffers()):

@@ -58,6 +58,7 @@ class DiLoCoTraining:
             yield
         finally:
             setattr(self.replica, flag, False)
+            self.replica.release_whole_state()
 
     def begin(self) -> None:
         self.job.open_accounts()
@@ -120,8 +121,9 @@ class DiLoCoTraining:
 
     def equalize(self) -> None:
         """Between two loops, the script may have changed the model, for example to load weights."""
-        if self.replica.settled and self.membership.joined:
-            self.replica.weights.capture(only_changes=True)
+        self.replica.between_steps()
+        if self.job.keep_together() and self.replica.settled:
+            self.replica.capture_changes()
             with self._setting("compares_frozen"):
                 self.job.synchronize()
         if self.membership.joined:

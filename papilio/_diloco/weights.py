@@ -1,7 +1,6 @@
 """The outer weights, and the arithmetic between them and this member's own parameters."""
 
 import enum
-import itertools
 import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,6 +11,7 @@ import torch
 from papilio import _native
 from papilio._diloco.host_memory import HostArray, transfer_buffer
 from papilio._diloco.own_parameters import OwnParameters, Part
+from papilio._diloco.parameter_array import ParameterArray
 from papilio._diloco.records import Momentum, Step
 
 _SLICE = 1 << 16  # elements, which the checksum finds in the cache after a step
@@ -33,33 +33,6 @@ class _Slice(NamedTuple):
     base: torch.Tensor
     outer: torch.Tensor
     momentum: torch.Tensor | None
-
-
-class _Base:
-    """A value for each element of the parameters, in the dtype of its parameter."""
-
-    def __init__(self, parameters: list[torch.Tensor], shared: bool) -> None:
-        sizes = dict.fromkeys((parameter.dtype for parameter in parameters), 0)
-        self._offsets: dict[int, int] = {}  # from the flat arrays to its own, by parameter
-        self.runs: list[tuple[slice, torch.Tensor]] = []  # of one dtype, with their first parameter
-        start = 0
-        for dtype, alike in itertools.groupby(parameters, lambda parameter: parameter.dtype):
-            run = list(alike)
-            self._offsets |= dict.fromkeys(map(id, run), sizes[dtype] - start)
-            size = sum(parameter.numel() for parameter in run)
-            self.runs.append((slice(start, start := start + size), run[0]))
-            sizes[dtype] += size
-        self.arrays = {dtype: HostArray(size, dtype, shared) for dtype, size in sizes.items()}
-
-    def _own(self, place: slice, parameter: torch.Tensor) -> slice:
-        offset = self._offsets[id(parameter)]
-        return slice(place.start + offset, place.stop + offset)
-
-    def at(self, place: slice, parameter: torch.Tensor) -> torch.Tensor:
-        return self.arrays[parameter.dtype].tensor[self._own(place, parameter)]
-
-    def share(self, place: slice, parameter: torch.Tensor) -> None:
-        self.arrays[parameter.dtype].share(self._own(place, parameter))
 
 
 def _norm(squares: float) -> float:
@@ -96,7 +69,7 @@ class OuterWeights:
         self._flat = self._state[0].tensor
         self.momentum = None if kind == Momentum.NONE else self._state[1].tensor
         self._ahead = self.momentum if kind == Momentum.LOOK_AHEAD else None
-        self._base = _Base(parameters, shared)
+        self._base = ParameterArray(parameters, shared)
         self.buffer = transfer_buffer(size, wide, next(iter(self._gpus), None))
         self.outer = self.views(self._flat)
         self._slices = [
@@ -188,10 +161,11 @@ class OuterWeights:
 
     def stage(self) -> None:
         """Starts to copy the parameters into the buffer. Call ``merge()`` first."""
+        waits = bool(self._gpus)  # FSDP gathers on a GPU, also if it keeps the parameters here
         for part in self._own.parts(gathers=True):
             own = part.values
             values = own.to(self.buffer.dtype) if own.is_cuda else own
-            part.select(self.buffer[part.place]).copy_(values, non_blocking=own.is_cuda)
+            part.select(self.buffer[part.place]).copy_(values, non_blocking=own.is_cuda and waits)
         self._mark_copies(_Holds.PARAMETERS)
 
     def merge(self) -> None:

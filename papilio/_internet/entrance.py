@@ -15,10 +15,11 @@ from papilio._links import link_discovery
 
 REVOKED = "the job's owner has revoked this invitation; ask for a new one"
 _HOLDER, _BEGIN = "contact/holder", "contact/begin"
-_POLL = 0.1  # seconds, like the four below
+_POLL = 0.1  # seconds, like the five below
 _ANSWER = 5.0
 _FIRST_REPORT = 5.0
 _NEXT_REPORT = 60.0
+_OWN_RANKS = 60.0
 _LISTEN = CALL_TIMEOUT + REDIAL  # in which every living member calls the founder's address
 
 
@@ -42,11 +43,15 @@ class Entrance:
         directory.mail.serve(_HOLDER, self._on_holder)
         directory.mail.serve(_BEGIN, self._on_begin)
 
-    def find_view(self, wanted: int, timeout: float) -> View:
-        """Returns view 1 for the ``wanted`` ranks that begin a run, and view 0 for later ones."""
+    def find_view(self, wanted: int, own: int, timeout: float) -> View:
+        """Returns view 1 for the ``wanted`` ranks that begin a run, and view 0 for later ones.
+
+        The founder's ``own`` ranks begin together, because they may share one model.
+        """
         began, report_at = time.monotonic(), _FIRST_REPORT
-        while not (view := self._offered or self._look(wanted)):
+        while not (view := self._offered or self._look(wanted, own)):
             waited = time.monotonic() - began
+            own = own if waited < min(_OWN_RANKS, timeout / 2) else 1
             if waited > timeout:
                 raise Refused(f"it timed out after {timeout:g} s of waiting for {self._awaited}")
             if waited > report_at:
@@ -55,7 +60,7 @@ class Entrance:
             time.sleep(_POLL)
         return view
 
-    def _look(self, wanted: int) -> View | None:
+    def _look(self, wanted: int, own: int) -> View | None:
         directory = self._directory
         # A validator that greets after the first of these calls is still seen by the second.
         settled, members = directory.has_dialled_all(), directory.validators()
@@ -64,9 +69,12 @@ class Entrance:
         waiting = {one.rank: r for r, one in reversed(directory.ranks().items()) if one.starts}
         if wanted == 1:  # a waiting validator may have a newer checkpoint than the founder
             waiting = {
-                r: one for r, one in waiting.items() if self._ran_before and not is_miner(one)
+                rank: one
+                for rank, one in waiting.items()
+                if rank in range(own) or (self._ran_before and not is_miner(one))
             }
         present = waiting | {0: directory.record}
+        wanted = max(wanted, len({*present, *range(own)}))
         seen = Observation(
             directory.is_revoked, settled, bool(members), bool(refusals), len(present)
         )
@@ -86,7 +94,7 @@ class Entrance:
             case Action.LISTEN:
                 self._awaited = f"members that may still be training (usually {_LISTEN:g} s)"
             case Action.AWAIT_RANKS:
-                self._awaited = f"{wanted} ranks (--wait-for), and has {len(present)} so far"
+                self._awaited = f"{wanted} ranks (--wait-for or -n), and has {len(present)} so far"
             case Action.AWAIT_OTHERS:
                 self._awaited = self._describe_wait()
         return None

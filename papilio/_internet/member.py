@@ -108,7 +108,8 @@ def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     rates.serve(directory)
     directory.start(monitor.tick)
     wanted = int(_environment.text("PAPILIO_WAIT_FOR") or 1)
-    view = entrance.find_view(wanted, options.timeout.total_seconds())
+    own = int(os.environ.get("LOCAL_WORLD_SIZE") or 1) if rank == 0 else 1
+    view = entrance.find_view(wanted, min(own, len(invited.ranks)), options.timeout.total_seconds())
     group = Group(create())
     group.begin(view)
     os.environ["PAPILIO_REJOIN"] = str(int(group.is_alone))

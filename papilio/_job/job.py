@@ -11,6 +11,7 @@ from papilio._group.group import Group
 from papilio._job import setup
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
+from papilio._job.unit import SingleRank, Unit
 from papilio._links import backups
 from papilio._membership.followers import Followers
 from papilio._membership.membership import POLL, Membership
@@ -73,6 +74,7 @@ class Job:
             self.checkpoints = Checkpoints(membership, replica, definition, shelf, settings.keep)
             self._resume = Resume(membership, replica, definition, shelf)
         self.prefetch: Prefetch | None = None  # fetches state before this rank joins
+        self.unit: Unit = SingleRank()
         self.order: Order | None = None  # while job.batches() runs
         replica.has_checkpoints, replica.expects_joins = bool(self.checkpoints), definition.invited
         self.accounts: Accounts | None = None
@@ -199,7 +201,14 @@ class Job:
             self.prefetch.on_boundary()
         if not self.admit(place):
             membership.on_evicted(self.local_steps)
-        return membership.joined or not self.warmed_up or self.join(place)
+        return self.keep_together() or not self.warmed_up or self.join(place)
+
+    def keep_together(self) -> bool:
+        """Leaves the job if another rank of the unit is outside. Returns whether all are inside."""
+        joined = self.membership.joined
+        if not (inside := all(self.unit.gather("a step boundary", joined))) and joined:
+            self.membership.withdraw()
+        return inside
 
     def admit(self, place: str) -> bool:
         """A member's part of a boundary. Returns False if this rank has been evicted."""
@@ -224,17 +233,20 @@ class Job:
             self.membership.withdraw()
             if self.prefetch and not self._catching_up:
                 self.prefetch.before_admission()
+            self.unit.gather("the request to join", None, self.settings.wait)
             self.membership.join()
+            ready, failed = False, False
             try:
                 ready = self._enter_view(place, joining=True, insists=not tries_left)
             except PeerFailed as failure:
-                error = failure
+                error, failed = failure, True
                 self.membership.say(f"this rank was admitted but got no state ({error}); retrying")
-                continue
-            if not ready and self.order:
+            if not (stays := ready and self.membership.joined):
                 self.membership.withdraw()
+            stays = all(self.unit.gather("the admission", stays, self.settings.wait))
+            if not (ready or failed) and self.order:
                 self.order.catch_up()
-            elif self.membership.joined:
+            elif stays:
                 self.membership.was_member = True
                 self.joins += 1
                 self.replica.restore_random()
@@ -250,6 +262,8 @@ class Job:
         """Returns False if this rank stays outside to read its data, unless it ``insists``."""
         membership, ready, newer = self.membership, True, 0
         membership.be_patient()
+        if joining and (missing := sorted({*self.unit.ranks} - {*membership.members})):
+            raise PeerFailed(f"papilio: ranks {missing} of this host were not admitted with it")
         if joining and self.prefetch:
             self.prefetch.after_admission()
         self.synchronize(lacks=joining)

@@ -140,7 +140,7 @@ class Loop:
         job = self._job
         job.finish(loop, self._equalize)
         if job.checkpoints and job.checkpoints.outdated:
-            job.checkpoints.save(self._position)
+            self.saver.write(self._position)
 
     # The bodies of the loops. Call them within run().
 
@@ -148,7 +148,8 @@ class Loop:
         position, membership = self._position, self._membership
         while True:
             if self._job.group.is_alone:  # skips to the epoch in which it can join
-                position.epoch = max(position.epoch, membership.current_epoch())
+                own = max(position.epoch, membership.current_epoch())
+                position.epoch = max(self._job.unit.gather("the start of an epoch", own))
                 if not membership.was_member:
                     position.epoch = min(position.epoch, max(total - 1, 0))
             if (epoch := position.epoch) >= total:

@@ -27,11 +27,17 @@ class Saver:
             raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
         self._equalize()
         try:
-            path = self._job.checkpoints.save(position)
+            path = self.write(position)
         finally:
             self._job.on_pause()
         self._saved = self._fingerprint() if early and path else None
         return path
+
+    def write(self, position: Position) -> pathlib.Path | None:
+        """The replicas must be equal."""
+        job = self._job
+        with job.replica.saving(writes=job.group.rank not in job.group.miners()):
+            return job.checkpoints and job.checkpoints.save(position)
 
     def save_or_log(self) -> None:
         try:

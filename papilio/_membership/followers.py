@@ -11,11 +11,13 @@ from papilio._group import bans
 from papilio._group.group import Group
 from papilio._group.view import View
 
+OWN_GROUPS = "papilio_"  # begins the description of a group whose members Papilio manages
+
 
 class LiveGroups:
     """The groups that ``live_group()`` has made of one group's members, newest last."""
 
-    DESCRIPTION = "papilio_live"
+    DESCRIPTION = f"{OWN_GROUPS}live"
 
     def __init__(self) -> None:
         self.made: list[dist.ProcessGroup] = []
@@ -54,7 +56,7 @@ class Followers:
         """Adopts the groups that exist now. A restarted rank would not create a ``late`` one."""
         ours = _world.pg_group_ranks.get(self._process_group, {})
         for found in [g for g in _world.pg_map if g not in self._seen]:
-            if found.group_desc == LiveGroups.DESCRIPTION:
+            if found.group_desc.startswith(OWN_GROUPS):
                 continue
             self._seen.add(found)
             theirs = _world.pg_group_ranks[found]

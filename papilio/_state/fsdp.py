@@ -52,11 +52,19 @@ def on_unshard(model: torch.nn.Module, hook: Callable[[list[torch.Tensor]], None
         _torch_compat.after_fsdp_unshard(unit, hook)
 
 
-def mesh_of(model: Any, optimizers: list, group: Any) -> Any:
-    """Returns the mesh of an HSDP model, or None without sharding. Refuses all other sharding."""
+def has_units(model: Any) -> bool:
+    return bool(_units([model]))
+
+
+def refuse_wrappers(model: Any, job: str) -> None:
     wrappers = _units([model], "FullyShardedDataParallel")
     if any(wrapper.sharding_strategy.name != "NO_SHARD" for wrapper in wrappers):
-        raise ValueError("papilio: attach() needs fully_shard(), not FullyShardedDataParallel")
+        raise ValueError(f"papilio: {job} needs fully_shard(), not FullyShardedDataParallel")
+
+
+def mesh_of(model: Any, optimizers: list, group: Any) -> Any:
+    """Returns the mesh of an HSDP model, or None without sharding. Refuses all other sharding."""
+    refuse_wrappers(model, "attach()")
     reshard([model])
     sharded = {name: p for name, p in model.named_parameters() if dtensors.is_sharded(p)}
     if not sharded:

@@ -1,5 +1,6 @@
 """The inventory of a rank's training state: what all ranks share, and what is its own."""
 
+import contextlib
 import gc
 import itertools
 import numbers
@@ -86,6 +87,10 @@ class Replica:
         if self.mesh is not None:
             fsdp.reshard([self.model, *self.things.values()])
 
+    def saving(self, writes: bool) -> contextlib.AbstractContextManager:
+        """All ranks enter it for a checkpoint, which this one may have to write if ``writes``."""
+        return contextlib.nullcontext()
+
     def discover(self) -> list[str]:
         """Adds the state that nobody passed to attach(), and returns its names."""
         first = not self._initial
@@ -106,6 +111,12 @@ class Replica:
         for wrapper in self.wrappers if first else ():
             ddp.share_scales(wrapper)
         copies = companions.copies_of(self.model, covered, among)
+        if self.mesh is None and any(map(fsdp.has_units, copies)):
+            self.say_once(
+                "this process holds a sharded copy of the model, which the members do NOT share "
+                "or save; that is harmless for a frozen reference model, but not for an EMA"
+            )
+            copies = [module for module in copies if not fsdp.has_units(module)]
         if len({type(module).__qualname__ for module in copies}) < len(copies):
             self.say_once(
                 f"this process holds {len(copies)} copies of the model that the job cannot tell "
@@ -145,8 +156,9 @@ class Replica:
         self.runtime |= ddp.unattached_parts(rest, self.say_once)
 
     def _addresses(self) -> set[int]:
-        parts = {"model": self.model, **self._optimizer_parts, **self.things, **self.runtime}
-        return {dtensors.address(tensor) for tensor in self.snapshot(parts).tensors}
+        parts = {"model": self.model_part, **self._optimizer_parts, **self.things, **self.runtime}
+        tensors = (*self.snapshot(parts).tensors, *filter(dtensors.is_sharded, self.parameters()))
+        return set(map(dtensors.address, tensors))
 
     def parts(self, runtime: bool = True) -> dict[str, Any]:
         """The state that all ranks share, in the order in which it is loaded."""

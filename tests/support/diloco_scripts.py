@@ -65,3 +65,22 @@ def expected(samples, batches, rate=1.0, momentum=0.0):
         outer.grad = -row / torch.tensor(batches) * row / row.sum()
         optimizer.step()
     return pytest.approx(outer.tolist(), rel=1e-4, abs=1e-3)
+
+
+def expected_by_default(samples, batches, every, hosts=None):
+    """The same for the default outer step. The ranks of one of the ``hosts`` share gradients."""
+    hosts = torch.tensor(hosts or range(len(batches)))
+    same = (hosts[:, None] == hosts).double()
+    start, ahead = torch.zeros(2, len(batches), dtype=torch.float64)
+    fullest = 0
+    for number, row in enumerate(torch.tensor(samples, dtype=torch.float64)):
+        if row.any():
+            steps = row / torch.tensor(batches)
+            mean = same @ (steps * row) / same.sum(1) / row.sum()
+            fullest = min(every, max(fullest, steps.max()))
+            machines = row.sum() / (same @ row).max()
+            momentum = min(1, number / 10) * min(0.9, 1 - machines**-0.5)
+            used = ahead * min(1, steps.max() / fullest)
+            gain = momentum * (used + mean)
+            start, ahead = start + mean + gain, ahead - used + gain
+    return pytest.approx((start - ahead).tolist(), rel=1e-4, abs=1e-3)

@@ -1,5 +1,6 @@
 """A model without tensors: its weights are the list of the samples that have counted."""
 
+import contextlib
 import pickle
 import types
 
@@ -96,7 +97,7 @@ class Weights:
         self.outer = state
         self.expected_digest = self.digest()
 
-    def capture(self, only_changes):
+    def capture(self):
         self.load_state_dict(self.outer + self.unsent)
         self.reset()
 
@@ -154,7 +155,7 @@ class FakeReplica:
     )
     model.named_parameters = _EMPTY
     mesh, in_ddp_join, settled, has_statistics = None, False, True, False
-    step = samples = 0
+    in_lockstep, step, samples = False, 0, 0
 
     def __init__(self, say):
         self.say_once = say
@@ -183,6 +184,12 @@ class FakeReplica:
     def follow(self, always):
         self.step = self.position.step if always else max(self.step, self.position.step)
 
+    def capture_changes(self):
+        self.weights.capture()
+
+    def saving(self, writes):
+        return contextlib.nullcontext()
+
     def followers(self):
         return {}
 
@@ -199,6 +206,7 @@ class FakeReplica:
         return {"job.step": str(self.position.step)}
 
     open = reshard = restore_random = classify = clear_damage = try_out = _NOTHING
+    between_steps = release_whole_state = _NOTHING
     discover = parameters = trained = fingerprints = _EMPTY
 
 

@@ -216,7 +216,7 @@ class Process(virtual_time.Host):
         plan, draw = self.world.plan, self.world.random
         entrance = Entrance(self._directory, self.rank, lambda text: None)
         wanted = 1 if self._directory.known else plan.founders
-        group = self.group = FakeGroup(self, entrance.find_view(wanted, 60))
+        group = self.group = FakeGroup(self, entrance.find_view(wanted, 1, 60))
         group.keep(link_discovery.LinkDiscovery, link_discovery.LinkDiscovery(group))
         if group.is_alone:
             start.recall(group)
