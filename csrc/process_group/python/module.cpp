@@ -17,6 +17,7 @@
 #include "process_group/python/average_python.hpp"
 #include "process_group/python/links_python.hpp"
 #include "process_group/python/membership_python.hpp"
+#include "process_group/python/outer_step_python.hpp"
 #include "process_group/python/to_python.hpp"
 #include "process_group/python/training_python.hpp"
 #include "process_group/work/work_done.hpp"
@@ -286,6 +287,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   auto backend = bindBackend(m);
   bindMembership(backend);
   bindAverage(m, backend);
+  bindOuterStep(m);
   bindTraining(m, backend);
   bindLinks(m, backend);
   bindMembershipRules(m);
