@@ -84,6 +84,7 @@ class DiLoCoTraining:
     def prepare(self, before_step: bool = False) -> None:
         if not self.job.prepared:
             wrappers = self.replica.wrappers
+            self.replica.between_steps()
             with self._setting("resumes"):
                 self.job.prepare(before_step)
             self.update_hooks()
@@ -116,6 +117,8 @@ class DiLoCoTraining:
 
     def on_local_step(self) -> None:
         self.loop.attempted = False
+        if not self.job.local_steps:  # the job then inspects the state
+            self.replica.between_steps()
         self.job.on_local_step()
         self.job.back_up()
 

@@ -19,7 +19,7 @@ from papilio._state import checkpoint_folder, dtensors
 from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
 
-FORMAT = 2
+FORMAT = 3
 
 
 @contextlib.contextmanager
@@ -129,7 +129,7 @@ def write(path: pathlib.Path, state: Snapshot, facts: dict[str, Any]) -> None:
 
 def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
     manifest = json.loads((path / "papilio.json").read_bytes())
-    if manifest["format"] not in (1, FORMAT):
+    if manifest["format"] not in range(1, FORMAT + 1):
         raise ValueError(f"it has format {manifest['format']}, which needs a newer Papilio")
     description = (path / "structure.json").read_bytes()
     received = Received(description, own)

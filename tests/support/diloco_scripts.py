@@ -1,11 +1,14 @@
 """Parts of the DiLoCo tests' scripts, and the oracle for their results."""
 
+import os
 import signal
 
 import pytest
 import torch
 from scripts import *  # noqa: F403 - the scripts use them
 from scripts import results_of
+
+import papilio
 
 HEAD = "from diloco_scripts import *\nrounds = []\n"
 
@@ -39,6 +42,24 @@ def network(seed):
     return model, torch.optim.AdamW(model.parameters(), 0.01)
 
 
+def sharded_if_possible(model, optimizer, rate):
+    """A host with one rank keeps a plain model."""
+    if int(os.environ["LOCAL_WORLD_SIZE"]) > 1:
+        from torch.distributed.fsdp import fully_shard
+
+        for module in (*list(model.children())[:1], model):
+            fully_shard(module, mesh=papilio.host_mesh())
+    return model, optimizer([one for one in model.parameters() if one.requires_grad], rate)
+
+
+def whole(tensor):
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+def whole_state(model):
+    return {key: whole(value).tolist() for key, value in model.state_dict().items()}
+
+
 def with_restarts(ranks, victims, source):
     for rank in ranks:
         rank.send("collective", source=HEAD + source)
@@ -67,7 +88,7 @@ def expected(samples, batches, rate=1.0, momentum=0.0):
     return pytest.approx(outer.tolist(), rel=1e-4, abs=1e-3)
 
 
-def expected_by_default(samples, batches, every, hosts=None):
+def expected_by_default(samples, batches, every, hosts=None, size=None):
     """The same for the default outer step. The ranks of one of the ``hosts`` share gradients."""
     hosts = torch.tensor(hosts or range(len(batches)))
     same = (hosts[:, None] == hosts).double()
@@ -83,4 +104,4 @@ def expected_by_default(samples, batches, every, hosts=None):
             used = ahead * min(1, steps.max() / fullest)
             gain = momentum * (used + mean)
             start, ahead = start + mean + gain, ahead - used + gain
-    return pytest.approx((start - ahead).tolist(), rel=1e-4, abs=1e-3)
+    return pytest.approx((start - ahead)[:size].tolist(), rel=1e-4, abs=1e-3)
