@@ -119,6 +119,7 @@ TEST_HOLES = re.compile(
 ALLOWED = {
     ("tests/integration/pools/pool_member.py", "time.sleep("): "stands for computation",
     ("tests/wan/joining_member.py", "time.sleep("): "stands for computation",
+    ("tests/wan/paced_member.py", "time.sleep("): "stands for computation",
     ("tests/support/cluster.py", "time.sleep("): "polls real processes, always with a deadline",
     (
         "tests/integration/commands/test_run.py",

@@ -45,6 +45,8 @@ def prepare_torch() -> None:
 
 
 def _require_supported(store: dist.Store, backend: str, ranks: list[int], kind: str) -> dist.Store:
+    if isinstance(store, dist.FileStore):  # host_mesh() brings its own
+        return store
     if len(ranks) != 1 and any(not part.endswith("papilio") for part in backend.split(",")):
         raise ValueError(
             f"papilio: a job with invitations has no shared store, which backend {backend!r} "

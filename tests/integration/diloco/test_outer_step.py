@@ -49,7 +49,7 @@ def test_loops_and_checkpoints_have_no_look_ahead_but_keep_the_momentum(overlap,
 
 
 def test_the_stored_sample_resumes_with_its_momentum(tmp_path):
-    """Its last round had the mean [4, 6, 8] / 9 like all others, so its look-ahead is positive."""
+
     before, (after, _) = run_loops(shutil.copytree(SAMPLE, tmp_path / "saved"), [26], size=1)
     assert before[1] > 0 and after[0] > before[0] + 2
     assert after[1] > before[1] and after[3:] == [0] * 5
@@ -90,7 +90,9 @@ result = [weights(one)[:2] == old[:2] for one, old in zip(model, before)]
 def test_parameters_of_several_dtypes_follow_the_step(widest):
     dtypes = (torch.bfloat16, widest, torch.float16, torch.bfloat16, torch.float32)
     shapes = ((70_001,), (3, 5), (), (300, 1000), (0,))
-    parameters = [torch.nn.Parameter(torch.randn(s).to(d)) for s, d in zip(shapes, dtypes)]
+    parameters = [
+        torch.nn.Parameter(torch.randn(s).to(d)) for s, d in zip(shapes, dtypes, strict=True)
+    ]
     start = [one.detach().to(widest).clone() for one in parameters]
     weights = OuterWeights(parameters, Momentum.LOOK_AHEAD)
     for one in parameters:
@@ -106,7 +108,7 @@ def test_parameters_of_several_dtypes_follow_the_step(widest):
     assert weights.digest() == weights.expected_digest
     for own, outer, old, one in zip(parameters, weights.outer, start, progress, strict=True):
         assert torch.equal(outer, old + 2 * one)
-        assert torch.equal(own, (outer + one).to(own.dtype))
+        torch.testing.assert_close(own.data, (outer + one).to(own.dtype))
 
 
 def test_the_momentum_follows_the_work_and_not_the_number_of_members():

@@ -1,7 +1,7 @@
 """DiLoCo on GPUs, alone and over DDP within each host."""
 
 import pytest
-from diloco_scripts import HEAD, expected, with_restarts
+from diloco_scripts import HEAD, expected, expected_by_default, with_restarts
 from gpu_ranks import Gpus, preload
 
 pytestmark = pytest.mark.timeout(120)
@@ -53,7 +53,7 @@ model, optimizer = tally(100_000, "cuda")
 host, _ = dist.new_subgroups(int(os.environ["LOCAL_WORLD_SIZE"]), backend="nccl")
 first, size = dist.get_global_rank(host, 0), host.size()
 ddp = torch.nn.parallel.DistributedDataParallel(model, process_group=host)
-job = papilio.DiLoCo(ddp, optimizer, every=4, codec="raw", on_round=rounds.append)
+job = papilio.DiLoCo(ddp, optimizer, every=4, codec="raw", outer_lr=1, on_round=rounds.append)
 watches = rank == {[*victims, 0][0]} and ("PAPILIO_REJOIN" in os.environ or not {victims})
 summed = 0
 for step in job.steps(10**6):
@@ -78,3 +78,24 @@ result = [weights(model)[:8], counted(rounds, 4)]
         assert weights[:4:2] == expected([[a + b, c + d] for a, b, c, d in samples], [2, 2])
     elif not victims:
         assert weights[:1] == expected([[sum(row)] for row in samples], [4])
+
+
+def test_fsdp_within_each_host_with_orthogonalized_progress(net, tmp_path):
+    source = f"""
+model = Tally(7).cuda()
+model.matrix = torch.nn.Parameter(torch.eye(3, 5, device="cuda"))
+model.register_forward_hook(lambda module, _, loss: loss + module.matrix.square().sum() / 100)
+model, optimizer = sharded_if_possible(model, torch.optim.SGD, 1.0)
+job = papilio.DiLoCo(model, optimizer, every=2, orthogonalize=True, overlap=False,
+                     on_round=rounds.append, checkpoint={str(tmp_path)!r})
+for step in job.steps(12):
+    add(model, optimizer, rank)
+result = [whole_state(model), counted(rounds, 4)]
+"""
+    preload("torch.distributed.fsdp")
+    with Gpus(4, net) as ranks:
+        results = ranks.run(HEAD + source + OWN_CONTEXT)
+    state, samples = results[0]
+    assert results == [results[0]] * 4 and 0.3 < state["matrix"][2][2] < 0.85
+    hosts = [0, 0, 2, 2] if net else [0] * 4
+    assert state["counts"][:4] == expected_by_default(samples, [1] * 4, 2, hosts)

@@ -1,0 +1,40 @@
+"""A member that shards its model if it has several ranks, and trains until a file exists."""
+
+import os
+import pathlib
+import sys
+import zlib
+
+import torch
+import torch.distributed as dist
+
+import papilio
+
+sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "support"))
+
+from diloco_scripts import compute, network, sharded_if_possible, whole_state
+
+stop, folder = map(pathlib.Path, sys.argv[1:])
+dist.init_process_group("papilio")
+model, _ = network(dist.get_rank())
+model[0].requires_grad_(False)
+model, optimizer = sharded_if_possible(model, torch.optim.AdamW, 0.01)
+
+
+def on_round(one):
+    print(f'"members": {sorted(one.samples)}', flush=True)
+
+
+job = papilio.DiLoCo(
+    model, optimizer, every=5, overlap=False, on_round=on_round, checkpoint=folder, save_every=50
+)
+for _ in job.steps(10**6):
+    compute(0.01)
+    inputs = torch.randn(32, 8)
+    optimizer.zero_grad()
+    (loss := (model(inputs) - inputs).square().mean()).backward()
+    optimizer.step()
+    if stop.exists() and os.environ["LOCAL_WORLD_SIZE"] == "1" and loss < 0.3:
+        break
+job.finish()
+print("final state:", zlib.crc32(str(whole_state(model)).encode()), flush=True)
