@@ -55,7 +55,8 @@ def _require_supported(store: dist.Store, backend: str, ranks: list[int], kind: 
     if kind.startswith("mesh_") and 1 < len(ranks) < _invitation().slots:
         raise ValueError(
             "papilio: a job with invitations cannot divide its ranks with a device mesh, because "
-            "any slot may be empty; use DDP, or start a fixed set of nodes with --nnodes"
+            "any slot may be empty; use DDP, or DiLoCo with papilio.host_mesh(), or start a "
+            "fixed set of nodes with --nnodes"
         )
     return store
 
