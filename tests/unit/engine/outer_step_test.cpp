@@ -36,8 +36,8 @@ struct OuterState {
   std::vector<BFloat16> base;
 };
 
-class OuterStepOf : public testing::TestWithParam<std::uint64_t> {};
-INSTANTIATE_TEST_SUITE_P(Lengths, OuterStepOf, testing::Values(1, 31, 32, 1023, 1024, 2500));
+class OuterStepOf : public ::testing::TestWithParam<std::uint64_t> {};
+INSTANTIATE_TEST_SUITE_P(Lengths, OuterStepOf, ::testing::Values(1, 31, 32, 1023, 1024, 2500));
 
 TEST_P(OuterStepOf, ProgressIsTheDifferenceFromTheBase) {
   const OuterState old(GetParam());
