@@ -38,7 +38,7 @@ papilio_room(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
 set_source_files_properties(csrc/engine/kernels/kernels.cpp
                             csrc/engine/kernels/kernels_strict.cpp
                             csrc/engine/kernels/codec.cpp csrc/engine/kernels/coded_tiles.cpp
-                            csrc/engine/kernels/error_feedback.cpp
+                            csrc/engine/kernels/error_feedback.cpp csrc/engine/kernels/two_bits.cpp
                             csrc/engine/kernels/outer_step.cpp
                             csrc/engine/kernels/weighted_sum.cpp
                             PROPERTIES COMPILE_OPTIONS "-O3;-fno-trapping-math")

@@ -66,7 +66,7 @@ _RULES = {
     "weight": _Rule(low=0, high=1e9),
     "nonfinite": _Rule(choices=("drop", "propagate")),
     "substitute": _Rule(choices=("warn", "raise")),
-    "codec": _Rule(choices=("raw", "bf16", "fp16", "int8", "int4")),
+    "codec": _Rule(choices=("raw", "bf16", "fp16", "int8", "int4", "int2")),
     "integrity": _Rule(choices=("payload", "header")),
     "transport": _Rule(choices=("auto", "ucx", "shm", "tls")),
     "encryption": _Rule(choices=("auto", "on", "off")),
@@ -96,7 +96,7 @@ class Options:
     weight: float | None = None
     fingerprint: str | None = None
     nonfinite: typing.Literal["drop", "propagate"] | None = None
-    codec: typing.Literal["raw", "bf16", "fp16", "int8", "int4"] | None = None
+    codec: typing.Literal["raw", "bf16", "fp16", "int8", "int4", "int2"] | None = None
     integrity: typing.Literal["payload", "header"] | None = None
     transport: typing.Literal["auto", "ucx", "shm", "tls"] | None = None
     gpu_direct: typing.Literal["off", "auto", "on"] | None = None

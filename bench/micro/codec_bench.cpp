@@ -87,13 +87,17 @@ void reduceChunk(benchmark::State& state, Codec codec) {
   BENCHMARK_CAPTURE(Name, raw, Codec::raw);   \
   BENCHMARK_CAPTURE(Name, bf16, Codec::bf16); \
   BENCHMARK_CAPTURE(Name, fp16, Codec::fp16); \
-  BENCHMARK_CAPTURE(Name, int8, Codec::int8)
+  BENCHMARK_CAPTURE(Name, int8, Codec::int8); \
+  BENCHMARK_CAPTURE(Name, int4, Codec::int4); \
+  BENCHMARK_CAPTURE(Name, int2, Codec::int2)
 PAPILIO_PER_CODEC(encodeChunk);
 PAPILIO_PER_CODEC(decodeChunk);
 BENCHMARK_CAPTURE(reduceChunk, raw, Codec::raw)->ArgName("members")->Arg(4);
 BENCHMARK_CAPTURE(reduceChunk, bf16, Codec::bf16)->ArgName("members")->Arg(4);
 BENCHMARK_CAPTURE(reduceChunk, fp16, Codec::fp16)->ArgName("members")->Arg(4);
 BENCHMARK_CAPTURE(reduceChunk, int8, Codec::int8)->ArgName("members")->Arg(4);
+BENCHMARK_CAPTURE(reduceChunk, int4, Codec::int4)->ArgName("members")->Arg(4);
+BENCHMARK_CAPTURE(reduceChunk, int2, Codec::int2)->ArgName("members")->Arg(4);
 
 }  // namespace
 }  // namespace papilio

@@ -4,7 +4,8 @@ namespace papilio {
 namespace {
 
 bool hasScales(Codec codec) {
-  return codec == Codec::fp16 || codec == Codec::int8 || codec == Codec::int4;
+  return codec == Codec::fp16 || codec == Codec::int8 || codec == Codec::int4 ||
+         codec == Codec::int2;
 }
 
 std::uint64_t valueBytes(Codec codec, std::size_t element_size, std::uint64_t numel) {
@@ -13,6 +14,7 @@ std::uint64_t valueBytes(Codec codec, std::size_t element_size, std::uint64_t nu
     case Codec::fp16: return 2 * numel;
     case Codec::int8: return numel;
     case Codec::int4: return (numel + 1) / 2;
+    case Codec::int2: return (numel + 3) / 4;
     case Codec::raw:
     case Codec::device: break;
   }
@@ -28,6 +30,7 @@ std::string_view name(Codec codec) {
     case Codec::fp16: return "fp16";
     case Codec::int8: return "int8";
     case Codec::int4: return "int4";
+    case Codec::int2: return "int2";
     case Codec::device: return "device";
   }
   return "unknown codec";

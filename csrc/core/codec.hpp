@@ -17,8 +17,9 @@ enum class Codec : std::uint8_t {
   // As in the tensor, from one device's memory to the other's. Options.codec cannot select it.
   device,
   int4,  // half a byte, and a scale per block
+  int2,  // a quarter of a byte, and the block's levels in the place of a scale
 };
-inline constexpr std::uint8_t kCodecLast = 5;
+inline constexpr std::uint8_t kCodecLast = 6;
 std::string_view name(Codec codec);
 
 // Values that share a scale. Counted from the start of a chunk.

@@ -1,7 +1,8 @@
 """Encodes the mean of a round without loss, in about the bytes in which it has travelled.
 
 A mean that has passed through int8 or int4 consists of blocks of small integers with one scale
-each. Any other block is kept as it is.
+each, and one that has passed through int2 has two magnitudes per block. Any other block is kept as
+it is.
 """
 
 import zlib
@@ -14,22 +15,54 @@ _ALIGNMENT = 8  # elements, to which chunks are aligned
 _PART = 512 << 10  # bytes, so that a part fits into one message whatever its values are
 _LEVELS = {"int8": 127, "int4": 7}
 _SCALE_BITS = np.uint32(0xFFFFFF80)  # with 17 significant bits, each product is exact
+_LEVEL_BITS = np.uint32(0xFFFF0000)  # the levels of int2 are bfloat16 numbers
+_SHIFTS = np.arange(0, 8, 2, dtype=np.uint8)  # of the four codes in a byte of int2
+_UNPACKED = (np.arange(256, dtype=np.uint8)[:, None] >> _SHIFTS & 3).view(np.uint32)[:, 0]
+
+
+def _to_integers(blocks: np.ndarray, steps: int) -> tuple[np.ndarray, np.ndarray]:
+    scales = np.abs(blocks).max(1).astype(np.float32) / np.float32(steps)
+    scales = (scales.view(np.uint32) & _SCALE_BITS).view(np.float32)
+    return scales, np.rint(blocks / np.where(scales > 0, scales, 1)[:, None]).astype(np.int8)
+
+
+def _to_two_bits(blocks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Both levels of a block take the place of its scale."""
+    sizes = np.abs(blocks).astype(np.float32).view(np.uint32)
+    low, high = sizes.min(1), sizes.max(1)
+    codes = np.signbit(blocks).view(np.uint8) | (sizes > low[:, None]).view(np.uint8) << 1
+    first, second, third, fourth = (codes[:, shift // 2 :: 4] << shift for shift in _SHIFTS)
+    levels = (high & _LEVEL_BITS | low >> 16).view(np.float32)
+    return levels, (first | second | third | fourth).view(np.int8)
+
+
+def _decoded(scales: np.ndarray, codes: np.ndarray) -> np.ndarray:
+    if codes.shape[1] == _BLOCK:
+        return codes * scales[:, None]
+    levels = scales.view(np.uint32)[:, None]
+    each = _UNPACKED[codes.view(np.uint8)].view(np.uint8)
+    sizes = np.where(each >= 2, levels & _LEVEL_BITS, levels << 16)
+    return (sizes | each.astype(np.uint32) << 31).view(np.float32)
 
 
 class _Blocks:
     def __init__(self, values: np.ndarray, codec: str) -> None:
-        self.values = blocks = np.pad(values, (0, -len(values) % _BLOCK)).reshape(-1, _BLOCK)
+        padded = np.pad(values, (0, -len(values) % _BLOCK), "edge")
+        self.values = blocks = padded.reshape(-1, _BLOCK)
         with np.errstate(all="ignore"):
-            scales = np.abs(blocks).max(1).astype(np.float32) / np.float32(_LEVELS.get(codec, 1))
-            self.scales = scales = (scales.view(np.uint32) & _SCALE_BITS).view(np.float32)
-            self.codes = np.rint(blocks / np.where(scales > 0, scales, 1)[:, None]).astype(np.int8)
-            self.decoded = (self.codes * scales[:, None]).astype(values.dtype)
+            if codec == "int2":
+                self.scales, self.codes = _to_two_bits(blocks)
+            else:
+                self.scales, self.codes = _to_integers(blocks, _LEVELS.get(codec, 1))
+            self.decoded = _decoded(self.scales, self.codes).astype(values.dtype)
         self.exact = (self.decoded == blocks).all(1)
 
     def pack(self, level: int) -> bytes:
+        """The first byte says how many codes a byte holds."""
         exact, width = self.exact, self.values.itemsize
         rest = self.values[~exact].view(np.uint8).reshape(-1, width).T  # planes of zeros compress
-        arrays = (exact, self.scales[exact], self.codes[exact], rest)
+        density = np.uint8(_BLOCK // self.codes.shape[1])
+        arrays = (density, exact, self.scales[exact], self.codes[exact], rest)
         return zlib.compress(b"".join(one.tobytes() for one in arrays), level)
 
 
@@ -43,7 +76,9 @@ def _next_chunk(values: np.ndarray, block: int, codec: str) -> int | None:
 
 def encode(values: np.ndarray, codec: str, rounds: bool) -> Iterator[tuple[int, bytes]]:
     """Yields parts, each with its end. With ``rounds``, it first applies the codec to them."""
-    start, coded = 0, codec in _LEVELS
+    if rounds and codec == "int2":
+        codec = "int4"  # there is no error feedback here, without which int2 loses too much
+    start, coded = 0, codec in (*_LEVELS, "int2")
     while start < len(values):
         part = values[start : start + _PART // values.itemsize]
         blocks = _Blocks(part, codec)
@@ -60,12 +95,14 @@ def decode(packed: bytes, values: np.ndarray) -> None:
     """Fills ``values``. Raises ValueError or zlib.error."""
     blocks = np.empty((-(-len(values) // _BLOCK), _BLOCK), values.dtype)
     data = zlib.decompressobj().decompress(packed, 2 * blocks.nbytes)
-    exact = np.frombuffer(data, np.bool_, len(blocks))
-    count, at = int(exact.sum()), len(blocks)
+    if data[:1] not in (b"\1", b"\4"):
+        raise ValueError("papilio: a part of a round's mean has an unknown format")
+    exact = np.frombuffer(data, np.bool_, len(blocks), 1)
+    count, at, width = int(exact.sum()), 1 + len(blocks), _BLOCK // data[0]
     scales = np.frombuffer(data, np.float32, count, at)
-    codes = np.frombuffer(data, np.int8, count * _BLOCK, at + 4 * count).reshape(-1, _BLOCK)
-    rest = np.frombuffer(data, np.uint8, offset=at + (4 + _BLOCK) * count)
-    blocks[exact] = codes * scales[:, None]
+    codes = np.frombuffer(data, np.int8, count * width, at + 4 * count).reshape(-1, width)
+    rest = np.frombuffer(data, np.uint8, offset=at + (4 + width) * count)
+    blocks[exact] = _decoded(scales, codes)
     blocks[~exact] = (
         rest.reshape(values.itemsize, -1).T.copy().view(values.dtype).reshape(-1, _BLOCK)
     )

@@ -42,6 +42,8 @@ def _obstacle(membership: Membership, replica: Replica, settings: Terms) -> str 
         return "DDP uses another group than attach()"
     if any(parameter.is_complex() for parameter in replica.parameters()):
         return "the model has complex parameters"
+    if membership.group.option("codec") == "int2":
+        return "codec='int2' is too coarse to compare one step's gradient; use 'int4' or 'int8'"
     return "check=False" if settings.check is False else why_replicas_may_differ(replica)
 
 

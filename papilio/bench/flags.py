@@ -26,7 +26,7 @@ _FOREIGN = {
     "x": "CTA policy",
 }
 FEWEST_CALLS, MOST_CALLS = 31, 10_000  # of -n auto
-CODECS = ("bf16", "fp16", "int8", "int4")  # as backends: papilio with that codec
+CODECS = ("bf16", "fp16", "int8", "int4", "int2")  # as backends: papilio with that codec
 # The backends that are papilio, and with which options.
 OURS = {"papilio": {}, "strict": {"mode": "strict"}} | {name: {"codec": name} for name in CODECS}
 IDLE = "fake"  # torch's backend that does nothing: what a call costs before any backend begins
@@ -155,7 +155,7 @@ def _add_subject(parser) -> None:
         "--backend",
         metavar="X",
         help="backend to measure (papilio); any registered name, or "
-        "bf16, fp16, int8, int4: papilio with that codec, whose sums are not checked; or "
+        "bf16, fp16, int8, int4, int2: papilio with that codec, whose sums are not checked; or "
         "strict: papilio in that mode; or "
         "fake: does nothing, so its time is torch's own share of every call",
     )

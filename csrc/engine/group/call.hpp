@@ -6,6 +6,7 @@
 #include <memory>
 #include <memory_resource>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <utility>
@@ -39,7 +40,8 @@ struct Summand {
 };
 
 struct Call {
-  explicit Call(std::pmr::memory_resource* memory) : summands(memory), saved_(memory) {}
+  explicit Call(std::pmr::memory_resource* memory)
+      : encoded(memory), summands(memory), saved_(memory) {}
 
   Ticket ticket;
   RoundShape shape;
@@ -51,6 +53,9 @@ struct Call {
   Layout layout;
   std::vector<fault::ReportChunk> ranges;  // fault::HostShare
   bool keeps_results = false;              // in its tensor (payloads.cpp)
+  // The chunks that this rank has encoded with a residual. It may count in others as well, through
+  // the sum of its host.
+  std::pmr::set<ChunkIndex> encoded;
   std::optional<StrictRequest> strict;
   SharedBlocks shared;  // of that
   // By phase and block, in the order of the ranks.

@@ -15,7 +15,7 @@ class Chunks {
   virtual ~Chunks() = default;
 
   // What this rank gives, as it travels; an empty block without memory.
-  virtual KeptChunk stage(const Call& call, ChunkIndex chunk) = 0;
+  virtual KeptChunk stage(Call& call, ChunkIndex chunk) = 0;
   // `then` runs here or later, unless the group has ended by then. `job` may be moved from.
   virtual void reduce(Reduction& job, const Reduced& then) = 0;
   // A result goes into the tensor. False: it came damaged, and Call::input() is as it was.

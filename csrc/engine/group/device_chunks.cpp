@@ -44,7 +44,7 @@ BlockRef DeviceChunks::copyOf(DType dtype, const std::byte* data, std::uint64_t 
   return out;
 }
 
-KeptChunk DeviceChunks::stage(const Call& call, ChunkIndex chunk) {
+KeptChunk DeviceChunks::stage(Call& call, ChunkIndex chunk) {
   return {copyOf(call.shape.dtype, call.input(chunk), call.layout.range(chunk).size())};
 }
 

@@ -16,7 +16,7 @@ class DeviceChunks final : public Chunks {
   // Before all else, and as often as one likes. nullptr: this group has no device that it can use.
   DeviceWork* open();
 
-  KeptChunk stage(const Call& call, ChunkIndex chunk) override;
+  KeptChunk stage(Call& call, ChunkIndex chunk) override;
   void reduce(Reduction& job, const Reduced& then) override;
   bool apply(Call& call, const DataHeader& header, const Incoming& result) override;
   void applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) override;

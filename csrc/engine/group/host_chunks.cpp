@@ -51,7 +51,7 @@ void verifyInputs(Reduction& job) {
 
 }  // namespace
 
-KeptChunk HostChunks::stage(const Call& call, ChunkIndex chunk) {
+KeptChunk HostChunks::stage(Call& call, ChunkIndex chunk) {
   const Layout& layout = call.layout;
   BlockPool& pool = group_.host.pool();
   if (call.shape.codec == Codec::raw) {
@@ -66,6 +66,7 @@ KeptChunk HostChunks::stage(const Call& call, ChunkIndex chunk) {
   if (!out.block) return out;
   if (hasResidual(call, chunk)) {
     feedback_.encode(sourceOf(call, chunk), out.block.data());
+    call.encoded.insert(chunk);
   } else {
     encode(call.shape.codec, call.shape.dtype, call.input(chunk), layout.range(chunk).size(),
            out.block.data());
@@ -155,7 +156,7 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
     return;
   }
   const Codec form = codecFor(shape.codec, elementSize(shape.dtype), job.numel);
-  if (form == Codec::int4 && job.tensor != nullptr) {
+  if (ErrorFeedback::appliesToSums(form) && job.tensor != nullptr) {
     averageWithFeedback(job, nonfinite);
   } else {
     reduceCoded(shape.codec, shape.dtype, job.inputs, job.numel, job.factor(), out, nonfinite);
@@ -163,8 +164,7 @@ void HostChunks::average(Reduction& job, bool* nonfinite) {
   if (group_.checksums()) job.result.checksum = checksum(job.result.block.view());
 }
 
-// With 15 values per block, rounding the average would undo the contributors' error feedback.
-// This rank does not encode its own data for the chunk, so the chunk's residual is free.
+// What is rounded off of this sum enters the next one that this rank makes of the chunk.
 void HostChunks::averageWithFeedback(Reduction& job, bool* nonfinite) {
   const RoundShape& shape = job.shape;
   unrounded_.resize(job.numel * elementSize(shape.dtype));
@@ -172,9 +172,14 @@ void HostChunks::averageWithFeedback(Reduction& job, bool* nonfinite) {
                    unrounded_.data());
   const bool bad = hasNonFinite(shape.dtype, unrounded_.data(), job.numel);
   if (nonfinite != nullptr) *nonfinite = bad;
-  const ErrorFeedback::Source source{
-      job.tensor,        &shape,    fault::roster::chunkOf(job.key.chunk),
-      unrounded_.data(), job.numel, job.key.seq};
+  using Role = ErrorFeedback::Role;
+  const ErrorFeedback::Source source{.tensor = job.tensor,
+                                     .shape = &shape,
+                                     .chunk = fault::roster::chunkOf(job.key.chunk),
+                                     .data = unrounded_.data(),
+                                     .numel = job.numel,
+                                     .seq = job.key.seq,
+                                     .role = job.partial() ? Role::relay : Role::reducer};
   feedback_.encode(source, job.result.block.data());
   if (!bad) feedback_.onCounted(source);
 }
@@ -238,10 +243,8 @@ bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& res
   }
   // Checked before the first byte goes in: a damaged result must not cost the local gradient.
   if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;
-  // Now: the chunk still has what this rank contributed. A relay has not encoded its own data.
-  if (header.contributors.contains(group_.config.rank) && hasResidual(call, header.chunk) &&
-      buffers_.result({header.seq, header.schema, fault::roster::relaySlot(header.chunk)}) ==
-          nullptr) {
+  // Now: the chunk still has what this rank contributed.
+  if (header.contributors.contains(group_.config.rank) && call.encoded.contains(header.chunk)) {
     feedback_.onCounted(sourceOf(call, header.chunk));
   }
   decodeInto(call, header.chunk, result.bytes.data(), call.layout.totalPayload());

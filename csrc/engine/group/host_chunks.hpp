@@ -15,7 +15,7 @@ class HostChunks final : public Chunks {
   HostChunks(GroupContext& group, Copier& copier, RoundBuffers& buffers)
       : group_(group), copier_(copier), buffers_(buffers) {}
 
-  KeptChunk stage(const Call& call, ChunkIndex chunk) override;
+  KeptChunk stage(Call& call, ChunkIndex chunk) override;
   void reduce(Reduction& job, const Reduced& then) override;
   bool apply(Call& call, const DataHeader& header, const Incoming& result) override;
   void applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) override;

@@ -119,7 +119,7 @@ Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
   return produceFor(to, to, out, idle);
 }
 
-KeptChunk Sender::stage(const Call& call, const DataHeader& header) {
+KeptChunk Sender::stage(Call& call, const DataHeader& header) {
   if ((header.flags & kFromRelay) == 0)
     return payloads_.chunks(call.shape).stage(call, header.chunk);
   return payloads_.fetchResult({header.seq, header.schema, fault::roster::relaySlot(header.chunk)});
@@ -129,7 +129,7 @@ Produced Sender::produceFor(Rank reducer, Rank to, Outgoing& out, bool idle) {
   for (CreditQueue& queue = outboxes_[reducer.value].contributions; queue.next() != nullptr;
        queue.drop()) {
     const CreditQueue::Item item = *queue.next();
-    const Call* call = calls_.find(item.seq);
+    Call* call = calls_.find(item.seq);
     if (call == nullptr || !group_.machine->wantsSend(reducer, item.seq, item.chunk)) continue;
     if (const auto hop = group_.machine->nextHop(item.seq, item.chunk); hop != to) {
       if (hop) group_.schedule(*hop);

@@ -62,7 +62,7 @@ class Sender {
 
   std::uint32_t busyCredits() const;
   Produced produceFor(Rank reducer, Rank to, Outgoing& out, bool idle);
-  KeptChunk stage(const Call& call, const DataHeader& header);
+  KeptChunk stage(Call& call, const DataHeader& header);
   Produced seal(TestPhase phase, DataHeader& header, Rank to, Outgoing& out);
 
   GroupContext& group_;

@@ -9,6 +9,8 @@
 //         largest magnitude / 127, cut to 17 significant bits (and at least 2^-126), so that
 //         code * scale is exact in float32. Code -128 is a NaN.
 //   int4  as int8, with the codes -7 … 7 and -8 for a NaN. The first of two is in the low bits.
+//   int2  [levels][codes]: a sign and one of two magnitudes per block (two_bits.hpp). Its error has
+//         no useful bound for a single element, so it relies on error_feedback.hpp.
 //
 // Largest magnitudes are those of the finite elements; NaN and infinity travel as themselves (int8:
 // both as NaN) and spoil no other element. Decoding what an encoded tensor was decoded to gives the

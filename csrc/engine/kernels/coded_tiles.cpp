@@ -7,6 +7,7 @@
 
 #include "engine/kernels/clones.hpp"
 #include "engine/kernels/half.hpp"
+#include "engine/kernels/two_bits.hpp"
 
 namespace papilio::engine::tile {
 namespace {
@@ -123,6 +124,9 @@ PAPILIO_CLONES bool anyNonFinite(const float* in, std::uint64_t n) {
 void encode(const float* in, std::uint64_t n, const CodedAt<std::byte>& out) {
   if (out.codec == Codec::bf16) return toBf16(in, n, reinterpret_cast<BFloat16*>(out.values));
   eachBlock(n, [&](std::uint64_t at, std::uint64_t size, std::uint64_t offset) {
+    if (out.codec == Codec::int2) {
+      return toInt2(in + at, size, out.scales + offset, out.values + at / 4);
+    }
     const std::uint32_t largest = largestBits(in + at, size);
     float scale;
     if (out.codec == Codec::fp16) {
@@ -144,6 +148,9 @@ void decode(const CodedAt<const std::byte>& in, std::uint64_t n, float* out) {
     return fromBf16(reinterpret_cast<const BFloat16*>(in.values), n, out);
   }
   eachBlock(n, [&](std::uint64_t at, std::uint64_t size, std::uint64_t offset) {
+    if (in.codec == Codec::int2) {
+      return fromInt2(in.scales + offset, in.values + at / 4, size, out + at);
+    }
     float scale;
     std::memcpy(&scale, in.scales + offset, sizeof scale);
     if (in.codec == Codec::fp16) {

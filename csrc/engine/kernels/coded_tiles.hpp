@@ -8,14 +8,22 @@
 
 namespace papilio::engine::tile {
 
+constexpr std::uint64_t bitsOf(Codec codec) {
+  switch (codec) {
+    case Codec::int2: return 2;
+    case Codec::int4: return 4;
+    case Codec::int8: return 8;
+    default: return 16;
+  }
+}
+
 // Where the encoded form of the elements from `at` on lies in a chunk of `numel`.
 template <class Byte>  // std::byte, const or not
 struct CodedAt {
   CodedAt(Codec kind, Byte* chunk, std::uint64_t numel, std::uint64_t at)
       : codec(kind),
         scales(chunk + blocksOf(at) * sizeof(float)),
-        values(chunk + (kind == Codec::bf16 ? 0 : scaleBytes(numel)) +
-               (kind == Codec::int4 ? at / 2 : at * (kind == Codec::int8 ? 1 : 2))) {}
+        values(chunk + (kind == Codec::bf16 ? 0 : scaleBytes(numel)) + at * bitsOf(kind) / 8) {}
   Codec codec;
   Byte* scales;
   Byte* values;

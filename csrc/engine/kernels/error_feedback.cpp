@@ -3,7 +3,9 @@
 #include <algorithm>
 #include <array>
 #include <cmath>
+#include <limits>
 
+#include "engine/kernels/clones.hpp"
 #include "engine/kernels/codec.hpp"
 #include "engine/kernels/coded_tiles.hpp"
 #include "engine/kernels/tiles.hpp"
@@ -27,31 +29,86 @@ void load(DType dtype, const std::byte* data, std::uint64_t at, std::uint64_t n,
   }
 }
 
+Codec residualForm(const ErrorFeedback::Source& source) {
+  return source.shape->codec == Codec::int2 ? Codec::fp16 : Codec::int8;
+}
+
+std::uint64_t residualBytes(const ErrorFeedback::Source& source) {
+  return payloadBytes(residualForm(source), sizeof(float), source.numel);
+}
+
+float largestOf(const ErrorFeedback::Source& source) {
+  alignas(64) Floats values;
+  float largest = 0;
+  for (std::uint64_t at = 0; at < source.numel; at += tile::kSize) {
+    const std::uint64_t n = std::min(tile::kSize, source.numel - at);
+    load(source.shape->dtype, source.data, at, n, values.data());
+    largest = std::max(largest, tile::largestFinite(values.data(), n));
+  }
+  return largest;
+}
+
 // values += residual, by at most one step of each block.
-void addResidual(const std::byte* residual, const ErrorFeedback::Source& source, std::uint64_t at,
-                 std::uint64_t n, float* values) {
-  alignas(64) Floats before;
-  tile::decode(In(Codec::int8, residual, source.numel, at), n, before.data());
+void addOneStep(Codec codec, const float* residual, std::uint64_t n, float* values) {
   for (std::uint64_t first = 0; first < n; first += kCodecBlock) {
     const std::uint64_t end = std::min(first + kCodecBlock, n);
-    const float step =
-        tile::integerScale(source.shape->codec, tile::largestFinite(values + first, end - first));
+    const float step = tile::integerScale(codec, tile::largestFinite(values + first, end - first));
     for (std::uint64_t i = first; i < end; ++i) {
-      values[i] += std::min(std::max(before[i], -step), step);
+      values[i] += std::min(std::max(residual[i], -step), step);
     }
   }
 }
 
-// use(at, n, values) for every tile of the chunk, its residual added.
+struct Limits {
+  float residual;  // a larger one is dropped
+  float sum;       // a larger one would not be finite in the tensor
+};
+
+// values += residual, except for zeros, whose residual goes into `waiting`.
+PAPILIO_CLONES void addWhole(const float* __restrict residual, std::uint64_t n, Limits limits,
+                             float* __restrict values, float* __restrict waiting) {
+  for (std::uint64_t i = 0; i < n; ++i) {
+    const float value = values[i];
+    const float before = residual[i];
+    const float sum = value + (std::abs(before) <= limits.residual ? before : 0.0F);
+    const float added = std::abs(sum) <= limits.sum ? sum : value;
+    values[i] = value == 0 ? value : added;
+    waiting[i] = value == 0 ? before : 0.0F;
+  }
+}
+
+// waiting += values - rounded, where that is finite.
+PAPILIO_CLONES void addRest(const float* __restrict values, const float* __restrict rounded,
+                            std::uint64_t n, float* __restrict waiting) {
+  for (std::uint64_t i = 0; i < n; ++i) {
+    const float rest = values[i] - rounded[i];
+    waiting[i] += std::isfinite(rest) ? rest : 0.0F;
+  }
+}
+
+// use(at, n, values, waiting) for every tile of the chunk. `values` has the residual added, but for
+// the part of it that is `waiting`.
 template <class Use>
-void eachTile(const ErrorFeedback::Source& source, const std::vector<std::byte>* residual,
+void eachTile(const ErrorFeedback::Source& source, const std::vector<std::byte>& residual,
               Use use) {
+  const RoundShape& shape = *source.shape;
+  const bool whole = shape.codec == Codec::int2;
+  const Limits limits{whole ? ErrorFeedback::kForeign * largestOf(source) : 0.0F,
+                      shape.dtype == DType::float16 ? 65504.0F : std::numeric_limits<float>::max()};
   alignas(64) Floats values;
+  alignas(64) Floats before;
+  alignas(64) Floats waiting;
   for (std::uint64_t at = 0; at < source.numel; at += tile::kSize) {
     const std::uint64_t n = std::min(tile::kSize, source.numel - at);
-    load(source.shape->dtype, source.data, at, n, values.data());
-    if (residual != nullptr) addResidual(residual->data(), source, at, n, values.data());
-    use(at, n, values.data());
+    load(shape.dtype, source.data, at, n, values.data());
+    tile::decode(In(residualForm(source), residual.data(), source.numel, at), n, before.data());
+    if (whole) {
+      addWhole(before.data(), n, limits, values.data(), waiting.data());
+    } else {
+      addOneStep(shape.codec, before.data(), n, values.data());
+      waiting.fill(0);
+    }
+    use(at, n, values.data(), waiting.data());
   }
 }
 
@@ -64,8 +121,8 @@ ErrorFeedback::Tensor ErrorFeedback::tensorOf(const Source& source) {
 const std::vector<std::byte>* ErrorFeedback::find(const Source& source) {
   const auto tensor = residuals_.find(tensorOf(source));
   if (tensor == residuals_.end()) return nullptr;
-  const auto chunk = tensor->second.chunks.find(source.chunk);
-  const auto size = payloadBytes(Codec::int8, elementSize(source.shape->dtype), source.numel);
+  const auto chunk = tensor->second.chunks.find({source.chunk, source.role});
+  const auto size = residualBytes(source);
   const bool fits = chunk != tensor->second.chunks.end() && chunk->second.size() == size;
   return fits ? &chunk->second : nullptr;
 }
@@ -85,9 +142,10 @@ void ErrorFeedback::sweepFor(const Source& source) {
 }
 
 std::vector<std::byte>& ErrorFeedback::room(const Source& source) {
-  const auto size = payloadBytes(Codec::int8, elementSize(source.shape->dtype), source.numel);
+  const auto size = residualBytes(source);
   const auto found = residuals_.find(tensorOf(source));
-  bool known = found != residuals_.end() && found->second.chunks.count(source.chunk) != 0;
+  bool known =
+      found != residuals_.end() && found->second.chunks.contains({source.chunk, source.role});
   if (known && find(source) == nullptr) {  // a new LinkPlan has changed the size of chunks
     bytes_ -= found->second.bytes;
     residuals_.erase(found);
@@ -98,7 +156,7 @@ std::vector<std::byte>& ErrorFeedback::room(const Source& source) {
   Residual& residual = residuals_[tensorOf(source)];
   if (!known) residual.bytes += size;
   residual.last = source.seq;
-  auto& chunk = residual.chunks[source.chunk];
+  auto& chunk = residual.chunks[{source.chunk, source.role}];
   // A new one is zero: every scale and every code.
   chunk.resize(size);
   return chunk;
@@ -109,7 +167,7 @@ void ErrorFeedback::encode(const Source& source, std::byte* out) {
   if (residual == nullptr) {
     return engine::encode(source.shape->codec, source.shape->dtype, source.data, source.numel, out);
   }
-  eachTile(source, residual, [&](std::uint64_t at, std::uint64_t n, const float* values) {
+  eachTile(source, *residual, [&](std::uint64_t at, std::uint64_t n, const float* values, float*) {
     tile::encode(values, n, Out(source.shape->codec, out, source.numel, at));
   });
   const auto used = blocksOf(source.numel) * sizeof(float);
@@ -117,18 +175,16 @@ void ErrorFeedback::encode(const Source& source, std::byte* out) {
 }
 
 void ErrorFeedback::onCounted(const Source& source) {
-  auto* residual = &room(source);
+  auto& residual = room(source);
   alignas(64) Floats rounded;
   std::array<std::byte, tile::kSize + tile::kSize / kCodecBlock * sizeof(float) + 16> sent;
-  eachTile(source, residual, [&](std::uint64_t at, std::uint64_t n, float* values) {
+  const auto keep = [&](std::uint64_t at, std::uint64_t n, const float* values, float* waiting) {
     tile::encode(values, n, Out(source.shape->codec, sent.data(), n, 0));
     tile::decode(In(source.shape->codec, sent.data(), n, 0), n, rounded.data());
-    for (std::uint64_t i = 0; i < n; ++i) {
-      const float rest = values[i] - rounded[i];
-      values[i] = std::isfinite(rest) ? rest : 0.0F;
-    }
-    tile::encode(values, n, Out(Codec::int8, residual->data(), source.numel, at));
-  });
+    addRest(values, rounded.data(), n, waiting);
+    tile::encode(waiting, n, Out(residualForm(source), residual.data(), source.numel, at));
+  };
+  eachTile(source, residual, keep);
 }
 
 }  // namespace papilio::engine

@@ -53,7 +53,8 @@ WorkPtr average(BackendPapilio& backend, const at::Tensor& tensor, const std::st
 }  // namespace
 
 Codec codecNamed(const std::string& wanted) {
-  for (const Codec codec : {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4}) {
+  for (const Codec codec :
+       {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4, Codec::int2}) {
     if (wanted == name(codec)) return codec;
   }
   throw py::value_error("papilio: unknown codec " + wanted);

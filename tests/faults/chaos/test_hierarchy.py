@@ -86,6 +86,16 @@ def test_half_of_the_bytes_cross_the_link(net):
     assert crossed["off"] > ROUNDS * 4 * NUMEL * 4  # it was really measured
 
 
+def test_relays_feed_back_what_int2_rounds_off(net):
+    source = """
+import coded
+result = [coded.error_over_time(600_001, 100), papilio.last_report().algorithm]
+"""
+    with Hosts(net, "host", codec="int2") as ranks:
+        (error, algorithm), *others = ranks.run(source)
+    assert others == [[error, algorithm]] * 3 and algorithm == "hierarchical" and error < 0.2
+
+
 def test_a_codec_on_top_halves_them_again(net):
     """The inputs are integers up to 64: their sums are exact in bf16."""
     with Hosts(net, "host", codec="bf16") as ranks:

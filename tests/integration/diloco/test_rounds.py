@@ -64,7 +64,9 @@ for epoch in job.epochs(2):
     assert results == [results[0]] * 3 and results[0][::2] == [203, 406]
 
 
-@pytest.mark.parametrize(("codec", "dtype"), [("int8", "float32"), ("int4", "bfloat16")])
+@pytest.mark.parametrize(
+    ("codec", "dtype"), [("int8", "float32"), ("int4", "bfloat16"), ("int2", "bfloat16")]
+)
 def test_an_own_loop_with_amp_learns_and_ends_with_equal_models(codec, dtype):
     source = f"""
 model, optimizer = network(seed=rank)

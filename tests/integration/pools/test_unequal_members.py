@@ -197,7 +197,7 @@ result = [sizes, digests, float(ema.module.counts.sum()), float(model.counts.sum
     assert late[1].items() <= first[1].items() and late[2:] == first[2:]
 
 
-@pytest.mark.parametrize("codec", ["int8", "int4", "bf16", "raw"])
+@pytest.mark.parametrize("codec", ["int8", "int4", "int2", "bf16", "raw"])
 def test_a_missed_mean_is_sent_exactly_and_in_the_size_of_its_codec(codec):
     source = f"""
 from papilio._diloco import means
@@ -211,7 +211,8 @@ result = [torch.equal(copy, mean), size / len(mean)]
 """
     with Cluster(3) as ranks:
         equal, size = ranks.run(HEAD + source)[0]
-    assert equal and size < {"int8": 1.05, "int4": 0.6, "bf16": 2.05, "raw": 4.05}[codec]
+    limits = {"int8": 1.05, "int4": 0.6, "int2": 0.28, "bf16": 2.05, "raw": 4.05}
+    assert equal and size < limits[codec]
 
 
 def test_a_checkpoint_of_format_2_resumes_within_a_shard(tmp_path):

@@ -13,7 +13,8 @@
 namespace papilio {
 namespace {
 
-constexpr Codec kCodecs[] = {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4};
+constexpr Codec kCodecs[] = {Codec::raw,  Codec::bf16, Codec::fp16,
+                             Codec::int8, Codec::int4, Codec::int2};
 
 TEST(CodecSizes, NothingTravelsLongerThanItIs) {
   for (const auto codec : kCodecs) {
@@ -27,6 +28,7 @@ TEST(CodecSizes, NothingTravelsLongerThanItIs) {
   EXPECT_EQ(payloadBytes(Codec::fp16, 4, 1000), 2016u);
   EXPECT_EQ(payloadBytes(Codec::int8, 4, 1000), 1016u);
   EXPECT_EQ(payloadBytes(Codec::int4, 4, 1001), 16U + 501U);
+  EXPECT_EQ(payloadBytes(Codec::int2, 4, 1001), 16U + 251U);
   EXPECT_EQ(payloadBytes(Codec::int8, 2, 1025), 32u + 1025u);
 }
 

@@ -4,6 +4,9 @@
 #include <cmath>
 #include <cstring>
 #include <random>
+#include <set>
+#include <utility>
+#include <vector>
 
 namespace papilio::engine::testing {
 
@@ -53,6 +56,79 @@ double scaleFor(Codec codec, double largest) {
   return std::max(least, std::ldexp(1.0, std::ilogb(rounded) - 14));
 }
 
+double cutToBfloat16(double magnitude) {
+  const double step = std::ldexp(1.0, std::max(std::ilogb(std::max(magnitude, 1e-60)), -126) - 7);
+  return std::floor(magnitude / step) * step;
+}
+
+double flooredMean(const std::vector<double>& values) {
+  double sum = 0;
+  for (const double value : values) sum += value;
+  return values.empty() ? 0 : std::floor(sum / static_cast<double>(values.size()));
+}
+
+// The low and the high level of int2, by the rules of engine/kernels/two_bits.hpp.
+std::pair<double, double> levelsFor(std::vector<double> sizes) {
+  const std::set<double> different(sizes.begin(), sizes.end());
+  const double least = *different.begin();
+  const double most = *different.rbegin();
+  if (different.size() <= 2) return {least, most};
+  const double unit = std::ldexp(1.0, std::max(std::ilogb(most), -126) - 21);
+  for (double& size : sizes) size = std::floor(size / unit);
+  double cap = least == 0 ? 0 : HUGE_VAL;
+  for (auto group = sizes.begin(); sizes.end() - group >= 8; group += 8) {
+    cap = std::min(cap, flooredMean({group, group + 8}));
+  }
+  std::pair<double, double> best;
+  double least_error = HUGE_VAL;
+  for (const double share : {2, 4, 8, 16}) {
+    std::vector<double> below;
+    std::vector<double> above;
+    for (const double size : sizes) (size > most / unit / share ? above : below).push_back(size);
+    const double low = std::min(cap, flooredMean(below));
+    const double high = flooredMean(above);
+    double error = 0;  // exact, because it is an integer below 2^52
+    for (const double size : below) error += (size - low) * (size - low);
+    for (const double size : above) error += (size - high) * (size - high);
+    if (error >= least_error) continue;
+    least_error = error;
+    best = {cutToBfloat16(static_cast<float>(low * unit)),
+            cutToBfloat16(static_cast<float>(high * unit))};
+  }
+  return best;
+}
+
+void encodeInt2(DType dtype, const std::byte* in, std::uint64_t numel, Bytes& out) {
+  for (std::uint64_t block = 0; block < blocksOf(numel); ++block) {
+    const std::uint64_t first = block * kCodecBlock;
+    std::vector<double> sizes;
+    bool has_nan = false;
+    for (std::uint64_t i = first; i < std::min(first + kCodecBlock, numel); ++i) {
+      const double value = loadFloating(dtype, in, i);
+      has_nan = has_nan || !std::isfinite(value);
+      sizes.push_back(std::isfinite(value) ? cutToBfloat16(std::abs(value)) : 0);
+    }
+    const auto [low, high] = levelsFor(sizes);
+    storeFloating(DType::bfloat16, out.data(), 2 * block, has_nan ? -low : low);
+    storeFloating(DType::bfloat16, out.data(), 2 * block + 1, high);
+    for (std::uint64_t i = first; i < first + sizes.size(); ++i) {
+      const double value = loadFloating(dtype, in, i);
+      const double size = sizes[i - first];
+      int code = (std::signbit(value) ? 1 : 0) + (size > (low + high) / 2 ? 2 : 0);
+      if (has_nan && code < 2) code = std::isfinite(value) ? 0 : 1;
+      out[scaleBytes(numel) + i / 4] |= static_cast<std::byte>(code << (i % 4 * 2));
+    }
+  }
+}
+
+double int2At(const std::byte* in, std::uint64_t numel, std::uint64_t i) {
+  const int code = (std::to_integer<int>(in[scaleBytes(numel) + i / 4]) >> (i % 4 * 2)) % 4;
+  const std::uint64_t low = i / kCodecBlock * 2;
+  if (code == 1 && std::to_integer<int>(in[2 * low + 1]) >= 128) return std::nan("");
+  const double size = std::abs(loadFloating(DType::bfloat16, in, code < 2 ? low : low + 1));
+  return code % 2 == 0 ? size : -size;
+}
+
 }  // namespace
 
 Bytes encoded(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel) {
@@ -61,6 +137,10 @@ Bytes encoded(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel
   const Codec form = codecFor(codec, size, numel);
   if (form == Codec::raw) {
     std::copy_n(in, out.size(), out.data());
+    return out;
+  }
+  if (form == Codec::int2) {
+    encodeInt2(dtype, in, numel, out);
     return out;
   }
   std::byte* values = out.data() + (form == Codec::bf16 ? 0 : scaleBytes(numel));
@@ -107,6 +187,7 @@ Bytes decoded(Codec codec, DType dtype, const std::byte* in, std::uint64_t numel
     }
     if (form == Codec::int4)
       value = int4At(values, i) * static_cast<double>(scaleAt(in, i / kCodecBlock));
+    if (form == Codec::int2) value = int2At(in, numel, i);
     storeFloating(as, out.data(), i, value);
   }
   return out;
@@ -123,6 +204,7 @@ double halfStep(Codec codec, double value, double largest) {
     // Half a step, what the scale was cut by, and two roundings on the way to the code.
     case Codec::int8: return std::max(largest / 254 * 1.0002, std::ldexp(1.0, -127));
     case Codec::int4: return std::max(largest / 14 * 1.0002, std::ldexp(1.0, -127));
+    case Codec::int2: return largest;
   }
   return 0;
 }

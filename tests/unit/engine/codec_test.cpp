@@ -16,7 +16,8 @@ namespace papilio::engine {
 namespace {
 
 using testing::Bytes;
-constexpr std::array kCodecs{Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4};
+constexpr std::array kCodecs{Codec::raw,  Codec::bf16, Codec::fp16,
+                             Codec::int8, Codec::int4, Codec::int2};
 
 constexpr DType kFloating[] = {DType::float16, DType::bfloat16, DType::float32, DType::float64};
 // Around a block of 256 and the tile of 2048, with tails that no vector width divides.
@@ -40,7 +41,7 @@ void expectSame(Codec codec, DType dtype, const Bytes& a, const Bytes& b, std::u
   const Codec form = codecFor(codec, elementSize(dtype), numel);
   const auto head = form == Codec::raw || form == Codec::bf16 ? 0 : scaleBytes(numel);
   ASSERT_TRUE(std::equal(a.data(), a.data() + head, b.data())) << name(codec) << " scales";
-  if (form == Codec::int8 || form == Codec::int4) {
+  if (form == Codec::int8 || form == Codec::int4 || form == Codec::int2) {
     ASSERT_EQ(a, b) << "codes of " << name(dtype) << ", " << numel << " elements";
     return;
   }
@@ -147,6 +148,7 @@ TEST(Codec, AScaleIsFoundAgainAfterItsLargestElementRoundedUp) {
 TEST(Codec, OneBadElementSpoilsNoOther) {
   constexpr std::uint64_t kNumel = 600;
   for (const auto codec : kCodecs) {
+    if (codec == Codec::int2) continue;  // its block becomes coarser (two_bits_test.cpp)
     const auto clean = testing::randomFloating(DType::float32, kNumel, 11);
     const auto fine =
         decoded(codec, DType::float32, encoded(codec, DType::float32, clean, kNumel), kNumel);
