@@ -45,6 +45,8 @@ def prepare_torch() -> None:
 
 
 def _require_supported(store: dist.Store, backend: str, ranks: list[int], kind: str) -> dist.Store:
+    if isinstance(store, dist.FileStore):  # host_mesh() brings its own
+        return store
     if len(ranks) != 1 and any(not part.endswith("papilio") for part in backend.split(",")):
         raise ValueError(
             f"papilio: a job with invitations has no shared store, which backend {backend!r} "
@@ -53,7 +55,8 @@ def _require_supported(store: dist.Store, backend: str, ranks: list[int], kind: 
     if kind.startswith("mesh_") and 1 < len(ranks) < _invitation().slots:
         raise ValueError(
             "papilio: a job with invitations cannot divide its ranks with a device mesh, because "
-            "any slot may be empty; use DDP, or start a fixed set of nodes with --nnodes"
+            "any slot may be empty; use DDP, or DiLoCo with papilio.host_mesh(), or start a "
+            "fixed set of nodes with --nnodes"
         )
     return store
 
