@@ -87,6 +87,7 @@ FINETUNINGS = {  # The number of members, and the flags of examples/finetune_dil
     "alone": (1, ""),
     "three": (3, ""),
     "int4": (3, "--codec int4"),
+    "plain": (3, "--outer-momentum 0"),
     "momentum": (3, "--outer-lr 0.7 --outer-momentum 0.9"),
 }
 

@@ -100,7 +100,12 @@ def main() -> int:
     # Time plays no part in a trial, so several can share the processors.
     with concurrent.futures.ThreadPoolExecutor(2) as threads:
         for stage in sorted(set(map(_stage, trials))):
-            list(threads.map(measure, [trial for trial in trials if _stage(trial) == stage]))
+            jobs = [threads.submit(measure, trial) for trial in trials if _stage(trial) == stage]
+            for job in concurrent.futures.as_completed(jobs):
+                if error := job.exception():
+                    print(f"cannot measure: {error}", file=sys.stderr, flush=True)
+            if failed := sum(job.exception() is not None for job in jobs):
+                raise AssertionError(f"{failed} runs failed; --missing repeats them")
     for name in filter(RACES.__contains__, names):
         runs.keep(name, race(RACES[name]))
     page.write("worth", "conv")
