@@ -35,13 +35,10 @@ def _conditions(results: list[runs.Result]) -> str:
     )
 
 
-def _worth_table(rows: list[worth_verdict.Row]) -> str:
-    return _table(["Figure", "Measured", "Target", "Result"], [row.cells for row in rows])
-
-
 def _worth(results: Results) -> list[str]:
     pools = [trial for trial in worth_runs.trials("llama") if trial.processes > 1]
     delay = statistics.mean(results[trial.name]["delay"] for trial in pools)
+    rows = [row.cells for row in worth_verdict.judge(results)]
     races = [results[name] for name in worth_runs.RACES]
     ours = " and ".join(f"{race['seconds']['papilio']:.0f}" for race in races)
     theirs = " and ".join(f"{race['seconds'][race['rival']]:.0f}" for race in races)
@@ -53,14 +50,10 @@ def _worth(results: Results) -> list[str]:
         f"to {100 * overrun:.0f} % of their time."
     )
     return [
-        _worth_table(worth_verdict.judge(results)),
+        _table(["Figure", "Measured", "Target", "Result"], rows),
         _image(plots.worth(results), "worth", "Held-out loss over time for 1, 4 and 8 members"),
         textwrap.fill(notes, 120),
     ]
-
-
-def _conv(results: Results) -> list[str]:
-    return [_worth_table(worth_verdict.pools("conv", results))]
 
 
 def _links(results: Results) -> list[str]:
@@ -131,7 +124,6 @@ def _soak(results: Results) -> list[str]:
 
 _SECTIONS = {
     "worth": (_worth, [*(one.name for one in worth_runs.trials("llama")), *worth_runs.RACES]),
-    "conv": (_conv, [one.name for one in worth_runs.trials("conv")]),
     "links": (_links, list(runs.TABLE)),
     "sweep": (_sweep, list(runs.SWEEP)),
     "finetune": (_finetune, ["finetune-alone", "finetune-three"]),

@@ -1,6 +1,5 @@
-"""The models and data on which worth.py measures. No default of DiLoCo was chosen on them."""
+"""The model and the data on which worth.py measures. No default of DiLoCo was chosen on them."""
 
-import gzip
 import pathlib
 import random
 import subprocess
@@ -16,7 +15,6 @@ from torch import Tensor, nn
 from bench.diloco.runs import RESULTS
 
 SYMBOLS, CONTEXT, WIDTH, HEADS = 64, 32, 48, 3
-SIDE = 14  # pixels of an image
 
 
 class Block(nn.Module):
@@ -58,21 +56,6 @@ class Llama(nn.Module):
         return F.cross_entropy(self.head(self.norm(x)), rows[:, 1:].flatten().long())
 
 
-class ConvNet(nn.Sequential):
-    """Returns the loss of rows that hold an image and then its label."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            *(nn.Conv2d(1, 16, 3, padding=1), nn.ReLU()),
-            *(nn.Conv2d(16, 32, 3, stride=2), nn.ReLU(), nn.Flatten()),
-            *(nn.Linear(32 * 6 * 6, 32), nn.LayerNorm(32), nn.ReLU(), nn.Linear(32, 10)),
-        )
-
-    def forward(self, rows: Tensor) -> Tensor:
-        images = rows[:, :-1].reshape(-1, 1, SIDE, SIDE) / 90 - 0.8
-        return F.cross_entropy(super().forward(images), rows[:, -1].long())
-
-
 def _definitions(root: pathlib.Path) -> numpy.ndarray:
     """WordNet's definitions and example sentences, in lower case. Rare bytes share a symbol."""
     files = sorted(root.glob("usr/share/wordnet/data.*"))
@@ -83,18 +66,6 @@ def _definitions(root: pathlib.Path) -> numpy.ndarray:
     ranks = numpy.argsort(-numpy.bincount(text, minlength=256), kind="stable").argsort()
     symbols = ranks.clip(max=SYMBOLS - 1).astype(numpy.uint8)[text]
     return symbols[: len(symbols) - len(symbols) % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
-
-
-def _clothes(root: pathlib.Path) -> numpy.ndarray:
-    """Fashion-MNIST at half its resolution. Its test set comes first."""
-
-    def read(kind: str, header: int) -> numpy.ndarray:
-        files = sorted(root.glob(f"usr/share/datasets/fashion-mnist/*-{kind}-*.gz"))
-        data = b"".join(gzip.decompress(file.read_bytes())[header:] for file in files)
-        return numpy.frombuffer(data, numpy.uint8)
-
-    images = read("images", 16).reshape(-1, SIDE, 2, SIDE, 2).sum((2, 4), numpy.uint16) // 4
-    return numpy.column_stack([images.reshape(-1, SIDE**2), read("labels", 8)]).astype(numpy.uint8)
 
 
 class Workload(NamedTuple):
@@ -126,7 +97,4 @@ class Workload(NamedTuple):
         return rows[: self.held_out], rows[self.held_out :]
 
 
-WORKLOADS = {
-    "llama": Workload(Llama, "wordnet-base", _definitions, batch=4, held_out=512),
-    "conv": Workload(ConvNet, "dataset-fashion-mnist", _clothes, batch=4, held_out=10_000),
-}
+WORKLOADS = {"llama": Workload(Llama, "wordnet-base", _definitions, batch=4, held_out=512)}

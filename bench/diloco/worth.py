@@ -93,7 +93,7 @@ def race(seed: int) -> runs.Result:
 
 
 def main() -> int:
-    names = table.select(__doc__, [*TRIALS, *RACES], default=["llama-*", "race-*"])
+    names = table.select(__doc__, [*TRIALS, *RACES], default=["*"])
     trials = [TRIALS[name] for name in names if name in TRIALS]
     for workload in {trial.workload for trial in trials}:
         WORKLOADS[workload].download()
@@ -108,7 +108,7 @@ def main() -> int:
                 raise AssertionError(f"{failed} runs failed; --missing repeats them")
     for name in filter(RACES.__contains__, names):
         runs.keep(name, race(RACES[name]))
-    page.write("worth", "conv")
+    page.write("worth")
     if missing := page.missing("worth"):
         print(f"the table needs {len(missing)} more runs, which --missing makes")
         return 0

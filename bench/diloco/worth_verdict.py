@@ -54,11 +54,11 @@ def pools(workload: str, results: Results) -> list[Row]:
     def sent(trial: Trial) -> float:
         return results[trial.name]["bytes_per_round"]
 
-    option, targets = "`orthogonalize=True`", (3.2, 4.8) if workload == "llama" else ()
+    option = "`orthogonalize=True`"
     return [
         Row("Worth of 4 and 8 members, default options", each("default", machines), (2.2, 3.2)),
         Row("The same with `outer_momentum=0`, the plain mean", each("plain", machines)),
-        Row(f"The same with {option}", each("orthogonalize", machines), targets),
+        Row(f"The same with {option}", each("orthogonalize", machines), (3.2, 4.8)),
         Row("The same with averaging at every step", each("ddp", machines)),
         Row(f"Worth of one machine with {option}", each("orthogonalize", machines, [1])),
         Row('Worth with `codec="int2"`, relative to int8', relative(machines), (0.9, 0.9)),
