@@ -76,6 +76,7 @@ Measure
   bench-ddp        Compare a DDP step with Gloo
   bench-attach     Measure the replica check and a slow rank
   bench-perf       Measure the engine without torch
+  bench-round      Measure the processor time of a round of DiLoCo
   bench-micro      Measure kernels and state machines
 endef
 
@@ -178,6 +179,10 @@ diloco-sweep: extension
 finetune-diloco: extension
 	@tests/compatibility/frameworks/environment.sh
 	@build/frameworks/bin/python bench/diloco/finetune.py $(DILOCO_ARGS)
+
+.PHONY: bench-round
+bench-round: extension
+	@$(PY) bench/diloco/round_cost.py $(DILOCO_ARGS)
 
 soak-diloco: extension
 	@$(PY) bench/diloco/soak.py $(DILOCO_ARGS)
