@@ -11,10 +11,17 @@ import statistics
 import subprocess
 import sys
 import time
+import timeit
+from collections.abc import Callable
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-PARAMETERS, LAYERS, ROUNDS = 64 << 20, 16, 6
+PARAMETERS, LAYERS, ROUNDS = 32 << 20, 16, 6
 VARIANTS: dict[str, dict] = {"default options": {}, "`outer_momentum=0`": {"outer_momentum": 0.0}}
+
+
+def _seconds_of(action: Callable[[], object]) -> float:
+    times = timeit.repeat(action, timer=time.process_time, repeat=ROUNDS, number=1)
+    return statistics.median(times)
 
 
 def measure(options: dict) -> dict[str, float]:
@@ -36,16 +43,14 @@ def measure(options: dict) -> dict[str, float]:
     while len(ends) <= ROUNDS:
         model[0].data[0] += 1
         optimizer.step()
-        time.sleep(0.05)  # an accelerator computes
+        time.sleep(0.1)  # an accelerator computes
     job.finish()
     rounds = [later - end for end, later in zip(ends, ends[1 : ROUNDS + 1], strict=False)]
-    source, target, copies = torch.ones(PARAMETERS), torch.ones(PARAMETERS), []
-    for _ in range(ROUNDS):
-        began = time.process_time()
-        target.copy_(source)
-        copies.append(time.process_time() - began)
+    source, target = torch.ones(PARAMETERS), torch.ones(PARAMETERS)
+    copy = _seconds_of(lambda: target.copy_(source))
+    transfer = _seconds_of(lambda: dist.all_reduce(source, dist.ReduceOp.AVG))
     scale = 1e9 / PARAMETERS
-    return {"round": statistics.median(rounds) * scale, "copy": statistics.median(copies) * scale}
+    return {"round": (statistics.median(rounds) - transfer) * scale, "copy": copy * scale}
 
 
 def run(checkout: pathlib.Path, options: dict) -> dict[str, float]:

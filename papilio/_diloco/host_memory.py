@@ -61,6 +61,13 @@ class _Publication:
                 os.unlink(link)
 
 
+def _with_huge_pages(memory: mmap.mmap) -> mmap.mmap:
+    """A pass over small pages is slower, because each of them interrupts the prefetcher."""
+    with contextlib.suppress(OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
+
+
 class HostArray:
     """A flat tensor of zeros whose segments can share memory with equal ones of other processes.
 
@@ -71,7 +78,7 @@ class HostArray:
     def __init__(self, size: int, dtype: torch.dtype, shared: bool) -> None:
         pages = -(-size * dtype.itemsize // mmap.PAGESIZE) or 1
         memory = mmap.mmap(-1, pages * mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
-        data = torch.frombuffer(memory, dtype=torch.uint8)
+        data = torch.frombuffer(memory if shared else _with_huge_pages(memory), dtype=torch.uint8)
         self.tensor = data.view(dtype)[:size]
         self._step = max(_SMALLEST_SEGMENT, -(-pages // _SEGMENTS) * mmap.PAGESIZE)
         self._segments = data.split(self._step) if shared else ()
@@ -108,7 +115,7 @@ class HostArray:
 def transfer_buffer(size: int, dtype: torch.dtype, device: torch.device | None) -> torch.Tensor:
     """Pinned if there is a GPU. torch's allocator would round its size up to a power of two."""
     if device is None:
-        return torch.empty(size, dtype=dtype, device="cpu")
+        return HostArray(size, dtype, shared=False).tensor
     # A shared mapping keeps its pages when a data loader forks.
     memory = mmap.mmap(-1, size * dtype.itemsize)
     buffer = torch.frombuffer(memory, dtype=dtype)

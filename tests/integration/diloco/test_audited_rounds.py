@@ -11,7 +11,7 @@ FLIPPED = """
 from audited import audit_every_step, record
 audit_every_step()
 model, optimizer = tally(100_000)
-job = papilio.DiLoCo(model, optimizer, samples=3 if rank else 6, audit=True)
+job = papilio.DiLoCo(model, optimizer, samples=3 if rank else 6, audit=True, outer_momentum=0)
 for _ in range(6):
     add(model, optimizer, slice(None), -5 if rank == 3 else 1)
     job.finish()

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 from cluster import Cluster
-from diloco_scripts import HEAD, expected, with_restarts
+from diloco_scripts import HEAD, expected, expected_by_default, with_restarts
 from scripts import await_line, results_of
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
@@ -84,7 +84,11 @@ result = [weights(model), counted(rounds, 3), job.states_received]
         assert ranks[0].receive() is True
         ranks[2].signal(signal.SIGCONT)
         first, _, back = results_of([rank.receive() for rank in ranks])
-    assert back[0] == first[0] and back[2] >= 1 and first[0][:3] == expected(first[1], [1] * 3)
+    assert (
+        back[0] == first[0]
+        and back[2] >= 1
+        and first[0][:3] == expected_by_default(first[1], [1] * 3, 4)
+    )
     assert max(row[0] for row in first[1]) > 12
 
 
@@ -106,7 +110,7 @@ result = [weights(model), counted(rounds, 2), job.states_received]
     with Cluster(2, patience=2) as ranks:
         one, other = ranks.run(HEAD + source)
         await_line(ranks[1], "because it finished no step in time")
-    assert one == other and one[0][:2] == expected(one[1], [1, 1])
+    assert one == other and one[0][:2] == expected_by_default(one[1], [1, 1], 4)
     assert sum(row[1] for row in one[1]) == 6
 
 
@@ -135,7 +139,7 @@ result = [weights(model), counted(rounds, 2)]
         one, other = ranks.run(HEAD + source)
         await_line(ranks[0], line)
     assert one == other and one[0][5] == 0 and all(one[1][19])
-    assert one[0][:2] == expected(one[1], [1, 1])
+    assert one[0][:2] == expected_by_default(one[1], [1, 1], 2)
 
 
 @pytest.mark.parametrize("victims", [[], [1], [2, 3]])
@@ -170,4 +174,6 @@ result = [weights(model), counted(rounds, 4)]
     weights, samples = results[0]
     assert [one[0] for one in results] == [weights] * 4
     if not victims:
-        assert weights[:2] == expected([[a + b, c + d] for a, b, c, d in samples], [2, 2])
+        assert weights[:2] == expected_by_default(
+            [[a + b, c + d] for a, b, c, d in samples], [2, 2], 4
+        )

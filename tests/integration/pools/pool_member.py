@@ -129,7 +129,8 @@ def train(settings):
         def on_round(one):
             tell("round", number=one.number, samples=one.samples)
 
-        options |= {"every": 5, "codec": "raw", "on_round": on_round}
+        # Only the plain mean shows in which round a sample has counted.
+        options |= {"every": 5, "codec": "raw", "outer_momentum": 0, "on_round": on_round}
         job = papilio.DiLoCo(model, optimizer, *others, **options)
     else:
         model = nn.parallel.DistributedDataParallel(counter)

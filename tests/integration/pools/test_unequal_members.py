@@ -178,7 +178,7 @@ def on_round(one):
 early.Download._fetch, transfer._fill, sizes, digests = fetch, fill, [], {{}}
 model, optimizer = tally(400_000)
 ema = torch.optim.swa_utils.AveragedModel(model)
-job = papilio.DiLoCo(model, optimizer, ema, every=10, outer_momentum=0.5, on_round=on_round)
+job = papilio.DiLoCo(model, optimizer, ema, every=10, on_round=on_round)
 for step in job.steps(10**6):
     die_once(rank == 2 and step >= 3)
     if job.states_received and len(digests) >= 2:
