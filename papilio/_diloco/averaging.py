@@ -117,7 +117,9 @@ class Averaging:
 
     def _lengths(self, table: Table[Entry], entries: dict[int, Entry]) -> Table[Entry]:
         """Any member may have made the steps of one round, however few of them count."""
-        claims = {rank: min(one.steps, self._training.every) for rank, one in table.everyone.items()}
+        claims = {
+            rank: min(one.steps, self._training.every) for rank, one in table.everyone.items()
+        }
         rows = {r: one._replace(steps=max(one.steps, claims[r])) for r, one in entries.items()}
         return Table(rows, table.miners)
 
@@ -154,7 +156,9 @@ class Averaging:
         buffer = self._weights.buffer
         if job.settings.audit and job.accounts:
             # Like a random walk, progress grows with the root of the steps.
-            lengths = {rank: math.sqrt(entries[rank].steps / self._training.every) for rank in samples}
+            lengths = {
+                rank: math.sqrt(entries[rank].steps / self._training.every) for rank in samples
+            }
             scales = {rank: n / mean * lengths[rank] for rank, n in samples.items()}
             directions = Directions(job.group, scales, self._judge.peak)
             chunks = job.group.average(buffer, self._rule.codec, directions.clipping)

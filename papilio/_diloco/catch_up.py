@@ -64,7 +64,9 @@ class CatchUp(Prefetch):
         state.tensors = [one.clone() if self._outer.is_outer(one) else one for one in state.tensors]
         return state
 
-    def record(self, chunks: list[Chunk], factors: Mapping[int, float], step: Step, alone: bool) -> None:
+    def record(
+        self, chunks: list[Chunk], factors: Mapping[int, float], step: Step, alone: bool
+    ) -> None:
         """The buffer holds the average, which has skipped the codec if this member is ``alone``."""
         self._rounds_left -= self._rounds_left > 0 and not self._offer.is_wanted
         if not self._rounds_left:
@@ -147,7 +149,9 @@ class CatchUp(Prefetch):
                 )
                 self._repeat([Chunk(*one) for one in chunks], dict(factors), ends, Step(*step))
 
-    def _repeat(self, chunks: list[Chunk], factors: dict[int, float], ends: list[int], step: Step) -> None:
+    def _repeat(
+        self, chunks: list[Chunk], factors: dict[int, float], ends: list[int], step: Step
+    ) -> None:
         values = self._weights.buffer.numpy()
 
         def take(donor: str, part: int) -> None:

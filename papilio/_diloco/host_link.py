@@ -16,6 +16,7 @@ import struct
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from papilio._elastic.hsdp.guard import exit_now
@@ -23,7 +24,7 @@ from papilio._errors import DeadlineExceeded, PeerFailed
 
 _OF_THE_JOB = ("MASTER_ADDR", "MASTER_PORT", "PAPILIO_INVITATION")
 _RETRY = 0.05  # seconds
-_GRACE = 3.0  # seconds in which this process can end by itself, for example after Ctrl-C
+_GRACE = 3.0  # seconds in which this process can end by itself, with a better message
 _LARGEST = 1 << 16  # bytes of a message
 _GOODBYE = b"goodbye"
 
@@ -45,7 +46,7 @@ class HostLink:
         """Blocks until all of these ranks have called it."""
         self.ranks = ranks
         self.limit = wait  # seconds that gather() waits
-        self.is_needed = False  # the others could not continue if this process ended now
+        self.is_finished: Callable[[], bool] = lambda: False  # it may be saving the model
         self._rank = rank
         self._links: dict[int, socket.socket] = {}
         self._lifelines: dict[int, socket.socket] = {}
@@ -128,10 +129,12 @@ class HostLink:
                     selector.unregister(key.fileobj)
                     if self._lifelines[key.data].recv(_LARGEST) != _GOODBYE:
                         time.sleep(_GRACE)
+                        while self.is_finished():
+                            time.sleep(_GRACE)
                         exit_now(self._explain(f"rank {key.data} has ended"))
 
     def _say_goodbye(self) -> None:
-        if not (self.is_needed or hasattr(sys, "last_value")):
+        if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt | None):
             for lifeline in self._lifelines.values():
                 with contextlib.suppress(OSError):
                     lifeline.send(_GOODBYE)

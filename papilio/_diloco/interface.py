@@ -164,7 +164,6 @@ class DiLoCo(Attachment):
             replica = OuterReplica(*state)
         job = Job(open_membership(replica, group, settings), replica, settings)
         training = DiLoCoTraining(job, replica, rule)
-        self._link = link
         try:
             if link:
                 job.unit, link.limit = link, training.busy_limit
@@ -175,6 +174,8 @@ class DiLoCo(Attachment):
             training.close(well=False)
             raise
         super().__init__(training, DiLoCoLoops(training, self._member, samples))
+        if link:
+            link.is_finished = self._loops.is_finished
         self._start(hook=True)
         history = self._member.averaging.history
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
@@ -225,7 +226,5 @@ class DiLoCo(Attachment):
                 "last steps do not count"
             )
         _glance.sections.pop("rounds", None)
-        if self._link:
-            self._link.is_needed = not self._training.replica.settled
         self._member.close()
         super().close(well and self._training.replica.settled)

@@ -27,6 +27,9 @@ class DiLoCoLoops:
         self._finished = False  # since the last step
         training.before_update = self._begin_own_loop
 
+    def is_finished(self) -> bool:
+        return self._finished and not self._loop.running
+
     def set_step(self, step: int) -> None:
         if not self._replica.settled:
             raise RuntimeError("papilio: with DiLoCo, set job.step before the loop, on all ranks")
@@ -64,6 +67,7 @@ class DiLoCoLoops:
     def rejoin(self) -> None:
         """Does nothing while the rounds' thread runs, which notices an eviction by itself."""
         if self._replica.settled and not self._membership.joined:
+            self._replica.between_steps()
             if not self._membership.was_member:
                 self._replica.clear_damage()
             self._loop.in_place = self._job.boundary(self._loop.place)

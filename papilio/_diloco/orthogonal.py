@@ -39,6 +39,8 @@ def orthogonalize(progress: torch.Tensor, device: torch.device) -> None:
     x = x / norm
     for _ in range(_ITERATIONS):
         gram = x @ x.T
-        x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=_CUBIC, alpha=_QUINTIC), x, beta=_LINEAR)
+        x = torch.addmm(
+            x, torch.addmm(gram, gram, gram, beta=_CUBIC, alpha=_QUINTIC), x, beta=_LINEAR
+        )
     x = x * (norm / x.norm()) * largest
     matrix.copy_(x if x.shape == matrix.shape else x.T)

@@ -26,7 +26,7 @@ class Part(NamedTuple):
         return flat.view(self.shape)[self.held]
 
 
-def _is_copy(value: object, parameter: torch.Tensor) -> bool:
+def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
     """A parameter with few different values might equal a moment by chance."""
     if not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != parameter.shape:
         return False
@@ -57,7 +57,8 @@ class OwnParameters:
             for first in range(0, length, count):
                 shape = torch.Size([min(count, length - first), *rest])
                 low, high = (min(max(x - first, 0), shape[0]) for x in (rows.start, rows.stop))
-                values = own[max(first + low - rows.start, 0) :][: high - low]
+                at = max(first + low - rows.start, 0)
+                values = own if high - low == len(own) else own[at : at + high - low]
                 place = slice(start, start := start + shape.numel())
                 yield Part(values, place, shape, (slice(low, high), *others), parameter)
 

@@ -30,12 +30,14 @@ class Pace:
         if training.rule.adapts:
             if not 1 / _MUCH_LONGER < training.every / self._told < _MUCH_LONGER:
                 self._told = training.every
-                training.membership.say(f"rounds now have {self._told} steps, because {self._cause()}")
+                training.membership.say(
+                    f"rounds now have {self._told} steps, because {self._cause()}"
+                )
         elif self._overlong >= _IN_A_ROW and steps >= _MUCH_LONGER * self._told:
             self._told = steps
             training.membership.say(
                 f"rounds take {steps} steps instead of every={training.every}, because "
-                f"{self._cause()}. Late results cost loss, so pass every=\"auto\" or a smaller codec"
+                f'{self._cause()}. Late results cost loss, so pass every="auto" or a smaller codec'
             )
 
     def _cause(self) -> str:
@@ -52,4 +54,6 @@ class Pace:
         if not (ranks := [rank for rank in rates if rank in members]):
             return ""
         rank = min(ranks, key=rates.__getitem__)
-        return f", and the slowest link is that of rank {rank} with {rates[rank] / _MBIT:.3g} Mbit/s"
+        return (
+            f", and the slowest link is that of rank {rank} with {rates[rank] / _MBIT:.3g} Mbit/s"
+        )

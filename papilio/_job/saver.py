@@ -37,7 +37,7 @@ class Saver:
         """The replicas must be equal."""
         job = self._job
         with job.replica.saving(writes=job.group.rank not in job.group.miners()):
-            return job.checkpoints and job.checkpoints.save(position)
+            return job.checkpoints.save(position) if job.checkpoints else None
 
     def save_or_log(self) -> None:
         try:

@@ -50,7 +50,8 @@ model, optimizer = sharded_if_possible(model, torch.optim.AdamW, 0.01)
 job = papilio.DiLoCo(model, optimizer, every=3, checkpoint={folder!r}, orthogonalize=True)
 moments = lambda: [whole(one["exp_avg"]).tolist() for one in optimizer.state.values()]
 before = [whole_state(model), moments()]
-loader, seen = torch.utils.data.DataLoader(torch.randn(200, 8, generator=torch.manual_seed(0)), 8), 0
+data = torch.randn(200, 8, generator=torch.manual_seed(0))
+loader, seen = torch.utils.data.DataLoader(data, 8), 0
 for epoch in job.epochs({epochs}):
     for batch in job.batches(loader):
         optimizer.zero_grad()
