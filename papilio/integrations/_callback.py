@@ -1,53 +1,162 @@
 """What the callbacks of all frameworks have in common."""
 
-from typing import Any, cast
+import functools
+import os
+import pathlib
+from collections.abc import Callable
+from typing import Any
 
-from papilio._elastic.interface import attach
-from papilio._elastic.loops import SyncLoops
+import torch.distributed as dist
+
+import papilio
 from papilio._group.group import Group
+from papilio._internet.member import is_invited
 from papilio._job.attachment import Attachment
+from papilio._membership.membership import Membership
 from papilio._state import fsdp
+from papilio.integrations._course import Course
+from papilio.integrations._diloco_course import DiLoCoCourse
+from papilio.integrations._pace import Pace, Plan
 
 _trainings = 0  # of this process; a restarted rank can only join the training that it is in
 
 
-class AttachingCallback:
-    """``others`` and ``options`` go to ``papilio.attach()``; ``job`` is its result."""
+def wrap(owner: Any, name: str, wrapper: Callable) -> None:
+    """Replaces a method of one object. ``wrapper`` gets the original as its first argument."""
+    method = functools.partial(getattr(type(owner), name), owner)
+    setattr(owner, name, functools.partial(wrapper, method))
 
+
+def leads() -> bool:
+    return Group.of().is_member and papilio.leader() == dist.get_rank()
+
+
+def local_rank() -> int:
+    return int(os.environ.get("LOCAL_RANK", 0))
+
+
+def ranks_per_host() -> int:
+    return int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+
+
+def writes(on_each_host: bool = False) -> bool:
+    """Under DiLoCo. The hosts of a cluster may share a disk, whereas invited ones do not."""
+    first, membership = dist.get_rank() - local_rank(), Group.of().find(Membership)
+    ranks = set(membership.members if membership else range(dist.get_world_size()))
+    if on_each_host or is_invited():
+        ranks &= set(range(first, first + ranks_per_host()))
+    return dist.get_rank() == min(ranks, default=None)
+
+
+def output_rank() -> int:
+    """Under DiLoCo, rank 0 of a cluster logs, and so does the first rank of each invited host."""
+    return local_rank() if is_invited() else dist.get_rank()
+
+
+host_group = functools.cache(papilio.host_group)
+
+
+class _Callback:
     job: Attachment
 
     def __init__(self, *others: Any, **options: Any) -> None:
-        if refused := options.keys() & {"checkpoint", "save_every", "keep", "hook", "group"}:
-            raise ValueError(
-                f"papilio: PapilioCallback does not take {', '.join(sorted(refused))}; the "
-                "framework owns the loop and the checkpoints"
-            )
         self._others = others
         self._options = options
 
-    def _attach(
-        self, model: Any, optimizers: list, schedulers: list, progress: Any, step: int
-    ) -> None:
-        """``progress`` holds the framework's position, which a returning rank takes over."""
+    def _begin(self, loader: Any, accumulate: int) -> dict[str, Any]:
+        """Returns the options of the next job."""
         global _trainings
+        _trainings += 1
+        if previous := Group.of().find(Attachment):
+            previous.close()
+        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+        own = {"training run": _trainings, "samples per step": size and size * accumulate}
+        return self._options | {"compare": own | dict(self._options.get("compare") or {})}
+
+    def _refuse(self, name: str, options: set[str], why: str) -> None:
+        if refused := self._options.keys() & options:
+            raise ValueError(f"papilio: {name} does not take {', '.join(sorted(refused))}; {why}")
+
+
+class AttachingCallback(_Callback):
+    """``others`` and ``options`` go to ``papilio.attach()``; ``job`` is its result."""
+
+    def __init__(self, *others: Any, **options: Any) -> None:
+        super().__init__(*others, **options)
+        self._refuse(
+            "PapilioCallback",
+            {"checkpoint", "save_every", "keep", "hook", "group"},
+            "the framework owns the loop and the checkpoints",
+        )
+
+    def _attach(
+        self,
+        model: Any,
+        optimizers: list,
+        others: list,
+        progress: Any,
+        step: int,
+        options: dict[str, Any],
+    ) -> None:
+        """``progress`` holds the framework's counters, which a returning rank takes over."""
         if fsdp.mesh_of(model, [], None) is not None:
             raise ValueError(
                 "papilio: PapilioCallback does not support sharded models, because the framework "
                 "needs all ranks to save and evaluate them; use papilio.attach() in your own loop"
             )
-        _trainings += 1
-        self._place = f"training run {_trainings} of the script"
-        if previous := Group.of().find(Attachment):
-            previous.close()
-        self.job = attach(model, optimizers, *schedulers, *self._others, **self._options)
-        self._loops = cast(SyncLoops, self.job._loops)
-        self._loops.external = True
+        self.job = papilio.attach(model, optimizers, *others, *self._others, **options)
         self.job._job.replica.runtime["framework"] = progress
         if self.job.joined:
             self.job.step = step
 
-    def _has_moved(self) -> bool:
-        return self._loops.before_batch(self._place)
+    def _open_course(self, plan: Plan) -> Course:
+        replica = self.job._job.replica
+        pace = replica.runtime["pace"] = Pace(replica.optimizers[-1])
+        return Course(self.job, pace, plan)
 
-    def _finish(self) -> None:
-        self._loops.finish_external(self._place)
+
+class AveragingCallback(_Callback):
+    """``others`` and ``options`` go to ``papilio.DiLoCo``; ``job`` is its result."""
+
+    job: papilio.DiLoCo
+
+    def __init__(self, *others: Any, **options: Any) -> None:
+        super().__init__(*others, **options)
+        self._refuse("DiLoCoCallback", {"group", "samples"}, "the callback determines them")
+        if not dist.is_initialized():
+            if "RANK" not in os.environ:
+                raise RuntimeError("papilio: start a script with DiLoCoCallback with `papilio run`")
+            dist.init_process_group("papilio")
+        if Group.if_papilio() is None:
+            raise RuntimeError(
+                f"papilio: DiLoCoCallback found a process group with the backend "
+                f'{dist.get_backend()!r}; call dist.init_process_group("papilio") at the beginning '
+                "of the script"
+            )
+
+    def _open_course(
+        self,
+        model: Any,
+        optimizers: list,
+        others: list,
+        plan: Plan,
+        options: dict[str, Any],
+        folder: str | None,
+        save_every: int | None,
+    ) -> DiLoCoCourse:
+        """``folder`` and ``save_every`` are the framework's. By default, each epoch is saved."""
+        if folder is not None:  # a later training of the script must not resume from this one
+            name = "papilio" if _trainings == 1 else f"papilio-{_trainings}"
+            options.setdefault("checkpoint", pathlib.Path(folder, name))
+        if saves := options.get("checkpoint") is not None:
+            options.setdefault("save_every", save_every)
+        pace, of_script = Pace(optimizers[-1]), options.get("on_round") or (lambda _: None)
+
+        def on_round(one: papilio.Round) -> None:
+            course.on_round(one)
+            of_script(one)
+
+        options["on_round"] = on_round
+        self.job = papilio.DiLoCo(model, optimizers, *others, pace, *self._others, **options)
+        course = DiLoCoCourse(self.job, pace, plan, saves and options["save_every"] is None)
+        return course

@@ -1,20 +1,35 @@
-"""Lets the ranks of a Lightning Trainer leave and return."""
+"""Callbacks for Lightning's Trainer."""
 
 import contextlib
 import functools
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, cast
 
+import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
-import papilio
+from papilio._elastic.loops import SyncLoops
 from papilio._group.group import Group
-from papilio.integrations._callback import AttachingCallback
+from papilio._internet.member import is_invited
+from papilio.integrations import _callback
+from papilio.integrations._callback import AttachingCallback, AveragingCallback, wrap
+from papilio.integrations._course import Course, is_indexed
+from papilio.integrations._lightning_loop import LightningLoop, loader_of, obstacle, plan_of
 
 try:
     from lightning.pytorch import Callback
+    from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
+    from lightning.pytorch.utilities import rank_zero_only
 except ModuleNotFoundError:
     from pytorch_lightning import Callback  # type: ignore[no-redef]
+    from pytorch_lightning.strategies import (  # type: ignore[no-redef]
+        DDPStrategy,
+        SingleDeviceStrategy,
+    )
+    from pytorch_lightning.utilities import rank_zero_only  # type: ignore[no-redef]
+
+_PLACE = "papilio"  # the key of the position in the data, in Lightning's checkpoints
 
 
 class _Progress:
@@ -76,42 +91,108 @@ def _among_members(base: Any) -> type:
         def save_checkpoint(
             self, checkpoint: dict, filepath: Any, storage_options: Any = None
         ) -> None:
-            if _leads():
+            if _callback.leads():
                 self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
 
         def remove_checkpoint(self, filepath: Any) -> None:
-            if _leads():
+            if _callback.leads():
                 self.checkpoint_io.remove_checkpoint(filepath)
 
     return AmongMembers
 
 
-def _leads() -> bool:
-    return Group.of().is_member and papilio.leader() == dist.get_rank()
+def _schedulers_of(trainer: Any) -> list:
+    return [config.scheduler for config in trainer.lr_scheduler_configs]
+
+
+def _is_split_by_lightning(loader: Any) -> bool:
+    """Any other loader may hold only this rank's data."""
+    sampler = (
+        getattr(loader.batch_sampler, "sampler", loader.sampler) if is_indexed(loader) else None
+    )
+    return type(sampler).__name__ in ("DistributedSampler", "DistributedSamplerWrapper")
 
 
 class PapilioCallback(AttachingCallback, Callback):
-    """Attaches the training, and moves a returning rank to the others' epoch and batch."""
+    """Attaches the training, and deals its data to the members that are present.
+
+    The arguments are those of ``papilio.attach()`` after the optimizer, and ``job`` is its result.
+    """
+
+    _course: Course | None = None
+    _place: dict[str, Any] | None = None  # of the checkpoint that Lightning has loaded
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         strategy, group = trainer.strategy, Group.of()
         if not hasattr(strategy, "sharing"):
             strategy.__class__ = _among_members(type(strategy))
-        # In fit(), a rank that returns needs a share of the same length as the others'.
-        strategy.sharing = list(range(group.size) if stage == "fit" else group.gather().everyone)
+        if stage != "fit":
+            strategy.sharing = list(group.gather().everyone)
+        elif is_invited() and not obstacle(trainer):
+            strategy.sharing = [group.rank]  # the world size counts empty slots
+        else:  # a rank that returns needs a share of the same length as the others'
+            strategy.sharing = list(range(group.size))
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict) -> None:
+        self._place = checkpoint.get(_PLACE)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict) -> None:
+        if self._course:
+            checkpoint[_PLACE] = self._course.place()
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        loader, why = loader_of(trainer), obstacle(trainer)
+        if not (why or _is_split_by_lightning(loader)):
+            why = "a loader that the script splits by rank"
+        accumulate = trainer.accumulate_grad_batches
+        options = self._begin(None if why else loader, accumulate)
+        options["compare"]["accumulate_grad_batches"] = accumulate  # each batch has collectives
         self._attach(
-            pl_module, trainer.optimizers, schedulers, _Progress(trainer), trainer.global_step
+            pl_module,
+            trainer.optimizers,
+            _schedulers_of(trainer),
+            _Progress(trainer),
+            trainer.global_step,
+            options,
         )
         trainer.strategy.attached = True
-        # No callback hook runs between two batches, where all ranks are at the same point.
-        trainer.fit_loop.epoch_loop.advance = functools.partial(self._advance, trainer)
+        if why:
+            self._keep_shares(trainer, why)
+            return
+        course = self._course = self._open_course(plan_of(trainer, len(trainer.strategy.sharing)))
+        place, self._place = self._place, None
+        if place is None:
+            epochs, batches = trainer.fit_loop.epoch_progress.current, 0
+            if epochs.started > epochs.processed:
+                batches = trainer.fit_loop.epoch_loop.batch_progress.current.processed
+            place = course.place_at(epochs.processed, batches, loader, accumulate)
+        course.resume(place)
+        LightningLoop(trainer, course)
 
-    def _advance(self, trainer: Any, fetcher: Any) -> None:
-        loop = trainer.fit_loop.epoch_loop
-        if self._has_moved():
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        if not self._course:
+            del trainer.fit_loop.epoch_loop.advance
+            self._loops.finish_external(self._loop_name)
+        self._course = None
+
+    # With data that the job cannot deal, each rank keeps the share that Lightning has given it.
+
+    def _keep_shares(self, trainer: Any, why: str) -> None:
+        group, fit = Group.of(), trainer.fit_loop
+        group.say(
+            f"the job cannot deal the data with {why}, so the share of an absent rank is skipped; "
+            "use one DataLoader over the whole dataset"
+        )
+        if len(trainer.strategy.sharing) < group.size:
+            trainer.strategy.sharing, fit._combined_loader = list(range(group.size)), None
+            fit.setup_data()
+        self._loops, self._loop_name = cast(SyncLoops, self.job._loops), "Lightning's loop"
+        self._loops.external = True
+        # No callback hook runs between two batches, where all ranks are at the same point.
+        wrap(fit.epoch_loop, "advance", functools.partial(self._advance, trainer))
+
+    def _advance(self, trainer: Any, advance: Callable, fetcher: Any) -> None:
+        if self._loops.before_batch(self._loop_name):
             if not self.job.joined:
                 raise StopIteration  # the others have finished
             for loader in fetcher.combined_loader.flattened:
@@ -119,10 +200,94 @@ class PapilioCallback(AttachingCallback, Callback):
                     with contextlib.suppress(AttributeError):
                         holder.sampler.set_epoch(trainer.current_epoch)  # type: ignore[union-attr]
             iter(fetcher)
-            for _ in range(loop.batch_progress.current.ready):
+            for _ in range(trainer.fit_loop.epoch_loop.batch_progress.current.ready):
                 next(fetcher)
-        type(loop).advance(loop, fetcher)
+        advance(fetcher)
 
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        del trainer.fit_loop.epoch_loop.advance
-        self._finish()
+
+class _OnOneHost(SingleDeviceStrategy):
+    """Lightning sees one device. The ranks of a host only share their gradients."""
+
+    ddp_options: dict[str, Any]
+
+    @property
+    def is_global_zero(self) -> bool:
+        return _callback.writes()
+
+    def setup(self, trainer: Any) -> None:
+        super().setup(trainer)
+        if trainer.state.fn == "fit" and _callback.ranks_per_host() > 1:
+            options = self.ddp_options | {"process_group": _callback.host_group()}
+            self.model = DistributedDataParallel(self.model, **options)
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """DDP would broadcast the buffers, although the ranks may validate at different times."""
+        with self.precision_plugin.val_step_context():
+            return self.lightning_module.validation_step(*args, **kwargs)
+
+    def teardown(self) -> None:
+        self.model = self.lightning_module
+        super().teardown()
+
+
+class DiLoCoCallback(AveragingCallback, Callback):
+    """Trains with DiLoCo. The Trainer then behaves as it does on a single device.
+
+    The arguments are those of ``papilio.DiLoCo`` after the optimizer, and ``job`` is its result.
+    By default, the job saves in ``default_root_dir/papilio`` if the Trainer saves checkpoints.
+    """
+
+    def __init__(self, *others: Any, **options: Any) -> None:
+        super().__init__(*others, **options)
+        self._refuse("Lightning's DiLoCoCallback", {"shard"}, "use papilio.DiLoCo in your own loop")
+        rank_zero_only.rank = _callback.output_rank()
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        rank_zero_only.rank = _callback.output_rank()  # DDPStrategy has set it again
+        for module in pl_module.modules():  # torchmetrics would gather from all ranks
+            if hasattr(module, "distributed_available_fn"):
+                module.distributed_available_fn = bool
+        if isinstance(old := trainer.strategy, _OnOneHost):
+            return
+        if type(old) not in (SingleDeviceStrategy, DDPStrategy):
+            raise ValueError(
+                f"papilio: DiLoCoCallback does not support {type(old).__name__}; remove `strategy`"
+            )
+        device = old.root_device
+        if device.type == "cuda" and _callback.ranks_per_host() > 1:
+            device = torch.device("cuda", _callback.local_rank() % torch.cuda.device_count())
+        new = _OnOneHost(device, old.accelerator, old.checkpoint_io, old.precision_plugin)
+        new.ddp_options = getattr(old, "_ddp_kwargs", {"find_unused_parameters": True})
+        new.connect(pl_module)
+        trainer._accelerator_connector.strategy = new
+        new.setup_environment()
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict) -> None:
+        if trainer.state.fn == "fit":
+            raise ValueError(
+                "papilio: DiLoCo cannot resume from `ckpt_path`, and resumes from its own "
+                "checkpoints by itself. To begin with those weights, use load_from_checkpoint()"
+            )
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if why := obstacle(trainer):
+            raise ValueError(
+                f"papilio: DiLoCoCallback does not support {why}; train on one loader with "
+                "automatic optimization, or use papilio.DiLoCo in a loop of your own"
+            )
+        savers = trainer.checkpoint_callbacks
+        intervals = list(filter(None, (getattr(one, "_every_n_train_steps", 0) for one in savers)))
+        loader, accumulate = loader_of(trainer), trainer.accumulate_grad_batches
+        course = self._open_course(
+            pl_module,
+            trainer.optimizers,
+            _schedulers_of(trainer),
+            plan_of(trainer, ranks=1),
+            self._begin(loader, accumulate),
+            folder=trainer.default_root_dir if savers else None,
+            save_every=min(intervals, default=None),
+        )
+        if self.job.joined and not self.job.step:  # a second fit() continues the first one's counts
+            self.job.step = course.pace.known_step = trainer.global_step
+            course.resume(course.place_at(trainer.current_epoch, 0, loader, accumulate))
+        LightningLoop(trainer, course, [trainer.log_every_n_steps, *intervals])
