@@ -5,13 +5,17 @@ import dataclasses
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
-from papilio._diloco.host import Host, adopt_nccl_groups
+from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
+from papilio._diloco.host_link import HostLink
+from papilio._diloco.host_mesh import link_of
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
+from papilio._diloco.outer_rules import SHORTEST
 from papilio._diloco.records import Round, Rule
 from papilio._diloco.replica import OuterReplica
+from papilio._diloco.sharded import ShardedReplica
 from papilio._diloco.training import DiLoCoTraining
 from papilio._group.group import Group
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
@@ -19,29 +23,48 @@ from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
 from papilio._monitoring import _glance
 from papilio._options import Options
-from papilio._state import dtensors, fsdp
+from papilio._state import fsdp
 
 
-def _checked_rule(every: int, codec: Any, rate: float, momentum: float, group: Any) -> Rule:
+def _checked_codec(codec: Any, group: Any) -> str:
     of_group = Group.of(group).option("codec")
     codec = codec or ("int8" if of_group == "raw" else of_group)
     Options(codec=codec).validate()
     if codec == "raw" != of_group:
         raise ValueError(f"papilio: codec='raw' needs a group without a codec, not {of_group!r}")
+    return codec
+
+
+def _checked_outer_step(rate: float | None, momentum: float | None) -> tuple[float | None, float]:
+    if rate is None and momentum is None:
+        return None, 0.0
+    rate, momentum = 1.0 if rate is None else rate, 0.0 if momentum is None else momentum
     if not 0 < checked_number("outer_lr", rate, 0) < math.inf:
         raise ValueError(f"papilio: outer_lr={rate!r} must be positive and finite")
     if checked_number("outer_momentum", momentum, 0) >= 1:
         raise ValueError(f"papilio: outer_momentum={momentum!r} must be below 1")
-    return Rule(checked_integer("every", every, 1), codec, float(rate), float(momentum))
+    return float(rate), float(momentum)
+
+
+def _checked_every(every: Any) -> int:
+    if isinstance(every, str) and every != "auto":
+        raise ValueError(f"papilio: every={every!r} must be a number of steps or 'auto'")
+    return SHORTEST if every == "auto" else checked_integer("every", every, 1)
 
 
 def _require_plain(model: Any) -> None:
-    if any(dtensors.is_sharded(p) or p.is_complex() for p in model.parameters()):
-        raise ValueError(
-            "papilio: DiLoCo supports neither sharded nor complex parameters; use attach()"
-        )
+    if any(parameter.is_complex() for parameter in model.parameters()):
+        raise ValueError("papilio: DiLoCo does not support complex parameters; use attach()")
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ValueError("papilio: DiLoCo found no parameter that requires a gradient")
+
+
+def _begin_together(link: HostLink, group: Group) -> None:
+    """The job may have begun with only some of the ranks, which then join later with the rest."""
+    if group != Group.of():
+        raise ValueError("papilio: with a sharded model, call DiLoCo() without `group`")
+    if not all(link.gather("the creation of DiLoCo", group.is_member)) and not group.is_alone:
+        group.withdraw()
 
 
 class DiLoCo(Attachment):
@@ -52,13 +75,19 @@ class DiLoCo(Attachment):
     other loop, call ``finish()``. The arguments that are not listed are those of ``attach()``.
 
     Args:
-        model: a plain module, or one in DDP over ``host_group()`` or an NCCL group of this host.
+        model: a plain module, one in DDP over ``host_group()`` or an NCCL group of this host, or
+            one that ``fully_shard()`` has sharded over ``host_mesh()``.
         every: the number of optimizer steps after which the fastest member starts a round.
+            With "auto", the job chooses the shortest round that its links carry.
         samples: this member's samples per optimizer step, by which its progress is weighted.
             ``batches()`` counts them itself.
         codec: how the progress travels. The default is the group's codec, or else "int8".
-        outer_lr: the factor with which the mean progress is applied.
-        outer_momentum: the Nesterov momentum of the outer step.
+        outer_lr: the factor with which the mean progress is applied. If neither this nor
+            ``outer_momentum`` is given, the momentum follows the size of the pool. Otherwise
+            they default to 1 and 0.
+        outer_momentum: the fixed Nesterov momentum of the outer step.
+        orthogonalize: whether each member orthogonalizes the progress of its weight matrices.
+            Use it to train from scratch, and not to fine-tune.
         overlap: if False, this member waits for the result of each round.
         on_round: called with each ``Round``, between two steps.
         norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
@@ -75,11 +104,12 @@ class DiLoCo(Attachment):
         model: Any,
         optimizer: Any,
         *others: Any,
-        every: int = 50,
+        every: int | Literal["auto"] = 50,
         samples: int = 1,
         codec: str | None = None,
-        outer_lr: float = 1.0,
-        outer_momentum: float = 0.0,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
+        orthogonalize: bool = False,
         overlap: bool = True,
         on_round: Callable[[Round], object] | None = None,
         group: Any = None,
@@ -110,7 +140,15 @@ class DiLoCo(Attachment):
             compare=compare,
         )
         optimizers = checked_optimizers(model, optimizer)
-        rule = _checked_rule(every, codec, outer_lr, outer_momentum, group)
+        if not isinstance(orthogonalize, bool):
+            raise TypeError(f"papilio: orthogonalize={orthogonalize!r} must be True or False")
+        rule = Rule(
+            _checked_every(every),
+            _checked_codec(codec, group),
+            *_checked_outer_step(outer_lr, outer_momentum),
+            orthogonalize,
+            adapts=every == "auto",
+        )
         samples = checked_integer("samples", samples, 1)
         if not (on_round is None or callable(on_round)):
             raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
@@ -118,12 +156,21 @@ class DiLoCo(Attachment):
         require_attachable(group)
         adopt_nccl_groups(model)
         settings = settings.checked()
-        fsdp.mesh_of(model, optimizers, group)  # refuses FullyShardedDataParallel
-        replica = OuterReplica(model, optimizers, others, settings.local, Group.of(group).say)
+        state = (model, optimizers, others, settings.local, Group.of(group).say)
+        if link := link_of(model, optimizers):
+            _begin_together(link, Group.of(group))
+            replica: OuterReplica = ShardedReplica(*state, link.ranks[0] == Group.of().rank)
+        else:
+            replica = OuterReplica(*state)
         job = Job(open_membership(replica, group, settings), replica, settings)
         training = DiLoCoTraining(job, replica, rule)
+        self._link = link
         try:
-            self._member = Member(training, Host(training, group), overlap, on_round)
+            if link:
+                job.unit, link.limit = link, training.busy_limit
+                fsdp.on_unshard(model, training.gradients.watch_gathered)
+            host = ShardedHost(training, link) if link else Host(training, group)
+            self._member = Member(training, host, overlap, on_round)
         except ValueError:
             training.close(well=False)
             raise
@@ -154,9 +201,14 @@ class DiLoCo(Attachment):
         self._loops.finish()
 
     def outer_state_dict(self) -> dict[str, Any]:
-        """Copies the model's state dict with the newest outer weights, on the model's devices."""
+        """Copies the model's state dict with the newest outer weights, on the model's devices.
+
+        Inside a loop, the model's own parameters differ between the members and look ahead, so
+        evaluate and save these weights instead. For a sharded model, the tensors are whole and
+        those of parameters are on the CPU. It is never a collective.
+        """
         replica = self._training.replica
-        own = replica.model.state_dict()
+        own = (replica.outer_model if replica.is_sharded else replica.model).state_dict()
         with replica.weights.lock:
             return {
                 key: value.to(own[key].device, copy=True)
@@ -173,5 +225,7 @@ class DiLoCo(Attachment):
                 "last steps do not count"
             )
         _glance.sections.pop("rounds", None)
+        if self._link:
+            self._link.is_needed = not self._training.replica.settled
         self._member.close()
         super().close(well and self._training.replica.settled)

@@ -1,10 +1,10 @@
 """A job whose members share the outer weights, and take their optimizer steps alone."""
 
 import contextlib
-import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from papilio._diloco import outer_rules
 from papilio._diloco.catch_up import CatchUp
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
@@ -38,12 +38,12 @@ class DiLoCoTraining:
             job.settings.busy_timeout + 2 * self.patience
         )
         job.warmed_up = True
-        replica.open(with_momentum=rule.outer_momentum > 0)
+        replica.open(rule.momentum)
         replica.runtime["judge"] = self.judge
         trained = sum(parameter.numel() for parameter in replica.weights.parameters)
         job.definition.setup[Section.RULES] |= {
             "the kind of job": "DiLoCo",
-            **dataclasses.asdict(rule),
+            **rule.describe(),
             "the number of trained parameters": trained,
         }
         self.catch_up: CatchUp | None = None
@@ -58,6 +58,7 @@ class DiLoCoTraining:
             yield
         finally:
             setattr(self.replica, flag, False)
+            self.replica.release_whole_state()
 
     def begin(self) -> None:
         self.job.open_accounts()
@@ -94,6 +95,10 @@ class DiLoCoTraining:
         self._hooks.add_scalers(companions.scalers_in(self.replica.things.values()))
 
     @property
+    def every(self) -> int:
+        return outer_rules.every(self.rule, self.replica.totals)
+
+    @property
     def excluded(self) -> set[int]:
         """The ranks whose progress does not count."""
         return {*self.judge.excluded, *self.membership.banned}
@@ -116,8 +121,9 @@ class DiLoCoTraining:
 
     def equalize(self) -> None:
         """Between two loops, the script may have changed the model, for example to load weights."""
-        if self.replica.settled and self.membership.joined:
-            self.replica.weights.capture(only_changes=True)
+        self.replica.between_steps()
+        if self.job.keep_together() and self.replica.settled:
+            self.replica.capture_changes()
             with self._setting("compares_frozen"):
                 self.job.synchronize()
         if self.membership.joined:
