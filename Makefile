@@ -58,6 +58,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   audit-soak       Audit 10,000 healthy steps and measure the cost
   finetune         Fine-tune distilgpt2 through a kill and a restart
   finetune-diloco  Fine-tune distilgpt2 on three invited members; needs root
+  trainer-diloco   Fine-tune distilgpt2 with the Trainer on three invited members
   soak-sim         Simulate a million collectives under random faults
   mutants          Disable each protocol rule and find the test that notices
   model            Explore all orders of events in a view change
@@ -274,6 +275,12 @@ frameworks: stand-in
 finetune: extension
 	@tests/compatibility/frameworks/environment.sh
 	@build/frameworks/bin/python tests/compatibility/frameworks/finetune.py
+
+# A Trainer script with DiLoCoCallback, through a kill and a resume. TRAINER_ARGS=--tiny is quicker.
+.PHONY: trainer-diloco
+trainer-diloco: extension
+	@tests/compatibility/frameworks/environment.sh
+	@build/frameworks/bin/python tests/compatibility/frameworks/trainer_diloco.py $(TRAINER_ARGS)
 
 # What the continuous check costs, and what a slow rank costs.
 .PHONY: bench-attach

@@ -134,4 +134,5 @@ class DiLoCoCourse(Course):
 @torch.no_grad()
 def _load(parameters: dict[str, Any], whole: dict[str, Any]) -> None:
     for name, parameter in parameters.items():
-        dtensors.local(parameter).copy_(dtensors.local(dtensors.shard_like(whole[name], parameter)))
+        held = tuple(dtensors.held(parameter)) if dtensors.is_sharded(parameter) else ...
+        dtensors.local(parameter).copy_(whole[name][held])

@@ -52,7 +52,7 @@ class LightningLoop:
         self._fit, self._loop = fit, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._validates: bool | None = None  # after this batch; None leaves it to Lightning
         self._in_batch = False
-        self._checks_before = 0  # the step under way
+        self._checks_before = 0
         self._wrappers = [
             (fit, "on_advance_start", self._run_all_epochs),
             (loop, "update_lr_schedulers", self._update_schedulers),
@@ -116,7 +116,9 @@ class LightningLoop:
                 step := course.next_step(trainer.global_step, self._intervals) - 1
             ) != trainer.global_step:
                 self._skip_to(step)
-            self._checks_before = self._checks()
+            # Under DiLoCo, the others' progress also arrives between two steps.
+            if not (isinstance(course, DiLoCoCourse) and loop.batch_progress.current.ready):
+                self._checks_before = self._checks()
         fetcher = _Fetcher(batch.data, batch.ends_step and course.is_exhausted)
         no_sync = None if batch.ends_step else getattr(trainer.strategy.model, "no_sync", None)
         self._in_batch = True
@@ -130,6 +132,7 @@ class LightningLoop:
         if self._validates_by_data:
             self._validates = batch.ends_step and self._checks() > self._checks_before
             self._validates &= not fetcher.done
+            self._checks_before = self._checks() if self._validates else self._checks_before
         elif fetcher.done:
             self._validates = False
         loop.on_advance_end(fetcher)

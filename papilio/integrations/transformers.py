@@ -33,10 +33,9 @@ def _choose_backend(
     state: Any, cpu: bool = False, sagemaker: Any = False, backend: Any = None
 ) -> Any:
     """TrainingArguments() would create a group of Gloo or NCCL before a callback could act."""
-    chosen = _accelerate_backend(state, cpu, sagemaker, backend)
-    if chosen[0] and not backend and "PAPILIO_REJOIN" in os.environ and not dist.is_initialized():
+    if not backend and "PAPILIO_REJOIN" in os.environ and not dist.is_initialized():
         dist.init_process_group("papilio")  # only `papilio run` sets that variable
-    return chosen
+    return _accelerate_backend(state, cpu, sagemaker, backend)
 
 
 _accelerate_backend = PartialState._prepare_backend
@@ -149,6 +148,11 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
             trainer.get_train_dataloader = functools.partial(undivided_loader, trainer)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if args.world_size < Group.of().size:
+            raise ValueError(
+                "papilio: PapilioCallback needs DDP, but the Trainer runs as a single process; on "
+                "CPUs, set use_cpu=True in the TrainingArguments"
+            )
         trainer = _trainer_of(state)
         loader, accumulate = _loader_of(trainer), args.gradient_accumulation_steps
         self._attach(
@@ -336,7 +340,7 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
 def _shard(model: Any, device: Any) -> None:
     from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
 
-    mesh = papilio.host_mesh()
+    mesh = papilio.host_mesh(device.type)
     names = {name for one in model.modules() for name in getattr(one, "_no_split_modules", 0) or ()}
     for module in reversed(list(model.modules())[1:]):
         if type(module).__name__ in names:

@@ -1,5 +1,6 @@
 """Trainings with Lightning and transformers, for tests/compatibility/frameworks."""
 
+import functools
 import os
 import signal
 
@@ -45,10 +46,10 @@ class ReleasedTrainerRecipe(transformers.TrainerCallback):
 
 
 class Module(lightning.LightningModule):
-    def __init__(self, fault, width):
+    def __init__(self, fault, width, normalizes):
         super().__init__()
         linear = (torch.nn.Linear(*size) for size in ((6, width), (width, width), (width, 1)))
-        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)
+        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)[0 if normalizes else 1 :]
         self.fault, self.seen = fault, []
 
     def loss(self, name, ids):
@@ -72,10 +73,11 @@ class Module(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
 
-def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
+def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu", width=4, **more):
     torch.manual_seed(0)
-    module = Module(fault, width)
+    module = Module(fault, width, more.pop("normalizes", True))
     kind = {"new": for_lightning.PapilioCallback, "released": ReleasedLightningRecipe}
+    kind["diloco"] = functools.partial(for_lightning.DiLoCoCallback, every=4)
     saver = lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", "held_out", save_top_k=-1)
     trainer = lightning.Trainer(
         accelerator=device,
@@ -88,6 +90,7 @@ def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu"
         accumulate_grad_batches=2,
         callbacks=[kind.get(callback, lightning.Callback)(), saver],
         default_root_dir=folder,
+        **more,
     )
     resume = resume and f"{folder}/step={resume}.ckpt"
     trainer.fit(module, DataLoader(range(144), 2, True), DataLoader(range(12), 2), ckpt_path=resume)
@@ -96,31 +99,35 @@ def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu"
     return result | {"weights": weights(module), "seen": module.seen, "predicted": predicted}
 
 
-def with_transformers(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
+def with_transformers(
+    folder, fault=None, callback="new", resume=None, device="cpu", width=4, **more
+):
     torch.manual_seed(0)
     config = GPT2Config(
         n_layer=1, n_embd=width, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0
     )
+    config.resid_pdrop = config.embd_pdrop = config.attn_pdrop = 0
     data, seen = [{"input_ids": row, "labels": row[0] % 2} for row in TOKENS], []
     kind = {"new": for_transformers.PapilioCallback, "released": ReleasedTrainerRecipe}
+    kind["diloco"] = functools.partial(for_transformers.DiLoCoCallback, every=4)
 
     class Disturbed(Trainer):
         def training_step(self, model, inputs, *args):
             disturb(fault, self.state.global_step, seen, inputs["input_ids"])
             return super().training_step(model, inputs, *args)
 
+    stops_early = more.pop("stops_early", False)
     arguments = TrainingArguments(
         folder,
         use_cpu=device == "cpu",
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
-        num_train_epochs=EPOCHS,
-        eval_strategy="epoch",
-        save_strategy="epoch",
         logging_steps=5,
+        **{"num_train_epochs": EPOCHS, "eval_strategy": "epoch", "save_strategy": "epoch"} | more,
     )
     model = GPT2ForSequenceClassification(config)
     callbacks = [kind.get(callback, transformers.TrainerCallback)()]
+    callbacks += [transformers.EarlyStoppingCallback(2, 100.0)] * stops_early
     trainer = Disturbed(
         model, arguments, train_dataset=data, eval_dataset=data[:20], callbacks=callbacks
     )

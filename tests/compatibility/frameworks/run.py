@@ -6,8 +6,9 @@
 ``with_NAME.py`` is run by two ranks with Gloo, then with Papilio, from the same seeds, and prints
 its losses with all their digits. A sum of two numbers has one rounding whatever the order, so the
 losses must be equal to the last digit. In ``restart_NAME.py`` one of three ranks is killed and
-restarted; it must come back, and all end with the same parameters. One line per recipe; exit status
-0 when all hold.
+restarted; it must come back, and all end with the same parameters. ``diloco_NAME.py`` runs on two
+ranks, which must end with the same parameters and a lower loss. One line per recipe; exit status 0
+when all hold.
 """
 
 import argparse
@@ -45,6 +46,8 @@ def run(name: str, backend: str, folder: pathlib.Path) -> str:
         program = [f"{RECIPES}/with_{name}.py"]
     elif name.startswith("restart_"):
         program = ["-m", "papilio.run", "-n", "3", "--restarts", "1", f"{RECIPES}/{name}.py"]
+    elif name.startswith("diloco_"):
+        program = ["-m", "papilio.run", "-n", "2", f"{RECIPES}/{name}.py"]
     else:
         program = ["-m", "papilio.run", "-n", "2", f"{RECIPES}/with_{name}.py"]
     environment = os.environ | {
@@ -121,6 +124,19 @@ def come_back(name: str) -> str:
         return f"rank 1 was killed and is back, all end with {ends[0]} ({seconds:.0f} s)"
 
 
+def average(name: str) -> str:
+    """The same for a recipe with DiLoCo."""
+    with tempfile.TemporaryDirectory(prefix=f"papilio-{name}-") as folder:
+        output = run(name, "papilio", pathlib.Path(folder))
+    ends = re.findall(r"^\[rank \d\] END loss (\S+) to (\S+) (.*)$", output, re.M)
+    if len(ends) != 2 or len({end[1:] for end in ends}) != 1:
+        raise Failed(f"the ranks end with {ends}\n{output[-6000:]}")
+    before, after, rest = ends[0]
+    if not float(after) < float(before) / 2:
+        raise Failed(f"the loss went from {before} to {after}")
+    return f"the loss fell from {before} to {after}, all end with {rest}"
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("recipes", nargs="*", help=f"of {', '.join(names())} (default: all)")
@@ -130,7 +146,7 @@ def main() -> int:
     failed = 0
     for name in chosen:
         try:
-            check = come_back if name.startswith("restart_") else compare
+            check = {"restart": come_back, "diloco": average}.get(name.split("_")[0], compare)
             print(f"{name:<21} ok      {check(name)}", flush=True)
         except (Failed, subprocess.TimeoutExpired) as error:
             failed += 1

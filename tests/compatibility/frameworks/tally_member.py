@@ -117,7 +117,13 @@ def with_lightning():
         environment = TorchElasticEnvironment()
         strategy = DDPStrategy(process_group_backend="papilio", cluster_environment=environment)
         distributed = {"strategy": strategy, "devices": 1, "num_nodes": environment.world_size()}
-    saver = ModelCheckpoint(FOLDER, "checkpoint-{step}", every_n_train_steps=10, save_top_k=-1, auto_insert_metric_name=False)
+    saver = ModelCheckpoint(
+        FOLDER,
+        "checkpoint-{step}",
+        every_n_train_steps=10,
+        save_top_k=-1,
+        auto_insert_metric_name=False,
+    )
     trainer = lightning.Trainer(
         max_epochs=EPOCHS if STEPS < 0 else None,
         max_steps=STEPS,
@@ -133,7 +139,10 @@ def with_lightning():
     model = (module := Module()).net
     model.job, model.step = lambda: callback.job, lambda: trainer.global_step
     model.rate = lambda: trainer.optimizers[0].param_groups[0]["lr"]
-    loaders = torch.utils.data.DataLoader(range(SAMPLES), BATCH, True), torch.utils.data.DataLoader([0])
+    loaders = (
+        torch.utils.data.DataLoader(range(SAMPLES), BATCH, True),
+        torch.utils.data.DataLoader([0]),
+    )
     trainer.fit(module, *loaders)
     return model
 

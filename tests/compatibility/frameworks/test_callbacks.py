@@ -1,5 +1,7 @@
 """The callbacks through faults of rank 0, compared with the framework alone."""
 
+import collections
+import functools
 import signal
 
 import pytest
@@ -22,7 +24,8 @@ with contextlib.redirect_stdout(sys.stderr):
         for rank in ranks:
             rank.send("collective", source=source)
         if fault == "freeze":
-            wait_until(lambda: list(folder.glob("*[-=]24*")), 100, "the next epoch")
+            saved = functools.partial(folder.glob, "*[-=][0-9][0-9]*")
+            wait_until(lambda: len(list(saved())) >= 2, 100, "the next epoch")
             ranks[0].signal(signal.SIGCONT)
         elif fault:
             assert ranks[0].wait(100) == -signal.SIGKILL
@@ -32,30 +35,95 @@ with contextlib.redirect_stdout(sys.stderr):
         return results_of([rank.receive(100) for rank in ranks.ranks[fault == "death" :]])
 
 
+def without_norm(framework):
+    """The job gives the samples of a step to other ranks than Lightning, which a norm notices."""
+    return {"normalizes": False} if framework == "lightning" else {}
+
+
+def samples_by_step(results):
+    steps = collections.defaultdict(list)
+    for step, batch in (entry for result in results for entry in result["seen"]):
+        steps[step] += batch
+    return {step: sorted(samples) for step, samples in steps.items()}
+
+
+def assert_same_training(results, expected):
+    assert samples_by_step(results) == samples_by_step(expected)
+    for result, wanted in zip(results, expected, strict=True):
+        assert result["weights"] == pytest.approx(wanted["weights"], abs=1e-5)
+        assert all(result[key] == wanted[key] for key in ("step", "lr", "predicted"))
+
+
 @pytest.fixture(scope="module", params=["lightning", "transformers"])
 def plain(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("plain")
-    return request.param, folder, run(request.param, folder, callback=None)
+    folder, framework = tmp_path_factory.mktemp("plain"), request.param
+    return framework, folder, run(framework, folder, callback=None, **without_norm(framework))
 
 
 @pytest.mark.parametrize("callback", ["new", "released"])
 def test_without_a_fault_nothing_changes(plain, callback, tmp_path):
     framework, folder, expected = plain
-    assert run(framework, tmp_path, callback=callback) == expected
-    resumed = run(framework, folder, callback=None, resume=36)
-    assert run(framework, tmp_path, callback=callback, resume=36) == resumed
+    train = functools.partial(run, framework, **without_norm(framework))
+    assert_same_training(train(tmp_path, callback=callback), expected)
+    resumed = train(folder, callback=None, resume=36)
+    assert_same_training(train(tmp_path, callback=callback, resume=36), resumed)
+    if callback == "new":  # from a checkpoint that lacks the job's position
+        assert_same_training(train(folder, callback=callback, resume=36), resumed)
+
+
+def test_the_trainer_resumes_within_an_epoch(tmp_path):
+    train = functools.partial(run, "transformers", save_strategy="steps", save_steps=41)
+    for callback in (None, "new"):
+        whole = train(tmp_path / str(callback), callback=callback)
+        resumed = train(tmp_path / str(callback), resume=41)
+        assert samples_by_step(resumed) == {
+            step: samples for step, samples in samples_by_step(whole).items() if step >= 41
+        }
+        assert (resumed[0]["weights"], resumed[0]["lr"]) == (whole[0]["weights"], 60)
 
 
 @pytest.mark.parametrize("fault", ["restart", "freeze", "death"])
-def test_the_training_ends_as_planned(plain, fault, tmp_path):
+def test_the_training_ends_with_the_data(plain, fault, tmp_path):
     framework, _, expected = plain
     results = run(framework, tmp_path, fault)
     for result in results:
-        assert (result["step"], result["lr"]) == (60, expected[0]["lr"])
-        assert result["weights"] == results[0]["weights"]
+        assert result["step"] == results[0]["step"] > 60  # the others have made up for rank 0
+        assert (result["lr"], result["weights"]) == (expected[0]["lr"], results[0]["weights"])
     assert {row for result in results for row in result["predicted"]} == set(range(50))
-    if fault == "death":  # another rank has written this checkpoint
-        assert run(framework, tmp_path, resume=48)[0]["step"] == 60
-    else:
-        after = [entry for entry in results[0]["seen"] if entry[0] > 15]
-        assert after and after == expected[0]["seen"][-len(after) :]
+    steps = samples_by_step(results)
+    last_epoch = [
+        one for step in sorted(steps)[-18 if fault == "death" else -12 :] for one in steps[step]
+    ]
+    if fault != "death":
+        assert results[0]["seen"][-1][0] == max(steps), "rank 0 has not returned"
+    assert len(last_epoch) == len(set(map(str, last_epoch))) == 144
+    if fault == "death":  # another rank has written this checkpoint, before the last epoch
+        step = results[0]["step"] - 18
+        resumed = run(framework, tmp_path, resume=step)[0]
+        assert (resumed["step"], resumed["lr"]) == (step + 12, expected[0]["lr"])
+
+
+def test_lightning_keeps_its_shares_of_data_that_the_job_cannot_deal(tmp_path):
+    results = run("lightning", tmp_path, "restart", limit_train_batches=20)
+    assert all((one["step"], one["weights"]) == (50, results[0]["weights"]) for one in results)
+    assert results[0]["seen"][-1][0] == 49
+
+
+@pytest.mark.parametrize("fault", [None, "restart"])
+def test_diloco_with_ddp_within_a_host(plain, fault, tmp_path):
+    framework, _, expected = plain
+    results = run(framework, tmp_path, fault, callback="diloco")
+    for result in results:
+        assert (result["weights"], result["step"]) == (results[0]["weights"], results[0]["step"])
+        assert result["lr"] == (180 if framework == "transformers" else expected[0]["lr"])
+        assert result["predicted"] == list(range(50))
+
+
+def test_diloco_stops_early_and_after_a_part_of_an_epoch(tmp_path):
+    steps = {"eval_strategy": "steps", "eval_steps": 5, "metric_for_best_model": "loss"}
+    train = functools.partial(run, "transformers", callback="diloco")
+    early = train(tmp_path / "early", stops_early=True, **steps)
+    assert all((one["step"], one["weights"]) == (15, early[0]["weights"]) for one in early)
+    part = train(tmp_path / "part", num_train_epochs=1.5)
+    assert all((one["lr"], one["weights"]) == (54, part[0]["weights"]) for one in part)
+    assert 17 <= part[0]["step"] <= 20

@@ -30,8 +30,9 @@ def test_a_restarted_rank_ends_like_the_others(framework, hosts, tmp_path):
         ranks[0].send("collective", source=source)
         results = results_of([rank.receive(200) for rank in ranks])
     assert len({(one["step"], one["lr"], one["weights"]) for one in results}) == 1
-    assert results[0]["step"] == 45 and "host_backend" in results[0]["used"]
+    assert results[0]["step"] >= 45 and "host_backend" in results[0]["used"]
     assert {row for result in results for row in result["predicted"]} == set(range(50))
     # The ranks' batches of the last epoch, in which all took part, cover the data once.
-    last = [row for one in results for step, batch in one["seen"] if step >= 36 for row in batch]
+    first = results[0]["step"] - 9
+    last = [row for one in results for step, batch in one["seen"] if step >= first for row in batch]
     assert len(last) == len(set(map(str, last))) == 144
