@@ -54,9 +54,8 @@ def main() -> None:
 
     after = cross_entropy(plain(inputs.to(accelerator.device)).cpu(), labels).item()
     weights = torch.nn.utils.parameters_to_vector(plain.parameters()).detach().cpu().numpy()
-    print(
-        f"END loss {before:.4f} to {after:.4f} {job.samples} samples, weights {zlib.crc32(weights):08x}"
-    )
+    checksum = zlib.crc32(weights)
+    print(f"END loss {before:.4f} to {after:.4f} {job.samples} samples, weights {checksum:08x}")
     dist.destroy_process_group()
 
 

@@ -53,7 +53,7 @@ class LightningLoop:
         self._validates: bool | None = None  # after this batch; None leaves it to Lightning
         self._in_batch = False
         self._checks_before = 0
-        self._wrappers = [
+        self._wrappers: list[tuple[Any, str, Callable]] = [
             (fit, "on_advance_start", self._run_all_epochs),
             (loop, "update_lr_schedulers", self._update_schedulers),
             (loop, "_num_ready_batches_reached", lambda _: loop.batch_progress.is_last_batch),

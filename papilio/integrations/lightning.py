@@ -208,6 +208,7 @@ class PapilioCallback(AttachingCallback, Callback):
 class _OnOneHost(SingleDeviceStrategy):
     """Lightning sees one device. The ranks of a host only share their gradients."""
 
+    model: Any
     ddp_options: dict[str, Any]
 
     @property

@@ -330,7 +330,8 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
         if not _callback.writes(self._trainer.args.save_on_each_node):
             return
         if state_dict is None and self._course and (self._course.is_training or self._shards):
-            state_dict, first = self.job.outer_state_dict(), {}
+            state_dict = self.job.outer_state_dict()
+            first: dict[int, Any] = {}
             for name, one in self._trainer.model.named_parameters(remove_duplicate=False):
                 state_dict[name] = first.setdefault(id(one), state_dict[name])  # ties them again
         with _saving(True):
@@ -341,7 +342,9 @@ def _shard(model: Any, device: Any) -> None:
     from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
 
     mesh = papilio.host_mesh(device.type)
-    names = {name for one in model.modules() for name in getattr(one, "_no_split_modules", 0) or ()}
+    names = {
+        name for one in model.modules() for name in getattr(one, "_no_split_modules", ()) or ()
+    }
     for module in reversed(list(model.modules())[1:]):
         if type(module).__name__ in names:
             fully_shard(module, mesh=mesh)

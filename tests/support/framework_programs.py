@@ -4,6 +4,7 @@ import functools
 import os
 import signal
 
+import datasets
 import lightning
 import torch
 import torch.distributed as dist
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2ForSequenceClassification, Trainer, TrainingArguments
 
 import papilio
+from papilio._group.group import Group
 from papilio.integrations import lightning as for_lightning
 from papilio.integrations import transformers as for_transformers
 
@@ -24,12 +26,12 @@ TOKENS = torch.randint(1, 20, (144, 6), generator=torch.Generator().manual_seed(
 
 def disturb(fault, step, seen, batch):
     """Stops or kills rank 0 once, and notes which batch this rank gets at each step."""
-    if papilio.last_report().view != 0:
+    if view := Group.of().view().number:
         seen.append([step, batch.tolist()])
     first_time = sum(at == step for at, _ in seen) == 1 and "PAPILIO_REJOIN" not in os.environ
     if fault and (dist.get_rank(), step) == (0, FAULT_AT) and first_time:
         os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
-    compute(0.2 * (fault != "death" and papilio.last_report().view == 2))
+    compute(0.2 * (fault != "death" and view == 2))
 
 
 class ReleasedLightningRecipe(lightning.Callback):
@@ -116,7 +118,10 @@ def with_transformers(
             disturb(fault, self.state.global_step, seen, inputs["input_ids"])
             return super().training_step(model, inputs, *args)
 
-    stops_early = more.pop("stops_early", False)
+    stops_early, training = more.pop("stops_early", False), data
+    if shards := more.pop("shards", 0):
+        rows = datasets.Dataset.from_dict({"input_ids": TOKENS, "labels": TOKENS[:, 0] % 2})
+        training = rows.to_iterable_dataset(shards).with_format("torch")
     arguments = TrainingArguments(
         folder,
         use_cpu=device == "cpu",
@@ -129,7 +134,7 @@ def with_transformers(
     callbacks = [kind.get(callback, transformers.TrainerCallback)()]
     callbacks += [transformers.EarlyStoppingCallback(2, 100.0)] * stops_early
     trainer = Disturbed(
-        model, arguments, train_dataset=data, eval_dataset=data[:20], callbacks=callbacks
+        model, arguments, train_dataset=training, eval_dataset=data[:20], callbacks=callbacks
     )
     trainer.train(resume and f"{folder}/checkpoint-{resume}")
     rows = torch.from_numpy(trainer.predict(data[:50], ["past_key_values"]).predictions)
@@ -140,3 +145,23 @@ def with_transformers(
         "seen": seen,
         "predicted": right.nonzero()[:, 0].tolist(),
     }
+
+
+def with_shards(folder, fault=None):
+    """Returns pairs of an evaluated loss and the loss of the model that was saved at that step."""
+    torch.manual_seed(0)
+    model = transformers.GPT2LMHeadModel(GPT2Config(n_layer=2, n_embd=4, n_head=1, vocab_size=20))
+    labels = TOKENS.index_fill(1, torch.tensor(0), -100)
+    data = [{"input_ids": row, "labels": label} for row, label in zip(TOKENS, labels, strict=True)]
+    steps = {"eval_strategy": "steps", "eval_steps": 7, "save_steps": 7, "max_steps": 16}
+    arguments = TrainingArguments(folder, use_cpu=True, learning_rate=0.02, **steps)
+    callbacks = [for_transformers.DiLoCoCallback(every=4, overlap=False, shard=True)]
+    trainer = Trainer(model, arguments, None, data, data[:8], callbacks=callbacks)
+    trainer.train()
+    dist.barrier()
+    assert model.lm_head.weight.to_local().shape[0] < 20
+    pairs = {}
+    for entry in (one for one in trainer.state.log_history if "eval_loss" in one):
+        saved = transformers.GPT2LMHeadModel.from_pretrained(f"{folder}/checkpoint-{entry['step']}")
+        pairs[entry["step"]] = entry["eval_loss"], saved(TOKENS[:8], labels=labels[:8]).loss.item()
+    return pairs

@@ -14,6 +14,10 @@ import sys
 import time
 import zlib
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "support"))
+
+from cluster import wait_until
+from scripts import compute
 from torch.distributed.fsdp import FSDPModule
 from transformers import Trainer
 
@@ -37,9 +41,8 @@ def on_train_begin(callback, *args, **objects):
 def training_step(trainer, model, inputs, *args):
     if (FOLDER / "pause").exists():
         report("paused")
-    while (FOLDER / "pause").exists():
-        time.sleep(0.2)
-    time.sleep(3 * (FOLDER / "slow").exists())
+    wait_until(lambda: not (FOLDER / "pause").exists(), 1200, "the end of the pause")
+    compute(3 * (FOLDER / "slow").exists())
     (job,) = (one.job for one in trainer.callback_handler.callbacks if hasattr(one, "job"))
     if job.counts:
         report("batch", samples=[zlib.crc32(row.cpu().numpy()) for row in inputs["input_ids"]])

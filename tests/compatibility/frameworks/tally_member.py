@@ -11,8 +11,11 @@ import random
 import sys
 import time
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "support"))
+
 import torch
 import torch.distributed as dist
+from scripts import compute
 
 from papilio._internet import entrance, member
 
@@ -50,7 +53,7 @@ class Tally(torch.nn.Module):
         if job.joined:
             values = {"numbers": numbers.tolist(), "tag": tag, "step": job.step, "lr": self.rate()}
             report("batch", **values, time=time.time())
-            time.sleep(SETTINGS["seconds"] + 0.05 * os.path.exists(SETTINGS["hold"]))
+            compute(SETTINGS["seconds"] + 0.05 * os.path.exists(SETTINGS["hold"]))
         return {"loss": -(self.tally[0, numbers] + tag * self.tally[1, numbers]).mean().float()}
 
 

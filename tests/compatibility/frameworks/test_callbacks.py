@@ -113,6 +113,7 @@ def test_lightning_keeps_its_shares_of_data_that_the_job_cannot_deal(tmp_path):
 def test_diloco_with_ddp_within_a_host(plain, fault, tmp_path):
     framework, _, expected = plain
     results = run(framework, tmp_path, fault, callback="diloco")
+    assert results[0]["seen"], "rank 0 has not trained since its restart"
     for result in results:
         assert (result["weights"], result["step"]) == (results[0]["weights"], results[0]["step"])
         assert result["lr"] == (180 if framework == "transformers" else expected[0]["lr"])
@@ -127,3 +128,51 @@ def test_diloco_stops_early_and_after_a_part_of_an_epoch(tmp_path):
     part = train(tmp_path / "part", num_train_epochs=1.5)
     assert all((one["lr"], one["weights"]) == (54, part[0]["weights"]) for one in part)
     assert 17 <= part[0]["step"] <= 20
+
+
+@pytest.mark.parametrize(("callback", "shards"), [("new", 1), ("new", 6), ("diloco", 6)])
+def test_the_trainer_reads_a_stream(callback, shards, tmp_path):
+    options = {"shards": shards, "max_steps": 18, "save_strategy": "steps", "save_steps": 7}
+    results = run("transformers", tmp_path, callback=callback, **options)
+    for result in results:
+        assert (result["step"], result["lr"], result["weights"]) == (18, 18, results[0]["weights"])
+    seen = [str(one) for _, step in sorted(samples_by_step(results).items()) for one in step]
+    assert len(set(seen[:144])) == 144
+    if callback == "new":
+        resumed = samples_by_step(run("transformers", tmp_path, resume=7, **options))
+        assert {str(one) for step in range(7, 12) for one in resumed[step]} == set(seen[84:144])
+    else:  # the job's own checkpoint holds its end
+        again = run("transformers", tmp_path, callback=callback, resume=18, **options)[0]
+        assert (again["seen"], again["step"], again["weights"]) == ([], 18, results[0]["weights"])
+
+
+def test_a_sharded_member_evaluates_the_weights_that_it_saves(tmp_path):
+    for pairs in run("shards", tmp_path):
+        evaluated, saved = zip(*pairs.values(), strict=True)
+        assert list(pairs) == ["7", "14", "16"] and len(set(saved)) == 3
+        assert evaluated == pytest.approx(saved, abs=1e-5)
+
+
+REFUSALS = """
+import contextlib, sys, framework_programs
+result = []
+for framework, options in {!r}:
+    try:
+        with contextlib.redirect_stdout(sys.stderr):
+            getattr(framework_programs, "with_" + framework)({!r}, callback="diloco", **options)
+    except ValueError as error:
+        result.append(str(error))
+"""
+
+
+def test_diloco_refuses_what_would_go_wrong(tmp_path):
+    cases = {
+        "load_best_model_at_end": ("transformers", {"load_best_model_at_end": True}),
+        "cannot resume from": ("transformers", {"resume": 12}),
+        "limit_train_batches": ("lightning", {"limit_train_batches": 3}),
+    }
+    Zygote.get().load("framework_programs")
+    with Cluster(1, environment=ENVIRONMENT | {"LOCAL_WORLD_SIZE": "1"}) as ranks:
+        ranks[0].send("collective", source=REFUSALS.format(list(cases.values()), str(tmp_path)))
+        (errors,) = results_of([ranks[0].receive(100)])
+    assert all(text in error for text, error in zip(cases, errors, strict=True))

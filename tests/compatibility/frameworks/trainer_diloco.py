@@ -21,7 +21,9 @@ import zlib
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "support"))
+
+from cluster import wait_until
 
 from bench.bed.invited import papilio_command
 from examples import finetune_trainer as example
@@ -43,6 +45,7 @@ class Pool:
     def __init__(self, folder, model):
         self.folder, self._model, self._port = folder, model, free_port()
         self.running, self._all = {}, []
+        self._reports = []
         (folder / "reports").touch()
 
     def _papilio(self, name, *arguments):
@@ -66,19 +69,19 @@ class Pool:
 
     def reports(self, kind, since=0.0):
         lines = (self.folder / "reports").read_text().split("\n")[:-1]
-        found = (one for one in map(json.loads, lines) if one["kind"] == kind)
-        return [one for one in found if one["time"] > since]
+        self._reports += map(json.loads, lines[len(self._reports) :])
+        return [one for one in self._reports if one["kind"] == kind and one["time"] > since]
 
     def counted(self, since=0.0):
         """The ranks that have counted in each round."""
         return [set(map(int, one["samples"])) for one in self.reports("round", since)]
 
     def wait(self, condition, what):
-        deadline = time.monotonic() + LIMIT
-        while not condition():
-            failed = [name for name, one in self.running.items() if one.poll()]
-            assert not failed and time.monotonic() < deadline, f"no {what}; failed: {failed}"
-            time.sleep(0.2)
+        def failed():
+            return [name for name, one in self.running.items() if one.poll()]
+
+        wait_until(lambda: condition() or failed(), LIMIT, what)
+        assert not failed(), f"{failed()} failed before the {what}"
         print(time.strftime("%X"), what, flush=True)
 
     @contextlib.contextmanager
@@ -171,13 +174,13 @@ def verify(pool, resumed, model, samples):
     before = held_out_loss(AutoModelForCausalLM.from_pretrained(model), samples)
     after = held_out_loss(final, samples)
     assert after < before, (before, after)
-    for process in pool.running.values():
-        for loss in re.findall(r"held-out loss (\S+)", process.text()) or ["nan"]:
-            assert abs(float(loss) - after) < 1e-3, f"a member has evaluated {loss}, not {after}"
+    texts = (process.text() for process in pool.running.values())
+    losses = [float(one) for text in texts for one in re.findall(r"held-out loss (\S+)", text)]
+    assert len(losses) == sum(RANKS.values()) and max(losses) - min(losses) < 1e-3, losses
     print(
         f"The job {re.search('resumes at step [0-9]+', pool.log())[0]}. Each of the {len(wanted)} "
-        f"samples has counted once, and {trained - len(wanted)} were repeated after the faults. The "
-        f"three saved models are equal, and the held-out loss fell from {before:.4f} to {after:.4f}."
+        f"samples has counted once, and {trained - len(wanted)} were repeated after the faults. "
+        f"The saved models are equal, and the held-out loss fell from {before:.4f} to {after:.4f}."
     )
 
 
