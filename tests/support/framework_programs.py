@@ -26,7 +26,8 @@ TOKENS = torch.randint(1, 20, (144, 6), generator=torch.Generator().manual_seed(
 
 def disturb(fault, step, seen, batch):
     """Stops or kills rank 0 once, and notes which batch this rank gets at each step."""
-    if view := Group.of().view().number:
+    view, job = Group.of().view().number, Group.of().find(papilio.Attachment)
+    if view and (job is None or job.counts):
         seen.append([step, batch.tolist()])
     first_time = sum(at == step for at, _ in seen) == 1 and "PAPILIO_REJOIN" not in os.environ
     if fault and (dist.get_rank(), step) == (0, FAULT_AT) and first_time:
