@@ -33,6 +33,8 @@ def main() -> None:
     parser.add_argument("--model", default="distilbert/distilgpt2")
     args = parser.parse_args()
     samples = load_samples(args.model)
+    model = AutoModelForCausalLM.from_pretrained(args.model)
+    model.get_input_embeddings().requires_grad_(False)  # halves the memory and the traffic
     arguments = TrainingArguments(
         args.output_dir,
         num_train_epochs=1,
@@ -44,7 +46,7 @@ def main() -> None:
         save_total_limit=1,
     )
     trainer = Trainer(
-        AutoModelForCausalLM.from_pretrained(args.model),
+        model,
         arguments,
         train_dataset=samples[HELD_OUT:],
         eval_dataset=samples[:HELD_OUT],

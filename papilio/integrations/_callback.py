@@ -21,10 +21,23 @@ from papilio.integrations._pace import Pace, Plan
 _trainings = 0  # of this process; a restarted rank can only join the training that it is in
 
 
+class _Wrapped(functools.partial):
+    replaces: Any  # what the script itself has set on the object, or None
+
+
 def wrap(owner: Any, name: str, wrapper: Callable) -> None:
     """Replaces a method of one object. ``wrapper`` gets the original as its first argument."""
-    method = functools.partial(getattr(type(owner), name), owner)
-    setattr(owner, name, functools.partial(wrapper, method))
+    unwrap(owner, name)
+    wrapped = _Wrapped(wrapper, getattr(owner, name))
+    wrapped.replaces = vars(owner).get(name)
+    setattr(owner, name, wrapped)
+
+
+def unwrap(owner: Any, name: str) -> None:
+    if isinstance(wrapped := vars(owner).get(name), _Wrapped):
+        delattr(owner, name)
+        if wrapped.replaces is not None:
+            setattr(owner, name, wrapped.replaces)
 
 
 def leads() -> bool:

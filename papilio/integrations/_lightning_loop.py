@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from papilio.integrations._callback import wrap
+from papilio.integrations._callback import unwrap, wrap
 from papilio.integrations._course import Batch, Course
 from papilio.integrations._diloco_course import DiLoCoCourse
 from papilio.integrations._pace import Plan
@@ -81,7 +81,7 @@ class LightningLoop:
                 self._enter(max(fit.epoch_progress.current.processed, course.job.epoch))
         finally:
             for owner, name, _ in self._wrappers:
-                delattr(owner, name)
+                unwrap(owner, name)
         raise StopIteration  # Lightning's way to end the loop
 
     def _run_epoch(self, epoch: int, begin_epoch: Callable) -> None:

@@ -11,7 +11,7 @@ from unittest import mock
 from accelerate.state import AcceleratorState, PartialState
 from transformers.trainer_utils import has_length
 
-from papilio.integrations._callback import wrap
+from papilio.integrations._callback import unwrap, wrap
 from papilio.integrations._course import Batch, Course
 from papilio.integrations._pace import Plan
 
@@ -22,7 +22,7 @@ class _EndOfData(Exception):
     """Leaves the Trainer's loop over an epoch, which expects a fixed number of steps."""
 
 
-def undivided_loader(trainer: Any) -> Any:
+def undivided_loader(trainer: Any, get_loader: Callable) -> Any:
     """The training loader as Accelerate would prepare it for a single process."""
     config, size = trainer.accelerator.dataloader_config, trainer._train_batch_size
     with contextlib.ExitStack() as stack:
@@ -31,12 +31,13 @@ def undivided_loader(trainer: Any) -> Any:
         stack.enter_context(mock.patch.object(trainer, "_train_batch_size", size))
         for state in STATES:
             stack.enter_context(mock.patch.dict(state, num_processes=1))
-        return type(trainer).get_train_dataloader(trainer)
+        return get_loader()
 
 
-def plan_of(trainer: Any, ranks: int) -> Plan:
+def plan_of(trainer: Any, undivided: Any) -> Plan:
     loader, state = trainer.callback_handler.train_dataloader, trainer.state
     batches = len(loader) if has_length(loader) else None
+    ranks = 1 if batches and batches == len(undivided) else trainer.args.world_size
     epochs = None if trainer.args.max_steps > 0 else state.num_train_epochs
     return Plan(batches, ranks, epochs, state.max_steps)
 
@@ -56,6 +57,8 @@ class TrainerLoop:
         scheduler = trainer.lr_scheduler
         if not self._needs_metric(scheduler):
             course.step_schedulers = scheduler.step
+        unwrap(trainer, "_run_epoch")  # an earlier training may have failed
+        self._run_epoch = trainer._run_epoch
         self._wrap(trainer, "_run_epoch", self._run_all_epochs)
         self._wrap(trainer, "_finalize_training", self._finalize)
         self._wrap(trainer, "get_batch_samples", self._get_batches)
@@ -82,7 +85,7 @@ class TrainerLoop:
             arguments = {"trial": trial, "start_time": start_time, "ignore_keys_for_eval": None}
             self._train(arguments | {"model": self._trainer.model_wrapped}, has_begun=False)
         for owner, name in self._undo:
-            delattr(owner, name)
+            unwrap(owner, name)
         return finalize(trial, samples, start_time)
 
     def _train(self, arguments: dict[str, Any], has_begun: bool) -> None:
@@ -104,7 +107,7 @@ class TrainerLoop:
                 has_begun = False
                 self._batches = course.batches(self._loader, self._accumulate)
                 with contextlib.closing(self._batches), contextlib.suppress(_EndOfData):
-                    type(trainer)._run_epoch(trainer, **self._arguments)
+                    self._run_epoch(**self._arguments)
                 if course.in_place:
                     self._end_epoch()
         self.after_last_epoch()

@@ -171,7 +171,7 @@ class PapilioCallback(AttachingCallback, Callback):
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         if not self._course:
-            del trainer.fit_loop.epoch_loop.advance
+            _callback.unwrap(trainer.fit_loop.epoch_loop, "advance")
             self._loops.finish_external(self._loop_name)
         self._course = None
 

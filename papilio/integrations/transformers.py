@@ -52,7 +52,7 @@ def _trainer_of(state: Any) -> Any:
 
 def _loader_of(trainer: Any) -> Any:
     """The plain loader within Accelerate's, which fetches ahead and calls collectives."""
-    loader = undivided_loader(trainer)
+    loader = undivided_loader(trainer, trainer.get_train_dataloader)
     return getattr(loader, "base_dataloader", loader)
 
 
@@ -145,7 +145,7 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
     def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if is_invited():  # the world size counts empty slots, so it plans for one rank
             trainer = _trainer_of(state)
-            trainer.get_train_dataloader = functools.partial(undivided_loader, trainer)
+            wrap(trainer, "get_train_dataloader", functools.partial(undivided_loader, trainer))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if args.world_size < Group.of().size:
@@ -163,8 +163,7 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
             state.global_step,
             self._begin(loader, accumulate),
         )
-        ranks = 1 if "get_train_dataloader" in vars(trainer) else args.world_size
-        course = self._open_course(plan_of(trainer, ranks))
+        course = self._open_course(plan_of(trainer, loader))
         if state.global_step:
             epoch, fraction = divmod(state.epoch or 0, 1)
             batches = round(fraction * (course.plan.batches or 0))
@@ -304,7 +303,7 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
             trainer.model,
             [trainer.optimizer],
             _companions_of(trainer),
-            plan_of(trainer, ranks=1),
+            plan_of(trainer, loader),
             self._begin(loader, args.gradient_accumulation_steps),
             folder=None if args.save_strategy == "no" else args.output_dir,
             save_every=state.save_steps if args.save_strategy == "steps" else None,
