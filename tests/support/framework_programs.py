@@ -1,8 +1,10 @@
 """Trainings with Lightning and transformers, for tests/compatibility/frameworks."""
 
+import functools
 import os
 import signal
 
+import datasets
 import lightning
 import torch
 import torch.distributed as dist
@@ -14,6 +16,7 @@ from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2ForSequenceClassification, Trainer, TrainingArguments
 
 import papilio
+from papilio._group.group import Group
 from papilio.integrations import lightning as for_lightning
 from papilio.integrations import transformers as for_transformers
 
@@ -23,12 +26,13 @@ TOKENS = torch.randint(1, 20, (144, 6), generator=torch.Generator().manual_seed(
 
 def disturb(fault, step, seen, batch):
     """Stops or kills rank 0 once, and notes which batch this rank gets at each step."""
-    if papilio.last_report().view != 0:
+    view, job = Group.of().view().number, Group.of().find(papilio.Attachment)
+    if view and (job is None or job.counts):
         seen.append([step, batch.tolist()])
     first_time = sum(at == step for at, _ in seen) == 1 and "PAPILIO_REJOIN" not in os.environ
     if fault and (dist.get_rank(), step) == (0, FAULT_AT) and first_time:
         os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
-    compute(0.2 * (fault != "death" and papilio.last_report().view == 2))
+    compute(0.2 * (fault != "death" and view == 2))
 
 
 class ReleasedLightningRecipe(lightning.Callback):
@@ -45,10 +49,10 @@ class ReleasedTrainerRecipe(transformers.TrainerCallback):
 
 
 class Module(lightning.LightningModule):
-    def __init__(self, fault, width):
+    def __init__(self, fault, width, normalizes):
         super().__init__()
         linear = (torch.nn.Linear(*size) for size in ((6, width), (width, width), (width, 1)))
-        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)
+        self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)[0 if normalizes else 1 :]
         self.fault, self.seen = fault, []
 
     def loss(self, name, ids):
@@ -72,10 +76,11 @@ class Module(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
 
-def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
+def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu", width=4, **more):
     torch.manual_seed(0)
-    module = Module(fault, width)
+    module = Module(fault, width, more.pop("normalizes", True))
     kind = {"new": for_lightning.PapilioCallback, "released": ReleasedLightningRecipe}
+    kind["diloco"] = functools.partial(for_lightning.DiLoCoCallback, every=4)
     saver = lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", "held_out", save_top_k=-1)
     trainer = lightning.Trainer(
         accelerator=device,
@@ -88,6 +93,7 @@ def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu"
         accumulate_grad_batches=2,
         callbacks=[kind.get(callback, lightning.Callback)(), saver],
         default_root_dir=folder,
+        **more,
     )
     resume = resume and f"{folder}/step={resume}.ckpt"
     trainer.fit(module, DataLoader(range(144), 2, True), DataLoader(range(12), 2), ckpt_path=resume)
@@ -96,33 +102,40 @@ def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu"
     return result | {"weights": weights(module), "seen": module.seen, "predicted": predicted}
 
 
-def with_transformers(folder, fault=None, callback="new", resume=None, device="cpu", width=4):
+def with_transformers(
+    folder, fault=None, callback="new", resume=None, device="cpu", width=4, **more
+):
     torch.manual_seed(0)
     config = GPT2Config(
         n_layer=1, n_embd=width, n_head=1, vocab_size=20, n_positions=6, pad_token_id=0
     )
+    config.resid_pdrop = config.embd_pdrop = config.attn_pdrop = 0
     data, seen = [{"input_ids": row, "labels": row[0] % 2} for row in TOKENS], []
     kind = {"new": for_transformers.PapilioCallback, "released": ReleasedTrainerRecipe}
+    kind["diloco"] = functools.partial(for_transformers.DiLoCoCallback, every=4)
 
     class Disturbed(Trainer):
         def training_step(self, model, inputs, *args):
             disturb(fault, self.state.global_step, seen, inputs["input_ids"])
             return super().training_step(model, inputs, *args)
 
+    stops_early, training = more.pop("stops_early", False), data
+    if shards := more.pop("shards", 0):
+        rows = datasets.Dataset.from_dict({"input_ids": TOKENS, "labels": TOKENS[:, 0] % 2})
+        training = rows.to_iterable_dataset(shards).with_format("torch")
     arguments = TrainingArguments(
         folder,
         use_cpu=device == "cpu",
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
-        num_train_epochs=EPOCHS,
-        eval_strategy="epoch",
-        save_strategy="epoch",
         logging_steps=5,
+        **{"num_train_epochs": EPOCHS, "eval_strategy": "epoch", "save_strategy": "epoch"} | more,
     )
     model = GPT2ForSequenceClassification(config)
     callbacks = [kind.get(callback, transformers.TrainerCallback)()]
+    callbacks += [transformers.EarlyStoppingCallback(2, 100.0)] * stops_early
     trainer = Disturbed(
-        model, arguments, train_dataset=data, eval_dataset=data[:20], callbacks=callbacks
+        model, arguments, train_dataset=training, eval_dataset=data[:20], callbacks=callbacks
     )
     trainer.train(resume and f"{folder}/checkpoint-{resume}")
     rows = torch.from_numpy(trainer.predict(data[:50], ["past_key_values"]).predictions)
@@ -133,3 +146,23 @@ def with_transformers(folder, fault=None, callback="new", resume=None, device="c
         "seen": seen,
         "predicted": right.nonzero()[:, 0].tolist(),
     }
+
+
+def with_shards(folder, fault=None):
+    """Returns pairs of an evaluated loss and the loss of the model that was saved at that step."""
+    torch.manual_seed(0)
+    model = transformers.GPT2LMHeadModel(GPT2Config(n_layer=2, n_embd=4, n_head=1, vocab_size=20))
+    labels = TOKENS.index_fill(1, torch.tensor(0), -100)
+    data = [{"input_ids": row, "labels": label} for row, label in zip(TOKENS, labels, strict=True)]
+    steps = {"eval_strategy": "steps", "eval_steps": 7, "save_steps": 7, "max_steps": 16}
+    arguments = TrainingArguments(folder, use_cpu=True, learning_rate=0.02, **steps)
+    callbacks = [for_transformers.DiLoCoCallback(every=4, overlap=False, shard=True)]
+    trainer = Trainer(model, arguments, None, data, data[:8], callbacks=callbacks)
+    trainer.train()
+    dist.barrier()
+    assert model.lm_head.weight.to_local().shape[0] < 20
+    pairs = {}
+    for entry in (one for one in trainer.state.log_history if "eval_loss" in one):
+        saved = transformers.GPT2LMHeadModel.from_pretrained(f"{folder}/checkpoint-{entry['step']}")
+        pairs[entry["step"]] = entry["eval_loss"], saved(TOKENS[:8], labels=labels[:8]).loss.item()
+    return pairs
