@@ -58,6 +58,7 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   audit-soak       Audit 10,000 healthy steps and measure the cost
   finetune         Fine-tune distilgpt2 through a kill and a restart
   finetune-diloco  Fine-tune distilgpt2 on three invited members; needs root
+  trainer-diloco   Fine-tune distilgpt2 with the Trainer on three invited members
   soak-sim         Simulate a million collectives under random faults
   mutants          Disable each protocol rule and find the test that notices
   model            Explore all orders of events in a view change
@@ -77,6 +78,7 @@ Measure
   bench-ddp        Compare a DDP step with Gloo
   bench-attach     Measure the replica check and a slow rank
   bench-perf       Measure the engine without torch
+  bench-round      Measure the processor time of a round of DiLoCo
   bench-micro      Measure kernels and state machines
 endef
 
@@ -184,6 +186,10 @@ finetune-diloco: extension
 	@tests/compatibility/frameworks/environment.sh
 	@build/frameworks/bin/python bench/diloco/finetune.py $(DILOCO_ARGS)
 
+.PHONY: bench-round
+bench-round: extension
+	@$(PY) bench/diloco/round_cost.py $(DILOCO_ARGS)
+
 soak-diloco: extension
 	@$(PY) bench/diloco/soak.py $(DILOCO_ARGS)
 
@@ -279,6 +285,12 @@ frameworks: stand-in
 finetune: extension
 	@tests/compatibility/frameworks/environment.sh
 	@build/frameworks/bin/python tests/compatibility/frameworks/finetune.py
+
+# A Trainer script with DiLoCoCallback, through a kill and a resume. TRAINER_ARGS=--tiny is quicker.
+.PHONY: trainer-diloco
+trainer-diloco: extension
+	@tests/compatibility/frameworks/environment.sh
+	@build/frameworks/bin/python tests/compatibility/frameworks/trainer_diloco.py $(TRAINER_ARGS)
 
 # What the continuous check costs, and what a slow rank costs.
 .PHONY: bench-attach
