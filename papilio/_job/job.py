@@ -229,15 +229,16 @@ class Job:
         error = PeerFailed(f"papilio: rank {self.membership.rank} was evicted each time it joined")
         if not self.joins:
             self.definition.verify_in_advance()
-        for tries_left in reversed(range(_TRIES)):
+        # A view may begin between the requests of a unit's ranks.
+        for tries_left in reversed(range(_TRIES * max(1, len(self.unit.ranks)))):
             self.membership.withdraw()
             if self.prefetch and not self._catching_up:
                 self.prefetch.before_admission()
             self.unit.gather("the request to join", None, self.settings.wait)
             self.membership.join()
-            ready, failed = False, False
+            ready, failed = False, not {*self.unit.ranks} <= {*self.membership.members}
             try:
-                ready = self._enter_view(place, joining=True, insists=not tries_left)
+                ready = not failed and self._enter_view(place, True, insists=not tries_left)
             except PeerFailed as failure:
                 error, failed = failure, True
                 self.membership.say(f"this rank was admitted but got no state ({error}); retrying")
@@ -262,8 +263,6 @@ class Job:
         """Returns False if this rank stays outside to read its data, unless it ``insists``."""
         membership, ready, newer = self.membership, True, 0
         membership.be_patient()
-        if joining and (missing := sorted({*self.unit.ranks} - {*membership.members})):
-            raise PeerFailed(f"papilio: ranks {missing} of this host were not admitted with it")
         if joining and self.prefetch:
             self.prefetch.after_admission()
         self.synchronize(lacks=joining)

@@ -7,6 +7,7 @@ others. If it finds them in a later epoch or loop, it leaves again, runs there a
 import contextlib
 import dataclasses
 import pathlib
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
@@ -75,7 +76,8 @@ class Loop:
             if kind == "epochs" and self.epoch_dealt and self.in_place:
                 self._position.begin_epoch(self._position.epoch + 1)
             outside = self._membership.was_member and not self._membership.joined
-            if outermost and outside and not self._raised:
+            # A generator that the script keeps in a variable ends only with the interpreter.
+            if outermost and outside and not (self._raised or sys.is_finalizing()):
                 self._membership.say(
                     "this rank has left its loop while it was outside the job, so its model is NOT "
                     "the job's; stop early only if job.joined is true"

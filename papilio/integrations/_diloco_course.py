@@ -28,6 +28,7 @@ class DiLoCoCourse(Course):
         self._has_shared_weights = self._has_trained = False
         self._first_step = job.step if job.joined else 0
         job._job.counts_steps = True
+        pace.rate = 0.0  # a checkpoint has that of other members
 
     def on_round(self, one: Round) -> None:
         self._round = one.step

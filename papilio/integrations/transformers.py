@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import pathlib
 from collections.abc import Callable
 from typing import Any
 from unittest import mock
@@ -11,7 +12,7 @@ import torch.distributed as dist
 from accelerate import DistributedType, PartialState
 from accelerate.data_loader import DataLoaderShard, IterableDatasetShard
 from torch.nn.parallel import DistributedDataParallel
-from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainingArguments
+from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 import papilio
@@ -313,6 +314,8 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
                 "papilio: resume_from_checkpoint is set, but the job has no checkpoint of its own; "
                 "remove that argument, because DiLoCo resumes by itself whenever it can"
             )
+        if self.job.joined and self.job.step:
+            _restore_history(state, args.output_dir, self.job.step)
         _DiLoCoLoop(trainer, self._course, loader).skip_to(self.job.step * self.job.joined)
 
     def _evaluate(self, evaluate: Callable, *args: Any, **kwargs: Any) -> Any:
@@ -335,6 +338,22 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
                 state_dict[name] = first.setdefault(id(one), state_dict[name])  # ties them again
         with _saving(True):
             save(folder, state_dict)
+
+
+def _restore_history(state: Any, output_dir: str, step: int) -> None:
+    """The job's checkpoints lack the Trainer's logs, which differ between the members."""
+    files = pathlib.Path(output_dir).glob("checkpoint-*/trainer_state.json")
+    saved = []
+    for path in files:
+        with contextlib.suppress(OSError, ValueError):  # the process was killed while it saved
+            saved.append(TrainerState.load_from_json(path))
+    if not (newest := max(saved, key=lambda one: one.global_step, default=None)):
+        return
+    state.log_history = [one for one in newest.log_history if one.get("step", 0) <= step]
+    state.total_flos = newest.total_flos
+    if newest.global_step <= step:
+        for name in ("epoch", "best_metric", "best_global_step", "best_model_checkpoint"):
+            setattr(state, name, getattr(newest, name))
 
 
 def _shard(model: Any, device: Any) -> None:

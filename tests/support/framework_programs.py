@@ -144,6 +144,7 @@ def with_transformers(
     return result | {
         "weights": weights(model),
         "seen": seen,
+        "logged": [one["step"] for one in trainer.state.log_history if "loss" in one],
         "predicted": right.nonzero()[:, 0].tolist(),
     }
 

@@ -144,6 +144,7 @@ def test_the_trainer_reads_a_stream(callback, shards, tmp_path):
     else:  # the job's own checkpoint holds its end
         again = run("transformers", tmp_path, callback=callback, resume=18, **options)[0]
         assert (again["seen"], again["step"], again["weights"]) == ([], 18, results[0]["weights"])
+        assert again["logged"] == results[0]["logged"] == [5, 10, 15]
 
 
 def test_a_sharded_member_evaluates_the_weights_that_it_saves(tmp_path):
