@@ -166,7 +166,7 @@ def test_unverified_samples_of_earlier_windows_are_not_paid(run):
     outcome = run(lines, "--json")
     assert column(outcome, "unverified") == [0, 150, 190]
     assert column(outcome, "score") == pytest.approx([0.8, 0.2, 0])
-    assert "340 samples are unverified" in outcome[2]
+    assert "340 samples are unverified" in run(lines)[2]
     assert re.search(r"unverified  name\n(.*\n){2}.* 190\n", run(lines)[1])
 
 
