@@ -1,6 +1,6 @@
 """Measures the processor time of a DiLoCo round without its transfer, beside a plain copy.
 
-It uses only the public interface, so --against can run it in turns with another built checkout.
+With --against, it runs in turns with another built checkout, whose default options it uses.
 """
 
 import argparse
@@ -12,16 +12,11 @@ import subprocess
 import sys
 import time
 import timeit
-from collections.abc import Callable
+from typing import Any
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 PARAMETERS, LAYERS, ROUNDS = 32 << 20, 16, 6
 VARIANTS: dict[str, dict] = {"default options": {}, "`outer_momentum=0`": {"outer_momentum": 0.0}}
-
-
-def _seconds_of(action: Callable[[], object]) -> float:
-    times = timeit.repeat(action, timer=time.process_time, repeat=ROUNDS, number=1)
-    return statistics.median(times)
 
 
 def measure(options: dict) -> dict[str, float]:
@@ -30,15 +25,24 @@ def measure(options: dict) -> dict[str, float]:
     import torch.distributed as dist
 
     import papilio
+    from papilio._group.group import Group
 
     torch.set_num_threads(1)
     dist.init_process_group("papilio", store=dist.HashStore(), rank=0, world_size=1)
     model = torch.nn.ParameterList(torch.rand(PARAMETERS // LAYERS) for _ in range(LAYERS))
     optimizer, ends = torch.optim.SGD(model.parameters()), []
+    transfers, average = [], Group.average
+
+    def timed_average(*arguments: Any) -> list:
+        began = time.process_time()
+        chunks = average(*arguments)
+        transfers.append(time.process_time() - began)
+        return chunks
 
     def on_round(_: papilio.Round) -> None:
-        ends.append(time.process_time())
+        ends.append(time.process_time() - sum(transfers))
 
+    Group.average = timed_average  # type: ignore[method-assign,assignment]
     job = papilio.DiLoCo(model, optimizer, every=1, on_round=on_round, **options)
     while len(ends) <= ROUNDS:
         model[0].data[0] += 1
@@ -47,10 +51,9 @@ def measure(options: dict) -> dict[str, float]:
     job.finish()
     rounds = [later - end for end, later in zip(ends, ends[1 : ROUNDS + 1], strict=False)]
     source, target = torch.ones(PARAMETERS), torch.ones(PARAMETERS)
-    copy = _seconds_of(lambda: target.copy_(source))
-    transfer = _seconds_of(lambda: dist.all_reduce(source, dist.ReduceOp.AVG))
+    copies = timeit.repeat(lambda: target.copy_(source), timer=time.process_time, number=1)
     scale = 1e9 / PARAMETERS
-    return {"round": (statistics.median(rounds) - transfer) * scale, "copy": copy * scale}
+    return {"round": statistics.median(rounds) * scale, "copy": statistics.median(copies) * scale}
 
 
 def run(checkout: pathlib.Path, options: dict) -> dict[str, float]:
