@@ -3,7 +3,7 @@
 import signal
 
 import pytest
-from gpu_ranks import HOST_COUNTS, Gpus, emulated, preload
+from gpu_ranks import HOST_COUNTS, Gpus, emulated
 from scripts import results_of
 
 pytestmark = pytest.mark.timeout(400)
@@ -20,7 +20,7 @@ result["weights"] = hash(tuple(result["weights"]))
 @pytest.mark.parametrize("hosts", HOST_COUNTS, ids=lambda count: f"{count}_hosts")
 @pytest.mark.parametrize("framework", ["lightning", "transformers"])
 def test_a_restarted_rank_ends_like_the_others(framework, hosts, tmp_path):
-    preload("framework_programs")
+    # Importing the frameworks initializes CUDA, so the fork server must not preload them.
     source = SOURCE.format(framework, str(tmp_path), "restart")
     with emulated(hosts) as net, Gpus(4, net, {"HF_HUB_OFFLINE": "1"}, patience=2.0) as ranks:
         for rank in ranks:
