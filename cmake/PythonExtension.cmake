@@ -33,12 +33,12 @@ target_include_directories(papilio_python_headers SYSTEM INTERFACE
   "${PAPILIO_PYTHON_INCLUDE}")
 
 # papilio/_keys.so links no torch.
-add_library(papilio_keys MODULE csrc/keys/module.cpp)
+add_library(papilio_keys MODULE csrc/keys/module.cpp csrc/keys/miner.cpp)
 set_target_properties(papilio_keys PROPERTIES
   OUTPUT_NAME _keys PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${PAPILIO_PYTHON_OUTPUT}"
   SKIP_BUILD_RPATH ${PAPILIO_WHEEL})
-target_compile_options(papilio_keys PRIVATE -Og)  # its time is spent in OpenSSL
-target_link_libraries(papilio_keys PRIVATE papilio_python_headers papilio_control)
+target_compile_options(papilio_keys PRIVATE -Og)  # its time is spent in libraries
+target_link_libraries(papilio_keys PRIVATE papilio_python_headers papilio_control papilio_engine)
 target_link_options(papilio_keys PRIVATE -Wl,--exclude-libs,ALL)
 
 # Each unit spends about 20 s on torch's headers, and a precompiled header saves less than it costs.

@@ -37,17 +37,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         choices=[invitation.VALIDATOR, invitation.MINER],
         help="a miner only contributes gradients; with a role, members see the name (validator)",
     )
+    parser.add_argument(
+        "--no-slot",
+        action="store_true",
+        help="for a miner under DiLoCo; their number is not limited",
+    )
     parser.add_argument("--list", action="store_true", help="show the invitations so far instead")
     parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
     options = parser.parse_args(arguments)
     if options.ranks < 1:
         parser.error(f"--ranks {options.ranks}: must be at least 1")
+    if options.no_slot and (options.role == invitation.VALIDATOR or options.ranks != 1):
+        parser.error("--no-slot is for a miner, which chooses its ranks with `papilio run -n`")
+    count, role = (0, invitation.MINER) if options.no_slot else (options.ranks, options.role or "")
     try:
         with owner.edit(options.job) as job:
             if options.list:
                 _list(job)
                 return 0
-            issued = job.invite(options.name.strip(), options.ranks, options.role or "")
+            issued = job.invite(options.name.strip(), count, role)
         _print_privately(issued.text)
     except (OSError, ValueError) as error:
         print(f"papilio.invite: {error}", file=sys.stderr)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from papilio._invitations import invitation
 from papilio._invitations.folder import JobFolder
-from papilio._ledger import display
+from papilio._ledger import display, receipts
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.tally import DEFAULT_WEIGHTS, Weights
 from papilio._runtime._status import EXIT_CANNOT_START, Parser
@@ -41,7 +41,7 @@ def _parser() -> Parser:
     parser = Parser(
         prog="papilio scores",
         description="Verifies a ledger offline, and prints scores that sum to 1.",
-        epilog=f"The exit status is {EXIT_REFUSED} if the ledger is refused.",
+        epilog=f"The exit status is {EXIT_REFUSED} if the ledger is refused or lacks such work.",
     )
     parser.add_argument("ledger", help="the file that attach(ledger=...) has written")
     parser.add_argument(
@@ -52,6 +52,11 @@ def _parser() -> Parser:
         help="the job's id, or an invitation to it (default: the jobs that have run on this host)",
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    parser.add_argument(
+        "--receipts",
+        metavar="FILE",
+        help="check that the ledger has the work on a miner's receipts",
+    )
     parser.add_argument("--plot", metavar="FILE", help="also write a plot (.png, .svg or .pdf)")
     for name, default in DEFAULT_WEIGHTS._asdict().items():
         text = f"the weight of {name} (default: {default})"
@@ -80,11 +85,29 @@ def _trusted_jobs(chain: Chain, path: str, trusted: list[str] | None) -> list[st
     return jobs
 
 
+def _check_receipts(path: str, chain: Chain) -> bool:
+    balances = receipts.check(os.path.expanduser(path), chain)
+    if not balances:
+        raise ValueError(f"{path} has no receipt")
+    for member, count, samples, credited, later in balances:
+        found = f"the ledger credits {credited} samples to {member}"
+        if credited < samples:
+            _say(
+                f"{found}, but validators have signed for {samples}; show the receipts to the owner"
+            )
+        else:
+            _say(f"{found}, which covers its {count} receipts for {samples} samples")
+        if later:
+            _say(f"{later} more receipts are newer than the ledger; check them with a later copy")
+    return all(one.credited >= one.samples for one in balances)
+
+
 def _show(options: argparse.Namespace, weights: Weights) -> int:
     chain, cut_line = read(os.path.expanduser(options.ledger))
     if not len(chain):
         raise ValueError(f"{options.ledger} has no complete line; wait for the job's first window")
     jobs = _trusted_jobs(chain, options.ledger, options.trust)
+    is_complete = not options.receipts or _check_receipts(options.receipts, chain)
     if cut_line:
         _say(f"line {cut_line} is cut off and does not count; all lines before it are intact")
     tally, scores = chain.tally, chain.tally.scores(weights)
@@ -122,7 +145,7 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
         hint = "; run `pip install matplotlib`" if isinstance(error, ImportError) else ""
         _say(f"cannot write the plot {options.plot}: {error}{hint}")
         return EXIT_CANNOT_START
-    return 0
+    return 0 if is_complete else EXIT_REFUSED
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

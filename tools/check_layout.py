@@ -41,7 +41,7 @@ ARROWS = {
     "ucx_transport": {"core", "tcp_transport", "ucx_transport"} | LANE_INTERFACES,
     "tls": {"core", "tls"},
     "control": {"core", "control", "tls"} | LANE_INTERFACES,
-    "keys": {"keys", "tls", "control/control_plane.hpp"},
+    "keys": {"keys", "tls", "control/control_plane.hpp", "engine/kernels/codec.hpp"},
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
     | {"process_group", "cuda/cuda_memory.hpp", "keys/convert.hpp"}
@@ -85,7 +85,8 @@ LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_reports", "_palette", "_native",
     "_options", "_torch_compat", "_group", "_runtime", "_monitoring", "_invitations", "_state",
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
-    "_job", "_elastic.hsdp", "_elastic", "_diloco", "_internet", "_launch", "_api", "__init__",
+    "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_diloco.interface", "_internet",
+    "_launch", "_api", "__init__",
     "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
     "__main__",
 ]  # fmt: skip
@@ -96,7 +97,9 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_store.arrival_rules", "_links.requests", "_replication.donors", "_replication.findings",
     "_replication.judge", "_replication.turns", "_ledger.rules", "_validation.rules",
     "_diloco.meeting_rules", "_diloco.outer_rules", "_diloco.records",
-    "_diloco.round_rules", "_diloco.shares",
+    "_diloco.round_rules", "_diloco.shares", "_diloco.spans",
+    "_miners.admission", "_miners.audits", "_miners.follower", "_miners.lending",
+    "_miners.messages", "_miners.registry", "_miners.seats", "_miners.sessions",
     "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
     "_validation.outcomes", "_validation.trail",
     "_replication.definition_rules", "_replication.lineage", "_replication.shard_rules",

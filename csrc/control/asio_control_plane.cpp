@@ -355,6 +355,7 @@ void AsioControlPlane::shutdown(std::uint32_t limit_ms) {
   }
   for (auto& [id, peer] : peers_) down(peer, DownCause::bye, "");
   links_.closeAll();
+  clients_.setOpen(false);
   if (watched_) watched_->release();
   watched_.reset();
   accept_retry_.cancel();

@@ -12,6 +12,7 @@
 #include <optional>
 #include <string>
 
+#include "control/clients/clients.hpp"
 #include "control/connection.hpp"
 #include "control/control_plane.hpp"
 #include "control/handler_room.hpp"
@@ -171,6 +172,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   Site site_{io_, drive_lock_, tls_, config_, own_, counters_};
   Links links_{site_, observer_,
                [this](ConnectionPtr connection) { admit(std::move(connection)); }};
+  Clients clients_{site_};
 };
 
 }  // namespace papilio::control

@@ -41,8 +41,10 @@ enum class Kind : std::uint8_t {
   // link/round_trip.hpp
   echo_request,
   echo,
+  // clients/service.hpp. Miners write this number themselves, in papilio/_miners/wire.py.
+  client,
 };
-inline constexpr auto kKindLast = static_cast<std::uint8_t>(Kind::echo);
+inline constexpr auto kKindLast = static_cast<std::uint8_t>(Kind::client);
 
 class Connection : public std::enable_shared_from_this<Connection> {
  public:

@@ -96,10 +96,10 @@ void AsioControlPlane::onPendingFrame(Pending& pending, Kind kind,
     gotHello(pending, body);
   } else if (kind == Kind::stream && !pending.dialed) {
     gotStream(pending, body);
-  } else if (for_links && !pending.dialed) {
+  } else if ((for_links || kind == Kind::client) && !pending.dialed) {
     const ConnectionPtr connection = pending.connection;
     pending_.erase(pending.id);
-    links_.answer(connection, kind, body);
+    for_links ? links_.answer(connection, kind, body) : clients_.answer(connection, body);
   } else {
     reject(pending, counters_.rejected_garbage, "it broke the order of the handshake");
   }

@@ -1,7 +1,8 @@
-// papilio._keys: what invitations and ledgers need. It does not link torch, so that the commands
-// that only read and write these files start quickly.
+// papilio._keys: what invitations, ledgers and a miner's connections need. It does not link torch,
+// so that the commands that only read and write these files start quickly.
 #include "control/control_plane.hpp"
 #include "keys/convert.hpp"
+#include "keys/miner.hpp"
 #include "tls/identity.hpp"
 
 namespace papilio::keys {
@@ -49,4 +50,7 @@ void bindKeys(py::module_& m) {
 
 }  // namespace papilio::keys
 
-PYBIND11_MODULE(_keys, m) { papilio::keys::bindKeys(m); }
+PYBIND11_MODULE(_keys, m) {
+  papilio::keys::bindKeys(m);
+  papilio::keys::bindMiner(m);
+}

@@ -20,12 +20,23 @@ class LinkClient {
   auto call(Action action) const {
     using Result = std::invoke_result_t<Action, control::LinkService&>;
     const auto task = std::make_shared<std::packaged_task<Result()>>(
-        [action = std::move(action), access = access_] { return action(*access->service); });
+        [action = std::move(action), access = access_]() mutable {
+          return action(*access->service);
+        });
     auto result = task->get_future();
     execute([task] { (*task)(); });
     return await(result);
   }
 
+  // The same for `action(clients)`.
+  template <class Action>
+  void callClients(Action action) const {
+    call([action = std::move(action), access = access_](control::LinkService&) mutable {
+      action(*access->clients);
+    });
+  }
+
+  control::ClientInbox& clientInbox() const { return access_->client_inbox; }
   control::Mailbox& mailbox() const { return access_->mailbox; }
   control::Introduction introduce(const std::string& address) const;
   std::map<std::string, control::LinkInfo> byRecord() const;

@@ -5,13 +5,15 @@ import math
 import time
 from typing import NamedTuple
 
+from papilio import _native
 from papilio._diloco import orthogonal, outer_rules, round_rules
+from papilio._diloco.catch_up import Mean
 from papilio._diloco.handoff import Offer
+from papilio._diloco.miners import OTHERS, Contribution, Miners
 from papilio._diloco.pace import Pace
 from papilio._diloco.records import Round
-from papilio._diloco.round_rules import IDLE, LOST, REMEDIES, Entry, Result
+from papilio._diloco.round_rules import AUDITS, IDLE, LOST, REMEDIES, Entry, Result
 from papilio._diloco.training import DiLoCoTraining
-from papilio._group.table import Table
 from papilio._reports import Chunk
 from papilio._validation.accounts import WINDOW
 from papilio._validation.directions import Directions
@@ -25,12 +27,17 @@ class _Average(NamedTuple):
     factors: dict[int, float]  # with which the members' progress is in it
     alone: bool
 
+    @property
+    def lost(self) -> set[int]:
+        return {rank for one in self.chunks for rank in self.factors.keys() - one.contributors}
+
 
 class Averaging:
-    def __init__(self, training: DiLoCoTraining, host: int, overlap: bool) -> None:
+    def __init__(self, training: DiLoCoTraining, miners: Miners, host: int, overlap: bool) -> None:
         self.history: collections.deque[Round] = collections.deque(maxlen=_HISTORY)
         self._training = training
         self._job = training.job
+        self._miners = miners
         self._host = host
         self._pace = Pace(training, overlap)
         self._rule = training.rule
@@ -40,9 +47,7 @@ class Averaging:
         self._totals = training.replica.totals
         self._replica = training.replica
         self._catch_up = training.catch_up
-        self._matrices: list[int] = []
-        if self._rule.orthogonalize:
-            self._matrices = orthogonal.matrices(self._replica.model, self._weights.parameters)
+        self._matrices = training.matrices()
         self._idle = 0  # rounds in a row that have changed no weight
         self._misses = 0  # rounds in a row in which this member did not count
         self.restart_clock()
@@ -55,43 +60,59 @@ class Averaging:
         self._began = time.monotonic()
         self._sent = self._job.group.engine_stats().get("bytes.sent", 0)
 
-    def run(self, offer: Offer, last: bool) -> Result | None:
-        """A collective. Returns None if this rank has been evicted."""
+    def run(self, offer: Offer, last: bool, collected: float) -> Result | None:
+        """A collective, after the miners' updates have taken ``collected`` seconds to arrive.
+
+        Returns None if this rank has been evicted.
+        """
         membership, started = self._membership, time.monotonic()
         own = self._prepare(offer, last)
         work = time.monotonic() - started
-        table = self._compare(own)
-        entries = round_rules.limit_claims(table, self._totals, bool(self._job.settings.audit))
-        for one in round_rules.judge_progress(
-            self._lengths(table, entries), self._judge, self._training.every
-        ):
-            membership.say(one.describe(update="weight update", period="round"))
-        skipped = round_rules.skipped_members(entries, membership.banned, self._judge.excluded)
-        self._share_schedule(offer, table.validators, skipped)
-        round_rules.add_work(self._totals, entries, skipped)
-        statistics, places = self._share_statistics(offer, table, skipped), None
-        if self._job.position.shards:
-            places = self._job.group.gather_bytes(round_rules.pack_places(offer.places))
-        samples = {rank: one.samples for rank, one in entries.items() if rank not in skipped}
-        began, mean = time.monotonic(), None
-        if samples and membership.joined:
-            mean = self._average(samples, entries)
-            skipped |= {r: LOST for one in mean.chunks for r in samples.keys() - one.contributors}
+        entries = self._compare(own)
         if not membership.joined:
             return None
-        seconds = time.monotonic() - began
+        if self._job.settings.audit:
+            entries = round_rules.note_sizes(entries, self._totals)
+        length = round_rules.usual_steps(entries, self._training.every)
+        for one in round_rules.judge_progress(entries, self._judge, length):
+            membership.say(one.describe(update="weight update", period="round"))
+        skipped = round_rules.skipped_members(entries, membership.banned, self._judge.excluded)
+        self._share_schedule(offer, entries, skipped)
+        mined = self._miners.admit(None if membership.rank in skipped else own, length)
+        steps = {rank: 0 if rank in skipped else one.steps for rank, one in entries.items()}
+        of_miners = {OTHERS: max((one.steps for one in mined), default=0)}
+        round_rules.add_work(self._totals, steps | (of_miners if self._miners.present else {}))
+        statistics, places = self._share_statistics(offer, entries, skipped), None
+        if self._job.position.shards:
+            places = self._job.group.gather_bytes(round_rules.pack_places(offer.places)).validators
+        began = time.monotonic()
+        average = self._average(entries, skipped, mined) if membership.joined else None
+        if not membership.joined:
+            return None
+        seconds, lost = time.monotonic() - began, average.lost if average else set()
+        skipped |= dict.fromkeys(lost - skipped.keys(), LOST)
         result = round_rules.conclude(entries, skipped, membership.rank)
-        result = result._replace(statistics=statistics, places=places)
-        if any(one.steps for one in entries.values()):
-            counted = {rank: one for rank, one in entries.items() if rank not in skipped}
-            norm = self._step(mean, counted) if mean else 0.0
-            result = result._replace(round=self._record(entries, skipped, seconds, norm))
+        result = result._replace(
+            last=result.last and not mined, statistics=statistics, places=places
+        )
+        trained = any(one.steps for one in entries.values()) or any(one.steps for one in mined)
+        counted = {rank: one for rank, one in entries.items() if rank not in skipped}
+        best = max((one.samples for one in counted.values()), default=0)
+        reasons = self._miners.commit(lost, self._totals.rounds + trained, best)
+        if trained:
+            mined = [one for one in mined if one.home not in lost]
+            norm, mean = self._step(average, counted, mined) if average else (0.0, None)
+            one_round = self._record(entries, mined, reasons | skipped, seconds + collected, norm)
+            self._miners.on_round(one_round, mean)
+            result = result._replace(round=one_round)
             self._explain(skipped.get(membership.rank, IDLE))
             # Longer rounds make more progress, which must not look like a fault.
-            wishes = (one.wish for one in table.validators.values())
+            wishes = (one.wish for one in entries.values())
             self._judge.peak *= outer_rules.adapt(self._rule, self._totals, wishes)
             work += time.monotonic() - began - seconds
-            self._pace.on_round(self._totals.longest, started - self._started, seconds, work)
+            self._pace.on_round(
+                self._totals.longest, started - self._started, seconds, collected, work
+            )
             self._started = started
         self._weights.end_round()
         return result
@@ -100,10 +121,8 @@ class Averaging:
         """Leaves this member's progress in the buffer."""
         weights = self._weights
         norm, digest = weights.begin_round(), weights.digest()
-        if self._matrices and offer.steps and norm < math.inf:
-            views = weights.views(weights.buffer)
-            for index in self._matrices:
-                orthogonal.orthogonalize(views[index], weights.parameters[index].device)
+        if offer.steps and norm < math.inf:
+            orthogonal.orthogonalize_progress(weights, self._matrices)
         return Entry(
             *(offer.step, offer.steps, offer.samples, offer.units),
             norm=norm if offer.steps else -1,
@@ -113,33 +132,26 @@ class Averaging:
             last=last,
             host=self._host,
             wish=self._pace.wish,
+            replays=offer.replays,
         )
 
-    def _lengths(self, table: Table[Entry], entries: dict[int, Entry]) -> Table[Entry]:
-        """Any member may have made the steps of one round, however few of them count."""
-        claims = {
-            rank: min(one.steps, self._training.every) for rank, one in table.everyone.items()
-        }
-        rows = {r: one._replace(steps=max(one.steps, claims[r])) for r, one in entries.items()}
-        return Table(rows, table.miners)
-
-    def _share_statistics(self, offer: Offer, table: Table[Entry], skipped: dict) -> bytes:
-        donor, lagging = round_rules.statistics_flow(table, self._totals.work, skipped)
+    def _share_statistics(self, offer: Offer, entries: dict[int, Entry], skipped: dict) -> bytes:
+        donor, lagging = round_rules.statistics_flow(entries.keys(), self._totals.work, skipped)
         if not (lagging and self._replica.has_statistics):
             return b""
         rank = self._membership.rank
         texts = self._job.group.gather_bytes(offer.statistics if rank == donor else b"", limit=0)
         return texts.validators.get(donor, b"") if rank in lagging else b""
 
-    def _compare(self, own: Entry) -> Table[Entry]:
+    def _compare(self, own: Entry) -> dict[int, Entry]:
         """Also repairs outer weights that differ."""
-        table = self._membership.gather(own)
-        if len({one.digest for one in table.everyone.values()}) > 1:
+        entries = self._membership.gather(own).validators
+        if len({one.digest for one in entries.values()}) > 1:
             if not own.intact:
                 self._membership.say("this rank's outer weights are damaged; test its memory")
-            others = any(one.intact for one in table.validators.values())
+            others = any(one.intact for one in entries.values())
             self._job.synchronize(not own.intact and others)
-        return table
+        return entries
 
     def _share_schedule(self, offer: Offer, validators: dict[int, Entry], skipped: dict) -> None:
         position, group = self._job.position, self._job.group
@@ -149,8 +161,15 @@ class Averaging:
                 position.step, self._totals.schedule = validators[rank].step, schedule
                 return
 
-    def _average(self, samples: dict[int, int], entries: dict[int, Entry]) -> _Average:
-        """Leaves the average of the scaled progress in the buffer."""
+    def _average(
+        self, entries: dict[int, Entry], skipped: dict, mined: list[Contribution]
+    ) -> _Average | None:
+        """Leaves the average of the scaled progress in the buffer, if anybody has some."""
+        samples = {rank: one.samples for rank, one in entries.items() if rank not in skipped}
+        if any(one.weight for one in mined):
+            return self._average_with_miners(entries, samples, mined)
+        if not samples:
+            return None
         job, mean = self._job, sum(samples.values()) / len(samples)
         self._weights.scale(samples.get(self._membership.rank, 0) / mean)
         buffer = self._weights.buffer
@@ -168,17 +187,42 @@ class Averaging:
         factors = {rank: n / mean * entries[rank].weight for rank, n in samples.items()}
         return _Average(chunks, factors, alone=len(entries) == 1)
 
-    def _step(self, average: _Average, counted: dict[int, Entry]) -> float:
-        """Returns the norm of the mean."""
+    def _average_with_miners(
+        self, entries: dict[int, Entry], samples: dict[int, int], mined: list[Contribution]
+    ) -> _Average:
+        """Each validator sends a weighted sum, to which the group must not apply its own weight."""
+        own = {rank: count * entries[rank].weight for rank, count in samples.items()}
+        totals = collections.Counter(own)
+        for one in mined:
+            totals[one.home] += one.weight
+        mean = math.fsum(totals.values()) / len(totals)
+        self._weights.scale(own.get(self._membership.rank, 0) / mean)
+        self._miners.add(1 / mean)
+        equally = _native.load().Clipping.without_limit()
+        chunks = self._job.group.average(self._weights.buffer, self._rule.codec, equally)
+        factors = {rank: total / mean for rank, total in totals.items()}
+        return _Average(chunks, factors, alone=len(entries) == 1)
+
+    def _step(
+        self, average: _Average, counted: dict[int, Entry], mined: list[Contribution]
+    ) -> tuple[float, Mean | None]:
+        """Returns the norm of the mean, and the mean itself if it was applied and is wanted."""
         samples = {rank: one.samples * one.weight for rank, one in counted.items()}
-        pool = outer_rules.machines(samples, {rank: one.host for rank, one in counted.items()})
-        steps = max((one.steps for one in counted.values()), default=0)
-        step = outer_rules.next_step(self._rule, self._totals, pool, steps)
-        if self._catch_up:
-            self._catch_up.record(average.chunks, average.factors, step, average.alone)
+        samples |= {one.rank: one.weight for one in mined}
+        hosts = {r: one.host for r, one in counted.items()} | {one.rank: one.rank for one in mined}
+        steps = max([0, *(one.steps for one in counted.values()), *(one.steps for one in mined)])
+        pool = outer_rules.machines(samples, hosts)
+        step, mean = outer_rules.next_step(self._rule, self._totals, pool, steps), None
+        catch_up = self._catch_up if self._catch_up and self._catch_up.wants_mean() else None
+        if catch_up or self._miners.listens:
+            chunks, factors, alone = average
+            mean = Mean.of(self._weights, self._rule.codec, chunks, factors, step, alone)
+        if catch_up and mean:
+            catch_up.record(mean)
         if (norm := self._weights.normalize(average.chunks, average.factors)) < math.inf:
             self._weights.step(step)
         else:
+            mean = None
             self._membership.say("the mean of this round is not finite, and is not applied")
         self._idle = 0 if norm else self._idle + 1
         if self._idle == _IDLE_ROUNDS:
@@ -186,24 +230,30 @@ class Averaging:
                 f"the last {_IDLE_ROUNDS} rounds have changed no weight; check that the learning "
                 "rate is above 0, and that the loss depends on the trained parameters"
             )
-        return norm
+        return norm, mean
 
     def _record(
-        self, entries: dict[int, Entry], skipped: dict, seconds: float, norm: float
+        self,
+        entries: dict[int, Entry],
+        mined: list[Contribution],
+        skipped: dict,
+        seconds: float,
+        norm: float,
     ) -> Round:
         totals, began, sent = self._totals, self._began, self._sent
         samples = {rank: one.samples for rank, one in entries.items() if rank not in skipped}
         if self._job.accounts:
             self._job.accounts.count(samples, steps=WINDOW)  # each round gets a line
+        samples |= {rank: n for one in mined for rank, n in one.samples.items() if n}
         totals.rounds += 1
         totals.samples += sum(samples.values())
-        totals.longest = max(one.steps for one in entries.values())
+        totals.longest = max([*(one.steps for one in entries.values()), *(m.steps for m in mined)])
         self._restart_counters()
         self.history.append(
             Round(
                 number=totals.rounds,
                 step=self._job.position.step,
-                members=list(entries),
+                members=sorted({*entries, *samples, *skipped}),
                 samples=samples,
                 skipped=skipped,
                 bytes_sent=int(self._sent - sent),
@@ -216,7 +266,7 @@ class Averaging:
         return self.history[-1]
 
     def _explain(self, why: str) -> None:
-        self._misses = 0 if why == IDLE else self._misses + 1
+        self._misses = 0 if why in (IDLE, AUDITS) else self._misses + 1
         if self._misses.bit_count() == 1:
             self._membership.say(
                 f"this rank did not count in round {self._totals.rounds} ({self._misses} in a "

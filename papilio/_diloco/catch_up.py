@@ -13,8 +13,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from papilio._diloco import means
-from papilio._diloco.records import Rule, Step
+from papilio._diloco.records import Step
 from papilio._diloco.replica import OuterReplica
+from papilio._diloco.weights import OuterWeights
 from papilio._group.untrusted import number, parse
 from papilio._links.link_discovery import LinkDiscovery
 from papilio._replication.early import Download, Prefetch
@@ -28,27 +29,47 @@ _UNASKED = 4  # rounds for which a validator keeps the means, once its copy is n
 _KEPT = 4  # times the size of the outer weights, at most
 
 
-class _Mean(NamedTuple):
+class Mean(NamedTuple):
+    """The average of a round, from which any member can repeat its outer step."""
+
     chunks: list[Chunk]
     factors: list[tuple[int, float]]
     ends: tuple[int, ...]
     step: Step
     parts: tuple[bytes, ...]
 
+    @classmethod
+    def of(
+        cls,
+        weights: OuterWeights,
+        codec: str,
+        chunks: list[Chunk],
+        factors: Mapping[int, float],
+        step: Step,
+        alone: bool,
+    ) -> "Mean":
+        """The buffer holds the average, which has skipped the codec if this member is ``alone``."""
+        ends, parts = zip(*means.encode(weights.buffer.numpy(), codec, rounds=alone), strict=True)
+        return cls(chunks, list(factors.items()), ends, step, parts)
+
     @property
     def size(self) -> int:
         return sum(map(len, self.parts))
 
+    def apply_to(self, weights: OuterWeights) -> None:
+        values = weights.buffer.numpy()
+        for start, stop, part in zip((0, *self.ends), self.ends, self.parts, strict=False):
+            means.decode(part, values[start:stop])
+        weights.normalize(self.chunks, dict(self.factors))
+        weights.step(self.step)
+
 
 class CatchUp(Prefetch):
-    def __init__(
-        self, links: LinkDiscovery, replica: OuterReplica, rule: Rule, wait: float
-    ) -> None:
+    def __init__(self, links: LinkDiscovery, replica: OuterReplica, wait: float) -> None:
         super().__init__(links, replica, wait, None)
         self._outer = replica
         self._weights = replica.weights
-        self._rule = rule
-        self._means: dict[int, _Mean] = {}  # oldest first; it is replaced, and never changed
+        self._means: dict[int, Mean] = {}  # oldest first; it is replaced, and never changed
         self._rounds_left = 0
         self._donor = ""
         links.contacts.serve("mean", self._on_wanted)
@@ -64,19 +85,16 @@ class CatchUp(Prefetch):
         state.tensors = [one.clone() if self._outer.is_outer(one) else one for one in state.tensors]
         return state
 
-    def record(
-        self, chunks: list[Chunk], factors: Mapping[int, float], step: Step, alone: bool
-    ) -> None:
-        """The buffer holds the average, which has skipped the codec if this member is ``alone``."""
+    def wants_mean(self) -> bool:
+        """Call it once in each round."""
         self._rounds_left -= self._rounds_left > 0 and not self._offer.is_wanted
-        if not self._rounds_left:
-            self._means = {}
-            return
-        values = self._weights.buffer.numpy()
-        ends, parts = zip(*means.encode(values, self._rule.codec, rounds=alone), strict=True)
-        mean = _Mean(chunks, list(factors.items()), ends, step, parts)
+        self._means = self._means if self._rounds_left else {}
+        return bool(self._rounds_left)
+
+    def record(self, mean: Mean) -> None:
+        """Call it before the outer step."""
         kept = self._means | {self._weights.expected_digest: mean}
-        room = min(_KEPT * values.nbytes, transfer.available_memory() // 2)
+        room = min(_KEPT * self._weights.buffer.nbytes, transfer.available_memory() // 2)
         while sum(one.size for one in kept.values()) > room:
             del kept[next(iter(kept))]
         self._means = kept

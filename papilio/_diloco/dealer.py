@@ -28,7 +28,7 @@ class UnitDealer:
         self._handoff = handoff
         self._units: list[int] = []  # those that were taken
         step = order.source.unit * order.accumulate
-        self._wanted = math.lcm(step, self._shares.size) // self._shares.size
+        self._wanted = handoff.stride = math.lcm(step, self._shares.size) // self._shares.size
         self._retained_in = -1  # the round
 
     def look_ahead(self, unit: int) -> None:
@@ -51,7 +51,7 @@ class UnitDealer:
     def _retain(self, stream: Streamed) -> None:
         """This member may be dealt any unit that has not counted yet, also one behind it."""
         with self._handoff.changed:
-            spans, size = self._shares.remaining(), self._shares.size
+            spans, size = self._shares.remaining() + self._handoff.audited, self._shares.size
         self._retained_in = self._replica.totals.rounds
         self._order.exchange_marks()
         stream.retain(lambda item: any(start <= item // size < stop for start, stop in spans))
@@ -59,6 +59,8 @@ class UnitDealer:
     def take(self) -> bool:
         """Takes the next units of the queue, if there are any."""
         self._units = []
+        if self._handoff.horizon:
+            self.look_ahead(self._handoff.horizon)
         if isinstance(self._source, Streamed) and self._retained_in != self._replica.totals.rounds:
             self._retain(self._source)
         while len(self._units) < self._wanted:
@@ -70,6 +72,10 @@ class UnitDealer:
                     break
                 handoff.used, handoff.waits = handoff.used + 1, Waits.NO
             self._units.append(unit)
+        return self.has_batches
+
+    @property
+    def has_batches(self) -> bool:
         return bool(self._units)
 
     def put_back(self) -> None:
@@ -130,7 +136,11 @@ class ShardDealer:
             reader.add(shard, start, handoff.places)
         if len(reader):
             handoff.waits = Waits.NO
-        return bool(len(reader))
+        return self.has_batches
+
+    @property
+    def has_batches(self) -> bool:
+        return bool(len(self._reader))
 
     def put_back(self) -> None:
         self._handoff.places = self._before

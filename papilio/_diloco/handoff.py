@@ -8,6 +8,7 @@ from papilio._diloco.meeting_rules import Outcome, Status, Waits
 from papilio._diloco.records import Round
 from papilio._diloco.round_rules import Result
 from papilio._diloco.shares import ENDLESS
+from papilio._diloco.spans import Spans
 from papilio._replication.shard_rules import Places
 
 
@@ -23,6 +24,7 @@ class Offer:
     due: bool = False  # it starts a round
     statistics: bytes = b""  # of the norm layers
     places: Places = dataclasses.field(default_factory=dict)
+    replays: bool = False  # there is no progress, because the member audits a miner
 
 
 class Handoff:
@@ -44,6 +46,8 @@ class Handoff:
         self.places: Places = {}  # in the shards, of the unsent progress
         self.resets = 0  # how often the progress was discarded
         self.quits = -1  # the step at which the script has left job.steps()
+        self.stride = 1  # the units that fill whole steps
+        self.replays = False  # the parameters are those of an audit
         # From the rounds' thread.
         self.usable = 0  # units at the front of the queue
         self.yields = False  # this member leaves its shards to others
@@ -55,7 +59,14 @@ class Handoff:
         self.rejected = False  # the parameters must return to the outer weights
         self.outcome = Outcome.RUNNING
         self.error: BaseException | None = None
+        self.audited: Spans = []  # the units that an audit may need
+        # From the same thread of a miner.
+        self.blocked = False  # it cannot take an offer
+        self.awaits = False  # the result of its last offer
+        self.trial = False  # begins with the next reset
+        self.horizon = 0  # the unit up to which the end of the epoch matters
         # From both.
+        self.holds = False  # a trial is under way, which takes no results
         self.stops = False  # a member has ended job.steps()
 
     @property
@@ -93,18 +104,18 @@ class Handoff:
         if self.by_shard and self.waits == Waits.FOR_DATA and not unsent:
             self.used = 0  # it has closed its shards
         kept = self.used
-        if self.waits != Waits.FOR_END and not (excluded or self.by_shard):
+        if self.waits != Waits.FOR_END and not (excluded or self.by_shard or self.replays):
             kept += (self.usable - self.used + 1) // 2
         self.usable = kept
         due = bool(self.offer and self.offer.due)
         flags = (self.stops, self.saves, self.regroups, self.deals)
-        return Status(due, self.waits, *flags, self.used, kept, self.end, self.quits)
+        return Status(due, self.waits, *flags, self.used, kept, self.end, self.quits, self.replays)
 
     def begin_round(self) -> tuple[Offer, bool]:
         """Returns the offer, and whether it has all progress that this member will make."""
         offer, self.offer, self.in_flight = self.offer, None, True
         self.asked = offer is None  # a late member offers in advance of the next round
-        return offer or Offer(), bool(offer and self.waits and not self.steps)
+        return offer or Offer(replays=self.replays), bool(offer and self.waits and not self.steps)
 
     def end_round(self, result: Result, rank: int) -> None:
         self.used -= result.units.get(rank, 0)

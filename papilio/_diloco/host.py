@@ -64,6 +64,10 @@ class ShardedHost:
     def any(self, flag: object) -> bool:
         return any(self.gather(bool(flag)))
 
+    def share(self, text: str) -> tuple[int, list[str]]:
+        index = self._link.ranks.index(self._membership.rank)
+        return index, self._link.gather("the end of a step", text)
+
     def must_leave(self, is_outside: bool) -> bool:
         return self.any(is_outside)
 
@@ -111,6 +115,13 @@ class Host:
 
     def any(self, flag: object) -> bool:
         return any(self.gather(bool(flag)))
+
+    def share(self, text: str) -> tuple[int, list[str]]:
+        """A collective. Returns this rank's place among the ranks, and their texts."""
+        if len(self._ranks) < 2:
+            return 0, [text]
+        rows = self._group.gather_bytes(text.encode()).everyone
+        return list(rows).index(self._group.rank), [one.decode() for one in rows.values()]
 
     def must_leave(self, is_outside: bool) -> bool:
         return is_outside

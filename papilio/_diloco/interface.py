@@ -21,6 +21,8 @@ from papilio._group.group import Group
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
+from papilio._miners.home import Home
+from papilio._miners.miner import Miner
 from papilio._monitoring import _glance
 from papilio._options import Options
 from papilio._state import fsdp
@@ -67,6 +69,19 @@ def _begin_together(link: HostLink, group: Group) -> None:
         group.withdraw()
 
 
+def _open_member(
+    training: DiLoCoTraining,
+    host: Host | ShardedHost,
+    overlap: bool,
+    on_round: Callable[[Round], object] | None,
+    audit_every: int,
+) -> Member:
+    if training.job.is_miner:
+        return Miner(training, host, overlap, on_round)
+    home = Home(training, host, audit_every) if training.job.definition.invited else None
+    return Member(training, host, overlap, on_round, home)
+
+
 class DiLoCo(Attachment):
     """A job whose members train alone, and average their progress in the background.
 
@@ -92,8 +107,9 @@ class DiLoCo(Attachment):
         on_round: called with each ``Round``, between two steps.
         norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
             far by this factor.
-        audit: whether to clip the members' progress, and to report in the scores if its direction
-            differs from that of the validators. Nobody is banned for that.
+        audit: whether to clip the members' progress, and to replay some updates of each miner in
+            ``batches()``. A miner then counts only after a trial, and failed audits ban it.
+        audit_every: a validator replays one of so many updates of each miner.
     """
 
     _training: DiLoCoTraining
@@ -123,9 +139,10 @@ class DiLoCo(Attachment):
         audit: bool = False,
         ledger: str | os.PathLike | None = None,
         compare: Mapping[str, Any] | None = None,
+        audit_every: int = 40,
     ) -> None:
         if not isinstance(audit, bool):
-            raise TypeError("papilio: DiLoCo cannot recompute a member's work; pass audit=True")
+            raise TypeError("papilio: DiLoCo audits with the script's own loop; pass audit=True")
         settings = Settings(
             wait,
             local,
@@ -150,6 +167,7 @@ class DiLoCo(Attachment):
             adapts=every == "auto",
         )
         samples = checked_integer("samples", samples, 1)
+        audit_every = checked_integer("audit_every", audit_every, 1)
         if not (on_round is None or callable(on_round)):
             raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
         _require_plain(model)
@@ -169,14 +187,19 @@ class DiLoCo(Attachment):
                 job.unit, link.limit = link, training.busy_limit
                 fsdp.on_unshard(model, training.gradients.watch_gathered)
             host = ShardedHost(training, link) if link else Host(training, group)
-            self._member = Member(training, host, overlap, on_round)
+            self._member = _open_member(training, host, overlap, on_round, audit_every)
         except ValueError:
             training.close(well=False)
             raise
         super().__init__(training, DiLoCoLoops(training, self._member, samples))
         if link:
             link.is_finished = self._loops.is_finished
-        self._start(hook=True)
+        try:
+            self._start(hook=True)
+        except BaseException:
+            self._member.close()
+            raise
+        self._member.miners.open()
         history = self._member.averaging.history
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
 

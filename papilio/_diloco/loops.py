@@ -2,8 +2,8 @@
 
 import contextlib
 import pathlib
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Generator, Iterator
+from typing import Any, cast
 
 from papilio._diloco.dealer import ShardDealer, UnitDealer, open_dealer
 from papilio._diloco.meeting_rules import Outcome, Waits
@@ -89,7 +89,7 @@ class DiLoCoLoops:
             self._handle(self._member.wait(Waits.FOR_END))
 
     def _finish(self, loop: str) -> None:
-        self._loop.finish(loop)
+        self._member.finish(loop)
         self._finished = self._loop.in_place = True
 
     def finish(self) -> None:
@@ -111,8 +111,7 @@ class DiLoCoLoops:
             return self._loop.save()
         self._member.handoff.saves = True
         has_left = self._loop.place and not self._loop.running  # it may exit next
-        is_miner = self._membership.rank in self._job.group.miners()
-        if has_left and not (is_miner or self._replica.in_lockstep):
+        if has_left and not (self._job.is_miner or self._replica.in_lockstep):
             self._member.await_save()
         return None
 
@@ -120,7 +119,7 @@ class DiLoCoLoops:
 
     def on_step(self) -> None:
         self._loop.require_batches()
-        if not self._replica.settled:
+        if not (self._replica.settled or self._member.handoff.replays):
             self._member.count(self._dealt if self._dealer else self._samples)
         self._dealt = 0
         if not self._loop.running:
@@ -185,14 +184,44 @@ class DiLoCoLoops:
         try:
             self._begin_loop()
             while not self._replica.settled and (dealer := self._dealer):
-                taken = self._member.host.any(dealer.take())
-                if not taken and (outcome := self._member.wait(Waits.FOR_DATA, dealer.take)):
-                    self._handle(outcome)
-                    continue
-                for batch, samples in dealer.batches():
-                    self._dealt += samples
-                    yield from self._loop.lend(batch, samples > 0, dealer.put_back)
-                if self._loop.attempted:
-                    self._end_step()
+                if self._member.host.any(dealer.take()) or self._await_data(dealer):
+                    counts = not self._member.handoff.holds
+                    for batch, samples in dealer.batches():
+                        self._dealt += samples
+                        yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts)
+                    if self._loop.attempted:
+                        self._end_step()
+                if self._has_audit() and dealer is self._dealer:
+                    yield from self._replay(dealer)
         finally:
             self._dealer, self._dealt = None, 0
+
+    def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
+        """Also returns, without data, for an audit or when the rounds have ended."""
+        member = self._member
+
+        def is_ready() -> bool:
+            return dealer.take() or (member.miners.has_audit() and not self._dealt)
+
+        if outcome := member.wait(Waits.FOR_DATA, is_ready):
+            self._handle(outcome)
+            return False
+        return not member.miners.replays or member.host.any(dealer.has_batches)
+
+    def _has_audit(self) -> bool:
+        """A replay must not begin while the script accumulates gradients."""
+        miners = self._member.miners
+        if not miners.replays or self._replica.settled:
+            return False
+        return self._member.host.any(miners.has_audit() and not self._dealt)
+
+    def _replay(self, dealer: UnitDealer | ShardDealer) -> Iterator[Any]:
+        def resume() -> bool:
+            self._handle(self._member.after_step())
+            return dealer is self._dealer and not self._replica.settled
+
+        with contextlib.closing(cast(Generator, self._member.miners.replay(resume))) as batches:
+            for batch, weight in batches:
+                yield from self._loop.lend(batch, weight, lambda: None, counts=False)
+        if not self._replica.settled:
+            self._end_step()

@@ -5,7 +5,6 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from papilio._diloco.shares import ENDLESS, Claim, Shares
-from papilio._group.table import Table
 
 _LEAD = 3  # in speed, which is worth reading a part of a shard again
 
@@ -41,29 +40,50 @@ class Status(NamedTuple):
     kept: int
     end: int
     quits: int = -1  # the step at which its script has left job.steps()
+    replays: bool = False
+    miners: bool = False  # it has some, or the job knows of some
+    audits: bool = False  # are outstanding
+    expires: bool = False  # it has waited long enough for the miners' last updates
 
 
 class Meeting:
     """Call the methods in their order."""
 
-    def __init__(self, table: Table[Status], shares: Shares) -> None:
+    def __init__(self, statuses: dict[int, Status], shares: Shares) -> None:
+        """``statuses`` are those of the validators."""
         self._shares = shares
-        self._statuses = _limit_claims(table, shares)
+        self._statuses = statuses
         self.takers: list[int] = []
+        self.holds_too_much = False  # a member, which gives back half with each meeting
+        self.awaits_miners = self.miners_are_due = False
         self._ends = False
-        self.anybody = Status._make(map(any, zip(*self._statuses.values(), strict=True)))
-        self.quitters = {r: one.quits for r, one in table.validators.items() if one.quits >= 0}
+        self.anybody = Status._make(map(any, zip(*statuses.values(), strict=True)))
+        self.quitters = {r: one.quits for r, one in statuses.items() if one.quits >= 0}
 
-    def deal(self, excluded: Collection[int], ahead: int) -> None:
-        statuses = self._statuses
+    def deal(
+        self,
+        excluded: Collection[int],
+        ahead: int,
+        miners: Collection[int] = (),
+        most: Mapping[int, int] | None = None,
+    ) -> None:
+        """``most`` limits the unused units of some members, and ``miners`` keep theirs."""
+        statuses, shares, most = self._statuses, self._shares, most or {}
         wanting = [
-            rank for rank, one in statuses.items() if one.deals and one.waits != Waits.FOR_END
+            rank
+            for rank, one in statuses.items()
+            if one.deals and one.waits != Waits.FOR_END and not one.replays
         ]
         self.takers = [rank for rank in wanting if rank not in excluded] or wanting
         waiting_first = sorted(statuses.items(), key=lambda pair: not pair[1].waits)
-        claims = {r: Claim(one.used, one.kept, r in self.takers) for r, one in waiting_first}
-        self._shares.end_at(min(one.end for one in statuses.values()))
-        self._shares.deal(claims, ahead)
+        claims = {
+            rank: Claim(one.used, one.kept, rank in self.takers, most.get(rank, ENDLESS))
+            for rank, one in waiting_first
+        }
+        shares.end_at(min(one.end for one in statuses.values()))
+        shares.deal(claims, ahead, miners)
+        unused = {rank: shares.count(rank) - claims[rank].used for rank in self.takers}
+        self.holds_too_much = any(count > claims[rank].most for rank, count in unused.items())
 
     @property
     def most_used(self) -> int:
@@ -84,14 +104,23 @@ class Meeting:
     def _is_fed(self, rank: int) -> bool:
         return self._shares.count(rank) > self._statuses[rank].used
 
-    def needs_round(self) -> bool:
+    @property
+    def starves(self) -> bool:
+        return any(self._statuses[r].waits and not self._is_fed(r) for r in self.takers)
+
+    @property
+    def all_wait(self) -> bool:
         fed = any(map(self._is_fed, self.takers))
-        self._ends = not fed and all(one.waits for one in self._statuses.values())
-        return self._ends or self.anybody.due
+        return not fed and all(one.waits for one in self._statuses.values())
+
+    def needs_round(self) -> bool:
+        self._ends = self.all_wait and not self.awaits_miners
+        return self._ends or self.anybody.due or self.miners_are_due
 
     def after_round(self, last: bool, save_is_due: bool) -> Outcome:
         """``last`` says that no member has unsent progress."""
-        if self._ends and last and not (self.takers and self._shares.remaining()):
+        has_work = self.anybody.audits or (self.takers and self._shares.remaining())
+        if self._ends and last and not has_work:
             return Outcome.SETTLED
         if self.anybody.saves or save_is_due:
             return Outcome.SAVE
@@ -101,24 +130,3 @@ class Meeting:
     def repeats(self) -> bool:
         """Whether the next meeting should follow at once, because nobody trains."""
         return self._ends
-
-
-def _limit_claims(table: Table[Status], shares: Shares) -> dict[int, Status]:
-    """A miner can neither end the loop or the epoch, nor use data that it does not hold."""
-    statuses, validators = dict(table.everyone), table.validators
-    reads = any(one.waits != Waits.FOR_END for one in validators.values())
-    for rank in statuses.keys() - validators.keys():
-        one, held = statuses[rank], shares.count(rank)
-        statuses[rank] = one._replace(
-            stops=False,
-            saves=False,
-            used=bounded(one.used, held),
-            kept=bounded(one.kept, held),
-            end=ENDLESS if reads else bounded(one.end, ENDLESS),
-        )
-    return statuses
-
-
-def bounded(value: int, most: int) -> int:
-    """A count that a miner has reported."""
-    return max(0, min(value, most))

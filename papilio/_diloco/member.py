@@ -1,5 +1,6 @@
 """The training thread's part: between two steps, it merges results and offers its progress."""
 
+import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple
@@ -8,6 +9,7 @@ from papilio._diloco.averaging import Averaging
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
 from papilio._diloco.meeting_rules import Outcome, Waits
+from papilio._diloco.miners import Miners
 from papilio._diloco.records import Round
 from papilio._diloco.rounds import Rounds
 from papilio._diloco.training import DiLoCoTraining
@@ -26,6 +28,8 @@ class _Readiness(NamedTuple):
     asked: bool
     due: bool
     trained: bool
+    blocked: bool
+    trial: bool
 
 
 class Member:
@@ -35,32 +39,45 @@ class Member:
         host: Host | ShardedHost,
         overlap: bool,
         on_round: Callable[[Round], object] | None,
+        miners: Miners | None = None,
     ) -> None:
         self.handoff = Handoff()
-        self.averaging = Averaging(training, host.first, overlap)
+        self.miners = miners or Miners()
+        self.averaging = Averaging(training, self.miners, host.first, overlap)
         self.host = host
         self._training = training
         self._job = training.job
         self._replica = training.replica
         self._overlap = overlap
         self._on_round = on_round or (lambda _: None)
-        self._thread: Rounds | None = None
+        self._thread: threading.Thread | None = None
         self._place = ""
         self._hurries = False  # it starts a round, however few steps it has made
 
     def start(self, place: str) -> None:
         """All members call it, with equal parameters."""
+        self.miners.begin(self.handoff)
+        self._begin(place)
+        self._lend_group()
+
+    def _begin(self, place: str) -> None:
         self._replica.totals.schedule = self._replica.schedule()
         self._replica.settled = False
         self._replica.weights.look_ahead()
         self._place = self._job.position.place = place
         self.averaging.restart_clock()
-        self._lend_group()
+
+    def finish(self, loop: str) -> None:
+        self.miners.before_finish()
+        self._training.loop.finish(loop)
+
+    def _new_thread(self) -> threading.Thread:
+        return Rounds(self._training, self.handoff, self.averaging, self.miners, self._place)
 
     def _lend_group(self) -> None:
         with self.handoff.changed:  # the thread begins with this lock
             self.handoff.outcome, self.handoff.seen = Outcome.RUNNING, time.monotonic()
-            self._thread = Rounds(self._training, self.handoff, self.averaging, self._place)
+            self._thread = self._new_thread()
             self._thread.start()
             self._job.group.reserve_for(self._thread.ident)
 
@@ -71,6 +88,10 @@ class Member:
         self._job.group.reserve_for(None)
 
     def close(self) -> None:
+        self._stop()
+        self.miners.close()
+
+    def _stop(self) -> None:
         if self._thread:
             self.handoff.closed = True
             self.handoff.call()
@@ -92,7 +113,7 @@ class Member:
 
     def _expects_result(self) -> bool:
         with (handoff := self.handoff).changed:
-            return not handoff.free or bool(handoff.rounds)
+            return not handoff.free or bool(handoff.rounds) or handoff.awaits
 
     def wait(self, why: Waits, ready: Callable[[], bool] = lambda: False) -> Outcome:
         """Returns RUNNING once ``ready()`` holds, or else SETTLED or OUTSIDE."""
@@ -121,7 +142,8 @@ class Member:
         handoff.regroups = not handoff.waits and self.host.should_regroup()
         if self.host.must_leave(handoff.outcome == Outcome.OUTSIDE):
             return self._leave()
-        news = handoff.rounds or handoff.asked or handoff.outcome or self._is_due()
+        news = handoff.rounds or handoff.asked or handoff.outcome or handoff.rejected
+        news = news or self._is_due()
         # A rank may wait long for its DDP group here, so it must not hold the lock yet.
         if not self.host.any(handoff.free and news):
             return Outcome.RUNNING
@@ -143,7 +165,8 @@ class Member:
         usable = handoff.free and handoff.outcome != Outcome.OUTSIDE
         state = (usable, replica.totals.rounds, handoff.outcome)
         answers = handoff.asked and bool(handoff.steps or handoff.waits)
-        own = _Readiness(*state, handoff.rejected, answers, self._is_due(), bool(handoff.steps))
+        wishes = (handoff.rejected, answers, self._is_due(), bool(handoff.steps))
+        own = _Readiness(*state, *wishes, handoff.blocked, handoff.trial)
         rows = self.host.gather(own)
         if {(one.free, one.rounds, one.outcome) for one in rows} != {state} or not usable:
             return [], Outcome.RUNNING
@@ -153,15 +176,20 @@ class Member:
         if anybody.rejected:
             replica.weights.reset(trains=True)
             replica.clear_damage()
-            self.handoff.forget_progress()
+            handoff.forget_progress()
+            handoff.holds = anybody.trial
         elif rounds and not (self._overlap or anybody.trained):
             replica.weights.reset(trains=True)  # a correction would leave rounding errors
         else:
             replica.weights.merge()
         self._follow()
-        if not handoff.outcome and (anybody.asked or anybody.due):
+        self._on_merged(bool(rounds), anybody.rejected)
+        if not (handoff.outcome or anybody.blocked) and (anybody.asked or anybody.due):
             self._offer(due=anybody.due or not self._overlap)
         return rounds, handoff.outcome
+
+    def _on_merged(self, has_results: bool, was_reset: bool) -> None:
+        """The parameters have just changed."""
 
     def _follow(self) -> None:
         handoff, replica, membership = self.handoff, self._replica, self._job.membership
@@ -172,7 +200,7 @@ class Member:
         replica.follow(always=handoff.outcome == Outcome.SETTLED)
         skips = replica.step > before + 1 and not (self._job.counts_steps or handoff.waits)
         validators = set(membership.members) - self._job.group.miners()
-        if skips and min(validators, default=0) == membership.rank:
+        if skips and min(validators, default=0) == membership.rank and not self._job.is_miner:
             replica.say_once(
                 "this rank is the leader, but skips the steps that faster members have made. To "
                 "save or evaluate periodically, use job.every(N) instead of step % N"
@@ -204,15 +232,17 @@ class Member:
         self._training.share()
         if saves:
             self._training.loop.saver.save_or_log()
+        self.miners.settle(self._place)
 
     def _leave(self) -> Outcome:
         if self.handoff.outcome != Outcome.OUTSIDE and (thread := self._thread):
-            self.close()  # another rank of this host is outside
+            self._stop()  # another rank of this host is outside
             thread.join()
             self.handoff.error = None
         self._reclaim_group()
         error, self.handoff, self._replica.settled = self.handoff.error, Handoff(), True
         self.host.leave()
+        self.miners.leave()
         if error:
             self._job.membership.withdraw()
             raise error

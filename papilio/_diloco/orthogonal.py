@@ -8,6 +8,8 @@ from collections.abc import Sequence
 
 import torch
 
+from papilio._diloco.weights import OuterWeights
+
 # An odd polynomial that, applied five times, maps singular values in (0.002, 1] to about 1.
 _LINEAR, _CUBIC, _QUINTIC, _ITERATIONS = 3.4445, -4.775, 2.0315, 5
 _TABLES = (torch.nn.Embedding, torch.nn.EmbeddingBag)
@@ -44,3 +46,10 @@ def orthogonalize(progress: torch.Tensor, device: torch.device) -> None:
         )
     x = x * (norm / x.norm()) * largest
     matrix.copy_(x if x.shape == matrix.shape else x.T)
+
+
+def orthogonalize_progress(weights: OuterWeights, indices: Sequence[int]) -> None:
+    """Changes these parameters' progress in the buffer."""
+    views = weights.views(weights.buffer) if indices else []
+    for index in indices:
+        orthogonalize(views[index], weights.parameters[index].device)

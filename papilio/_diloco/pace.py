@@ -16,9 +16,13 @@ class Pace:
         self._overlong = 0  # rounds in a row
         self._told = training.rule.every  # the length that the log has named
         self._transfer = self._work = 0.0  # seconds, of the last round
+        self._waits_for_miners = False
 
-    def on_round(self, steps: int, seconds: float, transfer: float, work: float) -> None:
+    def on_round(
+        self, steps: int, seconds: float, average: float, uploads: float, work: float
+    ) -> None:
         """The fastest member has made ``steps`` in the ``seconds`` before this round began."""
+        transfer, self._waits_for_miners = average + uploads, uploads > average
         training, busy = self._training, self._transfer + self._work
         trained = seconds if self._overlap else seconds - busy
         self.wish = 0
@@ -43,6 +47,8 @@ class Pace:
     def _cause(self) -> str:
         if self._work > self._transfer:
             return f"this rank computes for {self._work:.3g} s in each round; check its CPU load"
+        if self._waits_for_miners:
+            return f"the transfers between miners and validators take {self._transfer:.3g} s"
         return f"a transfer takes {self._transfer:.3g} s{self._slowest_link()}"
 
     def _slowest_link(self) -> str:

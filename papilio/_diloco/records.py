@@ -71,7 +71,8 @@ class Round:
     Attributes:
         number: counts the job's rounds from 1.
         step: the step of the fastest member when the round began.
-        members: the ranks that were in the job.
+        members: the ranks that were in the job. A miner without a slot has a number from 1000
+            on. Miners see the others without a slot as one, under -1.
         samples: the samples of each rank that counted.
         skipped: for each other member, why it did not count.
         bytes_sent: by this process since the previous round, including any DDP traffic.

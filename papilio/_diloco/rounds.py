@@ -11,6 +11,7 @@ from papilio._diloco import round_rules
 from papilio._diloco.averaging import Averaging
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.meeting_rules import Meeting, Outcome
+from papilio._diloco.miners import Miners
 from papilio._diloco.round_rules import Result
 from papilio._diloco.training import DiLoCoTraining
 
@@ -24,7 +25,12 @@ class Rounds(threading.Thread):
     """It has the group to itself, until it sets the handoff's outcome."""
 
     def __init__(
-        self, training: DiLoCoTraining, handoff: Handoff, averaging: Averaging, place: str
+        self,
+        training: DiLoCoTraining,
+        handoff: Handoff,
+        averaging: Averaging,
+        miners: Miners,
+        place: str,
     ) -> None:
         super().__init__(name="papilio-rounds", daemon=True)
         self._training = training
@@ -33,6 +39,7 @@ class Rounds(threading.Thread):
         self._shares = training.replica.shares
         self._handoff = handoff
         self._averaging = averaging
+        self._miners = miners
         self._place = place
 
     def run(self) -> None:
@@ -54,6 +61,7 @@ class Rounds(threading.Thread):
         while True:
             if self._job.prefetch:
                 self._job.prefetch.on_boundary()
+            self._miners.on_wait()
             with handoff.changed:
                 waited = time.monotonic() - began
                 reminds = handoff.waits and waited > _REMINDER
@@ -66,7 +74,11 @@ class Rounds(threading.Thread):
         handoff, training = self._handoff, self._training
         with handoff.changed:
             status = handoff.begin_meeting(self._membership.rank in training.excluded)
-        meeting = Meeting(self._membership.gather(status), self._shares)
+        table = self._membership.gather(self._miners.complete(status))
+        meeting = Meeting(table.validators, self._shares)
+        self._membership.expel(table.miners & table.everyone.keys())  # they were admitted too late
+        if self._membership.joined:
+            self._miners.attend(meeting)
         if not self._membership.joined or (meeting.anybody.waits and self._hangs()):
             return Outcome.OUTSIDE
         for rank, step in list(meeting.quitters.items())[:1]:
@@ -80,6 +92,7 @@ class Rounds(threading.Thread):
             handoff.stops = True
         if meeting.anybody.deals:
             self._deal(meeting)
+        self._miners.conclude(meeting)
         if meeting.needs_round():
             if (result := self._round()) is None:
                 return Outcome.OUTSIDE
@@ -108,13 +121,14 @@ class Rounds(threading.Thread):
         training, handoff = self._training, self._handoff
         ahead = AHEAD * max(training.every, training.replica.totals.longest)
         with handoff.changed:
+            miners, most = self._miners.limits()
             if self._job.position.shards:
                 ahead = _SHARDS_AHEAD + meeting.most_used
-                meeting.deal({*training.excluded, *self._shares.outpaced}, ahead)
+                meeting.deal({*training.excluded, *self._shares.outpaced}, ahead, miners)
                 meeting.relieve(training.replica.totals.work)
-                handoff.yields = self._membership.rank not in meeting.takers
+                handoff.yields = not (self._membership.rank in meeting.takers or handoff.replays)
             else:
-                meeting.deal(training.excluded, ahead)
+                meeting.deal(training.excluded, ahead, miners, most)
             handoff.usable = self._shares.count(self._membership.rank)
             handoff.changed.notify_all()
 
@@ -126,12 +140,15 @@ class Rounds(threading.Thread):
 
     def _round(self) -> Result | None:
         handoff, rank = self._handoff, self._membership.rank
+        self._miners.open_round()
         with handoff.changed:
             handoff.asked = True
             handoff.changed.notify_all()
-            handoff.changed.wait_for(lambda: handoff.offer or handoff.closed, self._grace())
+            handoff.changed.wait_for(
+                lambda: handoff.offer or handoff.closed or handoff.replays, self._grace()
+            )
             offer, last = handoff.begin_round()
-        if (result := self._averaging.run(offer, last)) is None:
+        if (result := self._averaging.run(offer, last, self._miners.collect())) is None:
             return None
         with handoff.changed:
             position, shares = self._job.position, self._shares
@@ -144,4 +161,5 @@ class Rounds(threading.Thread):
                 if handoff.deals and (left := shares.remaining()):  # where attach() would resume
                     position.cursor = left[0][0] * shares.size
             handoff.end_round(result, rank)
+        self._miners.end_round()
         return result

@@ -10,10 +10,10 @@ import dataclasses
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from papilio._diloco.spans import Spans, below, length, merged, split, units, without
 from papilio._state.records import Record
 
 ENDLESS = 1 << 50  # the end of an epoch whose length is not known yet
-Spans = list[tuple[int, int]]  # of units, each from its start to its stop
 
 
 class Claim(NamedTuple):
@@ -22,30 +22,7 @@ class Claim(NamedTuple):
     used: int
     kept: int  # it uses no more units than these until the deal is over
     wants: bool  # more units
-
-
-def _length(spans: Spans) -> int:
-    return sum(stop - start for start, stop in spans)
-
-
-def _split(spans: Spans, count: int) -> tuple[Spans, Spans]:
-    front, back = [], []
-    for start, stop in spans:
-        middle = min(stop, start + max(count, 0))
-        count -= middle - start
-        front += [(start, middle)] if start < middle else []
-        back += [(middle, stop)] if middle < stop else []
-    return front, back
-
-
-def _merged(spans: Spans) -> Spans:
-    merged: Spans = []
-    for start, stop in sorted(spans):
-        if merged and start <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(stop, merged[-1][1]))
-        else:
-            merged.append((start, stop))
-    return merged
+    most: int = ENDLESS  # unused units that it may hold
 
 
 @dataclasses.dataclass
@@ -61,55 +38,76 @@ class Shares(Record):
     ) -> None:
         spans = [(unit, unit + 1) for unit in earlier] + [(cursor // size, end)]
         self.epoch, self.size, self.held, self.outpaced = epoch, size, {}, []
-        self.free = _merged([(start, stop) for start, stop in spans if start < stop])
+        self.free = merged([(start, stop) for start, stop in spans if start < stop])
 
     def resize(self, size: int) -> None:
         """After a resume with another batch size, a few items are repeated and none is skipped."""
         old, left = self.size, self.remaining()
         self.size, self.held = size, {}
-        self.free = _merged([(a * old // size, min(-(-b * old // size), ENDLESS)) for a, b in left])
+        self.free = merged([(a * old // size, min(-(-b * old // size), ENDLESS)) for a, b in left])
 
     def remaining(self) -> Spans:
-        return _merged([span for spans in (self.free, *self.held.values()) for span in spans])
+        return merged([span for spans in (self.free, *self.held.values()) for span in spans])
 
     def count(self, rank: int) -> int:
-        return _length(self.held.get(rank, []))
+        return length(self.held.get(rank, []))
 
     def unit(self, rank: int, place: int) -> int:
-        return _split(self.held[rank], place)[1][0][0]
+        return split(self.held[rank], place)[1][0][0]
 
     def commit(self, rank: int, count: int) -> None:
-        self.held[rank] = _split(self.held.get(rank, []), count)[1]
+        self.held[rank] = split(self.held.get(rank, []), count)[1]
 
     def first(self, rank: int, count: int) -> list[int]:
-        front = _split(self.held.get(rank, []), count)[0]
-        return [unit for start, stop in front for unit in range(start, stop)]
+        return units(split(self.held.get(rank, []), count)[0])
 
-    def remove(self, rank: int, units: Collection[int]) -> None:
+    def remove(self, rank: int, ended: Collection[int]) -> None:
         """Shards may end in any order."""
         queue = self.first(rank, self.count(rank))
-        self.held[rank] = [(unit, unit + 1) for unit in queue if unit not in units]
+        self.held[rank] = [(unit, unit + 1) for unit in queue if unit not in ended]
 
     def end_at(self, end: int) -> None:
         for spans in (self.free, *self.held.values()):
-            spans[:] = [(start, min(stop, end)) for start, stop in spans if start < end]
+            spans[:] = below(spans, end)
 
-    def deal(self, claims: Mapping[int, Claim], ahead: int) -> None:
+    def deal(self, claims: Mapping[int, Claim], ahead: int, miners: Collection[int] = ()) -> None:
         """Gives each member ``ahead`` unused units, or levels the queues if there are too few."""
         takers = [rank for rank, claim in claims.items() if claim.wants]
-        for rank in sorted(self.held.keys() - takers):
+        for rank in sorted(self.held.keys() - takers - set(miners)):
             self._shorten(rank, claims[rank].kept if rank in claims else 0)
         if not takers:
             return
         unused = {rank: self.count(rank) - claims[rank].used for rank in takers}
-        level = (_length(self.free) + sum(unused.values())) // len(takers)
+        level = (length(self.free) + sum(unused.values())) // len(takers)
         for rank in takers:
-            self._shorten(rank, max(claims[rank].kept, claims[rank].used + level))
+            used, kept, _, most = claims[rank]
+            self._shorten(rank, max(kept, used + min(level, most)))
         for target in (min(level, ahead), min(level + 1, ahead)):
             for rank in sorted(takers, key=unused.__getitem__):
-                more, self.free = _split(self.free, claims[rank].used + target - self.count(rank))
+                used, _, _, most = claims[rank]
+                more, self.free = split(self.free, used + min(target, most) - self.count(rank))
                 self.held[rank] = self.held.get(rank, []) + more
 
     def _shorten(self, rank: int, count: int) -> None:
-        self.held[rank], returned = _split(self.held.get(rank, []), count)
-        self.free = _merged(self.free + returned)
+        self.held[rank], returned = split(self.held.get(rank, []), count)
+        self.free = merged(self.free + returned)
+
+    # A miner's units are a set, because it says which of them it has used.
+
+    def lend(self, miner: int, count: int) -> None:
+        more, self.free = split(self.free, count)
+        self.held[miner] = merged(self.held.get(miner, []) + more)
+
+    def holds(self, miner: int, spans: Spans) -> bool:
+        """Whether these are distinct units of that miner."""
+        distinct = all(a < b for a, b in spans) and length(merged(spans)) == length(spans)
+        return distinct and not without(spans, self.held.get(miner, []))
+
+    def consume(self, miner: int, spans: Spans) -> None:
+        self.held[miner] = without(self.held.get(miner, []), spans)
+
+    def release(self, miner: int) -> None:
+        self.deal_again(self.held.pop(miner, []))
+
+    def deal_again(self, spans: Spans) -> None:
+        self.free = merged(self.free + spans) if spans else self.free

@@ -4,8 +4,9 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from papilio._diloco import outer_rules
+from papilio._diloco import orthogonal, outer_rules
 from papilio._diloco.catch_up import CatchUp
+from papilio._diloco.miners import OTHERS
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
 from papilio._job.job import Job
@@ -32,6 +33,7 @@ class DiLoCoTraining:
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self.equalize)
         self.before_update: Callable[[], None] = lambda: None
+        self.skips: Callable[[Any], bool] = lambda optimizer: False
         self.patience: float = job.group.option("patience")
         # A slow member delays nobody's steps, so only the longest limit applies.
         self.busy_limit = job.membership.patient_limit = (
@@ -47,8 +49,8 @@ class DiLoCoTraining:
             "the number of trained parameters": trained,
         }
         self.catch_up: CatchUp | None = None
-        if links := job.membership.links:
-            job.prefetch = self.catch_up = CatchUp(links, replica, rule, job.settings.wait)
+        if (links := job.membership.links) and not job.is_miner:
+            job.prefetch = self.catch_up = CatchUp(links, replica, job.settings.wait)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
 
     @contextlib.contextmanager
@@ -61,7 +63,7 @@ class DiLoCoTraining:
             self.replica.release_whole_state()
 
     def begin(self) -> None:
-        self.job.open_accounts()
+        self.job.open_accounts(measures_miners=False)
         self.update_hooks()
         with self._setting("resumes"):
             self.job.begin(waits=True)
@@ -99,6 +101,11 @@ class DiLoCoTraining:
     def every(self) -> int:
         return outer_rules.every(self.rule, self.replica.totals)
 
+    def matrices(self) -> list[int]:
+        """The indices of the parameters whose progress is orthogonalized."""
+        model, parameters = self.replica.model, self.replica.weights.parameters
+        return orthogonal.matrices(model, parameters) if self.rule.orthogonalize else []
+
     @property
     def excluded(self) -> set[int]:
         """The ranks whose progress does not count."""
@@ -113,7 +120,7 @@ class DiLoCoTraining:
             self.before_update()
         self.loop.attempted |= optimizer is self.replica.optimizers[-1]
         self.loop.work += 1
-        return False
+        return self.skips(optimizer)
 
     def on_local_step(self) -> None:
         self.loop.attempted = False
@@ -137,8 +144,7 @@ class DiLoCoTraining:
         replica, totals = self.replica, self.replica.totals
         work, totals.work = totals.work, {}
         donor = sharing.share(self.membership, replica, replica.followers(), self.excluded, work)
-        of_miners = max((work.get(rank, 0) for rank in self.job.group.miners()), default=0)
-        if donor is not None and of_miners > _MINER_LEAD * work.get(donor, 0):
+        if donor is not None and work.get(OTHERS, 0) > _MINER_LEAD * work.get(donor, 0):
             replica.say_once(
                 f"the buffers and averaged models come from rank {donor}, although miners have "
                 "done most of the work, so they may lag behind the weights; invite a fast validator"

@@ -57,8 +57,8 @@ class OuterWeights:
     ) -> None:
         """With ``shared``, other ranks of this host hold the same weights."""
         self._kernels = _native.load()
-        self._own = OwnParameters(parameters, optimizers)
-        self.master_keys = self._own.master_keys
+        self.own = OwnParameters(parameters, optimizers)
+        self.master_keys = self.own.master_keys
         self.parameters = parameters
         self.kind = kind
         dtypes = {parameter.dtype for parameter in parameters}
@@ -99,7 +99,7 @@ class OuterWeights:
 
     def _parts(self, gathers: bool = False) -> Iterator[tuple[Part, torch.Tensor]]:
         """Yields the parts of the parameters with their base, which may be written."""
-        for part in self._own.parts(gathers):
+        for part in self.own.parts(gathers):
             yield part, self._base.at(part.place, part.parameter)
             self._base.share(part.place, part.parameter)
 
@@ -107,7 +107,8 @@ class OuterWeights:
         for array in self._state:
             array.share(place)
 
-    def _start_at(self, place: slice) -> torch.Tensor:
+    def start_at(self, place: slice) -> torch.Tensor:
+        """The point from which the members train."""
         return self._flat[place] if self._ahead is None else self._flat[place] + self._ahead[place]
 
     def _checksum(self, one: _Slice, before: int) -> int:
@@ -147,12 +148,12 @@ class OuterWeights:
 
     def reset(self, trains: bool = False) -> None:
         """Discards the unsent progress. Only a member that ``trains`` on gets the look-ahead."""
-        self._own.find_masters()
+        self.own.find_masters()
         self._holds = _Holds.NOTHING
         for part, base in self._parts():
-            base.copy_(self._start_at(part.place) if trains else self._flat[part.place])
+            base.copy_(self.start_at(part.place) if trains else self._flat[part.place])
             part.values.copy_(part.select(base))
-        self._own.update_masters()
+        self.own.update_masters()
 
     def look_ahead(self) -> None:
         """Call it when the parameters equal the outer weights, and training continues."""
@@ -162,7 +163,7 @@ class OuterWeights:
     def stage(self) -> None:
         """Starts to copy the parameters into the buffer. Call ``merge()`` first."""
         waits = bool(self._gpus)  # FSDP gathers on a GPU, also if it keeps the parameters here
-        for part in self._own.parts(gathers=True):
+        for part in self.own.parts(gathers=True):
             own = part.values
             values = own.to(self.buffer.dtype) if own.is_cuda else own
             part.select(self.buffer[part.place]).copy_(values, non_blocking=own.is_cuda and waits)
@@ -171,11 +172,11 @@ class OuterWeights:
     def merge(self) -> None:
         """The parameters become the point from which all train, plus the unsent progress."""
         if self._holds is _Holds.CORRECTION:
-            self._own.find_masters()
-            for part in self._own.parts():
+            self.own.find_masters()
+            for part in self.own.parts():
                 own, correction = part.values, part.select(self.buffer[part.place])
                 own.add_(correction.to(own.device, non_blocking=own.is_cuda))
-            self._own.update_masters()
+            self.own.update_masters()
             self._mark_copies(_Holds.NOTHING)
 
     def _mark_copies(self, holds: _Holds) -> None:
@@ -199,7 +200,7 @@ class OuterWeights:
         if holds is _Holds.CORRECTION:
             # This member has not merged the last round, so the next correction covers both.
             for one in self._writing_base():
-                one.base.copy_(self._start_at(one.place) - one.buffer)
+                one.base.copy_(self.start_at(one.place) - one.buffer)
         return 0.0
 
     def scale(self, factor: float) -> None:

@@ -34,6 +34,12 @@ class _Recalled(NamedTuple):
     entries: Results
 
 
+class Given(NamedTuple):
+    """The results as a member has encoded them, for a rank that has no links."""
+
+    encoded: bytes
+
+
 def _key(group: Group) -> str:
     return f"{group.view().place}/start/{group.rank}"
 
@@ -116,7 +122,9 @@ def _fetch(links: LinkDiscovery) -> Results | None:
 
 def recall(group: Group) -> None:
     """Before the first collective of a restarted rank."""
-    if links := group.find(LinkDiscovery):
+    if given := group.find(Given):
+        entries = _decode(parse(given.encoded)) or None
+    elif links := group.find(LinkDiscovery):
         entries = _fetch(links) or None
     else:
         results = signed.read(group, keeper.shared(group.store), _key(group))

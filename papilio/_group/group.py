@@ -35,6 +35,7 @@ class Credentials(NamedTuple):
     seed: bytes  # the member's private key
     serial: int
     name: str
+    has_slot: bool = True
 
 
 @contextlib.contextmanager

@@ -11,16 +11,19 @@ from typing import Any
 
 import torch.distributed as dist
 
-from papilio import _environment, _options, _torch_compat
+from papilio import _environment, _native, _options, _torch_compat
+from papilio._discovery import start
 from papilio._group.group import Credentials, Group
 from papilio._group.view import View
-from papilio._internet import rates
+from papilio._internet import arrival, rates
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import Entrance, Refused, RefusedForGood
 from papilio._internet.greeting import Greeting
 from papilio._internet.monitor import Monitor
 from papilio._invitations import addresses, invitation
 from papilio._invitations.folder import JobFolder, RankLock
+from papilio._links import mail
+from papilio._runtime import _gpus
 from papilio._runtime._status import EXIT_REFUSED
 
 _world: Group | None = None
@@ -101,6 +104,9 @@ def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     rank, invited = options.group_rank, _invitation()
     if _world is not None:
         raise Refused("a process can join only once; call init_process_group() only once")
+    if not invited.ranks:
+        _world = Group(_begin_without_slot(options, settings, create))
+        return _world.backend
     if rank not in invited.ranks or options.group_size != invited.slots:
         raise Refused(
             f"it has {invited.describe()}; pass neither rank nor world_size to init_process_group()"
@@ -120,6 +126,27 @@ def _begin_world(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
     directory.wake()
     if group.is_alone:
         say("has found the job, and joins it when the script trains with attach() or DiLoCo")
+    return group.backend
+
+
+def _begin_without_slot(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
+    """The group has only this rank, for the sake of the script. It links to nobody."""
+    rank, invited = options.group_rank, _invitation()
+    seed = JobFolder(invited.owner).member_seed(invited.serial)
+    identity = (invited.owner, invited.ticket, invited.seed, seed)
+    Group.credentials = Credentials(*identity, invited.serial, invited.name, has_slot=False)
+    place, results = arrival.find_job(
+        rank, seed, options.timeout.total_seconds(), functools.partial(_say, rank)
+    )
+    _gpus.install()
+    network = _native.load().open_network(settings, *identity, True)
+    _cleanup.callback(mail.of(network).close)
+    _cleanup.callback(network.close)
+    records = [network.record if one == rank else "" for one in range(options.group_size)]
+    group = Group(create())
+    group.begin(View.first(place, records).replace(number=0))
+    group.keep(start.Given, start.Given(results))
+    os.environ["PAPILIO_REJOIN"] = "1"
     return group.backend
 
 

@@ -14,6 +14,7 @@ from papilio import _environment
 
 FORMAT = 1
 FORMAT_WITH_ROLES = 2  # of an owner's file, once an invitation has a role
+FORMAT_WITHOUT_SLOTS = 3  # the same, once an invitation has no slot
 
 
 def home() -> pathlib.Path:
@@ -71,7 +72,7 @@ def read(path: pathlib.Path) -> Any:
     if path.suffix == ".key" and is_shared(path):
         raise ValueError(f"other users have access to the key in {path}; run `chmod 600 {path}`")
     match stored:
-        case {"format": int(version)} if version > FORMAT_WITH_ROLES:
+        case {"format": int(version)} if version > FORMAT_WITHOUT_SLOTS:
             raise ValueError(f"{path} has format {version}, which needs a newer Papilio")
         case {"checksum": checksum, "content": content} if checksum == _checksum(content):
             return content

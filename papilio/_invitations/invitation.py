@@ -4,6 +4,7 @@ The text is Base32 between two marker lines. Only letters and digits count, so w
 Markdown do no harm. The bytes are the format (1), the owner's public key (32), the ticket's private
 key (32), the owner's signature of the terms (64), the terms as JSON, and a CRC-32 (4).
 The format is that of the ticket in the terms. Format 2 adds a role and a name to the ticket.
+Format 3 has a ticket of format 2 without slots, which earlier versions could not use.
 """
 
 import base64
@@ -21,7 +22,8 @@ from papilio import _native
 from papilio._invitations import addresses, revocations
 from papilio._runtime import _secret
 
-FORMATS = (1, 2)
+FORMATS = (1, 2, 3)
+_WITHOUT_SLOTS = 3
 VALIDATOR, MINER = "validator", "miner"
 LONGEST_NAME = 64  # bytes
 FOUNDER = 0  # the serial number of the invitation that the owner uses
@@ -55,10 +57,10 @@ class Invitation:
 
     def describe(self) -> str:
         role = ", as a miner" if self.miner else ""
-        return (
-            f"invitation {self.serial} to job {job_id(self.owner)}, "
-            f"for {describe_ranks(self.ranks)} of {self.slots}{role}"
+        ranks = (
+            f"for {describe_ranks(self.ranks)} of {self.slots}" if self.ranks else "without a slot"
         )
+        return f"invitation {self.serial} to job {job_id(self.owner)}, {ranks}{role}"
 
 
 def job_id(owner: bytes) -> str:
@@ -66,6 +68,8 @@ def job_id(owner: bytes) -> str:
 
 
 def describe_ranks(ranks: range) -> str:
+    if not ranks:
+        return "no slot"
     return f"rank {ranks.start}" if len(ranks) == 1 else f"ranks {ranks.start} to {ranks.stop - 1}"
 
 
@@ -79,8 +83,9 @@ def issue(
     terms = terms | {"ticket": base64.b64encode(ticket).decode()}
     body = json.dumps(terms, separators=(",", ":")).encode()
     signature = native.sign(owner_seed, _PURPOSE + public + body)
+    version = ticket[0] if ranks else _WITHOUT_SLOTS
     return _parse(
-        _encode(_HEAD.pack(ticket[0], native.public_key(owner_seed), seed, signature) + body)
+        _encode(_HEAD.pack(version, native.public_key(owner_seed), seed, signature) + body)
     )
 
 
@@ -143,7 +148,7 @@ def _parse(text: str) -> Invitation:
             ticket = base64.b64decode(code)
             serial, first, count, miner, name = native.read_ticket(owner, ticket)
             revocations.verify(owner, revoked)
-            if first + count <= slots <= MAX_SLOTS:
+            if first + count <= slots <= MAX_SLOTS and (count or miner):
                 return Invitation(
                     text=_encode(data),
                     seed=seed,

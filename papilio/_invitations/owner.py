@@ -54,7 +54,7 @@ class Owner:
                 f"{'with' if self.allow_pickle else 'without'} --allow-pickle; start it with "
                 "these options, or start another job with --job NAME"
             )
-        if ranks > (free := min((entry.first for entry in invited), default=slots)):
+        if ranks > (free := min((entry.first for entry in invited if entry.count), default=slots)):
             raise ValueError(
                 f"-n {ranks}: only {free} of the {slots} slots are free for this host; lower -n, "
                 "or start another job with --job NAME and enough --slots"
@@ -82,6 +82,7 @@ class Owner:
         raise ValueError(
             f"the job has no room for --ranks {count}: {len(taken)} of its {self.slots} slots are "
             "assigned, and a machine needs consecutive ones. `papilio revoke` frees slots"
+            + (". Under DiLoCo, a miner needs none: pass --no-slot" if role == MINER else "")
         )
 
     def issue(self, serial: int) -> Invitation:
@@ -155,5 +156,7 @@ def edit(job: str, create: bool = False) -> Iterator[Owner]:
             version = files.FORMAT
             for entry in changed["entries"]:
                 del entry["role"]
+        elif not all(entry.count for entry in owner.entries):
+            version = files.FORMAT_WITHOUT_SLOTS
         if changed != stored:
             files.write(path, changed, version)

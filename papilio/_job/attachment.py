@@ -77,11 +77,12 @@ class Attachment:
     @property
     def joined(self) -> bool:
         """False while this rank is outside the job, after a restart or an eviction."""
-        return self._job.membership.joined
+        return self._job.joined
 
     @property
     def counts(self) -> bool:
-        """False if the current batch is only a placeholder, whose gradient is not used."""
+        """False if the current batch does not enter the model: a placeholder, or under DiLoCo a
+        batch of a trial or of an audit."""
         return self._training.loop.counts and self.joined
 
     @property

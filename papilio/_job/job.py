@@ -1,5 +1,6 @@
 """What every training has: its members, their shared state, and its checkpoints."""
 
+import contextlib
 import pathlib
 import time
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from typing import Any
 from papilio._discovery import start
 from papilio._errors import Evicted, PeerFailed
 from papilio._group.group import Group
+from papilio._group.view import is_miner
 from papilio._job import setup
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
@@ -84,6 +86,10 @@ class Job:
         self.prepared = False
         self.counts_steps = False  # the script uses job.every()
         self.warmed_up = False  # this rank may join
+        self.is_miner = self.group.credentials is not None and is_miner(self.group.record)
+        self.follows = False  # it takes part as a miner that is no member of the group
+        self.enter: Callable[[str], bool] = self.join  # what a rank outside does at a boundary
+        self.awaited_miners: Callable[[], int] = lambda: 0  # at the end of a loop
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
         self._planner = Planner(membership)
@@ -91,9 +97,14 @@ class Job:
         self._catching_up = False  # it has the state, and runs to the place of the members
         self._next_backup = 0.0
 
-    def open_accounts(self) -> None:
+    @property
+    def joined(self) -> bool:
+        return self.membership.joined or self.follows
+
+    def open_accounts(self, measures_miners: bool = True) -> None:
         if self.settings.audit or self.settings.ledger is not None:
-            self.accounts = Accounts(self.membership, self.replica, self.settings.ledger)
+            path = self.settings.ledger
+            self.accounts = Accounts(self.membership, self.replica, path, measures_miners)
 
     def begin(self, waits: bool) -> None:
         """The job's first members compare their definitions, and resume from a checkpoint.
@@ -167,7 +178,7 @@ class Job:
 
     def back_up(self) -> None:
         began = time.monotonic()
-        if began < self._next_backup or not self.membership.joined:
+        if began < self._next_backup or not self.joined:
             return
         cpu = time.thread_time()
         if len(state := self.replica.own_state()) <= backups.LARGEST:
@@ -201,7 +212,7 @@ class Job:
             self.prefetch.on_boundary()
         if not self.admit(place):
             membership.on_evicted(self.local_steps)
-        return self.keep_together() or not self.warmed_up or self.join(place)
+        return self.keep_together() or not self.warmed_up or self.enter(place)
 
     def keep_together(self) -> bool:
         """Leaves the job if another rank of the unit is outside. Returns whether all are inside."""
@@ -259,6 +270,23 @@ class Job:
                 return self.membership.joined
         raise error
 
+    def attend(self, place: str, is_awaited: Callable[[], bool]) -> bool:
+        """Enters the group at that place, if the members still wait there for this rank."""
+        membership, received = self.membership, self.states_received
+        membership.discovery.admission()  # it may have answered a request that was given up
+        with contextlib.suppress(PeerFailed):
+            entered = membership.join(is_awaited) and self._enter_view(place, True, insists=True)
+            if entered and membership.joined and self.position.place == place:
+                self.states_received = received
+                return True
+        membership.withdraw()
+        return False
+
+    def plan_again(self) -> None:
+        """A collective, after members have left whose links may have set the pace."""
+        if self.membership.joined and len(self.membership.members) > 1 and self.group.link_plan():
+            self.group.measure_links()
+
     def _enter_view(self, place: str, joining: bool, insists: bool = False) -> bool:
         """Returns False if this rank stays outside to read its data, unless it ``insists``."""
         membership, ready, newer = self.membership, True, 0
@@ -293,8 +321,10 @@ class Job:
         while self.boundary(place) and self.warmed_up:
             if self.accounts:  # for the ranks that have joined since the last line
                 self.accounts.ledger.catch_up()
-            late = membership.latecomers() if time.monotonic() < deadline else []
-            counts = membership.gather(len(late)).validators
+            late, miners = membership.latecomers(), self.awaited_miners()
+            if time.monotonic() >= deadline:
+                late, miners = [], 0
+            counts = membership.gather(len(late) + miners).validators
             if membership.joined and not any(counts.values()):
                 break
             for rank in late:

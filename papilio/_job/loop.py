@@ -75,7 +75,7 @@ class Loop:
         except GeneratorExit:
             if kind == "epochs" and self.epoch_dealt and self.in_place:
                 self._position.begin_epoch(self._position.epoch + 1)
-            outside = self._membership.was_member and not self._membership.joined
+            outside = self._membership.was_member and not self._job.joined
             # A generator that the script keeps in a variable ends only with the interpreter.
             if outermost and outside and not (self._raised or sys.is_finalizing()):
                 self._membership.say(
@@ -99,10 +99,12 @@ class Loop:
         if weight != 1:
             self._gradients.watch(self._job.replica.parameters())
 
-    def lend(self, batch: Any, weight: float, put_back: Callable[[], None]) -> Iterator[Any]:
+    def lend(
+        self, batch: Any, weight: float, put_back: Callable[[], None], counts: bool = True
+    ) -> Iterator[Any]:
         """Yields the batch, and calls ``put_back`` if the script has only looked at it."""
         self._weigh(weight)
-        work = self.work
+        work, self.counts = self.work, self.counts and counts
         try:
             yield batch
         finally:

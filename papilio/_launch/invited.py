@@ -13,10 +13,21 @@ from papilio._internet.visit import visit
 from papilio._invitations import addresses, files, invitation, owner
 from papilio._invitations.folder import JobFolder, RankLock
 from papilio._launch.output import say
+from papilio._miners.messages import MOST_RANKS
 from papilio._runtime._local_job import LOOPBACK
 from papilio._runtime._status import CannotStart
 
 _REPORT = REDIAL + 0.5  # seconds in which members behind NAT call a dead rank's port
+
+
+def _ranks_of(invited: invitation.Invitation, count: int | None) -> tuple[int, range]:
+    """The world size and this host's ranks. Without a slot, they only have to differ from 0."""
+    if invited.ranks:
+        return invited.slots, invited.ranks
+    if (count := count or 1) > MOST_RANKS:
+        raise ValueError(f"-n {count}: a miner without a slot may run at most {MOST_RANKS} ranks")
+    size = max(invited.slots, count + 1)
+    return size, range(size - count, size)
 
 
 class InvitedJob(contextlib.ExitStack):
@@ -37,12 +48,13 @@ class InvitedJob(contextlib.ExitStack):
             self._invitation = invited = (
                 self._found(count or 1) if options.start else self._accept()
             )
-            if count and count > len(invited.ranks):
+            self._size, own = _ranks_of(invited, count)
+            if count and count > len(own):
                 raise ValueError(
                     f"this host is to run {count} ranks, but has {invited.describe()}; ask the "
                     f"job's owner for `papilio invite --ranks {count}`"
                 )
-            ranks, listed = len(invited.ranks[:count]), options.announce.count(",") + 1
+            ranks, listed = len(own[:count]), options.announce.count(",") + 1
             if 1 < listed < ranks:
                 raise ValueError(
                     f"--announce names {listed} addresses for {ranks} ranks; pass one for each "
@@ -53,7 +65,7 @@ class InvitedJob(contextlib.ExitStack):
             self._path = self._folder.keep(invited)
         except (OSError, ValueError) as error:
             raise CannotStart(str(error)) from None
-        self.ranks = invited.ranks[:count]
+        self.ranks = own[:count]
         self.summary = f"job {invitation.job_id(invited.owner)} with {invited.slots} slots"
         if invited.allow_pickle:
             say(invitation.PICKLE_WARNING)
@@ -113,7 +125,7 @@ class InvitedJob(contextlib.ExitStack):
             "MASTER_PORT": options.listen or "0",
             "GROUP_RANK": "0",
             "GROUP_WORLD_SIZE": "1",
-            "WORLD_SIZE": str(self._invitation.slots),
+            "WORLD_SIZE": str(self._size),
             "LOCAL_WORLD_SIZE": str(len(self.ranks)),
             # Papilio has to be imported before torch opens its store.
             "TORCH_DEVICE_BACKEND_AUTOLOAD": "1",
@@ -129,6 +141,8 @@ class InvitedJob(contextlib.ExitStack):
     def on_rank_ended(self, rank: int) -> None:
         """Reports a crash, which the members cannot tell from a broken network by themselves."""
         options = self._options
+        if not self._invitation.ranks:  # its validators see its connections end
+            return
         try:
             ended = {self._dead_process(one) for one in self.ranks} - self._reported
             if not ended or not self._folder.recall()[0]:

@@ -106,8 +106,8 @@ class Agreement:
         except ValueError as error:
             self._group.say(f"a validator sent an invalid line of the ledger: {error}")
 
-    def add_line(self, head: Head, own: lines.Report | None) -> None:
-        """Omits the report of any validator that fails before it has signed."""
+    def add_line(self, head: Head, own: lines.Report | None) -> list[lines.Report]:
+        """Omits the report of any validator that fails before it has signed. Returns the rest."""
         group = self._group
         reports = self._gather_reports(own)
         while reports:
@@ -117,21 +117,23 @@ class Agreement:
             signature = roles.sign(group, message) if agrees else bytes(64)
             rows = group.gather(_words(signature)).validators
             if not group.is_member:
-                return
+                return []
             signatures = {rank: _bytes(rows[rank]) for rank in reports if rank in rows}
             signers = [r for r in signatures if lines.is_signed(reports[r], message, signatures[r])]
             if len(signers) == len(reports):
                 if (len(self.chain), self.chain.head) == (head.windows, head.digest):
                     self.chain.append(line | {"signatures": [s.hex() for s in signatures.values()]})
                     self.confirmed = self._running = True
-                return
+                break
             reports = {rank: reports[rank] for rank in signers}
+        return list(reports.values())
 
     def _gather_reports(self, own: lines.Report | None) -> dict[int, lines.Report]:
         reports = {}
         packed = zlib.compress(lines.encode(own)) if own else b""
-        longest = lines.LONGEST_LINE // (2 * self._group.size)
-        for rank, data in self._group.gather_bytes(packed, limit=0).validators.items():
+        texts = self._group.gather_bytes(packed, limit=0).validators
+        longest = lines.LONGEST_LINE // (2 * len(texts))
+        for rank, data in texts.items():
             with contextlib.suppress(ValueError, zlib.error):
                 text = zlib.decompressobj().decompress(data, longest)
                 if (report := lines.parse_report(text, self._owner))["rank"] == rank:

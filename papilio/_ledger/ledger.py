@@ -5,7 +5,7 @@ import functools
 import os
 import pathlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from papilio._group import roles
@@ -14,7 +14,7 @@ from papilio._invitations import decisions
 from papilio._invitations.decisions import Decision
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import job_id
-from papilio._ledger import inbox, lines, live
+from papilio._ledger import inbox, lines, live, receipts
 from papilio._ledger.agreement import Agreement
 from papilio._ledger.bandwidth import Meter
 from papilio._ledger.chain import Chain, read
@@ -33,9 +33,50 @@ class Audit(NamedTuple):
     passed: bool
 
 
+class MinerEntry(NamedTuple):
+    """What one window has for a miner that trains outside the group."""
+
+    serial: int
+    rank: int
+    name: str
+    home: int  # the validator that reports it, unless that has left
+    samples: int = 0
+    verified: int = 0  # samples of this window or of earlier ones
+    link: Sequence[float] = ()  # bytes per second and the round trip; 0 if unknown
+    audits: Sequence[Sequence] = ()
+    convicted: str | None = None
+
+    @property
+    def id(self) -> str:
+        return f"invitation {self.serial}"
+
+
 def _whole(value: float) -> int:
     """NaN becomes the largest number."""
     return round(max(value, 0)) if value < lines.LARGEST_NUMBER else lines.LARGEST_NUMBER
+
+
+def _audits_of(rank: int, audits: Iterable[Sequence]) -> list[dict]:
+    return [
+        {"step": _whole(at), "error_ppm": _whole(1e6 * error), "passed": bool(passed)}
+        for audited, at, error, passed in audits
+        if audited == rank
+    ]
+
+
+def _describe(miner: MinerEntry, audits: Sequence[Audit]) -> dict:
+    rate, round_trip = miner.link or (0, 0)
+    return {
+        "id": miner.id,
+        "rank": miner.rank,
+        "name": miner.name[: lines.LONGEST_TEXT],
+        "samples": _whole(miner.samples),
+        "verified": _whole(miner.verified),
+        "rtt_us": _whole(1e6 * round_trip) or None,
+        "bytes_per_second": _whole(rate) or None,
+        "audits": _audits_of(miner.rank, [*miner.audits, *audits]),
+        "convicted": miner.convicted and miner.convicted[: lines.LONGEST_TEXT],
+    }
 
 
 def _load(path: pathlib.Path, owner: bytes | None) -> Chain:
@@ -58,9 +99,12 @@ class Ledger:
     calls the rest.
     """
 
-    def __init__(self, group: Group, path: str | os.PathLike | None) -> None:
-        self._group = group
+    def __init__(
+        self, group: Group, path: str | os.PathLike | None, measures_miners: bool = True
+    ) -> None:
+        self._group, self._measures_miners = group, measures_miners
         owner, self._proof = roles.credential(group)
+        self._owner = owner.hex()
         invited = bool((links := group.find(LinkDiscovery)) and links.invited)
         self._inbox: Callable[[], list[Decision]] = list
         if invited:
@@ -114,38 +158,57 @@ class Ledger:
         audits: Sequence[Audit],
         convicted: Mapping[int, str],
         unverified: Mapping[int, int] | None = None,
-    ) -> None:
+        entries: Sequence[MinerEntry] = (),
+    ) -> list[MinerEntry]:
         """A collective that adds a line. It sometimes pauses to measure links.
 
-        ``unverified`` may include samples of earlier windows.
+        ``unverified`` may include samples of earlier windows. All validators pass the same
+        ``entries``, and get those back whose reporter has failed.
         """
         group, agreement = self._group, self._agreement
         if not (found := agreement.catch_up()):
-            return
+            return list(entries)
         head, present = found
         self.on_view()
         miners = group.miners()
         validators = [rank for rank in present if rank not in miners and rank not in convicted]
         rates = {}
         if group.link_plan():
-            ids = {r: roles.identity(group, r).id for r in present if r not in convicted}
+            measured = present if self._measures_miners else validators
+            ids = {r: roles.identity(group, r).id for r in measured if r not in convicted}
             rates = self._meter.measure(ids, validators, agreement.chain.tally.accounts)
         report = None
+
+        def reporter(one: MinerEntry) -> int | None:
+            return one.home if one.home in validators else next(iter(validators), None)
+
         if group.rank in validators:
-            own = roles.identity(group, group.rank)
-            seen = self._observations(present, samples, unverified or {}, audits, convicted, rates)
-            report = {
-                "id": own.id,
-                "rank": group.rank,
-                "key": own.key.hex(),
-                "proof": self._proof.hex(),
+            mine = [one for one in entries if reporter(one) == group.rank]
+            of_miners = {one.rank for one in mine}
+            others = [one for one in audits if one.rank not in of_miners]
+            seen = self._observations(present, samples, unverified or {}, others, convicted, rates)
+            own = self._signer()
+            report = own | {
                 "step": _whole(step),
-                "members": [member for member in seen if member["id"] != own.id],
+                "members": [member for member in seen if member["id"] != own["id"]],
+                "miners": [_describe(one, audits) for one in mine],
                 "decisions": [one._asdict() for one in self._new_decisions()[:_MOST_DECISIONS]],
             }
-        agreement.add_line(head, report)
+        signers = {one["rank"] for one in agreement.add_line(head, report)}
         self._save()
         self._publish()
+        return [one for one in entries if reporter(one) not in signers]
+
+    def _signer(self) -> dict:
+        own = roles.identity(self._group, self._group.rank)
+        return dict(id=own.id, rank=self._group.rank, key=own.key.hex(), proof=self._proof.hex())
+
+    def receipt(self, miner: MinerEntry, round: int) -> dict:
+        """Promises that the next line has these samples."""
+        fields = dict(format=receipts.FORMAT, owner=self._owner, member=miner.id, rank=miner.rank)
+        fields |= dict(window=len(self._agreement.chain) + 1, round=round, samples=miner.samples)
+        receipt = fields | {"signer": self._signer()}
+        return receipt | {"signature": roles.sign(self._group, receipts.statement(receipt)).hex()}
 
     def catch_up(self) -> None:
         """A collective that gives the existing lines to members that lack them."""
@@ -183,11 +246,7 @@ class Ledger:
                 "unverified": _whole(unverified.get(rank, 0)),
                 "rtt_us": _whole(1e6 * rtt.get(rank, 0)) or None,
                 "bytes_per_second": _whole(rates[rank]) if rank in rates else None,
-                "audits": [
-                    {"step": _whole(at), "error_ppm": _whole(1e6 * error), "passed": bool(passed)}
-                    for audited, at, error, passed in audits
-                    if audited == rank
-                ],
+                "audits": _audits_of(rank, audits),
                 "convicted": convicted[rank][: lines.LONGEST_TEXT] if rank in convicted else None,
             }
             for rank, identity in sorted(self._identities.items())

@@ -16,7 +16,7 @@ from typing import Any
 from papilio import _native
 from papilio._invitations import decisions
 
-FORMAT = 2  # adds `unverified` and `decisions` to format 1
+FORMAT = 3  # format 2 has added `unverified` and `decisions`, and format 3 `miners`
 NO_LINE = "0" * 64  # what the first line names as its predecessor
 LONGEST_LINE = 32 << 20  # bytes
 LONGEST_UNICODE = 1 << 20  # characters, if an editor has replaced the escapes in names
@@ -30,8 +30,8 @@ _MOST_CONTAINERS, _MOST_COMMAS, _MOST_FIELDS = 160_000, 680_000, 16
 Line = dict[str, Any]
 Report = dict[str, Any]
 
-_KEY = re.compile("[0-9a-f]{64}")
-_BYTES = re.compile("(?:[0-9a-f]{2}){1,2048}")
+KEY = re.compile("[0-9a-f]{64}")
+BYTES = re.compile("(?:[0-9a-f]{2}){1,2048}")
 _MEMBER = {
     "id": str,
     "rank": int,
@@ -45,22 +45,23 @@ _MEMBER = {
 _REPORT = {
     "id": str,
     "rank": int,
-    "key": _KEY,
-    "proof": _BYTES,
+    "key": KEY,
+    "proof": BYTES,
     "step": int,
     "members": [_MEMBER],
 }
-_DECISION = {"time": str, "kind": str, "member": str, "signature": _BYTES}
+_DECISION = {"time": str, "kind": str, "member": str, "signature": BYTES}
 _REPORTS = {
     1: _REPORT,
     2: _REPORT | {"members": [_MEMBER | {"unverified": int}], "decisions": [_DECISION]},
 }
+_REPORTS[3] = _REPORTS[2] | {"miners": [_MEMBER | {"verified": int}]}
 _LINE = {
     "format": int,
-    "owner": _KEY,
+    "owner": KEY,
     "window": int,
-    "previous": _KEY,
-    "signatures": [_BYTES],
+    "previous": KEY,
+    "signatures": [BYTES],
 }
 
 
@@ -92,7 +93,7 @@ def is_signed(report: Report, message: bytes, signature: bytes) -> bool:
 
 def parse_report(data: bytes, owner: str) -> Report:
     report = _decode(data)
-    _check_shape(report, _REPORTS[FORMAT], "report")
+    check_shape(report, _REPORTS[FORMAT], "report")
     _check_report(report, owner)
     return report
 
@@ -103,7 +104,7 @@ def parse(data: str | bytes) -> Line:
     version = line["format"] if isinstance(line.get("format"), int) else FORMAT
     if version not in _REPORTS:
         raise ValueError(f"it has format {version}, but this Papilio reads formats 1 to {FORMAT}")
-    _check_shape(line, _LINE | {"reports": [_REPORTS[version]]}, "line")
+    check_shape(line, _LINE | {"reports": [_REPORTS[version]]}, "line")
     reports, message = line["reports"], statement(line)
     if not 0 < len(reports) == len(line["signatures"]):
         raise ValueError("a report or a signature was removed or added")
@@ -145,15 +146,15 @@ def _decode(data: str | bytes) -> dict[str, Any]:
     raise NotJson("it is not one complete JSON object")
 
 
-def _check_shape(value: Any, shape: Any, name: str) -> None:
+def check_shape(value: Any, shape: Any, name: str) -> None:
     if isinstance(shape, dict):
         if not isinstance(value, dict) or value.keys() != shape.keys():
             raise ValueError(f"'{name}' must have exactly the fields {', '.join(shape)}")
         for key, inner in shape.items():
-            _check_shape(value[key], inner, key)
+            check_shape(value[key], inner, key)
     elif isinstance(shape, list) and isinstance(value, list):
         for item in value:
-            _check_shape(item, shape[0], name)
+            check_shape(item, shape[0], name)
     elif isinstance(shape, list) or not _is_valid(value, shape):
         raise ValueError(f"the field '{name}' has an invalid value")
 
@@ -169,7 +170,7 @@ def _is_valid(value: Any, shape: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _check_author(owner: str, key: str, proof: str, rank: int, member: str) -> None:
+def check_author(owner: str, key: str, proof: str, rank: int, member: str) -> None:
     try:
         terms = _native.keys().check_proof(*map(bytes.fromhex, (owner, key, proof)))
     except ValueError:
@@ -183,7 +184,7 @@ def _check_author(owner: str, key: str, proof: str, rank: int, member: str) -> N
 
 
 def _check_report(report: Report, owner: str) -> None:
-    _check_author(owner, report["key"], report["proof"], report["rank"], report["id"])
+    check_author(owner, report["key"], report["proof"], report["rank"], report["id"])
     _require_distinct([member["rank"] for member in report["members"]], "a rank in a report")
     for one in report.get("decisions", ()):
         decisions.verify(bytes.fromhex(owner), one)

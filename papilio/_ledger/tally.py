@@ -1,7 +1,9 @@
 """Turns verified lines into scores. Nothing that a member reports about itself counts."""
 
+import bisect
 import collections
 import dataclasses
+import itertools
 import statistics
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -14,6 +16,7 @@ from papilio._ledger.lines import Line, Report
 _LOCAL_RTT = 1e-3  # seconds; differences below this come from the scheduler, not from the network
 # Scores sum to 1, so the few steps before all audits began to fail would earn the whole reward.
 _LEAST_VERIFIED = 0.1  # of a member's samples
+_RATES = 15  # the latest ones that count of a miner, for each observer
 
 
 class Weights(NamedTuple):
@@ -99,12 +102,20 @@ def _median(values: Iterable[float | None]) -> float:
     return statistics.median([value for value in values if value is not None] or [0])
 
 
+def _weighted_median(pairs: Iterable[tuple[float | None, int]]) -> float:
+    """Many small keys cannot move it."""
+    known = sorted((value, weight) for value, weight in pairs if value is not None)
+    sums = list(itertools.accumulate(weight for _, weight in known))
+    return known[bisect.bisect_left(sums, sums[-1] / 2)][0] if known else 0
+
+
 class Tally:
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
         self.signed: collections.Counter[str] = collections.Counter()  # lines, by the author's id
         self.step = 0
         self.decisions: tuple[Decision, ...] = ()  # the owner's
+        self._has_miners = False  # of format 3
 
     def convicted(self) -> dict[str, str]:
         return {k: one.reason for k, one in self.accounts.items() if one.convicted_at is not None}
@@ -128,7 +139,25 @@ class Tally:
             account.ranks.add(rank)
             self._add_work(account, some, sum(report["id"] != member for report in reports))
             self._add_link(account, some)
+        for report in reports:
+            for seen in report.get("miners", ()):
+                if seen["id"] != report["id"]:
+                    self._add_miner(report, seen)
         self._honour_decisions()  # also for the new accounts
+
+    def _add_miner(self, report: Report, seen: dict) -> None:
+        """All validators have computed that entry, and one of them reports it."""
+        account, self._has_miners = self.accounts.setdefault(seen["id"], Account()), True
+        account.name = seen["name"]
+        account.ranks.add(seen["rank"])
+        account.samples += seen["samples"]
+        account.unverified = max(0, account.unverified + seen["samples"] - seen["verified"])
+        account.audits += len(seen["audits"])
+        account.failed_audits += sum(not audit["passed"] for audit in seen["audits"])
+        if account.convicted_at is None and seen["convicted"] is not None:
+            account.convicted_at, account.reason = self.step, seen["convicted"]
+        self._add_link(account, [(report, seen)])
+        del account.rates.get(report["id"], [])[:-_RATES]
 
     def _honour_decisions(self) -> None:
         for decision in self.decisions:
@@ -172,8 +201,14 @@ class Tally:
     def scores(self, weights: Weights = DEFAULT_WEIGHTS) -> list[Score]:
         """In the order of the ranks."""
         earners = [one for one in self.accounts.values() if one.earned]
-        usual_rate = _median(one.bandwidth for one in earners)
-        usual_rtt = max(_median(one.rtt for one in earners), _LOCAL_RTT)
+
+        def usual(values: Iterable[float | None]) -> float:
+            earned = (one.earned for one in earners)
+            pairs = zip(values, earned, strict=True)
+            return _weighted_median(pairs) if self._has_miners else _median(values)
+
+        usual_rate = usual(one.bandwidth for one in earners)
+        usual_rtt = max(usual(one.rtt for one in earners), _LOCAL_RTT)
 
         def points(one: Account) -> float:
             rate, rtt = one.bandwidth, one.rtt

@@ -50,6 +50,9 @@ class Backups:
         if count == 1:
             self._contacts.mail.spawn(self._send_all)
 
+    def own(self, kind: str) -> bytes:
+        return self._own[kind].data if kind in self._own else b""
+
     def _holders(self) -> set[str]:
         """Neighboring ranks often share a host, so one holder is halfway around the ring."""
         contacts = self._contacts
@@ -89,6 +92,10 @@ class Backups:
     def hold(self, rank: int, state: bytes) -> None:
         """Keeps per-rank state from a checkpoint for a rank that has not joined yet."""
         self._held.setdefault((rank, "own"), _Backup([0, 0], state))
+
+    def replace(self, rank: int, state: bytes) -> None:
+        """Keeps the per-rank state of a miner that trains outside the group."""
+        self._held[rank, "own"] = _Backup([self._contacts.view.number, time.time_ns() >> 20], state)
 
     def _on_part(self, sender: str, head: dict, data: bytes) -> None:
         key, version = (head["rank"], head["kind"]), _version(head["version"])

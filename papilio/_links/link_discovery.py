@@ -68,6 +68,7 @@ class LinkDiscovery:
         # None for a process that may join, and "" for one that has to wait for its pardon.
         self.why_barred: Callable[[int, str], str | None] = lambda rank, record: None
         self.refusal = ""  # why a validator has said that this process is barred
+        self.is_quiet = False  # it sends no heartbeats
         self._notes = Notes(group)
         self._progress = (0, False)
         self._finished: dict[int, list[int]] = {}
@@ -179,7 +180,7 @@ class LinkDiscovery:
 
     def _poll(self) -> None:
         contacts, now = self.contacts, time.monotonic()
-        if now < self._next_beat or contacts.inside:
+        if now < self._next_beat or contacts.inside or self.is_quiet:
             return
         self._next_beat = now + _BEAT
         view, links = contacts.view, contacts.links()

@@ -39,6 +39,8 @@ def leader(group=None) -> int:
     another rank until it has rejoined. A miner is never the leader of a group with validators.
     """
     handle = Group.of(group)
+    if handle.credentials and not handle.credentials.has_slot:
+        return 0  # which is never its own rank
     view, ranks = handle.view(), set(range(handle.size))
     if not _is_member(handle):
         ranks = set(_in_complete_replicas(handle, ranks - {handle.rank}))

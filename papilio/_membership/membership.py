@@ -235,13 +235,16 @@ class Membership:
             "the processors, the data loader and the link of its host"
         )
 
-    def join(self) -> None:
-        """Blocks until this rank is in a new view. It does not have the state yet."""
+    def join(self, is_awaited: Callable[[], bool] = lambda: True) -> bool:
+        """Blocks until this rank is in a new view, or returns False once it is not awaited any
+        more. It does not have the state yet."""
         began = time.monotonic()
         while True:
             self._exit_if_barred()
             view = self.discovery.admission()
             admitted = view is not None and view.number > self._view
+            if not (admitted or is_awaited()):
+                return False
             # This comes first, because a member publishes its end before it exits.
             reachable = meet_members(self.group, self.discovery)
             finished = self.discovery.finished()
@@ -254,7 +257,8 @@ class Membership:
             _, finishing = self.discovery.progress()
             match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
                 case "enter" if view is not None:
-                    return self._install(view)
+                    self._install(view)
+                    return True
                 case "ask":
                     self.discovery.ask()
                 case "report":
@@ -279,8 +283,10 @@ class Membership:
         why = self.links.refusal if self.links else ""
         if self._is_barred(self.rank):
             why = self._barred[roles.identity(self.group, self.rank).id]
-        elif not why:
-            return
+        if why:
+            self.exit_as_barred(why)
+
+    def exit_as_barred(self, why: str) -> NoReturn:
         if own := self.group.credentials:
             command = f"papilio pardon {shlex.quote(own.name or str(own.serial))}"
         else:

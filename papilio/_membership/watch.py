@@ -7,6 +7,7 @@ from collections.abc import Callable
 from papilio import _native
 from papilio._discovery.discovery import Discovery
 from papilio._group.group import Group
+from papilio._group.view import is_miner
 from papilio._store import keeper
 from papilio._store.client import Unreachable
 
@@ -22,6 +23,7 @@ class Watch(threading.Thread):
     def __init__(self, group: Group, discovery: Discovery, absent: Callable[[], set[int]]) -> None:
         super().__init__(name="papilio-joins", daemon=True)
         self.admits = False
+        self.admits_miners = True
         self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
         self.reachable = True
         self.backups: list[bytes] = []  # the training thread leaves the newest one here
@@ -65,6 +67,8 @@ class Watch(threading.Thread):
             self.read_heartbeats(self._discovery)
         generation, requests = self._group.generation, self._discovery.requests()
         requests = {r: one for r, one in requests.items() if not self.is_barred(r, one)}
+        if not self.admits_miners:
+            requests = {rank: one for rank, one in requests.items() if not is_miner(one)}
         with self.view_lock:
             current = generation == self._group.generation and self._group.is_member
             if self.admits and current and self._told != (generation, requests):

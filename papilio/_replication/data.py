@@ -107,11 +107,11 @@ class Indexed:
     def __init__(self, loader: data.DataLoader, repeatable: bool) -> None:
         self._repeatable = repeatable
         self._batches = loader.batch_sampler
-        self._by_sample = _slices_its_sampler(self._batches)
-        self.unit: int = self._batches.batch_size if self._by_sample else 1
-        self.least = self.unit if self._by_sample and self._batches.drop_last else 1  # items
+        self.by_sample = _slices_its_sampler(self._batches)
+        self.unit: int = self._batches.batch_size if self.by_sample else 1
+        self.least = self.unit if self.by_sample and self._batches.drop_last else 1  # items
         self._role = role = "sampler" if self._batches is None else "batch_sampler"
-        self._sampler = self._batches.sampler if self._by_sample else getattr(loader, role)
+        self._sampler = self._batches.sampler if self.by_sample else getattr(loader, role)
         self._feed = _Feed()
         self._loader = variant_of(loader, **{role: self._feed})
 
@@ -135,13 +135,13 @@ class Indexed:
 
     def probe(self, thorough: bool) -> dict[str, list[Fields]]:
         """Loads some samples twice each, in batches whose size is the same on all machines."""
-        dataset, width = self._loader.dataset, 2 if self._by_sample else 1
+        dataset, width = self._loader.dataset, 2 if self.by_sample else 1
         self.has(count := width * (_PROBED if thorough else 1))
         keys = self._order[:count]
         size = len(dataset) if hasattr(dataset, "__len__") else 0
         if thorough and all(isinstance(key, int) and 0 <= key < size for key in keys):
             keys = random.Random(0).sample(range(size), min(size, count))
-        chosen = [keys[at : at + 2] for at in range(0, len(keys), 2)] if self._by_sample else keys
+        chosen = [keys[at : at + 2] for at in range(0, len(keys), 2)] if self.by_sample else keys
         try:
             loads = self._summarize(chosen * 2)
         except Exception:  # the collate function may insist on the loader's batch size
@@ -168,7 +168,7 @@ class Indexed:
 
     def _indices(self, item: int) -> Any:
         item = item if self.has(item) else 0
-        return self._order[item : item + self.unit] if self._by_sample else self._order[item]
+        return self._order[item : item + self.unit] if self.by_sample else self._order[item]
 
     def _request(self, item: int) -> Any:
         if not self._repeatable:
@@ -205,6 +205,18 @@ class Indexed:
     def load_items(self, items: list[int]) -> Any:
         """A batch of samples that do not follow each other, or that do not fill one."""
         return next(iter(self._loader_of([[self._order[item] for item in items]])))
+
+    @property
+    def drawn(self) -> int:
+        """The items whose samples are known."""
+        return len(self._order)
+
+    def load_lists(self, lists: list[list[int]]) -> Iterator:
+        """A batch for each list of items, with a random augmentation of its own."""
+        keys = [[self._order[item] for item in items] for items in lists]
+        loader = self._loader_of(keys if self.by_sample else [some[0] for some in keys])
+        loader.generator.seed()
+        return iter(loader)
 
     def placeholder(self) -> Any:
         return self.load(0, (0,))

@@ -58,6 +58,12 @@ class Judge(Record):
     rounding_interval: int = 1
     next_rounding_resync: int = 0
 
+    @property
+    def limit(self) -> float:
+        """The norm beyond which an update is not accepted."""
+        margin = _EARLY_MARGIN if self.count <= _EARLY_STEPS else 1
+        return self.peak * self.norm_limit * margin if self.peak else math.inf
+
     def needs_evidence(self, rows: dict[int, Row]) -> bool:
         overflow = any(row.norm == math.inf for r, row in rows.items() if r not in self.excluded)
         return overflow or len({row.weights for row in rows.values()}) > 1

@@ -91,6 +91,18 @@ class Order:
         if joined:
             self.exchange_marks()
 
+    def verify(self) -> None:
+        """Compares the data of a rank outside the group, which has the job's position."""
+        self._open()
+        if not self._verified:
+            self._verify(self._describe(compares_samples=True))
+
+    @property
+    def items_are_samples(self) -> bool:
+        if self.reader is not None:
+            return self.reader.shards.is_batched
+        return isinstance(self.source, Indexed) and self.source.by_sample
+
     @property
     def _stream(self) -> Streamed | None:
         return self.source if isinstance(self.source, Streamed) and self.reader is None else None

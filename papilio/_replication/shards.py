@@ -56,6 +56,8 @@ class Shards:
     def __init__(self, loader: data.DataLoader, split: splitting.Split) -> None:
         self.count = split.shards
         self.unit: int = loader.batch_size or 1
+        self.least = self.unit if loader.drop_last else min(2, self.unit)  # as BatchNorm needs
+        self.is_batched = bool(loader.batch_size)
         self.workers: int = loader.num_workers
         self.has_marks = split.has_exact_state and tree.is_stateful(loader.dataset)
         self._loader, self._split = loader, split

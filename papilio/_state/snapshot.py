@@ -46,6 +46,13 @@ def _overlaps(
             yield data, slice(low - start, high - start)
 
 
+def _read(tensors: list[torch.Tensor], offsets: list[int], start: int, stop: int) -> torch.Tensor:
+    piece = torch.empty(stop - start, dtype=torch.uint8, device="cpu")
+    for data, place in _overlaps(tensors, offsets, start, stop):
+        piece[place].copy_(data)
+    return piece
+
+
 class Snapshot:
     """This rank's state. It is valid until the tensors change."""
 
@@ -88,10 +95,7 @@ class Snapshot:
         return json.dumps({"nodes": self.nodes, "tensors": slots, **shards}).encode()
 
     def read(self, start: int, stop: int) -> torch.Tensor:
-        piece = torch.empty(stop - start, dtype=torch.uint8, device="cpu")
-        for data, place in _overlaps(self.tensors, self._offsets, start, stop):
-            piece[place].copy_(data)
-        return piece
+        return _read(self.tensors, self._offsets, start, stop)
 
     def digest(self) -> int:
         """52 bits, exact in a float64, that differ when a tensor, a name or a value does."""
@@ -159,6 +163,9 @@ class Received:
         ]
         self._offsets = _offsets(self.tensors)
         self.nbytes = self._offsets[-1]
+
+    def read(self, start: int, stop: int) -> torch.Tensor:
+        return _read(self.tensors, self._offsets, start, stop)
 
     def write(self, start: int, piece: torch.Tensor) -> None:
         for data, place in _overlaps(self.tensors, self._offsets, start, start + piece.numel()):

@@ -7,7 +7,7 @@ from typing import Any
 
 from papilio._group import roles
 from papilio._ledger import bans
-from papilio._ledger.ledger import Audit, Ledger
+from papilio._ledger.ledger import Audit, Ledger, MinerEntry
 from papilio._membership.membership import Membership
 from papilio._state.records import Record
 from papilio._state.replica import Replica
@@ -22,6 +22,14 @@ class _Window(Record):
     samples: dict[int, int] = dataclasses.field(default_factory=dict)
     unverified: dict[int, int] = dataclasses.field(default_factory=dict)
     convicted: dict[int, str] = dataclasses.field(default_factory=dict)
+    miners: dict[tuple[int, int], MinerEntry] = dataclasses.field(default_factory=dict)
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"miners": json.dumps(list(self.miners.values()))}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        entries = (MinerEntry(*fields) for fields in json.loads(state["miners"]))
+        super().load_state_dict(state | {"miners": {one[:2]: one for one in entries}})
 
 
 @dataclasses.dataclass
@@ -32,8 +40,10 @@ class _Pardons(Record):
 
 
 class Accounts:
-    def __init__(self, membership: Membership, replica: Replica, path: Any) -> None:
-        self.ledger = Ledger(membership.group, path)
+    def __init__(
+        self, membership: Membership, replica: Replica, path: Any, measures_miners: bool
+    ) -> None:
+        self.ledger = Ledger(membership.group, path, measures_miners)
         self.audits: list[Audit] = []  # this rank's, in the open window
         self.convicted: dict[str, str] = {}  # the reasons, by the members' ids
         self._membership = membership
@@ -89,6 +99,27 @@ class Accounts:
         self._window.convicted[rank] = bans.reason(reason[:_LONGEST_REASON], pardon)
         self._membership.say(f"rank {rank} is convicted: it {reason}")
 
+    def credit(self, entry: MinerEntry, closes: bool = False) -> None:
+        """All validators call it alike. With ``closes``, the window ends at the next boundary."""
+        window = self._window
+        if known := window.miners.get(entry[:2]):
+            entry = entry._replace(
+                home=entry.home if entry.link else known.home,
+                samples=known.samples + entry.samples,
+                verified=known.verified + entry.verified,
+                link=entry.link or known.link,
+                audits=(*known.audits, *entry.audits),
+                convicted=entry.convicted or known.convicted,
+            )
+        window.miners[entry[:2]] = entry
+        window.steps += WINDOW * closes
+
+    def convict_miner(self, entry: MinerEntry, who: str, reason: str) -> None:
+        why = bans.reason(reason[:_LONGEST_REASON], self._pardons.times.get(entry.id))
+        self.credit(entry._replace(convicted=why), closes=True)
+        self._enforce({entry.id: why})
+        self._membership.say(f"{who} is convicted: it {reason}")
+
     def close_window(self, last: bool = False) -> bool:
         """A collective between two steps, if the window is over. Returns whether it was."""
         window = dataclasses.replace(self._window)
@@ -98,9 +129,11 @@ class Accounts:
         audits, self.audits = self.audits, []
         self._window.load_state_dict(_Window().state_dict())
         ids = {roles.identity(self._group, r).id: why for r, why in window.convicted.items()}
-        self.ledger.close_window(
-            self._position.step, window.samples, audits, window.convicted, window.unverified
-        )
+        seen = (window.samples, audits, window.convicted, window.unverified)
+        for entry in self.ledger.close_window(
+            self._position.step, *seen, [*window.miners.values()]
+        ):
+            self.credit(entry)
         banned = self.convicted
         self._pardons.times = bans.latest(self._pardons.times, self.ledger.pardons())
         self._enforce(self.ledger.convicted(), ids)

@@ -10,6 +10,7 @@
 #include <string>
 #include <vector>
 
+#include "control/clients/service.hpp"
 #include "core/time.hpp"
 #include "tls/identity.hpp"
 
@@ -79,6 +80,8 @@ class Mailbox {
 struct LinkAccess {
   LinkService* service = nullptr;  // while the control plane exists
   Mailbox mailbox;
+  ClientService* clients = nullptr;  // while the control plane exists
+  ClientInbox client_inbox;
 };
 
 // The congestion control that a socket has after it has asked for `wanted`.

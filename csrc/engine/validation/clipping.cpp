@@ -44,7 +44,7 @@ std::vector<std::optional<float>> ClipRule::factors(std::span<const Rank> ranks,
       out[k] = 0.0F;
     } else if (!std::isfinite(norms[k])) {
       if (!propagates || untrusted.contains(ranks[k])) out[k].reset();
-    } else if (norms[k] > limit * scale(k)) {
+    } else if (limits && norms[k] > limit * scale(k)) {
       out[k] = static_cast<float>(limit * scale(k) / norms[k]);
     }
   }

@@ -21,6 +21,7 @@ struct ClipRule {
   ContributorSet untrusted;  // they count for the median only if nobody else contributes
   // The limit for chunks whose median is zero, such as rarely used rows of an embedding.
   double ceiling = std::numeric_limits<double>::infinity();
+  bool limits = true;  // otherwise, all finite contributions count in full and with equal weights
 
   // The factor, from 0 to 1, of each contribution with these norms. One that is not finite gets
   // none and is left out, unless at least half of the trusted ones are not finite either.

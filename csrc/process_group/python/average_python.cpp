@@ -33,6 +33,12 @@ std::shared_ptr<Clipping> makeClipping(std::vector<double> scales,
                                     setOf(retained));
 }
 
+std::shared_ptr<Clipping> withoutLimit() {
+  engine::ClipRule rule;
+  rule.limits = false;
+  return std::make_shared<Clipping>(rule, ContributorSet{});
+}
+
 py::list takeChunks(Clipping& clipping) {
   py::list out;
   for (auto& chunk : clipping.takeChunks()) {
@@ -66,6 +72,7 @@ void bindAverage(
   py::class_<Clipping, std::shared_ptr<Clipping>>(m, "Clipping")
       .def(py::init(&makeClipping), py::arg("scales"), py::arg("untrusted"), py::arg("ceiling"),
            py::arg("retained"))
+      .def_static("without_limit", &withoutLimit)
       .def("take_chunks", &takeChunks);
   backend.def("_average", &average, py::arg("tensor"), py::arg("codec"),
               py::arg("clipping") = py::none(), py::call_guard<py::gil_scoped_release>());

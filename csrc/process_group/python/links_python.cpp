@@ -5,6 +5,7 @@
 #include "control/control_plane.hpp"
 #include "keys/convert.hpp"
 #include "process_group/lanes.hpp"
+#include "process_group/python/clients_python.hpp"
 
 namespace papilio::pg {
 
@@ -128,7 +129,10 @@ void bindNetwork(py::module_& m) {
                           double seconds) {
     return network.links.measure(records, fromSeconds(seconds));
   };
+  const auto serve = [](const Network& network) { return ClientPort(network.links); };
+  ClientPort::bind(m);
   py::class_<Network>(m, "Network")
+      .def("serve_clients", serve, Unlocked())
       .def_readonly("record", &Network::record)
       .def("close", &Network::close)
       .def("dial", &dial)

@@ -1,0 +1,1 @@
+"""Miners as the clients of validators under DiLoCo; see docs/miners.md."""

@@ -1,0 +1,159 @@
+"""Which of a miner's updates is replayed, and what the result is worth. The rules are pure.
+
+A miner's updates at one validator form a *segment*. The validator retains one of them, drawn in
+secret with a chance in proportion to its samples. Its audit decides the pay for the whole segment.
+Each update is therefore worth what its own audit would find, in expectation, however the miner
+times its work. An honest miner's pay does not depend on the draw at all.
+"""
+
+import collections
+import dataclasses
+import math
+import random
+from collections.abc import Collection
+from typing import Any
+
+from papilio._diloco import spans
+from papilio._miners.seats import Outcome, Update, Verdict
+
+MARK = 0.85  # the quotient below which an audit fails
+_FULL_CREDIT = 0.97
+_LEAST_CONTROL = 0.1  # the agreement of two honest runs, below which an audit is void
+_IDLE = 4  # times `every` rounds, after which a segment is audited however short it is
+_WITNESSES = 8  # admitted miners whose latest audits can excuse a failure
+_LEAST_FAILURES = 3
+
+
+def agreement(with_replay: float, with_others: float) -> float:
+    """From an update's cosines with the replay, and with a run on other batches."""
+    common = max(0.0, with_others)
+    return (with_replay - common) / (1 - common) if common < 1 else 0.0
+
+
+def quotient(of_miner: float, of_control: float) -> float | None:
+    """From their agreements. None makes the audit void."""
+    return of_miner / of_control if of_control >= _LEAST_CONTROL else None
+
+
+def credit(quotient: float) -> float:
+    """The square makes skipped work a loss."""
+    return min(1, quotient / _FULL_CREDIT) ** 2 if quotient >= MARK else 0.0
+
+
+@dataclasses.dataclass(eq=False)
+class Segment:
+    serial: int
+    name: str
+    keys: list[int]  # of the evidence
+    evidence: Any
+    opened: int = 0  # a round
+    trial: bool = False
+    updates: int = 0
+    samples: int = 0
+    units: spans.Spans = dataclasses.field(default_factory=list)
+    shards: list[tuple[int, int, int, bool]] = dataclasses.field(default_factory=list)
+
+
+class Audits:
+    """The work of one validator in one stage."""
+
+    def __init__(self, every: int, secret: random.Random) -> None:
+        self.verdicts: list[Verdict] = []
+        self.running: Segment | None = None
+        self._every, self._secret = every, secret
+        self._open: dict[int, Segment] = {}  # by serial number, like the next two
+        self._due: dict[int, None] = {}  # oldest first; they stay open until their audit begins
+        self._doubtful: dict[int, Segment] = {}
+        self._trials: collections.deque[Segment] = collections.deque()
+        self._passed: dict[int, bool] = {}  # the latest results
+        self._turn = 0
+
+    def segments(self) -> list[Segment]:
+        running = [self.running] if self.running else []
+        return [*self._open.values(), *self._doubtful.values(), *self._trials, *running]
+
+    def on_trial(self) -> set[int]:
+        return {key for one in self.segments() if one.trial for key in one.keys}
+
+    @property
+    def is_due(self) -> bool:
+        return bool(self.running or self._trials or self._doubtful or self._due)
+
+    def add_trial(self, serial: int, name: str, keys: list[int], evidence: Any) -> None:
+        self._trials.append(Segment(serial, name, keys, evidence, trial=True))
+
+    def add(self, update: Update, evidence: Any, round: int, doubtful: bool = False) -> None:
+        """A ``doubtful`` update gets an audit of its own."""
+        serial, parts = update.serial, update.delivery.parts
+        table = self._doubtful if doubtful and serial not in self._doubtful else self._open
+        segment = table.setdefault(serial, Segment(serial, update.delivery.name, [], None, round))
+        segment.updates += 1
+        segment.samples += update.samples
+        segment.units += [span for part in parts for span in part.spans]
+        segment.shards += update.shards
+        if self._secret.random() * segment.samples < update.samples:
+            segment.keys, segment.evidence = [part.key for part in parts], evidence
+
+    def advance(self, round: int, suspects: Collection[int], drains: bool) -> None:
+        """With ``drains``, the epoch's data has been used up, and all segments are due."""
+        for serial, one in self._open.items():
+            full = one.updates >= self._every or round - one.opened >= _IDLE * self._every
+            if full or drains or serial in suspects:
+                self._due.setdefault(serial)
+
+    def begin(self) -> Segment | None:
+        """The kinds take turns, so that a flood of newcomers cannot delay the other audits."""
+        for _ in range(3):
+            if self.running:
+                break
+            self._turn = (self._turn + 1) % 3
+            if self._turn == 1 and self._trials:
+                self.running = self._trials.popleft()
+            elif self._turn == 2 and self._doubtful:
+                self.running = self._doubtful.pop(next(iter(self._doubtful)))
+            elif self._turn == 0 and self._due:
+                del self._due[serial := next(iter(self._due))]
+                self.running = self._open.pop(serial)
+        return self.running
+
+    def conclude(self, segment: Segment, found: float | None, share: float = 1.0) -> Verdict | None:
+        """``share`` is how many of the claimed samples the data has had."""
+        if segment is not self.running:
+            return None
+        self.running, failed = None, []
+        if found is None or math.isnan(found):
+            outcome, found = Outcome.VOID, 0.0
+        else:
+            outcome = Outcome.PASSED if found >= MARK else Outcome.FAILED
+            if not segment.trial:
+                self._passed.pop(segment.serial, None)
+                self._passed[segment.serial] = found >= MARK
+                self._passed = dict([*self._passed.items()][-_WITNESSES:])
+        if outcome == Outcome.FAILED:
+            failures = [*self._passed.values()].count(False)
+            if failures >= _LEAST_FAILURES and 3 * failures > 2 * len(self._passed):
+                outcome = Outcome.EXCUSED
+            failed = [segment, *self.drop(segment.serial)]
+        verified = round(segment.samples * credit(found) * min(share, 1) ** 2)
+        self.verdicts.append(
+            Verdict(
+                *(segment.serial, segment.keys[0], segment.name, segment.trial),
+                *(outcome, found, verified),
+                spans.merged([span for one in failed for span in one.units]),
+                _joined([shard for one in failed for shard in one.shards]),
+            )
+        )
+        return self.verdicts[-1]
+
+    def drop(self, serial: int) -> list[Segment]:
+        self._due.pop(serial, None)
+        return [table.pop(serial) for table in (self._doubtful, self._open) if serial in table]
+
+
+def _joined(shards: list[tuple[int, int, int, bool]]) -> list[tuple[int, int, int, bool]]:
+    """The last unbroken range of each shard."""
+    last: dict[int, tuple[int, int, int, bool]] = {}
+    for shard, start, stop, ended in sorted(shards):
+        continues = shard in last and last[shard][2] == start
+        last[shard] = (shard, last[shard][1] if continues else start, stop, ended)
+    return list(last.values())

@@ -1,0 +1,189 @@
+"""The thread that sends a miner's updates and applies the results, while the miner trains."""
+
+import concurrent.futures
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import numpy as np
+
+from papilio._diloco import orthogonal
+from papilio._diloco.handoff import Handoff
+from papilio._diloco.meeting_rules import Outcome
+from papilio._diloco.miners import OTHERS
+from papilio._diloco.records import Round
+from papilio._diloco.training import DiLoCoTraining
+from papilio._miners.download import Download, Result
+from papilio._miners.link import Link
+from papilio._miners.messages import FIRST_KEY, Claim
+from papilio._miners.outbox import Outbox
+from papilio._miners.pieces import Coding, upload_codec
+from papilio._miners.wire import Missing
+
+_LOOK = 0.05  # seconds
+_LARGEST_BACKUP = 512 << 10  # bytes
+
+
+class Sender:
+    """Encodes the progress in the buffer, and uploads it."""
+
+    def __init__(self, training: DiLoCoTraining, link: Link) -> None:
+        self._training, self._link, self._weights = training, link, training.replica.weights
+        values, audited = self._weights.buffer.numpy(), bool(training.job.settings.audit)
+        self._coding = Coding(len(values), values.dtype, upload_codec(training.rule.codec, audited))
+        # Other codecs round off too little for error feedback to matter.
+        coarse = self._coding.codec in ("int4", "int2") and not audited
+        self._residual = np.zeros_like(values) if coarse else None
+        self._previous: list[bytes] = []
+        self._matrices = training.matrices()
+
+    def send(self, claim: Claim | None, replays: bool) -> None:
+        norm, pieces = self._weights.begin_round(), []
+        if claim is None:
+            return
+        if claim.steps:
+            if norm < float("inf"):
+                orthogonal.orthogonalize_progress(self._weights, self._matrices)
+            pieces = list(self._encode(norm < float("inf")))
+        previous = self._previous if claim.recipe.carries else []
+        self._link.soon(self._link.client.upload, claim, pieces, previous)
+        self._previous = pieces if replays else []
+        links = self._training.membership.links
+        state = links.backups.own("own") if links and self._link.key < FIRST_KEY else b""
+        if 0 < len(state) <= _LARGEST_BACKUP:
+            self._link.soon(self._link.client.tell, "backup", None, state)
+
+    def _encode(self, is_finite: bool) -> Iterator[bytes]:
+        values, coding = self._weights.buffer.numpy(), self._coding
+        if self._residual is None or not is_finite:
+            yield from coding.split(values)
+            return
+        for index, place in enumerate(coding.places):
+            residual = self._residual[place]
+            residual += values[place]
+            residual[values[place] == 0] = 0  # a frozen parameter must not move
+            yield (piece := coding.encode(residual))
+            residual -= coding.decode(index, piece)
+
+
+class Exchange(threading.Thread):
+    def __init__(
+        self,
+        training: DiLoCoTraining,
+        handoff: Handoff,
+        outbox: Outbox,
+        parts: tuple[Link, Sender, Download],
+        overlap: bool,
+        hooks: tuple[Callable[[], None], Callable[[Round], None]],
+    ) -> None:
+        """The first hook raises if this miner cannot go on, and the second gets each round."""
+        super().__init__(name="papilio-rounds", daemon=True)
+        self._totals, self._membership = training.replica.totals, training.membership
+        self._handoff, self._outbox, self._overlap = handoff, outbox, overlap
+        self._link, self._sender, self._download = parts
+        self._check, self._on_round = hooks
+        self._next: concurrent.futures.Future[Result] | None = None
+        self._uploads = False
+        self._told = 0  # the lease whose reason the log has
+
+    def run(self) -> None:
+        handoff, outcome = self._handoff, Outcome.RUNNING
+        self._link.on_change = self._wake
+        try:
+            while not outcome:
+                outcome = Outcome.OUTSIDE if handoff.closed else self._turn()
+        except ConnectionError:
+            outcome = Outcome.OUTSIDE
+        except BaseException as error:
+            handoff.error, outcome = error, Outcome.OUTSIDE
+        if self._next:
+            self._next.cancel()
+        with handoff.changed:
+            handoff.outcome, handoff.in_flight, handoff.offer = outcome, False, None
+            handoff.changed.notify_all()
+
+    def _wake(self) -> None:
+        """The client's thread must not wait for a merge."""
+        if self._handoff.changed.acquire(blocking=False):
+            self._handoff.changed.notify_all()
+            self._handoff.changed.release()
+
+    def _turn(self) -> Outcome:
+        handoff, outbox, client = self._handoff, self._outbox, self._link.client
+        self._check()
+        with handoff.changed:
+            news, before = client.news, (handoff.usable, handoff.asked, handoff.rejected)
+            outbox.on_news(news, client.lease)
+            if self._uploads and outbox.follower.pending is None:
+                self._uploads = False
+                self._link.soon(client.end_upload)
+            self._link.soon(client.report, outbox.report(self._overlap))
+            is_over = news.stage > outbox.stage
+            if is_over and news.settled[0] != outbox.stage + 1:
+                return Outcome.OUTSIDE
+            newest = news.settled[1] if is_over else news.round
+            if self._totals.rounds >= newest and is_over:
+                return Outcome.SETTLED
+            if self._next is None and self._totals.rounds < newest:
+                self._next = self._link.submit(self._download.fetch_result(self._totals.rounds + 1))
+            offer, claim, handoff.offer, outbox.unsent = handoff.offer, outbox.unsent, None, None
+            applies = self._next and self._next.done() and (is_over or not handoff.holds)
+            handoff.in_flight = bool(offer or applies)
+            if before != (handoff.usable, handoff.asked, handoff.rejected):
+                handoff.changed.notify_all()
+            if not handoff.in_flight:
+                handoff.changed.wait(_LOOK)
+                return self._explain()
+        rounds = []
+        if offer:
+            self._sender.send(claim, news.replays)
+            self._uploads |= claim is not None
+        else:
+            rounds = self._apply()
+        with handoff.changed:
+            handoff.rounds += rounds
+            handoff.in_flight = False
+            outbox.update()
+            handoff.changed.notify_all()
+        return Outcome.RUNNING
+
+    def _apply(self) -> list[Round]:
+        future, self._next = self._next, None
+        assert future is not None
+        try:
+            result = future.result()
+        except Missing:
+            self._membership.say(
+                "this rank has fallen too far behind the rounds, and fetches the state again; its "
+                "link may be too slow for this job"
+            )
+            raise
+        except ConnectionError:  # the next home has it too
+            time.sleep(_LOOK)
+            return []
+        self._download.apply(result)
+        self._on_round(self._with_own_samples(result.round))
+        return [result.round]
+
+    def _with_own_samples(self, one: Round) -> Round:
+        key, lease = self._link.key, self._outbox.follower.lease
+        if key >= FIRST_KEY:
+            one.members.append(key)
+            if lease and lease.round == one.number and lease.samples:
+                one.samples[key] = lease.samples
+                if not (others := one.samples.pop(OTHERS, 0) - lease.samples):
+                    one.members = [rank for rank in one.members if rank != OTHERS]
+                else:
+                    one.samples[OTHERS] = others
+        return one
+
+    def _explain(self) -> Outcome:
+        if (lease := self._outbox.follower.lease) and lease.number != self._told:
+            self._told = lease.number
+            if lease.why:
+                self._membership.say(
+                    f"this rank's latest samples are discarded, because {lease.why}"
+                )
+            if lease.trial:
+                self._membership.say("trains a short trial; its work counts once that has passed")
+        return Outcome.RUNNING

@@ -1,0 +1,106 @@
+"""How much data each miner gets. The rules are pure.
+
+Nobody waits for a miner to give units back, so it gets what it needs for about two rounds, and
+ever smaller amounts towards the end of the epoch.
+"""
+
+import statistics
+from collections.abc import Collection
+from typing import NamedTuple
+
+from papilio._diloco import spans
+from papilio._diloco.meeting_rules import Waits
+from papilio._miners.messages import Report
+from papilio._miners.registry import Registry
+from papilio._miners.seats import Seat
+
+TRIAL_STEPS = 8
+_AHEAD = 4  # rounds for which a miner may hold data
+_LONGEST_STRIDE = 64  # units
+
+
+class Terms(NamedTuple):
+    round: int
+    steps: int  # of a round: `every`, or the most that a validator has had
+    banned: Collection[int]
+
+
+def _stride(registry: Registry, report: Report) -> int:
+    return 1 if registry.position.shards else max(1, min(report.stride, _LONGEST_STRIDE))
+
+
+def _hungry(registry: Registry, terms: Terms) -> list[tuple[int, Seat, Report]]:
+    """Those who wait come first."""
+    found = [
+        (key, seat, report)
+        for key, report in registry.reports.items()
+        if report.hungry == (seat := registry.seats[key]).dealt and report.waits != Waits.FOR_END
+        if not (seat.benched or seat.trial or key in registry.on_trial or key in terms.banned)
+    ]
+    return sorted(found, key=lambda one: not one[2].waits)
+
+
+def _wish(registry: Registry, terms: Terms, seat: Seat, report: Report) -> int:
+    stride = _stride(registry, report)
+    if not registry.counts(seat):
+        return 1 if registry.position.shards else TRIAL_STEPS * stride
+    if seat.pace and seat.granted_in != terms.round:
+        return -(-2 * seat.pace // stride) * stride
+    first = 1 if registry.position.shards else max(1, terms.steps // 4) * stride
+    return 2 * seat.grant or first
+
+
+def is_scarce(registry: Registry, terms: Terms) -> bool:
+    """Whether the free data is too little for the miners, so that validators should hold less."""
+    hungry = _hungry(registry, terms)
+    end = min((report.end for _, _, report in hungry), default=0)
+    wanted = sum(_wish(registry, terms, seat, report) for _, seat, report in hungry)
+    return spans.length(spans.below(registry.shares.free, end)) < wanted
+
+
+def lend(registry: Registry, terms: Terms, starves: bool) -> bool:
+    """``starves`` says that a validator has no data. Returns True if a miner can only continue
+    after a round, because it holds too many units that have not counted yet."""
+    shares, hungry, blocked = registry.shares, _hungry(registry, terms), False
+    demand = sum(seat.grant for seat in registry.seats.values())
+    typical = statistics.median_low([one.pace for one in registry.seats.values()] or [0])
+    for key, seat, report in (one for one in hungry if registry.counts(one[1])):
+        stride, free = _stride(registry, report), spans.length(spans.below(shares.free, report.end))
+        usual = 2 if registry.position.shards else terms.steps * stride
+        most = _AHEAD * max(usual, 2 * typical)
+        wish = min(_wish(registry, terms, seat, report), most)
+        count = min(wish, most - shares.count(key))
+        if free < 2 * (everybody := demand + wish):
+            least = stride if report.waits or not registry.position.shards else 0
+            count = min(count, max(least, wish * free // (2 * everybody)))
+        if (count := min(count - count % stride, free)) > 0:
+            _grant(registry, key, seat, count)
+            seat.grant, seat.granted_in = wish, terms.round
+        elif report.waits:
+            starves, blocked = starves or not free, blocked or (bool(free) and report.unsent)
+            if not seat.dry:
+                seat.dry, seat.version = True, registry.tick()
+    _arrange_trials(registry, terms, hungry, starves)
+    return blocked and not registry.ready.isdisjoint(key for key, _, one in hungry if one.waits)
+
+
+def _arrange_trials(
+    registry: Registry, terms: Terms, hungry: list[tuple[int, Seat, Report]], starves: bool
+) -> None:
+    """A trial does not count, so it only borrows data that nobody else needs."""
+    if starves:
+        for key in [key for key, seat in registry.seats.items() if seat.trial]:
+            registry.void(key, "")
+        return
+    for key, seat, report in (one for one in hungry if not registry.counts(one[1])):
+        count = _wish(registry, terms, seat, report)
+        if spans.length(spans.below(registry.shares.free, report.end)) >= count:
+            registry.void(key, seat.why)
+            _grant(registry, key, seat, count)
+            seat.trial = True
+
+
+def _grant(registry: Registry, key: int, seat: Seat, count: int) -> None:
+    registry.shares.lend(key, count)
+    seat.version = seat.dealt = registry.tick()
+    seat.dry = False

@@ -1,0 +1,49 @@
+"""What a validator's miners can download. Each item is a sequence of parts of less than 1 MiB."""
+
+import collections
+from collections.abc import Callable, Sequence
+
+_PART = 256 << 10  # bytes
+_LEAST_ROOM = 64 << 20  # bytes for results
+_MOST_RESULTS = 1024
+
+Item = Sequence[bytes]
+
+
+def parts_of(data: bytes) -> list[bytes]:
+    return [data[at : at + _PART] for at in range(0, len(data), _PART)] or [b""]
+
+
+class Library:
+    """One thread adds results, and any thread may read."""
+
+    def __init__(self, room: int) -> None:
+        """``room`` has the bytes that the results of the latest rounds may take."""
+        self.shelves: dict[str, Callable[[str], Item | None]] = {}  # by the first word of a name
+        self._room = max(room, _LEAST_ROOM)
+        self._results: dict[str, Item] = {}
+        self._sizes: collections.deque[tuple[int, int]] = collections.deque()  # by round
+        self._size = 0
+
+    def find(self, name: str) -> Item | None:
+        kind, _, rest = name.partition("/")
+        return self.shelves[kind](rest) if kind in self.shelves else self._results.get(name)
+
+    def has_result(self, round: int) -> bool:
+        return f"result/{round}" in self._results
+
+    def add_result(self, round: int, head: bytes, mean: Item) -> None:
+        size = len(head) + sum(map(len, mean))
+        self._results |= {f"mean/{round}": mean, f"result/{round}": parts_of(head)}
+        self._sizes.append((round, size))
+        self._size += size
+        while len(self._sizes) > _MOST_RESULTS or (
+            self._size > self._room and len(self._sizes) > 1
+        ):
+            oldest, size = self._sizes.popleft()
+            self._size -= size
+            for kind in ("result", "mean"):
+                self._results.pop(f"{kind}/{oldest}", None)
+
+    def clear_results(self) -> None:
+        self._results, self._sizes, self._size = {}, collections.deque(), 0

@@ -1,0 +1,144 @@
+"""A miner's data and unsent work in one stage. The handoff's lock guards it."""
+
+import json
+
+from papilio._diloco import spans
+from papilio._diloco.handoff import Handoff
+from papilio._diloco.host import Host, ShardedHost
+from papilio._diloco.meeting_rules import Waits
+from papilio._diloco.shares import ENDLESS
+from papilio._diloco.training import DiLoCoTraining
+from papilio._miners import messages
+from papilio._miners.follower import Follower
+from papilio._miners.lending import TRIAL_STEPS
+from papilio._miners.messages import Claim, Lease, News, Part, Recipe, Report
+
+_HORIZON = 64  # rounds of data beyond its own, in which a miner looks for the end of the epoch
+
+
+class Outbox:
+    def __init__(
+        self, training: DiLoCoTraining, handoff: Handoff, key: int, stage: int, news: News
+    ) -> None:
+        self.stage = stage
+        self.follower = Follower(key, news.openings)
+        self.unsent: Claim | None = None  # of the offer; only a host's first rank has one
+        self._replica, self._position = training.replica, training.job.position
+        self._shares, self._rank = training.replica.shares, training.membership.rank
+        self._handoff, self._news = handoff, news._replace(every=training.every)
+        self._own_places: dict[int, int] = {}  # what it has sent of each shard, under this lease
+        self._steps = 0  # since the last round began
+        self._has_merged(self._replica.totals.rounds)
+        self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
+        handoff.blocked = True
+
+    def _rates(self) -> list[float]:
+        groups = (group for one in self._replica.optimizers for group in one.param_groups)
+        return [float(group.get("lr") or 0) for group in groups]
+
+    def _has_merged(self, round: int, carries: bool = False) -> None:
+        """The next update begins with these weights."""
+        self._merges, self._carries, self._first_rates = [(0, round)], carries, self._rates()
+
+    def _taken(self) -> spans.Spans:
+        return spans.split(self._shares.held.get(self._rank, []), self._handoff.used)[0]
+
+    # On the thread that talks to the home.
+
+    def on_news(self, news: News, lease: Lease | None) -> None:
+        handoff, follower = self._handoff, self.follower
+        if news.stage != self.stage:
+            return
+        self._news, handoff.stops = news, handoff.stops or news.stops
+        if follower.on_news(news):
+            self._steps = 0
+        if lease and follower.on_lease(lease):
+            handoff.rejected, handoff.offer, self.unsent = True, None, None
+            handoff.trial, handoff.holds, self._own_places = lease.trial, False, {}
+        self._shares.free = [(news.cursor, ENDLESS)]  # a stream keeps what may still be dealt
+        if not self._position.shards:
+            self._position.cursor = news.cursor * self._shares.size
+        self.update()
+
+    def update(self) -> None:
+        """Lets the training thread see the lease."""
+        handoff, follower, lease = self._handoff, self.follower, self.follower.lease
+        rounds, has_progress = self._replica.totals.rounds, bool(handoff.steps or handoff.places)
+        handoff.blocked = handoff.rejected or not follower.may_send(rounds)
+        handoff.awaits = bool(follower.pending or (lease and rounds < lease.round))
+        is_done = handoff.waits == Waits.FOR_END or (
+            handoff.waits and lease and (lease.dry or lease.trial)
+        )
+        answers = follower.asked and not handoff.holds
+        handoff.asked = has_progress and not handoff.blocked and bool(answers or is_done)
+        taken = self._taken()
+        unused = [] if handoff.rejected else follower.unused(taken, handoff.end)
+        handoff.yields = handoff.rejected or follower.has_tried
+        self._shares.held[self._rank] = taken + unused
+        handoff.usable = handoff.used + spans.length(unused)
+        if unused:
+            handoff.horizon = 2 * unused[-1][1] + _HORIZON * self._news.every
+        if lease and handoff.by_shard:
+            fresh = set(spans.units(unused))
+            self._position.begun |= {
+                shard: max(done, self._own_places.get(shard, 0))
+                for shard, done in lease.starts
+                if shard in fresh
+            }
+
+    def report(self, overlap: bool) -> Report:
+        handoff, follower, news = self._handoff, self.follower, self._news
+        unused = handoff.usable - handoff.used
+        waits = handoff.waits if handoff.waits == Waits.FOR_END or not unused else Waits.NO
+        unsent = bool(handoff.steps or handoff.places or handoff.offer or follower.has_unresolved)
+        hungry = (
+            follower.hunger(unused, handoff.stride)
+            if handoff.deals and not handoff.rejected
+            else -1
+        )
+        # Without overlap, a miner that was late for a round cannot train until the next one.
+        stuck = not (overlap or news.collects) and follower.pending is not None
+        due = (self._steps >= news.every and not handoff.holds) or stuck
+        return Report(
+            *(self.stage, Waits.NO if handoff.rejected else waits, unsent, hungry),
+            *(news.openings if due else -1, handoff.stride, handoff.end),
+        )
+
+    # On the training thread.
+
+    def on_step(self) -> None:
+        self._steps += 1
+
+    @property
+    def is_due(self) -> bool:
+        handoff = self._handoff
+        enough = handoff.steps >= TRIAL_STEPS if handoff.holds else self._steps >= self._news.every
+        return enough and bool(handoff.steps) and not (handoff.blocked or handoff.waits)
+
+    def on_merged(self, has_results: bool, was_reset: bool) -> None:
+        steps, round = self._handoff.steps, self._replica.totals.rounds
+        if was_reset or (has_results and not steps):
+            self._has_merged(round)
+        elif has_results:
+            self._merges.append((steps, round))
+        self._steps = 0 if was_reset else self._steps
+        self.update()
+
+    def offer(self, host: Host | ShardedHost) -> None:
+        """A collective of the host. Call it before the handoff's ``make_offer()``."""
+        handoff, follower = self._handoff, self.follower
+        places = [(shard, one.done, one.ended) for shard, one in handoff.places.items()]
+        used, kept = self._taken(), []
+        if handoff.by_shard:
+            used = [(shard, shard + 1) for shard, _, ended in places if ended]
+            kept = spans.without(self._taken(), used)
+            self._own_places |= {shard: done for shard, done, _ in places}
+        index, rows = host.share(json.dumps(follower.part(handoff.samples, used, places)))
+        self._shares.held[self._rank], handoff.used = kept, spans.length(kept)
+        rates = list(zip(self._first_rates, self._rates(), strict=False))
+        recipe = Recipe(self._merges, self._carries, rates, self._replica.model.training)
+        if index == 0:
+            parts = [messages.read(Part, json.loads(row)) for row in rows]
+            self.unsent = follower.claim(handoff.steps, handoff.holds, parts, recipe)
+        self._has_merged(self._merges[-1][1], carries=handoff.steps > 0)
+        handoff.holds = handoff.trial = False

@@ -1,0 +1,42 @@
+"""Which runs an audit needs, and what it concludes from their results."""
+
+import enum
+from collections.abc import Generator, Sequence
+
+import torch
+
+from papilio._miners import audits
+from papilio._miners.similarity import cosine
+
+WARM_UP_STEPS = 8
+_IDENTICAL = 0.97  # the cosine with the replay that needs no control
+_AS_GOOD = 0.98  # of the control's cosine, which needs no run on other batches
+_LONG = 16  # steps; in shorter updates, what all have in common can reach that too
+
+Directions = Sequence[torch.Tensor]
+
+
+class Run(enum.IntEnum):
+    """All begin at the miner's weights. In a trial, all have a new optimizer, as the miner had."""
+
+    REPLAY = 1  # the miner's batches, with the validator's optimizer state
+    CONTROL = 2  # the same with another state, as an honest miner has it
+    OTHERS = 3  # like the replay, but on other batches
+
+
+def quotient(sent: Directions, steps: int) -> Generator[Run, Directions, float | None]:
+    """Yields the runs that it needs, and returns the miner's agreement relative to the control."""
+    replay = yield Run.REPLAY
+    if (of_miner := cosine(sent, replay, replay)) >= _IDENTICAL:
+        return 1.0
+    if not any(one.any() for one in replay):
+        return 0.0 if any(one.any() for one in sent) else None
+    control = yield Run.CONTROL
+    of_control = cosine(control, replay, replay)
+    if steps >= _LONG and of_miner >= _AS_GOOD * of_control > 0:
+        return audits.quotient(of_miner, of_control)
+    others = yield Run.OTHERS
+    return audits.quotient(
+        audits.agreement(of_miner, cosine(sent, others, replay)),
+        audits.agreement(of_control, cosine(control, others, replay)),
+    )
