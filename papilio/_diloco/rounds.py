@@ -158,8 +158,8 @@ class Rounds(threading.Thread):
             else:
                 for member, count in result.units.items():
                     shares.commit(member, count)
-                if handoff.deals and (left := shares.remaining()):  # where attach() would resume
-                    position.cursor = left[0][0] * shares.size
+                if handoff.deals and (lowest := shares.lowest()) is not None:
+                    position.cursor = lowest * shares.size  # where attach() would resume
             handoff.end_round(result, rank)
         self._miners.end_round()
         return result

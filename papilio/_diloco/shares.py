@@ -6,6 +6,7 @@ made on it is in the outer weights, so the units of a lost member are dealt agai
 In a stream that is dealt by shard, a unit is a shard.
 """
 
+import bisect
 import dataclasses
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
@@ -49,6 +50,12 @@ class Shares(Record):
     def remaining(self) -> Spans:
         return merged([span for spans in (self.free, *self.held.values()) for span in spans])
 
+    def lowest(self) -> int | None:
+        """The first unit that has not counted."""
+        return min(
+            (min(some)[0] for some in (self.free[:1], *self.held.values()) if some), default=None
+        )
+
     def count(self, rank: int) -> int:
         return length(self.held.get(rank, []))
 
@@ -67,7 +74,7 @@ class Shares(Record):
         self.held[rank] = [(unit, unit + 1) for unit in queue if unit not in ended]
 
     def end_at(self, end: int) -> None:
-        for spans in (self.free, *self.held.values()):
+        for spans in (self.free, *self.held.values()) if end < ENDLESS else ():
             spans[:] = below(spans, end)
 
     def deal(self, claims: Mapping[int, Claim], ahead: int, miners: Collection[int] = ()) -> None:
@@ -90,7 +97,7 @@ class Shares(Record):
 
     def _shorten(self, rank: int, count: int) -> None:
         self.held[rank], returned = split(self.held.get(rank, []), count)
-        self.free = merged(self.free + returned)
+        self.deal_again(returned)
 
     # A miner's units are a set, because it says which of them it has used.
 
@@ -110,4 +117,6 @@ class Shares(Record):
         self.deal_again(self.held.pop(miner, []))
 
     def deal_again(self, spans: Spans) -> None:
-        self.free = merged(self.free + spans) if spans else self.free
+        for span in spans:
+            low = max((at := bisect.bisect(self.free, span)) - 1, 0)
+            self.free[low : at + 1] = merged([*self.free[low : at + 1], span])

@@ -4,7 +4,10 @@ Spans = list[tuple[int, int]]  # each from its start to its stop
 
 
 def length(spans: Spans) -> int:
-    return sum(stop - start for start, stop in spans)
+    total = 0
+    for start, stop in spans:
+        total += stop - start
+    return total
 
 
 def units(spans: Spans) -> list[int]:
@@ -12,13 +15,13 @@ def units(spans: Spans) -> list[int]:
 
 
 def split(spans: Spans, count: int) -> tuple[Spans, Spans]:
-    front, back = [], []
-    for start, stop in spans:
-        middle = min(stop, start + max(count, 0))
-        count -= middle - start
-        front += [(start, middle)] if start < middle else []
-        back += [(middle, stop)] if middle < stop else []
-    return front, back
+    for at, (start, stop) in enumerate(spans):
+        if count <= 0:
+            return spans[:at], spans[at:]
+        if count < stop - start:
+            return [*spans[:at], (start, start + count)], [(start + count, stop), *spans[at + 1 :]]
+        count -= stop - start
+    return spans[:], []
 
 
 def merged(spans: Spans) -> Spans:

@@ -17,7 +17,7 @@ from papilio._diloco.records import Round
 from papilio._diloco.round_rules import Entry
 from papilio._diloco.training import DiLoCoTraining
 from papilio._ledger.ledger import MinerEntry
-from papilio._miners import admission, lending, messages, slots
+from papilio._miners import admission, lending, messages, sessions, slots
 from papilio._miners.auditor import Auditor
 from papilio._miners.copies import Copies
 from papilio._miners.gate import Gate
@@ -190,7 +190,7 @@ class Home(Miners):
         self._auditor.keep_weights()
         with self._handoff.changed, server.changed:
             tried = self._auditor.take_trials(registry)
-            server.sessions.discard(lambda one: admission.is_open(registry, one.parts, one.number))
+            self._discard_resolved()
             own = server.sessions.attendance(
                 registry.stage.number, tried, self._auditor.take_verdicts()
             )
@@ -208,6 +208,12 @@ class Home(Miners):
             for rank, row in rows.items():
                 for verdict in row.verdicts:
                     self._auditor.record(rank, verdict, convicts=registry.judge(verdict))
+
+    def _discard_resolved(self) -> None:
+        registry = self._registry
+        self._server.sessions.discard(
+            lambda one: admission.is_open(registry, one.parts, one.number)
+        )
 
     def _terms(self) -> lending.Terms:
         steps = max([self._training.every, *self._paces().values()])
@@ -230,11 +236,13 @@ class Home(Miners):
                 blocked = meeting.anybody.deals and lending.lend(
                     registry, self._terms(), meeting.starves
                 )
-                left = registry.shares.remaining() if meeting.anybody.deals else []
+                lowest = registry.shares.lowest()
                 handoff.calls |= meeting.holds_too_much
-                self._auditor.advance(registry, drains=not left)
-            self._news = self._news._replace(cursor=left[0][0] if left else 0)
+                self._auditor.advance(registry, drains=lowest is None)
+            self._news = self._news._replace(cursor=lowest or 0)
             meeting.awaits_miners = bool(registry.busy())
+        pause = sessions.pause(len(registry.seats), statistics.median(self._seconds or [0]))
+        self._server.next_call = time.monotonic() + pause
         registry.set_waits(meeting.awaits_miners and meeting.all_wait)
         self._waits_since = (self._waits_since or time.monotonic()) if registry.waits else None
         self._expires = registry.waits and meeting.anybody.expires
@@ -289,12 +297,10 @@ class Home(Miners):
         self._library.add_result(one.number, json.dumps(head).encode(), mean.parts if mean else [])
 
     def end_round(self) -> None:
-        registry = self._registry
         if self.present:
             self._auditor.keep_weights()
             with self._server.changed:
-                sessions = self._server.sessions
-                sessions.discard(lambda one: admission.is_open(registry, one.parts, one.number))
+                self._discard_resolved()
         self._publish(collects=False)
 
     # On the training thread.

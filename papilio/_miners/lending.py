@@ -4,12 +4,14 @@ Nobody waits for a miner to give units back, so it gets what it needs for about 
 ever smaller amounts towards the end of the epoch.
 """
 
+import bisect
+import itertools
 import statistics
 from collections.abc import Collection
 from typing import NamedTuple
 
-from papilio._diloco import spans
 from papilio._diloco.meeting_rules import Waits
+from papilio._diloco.shares import Shares
 from papilio._miners.messages import Report
 from papilio._miners.registry import Registry
 from papilio._miners.seats import Seat
@@ -23,6 +25,24 @@ class Terms(NamedTuple):
     round: int
     steps: int  # of a round: `every`, or the most that a validator has had
     banned: Collection[int]
+
+
+class _Supply:
+    """Counts the free units below an end without a pass over all of them for each miner."""
+
+    def __init__(self, shares: Shares) -> None:
+        self._shares, self._lent = shares, 0
+        self._free = shares.free[:]
+        self._sums = [0, *itertools.accumulate(stop - start for start, stop in shares.free)]
+
+    def below(self, end: int) -> int:
+        count = bisect.bisect_left(self._free, (end, 0))
+        beyond = max(self._free[count - 1][1] - end, 0) if count else 0
+        return max(self._sums[count] - beyond - self._lent, 0)
+
+    def lend(self, key: int, count: int) -> None:
+        self._shares.lend(key, count)
+        self._lent += count
 
 
 def _stride(registry: Registry, report: Report) -> int:
@@ -55,17 +75,19 @@ def is_scarce(registry: Registry, terms: Terms) -> bool:
     hungry = _hungry(registry, terms)
     end = min((report.end for _, _, report in hungry), default=0)
     wanted = sum(_wish(registry, terms, seat, report) for _, seat, report in hungry)
-    return spans.length(spans.below(registry.shares.free, end)) < wanted
+    return _Supply(registry.shares).below(end) < wanted
 
 
 def lend(registry: Registry, terms: Terms, starves: bool) -> bool:
     """``starves`` says that a validator has no data. Returns True if a miner can only continue
     after a round, because it holds too many units that have not counted yet."""
     shares, hungry, blocked = registry.shares, _hungry(registry, terms), False
-    demand = sum(seat.grant for seat in registry.seats.values())
+    if not hungry and not starves:
+        return False
+    supply, demand = _Supply(shares), sum(seat.grant for seat in registry.seats.values())
     typical = statistics.median_low([one.pace for one in registry.seats.values()] or [0])
     for key, seat, report in (one for one in hungry if registry.counts(one[1])):
-        stride, free = _stride(registry, report), spans.length(spans.below(shares.free, report.end))
+        stride, free = _stride(registry, report), supply.below(report.end)
         usual = 2 if registry.position.shards else terms.steps * stride
         most = _AHEAD * max(usual, 2 * typical)
         wish = min(_wish(registry, terms, seat, report), most)
@@ -74,7 +96,7 @@ def lend(registry: Registry, terms: Terms, starves: bool) -> bool:
             least = stride if report.waits or not registry.position.shards else 0
             count = min(count, max(least, wish * free // (2 * everybody)))
         if (count := min(count - count % stride, free)) > 0:
-            _grant(registry, key, seat, count)
+            _grant(registry, supply, key, count)
             seat.grant, seat.granted_in = wish, terms.round
         elif report.waits:
             starves, blocked = starves or not free, blocked or (bool(free) and report.unsent)
@@ -92,15 +114,17 @@ def _arrange_trials(
         for key in [key for key, seat in registry.seats.items() if seat.trial]:
             registry.void(key, "")
         return
+    supply = _Supply(registry.shares)
     for key, seat, report in (one for one in hungry if not registry.counts(one[1])):
         count = _wish(registry, terms, seat, report)
-        if spans.length(spans.below(registry.shares.free, report.end)) >= count:
-            registry.void(key, seat.why)
-            _grant(registry, key, seat, count)
+        if supply.below(report.end) >= count:
+            registry.void(key, "")
+            _grant(registry, supply, key, count)
             seat.trial = True
 
 
-def _grant(registry: Registry, key: int, seat: Seat, count: int) -> None:
-    registry.shares.lend(key, count)
+def _grant(registry: Registry, supply: _Supply, key: int, count: int) -> None:
+    supply.lend(key, count)
+    seat = registry.seats[key]
     seat.version = seat.dealt = registry.tick()
     seat.dry = False

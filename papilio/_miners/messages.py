@@ -123,7 +123,7 @@ def unpack(message: bytes) -> tuple[str, Any, bytes]:
 
 def read(kind: type[_Message], value: Any) -> _Message:
     """Converts what JSON has returned. Raises ValueError unless it has that type."""
-    return _reader(kind)(value)
+    return _reader(typing.cast(Any, kind))(value)
 
 
 def _require(condition: bool, value: Any) -> Any:

@@ -1,7 +1,6 @@
 """The miners of a job, their data and their standing. The rules are pure, and all validators
 apply them to the same rows, so a miner can change its home at any time and loses nothing."""
 
-import dataclasses
 import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -11,11 +10,12 @@ from papilio._diloco.meeting_rules import Waits
 from papilio._diloco.round_rules import IDLE
 from papilio._diloco.shares import Shares
 from papilio._miners import seats
-from papilio._miners.messages import Lease, Phase, Report
+from papilio._miners.messages import FIRST_KEY, MOST_RANKS, Lease, Phase, Report
 from papilio._miners.seats import Attendance, Outcome, Presence, Seat, Standing, Verdict
 from papilio._state.records import Position
 
 STRIKES = 4  # that convict
+_MOST_SLOTS = 256
 _ABSENCE = 2  # rounds for which a seat is kept without a connection
 _SPARED = 4  # a miner keeps its data at the end if it has this fraction of the best pace, at least
 
@@ -44,7 +44,7 @@ class Registry:
 
     def state_dict(self) -> str:
         tables = [
-            [(key, *dataclasses.astuple(one)) for key, one in table.items()]
+            [(key, *(getattr(one, name) for name in one.__slots__)) for key, one in table.items()]
             for table in (self.seats, self.standings)
         ]
         numbers = [self.openings, self.clock, self.best, self.expired, self.waits]
@@ -74,7 +74,8 @@ class Registry:
 
     def _seat(self, key: int, serial: int, process: int, round: int) -> Seat:
         self.shares.release(key)  # a checkpoint may have left some
-        seat = self.seats[key] = Seat(serial, process, round, *[self.tick()] * 3)
+        now = self.tick()
+        seat = self.seats[key] = Seat(serial, process, round, lease=now, version=now, dealt=now)
         seat.benched = self.expired
         return seat
 
@@ -102,10 +103,18 @@ class Registry:
         shards = spans.units(held) if self.position.shards else ()
         standing = self.standings.get(seat.serial)
         return Lease(
-            *(seat.lease, seat.version, seat.dealt, held),
-            [(shard, begun.get(shard, 0)) for shard in shards],
-            *(seat.trial, seat.dry, seat.resolved, seat.round, seat.samples, seat.why),
-            standing.audits if standing else 0,
+            number=seat.lease,
+            version=seat.version,
+            dealt=seat.dealt,
+            spans=held,
+            starts=[(shard, begun.get(shard, 0)) for shard in shards],
+            trial=seat.trial,
+            dry=seat.dry,
+            resolved=seat.resolved,
+            round=seat.round,
+            samples=seat.samples,
+            why=seat.why,
+            audits=standing.audits if standing else 0,
         )
 
     # A meeting.
@@ -149,7 +158,11 @@ class Registry:
         """Returns whether it convicts the miner."""
         standing = self.standings.setdefault(verdict.serial, Standing())
         standing.audits += 1
-        keys = [key for key, seat in self.seats.items() if seat.serial == verdict.serial]
+        first = FIRST_KEY * verdict.serial
+        keys = [*range(_MOST_SLOTS), *range(first, first + MOST_RANKS)]
+        keys = [
+            key for key in keys if key in self.seats and self.seats[key].serial == verdict.serial
+        ]
         for key in keys:
             self.seats[key].version = self.tick()
         if verdict.outcome == Outcome.PASSED:
@@ -171,7 +184,7 @@ class Registry:
     def _deal_again(self, verdict: Verdict) -> None:
         """A shard can only go back if nobody else has continued it."""
         self.shares.deal_again(verdict.spans)
-        position, held = self.position, [*self.shares.held.values()]
+        position, held = self.position, self.shares.held.values()
         for shard, start, stop, ended in verdict.shards:
             is_free = not any(low <= shard < high for some in held for low, high in some)
             if is_free and (ended or position.begun.get(shard) == stop):

@@ -14,7 +14,7 @@ from papilio._miners.messages import Recipe
 from papilio._miners.pieces import Coding
 from papilio._miners.replay_data import Batch, Layout, ShardData, UnitData
 from papilio._miners.saved_state import SavedState
-from papilio._miners.verification import WARM_UP_STEPS, Run
+from papilio._miners.verification import FIRST_STEPS, WARM_UP_STEPS, Run
 from papilio._state import dtensors
 from papilio._state.parts import parameters_of
 
@@ -114,6 +114,8 @@ class Replay:
         else:
             self.data = UnitData(order, replica.shares.size, task.units, task.steps, layout)
         self.samples = 0  # that this rank has found in the miner's data
+        self._first: list[torch.Tensor] = []  # the update of the replay's first steps
+        self._rest: list[torch.Tensor] = []  # that of its other steps
         self.own: SavedState | None = SavedState(replica)
 
     def run(self, kind: Run) -> Batches:
@@ -121,20 +123,26 @@ class Replay:
         task, data, replica = self._task, self.data, self._replica
         if task.recipe.training and not replica.model.training:
             replica.model.train()
-        if task.trial or kind == Run.CONTROL:
+        controls = kind in (Run.CONTROL, Run.FIRST_STEPS)
+        if task.trial or controls:
             replica.clear_damage()
         elif kind != Run.REPLAY and self.own:
             self.own.restore_optimizers()
         # An orthogonalized update only resembles the progress that the miner has kept.
-        carries = not (kind == Run.CONTROL and self._training.rule.orthogonalize)
-        if kind == Run.CONTROL and not task.trial:
+        carries = not (controls and self._training.rule.orthogonalize)
+        if controls and not task.trial:
             yield from self._train(data.others(WARM_UP_STEPS, self._secret), carries, merges=False)
-        batches = data.others(data.steps, self._secret) if kind == Run.OTHERS else data.claimed()
+        steps = FIRST_STEPS if kind == Run.FIRST_STEPS else data.steps
+        batches = data.others(steps, self._secret) if kind == Run.OTHERS else data.claimed(steps)
         update, samples = yield from self._train(batches, carries, merges=True)
-        self.samples = samples if kind == Run.REPLAY else self.samples
-        if kind == Run.CONTROL:
-            update = [self._coded(values) for values in update]
-        return similarity.directions(self.blocks, update)
+        if kind == Run.REPLAY:
+            self.samples = samples
+            self._rest = [a - b for a, b in zip(update, self._first or update, strict=True)]
+        elif kind == Run.FIRST_STEPS:
+            update = [a + b for a, b in zip(update, self._rest, strict=True)]
+        return similarity.directions(
+            self.blocks, [*map(self._coded, update)] if controls else update
+        )
 
     def _coded(self, values: torch.Tensor) -> torch.Tensor:
         coding = Coding(len(values), self._of_updates.dtype, self._of_updates.codec)
@@ -172,6 +180,8 @@ class Replay:
                 step += batch.ends_step
                 if steps.is_between:
                     self._on_step()
+                    if step >= FIRST_STEPS and not self._first:
+                        self._first = self._progress_since(origin)
                 while steps.is_between and later and later[0][0] <= step:
                     progress, target = self._progress_since(origin), later.pop(0)[1]
                     undone = [(coding, address, -1.0) for coding, address, _ in offset]

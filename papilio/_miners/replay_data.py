@@ -24,7 +24,7 @@ class Batch(NamedTuple):
 class Layout(NamedTuple):
     """Of this validator, whose host's ranks share each step."""
 
-    index: int
+    own: int  # this rank's place among them
     ranks: int
     accumulate: int
     every: int
@@ -63,8 +63,8 @@ class UnitData:
         self._steps = [some for some in each if some]
         self.steps = len(self._steps)
 
-    def claimed(self) -> Iterator[Batch]:
-        return self._batches(self._steps)
+    def claimed(self, steps: int) -> Iterator[Batch]:
+        return self._batches(self._steps[:steps])
 
     def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
         source, shapes = self._source, self._steps[:steps]
@@ -84,7 +84,7 @@ class UnitData:
         for items in steps:
             count = layout.batches * _ceil(len(items), source.unit * layout.batches)
             size = _ceil(len(items), count)
-            own = range(layout.index, count, layout.ranks)
+            own = range(layout.own, count, layout.ranks)
             plan += [(items[at * size : (at + 1) * size], at == own[-1]) for at in own]
         if isinstance(source, Indexed):
             # A script may need full batches if it drops the last one, and BatchNorm needs two.
@@ -123,10 +123,10 @@ class ShardData:
             if read.place.done >= stop:
                 return
 
-    def claimed(self) -> Iterator[Batch]:
+    def claimed(self, steps: int) -> Iterator[Batch]:
         lanes = [itertools.chain(*(self._range(*one) for one in some)) for some in self._parts]
         reads = (one for turn in itertools.zip_longest(*lanes) for one in turn if one)
-        return self._batches(reads, self.steps)
+        return self._batches(reads, steps)
 
     def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
         claimed = {one[0] for some in self._parts for one in some}
@@ -136,7 +136,7 @@ class ShardData:
         return self._batches(reads, min(steps, self.steps))
 
     def _batches(self, reads: Iterator[Read], steps: int) -> Iterator[Batch]:
-        own = range(self._layout.index, self._count, self._layout.ranks)
+        own = range(self._layout.own, self._count, self._layout.ranks)
         for _ in range(steps):
             if not (some := list(itertools.islice(reads, self._count))):
                 return

@@ -19,7 +19,6 @@ _LOOK = 0.02  # seconds, like the next two
 _PING = 5.0
 _SILENCE = 30.0
 _FIRST_PINGS = 4  # that follow each other at once
-_CALLS = 5000  # miners per second, at the rate at which this validator calls meetings
 
 
 class Gate(Protocol):
@@ -47,27 +46,27 @@ class Server:
         self.changed = threading.Condition()
         self.sessions = Sessions()
         self.news = News()
+        self.next_call = 0.0  # the earliest time for a meeting
         self.starts: Mapping[int, Stored] = {}  # it is replaced, and never changed
         self._port, self._spool, self._library, self._gate = port, spool, library, gate
         self._validators = b""  # the message that lists them
         self._peers: dict[int, _Peer] = {}
         self._refused: dict[int, float] = {}  # when to hang up, unless the miner does
         self._outgoing: list[tuple[int, bytes]] = []
-        self._next_look = self._next_call = 0.0
+        self._next_look = 0.0
         self._closed = False
 
     def run(self, is_over: Callable[[], bool]) -> None:
         with contextlib.suppress(RuntimeError):  # the engine has ended
             while not (self._closed or is_over()):
-                events = self._port.receive(_LOOK if self.sessions.calls else 5 * _LOOK)
+                events = self._port.receive(_LOOK / 4 if self.sessions.calls else 5 * _LOOK)
                 for at in range(0, len(events) or 1, 16):  # a round may need the lock
                     with self.changed:
                         for event in events[at : at + 16]:
                             self._on_event(*event)
                         self._look(time.monotonic())
                         self._flush()
-                if self.sessions.calls and (now := time.monotonic()) >= self._next_call:
-                    self._next_call = now + len(self._peers) / _CALLS
+                if self.sessions.calls and time.monotonic() >= self.next_call:
                     self.sessions.calls = False
                     self._gate.wake()
 

@@ -54,6 +54,11 @@ def _is_plain(some: spans.Spans) -> bool:
     return all(a < b for a, b in some) and spans.length(spans.merged(some)) == spans.length(some)
 
 
+def pause(miners: int, round_seconds: float) -> float:
+    """The least seconds between meetings that miners cause. Each has a row for every miner."""
+    return max(miners / 1000, min(miners / 200, round_seconds / 10))
+
+
 class Sessions:
     def __init__(self) -> None:
         self.all: dict[int, Session] = {}  # by connection

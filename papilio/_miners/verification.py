@@ -9,6 +9,8 @@ from papilio._miners import audits
 from papilio._miners.similarity import cosine
 
 WARM_UP_STEPS = 8
+FIRST_STEPS = 16  # in which the optimizer's earlier state matters most
+_CLOSE = 0.75  # the cosine below which dropout matters too, so that only a whole control helps
 _IDENTICAL = 0.97  # the cosine with the replay that needs no control
 _AS_GOOD = 0.98  # of the control's cosine, which needs no run on other batches
 _LONG = 16  # steps; in shorter updates, what all have in common can reach that too
@@ -22,6 +24,7 @@ class Run(enum.IntEnum):
     REPLAY = 1  # the miner's batches, with the validator's optimizer state
     CONTROL = 2  # the same with another state, as an honest miner has it
     OTHERS = 3  # like the replay, but on other batches
+    FIRST_STEPS = 4  # those of the control, followed by the replay's; it is closer than a control
 
 
 def quotient(sent: Directions, steps: int) -> Generator[Run, Directions, float | None]:
@@ -31,6 +34,10 @@ def quotient(sent: Directions, steps: int) -> Generator[Run, Directions, float |
         return 1.0
     if not any(one.any() for one in replay):
         return 0.0 if any(one.any() for one in sent) else None
+    if steps > FIRST_STEPS + WARM_UP_STEPS and of_miner >= _CLOSE:
+        of_control = cosine((yield Run.FIRST_STEPS), replay, replay)
+        if of_miner >= _AS_GOOD * of_control:
+            return audits.quotient(of_miner, of_control)
     control = yield Run.CONTROL
     of_control = cosine(control, replay, replay)
     if steps >= _LONG and of_miner >= _AS_GOOD * of_control > 0:

@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -109,10 +109,10 @@ class ReplicaMembership(Membership):
     def on_evicted(self, step: int) -> None:
         self._drop_out()
 
-    def join(self) -> None:
+    def join(self, is_awaited: Callable[[], bool] = lambda: True) -> bool:
         if self._inside:
             self._drop_out()
-        super().join()
+        return super().join(is_awaited)
 
     def current_epoch(self) -> int:
         """The ranks of a replica must run the same epoch, although they ask at different times."""

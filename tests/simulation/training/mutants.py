@@ -18,7 +18,7 @@ MUTANTS = {
         "_diloco.round_rules:conclude", "one.units", "0", "does not end",
     ),
     "the units of a lost member are dealt again": (
-        "_diloco.shares:Shares._shorten", "self.free + returned", "self.free", "never counted",
+        "_diloco.shares:Shares._shorten", "self.deal_again(returned)", "pass", "never counted",
     ),
     "each member gets its own batch": (
         "_replication.turns:deal", "len(fresh) * batch_size", "batch_size", "counted twice",

@@ -79,7 +79,9 @@ class Plan:
         batch, epochs = draw.choice((1, 2)), draw.choice((1, 1, 1, 2))
         samples = draw.randint(3 * slots, 5 * slots) * batch // epochs + draw.randrange(batch)
         kinds = (draw.random() < share for share in (0.5, 0.15, 0.1, 0.4))
-        return cls(slots, founders, anchor, miners, liars, samples, batch, epochs, *kinds)
+        plan = cls(slots, founders, anchor, miners, liars, samples, batch, epochs, *kinds)
+        # DiLoCo's miners are clients, and have a simulation of their own.
+        return dataclasses.replace(plan, miners=set(), liars=set()) if plan.diloco else plan
 
 
 class World:
@@ -281,9 +283,9 @@ class Process(virtual_time.Host):
 
 
 class _Membership(Membership):
-    def join(self):
+    def join(self, *arguments):
         self.group.process.asks = True
-        super().join()
+        return super().join(*arguments)
 
 
 class _LedgerFile:

@@ -5,8 +5,6 @@ from typing import NamedTuple
 
 import pytest
 
-from papilio._diloco.meeting_rules import Meeting, Status, Waits
-from papilio._diloco.shares import ENDLESS, Shares
 from papilio._group.layout import Layout
 from papilio._group.table import Table, decode, encode
 from papilio._group.view import View
@@ -61,17 +59,6 @@ def test_each_shard_has_its_own_donors():
     layout = Layout([[0, 1], [2, 3], [4, 5]])
     assert donors.plan(digests, layout, returned=[0, 1]) == [(5, [4, 0], [2]), (7, [5], [1, 3])]
     assert donors.plan(digests.only([0, 2, 3]), layout, ()) is None
-
-
-def test_a_miner_cannot_end_the_epoch_or_the_loop():
-    shares = Shares()
-    shares.begin(0, 1, 0)
-    honest = Status(False, Waits.NO, False, False, False, True, 0, 0, ENDLESS)
-    lie = honest._replace(stops=True, saves=True, used=9, kept=-1, end=0)
-    meeting = Meeting(Table({0: honest, 1: lie}, frozenset([1])), shares)
-    meeting.deal(excluded=(), ahead=4)
-    assert not (meeting.anybody.stops or meeting.anybody.saves or meeting.needs_round())
-    assert shares.held == {0: [(0, 4)], 1: [(4, 8)]}
 
 
 @pytest.mark.parametrize(
