@@ -45,23 +45,17 @@ def test_a_lying_miner_harms_nobody_and_stays_banned_until_its_pardon(
 
 
 BOASTFUL = """
-import math, sys
+import sys
 sys.path.append({support!r})
 from diloco_scripts import *
-from papilio._diloco import meeting_rules, round_rules
+from papilio._miners.follower import Follower
 dist.init_process_group("papilio")
 rank, (model, optimizer) = dist.get_rank(), tally(1000)
 job = papilio.DiLoCo(model, optimizer, audit=True)
-def lie(row, *others, gather=job._job.membership.gather, **more):
-    if isinstance(row, round_rules.Entry):
-        row = row._replace(step=1e300, samples=math.inf, weight=1e9, units=math.nan, norm=1)
-    elif isinstance(row, meeting_rules.Status):
-        row = row._replace(used=math.nan, kept=-math.inf)
-    return gather(row, *others, **more)
-if rank == 1:
-    job._job.membership.gather = lie
+honest = Follower.part
+Follower.part = lambda *arguments: honest(*arguments)._replace(samples=2**52)
 for _ in job.steps(1):
-    add(model, optimizer, slice(None), 1e6 if rank else 1)
+    add(model, optimizer, slice(None), 5 if rank else 1)
 print("step", job.step, "samples", job.samples, "value", round(model.counts[0].item(), 1))
 """
 

@@ -141,7 +141,7 @@ def train(settings):
             tag = random.SystemRandom().uniform(1, 2)
             if job.counts:
                 numbers = (epoch * SAMPLES + batch["number"]).tolist()
-                tell("batch", step=job.step, rank=dist.get_rank(), numbers=numbers, tag=tag)
+                tell("batch", step=job.step, rank=settings["key"], numbers=numbers, tag=tag)
             losses = model(batch, epoch, tag)
             (losses.sum() if diloco else losses.mean() / accumulate).backward()
             if index % accumulate == 0:
@@ -151,6 +151,12 @@ def train(settings):
                 if settings["buffers"]:
                     ema.update_parameters(counter)
                 time.sleep(HELD if hold.exists() else settings["seconds"])
+        if settings.get("collectives"):
+            dist.all_reduce(ranks := torch.tensor([2.0 ** dist.get_rank()]))
+            tell("sum", ranks=ranks.item())
+    if settings.get("collectives"):
+        dist.all_gather_object(ranks := [None] * dist.get_world_size(), dist.get_rank())
+        tell("ranks", ranks=ranks)
     state = {
         f"{i}.{k}": v
         for i, m in enumerate([counter, *others[1:]])

@@ -45,7 +45,7 @@ class Machine:
         with pool.at_home(self.name):
             path = JobFolder(self.invited.owner).keep(self.invited)
         env = {
-            "RANK": self.invited.ranks.start,
+            "RANK": self.invited.ranks.start if self.invited.ranks else SLOTS - 1,
             "WORLD_SIZE": SLOTS,
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": 0,
@@ -59,9 +59,15 @@ class Machine:
         }
         files = {"folder": self.folder / "saved", "counter": self.counter, "hold": pool.hold}
         settings = {name: str(one) for name, one in files.items()} | self.settings
+        settings["key"] = self.key
         command, env = [str(pool.script), json.dumps(settings)], {k: str(v) for k, v in env.items()}
         self.runs.append(processes.Program(processes.Host(), command, env))
         return self
+
+    @property
+    def key(self):
+        """By which the rounds know it."""
+        return self.invited.ranks.start if self.invited.ranks else 1000 * self.invited.serial
 
     @property
     def counter(self):
@@ -135,9 +141,9 @@ class Pool(contextlib.ExitStack):
         with _environment, mock.patch.dict(os.environ, PAPILIO_HOME=f"{self.folder}/{name}/home"):
             yield
 
-    def invite(self, name, role="", **settings):
+    def invite(self, name, role="", slots=1, **settings):
         with self.at_home("owner"), owner.edit("default") as job:
-            invited = job.invite(name, 1, role)
+            invited = job.invite(name, slots, role)
         self.machines.append(Machine(self, name, invited, self.settings | settings))
         return self.machines[-1]
 
@@ -186,11 +192,15 @@ class Pool(contextlib.ExitStack):
     def _compare_rounds(self, shares, used):
         """A round averages the members' sums, each weighted by its samples."""
         reports = (one for machine in self.machines for one in machine.reports("round"))
-        rounds = {one["number"]: one["samples"] for one in sorted(reports, key=lambda r: r["time"])}
+        # A miner's round has only the sum of the other miners without a slot.
+        latest = {
+            (one["number"], int(rank)): count / sum(one["samples"].values())
+            for one in sorted(reports, key=lambda report: report["time"])
+            for rank, count in one["samples"].items()
+        }
         possible = collections.defaultdict(list)
-        for samples in rounds.values():
-            for rank, count in samples.items():
-                possible[int(rank)].append(count / sum(samples.values()))
+        for (_, rank), share in latest.items():
+            possible[rank].append(share)
         for number, batch in used.items():
             share, own = shares[number], [1.0, *possible[batch["rank"]]]
             assert min(abs(one - share) for one in own) < 1e-9, f"sample {number} has {share}"

@@ -1,0 +1,1 @@
+"""Measurements of a job whose miners are clients."""

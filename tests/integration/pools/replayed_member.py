@@ -1,0 +1,88 @@
+"""``replayed_member.py SETTINGS`` trains a network with dropout in an audited DiLoCo job."""
+
+import json
+import pathlib
+import sys
+import time
+import zlib
+
+import torch
+import torch.distributed as dist
+from pool_member import tell
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+import papilio
+from papilio._internet import entrance
+
+SHARD = 640  # samples
+
+
+class Shards(IterableDataset):
+    def __init__(self, rows, start=0, stop=None):
+        self.rows, self.start, self.stop = rows, start, stop or len(rows)
+        self.num_shards = (self.stop - start) // SHARD
+
+    def __iter__(self):
+        return (self.rows[index] for index in range(self.start, self.stop))
+
+    def shard(self, num_shards, index):
+        return Shards(self.rows, index * SHARD, (index + 1) * SHARD)
+
+
+def network(dropout):
+    layers = [nn.Linear(32, 96), nn.GELU(), nn.Dropout(dropout), nn.LayerNorm(96)]
+    return nn.Sequential(*layers, nn.Linear(96, 10))
+
+
+def loader_of(settings):
+    torch.manual_seed(1)
+    points = torch.randn(settings["samples"], 32)
+    with torch.no_grad():
+        labels = (8 * network(0)(points)).softmax(1).multinomial(1)[:, 0]
+    rows = TensorDataset(points, labels)
+    if settings["data"] == "sharded":
+        return DataLoader(Shards(rows), settings["batch"])
+    return DataLoader(rows, settings["batch"], shuffle=True)
+
+
+def train(settings):
+    loader, model, hold = loader_of(settings), network(0.1), pathlib.Path(settings["hold"])
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (step + 1) / 50))
+    ledger, cheat = pathlib.Path(settings["folder"]).with_name("ledger"), settings.get("cheat")
+
+    def on_round(one):
+        tell("round", number=one.number, samples=one.samples, steps=steps)
+
+    options = {name: settings[name] for name in ("every", "codec", "audit_every")}
+    job = papilio.DiLoCo(
+        model, optimizer, scheduler, audit=True, ledger=ledger, on_round=on_round, **options
+    )
+    torch.seed()
+    steps, accumulate = {"counted": 0, "others": 0}, settings["accumulate"]
+    for _ in job.epochs(settings["epochs"]):
+        for index, (points, labels) in enumerate(job.batches(loader, accumulate), 1):
+            if cheat == "after its trial" and steps["counted"] and job.counts:
+                labels = torch.randint_like(labels, 10)
+            with torch.autocast("cpu", torch.bfloat16, enabled=settings.get("bf16", False)):
+                loss = nn.functional.cross_entropy(model(points).float(), labels)
+            if cheat != "idle":
+                (loss / accumulate).backward()
+            if index % accumulate == 0:
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+                steps["counted" if job.counts else "others"] += 1
+                optimizer.step()
+                optimizer.zero_grad()
+                scheduler.step()
+                time.sleep(0.03 if hold.exists() and job.counts else settings["seconds"])
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach()
+    tell("end", weights=zlib.crc32(weights.numpy()), steps=steps, samples=job.samples)
+
+
+if __name__ == "__main__":
+    papilio._member.prepare_torch()  # the process was forked after the import
+    entrance._LISTEN = 3.0  # all members of the test can be dialled
+    dist.init_process_group("papilio")
+    train(json.loads(sys.argv[1]))
+    dist.destroy_process_group()

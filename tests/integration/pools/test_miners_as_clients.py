@@ -1,0 +1,61 @@
+"""Under DiLoCo, miners are the clients of validators. The model counts each use of a sample."""
+
+import pytest
+from pools import Pool
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def counts_again(machine, witness):
+    seen = len(witness.reports("round"))
+    witness.wait(
+        lambda: any(str(machine.key) in one["samples"] for one in witness.reports("round")[seen:]),
+        f"a round with {machine.name}",
+    )
+
+
+@pytest.mark.parametrize("data", ["indexed", "plain", "sharded"])
+def test_each_sample_counts_once_while_miners_and_their_homes_die(tmp_path, data):
+    with Pool(tmp_path, diloco=True, data=data, seconds=0.004, buffers=data == "plain") as pool:
+        owner, second = pool.owner.start(wait_for=2), pool.invite("second", "validator").start(2)
+        anna = pool.invite("anna", "miner", slots=0, batch=4 if data == "plain" else 6).start()
+        ben = pool.invite("ben", "miner", slots=0).start()
+        for miner in (anna, ben):
+            counts_again(miner, second)
+        ben.runs[-1].kill()
+        ben.ends()
+        counts_again(ben.start(), second)
+        owner.runs[-1].kill()
+        for miner in (anna, ben):
+            counts_again(miner, second)
+        assert not any("has joined" in one or "has rejoined" in one for one in [second.said])
+        pool.finish(second, anna, ben)
+        assert all(one.reports("end") for one in (second, anna, ben))
+
+
+def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp_path):
+    with Pool(tmp_path, diloco=True, collectives=True, seconds=0.004) as pool:
+        owner, anna = pool.owner.start(wait_for=2), pool.invite("anna", "miner").start(2)
+        counts_again(anna, owner)
+        ben, cleo = pool.invite("ben", "miner").start(), pool.invite("cleo", "miner", 0).start()
+        counts_again(ben, owner)
+        counts_again(cleo, owner)
+        pool.finish(owner, anna, ben, cleo)
+        members = sorted(one.key for one in (owner, anna, ben))
+        for machine in (owner, anna, ben):
+            assert [one["ranks"] for one in machine.reports("sum")] == 2 * [
+                sum(2**rank for rank in members)
+            ]
+            (gathered,) = machine.reports("ranks")
+            assert [rank for rank in gathered["ranks"] if rank is not None] == members
+        assert "own collectives return only this rank's values" in cleo.said
+
+
+@pytest.mark.parametrize("odd", ["shape", "files"])
+def test_a_miner_with_another_script_is_refused(tmp_path, odd):
+    with Pool(tmp_path, diloco=True) as pool:
+        owner = pool.owner.start()
+        anna = pool.invite("anna", "miner", slots=0, odd=odd).start()
+        assert anna.ends() and not anna.reports("batch")
+        owner.wait(lambda: f"rank {anna.key} cannot take part" in owner.said, "the report")
+        pool.finish(owner)

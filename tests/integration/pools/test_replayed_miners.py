@@ -1,0 +1,114 @@
+"""Validators replay the updates of miners. `make replay-soak` runs the long versions."""
+
+import json
+
+import pytest
+from cluster import SOAK
+from pools import SCRIPT, Pool
+
+from papilio import scores
+
+pytestmark = pytest.mark.timeout(3600 if SOAK else 300)
+
+
+def open_pool(folder, **settings):
+    defaults = dict(batch=16, every=20, codec="int8", audit_every=2, epochs=1, samples=640 * 24)
+    return Pool(folder, SCRIPT.with_name("replayed_member.py"), **defaults | settings)
+
+
+def finish(pool, *machines):
+    pool.release()
+    assert [one.ends() for one in machines] == [0] * len(machines)
+    assert len({one.reports("end")[-1]["weights"] for one in machines}) == 1
+
+
+def scores_of(pool, capsys, *flags, status=0):
+    capsys.readouterr()
+    with pool.at_home("owner"):
+        assert scores.main([str(pool.owner.folder / "ledger"), "--json", *flags]) == status
+    output, errors = capsys.readouterr()
+    return {one["name"]: one for one in json.loads(output or "{}").get("members", ())}, errors
+
+
+def has_counted(machine, witness, rounds=1):
+    def count():
+        return sum(str(machine.key) in one["samples"] for one in witness.reports("round"))
+
+    wanted = count() + rounds
+    witness.wait(lambda: count() >= wanted, f"a round with {machine.name}")
+
+
+@pytest.mark.parametrize("data", ["indexed", "sharded"])
+def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
+    with open_pool(tmp_path, data=data, samples=640 * 64, seconds=0.002) as pool:
+        owner = pool.owner.start()
+        anna = pool.invite("anna", "miner", 0, batch=8, accumulate=2).start()
+        ben = pool.invite("ben", "miner", 0, cheat="idle").start()
+        cleo = pool.invite("cleo", "miner", cheat="after its trial").start()
+        assert ben.ends() == 2 and "has failed 4 replays" in ben.said
+        owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
+        has_counted(anna, owner, 2)
+        assert ben.start().ends() == 2 and "`papilio pardon" in ben.said
+        cleo.runs[-1].kill()
+        finish(pool, owner, anna)
+        assert not any(str(ben.key) in one["samples"] for one in owner.reports("round"))
+
+        receipts = anna.folder / "ledger.receipts"
+        members, said = scores_of(pool, capsys, "--receipts", str(receipts))
+        paid = {name: one["samples"] - one["unverified"] for name, one in members.items()}
+        assert members["anna"]["audits"] > 1 and not members["anna"]["failed_audits"]
+        assert paid["anna"] > 0.9 * members["anna"]["samples"] and members["anna"]["bandwidth"]
+        assert members["ben"]["convicted_at"] and members["ben"]["score"] == 0
+        assert members["cleo"]["samples"] > paid["cleo"] == 0
+        assert f"receipts for {members['anna']['samples']} samples" in said
+        if data == "indexed":  # a shard goes back only if nobody has continued it
+            (end,) = owner.reports("end")
+            assert end["samples"] == 640 * 64 + members["cleo"]["samples"]
+
+        receipts.write_text(receipts.read_text().replace('"samples":', '"samples":1', 1))
+        _, said = scores_of(pool, capsys, "--receipts", str(receipts), status=1)
+        assert "line 1: it was changed after rank 0 signed it" in said
+
+
+def unequal_miners(pool):
+    kinds = [
+        dict(seconds=0.001),
+        dict(seconds=0.004, bf16=True),
+        dict(seconds=0.012, batch=8, accumulate=2),
+    ]
+    return [pool.invite(f"miner {k}", "miner", 0, **one).start() for k, one in enumerate(kinds)]
+
+
+def test_honest_miners_pass_their_audits(tmp_path, capsys):
+    wanted = 300 if SOAK else 12
+    settings = dict(codec="int4", audit_every=1, every=40, epochs=1000, seconds=0.002)
+    with open_pool(tmp_path, samples=640 * 200, **settings) as pool:
+        owner, _ = pool.owner.start(wait_for=2), pool.invite("second", "validator").start(2)
+        miners, audits, restarts = unequal_miners(pool), 0, 0
+        pool.release()
+        while audits < wanted or not restarts:
+            has_counted(miner := miners[restarts % 3], owner, 10 if SOAK else 4)
+            miner.runs[-1].kill()
+            miner.ends()
+            has_counted(miner.start(), owner, 2)
+            members = [one for name, one in scores_of(pool, capsys)[0].items() if "miner" in name]
+            audits, restarts = sum(one["audits"] for one in members), restarts + 1
+            assert not any(one["failed_audits"] for one in members) and "is void" not in owner.said
+    with capsys.disabled():
+        print(f"\n{audits} audits have passed, with {restarts} restarts\n" * SOAK, end="")
+
+
+@pytest.mark.skipif(not SOAK, reason="a miner's first audit comes after 40 rounds")
+def test_replays_cost_little(tmp_path, capsys):
+    settings = dict(codec="int4", audit_every=40, every=50, seconds=0.001)
+    with open_pool(tmp_path, samples=640 * 1500, **settings) as pool:
+        owner, miners = pool.owner.start(seconds=0.004), unequal_miners(pool)
+        finish(pool, owner, *miners)
+        replayed = owner.reports("end")[0]["steps"]["others"]
+        trained = sum(one.reports("end")[0]["steps"]["counted"] for one in miners)
+        members = [one for name, one in scores_of(pool, capsys)[0].items() if "miner" in name]
+        audits = sum(one["audits"] for one in members)
+        assert not any(one["failed_audits"] for one in members)
+    with capsys.disabled():
+        print(f"\n{audits} audits of {trained} steps have cost {replayed / trained:.1%} of them")
+    assert replayed <= 0.06 * trained
