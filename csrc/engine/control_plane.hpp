@@ -65,6 +65,8 @@ struct ControlObserver {
   virtual void onStream(PeerId, Descriptor&&, bool /*dialed*/) {}
   // A link to this process is about to begin. The observer calls connect() for it.
   virtual void onNewPeer(const std::string& /*record*/) {}
+  // The peer's link ended long ago and has been freed. connect() throws for its record from now on.
+  virtual void onPeerForgotten(PeerId) {}
   // As TransportObserver::onMessage(), from within LinkLane::deliver().
   virtual void onLinkMessage(PeerId, std::span<const std::byte> /*header*/,
                              std::span<const std::byte> /*payload*/) {}

@@ -145,8 +145,11 @@ class Directory:
                 self._wake.wait((_TICK if self.own.place else _POLL) * max(1, len(self._peers) / 4))
 
     def _refresh(self) -> None:
-        for link in self.network.links():
-            record = link["record"]
+        links = {link["record"]: link for link in self.network.links()}
+        # A link that has ended is listed only for a while.
+        self._peers = {record: peer for record, peer in self._peers.items() if record in links}
+        self._ended.intersection_update(links)
+        for record, link in links.items():
             if link["state"] == "ended":
                 self._peers.pop(record, None)
                 self.is_revoked |= "revoked this invitation" in link["why"] and not is_miner(record)
@@ -170,7 +173,9 @@ class Directory:
 
     def _greet(self, record: str, peer: Peer) -> None:
         reached = self._probe(peer)
-        if peer.heard and peer.heard.rank is not None and peer.link["state"] == "up":
+        # A miner that remembered other miners would call all of them at its next start.
+        wanted = peer.link["state"] == "up" and not (is_miner(record) and is_miner(self.record))
+        if wanted and peer.heard and peer.heard.rank is not None:
             usable = sorted({reached, peer.heard.announced} - {""}) if reached else []
             self.known = self.known | {peer.heard.rank: usable}
         greeting = dataclasses.replace(

@@ -76,14 +76,19 @@ class Contacts:
         return {rank: link for rank, link in self.links().items() if self.trusts(link["record"])}
 
     def links(self) -> dict[int, dict]:
-        """The links to the other members, by rank. It starts those that are missing."""
+        """The links to the other members, by rank. It starts those that are missing.
+
+        A miner needs none to other miners, so they are left out.
+        """
         known, found = self.mail.links(), {}
+        is_validator = self.trusts(self.record)
         for rank, record in self.members().items():
+            if not (is_validator or self.trusts(record)):
+                continue
             state = "ended"
             if record not in known and not self.mail.closed:
                 with contextlib.suppress(RuntimeError, ValueError):
-                    self._network.meet(record)
-                    state = "connecting"
+                    state = "connecting" if self._network.meet(record) else "ended"
             found[rank] = known.get(record) or {"record": record, "state": state, "why": ""}
         return found
 
@@ -93,12 +98,15 @@ class Contacts:
         return [link["record"] for link in sorted(links, key=lambda x: (x["relayed"], x["rtt"]))]
 
     def _require_ticket(self, sender: str, rank: int) -> None:
-        if sender not in self._tickets:
-            link = self.mail.links()[sender]
-            self._tickets[sender] = range(link["first_slot"], link["first_slot"] + link["slots"])
+        if sender not in (tickets := self._tickets):
+            tickets = self._tickets = {
+                record: range(link["first_slot"], link["first_slot"] + link["slots"])
+                for record, link in self.mail.links().items()
+                if "slots" in link
+            }
         ranks = self.group.global_ranks().items()
         slot = next((slot for slot, local in ranks if local == rank), rank)
-        if slot not in self._tickets[sender]:
+        if slot not in tickets[sender]:
             raise PermissionError(f"the sender's invitation does not cover rank {slot}")
 
     def serve(self, topic: str, handler: Handler | None) -> None:

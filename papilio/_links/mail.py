@@ -120,12 +120,13 @@ class Mail:
                 raise (Unserved if kind == _UNSERVED else Refused)(why)
             if time.monotonic() >= deadline:
                 raise TimeoutError("the member did not reply in time")
-            ended = self.links().get(record, {}).get("state") == "ended"
+            link = self.links().get(record)  # the call has started it, so a missing one has ended
+            ended = link is None or link["state"] == "ended"
             possible = not (ended or self.closed) and wanted()
         raise ConnectionError("the member has left")
 
     def links(self) -> dict[str, dict]:
-        """The links by record. There are none after the engine's end."""
+        """The open and the recently ended links, by record. None are left at the engine's end."""
         with contextlib.suppress(RuntimeError):
             return {} if self.closed else {link["record"]: link for link in self._network.links()}
         return {}

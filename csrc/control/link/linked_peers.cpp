@@ -24,6 +24,13 @@ void LinkedPeers::bind(engine::PeerId peer, Link& link) {
   peers_[&link] = {peer};
 }
 
+void LinkedPeers::forget(const Link& link) {
+  if (const auto peer = peers_.extract(&link)) {
+    links_.erase(peer.mapped().id);
+    observer_.onPeerForgotten(peer.mapped().id);
+  }
+}
+
 Link* LinkedPeers::find(engine::PeerId peer) const {
   const auto found = links_.find(peer);
   return found == links_.end() ? nullptr : found->second;
@@ -86,10 +93,10 @@ void LinkedPeers::onRoom(Link& link) {
 }
 
 bool LinkedPeers::hasRoom(engine::PeerId peer) {
-  Link& link = *links_.at(peer);
-  Peer* known = peerOf(link);
-  if (known == nullptr || link.ended()) return false;
-  known->waits_for_room = !link.data().hasRoom();
+  Link* link = find(peer);
+  Peer* known = link == nullptr ? nullptr : peerOf(*link);
+  if (known == nullptr || link->ended()) return false;
+  known->waits_for_room = !link->data().hasRoom();
   return !known->waits_for_room;
 }
 
@@ -117,7 +124,8 @@ bool LinkedPeers::deliver() {
 }
 
 std::string LinkedPeers::name(engine::PeerId peer) const {
-  return links_.at(peer)->info().relayed ? "tls relayed" : "tls";
+  const Link* link = find(peer);
+  return link != nullptr && link->info().relayed ? "tls relayed" : "tls";
 }
 
 }  // namespace papilio::control

@@ -13,6 +13,7 @@ class LinkedPeers final : public engine::LinkLane {
   explicit LinkedPeers(engine::ControlObserver& observer) : observer_(observer) {}
 
   void bind(engine::PeerId peer, Link& link);
+  void forget(const Link& link);  // which has ended, and is about to be destroyed
   Link* find(engine::PeerId peer) const;
   void clear();
   bool sendFrame(engine::PeerId peer, ByteView frame) const;

@@ -1,6 +1,8 @@
 #include "control/link/links.hpp"
 
 #include <algorithm>
+#include <iterator>
+#include <stdexcept>
 
 namespace papilio::control {
 
@@ -36,6 +38,7 @@ Link& Links::create(const std::string& record) {
 }
 
 void Links::connect(engine::PeerId peer, const std::string& record) {
+  if (tombstones_.contains(record)) throw std::runtime_error("its link has ended; restart it");
   peers_.bind(peer, create(record));
 }
 
@@ -43,9 +46,32 @@ Link* Links::linkTo(const std::string& record) {
   if (const auto known = links_.find(record); known != links_.end()) return &known->second;
   const Record parsed = parseRecord(record);
   if (parsed.process == site_.own.process || open_.size() >= kMostOpenLinks) return nullptr;
+  if (tombstones_.contains(record)) return nullptr;
   // Other pairs have their own control connection and transport, and use the link only for mail.
   if (usesLink(site_.own, parsed)) observer_.onNewPeer(record);
   return &create(record);
+}
+
+bool Links::hasEnded(const std::string& record) const {
+  const auto known = links_.find(record);
+  return known != links_.end() ? known->second.ended() : tombstones_.contains(record);
+}
+
+bool Links::meet(const std::string& record) {
+  linkTo(record);
+  return !hasEnded(record);
+}
+
+// The links that have ended last stay whole, because callers still ask whose they were and why.
+void Links::sweepEnded() {
+  std::ranges::copy_if(open_, std::back_inserter(ended_), &Link::ended);
+  std::erase_if(open_, [](const Link* link) { return link->ended(); });
+  for (; ended_.size() > kEndedLinksKept; ended_.pop_front()) {
+    const Link& link = *ended_.front();
+    tombstones_.add(link.text());
+    peers_.forget(link);
+    links_.erase(links_.find(link.text()));
+  }
 }
 
 void Links::tickIn(Duration delay) {
@@ -59,19 +85,24 @@ void Links::tickIn(Duration delay) {
 void Links::tick() {
   tickIn(kTick);
   const Time now = realTime();
-  std::erase_if(open_, [](const Link* link) { return link->ended(); });
+  sweepEnded();
   std::erase_if(calls_, [](const auto& call) { return call->over(); });
   const bool was_isolated = std::exchange(isolated_, true);
   std::vector<Endpoint> forwarders;
+  std::vector<Endpoint> validators;
   for (const Link* link : open_) {
     if (!link->direct(now) || link->record().network == site_.own.network) continue;
     isolated_ = false;
-    if (link->reached()) forwarders.push_back(link->ways().front());
+    if (!link->reached()) continue;
+    forwarders.push_back(link->ways().front());
+    if (!link->record().miner) validators.push_back(forwarders.back());
   }
   for (Link* link : std::vector(open_)) {
     if (was_isolated && !isolated_) link->hurry();
     if (!link->ended()) link->tick(now, isolated_);
   }
+  // Only validators are sure to have a link to the miner that another miner calls.
+  if (site_.own.miner && !validators.empty()) forwarders = std::move(validators);
   if (!forwarders.empty()) dialThrough(forwarders);
   forwarder_.tick(now);
 }
@@ -120,9 +151,11 @@ void Links::onHello(const ConnectionPtr& connection, ByteView body) {
     connection->send(Kind::link_hello, encodeLinkHello(site_.helloOver(*connection)));
     return connection->close();
   }
+  if (hasEnded(hello->record)) {
+    return refuse(*connection, "the peer has given this process up; restart it");
+  }
   Link* link = linkTo(hello->record);
   if (link == nullptr) return connection->close();
-  if (link->ended()) return refuse(*connection, "the peer has given this process up; restart it");
   link->answer(connection, *hello);
 }
 

@@ -4,6 +4,7 @@
 
 #include "control/link/forwarder.hpp"
 #include "control/link/linked_peers.hpp"
+#include "control/link/tombstones.hpp"
 
 namespace papilio::control {
 
@@ -27,7 +28,7 @@ class Links final : public LinkService, private Link::Observer {
 
   void introduce(const std::string& address,
                  std::function<void(const Introduction&)> done) override;
-  void meet(const std::string& record) override { linkTo(record); }
+  bool meet(const std::string& record) override;
   std::vector<LinkInfo> list() const override;
   std::string seenAs() const override;
   bool post(const std::string& record, ByteView mail) override;
@@ -37,7 +38,10 @@ class Links final : public LinkService, private Link::Observer {
 
  private:
   Link& create(const std::string& record);
-  Link* linkTo(const std::string& record);  // null for this process, and if there are too many
+  // Null for this process, for a link that has only a tombstone, and if there are too many.
+  Link* linkTo(const std::string& record);
+  bool hasEnded(const std::string& record) const;
+  void sweepEnded();
   void tickIn(Duration delay);
   void tick();
   void dialThrough(const std::vector<Endpoint>& forwarders);
@@ -56,8 +60,10 @@ class Links final : public LinkService, private Link::Observer {
   Site& site_;
   engine::ControlObserver& observer_;
   const std::function<void(ConnectionPtr)> accept_;
-  std::map<std::string, Link> links_;  // by record; ended links stay, so that they cannot resume
+  std::map<std::string, Link> links_;  // by record
   std::vector<Link*> open_;
+  std::deque<const Link*> ended_;             // the rest of links_, oldest first
+  Tombstones tombstones_;                     // of the links that ended before those
   std::vector<std::shared_ptr<Call>> calls_;  // that belong to no link
   LinkedPeers peers_{observer_};
   Forwarder forwarder_{site_};

@@ -16,6 +16,7 @@
 namespace papilio::control {
 
 inline constexpr std::size_t kMaxMailBytes = 1 << 20;
+inline constexpr std::size_t kEndedLinksKept = 256;
 
 struct LinkInfo {
   std::string record;
@@ -45,7 +46,9 @@ class LinkService {
   // Finds out which member listens at "ip:port", and starts a link to it.
   virtual void introduce(const std::string& address,
                          std::function<void(const Introduction&)> done) = 0;
-  virtual void meet(const std::string& record) = 0;
+  // Starts a link unless there is one. Returns false if the link has ended, however long ago.
+  virtual bool meet(const std::string& record) = 0;
+  // The open links, and the kEndedLinksKept that have ended last.
   virtual std::vector<LinkInfo> list() const = 0;
   virtual std::string seenAs() const = 0;
   // Returns false if the link has ended or too much is queued.

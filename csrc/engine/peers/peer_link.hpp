@@ -52,7 +52,8 @@ struct PeerLink {
   std::string record;
   State state = State::connecting;
   bool said_goodbye = false;
-  bool linked = false;  // its data goes over EngineContext::links
+  bool linked = false;     // its data goes over EngineContext::links
+  bool forgotten = false;  // by the control plane
   bool lane_open = false;
   bool dirty = false;    // a group may have something to send
   bool starved = false;  // waits for staging memory

@@ -11,11 +11,18 @@ bool saysWhoCame(const ControlBody& body) {
 
 }  // namespace
 
+PeerTable::PeerTable(EngineContext& context) : context_(context) {
+  freed_.id = PeerId{kNoPeer.value - 1};  // no rank has it, not even one without a peer
+  freed_.linked = true;
+  freed_.markDown(Reason::unreachable, "its link has ended");
+}
+
 PeerId PeerTable::peerFor(const std::string& record) {
   const auto [it, fresh] =
-      peer_by_record_.try_emplace(record, PeerId{static_cast<std::uint32_t>(peers_.size())});
+      peer_by_record_.try_emplace(record, PeerId{static_cast<std::uint32_t>(by_id_.size())});
   if (!fresh) return it->second;
   PeerLink& peer = peers_.emplace_back();
+  by_id_.push_back(&peer);
   peer.id = it->second;
   peer.record = record;
   try {
@@ -29,13 +36,35 @@ PeerId PeerTable::peerFor(const std::string& record) {
   return peer.id;
 }
 
+bool PeerTable::isUp(const std::string& record) const {
+  const auto known = peer_by_record_.find(record);
+  return known != peer_by_record_.end() && (*this)[known->second].state == PeerLink::State::up;
+}
+
+void PeerTable::forget(PeerId id) {
+  (*this)[id].forgotten = true;
+  std::erase_if(peers_, [this](const PeerLink& peer) {
+    if (!peer.forgotten || peer.state != PeerLink::State::down || !peer.groups.empty()) {
+      return false;
+    }
+    by_id_[peer.id.value] = &freed_;
+    peer_by_record_.erase(peer.record);
+    return true;
+  });
+}
+
+void PeerTable::clear() {
+  std::ranges::fill(by_id_, &freed_);
+  peers_.clear();
+}
+
 std::pair<std::size_t, std::size_t> PeerTable::reachable(
     const std::vector<std::string>& records) const {
   std::pair<std::size_t, std::size_t> out;
   for (const auto& record : records) {
     const auto known = peer_by_record_.find(record);
     if (known == peer_by_record_.end()) continue;
-    const auto state = peers_[known->second.value].state;
+    const auto state = (*this)[known->second].state;
     out.first += state == PeerLink::State::up ? 1 : 0;
     out.second += state != PeerLink::State::down ? 1 : 0;
   }
@@ -44,7 +73,7 @@ std::pair<std::size_t, std::size_t> PeerTable::reachable(
 
 void PeerTable::sendControl(PeerId to, const ControlMessage& message) {
   if (to == kNoPeer) return;
-  PeerLink& peer = peers_[to.value];
+  PeerLink& peer = (*this)[to];
   const auto bytes = encode(message);
   const bool urgent = !saysWhoCame(message.body);
   if (peer.lane_open &&
@@ -59,8 +88,7 @@ void PeerTable::sendControl(PeerId to, const ControlMessage& message) {
 
 void PeerTable::ping(PeerId to) {
   if (to == kNoPeer) return;
-  context_.control->ping(to,
-                         {peers_[to.value].lane.messages(), context_.clock.now() - context_.moved});
+  context_.control->ping(to, {(*this)[to].lane.messages(), context_.clock.now() - context_.moved});
 }
 
 std::vector<PeerInfo> PeerTable::peersOf(const GroupRuntime& group) const {
@@ -84,7 +112,7 @@ std::vector<PeerInfo> PeerTable::peersOf(const GroupRuntime& group) const {
       out.push_back(std::move(info));
       continue;
     }
-    const PeerLink& peer = peers_[group.peerOf(Rank{r}).value];
+    const PeerLink& peer = (*this)[group.peerOf(Rank{r})];
     info.incarnation = peer.hello.incarnation;
     info.lane = peer.lane_open ? context_.transport->laneName(peer.id) : "none";
     if (peer.lane_open && peer.linked) info.lane = context_.links->name(peer.id);

@@ -1,7 +1,7 @@
 // The processes that this engine knows, and the control messages that it sends to them.
 #pragma once
 
-#include <deque>
+#include <list>
 #include <map>
 #include <string>
 #include <utility>
@@ -14,17 +14,21 @@ namespace papilio::engine {
 
 class PeerTable {
  public:
-  explicit PeerTable(EngineContext& context) : context_(context) {}
+  explicit PeerTable(EngineContext& context);
 
   // Starts to connect if the process is new. A record that cannot be dialed gives a peer that is
   // down.
   PeerId peerFor(const std::string& record);
-  PeerLink& operator[](PeerId id) { return peers_[id.value]; }
-  const PeerLink& operator[](PeerId id) const { return peers_[id.value]; }
+  bool isUp(const std::string& record) const;
+  // Frees the entry once no group has it. Its id is never reused, and then names a peer that is
+  // down, because timers and queues may still hold it.
+  void forget(PeerId id);
+  PeerLink& operator[](PeerId id) { return *by_id_[id.value]; }
+  const PeerLink& operator[](PeerId id) const { return *by_id_[id.value]; }
   auto begin() { return peers_.begin(); }
   auto end() { return peers_.end(); }
   std::size_t size() const { return peers_.size(); }
-  void clear() { peers_.clear(); }
+  void clear();
 
   void sendControl(PeerId to, const ControlMessage& message);
   void ping(PeerId to);
@@ -37,7 +41,9 @@ class PeerTable {
   static constexpr Duration kConnectLimit = std::chrono::minutes(10);
 
   EngineContext& context_;
-  std::deque<PeerLink> peers_;  // by PeerId
+  std::list<PeerLink> peers_;
+  PeerLink freed_;  // stands for all entries that were freed
+  std::vector<PeerLink*> by_id_;
   std::map<std::string, PeerId> peer_by_record_;
 };
 

@@ -48,6 +48,7 @@ class Receiver final : public TransportObserver, public ControlObserver {
     context_.transport->adoptStream(peer, std::move(socket), dialed);
   }
   void onNewPeer(const std::string& record) override { peers_.peerFor(record); }
+  void onPeerForgotten(PeerId peer) override { peers_.forget(peer); }
   void onLinkMessage(PeerId from, std::span<const std::byte> header,
                      std::span<const std::byte> payload) override {
     context_.count("bytes.tls.received", static_cast<double>(payload.size()));

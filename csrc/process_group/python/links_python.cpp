@@ -121,6 +121,9 @@ void bindNetwork(py::module_& m) {
   const auto post = [](const Network& network, Text record, Text mail) {
     return network.links.call([=](LinkService& links) { return links.post(record, rawOf(mail)); });
   };
+  const auto meet = [](const Network& network, Text record) {
+    return network.links.call([=](LinkService& links) { return links.meet(record); });
+  };
   const auto seen_as = [](const Network& network) {
     return network.links.call([](const LinkService& links) { return links.seenAs(); });
   };
@@ -134,7 +137,7 @@ void bindNetwork(py::module_& m) {
       .def("dial", &dial)
       .def("links", &linkList)
       .def("receive", &receiveMail, py::arg("timeout"))
-      .def("meet", serviceCall(&LinkService::meet), Unlocked())
+      .def("meet", meet, Unlocked())
       .def("revoke", serviceCall(&LinkService::revoke), Unlocked())
       .def("declare_ended", serviceCall(&LinkService::declareEnded), Unlocked())
       .def("post", post, Unlocked())

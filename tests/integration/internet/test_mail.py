@@ -28,12 +28,13 @@ class Network:
             return None
 
     def links(self):
-        return [{"record": "dead", "state": "ended"}]
+        living = ({"record": one, "state": "up"} for one in ("a", "b", "silent"))
+        return [*living, {"record": "dead", "state": "ended"}]
 
 
 @pytest.fixture
 def ends():
-    inboxes = {name: queue.SimpleQueue() for name in ("a", "b", "silent", "dead")}
+    inboxes = {name: queue.SimpleQueue() for name in ("a", "b", "silent", "dead", "forgotten")}
     a, b = (mail.Mail(Network(name, inboxes)) for name in "ab")
     b.serve("echo", lambda sender, payload: sender.encode() + payload)
     yield a, b, Network("silent", inboxes)
@@ -48,8 +49,9 @@ def test_each_failure_of_a_call_has_its_error(ends):
         a.call("b", "large", b"", 10)
     with pytest.raises(mail.Unserved):
         a.call("b", "unknown", b"", 10)
-    with pytest.raises(ConnectionError, match="has left"):
-        a.call("dead", "echo", b"", 10)
+    for ended in ("dead", "forgotten"):
+        with pytest.raises(ConnectionError, match="has left"):
+            a.call(ended, "echo", b"", 10)
     assert a.call_all(["silent", "dead", "b"], "echo", b"!", 0.5) == {"b": b"a!"}
 
 
