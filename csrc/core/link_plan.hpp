@@ -14,7 +14,7 @@ namespace papilio {
 
 struct MemberRate {
   bool present = false;
-  bool direct = true;           // none of its links is forwarded
+  bool direct = true;           // its traffic as a reducer would not depend on forwarders
   double bytes_per_second = 0;  // the lower of its two directions; 0 if it is unknown
   bool miner = false;           // it gets no share
 };

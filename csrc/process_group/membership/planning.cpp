@@ -34,21 +34,29 @@ class Planning {
     const LinkPlan plan = makePlan(rates_, round_trip_);
     active_.group->setPlan(Seq{last_.value + 2}, plan);
     // After this barrier, all members can validate chunks of the new plan.
-    if (!complete(agreedBarrier())) return std::nullopt;
+    if (!complete(start(agreedBarrier()))) return std::nullopt;
     return Planned{rates_, plan};
   }
 
  private:
   using Row = std::vector<float>;
 
-  // A member that continued with another plan than the others would misplace their chunks.
-  bool complete(engine::AllreduceRequest request) {
+  static Buffer bufferOf(Row& row) {
+    return {reinterpret_cast<std::byte*>(row.data()), row.size() * sizeof(float)};
+  }
+
+  std::future<fault::RoundError> start(engine::AllreduceRequest request) {
     request.shape.fingerprint = kInternalFingerprint;
     const auto outcome = std::make_shared<std::promise<fault::RoundError>>();
     last_ = active_.group->submit(
         std::move(request), timeout_,
         [outcome](const engine::Completion& completion) { outcome->set_value(completion.error); });
-    const fault::RoundError error = outcome->get_future().get();
+    return outcome->get_future();
+  }
+
+  // A member that continued with another plan than the others would misplace their chunks.
+  bool complete(std::future<fault::RoundError> outcome) {
+    const fault::RoundError error = outcome.get();
     if (error.kind == fault::ErrorKind::deadline_exceeded) {
       active_.group->abort("the members did not exchange their link rates: " + error.text);
     }
@@ -59,19 +67,33 @@ class Planning {
   std::map<std::uint32_t, Row> gather(Row own) {
     own.push_back(static_cast<float>(active_.ring.rank));  // tells a real row from a substitute
     std::vector<Row> rows(active_.ring.size, own);
-    const auto bufferOf = [](Row& row) {
-      return Buffer{reinterpret_cast<std::byte*>(row.data()), row.size() * sizeof(float)};
-    };
     std::vector<Buffer> outputs(rows.size());
     std::ranges::transform(rows, outputs.begin(), bufferOf);
     const RoundShape shape{.kind = OpKind::allgather, .numel = own.size()};
     std::map<std::uint32_t, Row> out;
-    if (!complete(agreedGather(active_.ring, shape, bufferOf(own), outputs))) return out;
+    if (!complete(start(agreedGather(active_.ring, shape, bufferOf(own), outputs)))) return out;
     for (std::uint32_t r = 0; r < rows.size(); ++r) {
       rates_[r].present = rows[r].back() == static_cast<float>(r) && !met_.absent.contains(Rank{r});
       if (rates_[r].present) out.emplace(r, rows[r]);
     }
     return out;
+  }
+
+  // Each of the `roots` broadcasts its row. That of a root that has failed has only zeros.
+  std::optional<std::map<std::uint32_t, Row>> broadcast(const std::vector<Rank>& roots,
+                                                        const Row& own) {
+    std::map<std::uint32_t, Row> rows;
+    std::vector<std::future<fault::RoundError>> outcomes;
+    for (const Rank root : roots) {
+      Row& row = rows[root.value] = root.value == active_.ring.rank ? own : Row(own.size());
+      if (row.empty()) continue;
+      RoundShape shape{.kind = OpKind::broadcast, .numel = row.size()};
+      shape.root = root.value;
+      outcomes.push_back(start(agreedBroadcast(active_.ring, shape, bufferOf(row))));
+    }
+    bool well = true;  // all must end before their rows are freed
+    for (auto& outcome : outcomes) well = complete(std::move(outcome)) && well;
+    return well ? std::optional(std::move(rows)) : std::nullopt;
   }
 
   std::map<std::string, control::LinkInfo> measuredLinks() const {
@@ -92,16 +114,21 @@ class Planning {
     const auto links = measuredLinks();
     const auto hosts = hostsOf(met_);
     bool direct = true;
+    std::size_t forwarded = 0;
     Duration longest{};
     for (std::uint32_t r = 0; r < met_.records.size(); ++r) {
       const auto link = links.find(met_.records[r]);
       if (link == links.end() || met_.absent.contains(Rank{r})) continue;
       if (hosts[r] == hosts[active_.ring.rank]) continue;
       if (rates_[r].miner && rates_[active_.ring.rank].miner) continue;  // they exchange no tensors
-      direct = direct && !link->second.relayed;
+      direct = direct && (rates_[r].miner || !link->second.relayed);
+      forwarded += link->second.relayed ? 1 : 0;
       longest = std::max(longest, link->second.round_trip);
       if (!link->second.relayed) neighbours_.push_back(r);
     }
+    // A few miners behind strict firewalls must not cost a validator its share. If it reaches most
+    // members only through forwarders, though, its share would pass their links twice.
+    direct = direct && forwarded <= neighbours_.size();
     const auto rows = gather({direct ? 1.0F : 0.0F, static_cast<float>(toSeconds(longest)),
                               static_cast<float>(process_.linkRate())});
     for (const auto& [rank, row] : rows) {
@@ -118,16 +145,38 @@ class Planning {
     std::ranges::transform(neighbours_, records.begin(), [&](auto r) { return met_.records[r]; });
     const auto sent =
         process_.links().measure(records, std::clamp<Duration>(20 * round_trip_, 2s, 4s));
-    Row own(rates_.size());
-    for (std::size_t i = 0; i < sent.size(); ++i) own[neighbours_[i]] = static_cast<float>(sent[i]);
-    const auto rows = gather(own);
-    for (const auto& [rank, row] : rows) {
-      double up = 0;
-      double down = 0;
-      for (const auto& [other, theirs] : rows) {
-        up += atMost(row[other], kFastestRate);
-        down += atMost(theirs[rank], kFastestRate);
+    Row to_all(rates_.size());
+    for (std::size_t i = 0; i < sent.size(); ++i) {
+      to_all[neighbours_[i]] = static_cast<float>(sent[i]);
+    }
+    const auto ratesTo = [&](const std::vector<Rank>& ranks) {
+      Row row(ranks.size());
+      std::ranges::transform(ranks, row.begin(), [&](Rank rank) { return to_all[rank.value]; });
+      return row;
+    };
+    // Miners send each other nothing, so only validators need an entry for each miner.
+    const ContributorSet members = ContributorSet::firstN(active_.ring.size) - met_.absent;
+    const std::vector<Rank> miners = minersOf(met_).ranks();
+    const std::vector<Rank> validators = (members - minersOf(met_)).ranks();
+    const auto to_miners = broadcast(validators, ratesTo(miners));
+    if (!to_miners) return false;
+    const auto rows = gather(ratesTo(validators));
+    std::vector<double> ups(rates_.size());
+    std::vector<double> downs(rates_.size());
+    const auto add = [&](std::uint32_t from, const std::vector<Rank>& to, const Row& row) {
+      for (std::size_t i = 0; i < to.size(); ++i) {
+        if (!rows.contains(to[i].value)) continue;
+        ups[from] += atMost(row[i], kFastestRate);
+        downs[to[i].value] += atMost(row[i], kFastestRate);
       }
+    };
+    for (const auto& [rank, row] : rows) {
+      add(rank, validators, row);
+      if (to_miners->contains(rank)) add(rank, miners, to_miners->at(rank));
+    }
+    for (const auto& [rank, row] : rows) {
+      const double up = ups[rank];
+      const double down = downs[rank];
       // `down` adds up different periods of the senders, so only a clear difference counts.
       setRate(rank, down < 0.7 * up ? down : up);
     }
