@@ -1,5 +1,6 @@
 """Carries the bans of ``papilio.ban()`` into a new view, whose blacklist starts empty."""
 
+import json
 import math
 from collections.abc import Iterable
 
@@ -29,6 +30,13 @@ def restore(group: Group, bans: Bans) -> None:
         if left > 0:
             seconds = None if left == _UNTIL_UNBAN else left / 1000
             impose(group, rank, "the ban continues in the new view", seconds)
+
+
+def longest(group: Group, own: Bans) -> Bans:
+    """A collective. Returns the longest term that any validator has for each rank."""
+    text = b"" if group.rank in group.miners() else json.dumps(list(own.items())).encode()
+    texts = group.gather_bytes(text, limit=0).validators.values()
+    return dict(sorted((rank, left) for one in texts for rank, left in json.loads(one or "[]")))
 
 
 def as_words(group: Group) -> list[float]:

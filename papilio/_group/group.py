@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, overload
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import AllgatherOptions, BroadcastOptions, _world
+from torch.distributed.distributed_c10d import (
+    AllgatherOptions,
+    BroadcastOptions,
+    GatherOptions,
+    _world,
+)
 
 from papilio import _native
 from papilio._group.table import Row, Table, decode, encode
@@ -45,6 +50,10 @@ def override_mode(mode: int) -> Iterator[None]:
         yield
     finally:
         native.set_mode_override(before)
+
+
+def _unpadded(rows: dict[int, np.ndarray], sizes: dict[int, int]) -> dict[int, bytes]:
+    return {rank: row[: sizes.get(rank, 0)].tobytes() for rank, row in rows.items()}
 
 
 class Group:
@@ -207,12 +216,68 @@ class Group:
 
     def gather_bytes(self, data: bytes, limit: int = _LARGEST_OF_MINER) -> Table[bytes]:
         """A miner's data arrives empty if it is longer than ``limit`` and than all validators'."""
+        table = self._agree_on_sizes(data, limit)
+        sizes = table.everyone
+        data = data[: sizes.get(self.rank, 0)]
+        # An all-gather pads all rows to one width. Miners are many and their rows mostly empty, so
+        # they set that width, and each validator broadcasts the rest of its row.
+        width = max((sizes.get(rank, 0) for rank in table.miners or sizes), default=0)
+        heads = dict.fromkeys(sizes, b"")
+        if width or not table.miners:
+            heads = _unpadded(self._exchange(self._padded(data, width)), sizes)
+        longer = {rank: size - width for rank, size in sizes.items() if size > width}
+        tails = self._spread(data[width:], longer)
+        if not self.is_member:
+            return Table({self.rank: data}, table.miners)
+        whole = (rank for rank in heads if rank in tails or rank not in longer)
+        return Table({rank: heads[rank] + tails.get(rank, b"") for rank in whole}, table.miners)
+
+    def gather_to_validators(self, data: bytes) -> Table[bytes | None]:
+        """Like ``gather_bytes()``, but the members agree only on the ranks of the table.
+
+        A row is None on a miner, and if its rank has failed before it reached this validator.
+        """
+        if not self.miners():
+            return self.gather_bytes(data).map(lambda row: row)
+        table = self._agree_on_sizes(data, _LARGEST_OF_MINER)
+        own = self._padded(data[: table.everyone.get(self.rank, 0)], max(table.everyone.values()))
+        rows = _unpadded(self._collect(own, list(table.validators)), table.everyone)
+        if not self.is_member:
+            return Table({self.rank: data}, table.miners)
+        return Table({rank: rows.get(rank) for rank in table.everyone}, table.miners)
+
+    def _agree_on_sizes(self, data: bytes, limit: int) -> Table[int]:
         table = self.gather(len(data))
         largest = max(limit, *table.validators.values())
-        sizes = table.map(lambda size: size if 0 <= size <= largest else 0).everyone
-        own = data[: sizes.get(self.rank, 0)].ljust(max(sizes.values()))
-        rows = self._exchange(np.frombuffer(bytearray([self.rank]) + own, np.uint8))
-        return Table({r: one[: sizes.get(r, 0)].tobytes() for r, one in rows.items()}, table.miners)
+        return table.map(lambda size: size if 0 <= size <= largest else 0)
+
+    def _padded(self, data: bytes, width: int) -> np.ndarray:
+        return np.frombuffer(bytearray([self.rank]) + data[:width].ljust(width), np.uint8)
+
+    def _spread(self, data: bytes, sizes: dict[int, int]) -> dict[int, bytes]:
+        """Each rank in ``sizes`` broadcasts its data. A first byte of 0 shows a substitute."""
+        rows = {rank: np.zeros(1 + size, np.uint8) for rank, size in sizes.items()}
+        if self.rank in rows:
+            rows[self.rank][:] = np.frombuffer(b"\1" + data, np.uint8)
+        if rows and self.is_member:
+            self._broadcast_each({rank: torch.from_numpy(row) for rank, row in rows.items()})
+        return {rank: row[1:].tobytes() for rank, row in rows.items() if row[0]}
+
+    def _collect(self, row: np.ndarray, roots: list[int]) -> dict[int, np.ndarray]:
+        """The same as ``_exchange()``, but only the ``roots`` get rows."""
+        if not self.is_member:
+            return {}
+        rows = np.empty((self.size if self.rank in roots else 0, row.size), row.dtype)
+        works = []
+        with override_mode(_INTERNAL):
+            for root in roots:
+                options = GatherOptions()
+                options.rootRank = root
+                outputs = [list(torch.from_numpy(rows))] if root == self.rank else []
+                works.append(self.backend.gather(outputs, [torch.from_numpy(row)], options))
+            for work in works:
+                work.wait()
+        return {rank: theirs[1:] for rank, theirs in enumerate(rows) if theirs[0] == rank}
 
     def _exchange(self, row: np.ndarray) -> dict[int, np.ndarray]:
         """The first element of ``row`` is the rank, which tells real rows from substitutes."""
@@ -228,10 +293,18 @@ class Group:
         return {rank: theirs[1:] for rank, theirs in enumerate(rows) if theirs[0] == rank}
 
     def broadcast(self, tensor: torch.Tensor, root: int) -> None:
-        options = BroadcastOptions()
-        options.rootRank = root
+        self._broadcast_each({root: tensor})
+
+    def _broadcast_each(self, tensors: dict[int, torch.Tensor]) -> None:
+        """The keys are the roots. The broadcasts run together, so they take one round trip."""
+        works = []
         with override_mode(_INTERNAL):
-            self.backend.broadcast([tensor], options).wait()
+            for root, tensor in tensors.items():
+                options = BroadcastOptions()
+                options.rootRank = root
+                works.append(self.backend.broadcast([tensor], options))
+            for work in works:
+                work.wait()
 
     def average(
         self, tensor: torch.Tensor, codec: str, clipping: "_C.Clipping | None" = None

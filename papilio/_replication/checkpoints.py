@@ -46,8 +46,9 @@ class Checkpoints:
         """A collective. The lowest replica of each folder writes, or the next one if it fails."""
         membership, position = self._membership, self._position
         self._replica.reshard()
-        table = membership.group.gather_bytes(self._replica.own_state())
-        own_states = table.validators | table.everyone  # a resume learns from the first one
+        table = membership.group.gather_to_validators(self._replica.own_state())
+        states = table.validators | table.everyone  # a resume learns from the first one
+        own_states = {rank: state for rank, state in states.items() if state is not None}
         position.saved_step = position.step
         saved = dataclasses.replace(resume_at, own_states=own_states, saved_step=position.step)
         saved.saved = [saved.step, saved.epoch]

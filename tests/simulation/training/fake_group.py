@@ -176,9 +176,12 @@ class FakeGroup(Group):
     def _exchange(self, row):
         return self._collective(("bytes", len(row)), row[1:], dict) or {self.rank: row[1:]}
 
-    def broadcast(self, tensor, root):
-        inputs = self._collective(("broadcast", len(tensor), root), tensor.clone(), dict) or {}
-        tensor.copy_(inputs[root]) if root in inputs else tensor.zero_()
+    def _broadcast_each(self, tensors):
+        for root, tensor in tensors.items():
+            inputs = self._collective(("broadcast", len(tensor), root), tensor.clone(), dict) or {}
+            substitutes = [one for rank, one in inputs.items() if rank not in self.miners()]
+            if root in inputs or substitutes:
+                tensor.copy_(inputs[root] if root in inputs else substitutes[0])
 
     def average(self, samples, codec="raw"):
         """An update is the list of the samples that it was computed on."""
