@@ -48,6 +48,9 @@ struct Want {
 };
 // That call has ended here without its result: I give nothing and need nothing there any more.
 struct Quit {
+  // From a validator to a miner: the `culprits` are other miners, which it has lost or seen leave.
+  static constexpr Seq kNoCall{0};
+
   Seq seq;
   Reason why = Reason::none;
   ContributorSet culprits{};  // with any it fails for all, because of these

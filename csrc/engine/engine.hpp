@@ -235,7 +235,8 @@ class Group {
  public:
   virtual ~Group() = default;
 
-  // Blocks until every member is up here, or gone for good, or `limit` (real time) passed.
+  // Blocks until every member is up here, or gone for good, or `limit` (real time) passed. A miner
+  // does not wait for other miners.
   // Returns the ranks that are neither up nor gone, and those that could never be met (wrong
   // secret, unreachable: known before the limit), each with the reason: empty means ready.
   virtual std::map<Rank, std::string> waitReady(Duration limit) = 0;

@@ -153,6 +153,7 @@ class EngineCore final : public Engine,
   Transport& lane() override { return *context_.transport; }
   std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to].in_flight_bytes; }
   void countHuddle(std::uint64_t bytes) override { huddled_bytes_ += bytes; }
+  void connect(GroupId id, Rank to) override { groups_.connect(*groups_.group(id), to); }
   void sendControl(PeerId to, const ControlMessage& message) override {
     peers_.sendControl(to, message);
   }

@@ -1,6 +1,6 @@
 """Discovery for groups with links, which needs no store.
 
-A process outside the view sends a heartbeat to every member, and gets their status in return: the
+A process outside the view sends a heartbeat to each validator, and gets their status in return: the
 newest view, the epoch, and whether the script has ended. Members send each other no heartbeats.
 A request for admission is a flag in the heartbeat.
 
@@ -125,8 +125,10 @@ class LinkDiscovery:
 
     def publish_view(self, view: View) -> None:
         self.contacts.learn(view)
-        for record in self._listeners() | {view.records[rank] for rank in view.fresh}:
-            self.contacts.notify(record, "status", self._status(with_view=True))
+        # A miner's status is refused anyway, and sending it would link it to new miners.
+        if self.contacts.trusts(self.contacts.record):
+            for record in self._listeners() | {view.records[rank] for rank in view.fresh}:
+                self.contacts.notify(record, "status", self._status(with_view=True))
         self._notes.leave("view", view.as_dict())
 
     def publish_progress(self, epoch: int, finishing: bool) -> None:

@@ -87,6 +87,8 @@ class Membership:
         everyone, validators = table.everyone, table.validators
         if lost := table.miners - everyone.keys():
             self.expel(lost)  # they would contribute without being checked
+        if len(table.miners) > 1:
+            roles.introduce_miners(self.group, min(validators))
         self.banned = bans.from_words(one.bans for one in validators.values())
         needed = () if any(one.stays for one in validators.values()) else validators
         self.members = [rank for rank, one in everyone.items() if one.stays or rank in needed]
@@ -170,9 +172,8 @@ class Membership:
         mine = {} if joining else bans.current(self.group)
         view = self._enter(view)
         self._view, self.returned = view.number, list(view.returned)
-        table = self.gather([mine.get(rank, 0) for rank in range(self.group.size)])
-        terms = table.validators.values()
-        longest = {rank: int(max(column)) for rank, column in enumerate(zip(*terms, strict=True))}
+        banning = any(self.gather(bool(mine)).validators.values())
+        longest = bans.longest(self.group, mine) if banning else {}
         bans.restore(self.group, longest if joining else mine)
         if self.joined:
             self.followers.install(view, self.members)

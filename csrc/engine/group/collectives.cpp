@@ -35,6 +35,10 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
   }
   if (averages(shape) && shape.codec == Codec::raw) shape.codec = group_.config.options.codec;
   if (request.on_device) shape.codec = Codec::device;
+  if (shape.kind == OpKind::gather) {
+    const Rank root{shape.root};
+    group_.need(root == group_.config.rank ? group_.on_demand : only(root));
+  }
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;
   call.data = static_cast<std::byte*>(request.data);
@@ -50,6 +54,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
 }
 
 void Collectives::begin(Ticket ticket, StrictRequest request) {
+  group_.need(group_.on_demand);  // every member announces a strict collective to all others
   if (request.plan)
     request.phases = request.plan(group_.machine->members().present(), group_.config.options.near);
   fault::StrictSpec spec;

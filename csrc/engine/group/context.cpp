@@ -23,13 +23,19 @@ fault::MachineConfig machineConfig(const GroupConfig& config) {
   return out;
 }
 
+ContributorSet otherMiners(const GroupConfig& config) {
+  const ContributorSet& miners = config.options.miners;
+  return miners.contains(config.rank) ? miners - only(config.rank) : ContributorSet{};
+}
+
 }  // namespace
 
-GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<PeerId> by_rank,
-                           Incarnation own, std::shared_ptr<GroupShared> with_others)
+GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, Incarnation own,
+                           std::shared_ptr<GroupShared> with_others)
     : host(engine),
       config(std::move(settings)),
-      peers(std::move(by_rank)),
+      on_demand(otherMiners(config)),
+      peers(config.size, kNoPeer),
       incarnation(own),
       shared(std::move(with_others)),
       block_bytes(maxChunkBytes(config.size, config.options.near)),
@@ -40,8 +46,25 @@ GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, std::vector<
   machine.tell<&fault::Machine::begin>(host.now(), config.options.near ? one_host : config.places);
 }
 
+void GroupContext::need(const ContributorSet& ranks) {
+  ((ranks & on_demand & machine->members().present()) - joined).forEach([&](Rank rank) {
+    if (unsent.try_emplace(rank).second) host.connect(config.id, rank);
+  });
+}
+
 void GroupContext::sendControl(Rank to, const ControlBody& body) {
-  if (joined.contains(to)) host.sendControl(peers[to.value], ControlMessage{config.id, body});
+  if (joined.contains(to)) {
+    host.sendControl(peers[to.value], ControlMessage{config.id, body});
+  } else if (unsent.contains(to) && !machine->members().gone(to)) {
+    unsent[to].push_back(body);
+  }
+}
+
+void GroupContext::onJoin(Rank rank) {
+  joined.insert(rank);
+  if (const auto waiting = unsent.extract(rank)) {
+    for (const ControlBody& body : waiting.mapped()) sendControl(rank, body);
+  }
 }
 
 void GroupContext::seal(DataHeader& header, Outgoing& out) const {

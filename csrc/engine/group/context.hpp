@@ -37,6 +37,7 @@ class GroupHost {
   virtual BlockRef refer(std::span<const std::byte> payload) = 0;
   virtual std::uint64_t bytesUnderWay(PeerId to) const = 0;
   virtual void countHuddle(std::uint64_t bytes) = 0;  // posted, and as many taken
+  virtual void connect(GroupId group, Rank to) = 0;   // see GroupContext::need()
   virtual void sendControl(PeerId to, const ControlMessage& message) = 0;
   virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
   virtual void sendFirst() = 0;          // … and what takes long comes after it
@@ -90,13 +91,15 @@ struct Incoming {
 enum class Produced : std::uint8_t { nothing, message, no_memory, when_idle };
 
 struct GroupContext {
-  // `by_rank`: the own entry is unused.
-  GroupContext(GroupHost& engine, GroupConfig settings, std::vector<PeerId> by_rank,
-               Incarnation own, std::shared_ptr<GroupShared> with_others);
+  GroupContext(GroupHost& engine, GroupConfig settings, Incarnation own,
+               std::shared_ptr<GroupShared> with_others);
 
   bool checksums() const { return config.options.payload_checksum; }
   void schedule(Rank to) { host.schedule(peers[to.value]); }
+  // A call is about to exchange data with these ranks. Connects to those that are `on_demand`.
+  void need(const ContributorSet& ranks);
   void sendControl(Rank to, const ControlBody& body);
+  void onJoin(Rank rank);
   // Fills in whose it is, and how long `out.payload` is.
   void seal(DataHeader& header, Outgoing& out) const;
   std::string prefix(Seq seq) const;  // of lines for people
@@ -106,13 +109,15 @@ struct GroupContext {
 
   GroupHost& host;
   const GroupConfig config;
-  const std::vector<PeerId> peers;
+  const ContributorSet on_demand;  // the other miners, if this rank is a miner
+  std::vector<PeerId> peers;       // by rank; kNoPeer until the engine connects to that rank
   const Incarnation incarnation;
   const std::shared_ptr<GroupShared> shared;
   const std::uint32_t block_bytes;  // of a strict collective, or of a message between two ranks
   Recycler memory;                  // of rounds
   fault::TracedMachine machine;
-  ContributorSet joined;  // the others that have this group, too
+  ContributorSet joined;                            // the others that have this group, too
+  std::map<Rank, std::vector<ControlBody>> unsent;  // for needed ranks that have not joined yet
   TestHook hook;
 };
 

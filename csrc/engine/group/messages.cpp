@@ -12,6 +12,7 @@ Messages::Messages(GroupContext& group, Copier& copier)
 }
 
 void Messages::submit(Ticket ticket, const MessageRequest& request) {
+  if (request.peer) group_.need(only(*request.peer));  // otherwise the sender connects
   fault::p2p::Operation operation;
   operation.id = ticket.seq;
   operation.peer = request.peer;

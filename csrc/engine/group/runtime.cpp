@@ -4,6 +4,16 @@ namespace papilio::engine {
 
 using fault::Machine;
 
+// A miner does not wait for other miners, and takes them to be live until it hears otherwise.
+GroupRuntime::GroupRuntime(GroupHost& host, GroupConfig config, Incarnation incarnation,
+                           std::shared_ptr<GroupShared> shared)
+    : group_(host, std::move(config), incarnation, std::move(shared)) {
+  if (group_.on_demand.empty()) return;
+  group_.on_demand.forEach(
+      [&](Rank rank) { collectives_.tell<&Machine::onPeerUp>(rank, Incarnation{}); });
+  publishWhoIsReady();
+}
+
 void GroupRuntime::cancel(Seq seq, fault::ErrorKind kind, const std::string& text) {
   if (seq.value >= kMessageNumbers) return messages_.cancel(seq, kind, text);
   attempts_.flush();
@@ -25,7 +35,12 @@ void GroupRuntime::abandon(const std::string& why) {
 }
 
 void GroupRuntime::onJoin(Rank rank, Incarnation incarnation) {
-  group_.joined.insert(rank);
+  group_.onJoin(rank);
+  if (config().options.miners.contains(rank)) {
+    for (const auto& [miner, reason] : lost_miners_) {
+      group_.sendControl(rank, msg::Quit{msg::Quit::kNoCall, reason, only(miner)});
+    }
+  }
   collectives_.tell<&Machine::onPeerUp>(rank, incarnation);
   views_.onJoin(rank);
   publishWhoIsReady();
@@ -33,6 +48,7 @@ void GroupRuntime::onJoin(Rank rank, Incarnation incarnation) {
 }
 
 void GroupRuntime::onGone(Rank rank, Reason reason, const std::string& evidence) {
+  reportToMiners(rank, reason);
   if (reason == Reason::unreachable) {
     std::lock_guard lock(group_.shared->mutex);
     group_.shared->refused[rank] = evidence;
@@ -41,6 +57,24 @@ void GroupRuntime::onGone(Rank rank, Reason reason, const std::string& evidence)
   collectives_.tell<&Machine::onPeerGone>(rank, reason, evidence);
   messages_.onGone(rank, reason);
   publishWhoIsReady();
+}
+
+// Miners without a link to that rank would not notice. Only evictions reach them otherwise.
+void GroupRuntime::reportToMiners(Rank rank, Reason reason) {
+  const ContributorSet& miners = config().options.miners;
+  if (!miners.contains(rank) || miners.contains(config().rank)) return;
+  lost_miners_[rank] = reason;
+  ((miners & machine().members().present()) - only(rank)).forEach([&](Rank to) {
+    group_.sendControl(to, msg::Quit{msg::Quit::kNoCall, reason, only(rank)});
+  });
+}
+
+// If a miner has joined here, its own link tells. The report could overtake its last data.
+void GroupRuntime::onLostMiners(Rank from, const msg::Quit& report) {
+  if (config().options.miners.contains(from) || machine().members().gone(from)) return;
+  ((report.culprits & group_.on_demand) - group_.joined).forEach([&](Rank rank) {
+    onGone(rank, report.why, "reported by the validator with rank " + std::to_string(from.value));
+  });
 }
 
 void GroupRuntime::publishWhoIsReady() {
@@ -57,11 +91,15 @@ void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   };
   if (auto* m = std::get_if<msg::Want>(&body); of_message(m)) return messages_.onControl(from, *m);
   if (auto* m = std::get_if<msg::Quit>(&body); of_message(m)) return messages_.onControl(from, *m);
+  if (auto* m = std::get_if<msg::Quit>(&body); m != nullptr && m->seq == msg::Quit::kNoCall) {
+    return onLostMiners(from, *m);
+  }
   if (const auto* word = std::get_if<msg::Next>(&body)) return views_.onWord(from, *word);
   if (const auto* m = std::get_if<msg::Huddle>(&body)) return huddles_.onMemory(from, *m);
   if (const auto* want = std::get_if<msg::Want>(&body)) group_.shared->onBegun(want->seq);
   const auto* leave = std::get_if<msg::Leave>(&body);
   if (leave != nullptr && leave->for_next_view) views_.onAhead(from);
+  if (leave != nullptr && !leave->for_next_view) reportToMiners(from, Reason::left);
   collectives_.tell<&Machine::control>(from, body);
 }
 

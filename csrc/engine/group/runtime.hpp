@@ -3,6 +3,7 @@
 #pragma once
 
 #include <algorithm>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -14,10 +15,8 @@ namespace papilio::engine {
 
 class GroupRuntime {
  public:
-  // `peers`: by rank; the own entry is unused.
-  GroupRuntime(GroupHost& host, GroupConfig config, std::vector<PeerId> peers,
-               Incarnation incarnation, std::shared_ptr<GroupShared> shared)
-      : group_(host, std::move(config), std::move(peers), incarnation, std::move(shared)) {}
+  GroupRuntime(GroupHost& host, GroupConfig config, Incarnation incarnation,
+               std::shared_ptr<GroupShared> shared);
 
   Collectives& collectives() { return collectives_; }
   AttemptQueue& attempts() { return attempts_; }
@@ -32,6 +31,7 @@ class GroupRuntime {
   void abandon(const std::string& why);
 
   // Peers and lanes.
+  void setPeer(Rank rank, PeerId peer) { group_.peers[rank.value] = peer; }
   void onJoin(Rank rank, Incarnation incarnation);
   void onGone(Rank rank, Reason reason, const std::string& evidence);
   void onControl(Rank from, const ControlBody& body);
@@ -50,6 +50,7 @@ class GroupRuntime {
   const GroupConfig& config() const { return group_.config; }
   const fault::Machine& machine() const { return *group_.machine; }
   const Norms& norms() const { return collectives_.norms(); }
+  const ContributorSet& onDemand() const { return group_.on_demand; }
   PeerId peerOf(Rank rank) const { return group_.peers[rank.value]; }
   std::optional<Rank> rankOf(PeerId peer) const;
   StatsMap stats() const;
@@ -57,6 +58,8 @@ class GroupRuntime {
 
  private:
   void publishWhoIsReady();
+  void reportToMiners(Rank rank, Reason reason);
+  void onLostMiners(Rank from, const msg::Quit& report);
 
   GroupContext group_;
   Copier copier_{group_};
@@ -65,7 +68,8 @@ class GroupRuntime {
   Collectives collectives_{group_, copier_, views_, messages_};
   Huddles huddles_{group_, collectives_};
   AttemptQueue attempts_{group_, collectives_, huddles_};
-  bool attached_ = false;  // this rank reaches boundaries
+  std::map<Rank, Reason> lost_miners_;  // that this validator has reported
+  bool attached_ = false;               // this rank reaches boundaries
 };
 
 }  // namespace papilio::engine

@@ -10,27 +10,16 @@ bool GroupTable::reserve(GroupId id) {
 void GroupTable::addGroup(GroupHost& host, GroupConfig config,
                           std::shared_ptr<GroupShared> shared) {
   const GroupId id = config.id;
-  std::vector<PeerId> peers(config.size, kNoPeer);
-  for (std::uint32_t r = 0; r < config.size; ++r) {
-    if (r == config.rank.value || config.absent.contains(Rank{r})) continue;
-    peers[r] = peers_.peerFor(config.records[r]);
-  }
   auto runtime =
-      std::make_unique<GroupRuntime>(host, std::move(config), peers, context_.incarnation, shared);
+      std::make_unique<GroupRuntime>(host, std::move(config), context_.incarnation, shared);
   GroupRuntime& group = *runtime;
   groups_[id] = {std::move(runtime), shared};
-  for (std::uint32_t r = 0; r < peers.size(); ++r) {
-    if (peers[r] == kNoPeer) continue;
-    PeerLink& peer = peers_[peers[r]];
-    peer.groups.emplace_back(&group, Rank{r});
-    if (peer.state == PeerLink::State::down) {
-      group.onGone(Rank{r}, peer.down_reason, peer.down_detail);
-    } else if (peer.went_on_from == id) {
-      group.onControl(Rank{r}, msg::Leave{Rank{r}, true});
-    } else if (peer.state == PeerLink::State::up) {
-      announce(group, peer);
+  const GroupConfig& own = group.config();
+  (ContributorSet::firstN(own.size) - own.absent - only(own.rank)).forEach([&](Rank rank) {
+    if (!group.onDemand().contains(rank) || peers_.isUp(own.records[rank.value])) {
+      connect(group, rank);
     }
-  }
+  });
   const auto pending = pending_joins_.find(id);
   if (pending == pending_joins_.end()) return;
   const auto joins = std::move(pending->second);
@@ -41,8 +30,29 @@ void GroupTable::addGroup(GroupHost& host, GroupConfig config,
   }
 }
 
+void GroupTable::connect(GroupRuntime& group, Rank rank) {
+  if (group.peerOf(rank) != kNoPeer) return;
+  PeerLink& peer = peers_[peers_.peerFor(group.config().records[rank.value])];
+  group.setPeer(rank, peer.id);
+  peer.groups.emplace_back(&group, rank);
+  if (peer.state == PeerLink::State::down) {
+    group.onGone(rank, peer.down_reason, peer.down_detail);
+  } else if (peer.went_on_from == group.config().id) {
+    group.onControl(rank, msg::Leave{rank, true});
+  } else if (peer.state == PeerLink::State::up) {
+    announce(group, peer);
+  }
+}
+
 void GroupTable::onPeerUp(PeerLink& peer) {
   for (const auto& [group, rank] : peer.groups) announce(*group, peer);
+  // Another miner has called, and it may need this one in any of their common groups.
+  for (const auto& entry : groups_) {
+    GroupRuntime& group = *entry.second.runtime;
+    group.onDemand().forEach([&](Rank rank) {
+      if (group.config().records[rank.value] == peer.record) connect(group, rank);
+    });
+  }
   onConnection(peer, true);
 }
 

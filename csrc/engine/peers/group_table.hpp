@@ -26,6 +26,7 @@ class GroupTable {
   void clear() { groups_.clear(); }
 
   // Requests of the local rank.
+  void connect(GroupRuntime& group, Rank rank);  // does nothing the second time
   void want(GroupId id, const Joiner& joiner);
   void leave(GroupId id, bool for_next_view = false);
   void hurryLeaving(GroupId id);  // whoever else waits for what this rank has sent
