@@ -77,6 +77,7 @@ if(PAPILIO_TESTS)
   endif()
   papilio_tests(control ROOMS control)
   papilio_tests(shm_transport ROOMS shm_transport)
+  papilio_tests(linked ROOMS engine control shm_transport)
   if(PAPILIO_UCX)
     papilio_tests(ucx_transport ROOMS ucx_transport)
     target_link_libraries(ucx_transport_test PRIVATE papilio_ucx_libs)  # for the mock of a fabric

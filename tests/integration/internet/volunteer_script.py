@@ -13,9 +13,10 @@ import torch
 import torch.distributed as dist
 
 import papilio
+from papilio._group.group import Group
 
 dist.init_process_group("papilio")
-rank, size = dist.get_rank(), dist.get_world_size()
+rank, size, world = dist.get_rank(), dist.get_world_size(), Group.of()
 first_three = dist.new_group([0, 1, 2])
 for attempt in (
     lambda: dist.all_gather_object([0] * size, 1),
@@ -45,6 +46,9 @@ for step in job.steps(10**6):
     dist.all_reduce(stop)
     if job.joined:
         line = {"step": step, "members": members, "group": group.nonzero().flatten().tolist()}
+        line["links"] = sum(link["state"] != "ended" for link in world.network().links())
+        gathers = (one.nbytes for one in world.reports(50) if "gather" in one.op)
+        line["largest_gather"] = max(gathers, default=0)
         print(json.dumps(line | {"weights": layer.weight[0].tolist()}))
         if stop:
             break
