@@ -186,6 +186,16 @@ void Collectives::perform(const fault::effect::Notify& e) {
   news_.say(e.event);
 }
 
+// An evicted miner hears no more of the other miners, and they would not answer its messages.
+void Collectives::perform(const fault::effect::RosterChanged& e) {
+  if (!e.in.contains(group_.config.rank) && !std::exchange(group_.evicted, true)) {
+    (group_.on_demand - group_.joined).forEach([&](Rank rank) {
+      messages_.onGone(rank, Reason::unreachable);
+    });
+  }
+  views_.onRoster(e);
+}
+
 void Collectives::addStats(StatsMap& stats) const {
   const Machine& machine = *group_.machine;
   const fault::MachineCounters& c = machine.counters();

@@ -47,6 +47,7 @@ GroupContext::GroupContext(GroupHost& engine, GroupConfig settings, Incarnation 
 }
 
 void GroupContext::need(const ContributorSet& ranks) {
+  if (evicted) return;
   ((ranks & on_demand & machine->members().present()) - joined).forEach([&](Rank rank) {
     if (unsent.try_emplace(rank).second) host.connect(config.id, rank);
   });

@@ -118,6 +118,7 @@ struct GroupContext {
   fault::TracedMachine machine;
   ContributorSet joined;                            // the others that have this group, too
   std::map<Rank, std::vector<ControlBody>> unsent;  // for needed ranks that have not joined yet
+  bool evicted = false;                             // this rank; it then connects to nobody
   TestHook hook;
 };
 

@@ -1,7 +1,9 @@
 """Jobs with validators and miners, with the real commands on loopback."""
 
 import json
+import os
 import re
+import signal
 
 import pytest
 from volunteers import SCRIPT, Volunteers
@@ -53,6 +55,11 @@ def test_miners_join_fail_and_return_without_a_link_to_each_other(tmp_path):
         anna.trains_with(0, 1)
         ben.status()
         ben = job.join(2, invitations[1])
+        ben.trains_with(0, 1, 2)
+        os.kill(ben.rank_pid(), signal.SIGSTOP)
+        anna.trains_with(0, 1)
+        os.kill(ben.rank_pid(), signal.SIGCONT)
+        ben.says("was evicted and will rejoin")
         ben.trains_with(0, 1, 2)
         job.finish(founder, anna, ben)
     assert {line["links"] for miner in (anna, ben) for line in miner.steps()} == {1}

@@ -34,11 +34,12 @@ TEST(Miners, TheReportOfALeaveDoesNotOvertakeTheLastMessage) {
   // The validator offers this message after its report, so the report has arrived when it ends.
   Pending behind = exchange(0, true, 2, &sent);
   Pending awaited = exchange(2, false, 0, &later);
-  ASSERT_FALSE(get(awaited).error);
+  ASSERT_FALSE(get(behind).error || get(awaited).error);
   EXPECT_EQ(received, std::byte{});
   cluster.network.stall(1, 2, false);
   EXPECT_EQ(get(receive).error.text, "");
   EXPECT_EQ(received, sent);
+  leaving.wait();
   EXPECT_TRUE(eventually([&] { return groups[2]->peers()[1].state == fault::PeerState::left; }));
 }
 

@@ -128,5 +128,23 @@ TEST(Miners, AMinerThatTheValidatorHasLostIsNotAwaited) {
   }
 }
 
+TEST(Miners, AnEvictedMinerNeitherDialsNorWaitsForOtherMiners) {
+  Pool pool(1, 2);
+  pool.enterAll();
+  ASSERT_TRUE(sees(pool[0], 1, PeerState::live));
+  pool[0].group->expel(Rank{1});
+  float value = 0;
+  EXPECT_EQ(pool[1].submit(engine::AllreduceRequest{&value, {.numel = 1}}).get().error.kind,
+            fault::ErrorKind::evicted);
+  engine::StrictRequest barrier;
+  barrier.shape.kind = OpKind::barrier;
+  barrier.shape.strict = true;
+  EXPECT_EQ(pool[1].submit(barrier).get().error.kind, fault::ErrorKind::evicted);
+  engine::MessageRequest receive;
+  receive.peer = Rank{2};
+  EXPECT_EQ(pool[1].submit(receive).get().error.kind, fault::ErrorKind::peer_failed);
+  EXPECT_THAT(pool.linkCounts(), ElementsAre(2, 1, 1));
+}
+
 }  // namespace
 }  // namespace papilio::testing
