@@ -35,6 +35,10 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
   }
   if (averages(shape) && shape.codec == Codec::raw) shape.codec = group_.config.options.codec;
   if (request.on_device) shape.codec = Codec::device;
+  if (shape.kind == OpKind::gather) {
+    const Rank root{shape.root};
+    group_.need(root == group_.config.rank ? group_.on_demand : only(root));
+  }
   Call& call = add(std::move(ticket), shape);
   const Seq seq = call.ticket.seq;
   call.data = static_cast<std::byte*>(request.data);
@@ -50,6 +54,7 @@ void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
 }
 
 void Collectives::begin(Ticket ticket, StrictRequest request) {
+  group_.need(group_.on_demand);  // every member announces a strict collective to all others
   if (request.plan)
     request.phases = request.plan(group_.machine->members().present(), group_.config.options.near);
   fault::StrictSpec spec;
@@ -179,6 +184,16 @@ void Collectives::perform(const fault::effect::Notify& e) {
     messages_.onGone(e.event.rank, e.event.reason);
   }
   news_.say(e.event);
+}
+
+// An evicted miner hears no more of the other miners, and they would not answer its messages.
+void Collectives::perform(const fault::effect::RosterChanged& e) {
+  if (!e.in.contains(group_.config.rank) && !std::exchange(group_.evicted, true)) {
+    (group_.on_demand - group_.joined).forEach([&](Rank rank) {
+      messages_.onGone(rank, Reason::unreachable);
+    });
+  }
+  views_.onRoster(e);
 }
 
 void Collectives::addStats(StatsMap& stats) const {
