@@ -32,7 +32,7 @@ Build
 Check
   demo             Train a small GPT through a kill, a freeze and a wrong model
   demo-wan         Train with six members on an emulated internet; needs root
-  demo-miners      Convict three cheating miners and score the others; needs root
+  demo-miners      Convict four cheating miners and score the others; needs root
   test             Test each feature once, in 5 to 7 minutes
   test-all         Run all tests of CI; the network faults need root
   lint             Check format, style, types and layout
@@ -56,6 +56,9 @@ Long suites (chaos-docs, bounds-docs and trainings-docs update docs/results.md)
   clusters-setup   Install the Debian packages that `clusters` needs; needs root
   wan-tests        Test members behind NAT and slow links; needs root
   audit-soak       Audit 10,000 healthy steps and measure the cost
+  replay-soak      Replay 300 updates of honest DiLoCo miners and measure the cost
+  swarm            Run 1,000 miners without torch against four validators
+  sim-miners       Simulate a day with 10,000 miners and 32 validators
   finetune         Fine-tune distilgpt2 through a kill and a restart
   finetune-diloco  Fine-tune distilgpt2 on three invited members; needs root
   trainer-diloco   Fine-tune distilgpt2 with the Trainer on three invited members
@@ -163,7 +166,18 @@ demo-wan: extension
 	@$(PY) bench/wan/demo.py $(WAN_ARGS)
 
 demo-miners: extension
-	@$(PY) bench/wan/miners.py $(WAN_ARGS)
+	@$(PY) bench/miners/demo.py $(WAN_ARGS)
+
+# SWARM_ARGS takes the flags of the swarm, e.g. --miners 256
+.PHONY: swarm sim-miners replay-soak
+swarm: extension
+	@$(PY) bench/miners/swarm.py $(SWARM_ARGS)
+
+sim-miners: extension
+	@$(PY) tests/simulation/miners/simulated_network.py 10000
+
+replay-soak: extension
+	@PAPILIO_TEST_SOAK=1 $(PY) -m pytest -q tests/integration/pools/test_replayed_miners.py -k "honest or cost"
 
 .PHONY: audit-soak
 audit-soak: extension

@@ -117,7 +117,7 @@ def test_other_faults_are_named():
         ("", "no invitation"),
         (bytes(range(256)), "no invitation"),
         (SAMPLE + invited("anna").text, "2 invitations"),
-        (invitation._encode(b"\3" + data[1:]), "format 3, which needs a newer"),
+        (invitation._encode(b"\4" + data[1:]), "format 4, which needs a newer"),
         (invitation._encode(data.replace(b"false", b"true")), "changed after its owner signed"),
     ]:
         with pytest.raises(ValueError, match=words):
@@ -166,7 +166,7 @@ def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
     for changed, words in [
         (text[:50], "corrupted"),
         (text.replace('"slots": 4', '"slots": 5'), "corrupted"),
-        (text.replace('"format": 1', '"format": 3'), "newer Papilio"),
+        (text.replace('"format": 1', '"format": 4'), "newer Papilio"),
     ]:
         key.write_text(changed)
         assert words in refusal()

@@ -155,8 +155,9 @@ def train(settings):
             dist.all_reduce(ranks := torch.tensor([2.0 ** dist.get_rank()]))
             tell("sum", ranks=ranks.item())
     if settings.get("collectives"):
-        dist.all_gather_object(ranks := [None] * dist.get_world_size(), dist.get_rank())
-        tell("ranks", ranks=ranks)
+        ranks = torch.zeros(dist.get_world_size())
+        dist.all_gather_into_tensor(ranks, torch.tensor([1.0 + dist.get_rank()]))
+        tell("ranks", ranks=[int(one) - 1 for one in ranks if one])
     state = {
         f"{i}.{k}": v
         for i, m in enumerate([counter, *others[1:]])

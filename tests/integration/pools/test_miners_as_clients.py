@@ -47,7 +47,7 @@ def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp
                 sum(2**rank for rank in members)
             ]
             (gathered,) = machine.reports("ranks")
-            assert [rank for rank in gathered["ranks"] if rank is not None] == members
+            assert gathered["ranks"] == members
         assert "own collectives return only this rank's values" in cleo.said
 
 
