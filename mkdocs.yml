@@ -63,6 +63,7 @@ nav:
       - Train over slow links: diloco.md
       - Pool unequal machines: pools.md
       - Validate members: validation.md
+      - Train with many miners: miners.md
       - Score members: scores.md
       - Use RDMA: rdma.md
       - Train on GPUs: gpu.md

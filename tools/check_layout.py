@@ -121,6 +121,7 @@ TEST_HOLES = re.compile(
 # (file, word) -> why it is all right there.
 ALLOWED = {
     ("tests/integration/pools/pool_member.py", "time.sleep("): "stands for computation",
+    ("tests/integration/pools/replayed_member.py", "time.sleep("): "stands for computation",
     ("tests/wan/joining_member.py", "time.sleep("): "stands for computation",
     ("tests/wan/paced_member.py", "time.sleep("): "stands for computation",
     ("tests/support/cluster.py", "time.sleep("): "polls real processes, always with a deadline",

@@ -9,6 +9,7 @@ import argparse
 import asyncio
 import base64
 import contextlib
+import importlib
 import itertools
 import json
 import os
@@ -26,6 +27,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
+if __name__ == "__main__":
+    importlib.import_module("papilio_entry")._skip_package_init()
 
 from bench.bed.invited import papilio_command
 from bench.bed.processes import Program

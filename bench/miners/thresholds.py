@@ -197,7 +197,7 @@ class Job:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=2, help="audited rounds of each kind")
+    parser.add_argument("--rounds", type=int, default=1, help="audited rounds of each kind")
     rounds, job = parser.parse_args().rounds, Job()
     torch.manual_seed(0)
     job.round("")

@@ -139,7 +139,7 @@ class DiLoCo(Attachment):
         audit: bool = False,
         ledger: str | os.PathLike | None = None,
         compare: Mapping[str, Any] | None = None,
-        audit_every: int = 40,
+        audit_every: int = 60,
     ) -> None:
         if not isinstance(audit, bool):
             raise TypeError("papilio: DiLoCo audits with the script's own loop; pass audit=True")

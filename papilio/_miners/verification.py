@@ -10,7 +10,7 @@ from papilio._miners.similarity import cosine
 
 WARM_UP_STEPS = 8
 FIRST_STEPS = 16  # in which the optimizer's earlier state matters most
-_CLOSE = 0.75  # the cosine below which dropout matters too, so that only a whole control helps
+_CLOSE = 0.75  # an update on other batches can reach a lower cosine than this, and beat a control
 _IDENTICAL = 0.97  # the cosine with the replay that needs no control
 _AS_GOOD = 0.98  # of the control's cosine, which needs no run on other batches
 _LONG = 16  # steps; in shorter updates, what all have in common can reach that too
@@ -40,7 +40,7 @@ def quotient(sent: Directions, steps: int) -> Generator[Run, Directions, float |
             return audits.quotient(of_miner, of_control)
     control = yield Run.CONTROL
     of_control = cosine(control, replay, replay)
-    if steps >= _LONG and of_miner >= _AS_GOOD * of_control > 0:
+    if steps >= _LONG and of_control > 0 and of_miner >= max(_CLOSE, _AS_GOOD * of_control):
         return audits.quotient(of_miner, of_control)
     others = yield Run.OTHERS
     return audits.quotient(

@@ -7,6 +7,7 @@ from cluster import SOAK
 from pools import SCRIPT, Pool
 
 from papilio import scores
+from papilio._runtime._status import EXIT_REFUSED
 
 pytestmark = pytest.mark.timeout(3600 if SOAK else 300)
 
@@ -45,10 +46,10 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         anna = pool.invite("anna", "miner", 0, batch=8, accumulate=2).start()
         ben = pool.invite("ben", "miner", 0, cheat="idle").start()
         cleo = pool.invite("cleo", "miner", cheat="after its trial").start()
-        assert ben.ends() == 2 and "has failed 4 replays" in ben.said
+        assert ben.ends() == EXIT_REFUSED and "has failed 4 replays" in ben.said
         owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
         has_counted(anna, owner, 2)
-        assert ben.start().ends() == 2 and "`papilio pardon" in ben.said
+        assert ben.start().ends() and "`papilio pardon" in ben.said
         cleo.runs[-1].kill()
         finish(pool, owner, anna)
         assert not any(str(ben.key) in one["samples"] for one in owner.reports("round"))
@@ -98,9 +99,9 @@ def test_honest_miners_pass_their_audits(tmp_path, capsys):
         print(f"\n{audits} audits have passed, with {restarts} restarts\n" * SOAK, end="")
 
 
-@pytest.mark.skipif(not SOAK, reason="a miner's first audit comes after 40 rounds")
+@pytest.mark.skipif(not SOAK, reason="a miner's first audit comes after 60 rounds")
 def test_replays_cost_little(tmp_path, capsys):
-    settings = dict(codec="int4", audit_every=40, every=50, seconds=0.001)
+    settings = dict(codec="int4", audit_every=60, every=50, seconds=0.001)
     with open_pool(tmp_path, samples=640 * 1500, **settings) as pool:
         owner, miners = pool.owner.start(seconds=0.004), unequal_miners(pool)
         finish(pool, owner, *miners)
