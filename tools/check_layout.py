@@ -105,8 +105,8 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_replication.definition_rules", "_replication.lineage", "_replication.shard_rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {
-    "collections", "dataclasses", "enum", "functools", "itertools", "json", "math", "random",
-    "statistics", "typing", "zlib", "papilio._native",
+    "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",
+    "random", "statistics", "typing", "zlib", "papilio._native",
 }  # fmt: skip
 OWN = ("self", "super()")  # the package's classes have private members with the backend's names
 LEFTOVERS = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")

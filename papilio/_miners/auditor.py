@@ -143,6 +143,8 @@ class Auditor:
                 f"the {what} is void, and its samples are not paid, because rank {auditor} cannot "
                 "reproduce its own replay; use longer rounds, and less dropout or augmentation"
             )
+        if verdict.outcome == Outcome.SHORT:
+            return say(f"the {what} is void, and its few samples are not paid; it was too short")
         if not passed:
             excuse = f"; most miners of rank {auditor} fail, so check that rank's script and data"
             say(

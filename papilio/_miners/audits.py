@@ -14,6 +14,7 @@ from collections.abc import Collection
 from typing import Any
 
 from papilio._diloco import spans
+from papilio._miners.messages import LEAST_STEPS
 from papilio._miners.seats import Outcome, Update, Verdict
 
 MARK = 0.85  # the quotient below which an audit fails
@@ -22,6 +23,7 @@ _LEAST_CONTROL = 0.1  # the agreement of two honest runs, below which an audit i
 _IDLE = 4  # times `every` rounds, after which a segment is audited however short it is
 _WITNESSES = 8  # admitted miners whose latest audits can excuse a failure
 _LEAST_FAILURES = 3
+_SHORT_FAILURES = 2  # that are forgiven; honest updates are short only when the data runs out
 
 
 def agreement(with_replay: float, with_others: float) -> float:
@@ -48,6 +50,7 @@ class Segment:
     evidence: Any
     opened: int = 0  # a round
     trial: bool = False
+    short: bool = False  # the evidence
     updates: int = 0
     samples: int = 0
     units: spans.Spans = dataclasses.field(default_factory=list)
@@ -66,6 +69,7 @@ class Audits:
         self._doubtful: dict[int, Segment] = {}
         self._trials: collections.deque[Segment] = collections.deque()
         self._passed: dict[int, bool] = {}  # the latest results
+        self._forgiven: collections.Counter[int] = collections.Counter()
         self._turn = 0
 
     def segments(self) -> list[Segment]:
@@ -83,9 +87,11 @@ class Audits:
         self._trials.append(Segment(serial, name, keys, evidence, trial=True))
 
     def add(self, update: Update, evidence: Any, round: int, doubtful: bool = False) -> None:
-        """A ``doubtful`` update gets an audit of its own."""
+        """A ``doubtful`` or short update gets an audit of its own."""
         serial, parts = update.serial, update.delivery.parts
-        table = self._doubtful if doubtful and serial not in self._doubtful else self._open
+        short = update.delivery.steps < LEAST_STEPS
+        is_apart = (doubtful or short) and serial not in self._doubtful
+        table = self._doubtful if is_apart else self._open
         segment = table.setdefault(serial, Segment(serial, update.delivery.name, [], None, round))
         segment.updates += 1
         segment.samples += update.samples
@@ -93,6 +99,7 @@ class Audits:
         segment.shards += update.shards
         if self._secret.random() * segment.samples < update.samples:
             segment.keys, segment.evidence = [part.key for part in parts], evidence
+            segment.short = short
 
     def advance(self, round: int, suspects: Collection[int], drains: bool) -> None:
         """With ``drains``, the epoch's data has been used up, and all segments are due."""
@@ -123,6 +130,9 @@ class Audits:
         self.running, failed = None, []
         if found is None or math.isnan(found):
             outcome, found = Outcome.VOID, 0.0
+        elif found < MARK and segment.short and self._forgiven[segment.serial] < _SHORT_FAILURES:
+            outcome = Outcome.SHORT
+            self._forgiven[segment.serial] += 1
         else:
             outcome = Outcome.PASSED if found >= MARK else Outcome.FAILED
             if not segment.trial:

@@ -18,6 +18,7 @@ from papilio._group.untrusted import parse
 
 PROTOCOL = 1
 FIRST_KEY = 1000  # without a slot; each invitation has so many keys
+LEAST_STEPS = 8  # of an audited update; a shorter one is mostly the momentum of earlier steps
 MOST_RANKS = 16  # of a miner without a slot
 _LARGEST_NUMBER = 1 << 53
 _LONGEST_HEAD = 128 << 10  # bytes

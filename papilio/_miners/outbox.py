@@ -11,7 +11,7 @@ from papilio._diloco.training import DiLoCoTraining
 from papilio._miners import messages
 from papilio._miners.follower import Follower
 from papilio._miners.lending import TRIAL_STEPS
-from papilio._miners.messages import Claim, Lease, News, Part, Recipe, Report
+from papilio._miners.messages import LEAST_STEPS, Claim, Lease, News, Part, Recipe, Report
 
 _HORIZON = 64  # rounds of data beyond its own, in which a miner looks for the end of the epoch
 
@@ -39,6 +39,12 @@ class Outbox:
     def _has_merged(self, round: int, carries: bool = False) -> None:
         """The next update begins with these weights."""
         self._merges, self._carries, self._first_rates = [(0, round)], carries, self._rates()
+
+    @property
+    def _is_long(self) -> bool:
+        """Whether the progress may be sent although the miner could train on."""
+        is_short = self._news.replays and self._handoff.steps < LEAST_STEPS
+        return not (self._handoff.holds or is_short)
 
     def _taken(self) -> spans.Spans:
         return spans.split(self._shares.held.get(self._rank, []), self._handoff.used)[0]
@@ -69,7 +75,7 @@ class Outbox:
         is_done = handoff.waits == Waits.FOR_END or (
             handoff.waits and lease and (lease.dry or lease.trial)
         )
-        answers = follower.asked and not handoff.holds
+        answers = follower.asked and self._is_long
         handoff.asked = has_progress and not handoff.blocked and bool(answers or is_done)
         taken = self._taken()
         unused = [] if handoff.rejected else follower.unused(taken, handoff.end)
@@ -98,7 +104,8 @@ class Outbox:
         )
         # Without overlap, a miner that was late for a round cannot train until the next one.
         stuck = not (overlap or news.collects) and follower.pending is not None
-        due = (self._steps >= news.every and not handoff.holds) or stuck
+        is_sent = follower.pending is not None and not handoff.holds
+        due = (self._steps >= news.every and (self._is_long or is_sent)) or stuck
         return Report(
             *(self.stage, Waits.NO if handoff.rejected else waits, unsent, hungry),
             *(news.openings if due else -1, handoff.stride, handoff.end),
@@ -112,7 +119,8 @@ class Outbox:
     @property
     def is_due(self) -> bool:
         handoff = self._handoff
-        enough = handoff.steps >= TRIAL_STEPS if handoff.holds else self._steps >= self._news.every
+        enough = self._steps >= self._news.every and self._is_long
+        enough = handoff.steps >= TRIAL_STEPS if handoff.holds else enough
         return enough and bool(handoff.steps) and not (handoff.blocked or handoff.waits)
 
     def on_merged(self, has_results: bool, was_reset: bool) -> None:

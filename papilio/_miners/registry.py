@@ -168,7 +168,7 @@ class Registry:
         if verdict.outcome == Outcome.PASSED:
             standing.admitted |= verdict.trial
             standing.strikes -= standing.strikes > 0 and not verdict.trial
-        elif verdict.outcome != Outcome.VOID:
+        elif verdict.outcome in (Outcome.FAILED, Outcome.EXCUSED):
             standing.admitted = False
             standing.strikes += verdict.outcome == Outcome.FAILED
             for key in keys:

@@ -97,7 +97,7 @@ def test_other_changes_are_refused(run):
         (canonical(fewer | {"reports": [], "signatures": []}), "was removed"),
         (three_lines(101)[1], "two ledgers were mixed"),
         (second.replace('"samples"', '"samples":9,"samples"'), "occurs twice"),
-        (second.replace('"format":1', '"format":3'), "it has format 3"),
+        (second.replace('"format":1', '"format":4'), "it has format 4"),
         (second.replace(":300", ":NaN"), "'samples' has an invalid value"),
         ("[" * 100_000, "JSON"),
         ("my notes", "JSON"),
@@ -208,7 +208,7 @@ def test_a_huge_line_is_refused_before_it_is_parsed(tmp_path, start, unit, count
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("version", [1, 2, 3])
 def test_a_stored_ledger_gives_the_same_scores_as_ever(run, version):
     folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
     expected = json.loads((folder / f"format-{version}.json").read_text())
@@ -216,3 +216,29 @@ def test_a_stored_ledger_gives_the_same_scores_as_ever(run, version):
     outcome = run(text, "--json", "--trust", *expected["jobs"])
     for field in expected["members"][0].keys() - {"ranks"}:
         assert column(outcome, field) == pytest.approx([one[field] for one in expected["members"]])
+
+
+def test_receipts_show_what_a_ledger_lacks(run, tmp_path):
+    folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
+    lines = (folder / "format-3.jsonl").read_text().splitlines(keepends=True)
+    receipts = (folder / "format-1.receipts").read_text()
+
+    def check(lines, text, encoding="utf-8"):
+        (tmp_path / "receipts").write_bytes(text.encode(encoding))
+        jobs = json.loads((folder / "format-3.json").read_text())["jobs"]
+        status, _, err = run(lines, "--receipts", str(tmp_path / "receipts"), "--trust", *jobs)
+        return status, err
+
+    for text, encoding in [(receipts, "utf-8-sig"), (2 * receipts.replace("\n", "\r\n"), "utf-16")]:
+        status, err = check(lines, text, encoding)
+        assert status == 0 and "covers its 5 receipts for 1200 samples" in err
+    status, err = check(lines[:8], receipts + receipts[:40])
+    assert status == 0 and "3 more receipts are newer than the ledger" in err
+    for text, words in [
+        ("", "has no receipt"),
+        ("[1]\n", "line 1: it is not a receipt"),
+        (receipts.replace('"samples":288', '"samples":289'), "line 2: it was changed"),
+    ]:
+        status, err = check(lines, text)
+        assert status == 1 and words in err
+    assert "belongs to another job" in check(three_lines(), receipts)[1]

@@ -51,7 +51,7 @@ from diloco_scripts import *
 from papilio._miners.follower import Follower
 dist.init_process_group("papilio")
 rank, (model, optimizer) = dist.get_rank(), tally(1000)
-job = papilio.DiLoCo(model, optimizer, audit=True)
+job = papilio.DiLoCo(model, optimizer, every=1, audit=True)
 honest = Follower.part
 Follower.part = lambda *arguments: honest(*arguments)._replace(samples=2**52)
 for _ in job.steps(1):

@@ -63,6 +63,17 @@ def test_the_files_of_format_2_stay_readable(home, capsys):
     assert capsys.readouterr().out.splitlines()[1].split() == ["1", "rank", "1", "miner", "anna"]
 
 
+def test_the_files_of_format_3_stay_readable_and_miners_need_no_slot(home):
+    released = RELEASED.with_name("format-3")
+    anna = invitation.read(released / "anna.invite")
+    assert (anna.serial, len(anna.ranks), anna.miner, anna.name) == (1, 0, True, "anna")
+    shutil.copytree(released / "state", home)
+    (home / "owner/default.key").chmod(0o600)
+    assert invited("ben", "--ranks", "3").ranks == range(1, 4)
+    cleo = invited("cleo", "--no-slot")
+    assert (cleo.owner, cleo.serial, len(cleo.ranks), cleo.miner) == (anna.owner, 3, 0, True)
+
+
 def test_the_owner_signs_the_role_and_only_a_role_needs_format_2(home):
     own_job()
     for name, flags, expected in [

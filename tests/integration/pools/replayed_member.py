@@ -75,7 +75,7 @@ def train(settings):
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
-                time.sleep(0.03 if hold.exists() and job.counts else settings["seconds"])
+                time.sleep(0.06 if hold.exists() and job.counts else settings["seconds"])
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     tell("end", weights=zlib.crc32(weights.numpy()), steps=steps, samples=job.samples)
 

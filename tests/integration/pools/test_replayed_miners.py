@@ -41,7 +41,7 @@ def has_counted(machine, witness, rounds=1):
 
 @pytest.mark.parametrize("data", ["indexed", "sharded"])
 def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
-    with open_pool(tmp_path, data=data, samples=640 * 64, seconds=0.002) as pool:
+    with open_pool(tmp_path, data=data, samples=640 * 48, audit_every=4) as pool:
         owner = pool.owner.start()
         anna = pool.invite("anna", "miner", 0, batch=8, accumulate=2).start()
         ben = pool.invite("ben", "miner", 0, cheat="idle").start()
@@ -58,13 +58,13 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         members, said = scores_of(pool, capsys, "--receipts", str(receipts))
         paid = {name: one["samples"] - one["unverified"] for name, one in members.items()}
         assert members["anna"]["audits"] > 1 and not members["anna"]["failed_audits"]
-        assert paid["anna"] > 0.9 * members["anna"]["samples"] and members["anna"]["bandwidth"]
+        assert paid["anna"] > 0.9 * members["anna"]["samples"] and members["anna"]["rtt"]
         assert members["ben"]["convicted_at"] and members["ben"]["score"] == 0
         assert members["cleo"]["samples"] > paid["cleo"] == 0
         assert f"receipts for {members['anna']['samples']} samples" in said
         if data == "indexed":  # a shard goes back only if nobody has continued it
             (end,) = owner.reports("end")
-            assert end["samples"] == 640 * 64 + members["cleo"]["samples"]
+            assert end["samples"] == 640 * 48 + members["cleo"]["samples"]
 
         receipts.write_text(receipts.read_text().replace('"samples":', '"samples":1', 1))
         _, said = scores_of(pool, capsys, "--receipts", str(receipts), status=1)
@@ -99,8 +99,7 @@ def test_honest_miners_pass_their_audits(tmp_path, capsys):
         print(f"\n{audits} audits have passed, with {restarts} restarts\n" * SOAK, end="")
 
 
-@pytest.mark.skipif(not SOAK, reason="a miner's first audit comes after 60 rounds")
-def test_replays_cost_little(tmp_path, capsys):
+def replays_cost_little(tmp_path, capsys):
     settings = dict(codec="int4", audit_every=60, every=50, seconds=0.001)
     with open_pool(tmp_path, samples=640 * 1500, **settings) as pool:
         owner, miners = pool.owner.start(seconds=0.004), unequal_miners(pool)
@@ -113,3 +112,7 @@ def test_replays_cost_little(tmp_path, capsys):
     with capsys.disabled():
         print(f"\n{audits} audits of {trained} steps have cost {replayed / trained:.1%} of them")
     assert replayed <= 0.06 * trained
+
+
+if SOAK:  # a miner's first audit comes after 60 rounds
+    test_replays_cost_little = replays_cost_little

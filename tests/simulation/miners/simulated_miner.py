@@ -6,7 +6,7 @@ from papilio._diloco import spans
 from papilio._diloco.meeting_rules import Waits
 from papilio._miners import follower
 from papilio._miners.follower import Follower
-from papilio._miners.messages import FIRST_KEY, News, Recipe, Report
+from papilio._miners.messages import FIRST_KEY, LEAST_STEPS, News, Recipe, Report
 from papilio._miners.sessions import Session, Upload
 
 _RECIPE = Recipe([], False, [], True)
@@ -99,7 +99,9 @@ class Miner:
             self.downloads, self.home.messages = True, self.home.messages + 4
             world.later(world.plan.bytes / self.rate / 2.5, self._apply, self.process)
         due = self.steps >= self.news.every and not trial
-        wanted = not left if trial else rules.asked or due or (not left and lease and lease.dry)
+        short = max(0, LEAST_STEPS * world.plan.audits - spans.length(self.taken))
+        answers = (rules.asked or due) and not short
+        wanted = not left if trial else answers or (not left and lease and lease.dry)
         if self.taken and wanted and rules.may_send(self.round):
             self._offer(trial)
             left = spans.length(self.unused)
@@ -113,7 +115,8 @@ class Miner:
             self.home.sessions.on_report(self.session, report)
         if left and self.kind != "frozen":  # the next step at which its report or its offer changes
             moments = [left, left - rules._low + 1, self.news.every - self.steps]
-            steps = 1 if rules.asked and not self.taken else min(n for n in moments if n > 0)
+            moments += [short or int(not self.taken)] * (rules.asked or due >= 0)
+            steps = min(n for n in moments if n > 0)
             if (when := self.clock + steps * self.step) != self.alarm:
                 self.alarm = when
                 world.later(when - world.now, self.act, when)

@@ -209,6 +209,7 @@ class World:
         for verdict in verdicts:
             self.miners[verdict.serial - 1].paid += verdict.verified
             self.counts["audits"] += 1
+            self.counts["short updates forgiven"] += verdict.outcome == Outcome.SHORT
             for start, stop in verdict.spans if verdict.outcome != Outcome.PASSED else ():
                 self._counted[start:stop] = bytes(stop - start)
                 self.counts["units dealt again"] += stop - start
@@ -317,6 +318,7 @@ class World:
 
 def day(miners, hours=24):
     plan = Plan(miners, 32, miners * 150 * hours + 10**6, hours * 3600, 2, odd=0.02, deaths=0.15)
+    plan.round, plan.presence = 1200, 7200  # the transfers of 10,000 miners take seven minutes
     world = World(0, plan)
     assert not world.run(), world.failures[0]
     return world

@@ -30,7 +30,7 @@ def run_epoch(seed):
     world.require(world.is_over, "the epoch does not end")
     # Without audits, or if the evidence has died with a validator, nothing finds missing work.
     if not any(one.kind in ("cheat", "sleeper") for one in world.miners) or (
-        plan.audits and not deaths
+        plan.audits and not deaths and not world.counts["short updates forgiven"]
     ):
         world.require(not world.untrained(), "some samples were never trained on")
     for miner in world.miners if plan.audits else ():
@@ -54,10 +54,10 @@ def test_each_sample_counts_once_and_only_work_is_paid():
 
 
 def test_the_messages_of_a_validator_grow_linearly():
-    small, large = day(50, hours=3), day(500, hours=3)
+    small, large = day(30, hours=5), day(300, hours=5)
     assert large.messages_per_round() < 11 * small.messages_per_round()
     counted, present = map(sum, zip(*large.shares_counted, strict=True))
-    assert counted > 0.9 * present > 4000
+    assert counted > 0.9 * present > 2000
 
 
 # The function, the text that is replaced, its replacement, and what the simulation must report.
@@ -88,7 +88,7 @@ def _pay(quotients, samples, every, draw):
     """Of one key, whose updates would have these quotients in an audit."""
     rules = audits.Audits(every, draw)
     for round, (quotient, count) in enumerate(zip(quotients, samples, strict=True)):
-        delivery = Delivery(round, 1, [Part(1000, 0, count, [], [])], "", 1.0, "", 0.0, 0.0)
+        delivery = Delivery(round, 20, [Part(1000, 0, count, [], [])], "", 1.0, "", 0.0, 0.0)
         rules.add(Update(0, 1, delivery, count, []), quotient, round)
         rules.advance(round, (), drains=round == len(samples) - 1)
         while segment := rules.begin():
@@ -109,6 +109,16 @@ def test_an_update_is_worth_what_its_audit_would_find(quotients):
     paid = [_pay(quotients, samples, 7, draw) for _ in range(500)]
     assert statistics.fmean(paid) == pytest.approx(worth, rel=0.06)
     assert len(set(quotients)) > 1 or max(paid) == min(paid)
+
+
+def test_only_two_short_updates_may_fail_without_a_strike():
+    rules = audits.Audits(60, random.Random(0))
+    for round in range(3):
+        delivery = Delivery(round, 1, [Part(1000, 0, 16, [], [])], "", 1.0, "", 0.0, 0.0)
+        rules.add(Update(0, 1, delivery, 16, []), None, round)
+        rules.conclude(rules.begin(), 0.64)
+    assert [one.outcome.name for one in rules.verdicts] == ["SHORT", "SHORT", "FAILED"]
+    assert not any(one.verified for one in rules.verdicts)
 
 
 def test_spans_behave_like_sets():
