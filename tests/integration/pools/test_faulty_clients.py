@@ -83,4 +83,8 @@ def test_a_validator_survives_them_and_its_model_stays_right(tmp_path):
         owner = pool.owner.start()
         owner.wait(lambda: len(owner.reports("round")) > 2, "some rounds")
         asyncio.run(lie(pool, pool.invite("anna", "miner", slots=0)))
-        pool.finish(owner)
+        pool.release()
+        assert owner.ends() == 0
+        shares = owner.reports("end")[0]["state"]["0.tally"][0]
+        # Without audits, the job skips the two batches that have spoiled an update.
+        assert sorted(shares) == pytest.approx([0] * 8 + [1] * (TOTAL - 8))
