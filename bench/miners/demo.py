@@ -90,7 +90,7 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
     by_host = {int(one.id.split()[-1]): one for one in scores}
     miners = {host: by_host[host] for host in range(VALIDATORS, HONEST)}
     cheaters = {host: by_host[host] for host in range(HONEST, len(MEMBERS))}
-    yield all(one.convicted_at for one in cheaters.values()), "all cheaters are convicted"
+    yield all(one.reason for one in cheaters.values()), "all cheaters are convicted"
     yield all(run.processes[host].poll() for host in cheaters), "they exit with an error"
     earned = sum(one.score + one.samples - one.unverified for one in cheaters.values())
     yield not earned, "they score 0, and none of their samples is verified"

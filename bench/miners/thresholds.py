@@ -101,7 +101,9 @@ class Audit:
         return similarity.directions(self._blocks, [update[one.place] for one in self._blocks])
 
     def judge(self, update: torch.Tensor) -> float:
-        runs = verification.quotient(self._directions(update), self._steps)
+        runs = verification.quotient(
+            self._directions(update), self._steps, self._steps == TRIAL_STEPS
+        )
         try:
             kind = next(runs)
             while True:

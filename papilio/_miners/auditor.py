@@ -141,14 +141,15 @@ class Auditor:
         if verdict.outcome == Outcome.VOID:
             return say(
                 f"the {what} is void, and its samples are not paid, because rank {auditor} cannot "
-                "reproduce its own replay; use longer rounds, and less dropout or augmentation"
+                "reproduce its own replay well enough. Longer rounds help, and so does less "
+                "randomness in the training"
             )
         if verdict.outcome == Outcome.SHORT:
             return say(f"the {what} is void, and its few samples are not paid; it was too short")
         if not passed:
             excuse = f"; most miners of rank {auditor} fail, so check that rank's script and data"
             say(
-                f"the {what} has failed with an agreement of {found:.2f}, where {MARK} is needed"
+                f"the {what} has failed with an agreement of {found:.3f}, where {MARK} is needed"
                 + (excuse if verdict.outcome == Outcome.EXCUSED else "")
             )
         audit = Audit(verdict.key, step, 1 - found, passed)
@@ -209,7 +210,7 @@ class Auditor:
         found, runs, kind = None, None, 0
         if segment:
             sent = _directions_of(segment.evidence[0].content.stored, self._codings[1], replay)
-            runs = verification.quotient(sent, replay.data.steps)
+            runs = verification.quotient(sent, replay.data.steps, segment.trial)
             kind = next(runs)
         while kind := max(self._host.gather(int(kind))):
             directions, kind = (yield from replay.run(Run(kind))), 0

@@ -20,6 +20,8 @@ from papilio._miners.seats import Outcome, Update, Verdict
 MARK = 0.85  # the quotient below which an audit fails
 _FULL_CREDIT = 0.97
 _LEAST_CONTROL = 0.1  # the agreement of two honest runs, below which an audit is void
+_LEAST_SIGNAL = 1.5  # the same, in times the doubt; below it, noise could pass
+_CHANCE, _MOMENTUM = 5.0, 4.0  # measured; see tests/integration/diloco/test_replay_outcomes.py
 _IDLE = 4  # times `every` rounds, after which a segment is audited however short it is
 _WITNESSES = 8  # admitted miners whose latest audits can excuse a failure
 _LEAST_FAILURES = 3
@@ -32,9 +34,16 @@ def agreement(with_replay: float, with_others: float) -> float:
     return (with_replay - common) / (1 - common) if common < 1 else 0.0
 
 
-def quotient(of_miner: float, of_control: float) -> float | None:
-    """From their agreements. None makes the audit void."""
-    return of_miner / of_control if of_control >= _LEAST_CONTROL else None
+def quotient(of_miner: float, of_control: float, dimensions: float, steps: float) -> float | None:
+    """From their agreements. None makes the audit void.
+
+    The miner gets the benefit of the doubt, which is about three standard deviations. It comes from
+    chance in a small model, and from the unknown momentum at the start of a short update.
+    """
+    doubt = math.hypot(_CHANCE / dimensions**0.5, _MOMENTUM * of_control * (1 - of_control) / steps)
+    if of_control < max(_LEAST_CONTROL, _LEAST_SIGNAL * doubt):
+        return None
+    return (of_miner + doubt) / of_control
 
 
 def credit(quotient: float) -> float:
@@ -151,6 +160,7 @@ class Audits:
                 *(outcome, found, verified),
                 spans.merged([span for one in failed for span in one.units]),
                 _joined([shard for one in failed for shard in one.shards]),
+                sum(one.samples for one in failed),
             )
         )
         return self.verdicts[-1]

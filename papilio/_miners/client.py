@@ -55,6 +55,7 @@ class Client:
         self.failures: dict[str, str] = {}  # the latest reason, by address
         self.addresses: dict[int, list[str]] = {}  # of the validators
         self.connections: set[Connection] = set()
+        self._receipted = 0  # a round
         self._sent = 0  # bytes, on connections that have ended
         self._invitation, self._on_change = invitation, on_change
         self._context = _native.keys().TlsContext(
@@ -215,7 +216,8 @@ class Client:
             self.lease = (
                 lease if not self.lease or lease.version > self.lease.version else self.lease
             )
-        if receipt is not None:
+        if receipt is not None and receipt["round"] != self._receipted:  # a new home signs again
+            self._receipted = receipt["round"]
             self.receipts.append(receipt)
         if connection is self.home and self._former:
             self._former.send("report", None)

@@ -207,6 +207,7 @@ class Home(Miners):
             registry.attend(rows, self._totals.rounds)
             for rank, row in rows.items():
                 for verdict in row.verdicts:
+                    self._totals.samples -= verdict.failed  # or else a schedule would end early
                     self._auditor.record(rank, verdict, convicts=registry.judge(verdict))
 
     def _discard_resolved(self) -> None:

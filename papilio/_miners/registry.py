@@ -174,6 +174,9 @@ class Registry:
             for key in keys:
                 self.void(key, seats.FAILED)
             self._deal_again(verdict)
+        elif verdict.outcome == Outcome.VOID:
+            for key in keys:
+                self.void(key, seats.VOID)
         if standing.strikes < STRIKES:
             return False
         del self.standings[verdict.serial]  # after a pardon, it begins anew

@@ -15,6 +15,7 @@ STALE = "it has trained on weights that are too old for an audit"
 ZERO = "its update is zero"
 OUTPACED = "the others have run out of data, and have taken over its share"
 FAILED = "it has failed an audit"
+VOID = "its audit is void and pays nothing; the validators' log says what to change"
 
 
 class Outcome(enum.IntEnum):
@@ -74,6 +75,7 @@ class Verdict(NamedTuple):
     verified: int  # samples
     spans: Spans  # the data of work that has failed
     shards: list[tuple[int, int, int, bool]]  # the same: a shard, from, to, and whether it ended
+    failed: int  # samples
 
 
 class Attendance(NamedTuple):

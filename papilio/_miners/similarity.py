@@ -59,9 +59,15 @@ def _whitened(matrix: torch.Tensor) -> torch.Tensor:
     return flat / flat.norm()
 
 
+def dimensions(replay: Sequence[torch.Tensor]) -> list[float]:
+    """How many elements of each block matter. Random values have 3 / n as their fourth moment."""
+    moments = (float(one.square().square().sum()) for one in replay)
+    return [min(len(one), 3 / m) if m else 0 for one, m in zip(replay, moments, strict=True)]
+
+
 def cosine(
-    update: Sequence[torch.Tensor], other: Sequence[torch.Tensor], replay: Sequence[torch.Tensor]
+    update: Sequence[torch.Tensor], other: Sequence[torch.Tensor], weights: Sequence[float]
 ) -> float:
-    """The mean over the blocks that the ``replay`` has changed."""
-    found = [float(a.dot(b)) for a, b, c in zip(update, other, replay, strict=True) if c.any()]
-    return sum(found) / len(found) if found else 0.0
+    """The weighted mean over the blocks, of which the small ones agree or differ by chance."""
+    found = (w * float(a.dot(b)) for a, b, w in zip(update, other, weights, strict=True))
+    return sum(found) / sum(weights)

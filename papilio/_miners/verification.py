@@ -1,12 +1,13 @@
 """Which runs an audit needs, and what it concludes from their results."""
 
 import enum
+import math
 from collections.abc import Generator, Sequence
 
 import torch
 
 from papilio._miners import audits
-from papilio._miners.similarity import cosine
+from papilio._miners.similarity import cosine, dimensions
 
 WARM_UP_STEPS = 8
 FIRST_STEPS = 16  # in which the optimizer's earlier state matters most
@@ -27,23 +28,25 @@ class Run(enum.IntEnum):
     FIRST_STEPS = 4  # those of the control, followed by the replay's; it is closer than a control
 
 
-def quotient(sent: Directions, steps: int) -> Generator[Run, Directions, float | None]:
+def quotient(sent: Directions, steps: int, trial: bool) -> Generator[Run, Directions, float | None]:
     """Yields the runs that it needs, and returns the miner's agreement relative to the control."""
     replay = yield Run.REPLAY
-    if (of_miner := cosine(sent, replay, replay)) >= _IDENTICAL:
-        return 1.0
-    if not any(one.any() for one in replay):
+    if not any(weights := dimensions(replay)):
         return 0.0 if any(one.any() for one in sent) else None
+    if (of_miner := cosine(sent, replay, weights)) >= _IDENTICAL:
+        return 1.0
     if steps > FIRST_STEPS + WARM_UP_STEPS and of_miner >= _CLOSE:
-        of_control = cosine((yield Run.FIRST_STEPS), replay, replay)
+        of_control = cosine((yield Run.FIRST_STEPS), replay, weights)
         if of_miner >= _AS_GOOD * of_control:
-            return audits.quotient(of_miner, of_control)
+            return 1.0
     control = yield Run.CONTROL
-    of_control = cosine(control, replay, replay)
-    if steps >= _LONG and of_control > 0 and of_miner >= max(_CLOSE, _AS_GOOD * of_control):
-        return audits.quotient(of_miner, of_control)
+    of_control = cosine(control, replay, weights)
+    if steps >= _LONG and of_miner >= max(_CLOSE, _AS_GOOD * of_control):
+        return 1.0
     others = yield Run.OTHERS
     return audits.quotient(
-        audits.agreement(of_miner, cosine(sent, others, replay)),
-        audits.agreement(of_control, cosine(control, others, replay)),
+        audits.agreement(of_miner, cosine(sent, others, weights)),
+        audits.agreement(of_control, cosine(control, others, weights)),
+        sum(weights),
+        math.inf if trial else steps,
     )

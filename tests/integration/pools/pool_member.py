@@ -152,7 +152,7 @@ def train(settings):
                     ema.update_parameters(counter)
                 time.sleep(HELD if hold.exists() else settings["seconds"])
         if settings.get("collectives"):
-            dist.all_reduce(ranks := torch.tensor([2.0 ** dist.get_rank()]))
+            dist.all_reduce(ranks := torch.tensor([2.0 ** dist.get_rank()]), dist.ReduceOp.AVG)
             tell("sum", ranks=ranks.item())
     if settings.get("collectives"):
         ranks = torch.zeros(dist.get_world_size())

@@ -44,7 +44,7 @@ def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp
         members = sorted(one.key for one in (owner, anna, ben))
         for machine in (owner, anna, ben):
             assert [one["ranks"] for one in machine.reports("sum")] == 2 * [
-                sum(2**rank for rank in members)
+                pytest.approx(sum(2**rank for rank in members) / 3)
             ]
             (gathered,) = machine.reports("ranks")
             assert gathered["ranks"] == members

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from papilio._diloco import round_rules
-from papilio._group.table import Table
 from papilio._replication import lineage, samples, shard_rules, stash
 from papilio._replication.definition_rules import Claim, Section, differences, reference
 from papilio._replication.judge import Judge
@@ -96,8 +95,8 @@ def test_a_member_is_not_excluded_for_its_speed(norm, excluded):
         return round_rules.Entry(0, steps, steps, 0, norm, 0, True, 1, False)
 
     judge = Judge(10.0, count=50)
-    table = Table({0: entry(1, 1.0), 1: entry(2, 1.5), 2: entry(200, norm)}, frozenset([2]))
-    round_rules.judge_progress(table, judge, every=200)
+    entries = {0: entry(1, 1.0), 1: entry(2, 1.5), 2: entry(200, norm)}
+    round_rules.judge_progress(entries, judge, round_rules.usual_steps(entries, every=200))
     assert list(judge.excluded) == excluded
 
 

@@ -59,12 +59,12 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         paid = {name: one["samples"] - one["unverified"] for name, one in members.items()}
         assert members["anna"]["audits"] > 1 and not members["anna"]["failed_audits"]
         assert paid["anna"] > 0.9 * members["anna"]["samples"] and members["anna"]["rtt"]
-        assert members["ben"]["convicted_at"] and members["ben"]["score"] == 0
+        assert members["ben"]["reason"] and members["ben"]["score"] == 0
         assert members["cleo"]["samples"] > paid["cleo"] == 0
         assert f"receipts for {members['anna']['samples']} samples" in said
         if data == "indexed":  # a shard goes back only if nobody has continued it
             (end,) = owner.reports("end")
-            assert end["samples"] == 640 * 48 + members["cleo"]["samples"]
+            assert end["samples"] == 640 * 48
 
         receipts.write_text(receipts.read_text().replace('"samples":', '"samples":1', 1))
         _, said = scores_of(pool, capsys, "--receipts", str(receipts), status=1)

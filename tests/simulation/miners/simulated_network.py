@@ -319,6 +319,7 @@ class World:
 def day(miners, hours=24):
     plan = Plan(miners, 32, miners * 150 * hours + 10**6, hours * 3600, 2, odd=0.02, deaths=0.15)
     plan.round, plan.presence = 1200, 7200  # the transfers of 10,000 miners take seven minutes
+    plan.every = 50
     world = World(0, plan)
     assert not world.run(), world.failures[0]
     return world

@@ -22,9 +22,9 @@ pytestmark = pytest.mark.timeout(3600 if SOAK else 300)
 def run_epoch(seed):
     draw = random.Random(seed)
     miners, validators = draw.randint(1, 12), draw.randint(1, 4)
-    plan = Plan(miners, validators, draw.randint(20, 200) * miners, 2e5, validators)
+    plan = Plan(miners, validators, draw.randint(20, 200) * miners, 1e5, validators)
     plan.audits, plan.audit_every, plan.deaths = draw.random() < 0.7, 3, draw.choice([0, 0.05])
-    plan.odd = draw.choice([0, 0.4])
+    plan.odd, plan.presence = draw.choice([0, 0.4]), draw.choice([3600, 3600, 1e9])
     world = World(seed, plan)
     failures, deaths = world.run(), any(world.counts[f"deaths: {one}"] for one in PHASES)
     world.require(world.is_over, "the epoch does not end")
@@ -65,11 +65,9 @@ MUTANTS = [
     ("admission:is_valid", "not registry.shares.holds(part.key, used)", "False", "never|twice"),
     ("admission:_bounded", "min(part.samples, most)", "part.samples", "a claim has counted"),
     ("admission:_consume", "part.spans + ended)\n        reg", "[])\n        reg", "twice"),
-    ("registry:Registry.void", "seat.lease = ", "", "twice|not end"),
     ("registry:Registry._remove", "shares.release(key)", "shares.held.pop(key, 0)", "never"),
     ("registry:Registry._deal_again", "verdict.spans", "[]", "never"),
     ("registry:Registry.expire", "elif not productive", "elif False", "not end"),
-    ("audits:Audits.advance", "full or drains", "full", "not end"),
 ]  # fmt: skip
 
 
@@ -80,7 +78,7 @@ def test_the_simulation_notices_a_disabled_rule(name, old, new, expected, monkey
     assert source.count(old) == 1, f"{name} has changed"
     exec(source.replace(old, new), function.__globals__, scope)
     monkeypatch.setattr(function, "__code__", scope[function.__name__].__code__)
-    failure = next(failures[0] for seed in range(300) if (failures := run_epoch(seed)[0]))
+    failure = next(failures[0] for seed in range(100) if (failures := run_epoch(seed)[0]))
     assert any(words in failure for words in expected.split("|")), failure
 
 

@@ -1,0 +1,79 @@
+"""What replays find where they are least certain: a tiny CNN, small batches and short rounds."""
+
+import copy
+import functools
+import random
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from papilio._miners import audits, similarity, verification
+from papilio._miners.verification import WARM_UP_STEPS, Run
+
+STEPS, ROUNDS = 10, 30
+
+
+def batches(count):
+    centres = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(0)) / 2
+    labels = torch.randint(10, (count, 16))
+    return list(zip(centres[labels] + torch.randn(count, 16, 1, 8, 8), labels, strict=True))
+
+
+def quotients(create_optimizer, dropout):
+    """Returns those of an honest miner, and of one that sends noise."""
+    first = [nn.Conv2d(1, 8, 3, padding=1), nn.BatchNorm2d(8), nn.ReLU(), nn.MaxPool2d(2)]
+    model = nn.Sequential(*first, nn.Flatten(), nn.Linear(128, 32), nn.ReLU(), nn.Dropout(dropout))
+    parameters = list(model.append(nn.Linear(32, 10)).parameters())
+    blocks = similarity.draw_blocks([one.shape for one in parameters], random.Random(0))
+
+    def train(start, state, some):
+        vector_to_parameters(start.clone(), parameters)
+        optimizer = create_optimizer(parameters)
+        optimizer.load_state_dict(copy.deepcopy(state or optimizer.state_dict()))
+        for images, labels in some:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(images), labels).backward()
+            optimizer.step()
+        return parameters_to_vector(parameters).detach() - start, optimizer.state_dict()
+
+    def directions(update):
+        return similarity.directions(blocks, [update[one.place] for one in blocks])
+
+    def judge(update, run):
+        runs = verification.quotient(directions(update), STEPS, trial=False)
+        try:
+            kind = next(runs)
+            while True:
+                kind = runs.send(run(kind))
+        except StopIteration as end:
+            return end.value
+
+    def replay(start, state, claimed, kind):
+        state = train(start, None, batches(WARM_UP_STEPS))[1] if kind == Run.CONTROL else state
+        return directions(train(start, state, batches(STEPS) if kind == Run.OTHERS else claimed)[0])
+
+    outer, of_miner, of_validator, found = parameters_to_vector(parameters).detach(), None, None, []
+    for _ in range(ROUNDS):
+        update, of_miner = train(outer, of_miner, claimed := batches(STEPS))
+        own, of_validator = train(outer, of_validator, batches(STEPS))
+        run = functools.cache(functools.partial(replay, outer, of_validator, claimed))
+        found.append((judge(update, run), judge(torch.randn_like(update), run)))
+        outer = outer + (update + own) / 2
+    return zip(*found, strict=True)
+
+
+ADAM = functools.partial(torch.optim.AdamW, lr=2e-3)
+SGD = functools.partial(torch.optim.SGD, lr=0.02, momentum=0.9)
+
+
+@pytest.mark.parametrize(("optimizer", "dropout"), [(ADAM, 0), (SGD, 0), (ADAM, 0.1), (ADAM, 0.5)])
+def test_honest_work_never_fails_and_noise_never_passes(optimizer, dropout):
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        honest, noise = (
+            [q for q in some if q is not None] for some in quotients(optimizer, dropout)
+        )
+    assert min(honest, default=1) >= audits.MARK > max(noise, default=0)
+    assert len(honest) >= 0.9 * ROUNDS or dropout == 0.5, "the audits are void"
