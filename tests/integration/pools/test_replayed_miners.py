@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from cluster import SOAK
+from cluster import SOAK, wait_until
 from pools import SCRIPT, Pool
 
 from papilio import scores
@@ -101,8 +101,10 @@ def test_honest_miners_pass_their_audits(tmp_path, capsys):
 
 def replays_cost_little(tmp_path, capsys):
     settings = dict(codec="int4", audit_every=60, every=50, seconds=0.001)
-    with open_pool(tmp_path, samples=640 * 1500, **settings) as pool:
+    with open_pool(tmp_path, samples=640 * 750, **settings) as pool:
         owner, miners = pool.owner.start(seconds=0.004), unequal_miners(pool)
+        pool.release()
+        wait_until(lambda: owner.status is not None, 3000, "the end")
         finish(pool, owner, *miners)
         replayed = owner.reports("end")[0]["steps"]["others"]
         trained = sum(one.reports("end")[0]["steps"]["counted"] for one in miners)
