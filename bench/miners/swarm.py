@@ -34,7 +34,6 @@ from bench.bed.invited import papilio_command
 from bench.bed.processes import Program
 from bench.miners.swarm_miner import MARK, Miner, update_of
 from papilio._invitations import invitation, owner
-from papilio._invitations.revocations import sign
 from papilio._miners.messages import FIRST_KEY
 
 _SCRIPT = pathlib.Path(__file__).with_name("swarm_validator.py")
@@ -79,10 +78,12 @@ class Validators(contextlib.ExitStack):
                 path.write_text(job.invite("", 1).text)
             self._run("--join", path)
         await self.wait(lambda: self.round > 0, "the first round")
-        seed = bytes.fromhex(job.seed)
-        terms = {"slots": job.slots, "allow_pickle": False, "founder": job.announced, "members": []}
-        terms["revoked"] = sign(seed, [])
-        serials = itertools.count(self._count)
+        with owner.edit("default") as job:
+            first = job.invite("", 0, invitation.MINER)
+        # The owner's file would grow with each further one.
+        names = ("slots", "allow_pickle", "founder", "members", "revoked")
+        seed, terms = bytes.fromhex(job.seed), {name: getattr(first, name) for name in names}
+        serials = itertools.count(first.serial)
         return (invitation.issue(seed, serial, range(0), terms, True) for serial in serials)
 
     @property
@@ -119,6 +120,8 @@ class Swarm:
 
     def join(self) -> Miner:
         self.joins += 1
+        if self.joins % 2000 == 0:
+            print(f"{self.joins} joins by round {self._validators.round}", flush=True)
         return Miner(next(self._invitations), self.means)
 
     def dismiss(self, miner: Miner) -> None:
