@@ -1,8 +1,8 @@
 """Runs miners without torch, with real keys and TLS, against real validators on loopback.
 
 The miners share this process. They all start at once, then some are replaced in each round, then a
-validator is killed, and then new miners come and go as fast as the machine allows. The exit status
-is 1 if an expectation is missed.
+validator is killed. At last, a tenth of them stay, while new miners come and go as fast as the
+machine allows. The exit status is 1 if an expectation is missed.
 """
 
 import argparse
@@ -38,7 +38,7 @@ from papilio._miners.messages import FIRST_KEY
 
 _SCRIPT = pathlib.Path(__file__).with_name("swarm_validator.py")
 _CHURN = 0.05  # of the miners, in each round
-_VISITORS = 0.3  # times the miners, which come and go at the same time
+_VISITORS = 0.25  # times the miners, which come and go at the same time
 _LONGEST_WAIT = 300  # seconds
 
 
@@ -96,6 +96,10 @@ class Validators(contextlib.ExitStack):
                 self.records.setdefault(record["round"], {})[rank] = record
         return max(self.records, default=0)
 
+    def memory(self, round: int) -> float:
+        """The most MiB of any validator."""
+        return max(one["memory"] for one in self.records[round].values()) / 2**20
+
     async def wait(self, condition: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + _LONGEST_WAIT
         while not condition():
@@ -120,8 +124,9 @@ class Swarm:
 
     def join(self) -> Miner:
         self.joins += 1
-        if self.joins % 2000 == 0:
-            print(f"{self.joins} joins by round {self._validators.round}", flush=True)
+        if self.joins % 1000 == 0:
+            round = self._validators.round
+            print(f"{self.joins} joins, {self._validators.memory(round):.0f} MiB", flush=True)
         return Miner(next(self._invitations), self.means)
 
     def dismiss(self, miner: Miner) -> None:
@@ -143,7 +148,7 @@ class Swarm:
 
     async def visit(self, until: int) -> None:
         while self.joins < until:
-            await asyncio.wait_for((miner := self.join()).has_data.wait(), _LONGEST_WAIT)
+            await asyncio.wait_for((miner := self.join()).has_lease.wait(), _LONGEST_WAIT)
             self.dismiss(miner)
 
 
@@ -158,7 +163,7 @@ async def run(validators: Validators, options: argparse.Namespace) -> tuple[Swar
     swarm = Swarm(validators, await validators.start())
     began, miners = time.monotonic(), swarm.miners
     miners += [swarm.join() for _ in range(options.miners)]
-    await validators.wait(lambda: all(one.has_data.is_set() for one in miners), "all miners")
+    await validators.wait(lambda: all(one.since is not None for one in miners), "all miners")
     start = time.monotonic() - began
     print(f"{len(miners)} miners that started at once have data after {start:.0f} s", flush=True)
     await swarm.churn(options.rounds)
@@ -169,8 +174,10 @@ async def run(validators: Validators, options: argparse.Namespace) -> tuple[Swar
     killed = validators.round
     print(f"killed rank {victim}, the home of {len(orphans)} miners, during a round", flush=True)
     await validators.wait(lambda: validators.round >= killed + 3, "three more rounds")
+    while len(miners) > max(1, options.miners // 10):
+        swarm.dismiss(miners.pop())
     first, until = validators.round + 1, swarm.joins + options.joins
-    visitors = (swarm.visit(until) for _ in range(max(1, int(_VISITORS * len(miners)))))
+    visitors = (swarm.visit(until) for _ in range(max(1, int(_VISITORS * options.miners))))
     await asyncio.gather(*visitors)
     visits = range(first, validators.round + 1)
     await validators.next_round()
@@ -211,7 +218,7 @@ def verdicts(validators: Validators, swarm: Swarm, phases: Phases) -> Iterator[t
     back = phases.orphans & {key for n in (1, 2) for key in tables[phases.killed + n]}
     text = f"{len(back)} of the killed validator's {len(phases.orphans)} miners count"
     yield back == phases.orphans, f"{text} within two rounds"
-    memory = [max(one["memory"] for one in records[n].values()) / 2**20 for n in phases.visits]
+    memory = [validators.memory(round) for round in phases.visits]
     early, late = max(memory[: len(memory) // 3 + 1]), max(memory)
     text = f"a validator has {early:.0f} MiB after a third of {swarm.joins} joins"
     yield late <= 1.02 * early, f"{text}, and {late:.0f} MiB after all (limit: +2%)"

@@ -40,7 +40,7 @@ class Miner:
         self.since: int | None = None  # the newest round when it got its first data
         self.counted: dict[int, int] = {}  # its samples by round, as its leases say
         self.most_connections = 0
-        self.has_data = asyncio.Event()
+        self.has_lease = asyncio.Event()
         self._means, self._changed = means, asyncio.Event()
         self.client = Client(invitation, secrets.token_bytes(32), self.key, (), self._on_change)
         self._tasks = [asyncio.ensure_future(one) for one in (self.client.serve(), self._work())]
@@ -87,6 +87,7 @@ class Miner:
         while True:
             rules.on_news(client.news)
             if client.lease:
+                self.has_lease.set()
                 was_pending = rules.pending
                 rules.on_lease(client.lease)
                 if was_pending and not rules.pending:
@@ -96,7 +97,6 @@ class Miner:
             unused = rules.unused([], ENDLESS)
             if unused and self.since is None:
                 self.since = client.news.round
-                self.has_data.set()
             if unused and rules.asked and rules.may_send(round):
                 used, unused = spans.split(unused, random.randint(1, 8))
                 samples = spans.length(used)

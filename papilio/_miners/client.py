@@ -146,8 +146,7 @@ class Client:
             loop = asyncio.get_running_loop()
             dial = loop.create_connection(lambda: connection, *addresses.split(address))
             await asyncio.wait_for(dial, _DIAL / 2)
-            while connection.rank < 0 and not connection.why:
-                await asyncio.sleep(0.02)
+            await connection.answered.wait()
         except (OSError, asyncio.TimeoutError, UnicodeError) as error:
             connection.close(str(error) or "it does not answer")
         finally:
@@ -196,6 +195,7 @@ class Client:
         if connection.rank < 0 and rank in self._up():
             return connection.close("it is connected already")
         self.run, connection.rank = value["run"], rank
+        connection.answered.set()
         # A private address of the validators' network would lead elsewhere in this one.
         scope, weights = addresses.scope(connection.address), {}
         for other, weight, listed in value["all"]:

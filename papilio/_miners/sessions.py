@@ -62,9 +62,7 @@ def pause(miners: int, round_seconds: float) -> float:
 class Sessions:
     def __init__(self) -> None:
         self.all: dict[int, Session] = {}  # by connection
-        self.ready: dict[
-            int, Upload
-        ] = {}  # by the key of their first rank, until they are resolved
+        self.ready: dict[int, Upload] = {}  # by their first key, until they are resolved
         self.trials: dict[int, Upload] = {}  # the same, until the next meeting
         self.calls = False  # the validators should meet
         self.allowance = math.inf  # the seconds that the last round has given an upload

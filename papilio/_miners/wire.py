@@ -11,14 +11,10 @@ from typing import Any, cast
 
 from papilio._miners import messages
 
-_PREFIX = struct.Struct(
-    "<IB"
-)  # the length and the kind of a frame; see csrc/control/connection.hpp
+_PREFIX = struct.Struct("<IB")  # a frame's length and kind; see csrc/control/connection.hpp
 _REFUSAL, _CLIENT = 2, 20
 _LARGEST = 1 << 20  # bytes of a frame
-_UNSENT = (
-    64 << 10
-)  # bytes that wait in the kernel, so that a report overtakes the rest of an upload
+_UNSENT = 64 << 10  # bytes that wait in the kernel, so that a report overtakes most of an upload
 _IN_FLIGHT = 8  # requests
 
 
@@ -40,6 +36,7 @@ class Connection(asyncio.Protocol):
         self.heard = time.monotonic()
         self.sent = 0  # bytes
         self.why = ""  # it has ended
+        self.answered = asyncio.Event()  # it has a rank, or has ended
         self._session, self._revoked, self._hello = session, revoked, hello
         self._on_message = on_message
         self._transport: asyncio.Transport | None = None
@@ -122,6 +119,7 @@ class Connection(asyncio.Protocol):
         if self._transport:
             self._transport.close() if flush else self._transport.abort()
         self._writable.set()
+        self.answered.set()
         for request in self._requests.values():
             if not request.done():
                 request.set_result((-1, b""))
