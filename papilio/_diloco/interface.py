@@ -214,7 +214,7 @@ class DiLoCo(Attachment):
 
     @property
     def samples(self) -> int:
-        """The samples of all members that have counted so far, except for those of failed audits."""
+        """The samples of all members that have counted so far, without those of failed audits."""
         return self._training.replica.samples
 
     def finish(self) -> None:
