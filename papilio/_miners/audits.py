@@ -137,11 +137,13 @@ class Audits:
         if segment is not self.running:
             return None
         self.running, failed = None, []
-        if found is None or math.isnan(found):
-            outcome, found = Outcome.VOID, 0.0
-        elif found < MARK and segment.short and self._forgiven[segment.serial] < _SHORT_FAILURES:
+        is_void, serial = found is None or math.isnan(found), segment.serial
+        found = 0.0 if found is None or is_void else found
+        if found < MARK and segment.short and self._forgiven[serial] < _SHORT_FAILURES:
             outcome = Outcome.SHORT
-            self._forgiven[segment.serial] += 1
+            self._forgiven[serial] += 1
+        elif is_void:
+            outcome = Outcome.VOID
         else:
             outcome = Outcome.PASSED if found >= MARK else Outcome.FAILED
             if not segment.trial:

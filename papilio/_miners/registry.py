@@ -175,6 +175,7 @@ class Registry:
                 self.void(key, seats.FAILED)
             self._deal_again(verdict)
         elif verdict.outcome == Outcome.VOID:
+            standing.admitted = False
             for key in keys:
                 self.void(key, seats.VOID)
         if standing.strikes < STRIKES:

@@ -23,7 +23,7 @@ class Outcome(enum.IntEnum):
     FAILED = 1
     EXCUSED = 2  # it has failed, but so have most miners with this validator
     VOID = 3  # the validator cannot reproduce its own replay
-    SHORT = 4  # it has failed, but the update was too short to tell
+    SHORT = 4  # it has failed or is void, but the update was too short to tell
 
 
 @dataclasses.dataclass(slots=True)

@@ -47,7 +47,7 @@ def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp
                 pytest.approx(sum(2**rank for rank in members) / 3)
             ]
             (gathered,) = machine.reports("ranks")
-            assert gathered["ranks"] == members
+            assert sorted(set(gathered["ranks"])) == members  # one stands in for the empty slot
         assert "own collectives return only this rank's values" in cleo.said
 
 

@@ -94,7 +94,7 @@ def test_honest_miners_pass_their_audits(tmp_path, capsys):
             has_counted(miner.start(), owner, 2)
             members = [one for name, one in scores_of(pool, capsys)[0].items() if "miner" in name]
             audits, restarts = sum(one["audits"] for one in members), restarts + 1
-            assert not any(one["failed_audits"] for one in members) and "is void" not in owner.said
+            assert not any(one["failed_audits"] for one in members) and "cannot" not in owner.said
     with capsys.disabled():
         print(f"\n{audits} audits have passed, with {restarts} restarts\n" * SOAK, end="")
 
