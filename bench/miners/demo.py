@@ -94,7 +94,9 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
     yield all(run.processes[host].poll() for host in cheaters), "they exit with an error"
     earned = sum(one.score + one.samples - one.unverified for one in cheaters.values())
     yield not earned, "they score 0, and none of their samples is verified"
-    audits, failed = map(sum, zip(*((m.audits, m.failed_audits) for m in miners.values()), strict=True))
+    audits, failed = map(
+        sum, zip(*((m.audits, m.failed_audits) for m in miners.values()), strict=True)
+    )
     yield not failed, f"the honest miners fail {failed} of {audits} audits"
     for host, one in miners.items():
         paid, trained = one.samples - one.unverified, run.steps(host)[-1]["step"]
@@ -139,7 +141,9 @@ def plot(run: Run, reference: Run, scores: list[Score], path: pathlib.Path) -> N
         (reference, "the honest members alone", GREY, "--"),
     ]:
         samples, losses = ([one[key] for one in job.steps()] for key in ("samples", "loss"))
-        axes.plot(samples, losses, style, color=colour, label=f"{label}: {losses[-1]:.3f} at the end")
+        axes.plot(
+            samples, losses, style, color=colour, label=f"{label}: {losses[-1]:.3f} at the end"
+        )
     axes.set(xlabel="samples that have entered the average", ylabel="held-out loss", ylim=(0, 0.8))
     axes.set_title("DiLoCo with two validators and six miners on an emulated internet", loc="left")
     axes.spines[["top", "right"]].set_visible(False)
