@@ -108,8 +108,8 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
         link = MEMBERS[host].link
         rate, rtt = (one.bandwidth or 0) * 8e-6, (one.rtt or 0) * 1e3
         errors = (rate / link.up - 1, rtt / (2 * (link.delay_ms + FAST.delay_ms)) - 1)
-        text = "its upload rate and round trip are off by {:+.0%} and {:+.0%} (limit: 25%)"
-        yield max(map(abs, errors)) <= 0.25, text.format(*errors)
+        text = "its upload rate and round trip are off by {:+.0%} and {:+.0%} (limit: 10%)"
+        yield max(map(abs, errors)) <= 0.1, text.format(*errors)
     yield math.isclose(sum(one.score for one in scores), 1), "the scores sum to 1"
     yield len({run.steps(host)[-1]["sum"] for host in range(HONEST)}) == 1, "the models are equal"
     loss, alone = (job.steps()[-1]["loss"] for job in (run, reference))
