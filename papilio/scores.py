@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Sequence
 
-from papilio._invitations import invitation
+from papilio._invitations import invitation, join_code
 from papilio._invitations.folder import JobFolder
 from papilio._ledger import display, receipts
 from papilio._ledger.chain import Chain, read
@@ -32,7 +32,8 @@ def _job_id(text: str) -> str:
     if re.fullmatch("[0-9a-f]{24}", word := text.strip().lower()):
         return word
     try:
-        return invitation.job_id(invitation.read(text).owner)
+        source = join_code.read(text) if join_code.is_meant(text) else invitation.read(text)
+        return invitation.job_id(source.owner)
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"it is no job id of 24 digits, and {error}") from None
 
@@ -49,7 +50,7 @@ def _parser() -> Parser:
         type=_job_id,
         action="append",
         metavar="JOB",
-        help="the job's id, or an invitation to it (default: the jobs that have run on this host)",
+        help="the job's id, join code or an invitation (default: the jobs that have run here)",
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     parser.add_argument(

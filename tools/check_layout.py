@@ -86,7 +86,7 @@ LAYERS = [
     "_options", "_torch_compat", "_group", "_runtime", "_monitoring", "_invitations", "_state",
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
     "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_diloco.interface", "_internet",
-    "_launch", "_api", "__init__",
+    "admission", "_open", "_launch", "_api", "__init__",
     "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
     "__main__",
 ]  # fmt: skip

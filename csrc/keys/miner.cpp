@@ -31,6 +31,11 @@ py::object peerOf(const tls::Session& session) {
   return py::make_tuple(session.peer().ticket.serial, session.peer().ticket.miner);
 }
 
+py::object peerKeyOf(const tls::Session& session) {
+  if (!session.established()) return py::none();
+  return pythonBytes(session.peer().key);
+}
+
 // A flat array of float32 or float64, and the form in which it travels.
 struct Elements {
   Elements(Text wanted, const py::buffer& values, bool writable) : info(values.request(writable)) {
@@ -86,11 +91,18 @@ void bindMiner(py::module_& m) {
   const auto dial = [](const tls::Context& context) {
     return std::make_unique<tls::Session>(context, tls::Role::dialer);
   };
+  const auto answer = [](const tls::Context& context) {
+    return std::make_unique<tls::Session>(context, tls::Role::listener);
+  };
   py::class_<tls::Session>(m, "TlsSession")
       .def("decrypt", &decrypt)
       .def("encrypt", &encrypt)
-      .def("peer", &peerOf);
-  py::class_<tls::Context>(m, "TlsContext").def(py::init(create)).def("dial", dial);
+      .def("peer", &peerOf)
+      .def("peer_key", &peerKeyOf);
+  py::class_<tls::Context>(m, "TlsContext")
+      .def(py::init(create))
+      .def("dial", dial)
+      .def("answer", answer);
   m.def("encode", &encode);
   m.def("decode", &decode);
 }

@@ -26,7 +26,13 @@ class JobFolder:
         return path
 
     def member_seed(self, serial: int) -> bytes:
-        path = self.path / f"member-{serial}.key"
+        return self._seed(self.path / f"member-{serial}.key")
+
+    def applicant_seed(self) -> bytes:
+        """The private key with which this host applies to an open job."""
+        return self._seed(self.path / "applicant.key")
+
+    def _seed(self, path: pathlib.Path) -> bytes:
         with files.locked(self.path):
             if not path.exists():
                 files.write(path, {"seed": secrets.token_hex(32)})
