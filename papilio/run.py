@@ -3,10 +3,14 @@
 The first node's launcher hosts the store, so any rank may die. See ``--help`` for the exit status.
 """
 
+import argparse
 import resource
 import signal
 import sys
 
+from papilio import _native
+from papilio._invitations.folder import JobFolder
+from papilio._launch import open_job
 from papilio._launch.arguments import parse
 from papilio._launch.invited import InvitedJob
 from papilio._launch.ranks import Launcher
@@ -32,12 +36,29 @@ def _raise_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _MOST_DESCRIPTORS)), hard))
 
 
+def _invited_job(options: argparse.Namespace) -> InvitedJob:
+    if options.code:
+        return open_job.VolunteerJob(options)
+    return open_job.FounderJob(options) if options.open else InvitedJob(options)
+
+
+def _show_key(owner: bytes) -> int:
+    try:
+        print(_native.keys().public_key(JobFolder(owner).applicant_seed()).hex())
+    except (OSError, ValueError) as error:
+        print(f"papilio.run: {error}", file=sys.stderr)
+        return EXIT_CANNOT_START
+    return 0
+
+
 def main(arguments=None) -> int:
     options, placement = parse(arguments)
+    if options.show_key:
+        return _show_key(options.code.owner)
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(errors="backslashreplace")  # ranks may print what the locale cannot
     _raise_descriptor_limit()
-    rendezvous = InvitedJob(options) if placement is None else Rendezvous(placement)
+    rendezvous = _invited_job(options) if placement is None else Rendezvous(placement)
     try:
         with notices_ignored(), rendezvous:
             rendezvous.join(options.join_timeout)

@@ -85,8 +85,8 @@ LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_reports", "_palette", "_native",
     "_options", "_torch_compat", "_group", "_runtime", "_monitoring", "_invitations", "_state",
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
-    "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_diloco.interface", "_internet",
-    "admission", "_open", "_launch", "_api", "__init__",
+    "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_status", "_diloco.interface",
+    "_internet", "admission", "_open", "_launch", "_api", "__init__",
     "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
     "__main__",
 ]  # fmt: skip
@@ -101,7 +101,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_miners.admission", "_miners.audits", "_miners.follower", "_miners.lending",
     "_miners.messages", "_miners.registry", "_miners.seats", "_miners.sessions",
     "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
-    "_validation.outcomes", "_validation.trail",
+    "_validation.outcomes", "_validation.trail", "_open.limits",
     "_replication.definition_rules", "_replication.lineage", "_replication.shard_rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {

@@ -7,6 +7,8 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
+import torch
+
 from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
 from papilio._diloco.host_link import HostLink
 from papilio._diloco.host_mesh import link_of
@@ -18,6 +20,7 @@ from papilio._diloco.replica import OuterReplica
 from papilio._diloco.sharded import ShardedReplica
 from papilio._diloco.training import DiLoCoTraining
 from papilio._group.group import Group
+from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
@@ -26,6 +29,8 @@ from papilio._miners.miner import Miner
 from papilio._monitoring import _glance
 from papilio._options import Options
 from papilio._state import fsdp
+from papilio._status.observer import open_page
+from papilio._status.publisher import Publisher
 
 
 def _checked_codec(codec: Any, group: Any) -> str:
@@ -114,6 +119,7 @@ class DiLoCo(Attachment):
 
     _training: DiLoCoTraining
     _loops: DiLoCoLoops
+    _page: Publisher | None = None
 
     def __init__(
         self,
@@ -174,6 +180,7 @@ class DiLoCo(Attachment):
         require_attachable(group)
         adopt_nccl_groups(model)
         settings = settings.checked()
+        setup.check_launch(Group.of(group).rank, settings, is_diloco=True)
         state = (model, optimizers, others, settings.local, Group.of(group).say)
         if link := link_of(model, optimizers):
             _begin_together(link, Group.of(group))
@@ -202,6 +209,8 @@ class DiLoCo(Attachment):
         self._member.miners.open()
         history = self._member.averaging.history
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
+        if isinstance(home := self._member.miners, Home):
+            self._page = open_page(training, home, history)
 
     @property
     def step(self) -> int:
@@ -216,6 +225,17 @@ class DiLoCo(Attachment):
     def samples(self) -> int:
         """The samples of all members that have counted so far, without those of failed audits."""
         return self._training.replica.samples
+
+    def report_loss(self, loss: torch.Tensor | float) -> None:
+        """Gives the status page a loss. It plots the median of each round's values.
+
+        Call it on any rank and as often as you like. It does not wait for a GPU.
+        """
+        if isinstance(loss, torch.Tensor) and loss.numel() != 1:
+            raise ValueError(f"papilio: report_loss() takes one number, not {list(loss.shape)}")
+        if self._page:
+            value = loss.detach().clone() if isinstance(loss, torch.Tensor) else float(loss)
+            self._page.losses.append(value)
 
     def finish(self) -> None:
         """Waits for all members and averages once more, so that their models are equal.
@@ -250,4 +270,6 @@ class DiLoCo(Attachment):
             )
         _glance.sections.pop("rounds", None)
         self._member.close()
+        if self._page:
+            self._page.close()
         super().close(well and self._training.replica.settled)

@@ -9,6 +9,7 @@ from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.loops import SyncLoops
 from papilio._elastic.training import SyncTraining
 from papilio._group.group import Group
+from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings
@@ -89,6 +90,7 @@ def attach(
     optimizers = checked_optimizers(model, optimizer)
     require_attachable(group)
     handle, settings = Group.of(group), settings.checked()
+    setup.check_launch(handle.rank, settings, is_diloco=False)
     mesh = fsdp.mesh_of(model, optimizers, group)
     if handle.is_alone:
         fsdp.clear_uninitialized(model)

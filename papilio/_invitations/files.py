@@ -15,6 +15,7 @@ from papilio import _environment
 FORMAT = 1
 FORMAT_WITH_ROLES = 2  # of an owner's file, once an invitation has a role
 FORMAT_WITHOUT_SLOTS = 3  # the same, once an invitation has no slot
+FORMAT_WITH_KEYS = 4  # the same, once an open job has admitted a volunteer
 
 
 def home() -> pathlib.Path:
@@ -39,11 +40,13 @@ def locked(folder: pathlib.Path) -> Iterator[None]:
             fcntl.flock(lock, fcntl.LOCK_UN)  # a forked child may share the descriptor
 
 
-def replace(path: pathlib.Path, text: str) -> None:
-    """Writes atomically, with mode 600."""
+def replace(path: pathlib.Path, text: str, mode: int = 0o600) -> None:
+    """Writes atomically."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".partial-")
     try:
-        with open(descriptor, "w") as file:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            with contextlib.suppress(OSError):  # some file systems have no permissions
+                os.fchmod(descriptor, mode)
             file.write(text)
             file.flush()
             os.fsync(file)
@@ -72,7 +75,7 @@ def read(path: pathlib.Path) -> Any:
     if path.suffix == ".key" and is_shared(path):
         raise ValueError(f"other users have access to the key in {path}; run `chmod 600 {path}`")
     match stored:
-        case {"format": int(version)} if version > FORMAT_WITHOUT_SLOTS:
+        case {"format": int(version)} if version > FORMAT_WITH_KEYS:
             raise ValueError(f"{path} has format {version}, which needs a newer Papilio")
         case {"checksum": checksum, "content": content} if checksum == _checksum(content):
             return content

@@ -84,7 +84,7 @@ def issue(
     body = json.dumps(terms, separators=(",", ":")).encode()
     signature = native.sign(owner_seed, _PURPOSE + public + body)
     version = ticket[0] if ranks else _WITHOUT_SLOTS
-    return _parse(
+    return parse(
         _encode(_HEAD.pack(version, native.public_key(owner_seed), seed, signature) + body)
     )
 
@@ -93,7 +93,7 @@ def read(path: str | os.PathLike) -> Invitation:
     """Raises ValueError with a message for the user."""
     try:
         with open(os.path.expanduser(path), "rb") as file:
-            return _parse(_secret.normal(file.read(_LARGEST_FILE)))
+            return parse(_secret.normal(file.read(_LARGEST_FILE)))
     except OSError as error:
         raise ValueError(f"the invitation {path} cannot be read: {error.strerror}") from None
     except ValueError as error:
@@ -128,7 +128,7 @@ def _decode(text: str) -> bytes:
     return data[:-4]
 
 
-def _parse(text: str) -> Invitation:
+def parse(text: str) -> Invitation:
     native, data = _native.keys(), _decode(text)
     version, owner, seed, signature = _HEAD.unpack_from(data)
     if version not in FORMATS:

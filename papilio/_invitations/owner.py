@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import os
+import pathlib
 import re
 import secrets
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ class Entry:
     count: int
     revoked: bool = False
     role: str = ""  # without one, it is a validator whose name only the owner knows
+    key: str = ""  # with which a volunteer has applied to an open job
 
     @property
     def ranks(self) -> range:
@@ -133,12 +135,29 @@ class Owner:
         folder.add_decisions([decisions.sign(bytes.fromhex(self.seed), when, kind, member)])
 
 
+def path_of(job: str) -> pathlib.Path:
+    if not re.fullmatch(r"\w[\w.-]{0,59}", job):
+        raise ValueError(f"--job {job!r}: use up to 60 letters, digits, dots and hyphens")
+    return files.home() / "owner" / f"{job}.key"
+
+
+def _stored_form(owner: Owner) -> tuple[dict, int]:
+    """Uses the oldest format that can hold it, so that earlier versions still read the file."""
+    omitted = {name for name in ("role", "key") if not any(vars(e)[name] for e in owner.entries)}
+    entries = [{k: v for k, v in vars(one).items() if k not in omitted} for one in owner.entries]
+    if "key" not in omitted:
+        version = files.FORMAT_WITH_KEYS
+    elif not all(entry.count for entry in owner.entries):
+        version = files.FORMAT_WITHOUT_SLOTS
+    else:
+        version = files.FORMAT if "role" in omitted else files.FORMAT_WITH_ROLES
+    return vars(owner) | {"entries": entries}, version
+
+
 @contextlib.contextmanager
 def edit(job: str, create: bool = False) -> Iterator[Owner]:
     """Saves the changes, unless the block raises."""
-    if not re.fullmatch(r"\w[\w.-]{0,59}", job):
-        raise ValueError(f"--job {job!r}: use up to 60 letters, digits, dots and hyphens")
-    path = files.home() / "owner" / f"{job}.key"
+    path = path_of(job)
     with files.locked(path.parent):
         if stored := files.read(path):
             owner = Owner(**stored | {"entries": [Entry(**one) for one in stored["entries"]]})
@@ -151,12 +170,6 @@ def edit(job: str, create: bool = False) -> Iterator[Owner]:
                 "first" + (f", or choose one of these with --job: {others}" if others else "")
             )
         yield owner
-        changed, version = dataclasses.asdict(owner), files.FORMAT_WITH_ROLES
-        if not any(entry.role for entry in owner.entries):
-            version = files.FORMAT
-            for entry in changed["entries"]:
-                del entry["role"]
-        elif not all(entry.count for entry in owner.entries):
-            version = files.FORMAT_WITHOUT_SLOTS
+        changed, version = _stored_form(owner)
         if changed != stored:
             files.write(path, changed, version)

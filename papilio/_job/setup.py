@@ -11,8 +11,10 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from papilio import _environment
 from papilio._job.settings import Settings
-from papilio._replication.definition_rules import Fields
+from papilio._replication.definition_rules import MANIFEST, Fields
+from papilio._runtime import _notes
 from papilio._state.replica import Replica
 
 # Steps at which the function of a LambdaLR is compared, because state_dict() omits it.
@@ -113,9 +115,31 @@ def _of_value(name: str, value: Any) -> str:
     return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}... ({zlib.crc32(text.encode()):08x})"
 
 
+def manifest() -> str | None:
+    """The hash of an open job's manifest, on its founder and its volunteers."""
+    return _environment.text("PAPILIO_MANIFEST")
+
+
+def check_launch(rank: int, settings: Settings, is_diloco: bool) -> None:
+    """Raises ValueError if the launcher's flags need another kind of job."""
+    if manifest() and not (is_diloco and settings.audit and settings.ledger is not None):
+        flag, needed = "--open", 'audit=True, ledger="job.ledger"'
+    elif _environment.text("PAPILIO_STATUS") and not (is_diloco and settings.ledger is not None):
+        flag, needed = "--status", 'ledger="job.ledger"'
+    else:
+        return
+    _notes.tell(_notes.Note.REFUSED)
+    raise ValueError(
+        f"papilio: rank {rank} was started with {flag}, so its script must train with "
+        f"papilio.DiLoCo(model, optimizer, {needed})"
+    )
+
+
 def rules_of(settings: Settings) -> Fields:
     own = (settings.compare or {}).items()
-    return {f"compare[{name!r}]": _of_value(name, value) for name, value in own} | {
+    fields = {MANIFEST: manifest()} if manifest() else {}
+    fields |= {f"compare[{name!r}]": _of_value(name, value) for name, value in own}
+    return fields | {
         "checkpoint": "None" if settings.checkpoint is None else "a folder",
         "save_every": settings.save_every,
         "audit": "on" if settings.audit else "off",

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.distributed.run import determine_local_world_size
 
-from papilio._launch import invited_flags
+from papilio._launch import invited_flags, open_flags
 from papilio._launch.placement import MAX_RANKS, Placement, place
 from papilio._runtime._status import (
     EXIT_ALL_FAILED,
@@ -38,6 +38,10 @@ over the internet:
   papilio run --start --announce home.example.org train.py    (the owner)
   papilio invite --name anna > anna.invite                    (the owner, once for each machine)
   papilio run --join anna.invite train.py                     (the volunteer, at any time)
+
+open to anybody:
+  papilio run --start --open --share data train.py            (the owner; it prints the code)
+  papilio run --join CODE                                     (the volunteer)
 
 restarts:
   A rank that keeps exiting with an error waits 1 to 30 s before each further restart, and an hour
@@ -118,7 +122,10 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("-n", "--nproc", type=int, help="number of ranks on this node, 1 to 256")
     parser.add_argument(
-        "--restarts", type=int, default=0, metavar="K", help="restart a failed rank up to K times"
+        "--restarts",
+        type=int,
+        metavar="K",
+        help=f"restart a failed rank up to K times (0; volunteers {open_flags.VOLUNTEER_RESTARTS})",
     )
     parser.add_argument(
         "--spares",
@@ -143,9 +150,15 @@ def _parser() -> argparse.ArgumentParser:
         help=f"from SIGINT or SIGTERM until ranks that are still there are killed ({GRACE:.0f})",
     )
     parser.add_argument("-m", "--module", action="store_true", help="the script is a module name")
-    parser.add_argument("script", help="training script")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
+    # With nargs="?", argparse would take the script for absent at the first flag.
+    parser.add_argument(
+        "script", help="training script; a join code brings its own"
+    ).required = False
+    parser.add_argument(
+        "arguments", nargs=argparse.REMAINDER, help="its arguments"
+    ).required = False
     invited_flags.add_run_flags(parser)
+    open_flags.add(parser)
     _add_node_flags(parser)
     return parser
 
@@ -155,6 +168,10 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
     parser = _parser()
     options = parser.parse_args(arguments)
     invited = invited_flags.check(parser, options)
+    open_flags.check(parser, options)
+    if options.script is None and not options.code:
+        hint = ", unless --join has a whole join code" if options.join else ""
+        parser.error(f"the following arguments are required: script{hint}")
     counts = {options.nproc, options.nproc_per_node} - {None}
     if not counts and options.nnodes is None and not options.standalone and not invited:
         parser.error("-n/--nproc or --nproc-per-node is required")
@@ -172,7 +189,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
         parser.error(f"--port {options.port}: must be between 0 (any free port) and 65535")
     if not 0 <= options.grace <= 1e6:
         parser.error(f"--grace {options.grace:g}: must be between 0 and 1000000 seconds")
-    if not options.module and not os.path.isfile(options.script):
+    if not (options.module or options.code) and not os.path.isfile(options.script):
         parser.error(f"script {options.script!r} does not exist")
     try:
         return options, None if invited else place(options, os.environ)

@@ -39,6 +39,8 @@ class InvitedJob(contextlib.ExitStack):
         super().__init__()
         self._options = options
         self._reported = {""}
+        status = os.path.abspath(os.path.expanduser(options.status)) if options.status else ""
+        self._variables = {"PAPILIO_STATUS": status, "PAPILIO_MANIFEST": "", "PAPILIO_OPEN": ""}
 
     def join(self, timeout: float) -> None:
         """Raises CannotStart."""
@@ -70,20 +72,23 @@ class InvitedJob(contextlib.ExitStack):
         if invited.allow_pickle:
             say(invitation.PICKLE_WARNING)
 
-    def _reserve(self, owner_key: bytes, serial: int) -> None:
+    def _reserve(self, owner_key: bytes, serial: int | str) -> None:
         lock = files.open_private(JobFolder(owner_key).path / f"launcher-{serial}.lock")
         self.callback(os.close, lock)
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             other = "--job and --listen" if self._options.start else "invitation"
+            remedy = "pass -n for more ranks" if self._options.code else f"use another {other}"
             raise ValueError(
-                f"this job is already running on this host; stop it, or use another {other}"
+                f"this job is already running on this host; stop it, or {remedy}"
             ) from None
 
     def _accept(self) -> invitation.Invitation:
         path = self._options.join
         invited = invitation.read(path)
+        if invited.miner and self._options.status:
+            raise ValueError("--status: only a validator can write the status page")
         self._reserve(invited.owner, invited.serial)
         if files.is_shared(path):
             say(f"other users of this host have access to the invitation; run `chmod 600 {path}`")
@@ -120,6 +125,7 @@ class InvitedJob(contextlib.ExitStack):
     def environment(self) -> dict[str, str]:
         options = self._options
         return os.environ | {
+            **self._variables,
             # Nothing connects to this address, but torch and frameworks require the variables.
             "MASTER_ADDR": LOOPBACK,
             "MASTER_PORT": options.listen or "0",

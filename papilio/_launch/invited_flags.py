@@ -1,6 +1,7 @@
 """The flags of jobs with invitations, some of which several commands share."""
 
 import argparse
+import functools
 from typing import Any
 
 from papilio import _environment
@@ -57,7 +58,7 @@ def add_run_flags(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("jobs over the internet")
     role, add = group.add_mutually_exclusive_group(), group.add_argument
     role.add_argument("--start", action="store_true", help="found a job that others can join")
-    role.add_argument("--join", metavar="FILE", help="join the job of this invitation")
+    role.add_argument("--join", metavar="FILE|CODE", help="an invitation, or an open job's code")
     add_member_flags(group)
     add("--slots", type=_count, metavar="N", help=f"the most ranks ({owner.DEFAULT_SLOTS})")
     add("--wait-for", type=_count, metavar="N", help="begin when N ranks are present (1)")
@@ -65,14 +66,17 @@ def add_run_flags(parser: argparse.ArgumentParser) -> None:
     add("--job", metavar="NAME", help="a name, if this host founds several jobs")
 
 
+def refuse_flags(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, names: tuple[str, ...], why: str
+) -> None:
+    for name in names:
+        if getattr(options, name, None) != parser.get_default(name):
+            parser.error(f"--{name.replace('_', '-')} {why}")
+
+
 def check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> bool:
     """Returns whether the job has invitations, and then completes ``listen`` and ``announce``."""
-
-    def refuse(names: tuple[str, ...], why: str) -> None:
-        for name in names:
-            if getattr(options, name, None) != parser.get_default(name):
-                parser.error(f"--{name.replace('_', '-')} {why}")
-
+    refuse = functools.partial(refuse_flags, parser, options)
     founds = getattr(options, "start", False)
     if not founds:
         refuse(_OF_FOUNDERS, "needs --start")

@@ -103,6 +103,7 @@ class Ledger:
         self, group: Group, path: str | os.PathLike | None, measures_miners: bool = True
     ) -> None:
         self._group, self._measures_miners = group, measures_miners
+        self.on_line: Callable[[int, str], None] = lambda lines, last_hash: None
         owner, self._proof = roles.credential(group)
         self._owner = owner.hex()
         invited = bool((links := group.find(LinkDiscovery)) and links.invited)
@@ -197,6 +198,7 @@ class Ledger:
         signers = {one["rank"] for one in agreement.add_line(head, report)}
         self._save()
         self._publish()
+        self.on_line(len(agreement.chain), agreement.chain.head)
         return [one for one in entries if reporter(one) not in signers]
 
     def _signer(self) -> dict:

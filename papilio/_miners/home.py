@@ -16,6 +16,7 @@ from papilio._diloco.miners import OTHERS, Contribution, Miners
 from papilio._diloco.records import Round
 from papilio._diloco.round_rules import Entry
 from papilio._diloco.training import DiLoCoTraining
+from papilio._job import setup
 from papilio._ledger.ledger import MinerEntry
 from papilio._miners import admission, lending, messages, sessions, slots
 from papilio._miners.auditor import Auditor
@@ -71,12 +72,23 @@ class Home(Miners):
     def close(self) -> None:
         self._server.close()
 
+    def serial_of(self, key: int) -> int | None:
+        """Of a miner's invitation, or None if that rank is no client."""
+        if key >= FIRST_KEY:
+            return key // FIRST_KEY
+        return seat.serial if (seat := self._registry.seats.get(key)) else None
+
     # The stages.
 
     def open(self) -> None:
         self._publish()
 
     def begin(self, handoff: Handoff) -> None:
+        if setup.manifest() and not handoff.deals:
+            raise RuntimeError(
+                f"papilio: rank {self._job.group.rank} runs an open job, which must deal and audit "
+                "its volunteers' data; loop over job.batches(loader)"
+            )
         registry, self._handoff, self._gate.wake = self._registry, handoff, handoff.call
         if registry.stage.phase != Phase.TRAINS:  # or else this rank joins the rounds
             registry.advance(Phase.TRAINS, replays=bool(self._job.settings.audit) and handoff.deals)

@@ -18,6 +18,10 @@ _LISTED = 3  # differences in a message
 _LONGEST_REASON = 300  # bytes
 _LARGEST = 64 << 20  # bytes
 _SAME_SCRIPT = "Run the script with the same arguments and files as the others, and start it again"
+_NEW_MANIFEST = (
+    "As a volunteer, run the same command again to review the job's new files. As the owner, stop "
+    "all validators before you change the script, its arguments or the shared files"
+)
 _SAME_DATA = (
     "job.batches() splits the data, so give all ranks the same loader over the whole dataset, and "
     "let its order depend only on set_epoch() and the global random number generators. Sort lists "
@@ -189,6 +193,8 @@ class Definition:
     def refuse(self, found: list[Difference], remedy: str = "") -> NoReturn:
         membership, of_data = self._membership, found[0].section in DATA
         found = _distinct(found)
+        if found[0].name == definition_rules.MANIFEST:
+            remedy = _NEW_MANIFEST
         listed = "; ".join(one.describe() for one in found[:_LISTED])
         more = f", and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
         error = Diverged(

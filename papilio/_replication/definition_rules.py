@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from papilio._replication.donors import prevailing
 
 Fields = dict[str, Any]
+MANIFEST = "the manifest"  # a field of the rules
 _TOLERANCE = 0.02  # of a norm; image decoders differ by much more than processors do
 
 

@@ -292,3 +292,7 @@ class DiLoCoCallback(AveragingCallback, Callback):
             self.job.step = course.pace.known_step = trainer.global_step
             course.resume(course.place_at(trainer.current_epoch, 0, loader, accumulate))
         LightningLoop(trainer, course, [trainer.log_every_n_steps, *intervals])
+
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
+        if outputs and outputs.get("loss") is not None:  # Lightning has divided it
+            self.job.report_loss(outputs["loss"] * trainer.accumulate_grad_batches)

@@ -318,6 +318,10 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
             _restore_history(state, args.output_dir, self.job.step)
         _DiLoCoLoop(trainer, self._course, loader).skip_to(self.job.step * self.job.joined)
 
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **objects: Any) -> None:
+        if self._course and "loss" in (logs or {}):
+            self.job.report_loss(logs["loss"])
+
     def _evaluate(self, evaluate: Callable, *args: Any, **kwargs: Any) -> Any:
         with self._course.shared_weights() if self._course else contextlib.nullcontext():
             return evaluate(*args, **kwargs)

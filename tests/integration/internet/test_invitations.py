@@ -177,7 +177,7 @@ def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
     for changed, words in [
         (text[:50], "corrupted"),
         (text.replace('"slots": 4', '"slots": 5'), "corrupted"),
-        (text.replace('"format": 1', '"format": 4'), "newer Papilio"),
+        (text.replace('"format": 1', '"format": 5'), "newer Papilio"),
     ]:
         key.write_text(changed)
         assert words in refusal()

@@ -1,0 +1,81 @@
+"""The files that the founder of an open job offers."""
+
+import os
+import pathlib
+from collections.abc import Iterator, Sequence
+
+from papilio._invitations import files
+from papilio._open import manifest, packages
+from papilio._open.channel import PIECE
+from papilio._open.manifest import MOST_FILES, File, Manifest
+from papilio._open.progress import Progress
+
+
+class Changed(Exception):
+    """A file is no longer the one that the manifest describes."""
+
+
+def _relative(root: pathlib.Path, given: str) -> str:
+    path = os.path.relpath(root / os.path.expanduser(given), root)
+    if path == ".":
+        raise ValueError(
+            "--share must name files or subfolders, because the job writes its ledger and "
+            "checkpoints into the current folder"
+        )
+    if path.split("/")[0] == "..":
+        raise ValueError(f"{given} is outside the job's folder {root}; move it there")
+    return path
+
+
+def _walk(root: pathlib.Path, path: str) -> Iterator[str]:
+    manifest.check_path(path)
+    found = manifest.inside(root, path)
+    if found.suffix in (".invite", ".key") or found == files.home():
+        raise ValueError(f"{path} may contain a private key; move it out of the shared folder")
+    if found.is_dir():
+        for name in sorted(os.listdir(found)):
+            if not name.startswith(".") and name != "__pycache__":
+                yield from _walk(root, f"{path}/{name}")
+    elif found.is_file():
+        yield path
+    else:
+        raise ValueError(f"{path} cannot be shared, because it is missing or no regular file")
+
+
+def _identity(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_size, status.st_mtime_ns, status.st_ino
+
+
+class SharedFiles:
+    def __init__(
+        self,
+        root: pathlib.Path,
+        command: Sequence[str],
+        shared: Sequence[str] = (),
+        modules: Sequence[str] = (),
+    ) -> None:
+        """Reads all files. Raises OSError, or ValueError with a message for the owner."""
+        self._root, script = root, _relative(root, command[0])
+        self._identities: dict[str, tuple[int, ...]] = {}
+        for given in (script, *shared):
+            for path in _walk(root, _relative(root, given)):
+                self._identities[path] = _identity((root / path).stat())
+                if len(self._identities) > MOST_FILES:
+                    raise ValueError(f"a job shares at most {MOST_FILES} files; use archives")
+        needed = packages.needed(root, script, self._identities, modules)
+        sizes = {path: one[0] for path, one in sorted(self._identities.items())}
+        with Progress("hashing", sum(sizes.values())) as bar:
+            listed = [File(p, n, manifest.hash_of(root / p, bar.add)) for p, n in sizes.items()]
+        self.manifest = Manifest([script, *command[1:]], listed, needed)
+
+    def pieces(self, file: File, offset: int) -> Iterator[bytes]:
+        """Raises Changed."""
+        try:
+            with open(self._root / file.path, "rb", buffering=0) as opened:
+                for start in range(offset, file.size, PIECE):
+                    piece = os.pread(opened.fileno(), PIECE, start)
+                    if _identity(os.fstat(opened.fileno())) != self._identities[file.path]:
+                        raise Changed(file.path)
+                    yield piece
+        except OSError:
+            raise Changed(file.path) from None

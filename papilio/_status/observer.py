@@ -1,0 +1,52 @@
+"""Connects a validator's training to its status page."""
+
+import os
+import pathlib
+from collections.abc import Sequence
+
+from papilio import _environment
+from papilio._diloco.records import Round
+from papilio._diloco.training import DiLoCoTraining
+from papilio._group import roles
+from papilio._invitations.invitation import FOUNDER, MINER, VALIDATOR
+from papilio._miners.home import Home
+from papilio._status.publisher import Observation, Publisher
+from papilio._status.standings import Holder
+
+
+def open_page(training: DiLoCoTraining, home: Home, rounds: Sequence[Round]) -> Publisher | None:
+    """Returns None unless this rank writes a page. The page follows each line of the ledger."""
+    job, group, folder = training.job, training.job.group, _environment.path("PAPILIO_STATUS")
+    if folder is None or int(os.environ.get("LOCAL_RANK") or 0):
+        return None
+    own = group.credentials
+    assert job.accounts is not None and own is not None
+    name = own.name or ("founder" if own.serial == FOUNDER else f"invitation {own.serial}")
+    places, _, code = (_environment.text("PAPILIO_OPEN") or "0").partition(" ")
+    try:
+        page = Publisher(
+            pathlib.Path(folder), own.owner, name, group.say, code or None, int(places) or None
+        )
+    except OSError as error:
+        raise ValueError(
+            f"papilio: rank {group.rank} cannot write the status page: {error}; pass another "
+            "folder as --status"
+        ) from None
+    ledger = job.accounts.ledger
+
+    def holder_of(rank: int) -> Holder:
+        if (serial := home.serial_of(rank)) is not None:
+            return Holder(serial, MINER)
+        found = roles.identity(group, rank)
+        role = MINER if rank in group.miners() else VALIDATOR
+        return Holder(found.serial, role, found.name if found.name != found.id else "")
+
+    def on_line(lines: int, digest: str) -> None:
+        if rounds:
+            known = ((rank, holder_of(rank)) for rank in rounds[-1].members)
+            holders = {rank: one for rank, one in known if one.invitation >= 0}
+            samples = training.replica.totals.samples
+            page.publish(Observation(rounds[-1], holders, samples, ledger.scores(), lines, digest))
+
+    ledger.on_line = on_line
+    return page
