@@ -84,7 +84,7 @@ def main(arguments=None) -> int:
     )
     parser.add_argument("--no-trial", action="store_true", help="start no ranks")
     parser.add_argument("--json", action="store_true", help="the same as JSON")
-    parser.add_argument("--join", metavar="FILE", help="examine the way into this invitation's job")
+    parser.add_argument("--join", metavar="FILE|CODE", help="examine the way into this job")
     invited_flags.add_member_flags(parser)
     options = parser.parse_args(arguments)
     joins = invited_flags.check(parser, options)

@@ -9,11 +9,15 @@ from papilio._internet.dialer import Outcome
 from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
 from papilio._internet.entrance import REVOKED
 from papilio._internet.visit import visit
-from papilio._invitations import files, invitation
+from papilio._invitations import files, invitation, join_code
+from papilio.doctor import miner
 from papilio.doctor.facts import Line
 
 
 def examine(options: argparse.Namespace) -> Iterator[Line]:
+    if join_code.is_meant(options.join):
+        yield from miner.examine_code(options.join)
+        return
     try:
         invited = invitation.read(options.join)
     except ValueError as error:
@@ -26,6 +30,9 @@ def examine(options: argparse.Namespace) -> Iterator[Line]:
         yield Line(
             "invitation", "other users have access to it", advice=f"chmod 600 {options.join}"
         )
+    if not invited.ranks:
+        yield from (miner.examine_validators(invited, options.peer), _congestion_control())
+        return
     try:
         with visit(invited, options.peer, options.listen, options.announce) as directory:
             wait_for(directory.has_dialled_all, CALL_TIMEOUT)

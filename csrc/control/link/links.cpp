@@ -130,6 +130,10 @@ void Links::answer(const ConnectionPtr& connection, Kind kind, ByteView body) {
   if (site_.isRevoked(connection->session().peer())) {
     return refuse(*connection, "the job's owner has revoked this invitation; ask for a new one");
   }
+  // An open job gives such tickets to anybody, who could otherwise use up links and forwarding.
+  if (const auto& ticket = connection->session().peer().ticket; ticket.miner && ticket.slots == 0) {
+    return refuse(*connection, "a miner without a slot can only be the client of a validator");
+  }
   if (kind == Kind::link_hello) return onHello(connection, body);
   const auto number = takeValue<std::uint64_t>(body);
   if (!number || connection->nested()) return connection->close();

@@ -1,0 +1,56 @@
+"""``papilio doctor --join`` for a join code, and for an invitation without a slot."""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Iterator, Sequence
+
+from papilio._internet.directory import CALL_TIMEOUT
+from papilio._invitations import join_code
+from papilio._invitations.folder import JobFolder
+from papilio._invitations.invitation import Invitation
+from papilio._ledger.display import plain
+from papilio._miners.client import Client
+from papilio._miners.messages import FIRST_KEY, MOST_RANKS
+from papilio._open import consent, packages
+from papilio._open.caller import Caller, Unreachable
+from papilio.doctor.facts import Line
+
+
+def examine_code(given: str) -> Iterator[Line]:
+    """It neither applies nor downloads a file."""
+    try:
+        code = join_code.read(given)
+        yield Line("join code", f"job {code.job} at {', '.join(code.addresses)}")
+        manifest = Caller(code, JobFolder(code.owner).applicant_seed()).fetch_manifest()
+        yield from (Line(name, plain(text)) for name, text in consent.summary(manifest))
+        packages.require(manifest.packages)
+    except Unreachable as error:
+        advice = "ask the job's owner whether the job is running and that port is open"
+        yield Line("founder", f"it does not answer ({error})", True, advice=advice)
+    except (OSError, ValueError) as error:
+        yield Line("job", str(error), True)
+
+
+def examine_validators(invited: Invitation, peers: Sequence[str]) -> Line:
+    async def connect() -> Line:
+        key, changed = FIRST_KEY * invited.serial + MOST_RANKS - 1, asyncio.Event()
+
+        def on_change() -> None:
+            if client.run or client.refusal:
+                changed.set()
+
+        client = Client(invited, secrets.token_bytes(32), key, peers, on_change)
+        task = asyncio.ensure_future(client.serve())
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(changed.wait(), CALL_TIMEOUT)
+        task.cancel()
+        if client.refusal:
+            return Line("validators", f"they refuse this miner: {plain(client.refusal.why)}", True)
+        if client.run:
+            return Line("validators", "one of them answers, and accepts this miner")
+        failures = "; ".join(f"{address}: {why}" for address, why in client.failures.items())
+        advice = "if the job is running, add the address of a validator with --peer HOST:PORT"
+        return Line("validators", f"none answers ({failures or 'no reply'})", True, advice=advice)
+
+    return asyncio.run(connect())
