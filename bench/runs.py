@@ -38,7 +38,7 @@ _LINKED_STEPS = "--link 1gbit --only large --steps-only --steps "
 MPIS = ("mpich", "openmpi")
 
 RUNS = [
-    Run("ddp", "A DDP step on one host", "", "ddp", "bench/ddp.py"),
+    Run("ddp", "A DDP step on one host", "", program="bench/ddp.py"),
     Run(
         "ddp-hosts",
         "A DDP step on 2 hosts with 2 ranks each",
@@ -106,7 +106,6 @@ RUNS = [
         _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
     ),
     Run("threads", "Processor time per GB, asynchronous 25 MiB", "", program="bench/threads.py"),
-    Run("checksums", "What checksums cost", "--checksums", program="bench/native.py"),
 ]
 
 GROUPS = {"async": [run.name for run in RUNS if run.name.startswith("async-")]}
