@@ -64,6 +64,9 @@ def ban(rank: int, reason: str = "manual", seconds: float | None = None, group=N
     Call it on all ranks; the banned rank may call it too. A ban by only some of the other ranks
     holds only in the shards that they reduce. The banned rank still gets all results, and the
     others still wait for it.
+
+    Strict calls, gathers and broadcasts still use its data. With ``attach()``, bans survive
+    membership changes and are copied to returning ranks.
     """
     if seconds is not None and seconds <= 0:
         raise ValueError(f"papilio: seconds={seconds} must be positive")
@@ -88,7 +91,68 @@ def _counted(group: Group) -> dict:
 
 
 def stats(group=None) -> dict:
-    """Returns counters and gauges as nested dicts, as in ``stats()["rounds"]["complete"]``."""
+    """Returns counters and gauges as nested dicts, as in ``stats()["rounds"]["complete"]``.
+
+    ``papilio.prometheus()`` exports the same value as ``papilio_rounds_complete``. With
+    ``hierarchy="host"``, the group's counters are repeated under ``host.``.
+
+    These counters cover the group:
+
+    - ``rounds.complete``, ``.degraded``, ``.local``, ``.failed``: Rounds, by outcome.
+    - ``huddles``: Rounds completed on the shared-memory fast path.
+    - ``huddles_broken_off``: Rounds that left the fast path partway through the tensor.
+    - ``stalls``: Waits that made no progress for one ``patience``.
+    - ``strikes``: Evictions of slow ranks.
+    - ``bans``: Manual bans and bans for a model mismatch.
+    - ``late_contributions``: Messages from evicted ranks.
+    - ``redone_chunks``: Chunks that this rank reduced in place of another reducer.
+    - ``fetches``: Retained results that this rank forwarded during recovery.
+    - ``fallback_bytes``: Bytes of tensors that received no result.
+    - ``nonfinite_dropped``: Contributions omitted by ``nonfinite="drop"``.
+    - ``equivocations``: Shards for which another rank received a different result.
+    - ``rejected.stale``, ``.duplicate``, ``.unexpected``: Messages that were outdated, repeated, or
+      not valid at that point in the protocol.
+    - ``rejected.malformed``, ``.corrupt``: Messages with invalid fields or a wrong checksum.
+    - ``rejected.schema``, ``.blacklisted``: Messages from ranks with the wrong model, or from
+      banned ranks.
+    - ``rejected.flood``: Messages beyond the sender's flow-control limit.
+
+    Process counters cover all groups. Some of them are absent until they are first incremented.
+
+    - ``bytes.sent``, ``.received``: Payload bytes. ``bytes.shm.*`` counts those in shared memory,
+      ``bytes.tls.*`` those on links, and ``bytes.ucx.*`` all others.
+    - ``bytes.rdma.sent``: The part of ``bytes.ucx.sent`` that peers acknowledged over RDMA.
+    - ``bytes.stream.sent``, ``.lent``: The part of ``bytes.ucx.sent`` that used plain TCP streams,
+      and the part of that sent without copying.
+    - ``sends_failed``: Messages that the transport could not deliver.
+    - ``link.resumed``, ``.forwarded_bytes``: Connections that links have replaced after a break, a
+      stall or a measurement, and bytes forwarded for other members.
+    - ``lane_detours``: Switches from a stalled unencrypted data connection to another connection.
+    - ``payloads_held``, ``payloads_held_too_long``: Payloads kept in the transport's buffer, and
+      those copied out after 20 ms.
+    - ``payloads_from_device``: Payloads sent from GPU memory.
+    - ``control.frames_by_lane``, ``.frames_by_connection``, ``.frames_dropped``: Control messages
+      sent over the data transport, sent over the control connection, or dropped.
+    - ``rejected.garbage``, ``.secret``, ``.handshake_timeout``, ``.duplicate_connection``:
+      Connections refused for invalid bytes, a wrong key or version, an unfinished handshake or an
+      existing connection.
+    - ``rejected.control``, ``.join``: Invalid control messages, and join messages with the wrong
+      rank or group size.
+    - ``pauses``: Pauses of this process that the progress thread detected.
+    - ``spins``: Times that the transport kept signalling readiness without delivering data.
+
+    These gauges hold current values:
+
+    - ``views``, ``view_change_under_way``: The view number, and 1 during a membership change.
+    - ``rounds_open``, ``messages_open``, ``sends_open``: Unfinished rounds, point-to-point
+      operations and sends.
+    - ``rounds_held``, ``retained_bytes``: Rounds and result bytes retained for recovery.
+    - ``residual_bytes``: Memory used for the error feedback of ``int8``, ``int4`` and ``int2``.
+    - ``arrival_budget_seconds``: The value of ``patience``.
+    - ``staging.bytes_in_use``, ``.bytes_held``: The process's used and resident staging memory.
+    - ``queue.bytes_in_flight``: Bytes in the process's unfinished sends.
+    - ``groups``: The number of groups in the process.
+    """
     out: dict = {}
     for name, value in _counted(Group.of(group)).items():
         *path, leaf = name.split(".")

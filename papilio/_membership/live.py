@@ -57,6 +57,10 @@ def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:
     losses, and as ``process_group`` of ``torch.distributed.checkpoint.save``. This is a collective,
     so all ranks must call it. Call it again for each use; it returns the same group until the
     members change. A rank that is not a member gets a group of its own.
+
+    If a member dies after this call, the group behaves like any other: sums are scaled, gathers
+    warn, and ``dcp.save`` and the backward pass of a differentiable all-gather raise
+    ``PeerFailed``. Bans do not apply in this group.
     """
     handle = Group.of(group)
     made = (live := LiveGroups.of(handle)).made
