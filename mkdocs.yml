@@ -48,44 +48,44 @@ not_in_nav: /adr/0*.md
 
 nav:
   - Overview: index.md
-  - Tutorial: tutorial.md
-  - How-to guides:
+  - Get started:
       - Install: install.md
+      - Tutorial: tutorial.md
+      - Choose a setup: setup.md
+  - Training:
       - Let ranks rejoin: restarts.md
       - Save and resume: checkpoints.md
       - Check replicas: check.md
       - Use a framework: frameworks.md
       - Shard a model: hsdp.md
+      - Train on GPUs: gpu.md
       - Run on several nodes: clusters.md
-      - Run on SLURM: slurm.md
-      - Run on Kubernetes: kubernetes.md
-      - Train over the internet: internet.md
+      - Use RDMA: rdma.md
+      - Operate a job: operations.md
+  - Over the internet:
+      - Start and join a job: internet.md
       - Train over slow links: diloco.md
       - Pool unequal machines: pools.md
-      - Validate members: validation.md
+      - Audit members: validation.md
       - Train with many miners: miners.md
       - Score members: scores.md
-      - Use RDMA: rdma.md
-      - Train on GPUs: gpu.md
-      - Operate a job: operations.md
-      - Secure a job: security.md
   - Reference:
       - Fault guarantees: guarantees.md
+      - Security: security.md
       - Python API: api.md
       - Options: options.md
       - Commands: commands.md
       - Collectives: collectives.md
-      - c10d features: c10d.md
-      - Links: links.md
-      - Reports and events: reports.md
-      - Messages: messages.md
+      - Glossary: glossary.md
+  - Measurements:
       - Benchmarks: benchmarks.md
-      - Internet measurements: internet-results.md
-      - DiLoCo measurements: diloco-results.md
-      - Fault test results: results.md
+      - Fault tests: results.md
+      - Internet links: internet-results.md
+      - DiLoCo: diloco-results.md
+      - Miners: miners-results.md
+      - Checks, audits and GPUs: training-results.md
   - Design:
       - Algorithms: algorithms.md
       - Protocol: protocol.md
       - Architecture: architecture.md
       - Decision records: adr/README.md
-      - Glossary: glossary.md

@@ -21,7 +21,8 @@ __device__ inline std::uint64_t threadCount() {
 }
 
 // On an H100 one block per 256
-// threads moves 7 % more bytes per second than as many blocks as it holds at once (docs/gpu.md).
+// threads moves 7 % more bytes per second than as many blocks as it holds at once
+// (docs/training-results.md).
 constexpr unsigned kFills = 128;
 
 // Enough blocks for `threads`, but at most kFills times what the device holds.

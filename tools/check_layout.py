@@ -23,7 +23,7 @@ MAX_LINES = 500
 README_LINES = 120  # it is for the first minutes; what else there is to say has a page in docs/
 README_WORDS = 1000
 
-# Which room's headers a room may include: the arrows of docs/architecture.md.
+# Which room's headers a room may include: the table in csrc/README.md.
 LANE_INTERFACES = {
     "engine/transport.hpp", "engine/control_plane.hpp", "engine/own_sockets.hpp",
     "engine/descriptor.hpp",

@@ -1,4 +1,4 @@
-// Chooses the algorithm of an all-reduce (docs/algorithms.md).
+// Chooses the algorithm of an all-reduce (csrc/core/README.md).
 #pragma once
 
 #include <cstdint>

@@ -245,8 +245,8 @@ class Group {
   // (huddle.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   virtual Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
-  // That moment alone, for a caller to whom a request and a DoneFn cost more than the sum. Unless
-  // it is `done`, it is to be submitted next.
+  // Attempts only the fast path, without building a request. Unless `sum` is then `done`, the
+  // caller must submit it next.
   virtual void attempt(Attempt& sum) = 0;
   // Numbered apart from the collectives, with kMessageNumbers added.
   virtual Seq submit(MessageRequest request, std::optional<Duration> timeout, DoneFn done) = 0;

@@ -1,4 +1,4 @@
-// What happened in one collective: the explanation of every element (docs/reports.md).
+// What happened in one collective: the explanation of every element (papilio.Report).
 #pragma once
 
 #include <cstdint>

@@ -53,7 +53,10 @@ def _decode(results: list) -> Results:
 
 
 def leave(group: Group, complete: bool) -> None:
-    """What the collectives so far have given this member. More will follow unless ``complete``."""
+    """Publishes this rank's start-up results for a restarted rank to replay.
+
+    More will follow unless ``complete``.
+    """
     entries, links = group.first_results(), group.find(LinkDiscovery)
     if links is None:
         signed.write(group, keeper.shared(group.store), _key(group), _encode(entries))

@@ -1,4 +1,4 @@
-"""Checkpoints on disk. docs/checkpoints.md describes the format.
+"""Checkpoints on disk. The README.md of this package describes the format.
 
 All ranks of a sharded replica call ``write()`` and ``read()`` together, each for its own shards.
 """

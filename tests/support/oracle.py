@@ -1,4 +1,4 @@
-"""What an all-reduce must have produced, from its report and the inputs alone (docs/reports.md).
+"""What an all-reduce must have produced, from its report and the inputs (docs/guarantees.md).
 
 Independent of the code under test: numpy in float64 over integer-valued inputs.
 """

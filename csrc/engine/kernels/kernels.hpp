@@ -26,7 +26,7 @@ struct Factor {
 // out[i] = factor * sum_k weight_k * in_k[i], k in the order given (rank order). Accumulates in
 // float32 (float64 for float64), weights multiplied only where they differ from 1; `factor` is
 // applied at the end, in float64, and only when it is not 1. Floating types only; `out` may be one
-// of the inputs. Formula: docs/reports.md, with factor = n * premul / sum of weights (SUM) or 1 /
+// of the inputs. See docs/guarantees.md, with factor = n * premul / sum of weights (SUM) or 1 /
 // sum (AVG). `bad`, if given: is there a NaN or an infinity in the result? `behind`: bytes of each
 // array that follow these and come next.
 void reduceWeighted(DType dtype, std::span<const ReduceInput> inputs, std::uint64_t numel,

@@ -1,4 +1,4 @@
-// Which view follows this one (docs/protocol.md): a round of the roster with one part, which the
+// Which view follows this one (fault/README.md): a round of the roster with one part, which the
 // lowest rank makes. It has no clock, and no opinion on who is there. A value; call look() after
 // each event.
 //

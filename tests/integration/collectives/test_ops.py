@@ -14,7 +14,7 @@ OPS = {"SUM": dist.ReduceOp.SUM, "AVG": dist.ReduceOp.AVG, "PRODUCT": dist.Reduc
 if hasattr(dist, "_make_nccl_premul_sum"):
     OPS["PREMUL_SUM"] = dist._make_nccl_premul_sum(0.5)
 
-def allowed(name, dtype):  # c10d.md, section (a)
+def allowed(name, dtype):  # see "Tensors" in csrc/process_group/README.md
     fractions = dtype.is_floating_point or dtype.is_complex
     if name == "AVG":
         return dtype != torch.bool

@@ -23,7 +23,7 @@ std::uint64_t firstDifference(DType dtype, const std::byte* a, const std::byte* 
 // Random values: magnitudes that make rounding visible, and every special value now and then.
 Bytes randomFloating(DType dtype, std::uint64_t numel, unsigned seed, bool specials = false);
 
-// times / over * sum of weight_k * in_k in the order given, as docs/reports.md says it; float64
+// times / over * sum of weight_k * in_k in the order given, as docs/guarantees.md says; float64
 // multiplies and divides one after the other.
 Bytes weightedSum(DType dtype, const std::vector<const std::byte*>& inputs,
                   const std::vector<float>& weights, std::uint64_t numel, double times,
