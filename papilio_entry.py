@@ -21,10 +21,11 @@ _COMMANDS = {
     "pardon": ("papilio.pardon", "lifts the ban that audits have imposed on a member"),
     "top": ("papilio.top", "live view of this host's jobs, one row per rank"),
     "scores": ("papilio.scores", "verifies a job's ledger and prints the members' scores"),
+    "bittensor": ("papilio._bittensor.command", "proves a hotkey, or turns a ledger into weights"),
     "doctor": ("papilio.doctor.__main__", "what is wrong with this machine, and what to do"),
     "bench": ("papilio.bench.__main__", "collectives measured, beside other backends"),
 }
-_WITHOUT_TORCH = ("invite", "scores", "top")
+_WITHOUT_TORCH = ("bittensor", "invite", "scores", "top")
 
 
 def register() -> None:
@@ -43,7 +44,7 @@ def autoload() -> None:
 
 
 def _usage() -> str:
-    lines = [f"  {name:<8}{what}" for name, (_, what) in _COMMANDS.items()]
+    lines = [f"  {name:<11}{what}" for name, (_, what) in _COMMANDS.items()]
     return "\n".join(
         ["usage: papilio COMMAND ...", "", *lines, "", "papilio COMMAND --help says more"]
     )

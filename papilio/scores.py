@@ -38,12 +38,7 @@ def _job_id(text: str) -> str:
         raise argparse.ArgumentTypeError(f"it is no job id of 24 digits, and {error}") from None
 
 
-def _parser() -> Parser:
-    parser = Parser(
-        prog="papilio scores",
-        description="Verifies a ledger offline, and prints scores that sum to 1.",
-        epilog=f"The exit status is {EXIT_REFUSED} if the ledger is refused or lacks such work.",
-    )
+def add_ledger_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("ledger", help="the file that attach(ledger=...) has written")
     parser.add_argument(
         "--trust",
@@ -52,6 +47,15 @@ def _parser() -> Parser:
         metavar="JOB",
         help="the job's id, join code or an invitation (default: the jobs that have run here)",
     )
+
+
+def _parser() -> Parser:
+    parser = Parser(
+        prog="papilio scores",
+        description="Verifies a ledger offline, and prints scores that sum to 1.",
+        epilog=f"The exit status is {EXIT_REFUSED} if the ledger is refused or lacks such work.",
+    )
+    add_ledger_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     parser.add_argument(
         "--receipts",
@@ -86,6 +90,14 @@ def _trusted_jobs(chain: Chain, path: str, trusted: list[str] | None) -> list[st
     return jobs
 
 
+def read_trusted(path: str, trusted: list[str] | None) -> tuple[Chain, list[str], int | None]:
+    """Also returns the jobs, and the number of a cut-off line. Raises OSError or ValueError."""
+    chain, cut_line = read(os.path.expanduser(path))
+    if not len(chain):
+        raise ValueError(f"{path} has no complete line; wait for the job's first window")
+    return chain, _trusted_jobs(chain, path, trusted), cut_line
+
+
 def _check_receipts(path: str, chain: Chain) -> bool:
     balances = receipts.check(os.path.expanduser(path), chain)
     if not balances:
@@ -104,10 +116,7 @@ def _check_receipts(path: str, chain: Chain) -> bool:
 
 
 def _show(options: argparse.Namespace, weights: Weights) -> int:
-    chain, cut_line = read(os.path.expanduser(options.ledger))
-    if not len(chain):
-        raise ValueError(f"{options.ledger} has no complete line; wait for the job's first window")
-    jobs = _trusted_jobs(chain, options.ledger, options.trust)
+    chain, jobs, cut_line = read_trusted(options.ledger, options.trust)
     is_complete = not options.receipts or _check_receipts(options.receipts, chain)
     if cut_line:
         _say(f"line {cut_line} is cut off and does not count; all lines before it are intact")

@@ -87,8 +87,8 @@ LAYERS = [
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
     "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_diloco.interface", "_internet",
     "admission", "_open", "_launch", "_api", "__init__",
-    "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
-    "__main__",
+    "_bittensor", "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores",
+    "top", "_bittensor.command", "__main__",
 ]  # fmt: skip
 # These modules import only each other and the standard modules below, so they see no clock, thread,
 # group or tensor.

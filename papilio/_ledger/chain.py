@@ -29,6 +29,12 @@ class Chain:
     def text(self, index: int) -> bytes:
         return zlib.decompress(self._packed[index])
 
+    def tally_after(self, windows: int) -> Tally:
+        tally = Tally()
+        for index in range(windows):
+            tally.add(json.loads(self.text(index)))
+        return tally
+
     def append(self, line: lines.Line) -> None:
         """Takes a verified line. Raises ValueError if it is not the next one."""
         if line["window"] != len(self) + 1:

@@ -2,6 +2,7 @@
 
 import bisect
 import collections
+import copy
 import dataclasses
 import itertools
 import statistics
@@ -82,10 +83,13 @@ class Account:
     revoked: str | None = None
 
     @property
+    def forfeits(self) -> bool:
+        return self.convicted_at is not None or (self.revoked or "") > (self.pardoned or "")
+
+    @property
     def earned(self) -> int:
-        forfeits = self.convicted_at is not None or (self.revoked or "") > (self.pardoned or "")
         verified = self.samples - self.unverified
-        return 0 if forfeits or verified < _LEAST_VERIFIED * self.samples else verified
+        return 0 if self.forfeits or verified < _LEAST_VERIFIED * self.samples else verified
 
     @property
     def bandwidth(self) -> float | None:
@@ -119,6 +123,16 @@ class Tally:
 
     def convicted(self) -> dict[str, str]:
         return {k: one.reason for k, one in self.accounts.items() if one.convicted_at is not None}
+
+    def since(self, earlier: "Tally") -> "Tally":
+        """For scores of the samples that were verified after an earlier state of this tally."""
+        recent = copy.deepcopy(self)
+        for member, account in recent.accounts.items():
+            # Not its `earned`, with which a pardon would make old work count as new.
+            old = earlier.accounts.get(member, Account())
+            account.samples = max(0, account.earned - (old.samples - old.unverified))
+            account.unverified = 0
+        return recent
 
     def add(self, line: Line) -> None:
         self.signed.update({report["id"] for report in line["reports"]})

@@ -1,0 +1,1 @@
+"""The adapter for Bittensor. Its modules import the SDK only when they use it."""

@@ -1,0 +1,288 @@
+"""The Bittensor adapter, with the real SDK, real keys and a chain in memory."""
+
+import asyncio
+import concurrent.futures
+import shlex
+import subprocess
+import sys
+from unittest import mock
+
+import bittensor
+import ledgers
+import paths
+import pytest
+
+from bench.bed.chain import ENDPOINT, NETUID, MemoryChain, make_wallet
+from papilio import _native
+from papilio._bittensor import command, subnet
+from papilio._invitations.folder import JobFolder
+from papilio._invitations.join_code import JoinCode
+from papilio.admission import Applicant, Proven, Refused
+from papilio.integrations import bittensor as adapter
+
+CODE = JoinCode(_native.keys().public_key(ledgers.OWNER), ("192.0.2.1:29400",))
+KEY = "ab" * 32
+NODE = (f"--endpoint={ENDPOINT}", f"--netuid={NETUID}")
+# Miners keep their proofs, so later versions must accept this one of anna's.
+FORMAT_1 = (
+    "hotkey1.sr25519.5HGgqjxwGmV3peVN1L5ZLqthFGZuXeCijEMFGANB1Y1SHNut."
+    "bc676aa171e8cc5ebd0bcbe2bb151c4c4332aa81cb71117dacc6b82ef997e225"
+    "290b4fb67fbb208e82ea0c5d8471dcfcc98521b16795c44c6e18c9fbc9510f86"
+)
+
+
+@pytest.fixture(autouse=True)
+def blocked(monkeypatch, tmp_path):
+    attempt = mock.Mock(side_effect=OSError("connections are blocked"))
+    for name in ("socket.connect", "socket.connect_ex", "getaddrinfo"):
+        monkeypatch.setattr(f"socket.{name}", attempt)
+    monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("no_proxy", "*")
+    yield attempt
+    attempt.assert_not_called()
+
+
+@pytest.fixture
+def chain(tmp_path):
+    with MemoryChain().installed() as chain:
+        for name in ("default", "anna", "ben", "cleo"):
+            chain.register(make_wallet(tmp_path, name))
+        chain.storage["CommitRevealWeightsEnabled"] = False
+        yield chain
+
+
+@pytest.fixture
+def run(capsys, tmp_path):
+    def run(*arguments, status=0):
+        try:
+            result = command.main([*map(str, arguments), f"--wallet-path={tmp_path}"])
+        except SystemExit as stop:
+            result = stop.code
+        text = "".join(capsys.readouterr())
+        assert result == status, text
+        return text
+
+    return run
+
+
+@pytest.fixture
+def ledger(tmp_path):
+    """Writes these windows, and returns the arguments that read them."""
+
+    def write(*windows):
+        (tmp_path / "ledger").write_text("".join(ledgers.signed(*windows)))
+        return "weights", tmp_path / "ledger", f"--trust={CODE}"
+
+    return write
+
+
+def work(serial, name, samples=100, **fields):
+    return ledgers.seen(serial, samples, **{"name": name, "unverified": 0} | fields)
+
+
+def window(*members, decisions=()):
+    return [ledgers.report(0, *members, decisions=[ledgers.decision(*one) for one in decisions])]
+
+
+def applicant(proof=FORMAT_1, job=CODE.job, key=KEY):
+    return Applicant(job, key, "192.0.2.2", proof=proof)
+
+
+def submitted(chain):
+    calls = [call.params for call in chain.submitted]
+    return [dict(zip(one["dests"], one["weights"], strict=True)) for one in calls]
+
+
+@pytest.mark.parametrize("scheme", ["sr25519", "ed25519"])
+def test_a_registered_hotkey_is_admitted(chain, run, tmp_path, scheme):
+    chain.register(address := make_wallet(tmp_path, "dora", scheme))
+    remote = run("prove", CODE, "--wallet=dora", "--key", KEY.upper())
+    assert not JobFolder(CODE.owner).path.exists()
+    local = run("prove", CODE, "--wallet=dora").strip()
+    assert shlex.quote(local) == local and len(local) <= 1024 and not chain.connections
+    key = _native.keys().public_key(JobFolder(CODE.owner).applicant_seed()).hex()
+    admit = adapter.registered_hotkeys(ENDPOINT, NETUID)
+    for name in admit(applicant(remote)), admit(applicant(local, key=key)):
+        assert isinstance(name, Proven) and name == address
+
+
+@pytest.mark.parametrize("text", [FORMAT_1, f"“{FORMAT_1[:72]}\r\n> {FORMAT_1[72:]}”"])
+def test_format_1_is_accepted(chain, text):
+    assert adapter.registered_hotkeys(ENDPOINT, NETUID)(applicant(text)) == chain.hotkeys[1]
+
+
+def test_a_false_proof_never_reaches_the_chain(chain):
+    admit, anna = adapter.registered_hotkeys(ENDPOINT, NETUID), chain.hotkeys[1]
+    for one, why in [
+        (applicant(""), "requires the proof"),
+        (applicant(FORMAT_1[:-1]), "truncated"),
+        (applicant("hotkey2.new"), "format 2"),
+        (applicant(job="0" * 24), "not signed"),
+        (applicant(key="cd" * 32), "not signed"),
+        (applicant(FORMAT_1.replace(anna, chain.hotkeys[2])), "not signed"),
+        (applicant(FORMAT_1.replace(anna, "0" * 48)), "not signed"),
+        (applicant(FORMAT_1.replace("sr25519", "ed25519")), "not signed"),
+        (applicant(FORMAT_1[:-128] + "0" * 128), "not signed"),
+    ]:
+        with pytest.raises(Refused, match=why):
+            admit(one)
+    assert not chain.connections
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "why"),
+    [
+        ("hotkeys", [], "not registered"),
+        ("connect", mock.Mock(side_effect=OSError("token")), "cannot read the chain"),
+    ],
+)
+def test_a_flood_reads_the_chain_once_per_minute(chain, monkeypatch, name, fault, why):
+    monkeypatch.setattr(adapter, "monotonic", clock := mock.Mock(return_value=0))
+    admit = adapter.registered_hotkeys(ENDPOINT, NETUID)
+    assert admit(applicant())
+    clock.return_value = 60
+    with mock.patch.object(chain, name, fault), concurrent.futures.ThreadPoolExecutor(4) as pool:
+        calls = [pool.submit(admit, applicant()) for _ in range(100)]
+    (message,) = {str(call.exception()) for call in calls}
+    assert why in message and "token" not in message and len(chain.connections) == 2
+    clock.return_value = 120
+    assert admit(applicant())
+
+
+def test_a_public_endpoint_gets_no_fallbacks(chain):
+    url = bittensor.settings.NETWORKS["finney"]
+    adapter.registered_hotkeys(url, NETUID)(applicant())
+    assert chain.connections == [(url,)]
+
+
+def test_nothing_connects_without_a_url(chain, run, ledger):
+    weights = ledger(window(work(1, chain.hotkeys[1])))
+    assert "--endpoint" in run(*weights, "--netuid=7", status=64)
+    assert "--endpoint" in run(*weights, "--dry-run", "--repeat", status=64)
+    for endpoint in (None, "", "finney", "ws://"):
+        assert "URL" in run(*weights, f"--endpoint={endpoint}", "--netuid=7", status=64)
+        with pytest.raises(ValueError, match="URL"):
+            adapter.registered_hotkeys(endpoint, NETUID)
+    assert not chain.connections
+
+
+def test_the_real_transport_tries_only_its_endpoint(run, ledger, blocked):
+    assert "check the endpoint" in run(*ledger(window()), *NODE, "--dry-run", status=1)
+    assert {call.args[0] for call in blocked.call_args_list} == {"chain.invalid"}
+    blocked.reset_mock()
+
+
+def test_a_silent_node_times_out(chain, run, ledger, monkeypatch):
+    monkeypatch.setattr(subnet, "_READ_SECONDS", 0.01)
+    chain.connect = asyncio.Event().wait
+    assert "no answer" in run(*ledger(window()), *NODE, status=1)
+
+
+def test_only_registered_hotkeys_get_weights(chain, run, ledger, tmp_path):
+    _, anna, ben, _ = chain.hotkeys
+    gone = make_wallet(tmp_path, "gone")
+    weights = ledger(window(work(1, ben), work(2, anna, 300), work(3, gone), work(4, "Zoë")))
+    text = run(*weights, *NODE, "--dry-run", "--wallet=missing")
+    assert f"0.750000      1  {anna}" in text and not chain.submitted
+    assert f"`papilio revoke {gone}`" in text and text.count("papilio revoke") == 1
+    run(*weights, *NODE)
+    assert submitted(chain) == [{1: 65535, 2: 21845}]
+
+
+def test_a_maximum_weight_pays_no_convicted_or_revoked_member(chain, run, ledger):
+    _, anna, ben, cleo = chain.hotkeys
+    chain.storage["MaxWeightsLimit"] = 65535 // 4
+    members = work(1, anna), work(2, ben, convicted="cheated"), work(3, cleo)
+    text = run(*ledger(window(*members, decisions=[("revocation", 3, 1)])), *NODE)
+    assert "(convicted)" in text and "(revoked)" in text and "limits a share to 0.250" in text
+    assert submitted(chain) == [{1: 65535}]
+
+
+@pytest.mark.parametrize(
+    ("convicted", "expected"), [(None, {1: 65535, 2: 21845}), ("cheated", {2: 65535})]
+)
+def test_two_invitations_make_one_account(chain, run, ledger, convicted, expected):
+    _, anna, ben, _ = chain.hotkeys
+    first = window(work(9, anna), work(2, ben), decisions=[("revocation", 9, 1), ("pardon", 9, 2)])
+    run(*ledger(first, window(work(10, anna, 200, convicted=convicted))), *NODE)
+    assert submitted(chain) == [expected]
+
+
+def test_only_recent_verified_work_counts_even_after_a_pardon(chain, run, ledger):
+    _, anna, ben, cleo = chain.hotkeys
+    old = window(work(1, anna, 900, convicted="cheated"), work(3, cleo))
+    members = work(1, anna), work(2, ben, 400, unverified=100), work(3, cleo, unverified=150)
+    run(*ledger(old, window(*members, decisions=[("pardon", 1, 1)])), *NODE, "--windows=1")
+    assert submitted(chain) == [{1: 21845, 2: 65535}]
+
+
+def test_commit_reveal(chain, run, ledger):
+    chain.storage["CommitRevealWeightsEnabled"] = True
+    assert "committed" in run(*ledger(window(work(1, chain.hotkeys[1]))), *NODE)
+    assert chain.submitted[0].params["commit"]
+
+
+def test_a_foreign_or_edited_ledger_is_refused(chain, run, ledger):
+    action, path, trust = ledger(window(work(1, chain.hotkeys[1])))
+    assert "has not run on this host" in run(action, path, *NODE, status=1)
+    path.write_text(path.read_text().replace(*chain.hotkeys[1:3]))
+    assert "was changed" in run(action, path, trust, *NODE, status=1)
+    assert not chain.connections
+
+
+def test_failures_say_why(chain, run, ledger, tmp_path):
+    assert "stay in force" in run(*ledger(window()), *NODE, status=1)
+    weights = *ledger(window(work(1, chain.hotkeys[1]))), *NODE
+    assert "no subnet 8" in run(*weights, "--netuid=8", status=1)
+    assert "--wallet-path" in run(*weights, "--wallet=dora", status=1)
+    make_wallet(tmp_path, "dora")
+    assert "not registered" in run(*weights, "--wallet=dora", status=1)
+    (tmp_path / "dora/hotkeys/default").write_text("{")
+    assert "cannot read the hotkey" in run(*weights, "--wallet=dora", status=1)
+    chain.submit = mock.AsyncMock(return_value=bittensor.ExtrinsicResult(False, "no permit"))
+    assert "no permit" in run(*weights, status=1)
+    chain.storage["MinAllowedWeights"] = 2
+    assert "at least 2" in run(*weights, "--dry-run", status=1)
+
+
+def test_repeating_outlasts_the_rate_limit_and_follows_changes(chain, run, ledger, monkeypatch):
+    _, anna, ben, _ = chain.hotkeys
+    first, waits = window(work(1, anna)), []
+    chain.storage["LastUpdate"][0] = chain.block - 90
+
+    def wait(seconds):
+        waits.append(seconds)
+        chain.block += int(seconds / 12)
+        if len(waits) == 2:
+            chain.hotkeys[1:] = reversed(chain.hotkeys[1:])
+            ledger(first, window(work(2, ben)))
+        if len(waits) == 3:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(command, "sleep", wait)
+    assert "rate limit" in run(*ledger(first), *NODE, "--repeat", status=130)
+    assert waits == [300, 4320, 4320]
+    assert submitted(chain) == [{1: 65535}, {2: 65535, 3: 65535}]
+
+
+def without(modules, *arguments):
+    program = f"""
+import os, sys, papilio_entry
+sys.addaudithook(lambda event, _: event in ("socket.connect", "socket.getaddrinfo") and os.abort())
+sys.modules.update(dict.fromkeys({modules}))
+sys.exit(papilio_entry.command())"""
+    line = [sys.executable, "-c", program, "bittensor", *map(str, arguments)]
+    return subprocess.run(line, cwd=paths.ROOT, capture_output=True, text=True, timeout=60)
+
+
+def test_a_dry_run_needs_neither_torch_nor_the_sdk(ledger):
+    weights = *ledger(window(work(1, "a\x1b[2J\n{0}", 300), work(2, ""))), "--dry-run"
+    text = without(["torch", "bittensor"], *weights).stdout
+    assert "0.750000      -  a\\x1b[2J\\n{0}\n0.250000      -  invitation 2\n" in text
+    failed = without(["torch", "bittensor"], *weights, *NODE)
+    assert failed.returncode == 69 and "pip install" in failed.stderr
+
+
+def test_a_proof_needs_no_torch(tmp_path):
+    address = make_wallet(tmp_path, "default")
+    assert address in without(["torch"], "prove", CODE, f"--wallet-path={tmp_path}").stdout
