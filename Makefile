@@ -33,8 +33,10 @@ Check
   demo             Train a small GPT through a kill, a freeze and a wrong model
   demo-wan         Train with six members on an emulated internet; needs root
   demo-miners      Convict four cheating miners and score the others; needs root
+  demo-open        Run an open job through a cheater, a flood and a restart; needs root
   test             Test each feature once, in 5 to 7 minutes
   test-all         Run all tests of CI; the network faults need root
+  browser-tests    Lay out the status page in Chromium, which root installs if needed
   lint             Check format, style, types and layout
   lint-new         Check the C++ lines that are new since the last release
   lint-workflows   Check the GitHub workflows; needs actionlint
@@ -167,6 +169,15 @@ demo-wan: extension
 
 demo-miners: extension
 	@$(PY) bench/miners/demo.py $(WAN_ARGS)
+
+.PHONY: demo-open browser-tests
+demo-open: extension
+	@$(PY) bench/open/demo.py $(WAN_ARGS)
+
+browser-tests: extension
+	@command -v chromium >/dev/null || \
+	  { apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium; }
+	@$(PY) -m pytest -q tests/browser
 
 # SWARM_ARGS takes the flags of the swarm, e.g. --miners 256
 .PHONY: swarm sim-miners replay-soak
@@ -335,7 +346,7 @@ tsan: setup
 	@$(PY) tools/run_tests.py --preset tsan --only cpp
 
 # libFuzzer on the parsers of network input, for FUZZ_SECONDS each (ten minutes).
-fuzz: setup
+fuzz: extension
 	@tools/fuzz.sh $(FUZZ_SECONDS)
 
 cuda: setup

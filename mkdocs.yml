@@ -69,6 +69,8 @@ nav:
       - Audit members: validation.md
       - Train with many miners: miners.md
       - Score members: scores.md
+      - Run an open job: open.md
+      - Reward on Bittensor: bittensor.md
   - Reference:
       - Fault guarantees: guarantees.md
       - Security: security.md

@@ -10,6 +10,11 @@ if ! command -v clang++ >/dev/null; then
   exit 1
 fi
 tools/build.sh fuzz fuzzers
+uv=$(command -v uv || echo build/tools/uv/bin/uv)
+"$uv" pip install -q --python .venv/bin/python --target build/fuzz/packages atheris==3.0.0
+printf '#!/bin/bash\nPYTHONPATH=%q exec %q %q "$@"\n' "$PWD/build/fuzz/packages" \
+  "$PWD/.venv/bin/python" "$PWD/tests/fuzz/python_parsers.py" >build/fuzz/fuzz_python_parsers
+chmod +x build/fuzz/fuzz_python_parsers
 cd build/fuzz
 
 run() {

@@ -68,6 +68,7 @@ BESIDE = [
     "tests/integration/commands/test_scores.py",
     "tests/integration/diloco",
     "tests/integration/internet",
+    "tests/integration/open",
     "tests/integration/pools",
     "tests/integration/gpu/test_gpu_costs.py",
     "tests/integration/gpu/test_gpu_diloco.py",

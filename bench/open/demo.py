@@ -1,0 +1,244 @@
+"""Runs an open job on an emulated internet, with a cheater, a flood and a restart. Needs root.
+
+The volunteers get only a wheel and the join code. The exit status is 1 if an expectation is missed.
+"""
+
+import argparse
+import contextlib
+import io
+import json
+import pathlib
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+import venv
+import zipfile
+from collections.abc import Iterator
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT))
+
+from bench.bed.chain import ENDPOINT, NETUID, MemoryChain, make_wallet  # noqa: E402
+from bench.bed.internet import Bed, Link  # noqa: E402
+from bench.bed.job import Members, Step  # noqa: E402
+from bench.bed.processes import Program  # noqa: E402
+from papilio._bittensor import command as bittensor  # noqa: E402
+
+FOUNDER, ANNA, BEN, GUEST, CHEATER, FLOOD = range(6)
+FAST, HOME = Link(100, 100, 5), Link(10, 50, 10)
+LINKS = [FAST, HOME, Link(4, 20, 30), HOME, HOME, FAST]
+HERE = pathlib.Path(__file__).resolve().parent
+Verdicts = Iterator[tuple[bool, str]]
+
+
+def install(wheel: pathlib.Path | None, folder: pathlib.Path) -> str:
+    """Returns a Python that has the wheel and this environment's torch, but not the checkout."""
+    if wheel is None:
+        print("building a wheel, which takes a few minutes the first time", flush=True)
+        build = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "-o", folder, ROOT]
+        if (done := subprocess.run(build, capture_output=True, text=True, cwd=folder)).returncode:
+            raise OSError(f"cannot build the wheel:\n{done.stdout[-3000:]}{done.stderr[-3000:]}")
+        (wheel,) = folder.glob("*.whl")
+    venv.create(folder / "env", symlinks=True)
+    (packages,) = folder.glob("env/lib/python*/site-packages")
+    (packages / "shared.pth").write_text(sysconfig.get_path("purelib"))
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(packages)
+    python, probe = str(folder / "env/bin/python"), "import papilio; print(papilio.__file__)"
+    origin = subprocess.check_output([python, "-c", probe], cwd=folder, text=True)
+    assert origin.startswith(str(packages)), f"the volunteers would use {origin}"
+    return python
+
+
+class Demo(Members):
+    def __init__(self, bed: Bed, folder: pathlib.Path, python: str) -> None:
+        super().__init__(bed)
+        self.folder, self.python, self.code = folder, python, ""
+        self.project = folder / "owner"
+        (self.project / "data").mkdir(parents=True)
+        shutil.copy(ROOT / "examples/train_open.py", self.project)
+        library = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
+        for path in library:
+            shutil.copy(path, self.project / "data" / f"{path.stem}.txt")
+        people = ("anna", "ben", "mallory", "mallory2")
+        self.hotkeys = {name: make_wallet(folder / "wallets", name) for name in people}
+
+    def parse(self, line: str) -> Step | None:
+        found = re.search(r"\] round (\d+), step", line)
+        return found and {"step": int(found[1])}
+
+    def papilio(self, host: int, user: str, *arguments: object, **env: str) -> Program:
+        (place := self.folder / user).mkdir(exist_ok=True)
+        command = [ROOT / "bench/bed/terminal.py", place, "y", self.python, "-m", "papilio"]
+        env = {"PAPILIO_HOME": str(place / "state"), "PYTHONPATH": ""} | env
+        return self.bed.python(host, [*map(str, command), *map(str, arguments)], env)
+
+    def start(self) -> str:
+        flags = ["--start", "--open", "--share", "data", "--admit", f"{HERE}/rules.py:admit"]
+        env = {"DEMO_HOTKEYS": " ".join(self.hotkeys.values()), "PYTHONPATH": str(ROOT)}
+        script = ["train_open.py", "--delay", 0.03]
+        founder = self.add(FOUNDER, self.papilio(FOUNDER, "owner", "run", *flags, *script, **env))
+        self.wait(lambda: "run --join" in founder.text(), 120, "the join code")
+        return re.findall(r"run --join (\w+)", founder.text())[0]
+
+    def join(self, host: int, user: str, wallet: str = "") -> Program:
+        flags, env = [], {"PYTHONPATH": str(HERE / "cheat")} if host == CHEATER else {}
+        if wallet:
+            where = ["--wallet", wallet, "--wallet-path", self.folder / "wallets"]
+            prover = self.papilio(host, user, "bittensor", "prove", self.code, *where)
+            assert prover.wait(120) == 0, prover.text()
+            flags = ["--proof", prover.text().split()[-1]]
+        return self.add(host, self.papilio(host, user, "run", "--join", self.code, *flags, **env))
+
+    def status(self) -> dict:
+        path = self.project / "status/status.json"
+        return json.loads(path.read_text()) if path.exists() else {"members": []}
+
+    def member(self, name: str) -> dict:
+        start = self.hotkeys.get(name, name)
+        return next((one for one in self.status()["members"] if one["name"].startswith(start)), {})
+
+    def honest_miners_earn(self) -> None:
+        def paid() -> list[int]:
+            return [self.member(one).get("paid_samples", 0) for one in ("anna", "ben", "volunteer")]
+
+        before = paid()
+        self.wait(lambda: all(map(int.__gt__, paid(), before)), 400, "pay for all honest miners")
+
+    def memory(self) -> float:
+        """The peaks of the founder's launcher and its rank together, in MiB."""
+        pids = (self.processes[FOUNDER].pid, self.rank_pid(0))
+        texts = (pathlib.Path(f"/proc/{pid}/status").read_text() for pid in pids)
+        return sum(int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) for text in texts) / 1024
+
+    def round_seconds(self, start: float, stop: float) -> float:
+        ends = [one["end"] for one in self.steps(FOUNDER, start) if one["end"] <= stop]
+        return (stop - start) / max(len(ends), 1)
+
+
+def volunteers_join(demo: Demo) -> Verdicts:
+    demo.code = demo.start()
+    demo.join(ANNA, "anna", "anna")
+    demo.join(BEN, "ben", "ben")
+    guest = demo.join(GUEST, "guest")
+    demo.honest_miners_earn()
+    seen = guest.text().partition("[rank")[0]
+    print(f"\nThe guest behind NAT types\n\n$ papilio run --join {demo.code}\n{seen}", flush=True)
+    yield "[y/N]" in seen, "three volunteers agree, join and earn, one of them from behind NAT"
+
+
+def cheater_returns(demo: Demo) -> Verdicts:
+    for name, who in (("mallory", "a cheater"), ("mallory2", "with a new key and hotkey, it")):
+        cheater = demo.join(CHEATER, name, name)
+        demo.wait(lambda at=name: demo.member(at).get("state") == "convicted", 400, "a conviction")
+        cheater.wait(120)
+        found = demo.member(name)
+        text = (
+            f"{who} is convicted, and earns nothing for the {found['samples']} samples it claimed"
+        )
+        yield found["samples"] > found["paid_samples"] == found["score"] == 0, text
+    cheater = demo.join(CHEATER, "mallory3", "mallory")
+    refused = cheater.wait(120) != 0 and "this account is convicted" in cheater.text()
+    yield refused, "with a new key and its first hotkey, it is refused"
+
+
+def flood(demo: Demo, count: int) -> Verdicts:
+    sources = [f"198.51.100.{number}" for number in range(120, 248)]
+    for source in sources:
+        demo.bed.run(FLOOD, f"ip addr add {source}/24 dev eth0")
+    began = time.monotonic()
+    demo.wait(lambda: len(demo.steps(FOUNDER, began)) >= 45, 300, "undisturbed rounds")
+    usual, memory = demo.round_seconds(began, time.monotonic()), demo.memory()
+    program = demo.bed.python(FLOOD, [str(HERE / "flood.py"), demo.code, str(count), *sources], {})
+    assert program.wait(600) == 0, program.text()
+    for result in map(json.loads, re.findall(r"^\{.*", program.text(), re.MULTILINE)):
+        outcomes, (start, stop) = result["outcomes"], result["period"]
+        listed = ", ".join(f"{number} {outcome}" for outcome, number in outcomes.items())
+        text = f"{result['kind']} from {len(sources)} addresses: {listed} in {stop - start:.0f} s"
+        yield outcomes.keys() <= {"refused", "disconnected"}, text
+        slowed = demo.round_seconds(start, stop)
+        text = f"a round takes {slowed:.2f} s meanwhile, and {usual:.2f} s before (limit: +10%)"
+        yield slowed <= 1.1 * usual, text
+    grown = demo.memory() - memory
+    yield grown <= 32, f"the founder's peak memory grows by {grown:.0f} MiB (limit: 32)"
+
+
+def founder_restarts(demo: Demo) -> Verdicts:
+    demo.processes[FOUNDER].kill()
+    demo.processes[FOUNDER].wait(60)
+    yield demo.start() == demo.code, "the founder is killed, and starts again with the same code"
+    demo.honest_miners_earn()
+    stayed = {ANNA, BEN, GUEST}.isdisjoint(demo.ended())
+    yield stayed, "the volunteers earn again without typing anything"
+
+
+def page_shows_it(demo: Demo, output: pathlib.Path) -> Verdicts:
+    shutil.copytree(demo.project / "status", output / "status", dirs_exist_ok=True)
+    page, history = (output / "status/index.html").read_text(), demo.status()["history"]
+    counts = [
+        page.count(f"</bdi> {what}.") for what in ("joined", "was convicted", "was restarted")
+    ]
+    yield (
+        counts == [6, 2, 1],
+        "the page lists {} joins, {} convictions and {} restart".format(*counts),
+    )
+    losses = [one["loss"] for one in history if one["loss"]]
+    last = statistics.median(losses[-5:])
+    yield last < 0.6 * losses[0], f"it plots a loss that falls from {losses[0]:.2f} to {last:.2f}"
+    yield not re.search(r"198\.51\.100|192\.168\.7", page), "it shows no address"
+
+
+def weights(demo: Demo, output: pathlib.Path) -> Verdicts:
+    ledger = shutil.copy(demo.project / "job.ledger", output)
+    flags = [f"--trust={demo.code}", f"--endpoint={ENDPOINT}", f"--netuid={NETUID}", "--dry-run"]
+    with MemoryChain().installed() as chain, contextlib.redirect_stdout(io.StringIO()) as printed:
+        for address in demo.hotkeys.values():
+            chain.register(address)
+        status = bittensor.main(["weights", ledger, *flags])
+    print(f"\n$ papilio bittensor weights job.ledger --dry-run ...\n{printed.getvalue()}")
+    rows = re.findall(r"^(\d\.\d+) +\S+ +(\S+)", printed.getvalue(), re.MULTILINE)
+    paid = {name for share, name in rows if float(share)}
+    is_right = paid == {demo.hotkeys["anna"], demo.hotkeys["ben"]} and not chain.submitted
+    yield is_right and not status, "the dry run gives weights to the two honest hotkeys only"
+
+
+def run(demo: Demo, options: argparse.Namespace) -> Verdicts:
+    yield from volunteers_join(demo)
+    yield from cheater_returns(demo)
+    yield from flood(demo, options.flood)
+    yield from founder_restarts(demo)
+    yield from page_shows_it(demo, options.output)
+    for host in (ANNA, BEN, GUEST, FOUNDER):
+        demo.processes[host].kill(signal.SIGINT)
+        demo.processes[host].wait(60)
+    yield from weights(demo, options.output)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add, misses = parser.add_argument, 0
+    add("--output", type=pathlib.Path, default=ROOT / "build/demo-open", help="%(default)s")
+    add("--wheel", type=pathlib.Path, help="use this wheel instead of building one")
+    add("--flood", type=int, default=10_000, help="applications (%(default)s)")
+    options = parser.parse_args()
+    options.output.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as name, Bed(LINKS, nat=[GUEST]) as bed:
+        demo = Demo(bed, pathlib.Path(name), install(options.wheel, pathlib.Path(name)))
+        for met, text in run(demo, options):
+            print(f"{'ok' if met else 'MISSED':8}{text}", flush=True)
+            misses += not met
+    print(f"\nopen {options.output / 'status/index.html'} in a browser")
+    return 1 if misses else 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (AssertionError, OSError) as error:
+        sys.exit(f"the demo failed: {error}")

@@ -1,0 +1,172 @@
+import collections
+import contextlib
+import random
+import socket
+import threading
+import time
+
+import pytest
+from cluster import wait_until
+from open_jobs import OpenJob, observation, score
+
+from bench.open import flood
+from papilio import _native, admission
+from papilio._invitations import decisions, owner
+from papilio._open import channel, limits, reception, registrar
+from papilio._open.caller import Caller, Unreachable
+
+
+@pytest.fixture
+def job(tmp_path):
+    with OpenJob(tmp_path) as job:
+        yield job
+
+
+def refused(words):
+    return pytest.raises(ValueError, match=f"the job refuses this host: .*{words}")
+
+
+def test_a_key_keeps_its_account_and_its_conviction(job):
+    anna, other = job.start().caller(), job.caller()
+    first = anna.apply(job.digest, "anna")
+    assert first.miner and not first.ranks and first.name.startswith("anna#")
+    assert other.apply(job.digest, "anna").serial == 2
+    assert anna.apply(job.start().digest, "not anna").name == first.name
+    job.publish(observation(1, [score(1, first.name, convicted_at=3)]))
+    with refused("convicted.*papilio pardon 1"):
+        anna.apply(job.digest, "ben")
+    with owner.edit("default") as stored:
+        stored.decide(decisions.PARDON, 1)
+    assert anna.apply(job.digest).serial == 1
+
+
+def test_a_revoked_volunteer_needs_a_pardon(job):
+    name = (anna := job.start().caller()).apply(job.digest).name
+    with owner.edit("default") as stored:
+        stored.revoke(name)
+    with refused("revoked"):
+        anna.fetch_manifest()
+    stored.decide(decisions.PARDON, 1)
+    assert [anna.apply(job.digest).serial for _ in range(2)] == [2, 2]
+
+
+def test_only_a_proven_account_moves_to_another_key(job):
+    job.start(lambda one: admission.Proven(one.name) if one.proof else one.name)
+    with owner.edit("default") as stored:
+        stored.invite("cleo", 1, "validator")
+    assert job.caller().apply(job.digest, "anna").serial == 2
+    for name, proof in (("anna", ""), ("cleo", "yes"), ("(founder)", "yes")):
+        with refused("belongs to another key"):
+            job.caller().apply(job.digest, name, proof)
+    assert job.caller().apply(job.digest, "anna", "yes").serial == 2
+    job.publish(observation(1, [score(2, "anna", convicted_at=3)]))
+    with refused("convicted"):
+        job.caller().apply(job.digest, "anna", "yes")
+
+
+@pytest.mark.parametrize("line", ["{} Zoë M", '"Zoë M";"{}"', "\t{},Zoë\xa0M,,"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_an_allow_list_may_change_while_the_job_runs(job, tmp_path, line, encoding):
+    (path := tmp_path / "allowed").write_text("# nobody yet\n")
+    zoe = Caller(job.start(admission.allow_list(path)).code, bytes(32))
+    with refused(key := _native.keys().public_key(bytes(32)).hex()):
+        zoe.apply(job.digest)
+    with refused("only admitted volunteers"):
+        list(zoe.download(job.shared.manifest, [(0, 0)]))
+    path.write_text(f"\r\n{line.format(key.upper())}\r\n", encoding)
+    assert zoe.apply(job.digest).name == "Zoë M"
+    assert list(zoe.download(job.shared.manifest, [(0, 1)])) == [(0, b"irst")]
+    path.write_text(key[1:])
+    with pytest.raises(ValueError, match="must have one key"):
+        admission.allow_list(path)
+
+
+def test_a_faulty_function_refuses_and_tells_only_the_owner(job, monkeypatch):
+    monkeypatch.setattr(registrar, "ADMIT_SECONDS", 1.0)
+    answers, released = {"true": True, "none": None, "long": "x" * 65}, threading.Event()
+    job.start(lambda one: released.wait() if one.name == "hang" else answers[one.name])
+    for name, words in dict(
+        true="True", none="None", long="xx", key="KeyError", hang="1 s"
+    ).items():
+        with refused("its admission function has failed; try again later, or tell its owner$"):
+            job.caller().apply(job.digest, name)
+        assert words in job.warnings.pop()
+    released.set()
+
+
+def test_a_full_job_says_so_first_and_frees_places(job):
+    anna, ben, cleo = (job.start(places=1).caller() for _ in range(3))
+    anna.apply(job.digest)
+    for _ in ("while she is new", "while she works"):
+        with refused("the job is full"):
+            ben.fetch_manifest()
+        assert anna.apply(job.digest).serial == 1
+        job.publish(observation(1, [score(1, "anna")], counted=[1]))
+    job.publish(observation(2, [score(1, "anna")]))
+    assert ben.apply(job.digest).serial == 2
+    job.publish(observation(3, [score(2, "ben", convicted_at=3)]))
+    assert not cleo.apply(job.digest).revoked
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_newcomers_and_rates_stay_within_their_limits(seed):
+    chance, places, calls = random.Random(seed), limits.Places(80), limits.RateLimit(5, 60)
+    now, admitted, allowed = 0.0, [], collections.Counter()
+    for serial in range(5000):
+        now, source = now + chance.expovariate(1), str(int(chance.expovariate(0.1)))
+        allowed[source] += calls.take(source, now)
+        held = [one for when, one in admitted if now - when < limits.HOLD]
+        has_room = len(held) < 64 and held.count(source) < 8
+        assert (not places.obstacle(None, source, now)) == has_room
+        if has_room:
+            places.hold(serial, source, now)
+            admitted.append((now, source))
+    assert now / 60 <= max(allowed.values()) <= 5 + now / 60
+
+
+def test_one_address_cannot_keep_others_out(job):
+    asked = []
+
+    def admit(applicant):
+        asked.append(applicant.address)
+        if applicant.proof:
+            raise admission.Refused("no")
+        return "anna"
+
+    job.start(admit)
+    began = time.monotonic()
+    outcomes = {flood.apply(job.code, job.digest, "127.0.0.2") for _ in range(1000)}
+    assert outcomes == {"refused", "disconnected"}
+    assert len(asked) <= reception.CALLS[0] + time.monotonic() - began
+    with contextlib.ExitStack() as stack:
+        for _ in range(300):
+            target = ("127.0.0.1", job.port)
+            stack.enter_context(socket.create_connection(target, 20, ("127.0.0.3", 0)))
+        assert job.caller().apply(job.digest).name == "anna"
+        assert job.reception._sources["127.0.0.3"] <= reception.CONNECTIONS_PER_SOURCE
+    wait_until(lambda: not job.reception._sources)
+
+
+def test_noise_silence_and_large_requests_are_cut_off(job, monkeypatch):
+    job.start()
+    for name, proof in (("x" * 49, ""), ("a\nb", ""), ("", "x" * 1025), ("", "x" * 10**6)):
+        with pytest.raises(Unreachable):
+            job.caller().apply(job.digest, name, proof)
+    with monkeypatch.context() as patch:
+        patch.setattr(reception, "REQUEST_SECONDS", 0.2)
+        for number in range(2, 52):
+            assert flood.send_noise("127.0.0.1", job.port, f"127.0.0.{number}") == "disconnected"
+        with socket.create_connection(("127.0.0.1", job.port), 20) as silent:
+            assert silent.recv(1) == b""
+    assert job.caller().apply(job.digest).serial == 1
+
+
+def test_a_holder_of_the_code_cannot_pose_as_the_founder(job):
+    job.start().reception._context = channel.context(job.owner, bytes(32))
+    with pytest.raises(Unreachable, match="does not have the owner's key"):
+        job.caller().apply(job.digest, proof="secret")
+
+
+def test_an_ipv6_home_is_one_source():
+    assert reception.source_of("2001:db8:0:1::1") == reception.source_of("2001:db8:0:ff::2")
+    assert reception.source_of("2001:db8:0:1::1") != reception.source_of("2001:db8:0:100::1")

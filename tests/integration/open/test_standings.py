@@ -1,0 +1,81 @@
+import contextlib
+import json
+import math
+import shutil
+
+import pytest
+import torch
+from cluster import wait_until
+from open_jobs import observation, score
+
+from papilio._diloco.round_rules import AUDITS
+from papilio._miners.seats import LATE
+from papilio._status import page, standings
+from papilio._status.publisher import Publisher
+from papilio._status.snapshot import Event, Point, Snapshot
+
+
+def opened(folder, say=print, owner=bytes(32)):
+    return contextlib.closing(Publisher(folder, owner, "founder", say))
+
+
+def read(folder):
+    return json.loads((folder / "status.json").read_text())
+
+
+def test_the_page_follows_the_rounds_over_a_restart(tmp_path):
+    anna, ben, cleo = score(1, "anna", score=0.25), score(2, "ben", score=0.75), score(3, "cleo")
+    with opened(tmp_path) as first:
+        first.losses.extend([torch.tensor([3.0]), 1.0, math.nan, 20.0, math.inf])
+        first.publish(seen := observation(1, [anna, ben, cleo], counted=[1, 2, 3]))
+        first.publish(seen)
+    cleo = score(3, "cleo", score=0.0, convicted_at=5, reason="has failed")
+    with opened(tmp_path) as second:
+        second.publish(observation(2, [anna, ben, cleo], skipped={1: LATE, 4: AUDITS}))
+    found = read(tmp_path)
+    assert [
+        [one[k] for k in ("name", "state", "reason", "paid_samples")] for one in found["members"]
+    ] == [
+        ["ben", "absent", "it is not connected", 123_000],
+        ["anna", "skipped", LATE, 123_000],
+        ["invitation 4", "skipped", "it had no new samples", 0],
+        ["cleo", "convicted", "it has failed", 0],
+    ]
+    assert [tuple(one.values())[1:] for one in found["history"]] == [(1, 3, 3, 3), (2, None, 2, 0)]
+    events = [(one["name"], one["kind"]) for one in found["events"]]
+    assert events[-3:] == [("founder", "restarted"), ("ben", "left"), ("cleo", "convicted")]
+    assert {one.stat().st_mode & 0o777 for one in tmp_path.iterdir()} == {0o644}
+    with opened(tmp_path, owner=b"\1" * 32):
+        assert not read(tmp_path)["history"]
+
+
+def test_it_keeps_a_foreign_page_and_outlasts_a_faulty_disk(tmp_path):
+    (tmp_path / "index.html").write_text("my site")
+    with pytest.raises(FileExistsError):
+        opened(tmp_path)
+    folder, said = tmp_path / "status", []
+    with opened(folder, said.append) as publisher:
+        shutil.rmtree(folder)
+        folder.touch()
+        publisher.publish(observation(1, []))
+        wait_until(lambda: said)
+        folder.unlink()
+        publisher.publish(observation(2, []))
+    assert "training continues" in said[0] and len(read(folder)["history"]) == 2
+
+
+def test_the_history_stays_small_and_keeps_what_is_rare():
+    history = ()
+    for number in range(3000):
+        history = standings.extended(history, Point(number, number, 1.0, 1, 1))
+    gaps = [b.time - a.time for a, b in zip(history, history[1:], strict=False)]
+    assert len(history) == standings.MOST_POINTS and sum(gaps) == 2999 and max(gaps) <= 12
+    events = [Event(0, 0, "convicted", "cleo"), *(Event(n, n, "joined", "x") for n in range(99))]
+    assert standings.recent(events) == (events[0], *events[-20:])
+
+
+@pytest.mark.parametrize("losses", [[0.0], [2.0, 2.0], [-5.0, 1e29], [1e-320, 0.0], [-1.0, -1.0]])
+def test_any_loss_can_be_plotted(losses):
+    history = tuple(Point(5.0, 1, loss, 0, 0) for loss in losses)
+    text = page.render(Snapshot("job", history=history))
+    assert text.count("<svg") == 2 and "nan" not in text
