@@ -24,9 +24,14 @@ from papilio.doctor.__main__ import main as doctor
 pytestmark = pytest.mark.timeout(600)
 SAMPLES = 96_000
 # The ranks train slowly while the file in HOLD exists, so that no event depends on their speed.
-SCRIPT = "import os\n" + (paths.ROOT / "examples/train_open.py").read_text().replace(
-    "(args.delay)", "(0.1 * (job.counts and os.path.exists(os.environ['HOLD'])))"
-).replace("audit_every=15", "audit_every=2").replace("save_every=300", "save_every=60")
+SCRIPT = (
+    (paths.ROOT / "examples/train_open.py")
+    .read_text()
+    .replace("import time", "import os, time")
+    .replace("(args.delay)", "(0.1 * (job.counts and os.path.exists(os.environ['HOLD'])))")
+    .replace("audit_every=15", "audit_every=2")
+    .replace("save_every=300", "save_every=60")
+)
 
 
 def two_unused_ports():
