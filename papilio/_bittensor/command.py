@@ -17,7 +17,7 @@ from papilio._ledger import display
 from papilio._runtime._status import EXIT_CANNOT_START, Parser
 
 _EXIT_INTERRUPTED = 130
-_WINDOWS = 600  # a miner's work is verified in lumps, by default of 60 rounds
+_WINDOWS = 600  # a miner's work is verified in lumps, by default of 80 rounds
 _RETRY_SECONDS = 300
 
 

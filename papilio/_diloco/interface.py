@@ -145,7 +145,7 @@ class DiLoCo(Attachment):
         audit: bool = False,
         ledger: str | os.PathLike | None = None,
         compare: Mapping[str, Any] | None = None,
-        audit_every: int = 60,
+        audit_every: int = 80,
     ) -> None:
         if not isinstance(audit, bool):
             raise TypeError("papilio: DiLoCo audits with the script's own loop; pass audit=True")

@@ -55,7 +55,7 @@ def train(settings):
     def on_round(one):
         tell("round", number=one.number, samples=one.samples, steps=steps)
 
-    options = {name: settings[name] for name in ("every", "codec", "audit_every")}
+    options = {one: settings[one] for one in ("every", "codec", "audit_every") if settings[one]}
     job = papilio.DiLoCo(
         model, optimizer, scheduler, audit=True, ledger=ledger, on_round=on_round, **options
     )
