@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, chaos, bounds, trainings, programs, wan-tests, frameworks, asan, tsan]
+        target: [lint, chaos, bounds, trainings, programs, wan-tests, demo-open, frameworks, asan, tsan]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -111,11 +111,11 @@ class Demo(Members):
         before = paid()
         self.wait(lambda: all(map(int.__gt__, paid(), before)), 400, "pay for all honest miners")
 
-    def memory(self) -> float:
-        """The peaks of the founder's launcher and its rank together, in MiB."""
+    def memory(self) -> list[float]:
+        """The peaks of the founder's launcher and of its rank, in MiB."""
         pids = (self.processes[FOUNDER].pid, self.rank_pid(0))
         texts = (pathlib.Path(f"/proc/{pid}/status").read_text() for pid in pids)
-        return sum(int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) for text in texts) / 1024
+        return [int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) / 1024 for text in texts]
 
     def round_seconds(self, start: float, stop: float) -> float:
         ends = [one["end"] for one in self.steps(FOUNDER, start) if one["end"] <= stop]
@@ -156,6 +156,9 @@ def flood(demo: Demo, count: int) -> Verdicts:
     demo.wait(lambda: len(demo.steps(FOUNDER, began)) >= 45, 300, "undisturbed rounds")
     usual, memory = demo.round_seconds(began, time.monotonic()), demo.memory()
     program = demo.bed.python(FLOOD, [str(HERE / "flood.py"), demo.code, str(count), *sources], {})
+    # Only the random bytes reach the rank, which also keeps up to 64 MiB of its rounds' results.
+    demo.wait(lambda: program.output, 600, "the end of the applications")
+    memory[1] = demo.memory()[1]
     assert program.wait(600) == 0, program.text()
     for result in map(json.loads, re.findall(r"^\{.*", program.text(), re.MULTILINE)):
         outcomes, (start, stop) = result["outcomes"], result["period"]
@@ -165,8 +168,9 @@ def flood(demo: Demo, count: int) -> Verdicts:
         slowed = demo.round_seconds(start, stop)
         text = f"a round takes {slowed:.2f} s meanwhile, and {usual:.2f} s before (limit: +10%)"
         yield slowed <= 1.1 * usual, text
-    grown = demo.memory() - memory
-    yield grown <= 32, f"the founder's peak memory grows by {grown:.0f} MiB (limit: 32)"
+    for name, before, after in zip(("launcher", "rank"), memory, demo.memory(), strict=True):
+        text = f"the peak memory of the founder's {name} grows by {after - before:.0f} MiB"
+        yield after - before <= 16, f"{text} while it is flooded (limit: 16)"
 
 
 def founder_restarts(demo: Demo) -> Verdicts:

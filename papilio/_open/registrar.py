@@ -114,7 +114,7 @@ class Registrar:
         if not concurrent.futures.wait([answer], ADMIT_SECONDS).done:
             fault = f"has not answered within {ADMIT_SECONDS:g} s"
         elif isinstance(error := answer.exception(), Refused):
-            raise error
+            raise Refused(str(error))  # the same object would keep the TLS session in a cycle
         elif error is not None:
             fault = f"has raised {type(error).__name__}: {error}"
         elif _is_name(name := answer.result()):

@@ -41,7 +41,7 @@ def _states(one: Round, holders: Mapping[int, Holder]) -> dict[int, tuple[str, s
     ):
         why = "" if rank in one.samples else one.skipped.get(rank, IDLE)
         state = {"": COUNTED, seats.ABSENT: ABSENT}.get(why, SKIPPED)
-        # Miners must not learn when a validator audits.
+        # The page mentions no audit before its verdict.
         states[holders[rank].invitation] = (state, IDLE if why == AUDITS else why)
     return states
 

@@ -1,5 +1,6 @@
 import collections
 import contextlib
+import gc
 import random
 import socket
 import threading
@@ -145,6 +146,18 @@ def test_one_address_cannot_keep_others_out(job):
         assert job.caller().apply(job.digest).name == "anna"
         assert job.reception._sources["127.0.0.3"] <= reception.CONNECTIONS_PER_SOURCE
     wait_until(lambda: not job.reception._sources)
+
+
+def test_a_refusal_frees_its_connection_without_the_garbage_collector(job, tmp_path):
+    def channels():
+        return sum(type(one) is channel.Channel for one in gc.get_objects())
+
+    (tmp_path / "nobody").touch()
+    job.start(admission.allow_list(tmp_path / "nobody")).callback(gc.enable)
+    gc.disable()
+    before = channels()
+    assert {flood.apply(job.code, job.digest, "127.0.0.2") for _ in range(20)} == {"refused"}
+    wait_until(lambda: channels() <= before)
 
 
 def test_noise_silence_and_large_requests_are_cut_off(job, monkeypatch):
