@@ -141,11 +141,11 @@ class Auditor:
         if verdict.outcome == Outcome.VOID:
             return say(
                 f"the {what} is void, and its samples are not paid, because rank {auditor} cannot "
-                "reproduce its own replay well enough. Longer rounds help, and so does less "
-                "randomness in the training"
+                "reproduce its own replay well enough. Lower the dropout or other randomness in "
+                "the training, or use larger batches"
             )
         if verdict.outcome == Outcome.SHORT:
-            return say(f"the {what} is void, and its few samples are not paid; it was too short")
+            return say(f"an update of {who} was too short to verify; its few samples are not paid")
         if not passed:
             excuse = f"; most miners of rank {auditor} fail, so check that rank's script and data"
             say(

@@ -19,8 +19,9 @@ from papilio._miners.seats import Outcome, Update, Verdict
 
 MARK = 0.85  # the quotient below which an audit fails
 _FULL_CREDIT = 0.97
-_LEAST_CONTROL = 0.1  # the agreement of two honest runs, below which an audit is void
+_LEAST_CONTROL = 0.04  # the agreement of two honest runs, below which an audit is void
 _LEAST_SIGNAL = 1.5  # the same, in times the doubt; below it, noise could pass
+_WEAK_CONTROL = 0.1  # the agreement below which an audit can pass, but cannot fail
 _CHANCE, _MOMENTUM = 5.0, 4.0  # measured; see tests/integration/diloco/test_replay_outcomes.py
 _IDLE = 4  # times `every` rounds, after which a segment is audited however short it is
 _WITNESSES = 8  # admitted miners whose latest audits can excuse a failure
@@ -43,6 +44,8 @@ def quotient(of_miner: float, of_control: float, dimensions: float, steps: float
     doubt = math.hypot(_CHANCE / dimensions**0.5, _MOMENTUM * of_control * (1 - of_control) / steps)
     if of_control < max(_LEAST_CONTROL, _LEAST_SIGNAL * doubt):
         return None
+    if of_control < _WEAK_CONTROL:  # here, the doubt would hide half of the work
+        return of_miner / of_control if of_miner >= MARK * of_control else None
     return (of_miner + doubt) / of_control
 
 

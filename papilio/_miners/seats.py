@@ -15,7 +15,7 @@ STALE = "it has trained on weights that are too old for an audit"
 ZERO = "its update is zero"
 OUTPACED = "the others have run out of data, and have taken over its share"
 FAILED = "it has failed an audit"
-VOID = "its audit is void and pays nothing; the validators' log says what to change"
+VOID = "its audit is void and pays nothing; the job's training is too random for a verdict"
 
 
 class Outcome(enum.IntEnum):

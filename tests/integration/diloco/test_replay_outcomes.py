@@ -77,3 +77,19 @@ def test_honest_work_never_fails_and_noise_never_passes(optimizer, dropout):
         )
     assert min(honest, default=1) >= audits.MARK > max(noise, default=0)
     assert len(honest) >= 0.9 * ROUNDS or dropout == 0.5, "the audits are void"
+
+
+@pytest.mark.parametrize(
+    ("steps", "control", "honest", "half", "other_data"),
+    [
+        (50, 0.098, 0.092, 0.068, 0.016),
+        (200, 0.077, 0.076, 0.043, -0.005),
+        (200, 0.077, 0.071, 0.051, 0.003),
+    ],
+)
+def test_weak_evidence_pays_honest_work_and_accuses_nobody(
+    steps, control, honest, half, other_data
+):
+    """The agreements were measured on a GPT of 110,000 parameters with a dropout of 0.2."""
+    found = [audits.quotient(one, control, 93_000, steps) for one in (honest, half, other_data)]
+    assert audits.credit(found[0]) > 0.9 and found[1:] == [None, None]
