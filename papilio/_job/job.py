@@ -89,6 +89,7 @@ class Job:
         self.is_miner = self.group.credentials is not None and is_miner(self.group.record)
         self.follows = False  # it takes part as a miner that is no member of the group
         self.enter: Callable[[str], bool] = self.join  # what a rank outside does at a boundary
+        self.current_epoch: Callable[[], int] = membership.current_epoch  # for a rank outside
         self.awaited_miners: Callable[[], int] = lambda: 0  # at the end of a loop
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step

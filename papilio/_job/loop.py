@@ -152,7 +152,7 @@ class Loop:
         position, membership = self._position, self._membership
         while True:
             if self._job.group.is_alone:  # skips to the epoch in which it can join
-                own = max(position.epoch, membership.current_epoch())
+                own = max(position.epoch, self._job.current_epoch())
                 position.epoch = max(self._job.unit.gather("the start of an epoch", own))
                 if not membership.was_member:
                     position.epoch = min(position.epoch, max(total - 1, 0))

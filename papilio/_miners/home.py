@@ -52,6 +52,7 @@ class Home(Miners):
         self._library = Library(_KEPT * values.nbytes)
         self._library.shelves |= {
             "start": lambda _: parts_of(links.first_results) if links.first_results else None,
+            "epoch": lambda _: [str(job.position.epoch).encode()],
             "definition": lambda _: parts_of(json.dumps(job.position.definition).encode()),
         }
         self._copies = Copies(replica, self._library, mail.spawn)

@@ -57,6 +57,7 @@ class Miner(Member):
         job.enter = self._enter
         self._set_quiet(True)
         if not self._has_slot:
+            job.current_epoch = self._first_epoch
             job.group.say(
                 f"is a miner without a slot, which the job knows as {self._link.key}. The script's "
                 "own collectives return only this rank's values"
@@ -125,6 +126,14 @@ class Miner(Member):
         return news
 
     # Getting the state.
+
+    def _first_epoch(self) -> int:
+        """Once it has had the state, its own position follows the job."""
+        with contextlib.suppress(ConnectionError):
+            if not self._membership.was_member:
+                self._await(lambda _: bool(self._client.home))
+                return int(self._download.wait(self._client.fetch("epoch"))[0])
+        return 0
 
     def _enter(self, place: str) -> bool:
         """Takes the place of a join. Returns False if the job is elsewhere in the script."""

@@ -61,7 +61,8 @@ def train(settings):
     )
     torch.seed()
     steps, accumulate = {"counted": 0, "others": 0}, settings["accumulate"]
-    for _ in job.epochs(settings["epochs"]):
+    for epoch in job.epochs(settings["epochs"]):
+        tell("epoch", number=epoch)
         for index, (points, labels) in enumerate(job.batches(loader, accumulate), 1):
             if cheat == "after its trial" and steps["counted"] and job.counts:
                 labels = torch.randint_like(labels, 10)

@@ -71,6 +71,15 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         assert "line 1: it was changed after rank 0 signed it" in said
 
 
+def test_a_late_miner_begins_in_the_jobs_epoch(tmp_path):
+    with open_pool(tmp_path, samples=640, epochs=1000) as pool:
+        owner = pool.owner.start()
+        owner.wait(lambda: len(owner.reports("epoch")) > 1, "the second epoch")
+        anna = pool.invite("anna", "miner", 0).start()
+        anna.wait(lambda: anna.reports("epoch"), "an epoch")
+        assert anna.reports("epoch")[0]["number"] >= 1
+
+
 def unequal_miners(pool):
     kinds = [
         dict(seconds=0.001),
