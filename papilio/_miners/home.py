@@ -27,7 +27,7 @@ from papilio._miners.library import Library, parts_of
 from papilio._miners.messages import FIRST_KEY, Lease, News, Phase
 from papilio._miners.pieces import Coding, upload_codec
 from papilio._miners.registry import Registry
-from papilio._miners.seats import Attendance
+from papilio._miners.seats import Attendance, Outcome
 from papilio._miners.server import Server
 from papilio._miners.sessions import Session
 from papilio._miners.spool import Spool
@@ -67,6 +67,7 @@ class Home(Miners):
         self._waits_since: float | None = None
         self._expires = False  # the wait for miners, with this round
         self._seconds: list[float] = []  # of the latest rounds
+        self.on_void: Callable[[int], None] = lambda serial: None  # the ledger omits such audits
         job.awaited_miners = self._count_unfinished
         mail.spawn(self._server.run, lambda: mail.closed)
 
@@ -222,6 +223,8 @@ class Home(Miners):
                 for verdict in row.verdicts:
                     self._totals.samples -= verdict.failed  # or else a schedule would end early
                     self._auditor.record(rank, verdict, convicts=registry.judge(verdict))
+                    if verdict.outcome == Outcome.VOID:
+                        self.on_void(verdict.serial)
 
     def _discard_resolved(self) -> None:
         registry = self._registry

@@ -48,5 +48,5 @@ def open_page(training: DiLoCoTraining, home: Home, rounds: Sequence[Round]) -> 
             samples = training.replica.totals.samples
             page.publish(Observation(rounds[-1], holders, samples, ledger.scores(), lines, digest))
 
-    ledger.on_line = on_line
+    ledger.on_line, home.on_void = on_line, page.voids.append
     return page

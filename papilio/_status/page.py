@@ -49,13 +49,15 @@ def _date(when: float) -> str:
 
 def _row(one: Member) -> str:
     rate, rtt = one.bytes_per_second, one.rtt_seconds
+    audits = one.audits + one.void_audits
+    void = f" <small>{one.void_audits:,} void</small>" if one.void_audits else ""
     figures = (
         f"{one.score:.2%}",
         f"{one.samples:,}",
         f"{one.paid_samples:,}",
-        f"{one.audits - one.failed_audits:,} of {one.audits:,}" if one.audits else "–",
+        f"{one.audits - one.failed_audits:,} of {audits:,}{void}" if audits else "–",
         "–" if rate is None else f"{rate * 8e-6:,.1f} Mbit/s",
-        "–" if rtt is None else f"{rtt * 1e3:,.0f} ms",
+        "–" if rtt is None else f"{rtt * 1e3:,.{int(rtt < 0.01)}f} ms",
     )
     cells = (f'<td data-label="{a}">{b}</td>' for a, b in zip(_COLUMNS, figures, strict=True))
     return (
@@ -97,10 +99,11 @@ def _parts(now: Snapshot) -> Iterator[str]:
     title = f"Papilio job {_text(now.job)}"
     yield f'{MARK}{_HEAD}<meta http-equiv="refresh" content="60">'
     yield f"<title>{title}</title><style>{_style()}</style><h1>{title}</h1>"
-    ended = "" if now.running else " The validator that writes this page has stopped."
-    yield f"<p><small>Updated {_date(now.time)}. All times are UTC.{ended}</small></p>"
+    yield f"<p><small>Updated {_date(now.time)}. All times are UTC.</small></p>"
+    if not now.running:
+        yield "<p><b>The job has ended or is paused, or this page's validator has left it.</b></p>"
     yield f"<dl>{''.join(f'<div><dt>{a}</dt><dd>{b}</dd></div>' for a, b in _figures(now))}</dl>"
-    if now.code:
+    if now.code and now.running:
         yield "<p>To take part, install Papilio and run:</p>"
         yield f'<code class="join">papilio run --join {_text(now.code)}</code>'
     if not now.history:
@@ -109,6 +112,7 @@ def _parts(now: Snapshot) -> Iterator[str]:
     yield f'<div class="plots">{_plots(now)}</div>'
     yield f"<h2>Events</h2><ul>{''.join(map(_event, reversed(now.events)))}</ul>"
     yield "<h2>Standings</h2><p><small>Samples are paid after an audit has confirmed them."
+    yield "A void audit has no verdict and pays nothing. Only other validators record a validator."
     if len(now.members) > MOST_ROWS:
         yield f"The table has the first {MOST_ROWS:,} of {len(now.members):,} members."
     head = "".join(f"<th>{one}</th>" for one in ("Member", *_COLUMNS, "Latest round"))

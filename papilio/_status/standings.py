@@ -77,7 +77,7 @@ def members_of(
         name = name or old.name or ("founder" if serial == FOUNDER else f"invitation {serial}")
         state, why = states.get(serial, (ABSENT, seats.ABSENT))
         last = one.number if state == COUNTED else old.last_counted
-        member = Member(serial, name, role, state, why, last)
+        member = Member(serial, name, role, state, why, last, old.void_audits)
         members.append(_with_score(member, scored[serial]) if serial in scored else member)
     return tuple(sorted(members, key=lambda m: (-m.score, not m.is_present, m.invitation)))
 

@@ -188,6 +188,12 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
 class _DiLoCoLoop(TrainerLoop):
     """The weights are only final after the last round, which follows the last step."""
 
+    def _train_on(self, train: Callable, *args: Any, **kwargs: Any) -> Any:
+        loss, job = super()._train_on(train, *args, **kwargs), self._course.job
+        if isinstance(job, papilio.DiLoCo):  # the Trainer has divided the loss
+            job.report_loss(loss * self._trainer.args.gradient_accumulation_steps)
+        return loss
+
     def _end_epoch(self) -> None:
         self.skip_to(self._course.job.step)
         super()._end_epoch()
@@ -317,10 +323,6 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
         if self.job.joined and self.job.step:
             _restore_history(state, args.output_dir, self.job.step)
         _DiLoCoLoop(trainer, self._course, loader).skip_to(self.job.step * self.job.joined)
-
-    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **objects: Any) -> None:
-        if self._course and "loss" in (logs or {}):
-            self.job.report_loss(logs["loss"])
 
     def _evaluate(self, evaluate: Callable, *args: Any, **kwargs: Any) -> Any:
         with self._course.shared_weights() if self._course else contextlib.nullcontext():
