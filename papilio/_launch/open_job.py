@@ -98,6 +98,8 @@ class FounderJob(InvitedJob):
         rows = [*consent.summary(shared.manifest), ("status page", str(status / "index.html"))]
         table = "".join(f"\n  {what:<13}{plain(text)}" for what, text in rows)
         say(f"the job is open, and needs TCP ports {port} and {port + 1}. It publishes:{table}")
+        for warning in shared.warnings():
+            say(f"warning: {plain(warning)}")
         print(f"Volunteers join with:\n\n  papilio run --join {code}\n", flush=True)
         return invited
 

@@ -68,6 +68,16 @@ class SharedFiles:
             listed = [File(p, n, manifest.hash_of(root / p, bar.add)) for p, n in sizes.items()]
         self.manifest = Manifest([script, *command[1:]], listed, needed)
 
+    def warnings(self) -> Iterator[str]:
+        """The script may download its data, and an argument may name an output."""
+        if all(one.is_source for one in self.manifest.files):
+            yield "volunteers get no data; if the script reads local files, pass them as --share"
+        for word in (one.rpartition("=")[2] for one in self.manifest.command[1:]):
+            start = f"{os.path.normpath(word)}/"
+            is_shared = any(f"{path}/".startswith(start) for path in self._identities)
+            if start != "./" and not is_shared and os.path.exists(self._root / word):
+                yield f"volunteers will lack {word}; if it is an input, share it by a relative path"
+
     def pieces(self, file: File, offset: int) -> Iterator[bytes]:
         """Raises Changed."""
         try:

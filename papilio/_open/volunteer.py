@@ -78,7 +78,10 @@ class Volunteer:
         try:
             return fetch()
         except Unreachable as error:
-            self._say(f"the founder does not answer ({error}); using the earlier invitation")
+            self._say(
+                f"the founder does not answer ({error}), so the job may have ended. This host "
+                "waits for any validator, using the earlier invitation; press Ctrl-C to stop"
+            )
             self._is_offline = True
             return old
 

@@ -173,7 +173,8 @@ class Definition:
         position.definition, position.loops = before.definition | data, before.loops
 
     def mention(self, own: Sections, other: str) -> None:
-        if found := list(definition_rules.differences(own, _decode(self._of_job(own)))):
+        differences = definition_rules.differences(own, _decode(self._of_job(own)))
+        if found := [one for one in differences if one.name != definition_rules.MANIFEST]:
             self._say_once("; ".join(one.describe(other) for one in found[:_LISTED]))
 
     def _judge(self, own: Sections, job: Sections) -> bool:

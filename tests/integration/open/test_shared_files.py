@@ -220,6 +220,15 @@ def test_the_owner_publishes_only_what_it_has_named(job):
     assert [one.name for one in found.packages] == ["numpy", "pytest"]
 
 
+def test_the_owner_is_warned_about_data_that_volunteers_will_lack(job):
+    def warnings(shared, *arguments):
+        return " ".join(SharedFiles(job.project, ["train.py", *arguments], shared).warnings())
+
+    assert not warnings(["data"], "--data=./data/", "--out", "new", "--lr", "0.1", "")
+    assert "get no data" in warnings([]) and "lack data/a.txt" in warnings([], "data/a.txt")
+    assert "relative path" in warnings(["data"], f"--data={job.project}/data")
+
+
 def test_the_doctor_and_the_launcher_name_a_closed_port(job, capsys):
     assert doctor(["--join", str(job.start().code)]) == 0
     assert job.digest in capsys.readouterr().out
