@@ -16,7 +16,7 @@ _IDLE_ROUNDS = 10  # after which a connected miner loses its place
 class Member(NamedTuple):
     invitation: int
     name: str
-    role: str
+    role: str  # "member" if this page has never had it in a round
     state: str  # in the latest round
     reason: str  # why it did not count
     last_counted: int | None  # a round

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from papilio._diloco.records import Round
 from papilio._diloco.round_rules import AUDITS, IDLE
-from papilio._invitations.invitation import FOUNDER, MINER
+from papilio._invitations.invitation import FOUNDER
 from papilio._ledger.tally import Score
 from papilio._miners import seats
 from papilio._status.snapshot import (
@@ -72,7 +72,7 @@ def members_of(
     present = {holder.invitation: holder for holder in holders.values()}
     states, members = _states(one, holders), []
     for serial in scored.keys() | present.keys():
-        old = known.get(serial) or Member(serial, "", MINER, ABSENT, "", None)
+        old = known.get(serial) or Member(serial, "", "member", ABSENT, "", None)
         _, role, name = present.get(serial) or Holder(serial, old.role)
         name = name or old.name or ("founder" if serial == FOUNDER else f"invitation {serial}")
         state, why = states.get(serial, (ABSENT, seats.ABSENT))
