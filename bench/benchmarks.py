@@ -93,6 +93,8 @@ def main() -> int:
     less.add_argument("--document-only", action="store_true", help="measure nothing")
     options = parser.parse_args()
     wanted = [] if options.document_only else runs.named(options.only)
+    # The short recovery runs need an idle machine, and 32 ranks leave a high load behind.
+    wanted.sort(key=lambda run: {"killed": -1, "frozen": -1, "scale": 1}.get(run.name, 0))
     skipped = set(stored()) if options.missing else set()
     failed = [run.name for run in wanted if run.name not in skipped and not measure(run)]
     results = stored()
