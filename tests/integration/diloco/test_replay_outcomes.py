@@ -15,6 +15,15 @@ from papilio._miners.verification import WARM_UP_STEPS, Run
 STEPS, ROUNDS = 10, 30
 
 
+@pytest.fixture(autouse=True)
+def _one_thread():
+    """Beside other tests, torch's threads would spend minutes waiting for each other."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
 def batches(count):
     centres = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(0)) / 2
     labels = torch.randint(10, (count, 16))
