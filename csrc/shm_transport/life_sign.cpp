@@ -15,7 +15,8 @@ LifeSign::LifeSign(pthread_mutex_t& mutex) : mutex_(mutex) {
   pthread_mutexattr_setpshared(&kind, PTHREAD_PROCESS_SHARED);
   int error = pthread_mutex_init(&mutex_, &kind);
   pthread_mutexattr_destroy(&kind);
-  if (error == 0) error = pthread_mutex_lock(&mutex_);
+  // Nobody else locks it. A call that cannot block also keeps it out of the order of locks.
+  if (error == 0) error = pthread_mutex_trylock(&mutex_);
   if (error != 0) throw std::runtime_error(std::string("robust mutex: ") + std::strerror(error));
 }
 
