@@ -15,6 +15,7 @@ namespace papilio::pg {
 // One thread, the server, takes jobs from the queue; the others are spare. When the server's job
 // blocks, a spare thread becomes the server, and the old one is spare once its job has ended.
 struct CallbackThreads::Shared {
+  std::chrono::milliseconds patience{};
   std::mutex mutex;
   std::condition_variable work;   // for the idle server
   std::condition_variable spare;  // for the spare threads
@@ -68,7 +69,8 @@ bool CallbackThreads::Shared::waitForReign(std::unique_lock<std::mutex>& lock) {
     if (busy && !jobs.empty()) {
       if (may_block || seen == started) break;
       seen = started;
-      spare.wait_for(lock, kPatience);
+      // An early wake-up, such as that of stop(), must not make a running job count as blocked.
+      spare.wait_for(lock, patience, [&] { return may_block || jobs.empty(); });
     } else if (stopping && jobs.empty() && !busy) {
       --spares;
       return false;
@@ -103,7 +105,9 @@ void CallbackThreads::Shared::serve(std::unique_lock<std::mutex>& lock) {
   }
 }
 
-CallbackThreads::CallbackThreads() : shared_(std::make_shared<Shared>()) {
+CallbackThreads::CallbackThreads(std::chrono::milliseconds patience)
+    : shared_(std::make_shared<Shared>()) {
+  shared_->patience = patience;
   std::lock_guard lock(shared_->mutex);
   spawn(shared_);  // the server, which starts a spare one
 }

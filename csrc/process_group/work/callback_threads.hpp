@@ -24,7 +24,7 @@ class CallbackThreads {
   // How long stop() waits for a job that does not end.
   static constexpr std::chrono::seconds kStopLimit{10};
 
-  CallbackThreads();
+  explicit CallbackThreads(std::chrono::milliseconds patience = kPatience);
   ~CallbackThreads();
 
   // From any thread; never blocks for longer than a queue operation. After stop() the job runs at

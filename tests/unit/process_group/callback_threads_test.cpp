@@ -20,7 +20,8 @@ bool comes(const std::future<void>& future) {
 }
 
 TEST(CallbackThreads, JobsRunInOrderOneAtATime) {
-  CallbackThreads callbacks;
+  // On a busy machine, a preempted job would count as blocked.
+  CallbackThreads callbacks(kLimit);
   std::vector<int> order;  // no lock: a data race if two ran at once
   for (int k = 0; k < 10'000; ++k) {
     callbacks.post([&order, k] { order.push_back(k); });
