@@ -246,6 +246,7 @@ class Averaging:
             self._job.accounts.count(samples, steps=WINDOW)  # each round gets a line
         samples |= {rank: n for one in mined for rank, n in one.samples.items() if n}
         totals.rounds += 1
+        self._job.position.saved = None  # a slower member's progress adds no step
         totals.samples += sum(samples.values())
         totals.longest = max([*(one.steps for one in entries.values()), *(m.steps for m in mined)])
         self._restart_counters()

@@ -39,7 +39,7 @@ class Position(Record):
     run: str = ""  # the id of the time since the job's last start
     lineage: dict[str, int] = dataclasses.field(default_factory=dict)  # see lineage.py
     saved_step: int = 0  # of the latest attempt to save
-    saved: list[int] | None = None  # the step and the epoch of the newest checkpoint
+    saved: list[int] | None = None  # the newest checkpoint's step and epoch, unless more changed
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section

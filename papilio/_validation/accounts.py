@@ -140,6 +140,6 @@ class Accounts:
         for member in banned.keys() - self.convicted.keys():
             self._membership.say(f"the job's owner has pardoned {member}, which may join again")
         if window.convicted:
-            self._position.saved_step = -1  # makes a checkpoint due
+            self._position.saved_step, self._position.saved = -1, None  # makes a checkpoint due
             self._membership.assemble()  # so that the convicted ranks are dealt no more data
         return True

@@ -65,3 +65,27 @@ def test_from_a_stored_sample(tmp_path):
 def test_from_a_checkpoint_of_attach(tmp_path):
     stop_midway(tmp_path, "attach", "")
     assert resume(tmp_path, 2) == 200 - 12 * 3 * 2
+
+
+def test_the_last_checkpoint_has_a_round_that_adds_no_step(tmp_path):
+    """Rank 1 misses the first round, and offers its only step after the checkpoint of step 4."""
+    setup = f"""
+model, optimizer = tally(2)
+job = papilio.DiLoCo(model, optimizer, every=4, codec="raw", outer_lr=1, on_round=rounds.append,
+                     checkpoint={str(tmp_path)!r}, save_every=4)
+"""
+    training = """
+from cluster import wait_until
+for step in job.steps(100):
+    if step >= 4 or (rank == 1 and step):
+        break
+    if rank == 1:
+        wait_until(lambda: job.outer_state_dict()["counts"].any(), 60, "the first round")
+    add(model, optimizer, rank)
+job.finish()
+result = [weights(model), counted(rounds, 2), [one.step for one in rounds]]
+"""
+    with Cluster(2) as ranks:
+        assert ranks.run(HEAD + setup + training) == [[[4, 1], [[4, 0], [0, 1]], [4, 4]]] * 2
+    with Cluster(1) as ranks:
+        assert ranks.run(HEAD + setup + "result = weights(model)") == [[4, 1]]
