@@ -25,7 +25,7 @@ from papilio._miners.saved_state import SavedState
 from papilio._miners.seats import Outcome, Verdict
 from papilio._miners.server import Server
 from papilio._miners.spool import Spool, Stored
-from papilio._miners.verification import Run
+from papilio._miners.verification import Directions, Run
 
 _KEPT = (8, 256)  # the least and most rounds whose outer weights a validator keeps
 _ROOM = 256 << 20  # bytes for more than the least
@@ -212,12 +212,18 @@ class Auditor:
             sent = _directions_of(segment.evidence[0].content.stored, self._codings[1], replay)
             runs = verification.quotient(sent, replay.data.steps, segment.trial)
             kind = next(runs)
-        while kind := max(self._host.gather(int(kind))):
-            directions, kind = (yield from replay.run(Run(kind))), 0
+
+        def decide(directions: Directions) -> int:
+            nonlocal found
             try:
                 kind = runs.send(directions) if runs else 0
             except StopIteration as end:
-                found = end.value
+                found, kind = end.value, 0
+            return max(self._host.gather(int(kind)))
+
+        kind = max(self._host.gather(int(kind)))
+        while kind:
+            kind = yield from replay.run(Run(kind), decide)
         return found
 
 

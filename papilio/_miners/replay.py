@@ -14,7 +14,7 @@ from papilio._miners.messages import Recipe
 from papilio._miners.pieces import Coding
 from papilio._miners.replay_data import Batch, Layout, ShardData, UnitData
 from papilio._miners.saved_state import SavedState
-from papilio._miners.verification import FIRST_STEPS, WARM_UP_STEPS, Run
+from papilio._miners.verification import FIRST_STEPS, WARM_UP_STEPS, Directions, Run
 from papilio._state import dtensors
 from papilio._state.parts import parameters_of
 
@@ -118,8 +118,11 @@ class Replay:
         self._rest: list[torch.Tensor] = []  # that of its other steps
         self.own: SavedState | None = SavedState(replica)
 
-    def run(self, kind: Run) -> Batches:
-        """Returns the directions of its update."""
+    def run(self, kind: Run, decide: Callable[[Directions], int]) -> Batches:
+        """``decide`` takes the directions of the update, and returns the next run or 0.
+
+        This returns its last answer. If a control is to follow its first steps, it continues them.
+        """
         task, data, replica = self._task, self.data, self._replica
         if task.recipe.training and not replica.model.training:
             replica.model.train()
@@ -132,17 +135,24 @@ class Replay:
         carries = not (controls and self._training.rule.orthogonalize)
         if controls and not task.trial:
             yield from self._train(data.others(WARM_UP_STEPS, self._secret), carries, merges=False)
-        steps = FIRST_STEPS if kind == Run.FIRST_STEPS else data.steps
-        batches = data.others(steps, self._secret) if kind == Run.OTHERS else data.claimed(steps)
-        update, samples = yield from self._train(batches, carries, merges=True)
+        batches = data.others(data.steps, self._secret) if kind == Run.OTHERS else data.claimed()
+
+        def submit(update: list[torch.Tensor]) -> int:
+            coded = [*map(self._coded, update)] if controls else update
+            return decide(similarity.directions(self.blocks, coded))
+
+        def suffices(first: list[torch.Tensor]) -> bool:
+            if kind == Run.REPLAY:
+                self._first = first
+            return kind == Run.FIRST_STEPS and not submit([*map(torch.add, first, self._rest)])
+
+        if (result := (yield from self._train(batches, carries, True, suffices))) is None:
+            return 0
+        update, samples = result
         if kind == Run.REPLAY:
             self.samples = samples
             self._rest = [a - b for a, b in zip(update, self._first or update, strict=True)]
-        elif kind == Run.FIRST_STEPS:
-            update = [a + b for a, b in zip(update, self._rest, strict=True)]
-        return similarity.directions(
-            self.blocks, [*map(self._coded, update)] if controls else update
-        )
+        return submit(update)
 
     def _coded(self, values: torch.Tensor) -> torch.Tensor:
         coding = Coding(len(values), self._of_updates.dtype, self._of_updates.codec)
@@ -159,8 +169,14 @@ class Replay:
         now = saved_state.read(self._replica, self.blocks)
         return [values - before for values, before in zip(now, origin, strict=True)]
 
-    def _train(self, batches: Iterator[Batch], carries: bool, merges: bool) -> Batches:
-        """Returns the update on the blocks, and its samples."""
+    def _train(
+        self,
+        batches: Iterator[Batch],
+        carries: bool,
+        merges: bool,
+        suffices: Callable[[list[torch.Tensor]], bool] | None = None,
+    ) -> Batches:
+        """Returns the update on the blocks and its samples, unless its beginning ``suffices``."""
         task, weights, steps = self._task, self._of_weights, _Steps(self._replica.optimizers)
         offset = [(self._of_updates, address, 1.0) for address in task.previous if carries]
         self._move([(weights, task.starts[0], 1.0), *offset], adds=False)
@@ -180,8 +196,10 @@ class Replay:
                 step += batch.ends_step
                 if steps.is_between:
                     self._on_step()
-                    if step >= FIRST_STEPS and not self._first:
-                        self._first = self._progress_since(origin)
+                    if step >= FIRST_STEPS and suffices:
+                        if suffices(self._progress_since(origin)):
+                            return None
+                        suffices = None
                 while steps.is_between and later and later[0][0] <= step:
                     progress, target = self._progress_since(origin), later.pop(0)[1]
                     undone = [(coding, address, -1.0) for coding, address, _ in offset]

@@ -63,8 +63,8 @@ class UnitData:
         self._steps = [some for some in each if some]
         self.steps = len(self._steps)
 
-    def claimed(self, steps: int) -> Iterator[Batch]:
-        return self._batches(self._steps[:steps])
+    def claimed(self) -> Iterator[Batch]:
+        return self._batches(self._steps)
 
     def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
         source, shapes = self._source, self._steps[:steps]
@@ -123,10 +123,10 @@ class ShardData:
             if read.place.done >= stop:
                 return
 
-    def claimed(self, steps: int) -> Iterator[Batch]:
+    def claimed(self) -> Iterator[Batch]:
         lanes = [itertools.chain(*(self._range(*one) for one in some)) for some in self._parts]
         reads = (one for turn in itertools.zip_longest(*lanes) for one in turn if one)
-        return self._batches(reads, steps)
+        return self._batches(reads, self.steps)
 
     def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
         claimed = {one[0] for some in self._parts for one in some}
