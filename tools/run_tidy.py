@@ -3,11 +3,13 @@
     tools/run_tidy.py [--all] [room ...]
 
 A file that was clean is not looked at again until it, a header of ours, its compile flags or
-.clang-tidy changes (--all: look at everything). Configures build/lint, builds nothing.
+.clang-tidy changes (--all: look at everything). All checkouts of a user share that record, in
+~/.cache/papilio-tidy. Configures build/lint, builds nothing.
 """
 
 import argparse
 import concurrent.futures
+import contextlib
 import hashlib
 import json
 import os
@@ -19,6 +21,7 @@ import sys
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 BUILD = ROOT / "build" / "lint"
+CLEAN = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "papilio-tidy"
 TIDY = ROOT / ".venv" / "bin" / "clang-tidy"
 # What g++ knows and clang does not, and the precompiled header that g++ would have made.
 GCC_ONLY = {"-Wno-restrict", "-Wno-stringop-overflow", "-Winvalid-pch", "-Werror"}
@@ -64,8 +67,8 @@ def fingerprint_of_headers() -> bytes:
 
 def tidy(path: pathlib.Path, flags: list, shared: bytes, again: bool) -> set:
     """Findings of one file as printable lines."""
-    key = hashlib.sha256(shared + path.read_bytes() + repr(flags).encode()).hexdigest()
-    clean = BUILD / "clean" / key
+    command = repr([str(path), *flags]).replace(str(ROOT), "")
+    clean = CLEAN / hashlib.sha256(shared + path.read_bytes() + command.encode()).hexdigest()
     if clean.exists() and not again:
         return set()
     done = subprocess.run(
@@ -79,8 +82,9 @@ def tidy(path: pathlib.Path, flags: list, shared: bytes, again: bool) -> set:
     if done.returncode != 0 and not findings:
         findings.add(f"{path.relative_to(ROOT)}: clang-tidy failed: {done.stderr.strip()[-500:]}")
     if not findings:
-        clean.parent.mkdir(exist_ok=True)
-        clean.touch()
+        with contextlib.suppress(OSError):  # the home folder may be read-only
+            CLEAN.mkdir(parents=True, exist_ok=True)
+            clean.touch()
     return findings
 
 
