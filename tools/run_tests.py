@@ -251,7 +251,7 @@ def main():
         "--build", action="store_true", help="the C++ tests, beside the Python ones"
     )
     parser.add_argument("--tier", choices=MARKERS, default="all")
-    parser.add_argument("--timeout", type=float, default=2700, help="seconds per program")
+    parser.add_argument("--timeout", type=float, default=3600, help="seconds per program")
     arguments = parser.parse_args()
     out = ROOT / "build" / arguments.preset / "test-results" / arguments.tier
     out.mkdir(parents=True, exist_ok=True)

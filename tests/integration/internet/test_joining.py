@@ -42,14 +42,14 @@ def test_all_processes_are_replaced_and_the_store_sees_no_state(tmp_path):
 DISTURBED = """
 import itertools, pathlib, cluster
 from papilio._replication import early
-calls, folder = itertools.count(), pathlib.Path({folder!r})
+calls, replies, folder = itertools.count(), itertools.count(), pathlib.Path({folder!r})
 def call(self, donor, topic, *more, original=early.Download._call):
     count = next(calls) if topic == "pieces" else -1
     if count >= 3:
         (folder / "downloading").touch()
         cluster.wait_until((folder / "continue").exists)
     reply = original(self, donor, topic, *more)
-    return reply[:-4] + b"torn" if count == 0 else reply
+    return reply[:-4] + b"torn" if count >= 0 and reply and next(replies) == 0 else reply
 def run(self, own, original=early.Download.run):
     before = own.pack()
     kept = original(self, own)
