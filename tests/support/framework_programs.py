@@ -1,6 +1,7 @@
 """Trainings with Lightning and transformers, for tests/compatibility/frameworks."""
 
 import functools
+import itertools
 import os
 import signal
 
@@ -22,6 +23,7 @@ from papilio.integrations import transformers as for_transformers
 
 EPOCHS, STEPS_PER_EPOCH, FAULT_AT = 5, 12, 15
 TOKENS = torch.randint(1, 20, (144, 6), generator=torch.Generator().manual_seed(0))
+_FAULTS = itertools.count()
 
 
 def disturb(fault, step, seen, batch):
@@ -29,8 +31,9 @@ def disturb(fault, step, seen, batch):
     view, job = Group.of().view().number, Group.of().find(papilio.Attachment)
     if view and (job is None or job.counts):
         seen.append([step, batch.tolist()])
-    first_time = sum(at == step for at, _ in seen) == 1 and "PAPILIO_REJOIN" not in os.environ
-    if fault and (dist.get_rank(), step) == (0, FAULT_AT) and first_time:
+    is_due = fault and (dist.get_rank(), step) == (0, FAULT_AT)
+    # A frozen rank gets the step's next batch when it wakes up.
+    if is_due and next(_FAULTS) == 0 and "PAPILIO_REJOIN" not in os.environ:
         os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
     compute(0.2 * (fault != "death" and view == 2))
 

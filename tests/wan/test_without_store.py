@@ -111,7 +111,8 @@ def test_empty_slots_are_filled_and_the_founder_dies(tmp_path, invited):
     results = job.finish(members, lost=1)
     assert [(one["first"], one["restored"]) for one in results] == [(founder.pid, 0)] * 3
     assert [one["leader"] for one in results] == [0, 0, 1]
-    (saved,) = stale.parent.iterdir()
+    kept, saved = sorted(stale.parent.iterdir())
+    assert kept == stale, "the job has deleted a checkpoint that it does not continue"
     assert json.loads((saved / "papilio.json").read_text())["step"] == max(job.steps())[0]
     for rank in members:
         rank.call("leave")
