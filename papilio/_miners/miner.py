@@ -16,6 +16,7 @@ from papilio._diloco.member import Member
 from papilio._diloco.records import Round
 from papilio._diloco.training import DiLoCoTraining
 from papilio._errors import DeadlineExceeded, Diverged, QuorumLost
+from papilio._job import setup
 from papilio._ledger import lines
 from papilio._membership.membership import end
 from papilio._miners import slots
@@ -153,7 +154,8 @@ class Miner(Member):
         if job.follows and not continues:
             job.joins += 1
             job.states_received += 1
-            self._membership.say(f"has rejoined at step {job.position.step}")
+            verb = "joined" if job.joins == 1 else "rejoined"
+            self._membership.say(f"has {verb} at step {job.position.step}")
         return job.follows
 
     def _while_audible(self, work: Callable[[], bool]) -> bool:
@@ -171,6 +173,9 @@ class Miner(Member):
             if not self._has_slot:  # or else it has told them over its links
                 why = str(error).partition("the job's: ")[2] or str(error)
                 self._link.soon(self._client.tell, "refusal", None, why.encode())
+            if setup.manifest():  # a volunteer has not written the script that a traceback shows
+                print(error, file=sys.stderr)
+                raise SystemExit(EXIT_REFUSED) from None
             raise
 
     def _take_state(self, is_open: Callable[[News], bool]) -> None:

@@ -121,6 +121,7 @@ def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, mo
         stop(founder)
         founder = job.start("--delay=1")
         assert anna.wait(240) and "to review the job's new files" in anna.text()
+        assert "has joined at step" in anna.text() and "Traceback" not in anna.text()
         anna = job.join("anna", "-n", "2")
         job.counts("anna")
         assert "has changed since you agreed" in anna.text()
