@@ -73,10 +73,16 @@ class Follower:
         gave = self.lease is not None and self.lease.round == self._gave_after
         return bool(self.pending or self._sent or gave)
 
-    def may_send(self, round: int) -> bool:
-        """``round`` is the newest result that it has applied."""
+    def awaits(self, round: int) -> bool:
+        """Whether the result of its last update is missing. ``round`` is the newest one applied.
+
+        A trial must not wait for an earlier result, because a miner applies none during a trial.
+        """
         lease = self.lease
-        return bool(lease and not (self.pending or self.has_tried) and round >= lease.round)
+        return bool(self.pending or (lease and not lease.trial and round < lease.round))
+
+    def may_send(self, round: int) -> bool:
+        return self.lease is not None and not (self.has_tried or self.awaits(round))
 
     def unused(self, taken: Spans, end: int) -> Spans:
         if self.lease is None or self.has_tried:

@@ -71,7 +71,7 @@ class Outbox:
         handoff, follower, lease = self._handoff, self.follower, self.follower.lease
         rounds, has_progress = self._replica.totals.rounds, bool(handoff.steps or handoff.places)
         handoff.blocked = handoff.rejected or not follower.may_send(rounds)
-        handoff.awaits = bool(follower.pending or (lease and rounds < lease.round))
+        handoff.awaits = follower.awaits(rounds)
         is_done = handoff.waits == Waits.FOR_END or (
             handoff.waits and lease and (lease.dry or lease.trial)
         )

@@ -1,5 +1,6 @@
 """``replayed_member.py SETTINGS`` trains a network with dropout in an audited DiLoCo job."""
 
+import asyncio
 import json
 import pathlib
 import sys
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import papilio
 from papilio._internet import entrance
+from papilio._miners.download import Download
 
 SHARD = 640  # samples
 
@@ -46,7 +48,27 @@ def loader_of(settings):
     return DataLoader(rows, settings["batch"], shuffle=True)
 
 
+def delay_results():
+    """The result of a round with this miner's samples arrives after the next trial has begun."""
+    fetch = Download.fetch_result
+
+    async def fetch_late(download, round):
+        client, result = download._link.client, await fetch(download, round)
+        if (first := client.lease) and first.round == round and first.samples:
+            # An audit that passes by chance keeps the lease, and no trial follows.
+            while not (now := client.lease).trial:
+                if now.audits > first.audits and now.number == first.number:
+                    return result
+                await asyncio.sleep(0.001)
+            tell("late", number=round)
+        return result
+
+    Download.fetch_result = fetch_late
+
+
 def train(settings):
+    if settings.get("late_results"):
+        delay_results()
     loader, model, hold = loader_of(settings), network(0.1), pathlib.Path(settings["hold"])
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (step + 1) / 50))

@@ -71,6 +71,13 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         assert "line 1: it was changed after rank 0 signed it" in said
 
 
+def test_a_miner_sends_its_trial_although_an_earlier_result_is_missing(tmp_path):
+    with open_pool(tmp_path, samples=640 * 240, audit_every=1) as pool:
+        pool.owner.start()
+        ben = pool.invite("ben", "miner", 0, cheat="after its trial", late_results=True).start()
+        ben.wait(lambda: len(ben.reports("late")) > 1, "work that counts after a second trial")
+
+
 def test_a_late_miner_begins_in_the_jobs_epoch(tmp_path):
     with open_pool(tmp_path, samples=640, epochs=1000) as pool:
         owner = pool.owner.start()

@@ -82,6 +82,10 @@ class Miner:
         if lease and lease.audits != audits:
             self.world.later(0, self.connect)
 
+    def _holds(self):
+        """During a trial, a miner applies no results."""
+        return bool(self.lease and self.lease.trial and not self.rules.has_tried)
+
     def _train(self):
         now = self.world.now
         count = int((now - self.clock) / self.step + 1e-6) if self.kind != "frozen" else 0
@@ -95,7 +99,7 @@ class Miner:
         self._train()
         world, rules, lease, left = self.world, self.rules, self.lease, spans.length(self.unused)
         trial = bool(lease and lease.trial)
-        if self.round < self.news.round and not self.downloads:
+        if self.round < self.news.round and not (self.downloads or self._holds()):
             self.downloads, self.home.messages = True, self.home.messages + 4
             world.later(world.plan.bytes / self.rate / 2.5, self._apply, self.process)
         due = self.steps >= self.news.every and not trial
@@ -105,6 +109,7 @@ class Miner:
         if self.taken and wanted and rules.may_send(self.round):
             self._offer(trial)
             left = spans.length(self.unused)
+        world.require(left or not (self.taken and self._holds()), "a trial is never sent")
         unsent = bool(self.taken or rules.has_unresolved)
         waits, hungry = Waits.NO if left else Waits.FOR_DATA, rules.hunger(left, 1)
         due = self.news.openings if due else -1
@@ -123,6 +128,7 @@ class Miner:
 
     def _offer(self, trial):
         used, count = self.taken, spans.length(self.taken)
+        self.world.counts["trials before a result"] += trial and self.round < self.lease.round
         works = self.kind not in ("cheat", "sleeper") or (self.kind == "sleeper" and trial)
         part = self.rules.part(10 * count if self.kind == "repeater" else count, used, [])
         if self.kind == "thief" and not trial:
@@ -147,7 +153,10 @@ class Miner:
 
     def _apply(self, process):
         if process == self.process:
-            world, self.downloads, self.round = self.world, False, self.round + 1
+            world, self.downloads = self.world, False
+            if self._holds():
+                return
+            self.round += 1
             self.digest = hash((self.digest, world.means[self.round]))
             world.require(self.digest == world.digests[self.round], "a miner has other weights")
             self.act()

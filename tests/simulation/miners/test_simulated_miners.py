@@ -53,6 +53,17 @@ def test_each_sample_counts_once_and_only_work_is_paid():
     )
 
 
+def test_a_trial_may_begin_before_the_last_result_has_arrived():
+    early = 0
+    for seed in range(10):
+        plan = Plan(6, 1, 600, 1e5, 1, bytes=1e9)  # a download can outlast an audit
+        plan.audit_every, plan.odd, plan.deaths, plan.presence = 3, 0.8, 0, 1e9
+        world = World(seed, plan)
+        assert not world.run(), seed
+        early += world.counts["trials before a result"]
+    assert early
+
+
 def test_the_messages_of_a_validator_grow_linearly():
     small, large = day(30, hours=5), day(300, hours=5)
     assert large.messages_per_round() < 11 * small.messages_per_round()
