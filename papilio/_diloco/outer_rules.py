@@ -10,6 +10,7 @@ from papilio._diloco.records import Rule, Step, Totals
 SHORTEST = 10  # steps of an automatic round; the inner optimizer needs a few to adapt
 _WARM_UP = 10  # rounds
 _MOST_MOMENTUM = 0.9
+_HALF_MOMENTUM = 5  # steps of a round whose momentum is at most a half
 _WISHES = 3  # whose median is the length of an automatic round
 _HEADROOM = 2  # a transfer takes at most half a round
 _HEADROOM_WHEN_WAITING = 10  # without overlap, the transfer is lost time
@@ -30,12 +31,14 @@ def next_step(rule: Rule, totals: Totals, pool: float, steps: int) -> Step:
 
     The mean of n machines has 1/sqrt(n) of the noise of one, so the momentum lengthens a steady
     direction by sqrt(n). A round that was cut short applies only its share of the look-ahead,
-    because the members had no time to correct it.
+    because the members had no time to correct it. Short rounds also limit the momentum, because
+    the inner optimizer's own momentum then lags by whole rounds, and the weights would oscillate.
     """
     if rule.outer_lr is not None:
         return Step(rule.outer_lr, rule.outer_momentum)
     totals.full_round = min(max(totals.full_round, steps), every(rule, totals))
-    momentum = min(1, totals.rounds / _WARM_UP) * min(_MOST_MOMENTUM, 1 - 1 / math.sqrt(pool))
+    most = min(_MOST_MOMENTUM, totals.full_round / (totals.full_round + _HALF_MOMENTUM))
+    momentum = min(1, totals.rounds / _WARM_UP) * min(most, 1 - 1 / math.sqrt(pool))
     return Step(min(1, steps / max(totals.full_round, 1)), momentum)
 
 

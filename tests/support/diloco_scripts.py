@@ -100,7 +100,7 @@ def expected_by_default(samples, batches, every, hosts=None, size=None):
             mean = same @ (steps * row) / same.sum(1) / row.sum()
             fullest = min(every, max(fullest, steps.max()))
             machines = row.sum() / (same @ row).max()
-            momentum = min(1, number / 10) * min(0.9, 1 - machines**-0.5)
+            momentum = min(1, number / 10) * min(0.9, 1 - machines**-0.5, fullest / (fullest + 5))
             used = ahead * min(1, steps.max() / fullest)
             gain = momentum * (used + mean)
             start, ahead = start + mean + gain, ahead - used + gain

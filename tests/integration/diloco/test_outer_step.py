@@ -112,16 +112,38 @@ def test_parameters_of_several_dtypes_follow_the_step(widest):
 
 
 def test_the_momentum_follows_the_work_and_not_the_number_of_members():
-    rule, totals = Rule(30, "int8"), Totals(rounds=10)
+    rule, totals = Rule(50, "int8"), Totals(rounds=10)
     hosts = dict(enumerate(range(200)))
 
     def momentum(samples):
-        return outer_rules.next_step(rule, totals, outer_rules.machines(samples, hosts), 30)[1]
+        return outer_rules.next_step(rule, totals, outer_rules.machines(samples, hosts), 50)[1]
 
     assert momentum(dict.fromkeys(range(4), 7)) == 0.5
     assert momentum({0: 1000, 1: 1, 2: 1}) < 0.002
     assert momentum(dict.fromkeys(hosts, 1)) == 0.9
-    assert outer_rules.next_step(rule, totals, 4, 3) == (0.1, 0.5)
+    assert outer_rules.next_step(rule, totals, 4, 5) == (0.1, 0.5)
+
+
+def test_a_large_pool_with_short_rounds_does_not_oscillate():
+    """Adam on a noisy quadratic. With the momentum of long rounds, the loss stays far higher."""
+
+    def loss(next_momentum, members=32, every=5):
+        torch.manual_seed(0)
+        curvature, outer, ahead = torch.logspace(-1, 1, 64), torch.ones(64) / 4, torch.zeros(64)
+        own, losses = outer.repeat(members, 1), []
+        optimizer = torch.optim.Adam([own], 3e-2)
+        for number in range(150):
+            for _ in range(every):
+                own.grad = curvature * own + 0.3 * torch.randn_like(own)
+                optimizer.step()
+            moved = own.mean(0) - outer
+            outer, ahead = outer + moved, next_momentum(number) * moved
+            own.copy_(outer + ahead)
+            losses.append((curvature * outer**2).sum())
+        return sum(losses[100:])
+
+    default = loss(lambda n: outer_rules.next_step(Rule(5, "int8"), Totals(rounds=n), 32, 5)[1])
+    assert 100 * default < loss(lambda n: min(1, n / 10) * (1 - 32**-0.5))
 
 
 @pytest.mark.parametrize("shape", [(16, 64), (64, 16), (8, 2, 3, 3)])
