@@ -118,8 +118,11 @@ class Demo(Members):
         return [int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) / 1024 for text in texts]
 
     def round_seconds(self, start: float, stop: float) -> float:
-        ends = [one["end"] for one in self.steps(FOUNDER, start) if one["end"] <= stop]
-        return (stop - start) / max(len(ends), 1)
+        """A miner is the clock, because the founder prints its rounds in bursts after replays."""
+        seen = [one for one in self.steps(ANNA, start) if one["end"] <= stop]
+        if len(seen) < 2:
+            return stop - start
+        return (seen[-1]["end"] - seen[0]["end"]) / (seen[-1]["step"] - seen[0]["step"])
 
 
 def volunteers_join(demo: Demo) -> Verdicts:
@@ -153,11 +156,11 @@ def flood(demo: Demo, count: int) -> Verdicts:
     for source in sources:
         demo.bed.run(FLOOD, f"ip addr add {source}/24 dev eth0")
     began = time.monotonic()
-    demo.wait(lambda: len(demo.steps(FOUNDER, began)) >= 45, 300, "undisturbed rounds")
+    demo.wait(lambda: len(demo.steps(ANNA, began)) >= 45, 300, "undisturbed rounds")
     usual, memory = demo.round_seconds(began, time.monotonic()), demo.memory()
     program = demo.bed.python(FLOOD, [str(HERE / "flood.py"), demo.code, str(count), *sources], {})
     # Only the random bytes reach the rank, which also keeps up to 64 MiB of its rounds' results.
-    demo.wait(lambda: program.output, 600, "the end of the applications")
+    demo.wait(lambda: program.output, 1800, "the end of the applications")
     memory[1] = demo.memory()[1]
     assert program.wait(600) == 0, program.text()
     for result in map(json.loads, re.findall(r"^\{.*", program.text(), re.MULTILINE)):

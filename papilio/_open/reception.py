@@ -25,6 +25,8 @@ from papilio.admission import Applicant, Refused
 MOST_CONNECTIONS, CONNECTIONS_PER_SOURCE = 256, 8
 CALLS = (40, 1.0)  # from one source: a burst, and the seconds for each further one
 HANDSHAKES = 100  # per second, from all sources
+# On a slow host, that rate would take a whole core from the training.
+HANDSHAKE_SHARE, HANDSHAKE_BURST = 0.1, 1.0  # of one core, and seconds of processor time
 REQUEST_SECONDS = 10.0  # for the handshake, and for each request
 _RENEWAL = 30.0  # seconds between checks of a volunteer that downloads
 
@@ -58,7 +60,7 @@ class Reception:
         self._digest, self._warn = shared.manifest.digest, warn
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._sources: collections.Counter[str] = collections.Counter()  # open connections
-        self._upload = Pacer(bytes_per_second)
+        self._upload, self._processor = Pacer(bytes_per_second), Pacer(HANDSHAKE_SHARE)
         self._thread = threading.Thread(target=self._accept, name="papilio-reception", daemon=True)
         self._thread.start()
 
@@ -79,9 +81,15 @@ class Reception:
             if calls.take(source_of(address), time.monotonic()) and self._begin(
                 connection, address
             ):
-                self._closed.wait(handshakes.delay(1, time.monotonic()))
+                self._closed.wait(max(handshakes.delay(1, time.monotonic()), self._charge(0)))
             else:
                 connection.close()
+
+    def _charge(self, seconds: float) -> float:
+        """Adds processor time of handshakes, and returns how long the next one has to wait."""
+        with self._lock:
+            delay = self._processor.delay(seconds, time.monotonic())
+        return delay - HANDSHAKE_BURST / HANDSHAKE_SHARE
 
     def _begin(self, connection: socket.socket, address: str) -> bool:
         with self._lock, contextlib.suppress(RuntimeError):  # no further thread can be started
@@ -96,7 +104,10 @@ class Reception:
         try:
             with connection, contextlib.suppress(OSError, ValueError, Busy):
                 caller = Channel(connection, self._context.answer(), channel.LARGEST_REQUEST)
-                key = caller.shake_hands(REQUEST_SECONDS).hex()
+                try:
+                    key = caller.shake_hands(REQUEST_SECONDS).hex()
+                finally:
+                    self._charge(time.thread_time())  # this thread has done nothing else
                 try:
                     self.serve(caller, Applicant(self._job, key, address))
                 except Refused as refusal:

@@ -174,6 +174,26 @@ def test_noise_silence_and_large_requests_are_cut_off(job, monkeypatch):
     assert job.caller().apply(job.digest).serial == 1
 
 
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_handshakes_get_only_their_share_of_a_core(job, monkeypatch, succeeds):
+    class Expensive(channel.Channel):
+        def shake_hands(self, seconds):
+            while time.thread_time() < 0.05:
+                pass
+            if not succeeds:
+                raise ValueError("the certificate is foreign")
+            return super().shake_hands(seconds)
+
+    monkeypatch.setattr(reception, "Channel", Expensive)
+    monkeypatch.setattr(reception, "HANDSHAKE_BURST", 0.05)
+    caller, began = job.start().caller(), time.monotonic()
+    for _ in range(8):
+        with contextlib.nullcontext() if succeeds else pytest.raises(Unreachable):
+            caller.fetch_manifest()
+    # The burst covers one handshake, and the last two have not delayed any other.
+    assert time.monotonic() - began >= 5 * 0.05 / reception.HANDSHAKE_SHARE
+
+
 def test_a_holder_of_the_code_cannot_pose_as_the_founder(job):
     job.start().reception._context = channel.context(job.owner, bytes(32))
     with pytest.raises(Unreachable, match="does not have the owner's key"):
