@@ -70,6 +70,30 @@ def test_flipped_signs_are_convicted_and_the_checkpoint_keeps_the_ban(tmp_path):
         convict(ranks, 2, "work(model, rank, step)", checkpoint, steps=64)
 
 
+LAST_STEP = """
+audit_every_step()
+job = papilio.attach(model, optimizer, audit=work, checkpoint="{folder}")
+for total in range(1, 60):  # so that every step is the last one of a loop
+    for step in job.steps(total):
+        optimizer.zero_grad()
+        (work(model, rank, step) * (-1 if rank == 2 else 1)).backward()
+        optimizer.step()
+        job.save()  # this step's conviction takes effect only afterwards
+    if job.convicted:
+        break
+result = sorted(job.convicted)
+"""
+
+
+def test_the_checkpoint_keeps_a_ban_from_the_last_step_of_a_loop(tmp_path):
+    with Cluster(3) as ranks:
+        answers = ranks.all("collective", source=PREAMBLE + LAST_STEP.format(folder=tmp_path))
+        assert results_of(answers[:2]) == [["rank 2"]] * 2
+    with Cluster(2) as ranks:
+        resume = f"job = papilio.attach(model, optimizer, audit=work, checkpoint='{tmp_path}')\n"
+        assert ranks.run(PREAMBLE + resume + "result = [*job.convicted]") == [["rank 2"]] * 2
+
+
 OTHER_MASKS = """
 dropout = nn.functional.dropout
 if rank == 2 and {differs}:
