@@ -7,6 +7,7 @@ import collections
 import contextlib
 import ipaddress
 import math
+import select
 import socket
 import threading
 import time
@@ -25,8 +26,9 @@ from papilio.admission import Applicant, Refused
 MOST_CONNECTIONS, CONNECTIONS_PER_SOURCE = 256, 8
 CALLS = (40, 1.0)  # from one source: a burst, and the seconds for each further one
 HANDSHAKES = 100  # per second, from all sources
-# On a slow host, that rate would take a whole core from the training.
-HANDSHAKE_SHARE, HANDSHAKE_BURST = 0.1, 1.0  # of one core, and seconds of processor time
+# On a slow host, that rate would take a whole core from the training. The burst lets a few hundred
+# volunteers join at once.
+HANDSHAKE_SHARE, HANDSHAKE_BURST = 0.1, 10.0  # of one core, and seconds of processor time
 REQUEST_SECONDS = 10.0  # for the handshake, and for each request
 _RENEWAL = 30.0  # seconds between checks of a volunteer that downloads
 
@@ -41,6 +43,13 @@ def listen(host: str, port: int) -> socket.socket:
     both = not host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
     return socket.create_server((host, port), family=family, backlog=1024, dualstack_ipv6=both)
+
+
+def _has_hung_up(connection: socket.socket) -> bool:
+    """Handshakes for callers that gave up in the backlog would keep the others from their turn."""
+    poll = select.poll()
+    poll.register(connection, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 class Reception:
@@ -78,9 +87,8 @@ class Reception:
                 self._closed.wait(0.1)
                 continue
             address = address.removeprefix("::ffff:").partition("%")[0]
-            if calls.take(source_of(address), time.monotonic()) and self._begin(
-                connection, address
-            ):
+            allowed = calls.take(source_of(address), time.monotonic())
+            if allowed and not _has_hung_up(connection) and self._begin(connection, address):
                 self._closed.wait(max(handshakes.delay(1, time.monotonic()), self._charge(0)))
             else:
                 connection.close()

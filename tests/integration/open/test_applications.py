@@ -194,6 +194,27 @@ def test_handshakes_get_only_their_share_of_a_core(job, monkeypatch, succeeds):
     assert time.monotonic() - began >= 5 * 0.05 / reception.HANDSHAKE_SHARE
 
 
+def test_a_caller_that_gave_up_in_the_backlog_costs_no_handshake(job, monkeypatch):
+    listen, peers = reception.listen, []
+
+    def listen_with_backlog(host, port):
+        listener = listen(host, port)
+        for _ in range(5):
+            with socket.create_connection(listener.getsockname(), 20, ("127.0.0.2", 0)) as gone:
+                gone.sendall(b"\x16\x03\x01")
+        return listener
+
+    def record(connection, *arguments):
+        peers.append(connection.getpeername()[0])
+        return channel.Channel(connection, *arguments)
+
+    monkeypatch.setattr(reception, "listen", listen_with_backlog)
+    monkeypatch.setattr(reception, "Channel", record)
+    assert job.start().caller().apply(job.digest).serial == 1
+    wait_until(lambda: not job.reception._sources)
+    assert peers == ["127.0.0.1"]
+
+
 def test_a_holder_of_the_code_cannot_pose_as_the_founder(job):
     job.start().reception._context = channel.context(job.owner, bytes(32))
     with pytest.raises(Unreachable, match="does not have the owner's key"):
