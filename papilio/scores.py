@@ -124,7 +124,10 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
     if not any(one.score for one in scores):
         _say("no member has earned anything, so all scores are 0")
     if (unverified := sum(one.unverified for one in scores)) and not options.json:
-        _say(f"{unverified} samples are unverified and not paid; the validators' logs say why")
+        _say(
+            f"{unverified} samples are unverified and not paid. They may still await an audit; if "
+            "an audit could not verify them, the validators' logs say why"
+        )
     title = f"job {jobs[-1]}, verified up to window {len(chain)} (step {tally.step})"
     if options.json:
         content = {
@@ -170,6 +173,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     except OSError as error:
         _say(f"cannot read {error.filename or options.ledger}: {error.strerror}")
+        if options.receipts and not os.path.exists(options.ledger):
+            _say("the validators keep the ledger, so ask the job's owner for a copy")
         return EXIT_CANNOT_START
     except ValueError as error:
         _say(str(error))

@@ -218,6 +218,11 @@ def test_a_stored_ledger_gives_the_same_scores_as_ever(run, version):
         assert column(outcome, field) == pytest.approx([one[field] for one in expected["members"]])
 
 
+def test_a_miner_without_the_ledger_learns_where_to_get_it(tmp_path, capsys):
+    assert scores.main([str(tmp_path / "ledger"), "--receipts", str(tmp_path / "receipts")]) == 69
+    assert "ask the job's owner for a copy" in capsys.readouterr().err
+
+
 def test_receipts_show_what_a_ledger_lacks(run, tmp_path):
     folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
     lines = (folder / "format-3.jsonl").read_text().splitlines(keepends=True)
