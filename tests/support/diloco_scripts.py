@@ -88,20 +88,42 @@ def expected(samples, batches, rate=1.0, momentum=0.0):
     return pytest.approx(outer.tolist(), rel=1e-4, abs=1e-3)
 
 
-def expected_by_default(samples, batches, every, hosts=None, size=None):
-    """The same for the default outer step. The ranks of one of the ``hosts`` share gradients."""
-    hosts = torch.tensor(hosts or range(len(batches)))
-    same = (hosts[:, None] == hosts).double()
-    start, ahead = torch.zeros(2, len(batches), dtype=torch.float64)
-    fullest = 0
-    for number, row in enumerate(torch.tensor(samples, dtype=torch.float64)):
-        if row.any():
-            steps = row / torch.tensor(batches)
-            mean = same @ (steps * row) / same.sum(1) / row.sum()
-            fullest = min(every, max(fullest, steps.max()))
-            machines = row.sum() / (same @ row).max()
+def default_steps(rounds, every):
+    """The outer weights after rounds of (mean, steps of the fastest member, machines)."""
+    start = ahead = fullest = 0
+    for number, (mean, steps, machines) in enumerate(rounds):
+        if steps:
+            fullest = min(every, max(fullest, steps))
             momentum = min(1, number / 10) * min(0.9, 1 - machines**-0.5, fullest / (fullest + 5))
-            used = ahead * min(1, steps.max() / fullest)
+            used = ahead * min(1, steps / fullest)
             gain = momentum * (used + mean)
             start, ahead = start + mean + gain, ahead - used + gain
-    return pytest.approx((start - ahead)[:size].tolist(), rel=1e-4, abs=1e-3)
+    return start - ahead
+
+
+def expected_by_default(samples, batches, every, hosts=None, size=None):
+    """``expected()`` for the default outer step. Ranks of one of the ``hosts`` share gradients."""
+    hosts = torch.tensor(hosts or range(len(batches)))
+    same = (hosts[:, None] == hosts).double()
+    rounds = []
+    for row in torch.tensor(samples, dtype=torch.float64):
+        steps = row / torch.tensor(batches)
+        mean = same @ (steps * row) / same.sum(1) / row.sum()
+        rounds.append((mean, steps.max(), row.sum() / (same @ row).max()))
+    return pytest.approx(default_steps(rounds, every)[:size].tolist(), rel=1e-4, abs=1e-3)
+
+
+def expected_per_sample(samples, trained, every, size):
+    """A Tally with one element per sample. ``trained`` has the samples of each rank's steps."""
+    waiting, rounds = [list(steps) for steps in trained], []
+    for row in samples:
+        mean, most = torch.zeros(size, dtype=torch.float64), 0
+        for count, steps in zip(row, waiting, strict=True):
+            sent = []
+            while sum(map(len, sent)) < count:
+                sent.append(steps.pop(0))
+                mean[sent[-1]] += count / sum(row)
+            most = max(most, len(sent))
+        rounds.append((mean, most, sum(row) / max(*row, 1)))
+    assert not any(waiting), f"these steps have counted in no round: {waiting}"
+    return pytest.approx(default_steps(rounds, every).tolist(), abs=1e-4)

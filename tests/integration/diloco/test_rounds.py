@@ -2,7 +2,7 @@
 
 import pytest
 from cluster import Cluster, wait_until
-from diloco_scripts import HEAD, expected
+from diloco_scripts import HEAD, expected, expected_per_sample
 
 from papilio import top
 
@@ -43,25 +43,28 @@ class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(range(203))
 model, optimizer = tally(203)
-job = papilio.DiLoCo(model, optimizer, every=3)
-loader, result = torch.utils.data.DataLoader({data}, 2), []
+job = papilio.DiLoCo(model, optimizer, every=3, on_round=rounds.append)
+loader, result, steps, step = torch.utils.data.DataLoader({data}, 2), [], [], []
 for epoch in job.epochs(2):
-    seen, before = torch.zeros(203), model.counts.detach().clone()
     for index, batch in enumerate(job.batches(loader, accumulate=4)):
         compute(0.004 * rank)
-        seen[batch] += job.counts
+        step += batch.tolist() * job.counts
         model(batch).backward()
         if index % 4 == 3:
             optimizer.step()
             optimizer.zero_grad()
-    dist.all_reduce(seen)
-    gain = model.counts - before
-    assert (seen == 1).all() and gain.min() > 0.01 and gain.max() < 1.001, (seen, gain)
-    result += [job.samples, weights(model)]
+            steps, step = [*steps, step], []
+    result.append([steps, [job.samples, weights(model), counted(rounds, 3)]])
 """
     with Cluster(3) as ranks:
         results = ranks.run(HEAD + source)
-    assert results == [results[0]] * 3 and results[0][::2] == [203, 406]
+    for epochs in (1, 2):
+        trained, shared = zip(*(result[epochs - 1] for result in results), strict=True)
+        total, weights, samples = shared[0]
+        assert shared == (shared[0],) * 3 and total == 203 * epochs
+        seen = [sample for steps in trained for step in steps for sample in step]
+        assert sorted(seen) == sorted([*range(203)] * epochs)
+        assert weights == expected_per_sample(samples, trained, every=3, size=203)
 
 
 @pytest.mark.parametrize(
