@@ -13,6 +13,17 @@ constexpr Duration kFirstBackoff = 50ms;
 constexpr Duration kMaxBackoff = 500ms;
 constexpr Duration kNextWay = 250ms;  // the one before may still be answered
 constexpr Duration kRingTime = 3s;    // of the last one: a packet may get lost
+constexpr int kReachSlices = 8;
+
+// Each slice begins when the previous one is handled, so a stall of this thread uses up only one.
+void waitInSlices(asio::steady_timer& timer, engine::DriveLock& lock, Duration slice, int count,
+                  const std::function<void()>& then) {
+  timer.expires_after(slice);
+  timer.async_wait(lock.guarding([&timer, &lock, slice, count, then](std::error_code error) {
+    if (error || timer.expiry() > std::chrono::steady_clock::now()) return;
+    count > 1 ? waitInSlices(timer, lock, slice, count - 1, then) : then();
+  }));
+}
 
 }  // namespace
 
@@ -91,12 +102,11 @@ void AsioControlPlane::ledNowhere(Peer& peer, std::size_t way, const std::string
 }
 
 void AsioControlPlane::expectAnswer(Peer& peer) {
-  peer.reach.expires_after(config_.reach_time);
-  peer.reach.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
-    if (error || peer.reach.expiry() > std::chrono::steady_clock::now()) return;
-    if (handshakeWith(peer) != nullptr) return expectAnswer(peer);
-    unreachable(peer);
-  }));
+  waitInSlices(peer.reach, drive_lock_, config_.reach_time / kReachSlices, kReachSlices,
+               [this, &peer] {
+                 if (handshakeWith(peer) != nullptr) return expectAnswer(peer);
+                 unreachable(peer);
+               });
 }
 
 void AsioControlPlane::unreachable(Peer& peer) {

@@ -24,6 +24,7 @@ from papilio._runtime._status import EXIT_REFUSED
 
 POLL = 0.02  # seconds between an applicant's looks
 _MEET = 20.0  # seconds in which a member must be met, if there is one
+_MEET_PATIENCES = 4  # the same for a job that tolerates longer pauses
 
 
 class _Presence(NamedTuple):
@@ -59,7 +60,8 @@ class Membership:
             group, connect(group), lambda: set(range(group.size)) - set(self.members)
         )
         self._wait = wait
-        meet = max(wait, _MEET) if self.links else _MEET  # links come back after an outage
+        meet = max(_MEET, _MEET_PATIENCES * group.option("patience"))
+        meet = max(wait, meet) if self.links else meet  # links come back after an outage
         self._applicant = _native.load().Applicant(group.settings, wait, meet)
         self._view = 0  # the newest one that this process has installed
         group.train_alone(replicas=True)

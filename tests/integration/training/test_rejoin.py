@@ -232,6 +232,22 @@ def test_a_lone_restarted_rank_says_that_nobody_is_left():
         assert "no member of the group is left" in answer["text"]
 
 
+def test_a_restarted_rank_waits_for_silent_members_within_the_patience():
+    with Cluster(2, patience=30) as ranks:
+        job = Job(ranks)
+        job.start()
+        job.await_step(10)
+        ranks[1].kill()
+        job.await_step(job.at(0)[0] + 10)
+        ranks[0].signal(signal.SIGSTOP)
+        job.source = "papilio._membership.membership._MEET = 2.0\n" + job.source
+        job.restart(1)
+        wait_until(lambda: "has waited" in "".join(ranks[1].errors), 60, "a wait of 10 s")
+        ranks[0].signal(signal.SIGCONT)
+        job.await_joined(1)
+        assert same(job.stop())
+
+
 def test_unless_told_so_a_second_process_is_refused():
     with Cluster(2, patience=PATIENCE) as ranks:
         ranks[1].kill()

@@ -95,6 +95,20 @@ TEST(Ways, APeerThatIsOnlySilentIsNotUnreachable) {
   EXPECT_TRUE(pump({&lower, &stopped}, [&] { return !lower.seen.ups.empty(); }));
 }
 
+// Opening UCX for one peer can block the thread before it has called the others.
+TEST(Ways, AStallOfThisProcessDoesNotMakeAPeerUnreachable) {
+  Plane stalled(2, "job secret", [](Config& config) {
+    config.reach_time = 800ms;
+    config.call_back_after = 100ms;
+  });
+  Plane healthy(1);
+  stalled.connect(0, healthy);
+  const auto decided = [&] { return !stalled.seen.ups.empty() || !stalled.seen.downs.empty(); };
+  ASSERT_FALSE(pump({&healthy}, decided, 1s));
+  ASSERT_TRUE(pump({&stalled, &healthy}, decided));
+  EXPECT_TRUE(stalled.seen.downs.empty());
+}
+
 TEST(Ways, APeerThatHangsUpLateGetsTheWholeTimeAgain) {
   Plane lower(1, "job secret", [](Config& config) { config.reach_time = 800ms; });
   Plane overloaded(2);
