@@ -1,5 +1,6 @@
 #include "sim/world.hpp"
 
+#include <algorithm>
 #include <set>
 
 #include "sim/words.hpp"
@@ -152,7 +153,15 @@ void World::finished(Rank rank, const Finished& round) {
 void World::reduces(Rank rank, Seq seq, const ContributorSet& sources) {
   if (work_.host_backend) return;
   const Node& reducer = node(rank);
-  for (const auto& entry : reducer.machine().members().blacklist().entries()) {
+  const auto bans = reducer.machine().members().blacklist().entries();
+  ContributorSet unbanned = sources;
+  for (const auto& entry : bans) unbanned.erase(entry.rank);
+  // A reducer whose own call has failed has no data left, but the banned ranks still need a result.
+  const auto has_failed = [&](const auto& one) {
+    return one.rank == rank && one.round.seq == seq && one.round.error;
+  };
+  if (unbanned.empty() && std::ranges::any_of(returns_, has_failed)) return;
+  for (const auto& entry : bans) {
     if (!sources.contains(entry.rank) || entry.since >= reducer.now()) continue;
     checker_.fail("rank " + std::to_string(rank.value) + " seq " + std::to_string(seq.value) +
                   ": counts rank " + std::to_string(entry.rank.value) + ", which it has banned");
