@@ -85,6 +85,7 @@ class Exchange(threading.Thread):
         self._next: concurrent.futures.Future[Result] | None = None
         self._uploads = False
         self._told = 0  # the lease whose reason the log has
+        self._tried_after: int | None = None  # the lease's round when a trial began
 
     def run(self) -> None:
         handoff, outcome = self._handoff, Outcome.RUNNING
@@ -186,4 +187,8 @@ class Exchange(threading.Thread):
                 )
             if lease.trial:
                 self._membership.say("trains a short trial; its work counts once that has passed")
+                self._tried_after = lease.round
+        if lease and lease.samples and self._tried_after not in (None, lease.round):
+            self._membership.say("has passed its trial; its work counts, and is paid after audits")
+            self._tried_after = None
         return Outcome.RUNNING

@@ -108,6 +108,7 @@ def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, mo
     with Job(tmp_path) as job:
         founder, anna = job.start(), job.join("anna")
         job.counts("anna")
+        wait_until(lambda: "has passed its trial" in anna.text(), 120)
 
         monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "elsewhere"))
         monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")

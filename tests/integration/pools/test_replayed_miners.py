@@ -47,6 +47,7 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         ben = pool.invite("ben", "miner", 0, cheat="idle").start()
         cleo = pool.invite("cleo", "miner", cheat="after its trial").start()
         assert ben.ends() == EXIT_REFUSED and "has failed 4 replays" in ben.said
+        assert "has passed its trial" not in ben.said
         owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
         has_counted(anna, owner, 2)
         assert ben.start().ends() and "`papilio pardon" in ben.said
