@@ -24,7 +24,7 @@ from papilio._runtime._status import EXIT_REFUSED
 
 POLL = 0.02  # seconds between an applicant's looks
 _MEET = 20.0  # seconds in which a member must be met, if there is one
-_MEET_PATIENCES = 4  # the same for a job that tolerates longer pauses
+_MEET_PATIENCES = 4  # that limit is at least this multiple of `patience`
 
 
 class _Presence(NamedTuple):
