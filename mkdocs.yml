@@ -27,21 +27,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            allow_inspection: false
-            docstring_options: {warn_missing_types: false}
-            docstring_section_style: list
-            filters: ["!^_"]
-            heading_level: 3
-            members_order: source
-            separate_signature: true
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 
 # adr/README.md lists these.
 not_in_nav: /adr/0*.md

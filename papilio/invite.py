@@ -7,7 +7,13 @@ import sys
 from collections.abc import Sequence
 
 from papilio._invitations import invitation, owner
-from papilio._runtime._status import EXIT_CANNOT_START, Parser
+from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
+
+_STATUSES: dict[int | str, str] = {
+    0: "the invitation or the list was printed",
+    EXIT_USAGE: "wrong arguments",
+    EXIT_CANNOT_START: "the job was not found on this host, or the invitation could not be issued",
+}
 
 
 def _list(job: owner.Owner) -> None:
@@ -25,10 +31,11 @@ def _print_privately(text: str) -> None:
     print(text, end="", flush=True)
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def build_parser() -> Parser:
     parser = Parser(
         prog="papilio invite",
         description="Prints an invitation for one machine. Anybody who has it can join the job.",
+        epilog=exit_statuses(_STATUSES),
     )
     parser.add_argument("--name", default="", help="a name by which you can revoke it")
     parser.add_argument("--ranks", type=int, default=1, metavar="K", help="slots, one per GPU (1)")
@@ -44,6 +51,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--list", action="store_true", help="show the invitations so far instead")
     parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = build_parser()
     options = parser.parse_args(arguments)
     if options.ranks < 1:
         parser.error(f"--ranks {options.ranks}: must be at least 1")

@@ -10,16 +10,22 @@ from papilio._invitations import decisions, owner
 from papilio._invitations.invitation import FOUNDER
 from papilio._launch.invited_flags import add_peer_flag
 from papilio._ledger import inbox
-from papilio._runtime._status import EXIT_CANNOT_START, Parser
+from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 
 EXIT_NOT_DELIVERED = 1
+_STATUSES: dict[int | str, str] = {
+    0: "a member has confirmed the pardon, or with --rank it is recorded",
+    EXIT_NOT_DELIVERED: "the decision is recorded, but no member could be told",
+    EXIT_USAGE: "wrong arguments",
+    EXIT_CANNOT_START: "the job, invitation or ledger was not found, or another error occurred",
+}
 
 
-def _parser() -> Parser:
+def build_parser() -> Parser:
     parser = Parser(
         prog="papilio pardon",
         description="Lifts the ban that audits have imposed on a member, and restores its score.",
-        epilog=f"The exit status is {EXIT_NOT_DELIVERED} if no member could be told.",
+        epilog=exit_statuses(_STATUSES),
     )
     parser.add_argument("invitation", nargs="?", help="its name, number or file")
     parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
@@ -62,7 +68,7 @@ def _pardon_invitation(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = _parser()
+    parser = build_parser()
     options = parser.parse_args(arguments)
     by_rank = options.invitation is None
     if by_rank != (options.rank is not None) or by_rank != (options.ledger is not None):

@@ -8,21 +8,32 @@ from papilio._invitations import owner
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import FOUNDER
 from papilio._launch.invited_flags import add_peer_flag
-from papilio._runtime._status import EXIT_CANNOT_START, Parser
+from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 
 EXIT_NOT_DELIVERED = 1
+_STATUSES: dict[int | str, str] = {
+    0: "a member has confirmed the revocation",
+    EXIT_NOT_DELIVERED: "the decision is recorded, but no member could be told",
+    EXIT_USAGE: "wrong arguments",
+    EXIT_CANNOT_START: "the job or the invitation was not found, or another error occurred",
+}
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def build_parser() -> Parser:
     parser = Parser(
         prog="papilio revoke",
-        description="Revokes an invitation, removes its machine from the job and frees its slots. "
+        description="Revokes an invitation, removes its machine from the job and frees its slots.\n"
         "The member forfeits its score, unless you also run `papilio pardon`.",
-        epilog=f"The exit status is {EXIT_NOT_DELIVERED} if no member could be told.",
+        epilog=exit_statuses(_STATUSES),
     )
     parser.add_argument("invitation", help="its name, number or file")
     parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
     add_peer_flag(parser)
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = build_parser()
     options = parser.parse_args(arguments)
     try:
         with owner.edit(options.job) as job:

@@ -13,10 +13,16 @@ from papilio._invitations.folder import JobFolder
 from papilio._ledger import display, receipts
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.tally import DEFAULT_WEIGHTS, Weights
-from papilio._runtime._status import EXIT_CANNOT_START, Parser
+from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 
 EXIT_REFUSED = 1
 JSON_FORMAT = 1
+_STATUSES: dict[int | str, str] = {
+    0: "the ledger is verified",
+    EXIT_REFUSED: "the ledger or the receipts are refused, or the ledger lacks the receipts' work",
+    EXIT_USAGE: "wrong arguments",
+    EXIT_CANNOT_START: "a file could not be read, or the plot could not be written",
+}
 
 
 def _weight(text: str) -> float:
@@ -49,11 +55,11 @@ def add_ledger_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _parser() -> Parser:
+def build_parser() -> Parser:
     parser = Parser(
         prog="papilio scores",
         description="Verifies a ledger offline, and prints scores that sum to 1.",
-        epilog=f"The exit status is {EXIT_REFUSED} if the ledger is refused or lacks such work.",
+        epilog=exit_statuses(_STATUSES),
     )
     add_ledger_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
@@ -162,7 +168,7 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = _parser()
+    parser = build_parser()
     options = parser.parse_args(arguments)
     given = [getattr(options, name) for name in Weights._fields]
     if not any(given):

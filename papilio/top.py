@@ -19,6 +19,7 @@ import time
 
 from papilio._ledger import live
 from papilio._monitoring import _glance
+from papilio._runtime._status import exit_statuses
 
 _PATIENCE = 0.5  # seconds for a process to answer
 _ROW = "{:>4} {:>8} {:<9} {:>8} {:>8} {:>8} {:>7} {:>6} {:>9} {:>9} {:>9} {:>9}  {}"
@@ -28,12 +29,17 @@ _STATES = {"T": "stopped", "t": "traced", "Z": "zombie", "D": "in the kernel"}
 _WORST = ("dead", "left", "blacklisted", "suspect", "joining", "live")
 
 _EPILOG = """\
-seq, rounds/s, MB/s (received by its process), degr, local and last ms are the rank's own word; lag
-(how far behind the median member its data arrives), rtt, in (bytes received from it, while it sent)
-and state are the median, or the worst, of what the others of this host say of it.
+Each rank reports its own columns seq, rounds/s, MB/s (received by its process), degr, local and
+last ms. The columns lag (how far behind the median member its data arrives), rtt, in (bytes
+received from it, while it sent) and state are the median, or the worst, of what the other ranks of
+this host report about it.
 
-exit status: 0; 1 when no job was found (--once); 2 wrong arguments
 """
+_STATUSES: dict[int | str, str] = {
+    0: "the view was ended, or --once found a job",
+    1: "--once found no job",
+    2: "wrong arguments",
+}
 
 
 @dataclasses.dataclass
@@ -252,23 +258,23 @@ def _blacklist_notes(rank: int, group: dict) -> list:
     return out
 
 
-def _parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="papilio top",
         description="Live view of the papilio jobs of this user on this host.",
-        epilog=_EPILOG,
+        epilog=_EPILOG + exit_statuses(_STATUSES),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--job", metavar="ID", help="one job: the address of its store, host:port")
-    parser.add_argument("--once", action="store_true", help="two looks, one table, the end")
+    parser.add_argument("--once", action="store_true", help="print one table and exit")
     parser.add_argument(
-        *("-i", "--interval"), type=float, default=1.0, metavar="S", help="between two looks (1)"
+        *("-i", "--interval"), type=float, default=1.0, metavar="S", help="seconds per update (1)"
     )
     return parser
 
 
 def main(arguments=None) -> int:
-    parser = _parser()
+    parser = build_parser()
     options = parser.parse_args(arguments)
     if not 0.1 <= options.interval <= 3600:
         parser.error(f"-i {options.interval:g} is not in 0.1 .. 3600")

@@ -14,11 +14,18 @@ from papilio._bittensor.subnet import ChainFailure, State, Subnet
 from papilio._invitations import join_code
 from papilio._invitations.folder import JobFolder
 from papilio._ledger import display
-from papilio._runtime._status import EXIT_CANNOT_START, Parser
+from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 
 _EXIT_INTERRUPTED = 130
 _WINDOWS = 600  # a miner's work is verified in lumps, by default of 80 rounds
 _RETRY_SECONDS = 300
+_STATUSES: dict[int | str, str] = {
+    0: "the proof or the shares were printed, and any weights were submitted",
+    1: "the ledger or another input is refused, or the call to the chain failed",
+    EXIT_USAGE: "wrong arguments",
+    EXIT_CANNOT_START: "the Bittensor SDK is missing, or a file could not be used",
+    _EXIT_INTERRUPTED: "interrupted",
+}
 
 
 def _key(text: str) -> str:
@@ -29,8 +36,12 @@ def _key(text: str) -> str:
     return key
 
 
-def _parser() -> Parser:
-    parser = Parser(prog="papilio bittensor", description="Ties an open job to a Bittensor subnet.")
+def build_parser() -> Parser:
+    parser = Parser(
+        prog="papilio bittensor",
+        description="Ties an open job to a Bittensor subnet.",
+        epilog=exit_statuses(_STATUSES),
+    )
     actions = parser.add_subparsers(dest="action", required=True)
     text = "Prints the proof of a hotkey for `papilio run --proof`, without connecting."
     prove = actions.add_parser("prove", help=text, description=text)
@@ -165,7 +176,7 @@ def _weights(parser: Parser, options: argparse.Namespace) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = _parser()
+    parser = build_parser()
     options = parser.parse_args(arguments)
     try:
         if options.action == "prove":

@@ -16,11 +16,12 @@ from papilio._runtime._status import (
     EXIT_SOME_FAILED,
     EXIT_USAGE,
     Parser,
+    exit_statuses,
 )
 
 GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 
-_EPILOG = f"""\
+_EPILOG = """\
 Everything after the script belongs to the script. Every rank gets RANK, LOCAL_RANK, WORLD_SIZE,
 LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as under torchrun; stdin is empty. Its output lines
 are passed on with "[rank R] " in front. A rank that ends does not stop the others. A rank that is
@@ -50,21 +51,22 @@ restarts:
 
 signals:
   SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
-  --grace seconds to save their work; who is still there then, or at a second signal, is killed.
+  --grace seconds to save their work; after that, or at a second signal, they are killed.
   SIGHUP and SIGQUIT count as SIGTERM, unless they are ignored as under nohup. SIGUSR1 and SIGUSR2
   are forwarded to the ranks that handle them, and stop nothing.
   Under Slurm or Kubernetes, let --grace be a little less than what the scheduler grants. If the
   launcher itself is killed, its ranks die with it. What a rank leaves running in its process group
   is killed.
 
-exit status:
-  0        every rank ended with status 0 (with --keep-going: at least one did)
-  {EXIT_SOME_FAILED}        some ranks failed, the others ended well
-  {EXIT_ALL_FAILED}        all ranks failed
-  {EXIT_USAGE}       wrong arguments
-  {EXIT_CANNOT_START}       the store or a rank could not be started
-  128 + N  the launcher was told to stop by signal N
 """
+_STATUSES: dict[int | str, str] = {
+    0: "every rank ended with status 0 (with --keep-going: at least one did)",
+    EXIT_SOME_FAILED: "some ranks failed, the others ended well",
+    EXIT_ALL_FAILED: "all ranks failed",
+    EXIT_USAGE: "wrong arguments",
+    EXIT_CANNOT_START: "the store or a rank could not be started",
+    "128 + N": "the launcher was told to stop by signal N",
+}
 
 
 def _process_count(value: str) -> int:
@@ -112,12 +114,11 @@ def _add_node_flags(parser: argparse.ArgumentParser) -> None:
     add("standalone", "run on this node alone, whatever the scheduler says", action="store_true")
 
 
-def _parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     parser = Parser(
         prog="papilio run",
         description="Starts this node's ranks of a training script.",
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        epilog=_EPILOG + exit_statuses(_STATUSES),
         allow_abbrev=False,
     )
     parser.add_argument("-n", "--nproc", type=int, help="number of ranks on this node, 1 to 256")
@@ -165,7 +166,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placement | None]:
     """Exits with EXIT_USAGE for invalid arguments. A job with invitations has no placement."""
-    parser = _parser()
+    parser = build_parser()
     options = parser.parse_args(arguments)
     invited = invited_flags.check(parser, options)
     open_flags.check(parser, options)

@@ -2,7 +2,8 @@
 
 import argparse
 import sys
-from typing import NoReturn
+from collections.abc import Mapping
+from typing import Any, NoReturn
 
 EXIT_SOME_FAILED = 1
 EXIT_ALL_FAILED = 2
@@ -11,8 +12,18 @@ EXIT_CANNOT_START = 69
 EXIT_REFUSED = 77  # of a rank with a revoked invitation or another version; it is not restarted
 
 
+def exit_statuses(meanings: Mapping[int | str, str]) -> str:
+    """Formats the last part of a command's help, which docs/commands.md shows as a table."""
+    rows = (f"  {status:<8} {meaning}" for status, meaning in meanings.items())
+    return "\n".join(["exit status:", *rows])
+
+
 class Parser(argparse.ArgumentParser):
     """argparse with this program's exit status for wrong arguments."""
+
+    def __init__(self, **settings: Any) -> None:
+        settings.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
+        super().__init__(**settings)
 
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)

@@ -5,6 +5,7 @@ import os
 import re
 
 from papilio import _environment
+from papilio._runtime._status import exit_statuses
 from papilio.bench import patterns
 from papilio.bench.injection import Fault, Straggler
 
@@ -34,10 +35,6 @@ UNCHECKED = (*CODECS, IDLE)
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 _EPILOG = """\
-exit status: 0 ok; 1 wrong results; 2 usage, or a collective that a backend does not have;
-3 hang, dead rank or failed collective; 4 slower than --gate allows; 5 a fault did not happen;
-130 interrupted. With faults, 3 is for the first backend alone; failures of the others are shown.
-
 One sample is one call, from the common start time to its end on the slowest rank (-a 3). In
 --mode isolated the ranks meet before every call and wait for each other after it, outside the timed
 window; that hides what a straggler carries over to the next call, so claims about training want
@@ -50,8 +47,18 @@ when the one before has ended, with warm caches and nothing in between. A sample
 A barrier costs about a millisecond of wall time per call. -n auto: 2 s of calls per backend and
 size, at least 31 and at most 10000. GB = 1e9 bytes; sizes are powers of two.
 
-C++ parts alone (reduce kernels, checksum, header, layout, protocol machines): make bench-micro
+In a checkout, `make measure NAME=bench-micro` times the C++ kernels and state machines alone.
+
 """
+_STATUSES: dict[int | str, str] = {
+    0: "ok",
+    1: "wrong results",
+    2: "wrong arguments, or a collective that a backend does not have",
+    3: "hang, dead rank or failed collective; with faults, only the first backend counts",
+    4: "slower than --gate allows",
+    5: "a fault did not happen",
+    130: "interrupted",
+}
 
 
 class UsageError(Exception):
@@ -170,7 +177,7 @@ def _add_subject(parser) -> None:
         default="build/peers",
         metavar="DIR",
         help="where the backends mpich and openmpi are installed, each in a folder of its name "
-        "(build/peers, by make bench-peers)",
+        "(build/peers, by make measure NAME=bench-peers)",
     )
     add(
         "--collective",
@@ -415,7 +422,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="python -m papilio.bench",
         description="Collective benchmark for torch.distributed backends on this host.",
-        epilog=_EPILOG,
+        epilog=_EPILOG + exit_statuses(_STATUSES),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )

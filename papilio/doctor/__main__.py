@@ -9,20 +9,25 @@ import textwrap
 
 from papilio import _native, _options
 from papilio._launch import invited_flags
+from papilio._runtime._status import exit_statuses
 from papilio.doctor import facts, join, trial
 
 _WIDTH = 110
 _INDENT = 13
 
 _EPILOG = """\
-The trial starts two ranks of this host per lane and lets them average 4 KiB and 4 MiB; it takes
-some seconds, most of them to import torch. Nothing else is started or changed.
+The trial starts two ranks of this host per transport and lets them average 4 KiB and 4 MiB; it
+takes some seconds, most of them to import torch. Nothing else is started or changed.
 
 With --join, it instead connects to the members of a job and exchanges test data with one of them
 for four seconds. It does not join the job.
 
-exit status: 0 nothing is wrong; 1 something is, and the lines that begin with !! say what
 """
+_STATUSES: dict[int | str, str] = {
+    0: "nothing is wrong",
+    1: "there is a problem, which a line that begins with !! describes",
+    2: "wrong arguments",
+}
 
 
 def _settings() -> list:
@@ -75,17 +80,22 @@ def _print(lines: list) -> None:
         )
 
 
-def main(arguments=None) -> int:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="papilio doctor",
         description="What this machine offers papilio, and what is wrong with it.",
-        epilog=_EPILOG,
+        epilog=_EPILOG + exit_statuses(_STATUSES),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--no-trial", action="store_true", help="start no ranks")
-    parser.add_argument("--json", action="store_true", help="the same as JSON")
+    parser.add_argument("--json", action="store_true", help="print the findings as JSON")
     parser.add_argument("--join", metavar="FILE|CODE", help="examine the way into this job")
     invited_flags.add_member_flags(parser)
+    return parser
+
+
+def main(arguments=None) -> int:
+    parser = build_parser()
     options = parser.parse_args(arguments)
     joins = invited_flags.check(parser, options)
     lines = facts.versions()
