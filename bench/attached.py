@@ -1,4 +1,4 @@
-"""Measures what ``attach()`` costs a training; `make bench-attach` runs both parts.
+"""Measures what ``attach()`` costs a training; `make measure NAME=bench-attach` runs it.
 
 check: the step time of a transformer in a job-driven loop with the check, beside plain DDP.
 slow: the pace of three ranks beside a fourth that is three times slower, with default options.

@@ -20,7 +20,6 @@ import time
 import document
 import readme
 import runs
-import targets
 from tables import page
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
@@ -72,7 +71,7 @@ def stored() -> dict[str, dict]:
 
 def write_pages(results: dict[str, dict]) -> None:
     found = [(run, results[run.name]) for run in runs.RUNS]
-    (DOCS / "benchmarks.md").write_text(document.page(found, targets.table(results)))
+    (DOCS / "benchmarks.md").write_text(document.page(found))
     page.put(ROOT / "README.md", *readme.FIGURES, readme.figures(results))
     for run in runs.RUNS:
         if run.plot:
@@ -98,8 +97,6 @@ def main() -> int:
     skipped = set(stored()) if options.missing else set()
     failed = [run.name for run in wanted if run.name not in skipped and not measure(run)]
     results = stored()
-    if len(aims := targets.table(results)) > 1:
-        print(page.aligned(aims))
     if failed:
         print(f"benchmarks: repeat the failed runs: --only {' '.join(failed)}", file=sys.stderr)
         return 1

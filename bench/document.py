@@ -1,4 +1,4 @@
-"""docs/benchmarks.md out of what its runs have written (bench.json): nothing in it is typed."""
+"""docs/benchmarks.md out of what its runs have written (bench.json): no figure is typed."""
 
 import itertools
 
@@ -11,7 +11,7 @@ from papilio.bench.plots import size_label
 _HEAD = """# Benchmarks
 
 `make benchmarks` generated this page on {date}; do not edit it. The command above each table
-repeats that run, and `python -m papilio.bench --help` explains its options.
+repeats that run, and [Commands](commands.md#papilio-bench) explains the options of `papilio.bench`.
 
 Machine: {machine}
 
@@ -65,9 +65,7 @@ Calls are blocking unless the command has `--async`, and the ranks begin each ca
 Traffic comes from the counters of the hosts' interfaces. These include control messages, and count
 headers once per TCP packet of up to 64 KiB.
 
-The baselines in `bench/bare` are simple backends with no protocol or checksum verification. *bare*
-uses shared memory and *bare_tcp* plain sockets. *bare_strict* also saves the data it overwrites, as
-*strict* (Papilio with `mode="strict"`) must. *bf16* and *int8* are Papilio with that codec.
+*strict* is Papilio with `mode="strict"`, and *bf16* and *int8* are Papilio with that codec.
 
 The *link's limit* is the time to send 2 (n - 1) / n times the tensor, for n ranks, in frames of
 1514 bytes with 1448 bytes of payload.
@@ -78,41 +76,39 @@ MPICH and Open MPI do not survive faults. They are called through mpi4py, so the
 overhead, and their calls are always blocking. An *asynchronous* call to Papilio passes
 `async_op=True` and waits on the future, as DDP does.
 """,
-    "torch": """## Overheads
+    "threads": """## Processor time
 
-*fake* is torch's backend that does nothing. In the first table, backends alternate in blocks of 50
-calls; p50 is taken over block means, and p99 over single calls.
-
-Where cores are idle, a rank's *busiest* thread sets the speed. The table of processor time compares
-that thread, and also gives the time of *all* threads. It takes the worst rank in each turn.
+Where cores are idle, a rank's *busiest* thread sets the speed. The table compares that thread, and
+also gives the time of *all* threads. It takes the worst rank in each turn.
 """,
 }
 
-_TARGETS = """## Targets
+_WEAKNESSES = """## Where Papilio is slower
 
-A range covers the tensor sizes, and *baseline* is the same figure for a
-[simple backend](#collectives) without fault tolerance. A result near its target can fall on either
-side from run to run. These cases have known limits:
-
-- An asynchronous call passes from the caller to the engine, to the thread that completes its
-  future, and back. At 1 MiB, these thread switches take a large part of an MPI call's time.
-- With 2 ranks and up to 256 KiB, torch's overhead alone is a large part of an MPI call's time.
-- From 1 MiB, strict calls are limited by the extra copy that leaves the tensor unchanged on
-  failure. The row is for 4 ranks; with 2 ranks, the gap is larger than the baseline's.
-- On one host, DDP's communication competes with the backward pass for CPUs. That row's baseline
-  assumes that communication gets all idle CPU time.
-- One thread of a rank does all the copies, sums and socket calls, whereas Gloo divides them among
-  three. Within a host, that thread is limited by one core's memory bandwidth. Over TCP, it spends
-  about half of its time in the kernel.
+- **Small tensors.** [MPI](#blocking-all-reduce) is faster for blocking all-reduces of a few KiB,
+  and in some cases up to 256 KiB. At these sizes, torch's overhead alone is a large part of an MPI
+  call's time.
+- **Asynchronous calls.** [Open MPI](#asynchronous-all-reduce) is faster at 1 MiB. Such a call
+  passes from the caller to the engine, to the thread that completes its future, and back.
+- **TCP with idle cores.** One thread of a rank does all the copies, sums and socket calls, whereas
+  Gloo divides them among three. Over TCP, that thread is [busier than any of
+  Gloo's](#processor-time), and spends about half of its time in the kernel. Within a host, it is
+  limited by one core's memory bandwidth.
+- **One rank per host.** If the links are the bottleneck, a [DDP step](#training) without a codec
+  is no faster than with Gloo.
+- **Overlap.** On a host without idle CPUs, DDP's communication [does not overlap](#training) with
+  the backward pass.
+- **Strict calls.** [Strict all-reduces](#strict-all-reduces) of several MiB are slower than
+  tolerant ones, because an extra copy leaves the tensor unchanged on failure.
+- **Restarts.** A killed rank [trains again](#training-with-restarts) later than with torchft.
+- **Memory.** A rank needs [more memory](#all-reduce-on-one-host) than with Gloo.
 """
 
 
-def page(runs: list, targets: list[list[str]] | None = None) -> str:
+def page(runs: list) -> str:
     """Markdown for ``runs``: pairs of a runs.Run and the content of its bench.json."""
     first = runs[0][1]
-    parts = [_HEAD.format(date=first["start"][:10], machine=_machine(first))]
-    if targets:
-        parts += [_TARGETS, _page.markdown(targets) + "\n"]
+    parts = [_HEAD.format(date=first["start"][:10], machine=_machine(first)), _WEAKNESSES]
     for title, group in itertools.groupby(runs, key=lambda pair: pair[0].title):
         section = list(group)
         run, content = section[0]

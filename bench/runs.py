@@ -25,14 +25,11 @@ class Run(NamedTuple):
 
 
 _BESIDE_GLOO = "--interleave papilio,gloo "
-_BARE = "--import bench.bare_backends --interleave papilio,"
 _FEW = "--max-iters 100 -w 5 "
-_BACK_TO_BACK = "--mode streaming --block 50 "
-_TCP = _BARE + "gloo,bare_tcp " + _FEW + "-b 4M -e 64M -f 4 --transport ucx"
-_STRICT = _BARE + "strict,bare,bare_strict " + _FEW + "-b 4K -e 64M -f 4"
+_TCP = _BESIDE_GLOO + _FEW + "-b 4M -e 64M -f 4 --transport ucx"
+_STRICT = "--interleave papilio,strict " + _FEW + "-b 4K -e 64M -f 4"
 _FAULTY = _BESIDE_GLOO + "-b 1M -e 1M "
-_COLLECTIVE = _FEW + "-b 1K -e 4M -f 64 --collective "
-_OTHERS = _BESIDE_GLOO + _COLLECTIVE
+_OTHERS = _BESIDE_GLOO + _FEW + "-b 1K -e 4M -f 64 --collective "
 _OTHERS_TITLE = "Other collectives"
 _LINKED_STEPS = "--link 1gbit --only large --steps-only --steps "
 MPIS = ("mpich", "openmpi")
@@ -80,10 +77,10 @@ RUNS = [
         "--interleave papilio,bf16,int8,gloo -b 64M -e 64M -n 5 -w 2 --link 1gbit",
     ),
     Run("strict", "Strict all-reduces", _STRICT),
-    Run("broadcast", _OTHERS_TITLE, _BARE + "gloo,bare_strict " + _COLLECTIVE + "broadcast"),
+    Run("broadcast", _OTHERS_TITLE, _OTHERS + "broadcast"),
     Run("all-gather", _OTHERS_TITLE, _OTHERS + "all_gather"),
     Run("reduce-scatter", _OTHERS_TITLE, _OTHERS + "reduce_scatter"),
-    Run("all-to-all", _OTHERS_TITLE, _BARE + "gloo,bare " + _COLLECTIVE + "all_to_all"),
+    Run("all-to-all", _OTHERS_TITLE, _OTHERS + "all_to_all"),
     *(
         Run(
             f"async-{peer}-{ranks}",
@@ -95,15 +92,13 @@ RUNS = [
         for peer in MPIS
     ),
     *(
-        Run(peer + suffix, "Blocking all-reduce", f"{_BARE}{peer},bare {_FEW}-f 4 --ranks {ranks}")
+        Run(
+            peer + suffix,
+            "Blocking all-reduce",
+            f"--interleave papilio,{peer} {_FEW}-f 4 --ranks {ranks}",
+        )
         for ranks, suffix in ((2, "-2"), (4, ""), (8, "-8"))
         for peer in MPIS
-    ),
-    Run("latency", "Back to back, without torch", "--turns 5", program="bench/latency.py"),
-    Run(
-        "torch",
-        "Overhead of torch in a small all-reduce, 2 ranks",
-        _BARE + "bare,fake " + _BACK_TO_BACK + "-n 10000 -b 8 -e 4K -f 512 --ranks 2",
     ),
     Run("threads", "Processor time per GB, asynchronous 25 MiB", "", program="bench/threads.py"),
 ]

@@ -10,18 +10,15 @@ import pytest
 from cluster import SOAK
 from test_bench import bench
 
-from papilio.bench import cli, hosts
+from papilio.bench import cli, hosts, mpi
 
 REPOSITORY = pathlib.Path(__file__).resolve().parent.parent.parent
 sys.path.insert(0, str(REPOSITORY / "bench"))
 
 import ddp  # noqa: E402
 import document  # noqa: E402
-import latency  # noqa: E402
-import native  # noqa: E402
 import readme  # noqa: E402
 import runs  # noqa: E402
-import targets  # noqa: E402
 
 PAGE = (REPOSITORY / "docs/benchmarks.md").read_text()
 
@@ -56,6 +53,7 @@ def measured(folder, arguments: str):
     return json.loads((folder / "bench.json").read_text())
 
 
+@pytest.mark.nightly
 def test_the_page_holds_what_was_measured(tmp_path):
     run = runs.Run(
         "tiny", "A tiny run", "--interleave papilio,gloo,fake --ranks 2 -b 1K -e 4K -f 4 -n 120"
@@ -80,6 +78,7 @@ def test_the_page_holds_what_was_measured(tmp_path):
     assert "0 wrong elements in 4 checked calls" in page
 
 
+@pytest.mark.nightly
 def test_faults_have_a_table_of_their_own(tmp_path):
     run = runs.Run(
         "dead",
@@ -100,6 +99,7 @@ def test_faults_have_a_table_of_their_own(tmp_path):
     assert os.path.exists(tmp_path / "timeline.png")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("rate", [None] if hosts.unavailable() else ["100mbit"] + [None] * SOAK)
 def test_a_training_step_and_its_parts(rate, tmp_path):
     link = f" --link {rate}" if rate else ""
@@ -150,62 +150,14 @@ def test_the_readme_has_the_figures_of_the_page() -> None:
 
 
 def test_the_page_has_the_text_and_the_order_of_its_generator() -> None:
-    assert all(text in PAGE for text in (*document._PARTS.values(), document._TARGETS))
+    assert all(text in PAGE for text in (*document._PARTS.values(), document._WEAKNESSES))
     titles = [line[4:] for line in PAGE.splitlines() if line.startswith("### ")]
     assert titles == list(dict.fromkeys(run.title for run in runs.RUNS))
 
 
-def test_a_target_is_judged_by_the_worst_size_and_the_better_mpi():
-    times = {"papilio": 12, "gloo": 30, "mpich": 40, "openmpi": 24, "strict": 24, "fake": 1}
-    times |= {"bare": 6, "bare_strict": 9, "bare_tcp": 3}
-    results = {}
-    for run in of_bench():
-        sizes = cli.parse(run.arguments.split()).sizes
-        rows = [{"backend": name, "stats": {"p50": took}} for name, took in times.items()]
-        results[run.name] = {"results": [row | {"size": size} for row in rows for size in sizes]}
-    del results["host-bytes"]
-    mpis = {"mpich": [40, 10, 40], "openmpi": [24, 30, 12]}
-    results["latency"] = {
-        "rows": [
-            latency.row(ranks, size, {"papilio": [24 * by, 30 * by, 99]} | mpis)
-            for ranks in (2, 4)
-            for size, by in ((8, 1), (4096, 2))
-        ]
-    }
-    step = {"busy": 0.98, "compute_ms": 1000, "papilio": {"hidden": 0.1, "communication_ms": 100}}
-    results["ddp"] = {"models": [{"parameters": 4} | step, {"parameters": 1}]}
-    said = {"; ".join(line) for line in targets.table(results)}
-    assert said >= {
-        "8 B to 4 KiB without torch, 2 ranks / the better MPI; 1.00 to 2.00; 1.5; -; "
-        "missed at 1 of 2 sizes",
-        "up to 4 KiB through torch, 2 ranks; 12.00 us; 20 us; 6.00 us; met",
-        "64 KiB to 16 MiB, 8 ranks / the better MPI; 0.50; 0.9; 0.25; met",
-        "64 MiB, 4 ranks / the better MPI; 0.50; 0.45; 0.25; missed",
-        "4 to 64 MiB over TCP, 2 ranks / Gloo; 0.40; 0.8; 0.10; met",
-        "all-gather of 4 MiB / Gloo; 0.40; 0.45; -; met",
-        "broadcast of 4 MiB / Gloo; 0.40; 0.45; 0.30; met",
-        "strict all-reduce / tolerant one; 2.00; 1.1; 1.50; missed, by the baseline too",
-        "DDP, 100 M parameters: communication not hidden / total; 0.90; 0.5; 0.80; "
-        "missed, by the baseline too",
-    }
-    narrow = targets.Target("by a hair", [0.4496, 0.4504], 0.45)
-    assert narrow.line()[1:] == ["0.45 to 0.4504", "0.45", "-", "missed at 1 of 2 sizes"]
-
-
-@pytest.mark.parametrize("collective", ["all_reduce", "broadcast", "all_to_all"])
-def test_the_yardsticks_are_exact(tmp_path, monkeypatch, collective):
-    """Three ranks, so that stripes leave a rest."""
-    monkeypatch.chdir(REPOSITORY)
-    arguments = "--import bench.bare_backends --interleave bare,bare_strict,bare_tcp --ranks 3 "
-    arguments += f"--collective {collective} "
-    content = measured(tmp_path, arguments + "-b 1K -e 1M -f 1024 -w 2 --max-iters 32")
-    assert (content["summary"]["verified"], content["summary"]["wrong"]) == (6, 0)
-    assert {row["stats"]["samples"] for row in content["results"]} <= {31, 32}
-
-
-def test_latency_says_which_mpi_is_missing(tmp_path):
-    with pytest.raises(ValueError, match="there is no mpich in .* make bench-peers"):
-        latency.of_mpi("mpich", str(tmp_path), 2)
+def test_a_missing_mpi_is_named(tmp_path):
+    with pytest.raises(ValueError, match="there is no mpich in .* make .*bench-peers"):
+        mpi.folder("mpich", str(tmp_path))
 
 
 def test_how_busy_compute_keeps_the_processors():
@@ -214,8 +166,5 @@ def test_how_busy_compute_keeps_the_processors():
     assert ddp.busy(calls, 2) == 0.75
 
 
-def test_what_google_benchmark_says_becomes_rows():
-    cost = {"with_us": 97.7, "without_us": 87.5, "cost_us": 10.2, "cost_percent": 11.66}
-    (row,) = native.costs([{"name": "checksums/ranks:4/bytes:4096/manual_time"} | cost])[1:]
-    assert row == ["4", "4 KiB", "97.7", "87.5", "10.2", "11.7%"]
+def test_long_times_have_no_exponent():
     assert document.microseconds(-29930.4) == "-29930"
