@@ -79,6 +79,6 @@ def judge(results: Results) -> list[Row]:
     name = f"Time to a loss of {runs.RACE_LOSS} at 10 Mbit/s, relative to torchft"
     rows = [*pools("llama", results), Row(name, [ratios], [0.6], True)]
     if three := results.get("finetune-three"):
-        name = "Held-out loss of `make finetune-diloco`"
+        name = "Held-out loss of the fine-tuned distilgpt2"
         rows.append(Row(name, [[three["loss"]]], [FINETUNED_LOSS], True, 3))
     return rows

@@ -13,7 +13,7 @@ from papilio.bench import environment
 
 PAGE = pathlib.Path(__file__).resolve().parents[2] / "docs/internet-results.md"
 _IMAGE = "img/internet-links.png"
-_BEGIN, _END = "<!-- make wan: begin -->", "<!-- make wan: end -->"
+_BEGIN, _END = "<!-- wan: begin -->", "<!-- wan: end -->"
 Cells = dict[tuple[int, str, str], Cell]  # by row, congestion control and backend
 
 

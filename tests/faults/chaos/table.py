@@ -1,11 +1,13 @@
-"""The result of the matrix as a table: one row per fault and size, one column per phase."""
+"""The result of the matrix as tables: every case for a terminal, and a row per fault for docs."""
 
 import pathlib
+from collections import Counter
+from collections.abc import Collection
 
 import page
 from cases import FAULTS, PHASES, RANKS, SIZES
 
-BEGIN = "<!-- chaos: begin (make chaos-docs writes what is between these lines) -->"
+BEGIN = "<!-- chaos: begin (make measure NAME=chaos-docs writes what is between these lines) -->"
 END = "<!-- chaos: end -->"
 
 
@@ -36,10 +38,9 @@ def summary(result: dict) -> str:
     count = {"ok": 0, "failed": 0, "n/a": 0}
     for record in result["cases"]:
         count[record["result"]] += 1
-    with_ranks = ", ".join(map(str, RANKS))
     return (
         f"{count['ok']} ok, {count['failed']} failed, {count['n/a']} n/a in {result['seconds']} s "
-        f"on {result['cpus']} CPUs; cells: result and seconds with {with_ranks} ranks (-: not run)"
+        f"on {result['cpus']} CPUs"
     )
 
 
@@ -55,11 +56,31 @@ def reasons(result: dict) -> list:
 def text(result: dict) -> str:
     out = [page.aligned([["fault", "size", *PHASES], *rows(result)])]
     out += [f"n/a: {faults}: {reason}" for faults, reason in reasons(result)]
-    return "\n".join([*out, summary(result)])
+    legend = f"cells: result and seconds with {', '.join(map(str, RANKS))} ranks (-: not run)"
+    return "\n".join([*out, f"{summary(result)}; {legend}"])
+
+
+def _covered(values: Collection, records: list[dict], key: str) -> str:
+    """Names the phases, sizes or numbers of ranks with which any of the records ran."""
+    found = [value for value in values if any(record[key] == value for record in records)]
+    return "all" if len(found) == len(values) else ", ".join(map(str, found)) or "-"
+
+
+def fault_rows(result: dict) -> list[list[str]]:
+    lines = [["Fault", "Phases", "Sizes", "Ranks", "Passed", "Failed", "n/a"]]
+    dimensions = ((PHASES, "phase"), (SIZES, "size"), (RANKS, "ranks"))
+    for fault in FAULTS:
+        records = [record for record in result["cases"] if record["fault"] == fault]
+        ran = [record for record in records if record["result"] != "n/a"]
+        counts = Counter(record["result"] for record in records)
+        if records:
+            covered = [_covered(values, ran, key) for values, key in dimensions]
+            lines.append([fault, *covered, *(str(counts[key]) for key in ("ok", "failed", "n/a"))])
+    return lines
 
 
 def markdown(result: dict) -> str:
-    out = [page.markdown([["fault", "size", *PHASES], *rows(result)])]
+    out = [page.markdown(fault_rows(result))]
     out += ["", f"Run on {page.commits(result['cases'])}: {summary(result)}.", ""]
     out += [f"- n/a, {faults}: {reason}." for faults, reason in reasons(result)]
     for record in result["cases"]:
