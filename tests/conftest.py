@@ -1,30 +1,33 @@
-import paths
+import os
+
 import pytest
+import timing
+from costs import Costs
+
+
+def pytest_addoption(parser):
+    parser.addoption("--costs", metavar="FILE", help="append the cost of each test to FILE")
+
+
+def pytest_configure(config):
+    if config.option.costs:
+        config.pluginmanager.register(Costs(config.option.costs))
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config, items):
-    """Marks the tests of quick.txt. A name without parameters stands for all of its cases."""
-    lines = (paths.TESTS / "quick.txt").read_text().splitlines()
-    listed = {f"tests/{line}" for line in lines if line and not line.startswith("#")}
-    found = set()
+def pytest_collection_modifyitems(items):
     for item in items:
-        names = {item.nodeid, item.nodeid.partition("[")[0], item.nodeid.partition("::")[0]}
-        if names & listed:
-            item.add_marker("quick")
-        found |= names
-    if config.option.markexpr == "quick" and not any("::" in one for one in config.args):
-        for name in listed - found:
-            file = name.partition("::")[0]
-            if file in found or not (paths.ROOT / file).exists():
-                raise pytest.UsageError(f"tests/quick.txt lists {name}, which does not exist")
+        if item.get_closest_marker("quick") and item.get_closest_marker("nightly"):
+            raise pytest.UsageError(f"{item.nodeid} is marked both quick and nightly")
+
+
+def pytest_runtest_setup(item):
+    timing.test_is_marked = item.get_closest_marker("timing") is not None
 
 
 @pytest.fixture(autouse=True)
 def _no_foreign_settings(monkeypatch):
     """Tests say themselves which PAPILIO_* variables count."""
-    import os
-
     for name in list(os.environ):
         if name.startswith("PAPILIO_"):
             monkeypatch.delenv(name)

@@ -11,12 +11,20 @@ import gc
 import importlib
 import json
 import os
+import pathlib
 import pkgutil
 import runpy
 import signal
 import socket
 import sys
+import types
 from typing import Any
+
+if __name__ == "__main__":
+    sys.path[0] = os.path.dirname(os.path.dirname(sys.path[0]))  # the repository
+
+from bench.bed import forked
+from bench.bed.processes import SERVER_NAME, Connection
 
 _NEW_MOUNTS, _NEW_NAME, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x4000000, 0x20000000, 0x40000000
 _MS_BIND = 0x1000
@@ -79,6 +87,78 @@ def _fork_on_host(network: str | None, name: str | None) -> int:
     return 0
 
 
+def _fork_orphan(own_session: bool) -> int:
+    """Forks twice, so that the client, which is a subreaper meanwhile, becomes the parent."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        if intermediate := os.fork():
+            theirs.close()
+            pid = int(ours.recv(32))
+            os.waitpid(intermediate, 0)
+            return pid
+        if os.fork():
+            os._exit(0)
+        ours.close()
+        if own_session:
+            os.setsid()
+        theirs.send(str(os.getpid()).encode())
+        theirs.recv(1)  # The end of the stream means that this process has been adopted.
+        return 0
+
+
+def _serve_own_children() -> tuple[dict[str, Any], list[int]] | None:
+    """Forks a server for the processes that this one will start, while it has no threads yet.
+
+    Returns None in this process, and the request in each process that the new server forks.
+    """
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    name = pathlib.Path("/proc/self/comm")
+    own_name = name.read_text().strip()
+    name.write_text(SERVER_NAME)  # before the fork, so that nobody takes the server for a rank
+    if os.fork():
+        name.write_text(own_name)
+        theirs.close()
+        forked.fork_children_from(Connection(ours))
+        return None
+    ours.close()
+    os.setsid()  # Signals for the program's process group are not meant for the server.
+    _hosts().system_call("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
+    with open(os.devnull, "r+") as nothing:
+        for descriptor in range(3):
+            os.dup2(nothing.fileno(), descriptor)
+    request = serve(theirs)
+    name.write_text(own_name)
+    return request
+
+
+def _run_script(request: dict[str, Any]) -> None:
+    command = request["command"]
+    os.chdir(request["cwd"])
+    os.write(os.memfd_create(forked.ENVIRONMENT_FILE), json.dumps(request["env"]).encode())
+    # Equal random numbers on all ranks would hide a missing broadcast.
+    sys.modules["torch"].default_generator.seed()
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed()
+    sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    # runpy's public functions restore __main__ before the script's threads and handlers have ended.
+    script = sys.modules["__main__"] = types.ModuleType("__main__")
+    if command[0] == "-m":
+        sys.argv = ["-m", *command[2:]]
+        sys.path[0] = os.getcwd()
+        sys.path += request["path"]
+        vars(runpy)["_run_module_as_main"](command[1])
+    elif command[0] == "-c":
+        sys.argv = ["-c", *command[2:]]
+        sys.path[0] = ""
+        exec(compile(command[1], "<string>", "exec"), vars(script))
+    else:
+        sys.argv = command
+        script.__file__ = os.path.abspath(command[0])
+        sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
+        source = pathlib.Path(script.__file__).read_bytes()
+        exec(compile(source, script.__file__, "exec"), vars(script))
+
+
 def _run(request: dict[str, Any], descriptors: list[int]) -> None:
     for target, descriptor in enumerate(descriptors):
         os.dup2(descriptor, target)
@@ -88,17 +168,13 @@ def _run(request: dict[str, Any], descriptors: list[int]) -> None:
     if isinstance(command := request["command"], str):
         return pkgutil.resolve_name(command)()
     _hosts().system_call("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
-    os.chdir(request["cwd"])
-    if command[0] == "-m":
-        sys.argv, sys.path[:] = command[1:], [os.getcwd(), *request["path"]]
-        runpy.run_module(command[1], run_name="__main__", alter_sys=True)
-    else:
-        sys.argv, sys.path[0] = command, os.path.dirname(command[0])
-        runpy.run_path(command[0], run_name="__main__")
+    if "RANK" not in os.environ and (child_request := _serve_own_children()):
+        return _run(*child_request)
+    _run_script(request)
 
 
-def serve(connection: socket.socket) -> None:
-    """Returns in each forked process too, which then ends as any script does."""
+def serve(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
+    """Returns only in each forked process, with its request and its first three descriptors."""
     while True:
         data, descriptors, _, _ = socket.recv_fds(connection, 1 << 20, 3)
         if not data:
@@ -110,16 +186,20 @@ def serve(connection: socket.socket) -> None:
             importlib.import_module(request["import"])
         else:
             gc.freeze()  # a child's collections would walk, and so copy, all that was imported
-            if (answer := _fork_on_host(*request["host"])) == 0:
+            if "adopt" in request:
+                answer = _fork_orphan(**request["adopt"])
+            else:
+                answer = _fork_on_host(*request["host"])
+            if answer == 0:
                 connection.close()
-                return _run(request, descriptors)
+                return request, descriptors
         for descriptor in descriptors:
             os.close(descriptor)
         connection.send(json.dumps(answer).encode())
 
 
 if __name__ == "__main__":
-    sys.path[0] = os.path.dirname(os.path.dirname(sys.path[0]))  # the repository
     for module in sys.argv[1:]:
         importlib.import_module(module)
-    serve(socket.socket(fileno=os.dup(0)))
+    _server_module = sys.modules["__main__"]  # A script replaces it, and it must stay alive.
+    _run(*serve(socket.socket(fileno=os.dup(0))))

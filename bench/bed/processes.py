@@ -18,13 +18,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+SERVER_NAME = "fork-server"  # as /proc shows the server that a forked launcher has for its ranks
 
 
-def children(pid: int) -> list[int]:
+def all_children(pid: int) -> list[int]:
     found: list[int] = []
     for file in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):
             found += map(int, file.read_text().split())
+    return found
+
+
+def children(pid: int) -> list[int]:
+    """Returns the children that the program itself has started."""
+    found = []
+    for child in all_children(pid):
+        with contextlib.suppress(OSError):
+            if pathlib.Path(f"/proc/{child}/comm").read_text().strip() != SERVER_NAME:
+                found.append(child)
     return found
 
 
@@ -35,21 +46,24 @@ class Host(NamedTuple):
     name: str | None = None  # with a name, it is the first process of a host of its own
 
 
-class Server:
+def request_for(
+    command: str | Sequence[str], env: Mapping[str, str], host: Host, cwd: Any = None
+) -> dict[str, Any]:
+    folder = os.path.abspath(cwd or os.getcwd())
+    return dict(command=command, env=dict(env), host=host, cwd=folder, path=sys.path)
+
+
+class Connection:
     """The client of fork_server.py. Thread-safe."""
 
-    def __init__(self, modules: Sequence[str], env: Mapping[str, str], **options: Any) -> None:
+    def __init__(self, connection: socket.socket) -> None:
         self._lock = threading.Lock()
-        self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self._socket.settimeout(120)
-        command = [sys.executable, pathlib.Path(__file__).with_name("fork_server.py"), *modules]
-        with theirs:
-            self._process = subprocess.Popen(command, stdin=theirs, env=os.environ | env, **options)
-        atexit.register(self.end)
+        self._socket = connection
+        self._socket.settimeout(240)
 
     def ask(self, request: dict[str, Any], descriptors: Sequence[int] = ()) -> Any:
         with self._lock:
-            socket.send_fds(self._socket, [json.dumps(request).encode()], descriptors)
+            socket.send_fds(self._socket, [json.dumps(request, default=str).encode()], descriptors)
             if not (answer := self._socket.recv(64)):
                 raise OSError("the fork server has ended; its error is printed above")
         return json.loads(answer)
@@ -58,16 +72,35 @@ class Server:
         """Imports it before the next process is forked, so that processes need not."""
         self.ask({"import": module})
 
+
+class Server(Connection):
+    """Starts fork_server.py, which imports ``modules`` first."""
+
+    def __init__(self, modules: Sequence[str], env: Mapping[str, str], **options: Any) -> None:
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        super().__init__(ours)
+        command = [sys.executable, pathlib.Path(__file__).with_name("fork_server.py"), *modules]
+        with theirs:
+            self._process = subprocess.Popen(command, stdin=theirs, env=os.environ | env, **options)
+        atexit.register(self.end)
+
     def end(self) -> None:
         self._socket.close()
         self._process.wait()
 
 
 @functools.cache
-def server_with(module: str) -> Server:
+def _script_server() -> Server:
     # Children write to pipes, so they must not inherit a sys.stdout that expects a file.
-    env = ONE_THREAD | {"PYTHONUNBUFFERED": "1"}
-    return Server([module], env, stdout=subprocess.PIPE, start_new_session=True)
+    env = ONE_THREAD | {"PYTHONUNBUFFERED": "1", "PYTHONPATH": ""}
+    return Server(["bench.bed.preloaded"], env, stdout=subprocess.PIPE, start_new_session=True)
+
+
+def server_with(*modules: str) -> Server:
+    """Returns the server that forks scripts. It has imported torch, and now these modules too."""
+    for module in modules:
+        _script_server().load(module)
+    return _script_server()
 
 
 class Process:
@@ -82,8 +115,7 @@ class Process:
         host: Host,
     ) -> None:
         """``descriptors`` become its stdin, stdout and stderr."""
-        request = dict(command=command, env=dict(env), host=host, cwd=os.getcwd(), path=sys.path)
-        self.pid: int = server.ask(request, descriptors)
+        self.pid: int = server.ask(request_for(command, env, host), descriptors)
         self.status: int | None = None  # negative after a signal
         self._server = server
 
@@ -103,7 +135,7 @@ def run_module(command: Sequence[str], stdout: str, stderr: str, timeout: float)
     """Appends the output of ``python -m`` to the two files, and returns the exit status."""
     with open(os.devnull) as nothing, open(stdout, "a") as out, open(stderr, "a") as errors:
         descriptors = [file.fileno() for file in (nothing, out, errors)]
-        process = Process(server_with("torch"), ["-m", *command], os.environ, descriptors, Host())
+        process = Process(server_with(), ["-m", *command], os.environ, descriptors, Host())
     if not process.ends_within(timeout):
         process.signal(signal.SIGKILL)
         process.ends_within(timeout)
@@ -123,8 +155,7 @@ class Program(Process):
         ours, theirs = os.pipe()
         self._reader = threading.Thread(target=self._read, args=(ours,), daemon=True)
         self._reader.start()
-        # Optimizers import torch._dynamo, which takes as long as torch itself.
-        server = server_with("torch._dynamo" if host.network else "torch")
+        server = server_with()
         with open(os.devnull) as nothing, open(theirs, "w"):
             descriptors = [nothing.fileno(), theirs, theirs]
             super().__init__(

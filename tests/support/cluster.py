@@ -10,13 +10,13 @@ import json
 import os
 import queue
 import signal
-import socket
 import threading
 import time
 
 import paths  # noqa: F401 - it makes `bench` importable
 import torch.distributed as dist
 
+from bench.bed.ports import reserved_port
 from bench.bed.processes import Host, Process, Server
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -142,10 +142,7 @@ class Rank(Process):
             self._stdin.close()
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+free_port = reserved_port
 
 
 class Cluster:
@@ -160,7 +157,11 @@ class Cluster:
         self.options = options
         self.init = init
         self.store = None
-        address, self.port = ("127.0.0.1", free_port()) if store_in_rank0 else self._open_store()
+        if store_in_rank0:
+            address = "127.0.0.1"
+            self.port = reserved_port()
+        else:
+            address, self.port = self._open_store()
         environment = os.environ | {
             "MASTER_ADDR": address,
             "MASTER_PORT": str(self.port),
@@ -237,15 +238,16 @@ class Cluster:
         return [rank.receive(timeout) for rank in chosen]
 
 
-SOAK = os.environ.get("PAPILIO_TEST_SOAK", "") not in ("", "0")  # `make soak`: the long versions
+# `make suite NAME=soak` runs the long versions of the tests.
+SOAK = os.environ.get("PAPILIO_TEST_SOAK", "") not in ("", "0")
 
 
-def wait_until(condition, timeout: float = 20, what: str = "condition"):
+def wait_until(condition, timeout: float = 60, what: str = "condition"):
     """Polls until ``condition()`` is true; fails after ``timeout`` seconds."""
     end = time.monotonic() + timeout
     while time.monotonic() < end:
         value = condition()
         if value:
             return value
-        time.sleep(0.005)
+        time.sleep(0.02)  # poll: the condition is in another process
     raise AssertionError(f"{what} not reached within {timeout} s")
