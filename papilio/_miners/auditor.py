@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import json
 import random
-import secrets
 import time
 from collections.abc import Callable
 
@@ -29,6 +28,8 @@ from papilio._miners.verification import Directions, Run
 
 _KEPT = (8, 256)  # the least and most rounds whose outer weights a validator keeps
 _ROOM = 256 << 20  # bytes for more than the least
+# A miner must not predict the draws, so no option seeds them. Only tests replace this generator.
+secret: random.Random = random.SystemRandom()
 
 
 class Auditor:
@@ -52,7 +53,7 @@ class Auditor:
 
     def _renew(self) -> None:
         with self._server.changed:
-            self.audits = Audits(self._every, random.SystemRandom())
+            self.audits = Audits(self._every, secret)
             self._server.starts = {}
 
     def begin(self, handoff: Handoff, wake: Callable[[], None]) -> None:
@@ -231,7 +232,7 @@ def _task_of(segment: Segment) -> Task:
     upload, shards, _ = segment.evidence
     claim, content, ranges = upload.claim, upload.content, iter(shards)
     return Task(
-        secrets.randbits(48),
+        secret.getrandbits(48),
         segment.trial,
         claim.steps,
         [part.spans for part in claim.parts],
