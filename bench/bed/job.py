@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from bench.bed.forked import environment_of
 from bench.bed.internet import Bed
 from bench.bed.processes import Program, children
 
@@ -24,7 +25,7 @@ def program(**plan: object) -> list[str]:
 class Members:
     """The processes of a job. ``processes`` has the newest one of each host."""
 
-    def __init__(self, bed: Bed) -> None:
+    def __init__(self, bed: Bed | None) -> None:
         self.bed = bed
         self.processes: dict[int, Program] = {}
         self._started: list[tuple[int, Program]] = []
@@ -58,8 +59,7 @@ class Members:
         for pid in (process.pid for process in self.processes.values()):
             for child in children(pid):
                 with contextlib.suppress(OSError):  # Another rank may be exiting.
-                    variables = pathlib.Path(f"/proc/{child}/environ").read_bytes().split(b"\0")
-                    if f"RANK={rank}".encode() in variables:
+                    if environment_of(child).get("RANK") == str(rank):
                         return child
         raise ProcessLookupError(f"rank {rank} is not running\n{self.log()}")
 
@@ -97,7 +97,7 @@ class Members:
 
     def log(self) -> str:
         """The last steps and messages of each host, to explain a failure."""
-        lines = [f"load {os.getloadavg()[0]:.1f}, wire {self.bed.stats()}"]
+        lines = [f"load {os.getloadavg()[0]:.1f}, wire {self.bed and self.bed.stats()}"]
         for host, process in self.processes.items():
             last = [(step["step"], step.get("counted")) for step in self.steps(host)[-6:]]
             lines.append(f"host {host}: exit status {process.poll()}, (step, members) {last}")

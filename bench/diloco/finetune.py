@@ -37,8 +37,11 @@ class Finetuning(InvitedJob):
 
 def measure(members: int, flags: str) -> runs.Result:
     links = [Link(100, 100, 5)] * members
-    with tempfile.TemporaryDirectory() as folder, Bed(links, [BEHIND_NAT], congestion=None) as bed:
-        job = Finetuning(bed, pathlib.Path(folder), [example.__file__, *flags.split()])
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Bed(links, [BEHIND_NAT], congestion=None) as bed,
+        Finetuning(bed, pathlib.Path(folder), [example.__file__, *flags.split()]) as job,
+    ):
         job.start(members)
         if members > 1:
             job.reach(ROUNDS_BEFORE_KILL, members, seconds=600)

@@ -106,8 +106,12 @@ def main() -> int:
     kills = max(1, int(args.kills_per_hour * args.minutes / 60 + 0.5))
     script = [f"--restarts={kills}", str(runs.ROOT / "bench/diloco/soak_rank.py"), str(args.every)]
     links = [Link(100, 100, 5)] * (args.members if args.invited else 1)
-    with tempfile.TemporaryDirectory() as folder, Bed(links, congestion=None) as bed:
-        job = InvitedJob(bed, pathlib.Path(folder), script) if args.invited else Members(bed)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Bed(links, congestion=None) as bed,
+        InvitedJob(bed, pathlib.Path(folder), script) as invited,
+    ):
+        job = invited if args.invited else Members(bed)
         try:
             if isinstance(job, InvitedJob):
                 assemble(job, args.members)

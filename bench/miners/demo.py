@@ -158,8 +158,12 @@ def main() -> int:
     parser.add_argument("--output", type=pathlib.Path, default=default, help="default: %(default)s")
     output = parser.parse_args().output
     output.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as folder, Bed([one.link for one in MEMBERS]) as bed:
-        run, reference = (Run(bed, pathlib.Path(folder, name)) for name in ("all", "honest"))
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Bed([one.link for one in MEMBERS]) as bed,
+        Run(bed, pathlib.Path(folder, "all")) as run,
+        Run(bed, pathlib.Path(folder, "honest")) as reference,
+    ):
         print("training with two validators, two honest miners and four cheaters", flush=True)
         run.train(len(MEMBERS))
         ledger = shutil.copy(run.ledgers[0], output / "job.ledger")
@@ -168,7 +172,7 @@ def main() -> int:
         print("training again with the honest members alone", flush=True)
         reference.train(HONEST)
         results = list(verdicts(run, reference, scores))
-        (job,) = (run.folder / "home0/jobs").iterdir()
+        (job,) = (run.home(0) / "jobs").iterdir()
     print("", *(f"{'ok' if met else 'MISSED':8}{text}" for met, text in results), "", sep="\n")
     plot(run, reference, scores, output / "miners-demo.png")
     print(

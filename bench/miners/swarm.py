@@ -8,15 +8,12 @@ machine allows. The exit status is 1 if an expectation is missed.
 import argparse
 import asyncio
 import base64
-import contextlib
 import importlib
 import itertools
 import json
-import os
 import pathlib
 import random
 import resource
-import socket
 import statistics
 import sys
 import tempfile
@@ -30,8 +27,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 if __name__ == "__main__":
     importlib.import_module("papilio_entry")._skip_package_init()
 
-from bench.bed.invited import papilio_command
-from bench.bed.processes import Program
+from bench.bed.invited import OWNER, InvitedJob
 from bench.miners.swarm_miner import MARK, Miner, update_of
 from papilio._invitations import invitation, owner
 from papilio._miners.messages import FIRST_KEY
@@ -50,35 +46,23 @@ class Life(NamedTuple):
     counted: dict[int, int]
 
 
-class Validators(contextlib.ExitStack):
+class Validators(InvitedJob):
+    members_listen = False
+
     def __init__(self, folder: pathlib.Path, count: int, seconds: float) -> None:
-        super().__init__()
+        super().__init__(None, folder, [_SCRIPT, seconds])
         self.records: dict[int, dict[int, dict[str, Any]]] = {}  # by round and rank
-        self.programs: list[Program] = []
-        self._folder, self._count, self._seconds = folder, count, seconds
+        self._count = count
         self._read = [0] * count
 
-    def _run(self, *flags: object) -> None:
-        home = self._folder / str(len(self.programs))
-        program = papilio_command(None, 0, home, ["run", *flags, _SCRIPT, self._seconds])
-        self.programs.append(program)
-        self.callback(program.wait, 60)
-        self.callback(program.kill)
-
-    async def start(self) -> Iterator[invitation.Invitation]:
-        """Returns invitations for miners."""
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
-        self._run("--start", "--slots", self._count, "--wait-for", self._count, "--listen", port)
-        await self.wait(lambda: "papilio invite" in self.programs[0].text(), "the founder's start")
-        os.environ["PAPILIO_HOME"] = str(self._folder / "0")
+    async def assemble(self) -> Iterator[invitation.Invitation]:
+        """Starts the validators, and returns invitations for miners."""
+        self.found("--slots", self._count, "--wait-for", self._count)
         for rank in range(1, self._count):
-            with owner.edit("default") as job:
-                (path := self._folder / f"{rank}.invite").touch(0o600)
-                path.write_text(job.invite("", 1).text)
-            self._run("--join", path)
-        await self.wait(lambda: self.round > 0, "the first round")
-        with owner.edit("default") as job:
+            self.issue(rank, "")
+            self.join(rank)
+        await self.until(lambda: self.round > 0, "the first round")
+        with self.at_home(OWNER), owner.edit("default") as job:
             first = job.invite("", 0, invitation.MINER)
         # The owner's file would grow with each further one.
         names = ("slots", "allow_pickle", "founder", "members", "revoked")
@@ -88,7 +72,7 @@ class Validators(contextlib.ExitStack):
 
     @property
     def round(self) -> int:
-        for rank, program in enumerate(self.programs):
+        for rank, program in enumerate(self.commands):
             lines = program.output[self._read[rank] :]
             self._read[rank] += len(lines)
             for text in filter(None, (line.partition(MARK)[2] for _, line in lines)):
@@ -100,18 +84,18 @@ class Validators(contextlib.ExitStack):
         """The most MiB of any validator."""
         return max(one["memory"] for one in self.records[round].values()) / 2**20
 
-    async def wait(self, condition: Callable[[], bool], what: str) -> None:
+    async def until(self, condition: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + _LONGEST_WAIT
         while not condition():
-            if time.monotonic() > deadline or self.programs[0].poll() is not None:
-                lines = (line for one in self.programs for _, line in one.output)
+            if time.monotonic() > deadline or self.commands[0].poll() is not None:
+                lines = (line for one in self.commands for _, line in one.output)
                 log = "\n".join([line for line in lines if MARK not in line][-40:])
                 raise TimeoutError(f"it has waited in vain for {what}\n{log}")
             await asyncio.sleep(0.1)
 
     async def next_round(self) -> None:
         before = self.round
-        await self.wait(lambda: self.round > before, "a round")
+        await self.until(lambda: self.round > before, "a round")
 
 
 class Swarm:
@@ -160,20 +144,20 @@ class Phases(NamedTuple):
 
 
 async def run(validators: Validators, options: argparse.Namespace) -> tuple[Swarm, Phases]:
-    swarm = Swarm(validators, await validators.start())
+    swarm = Swarm(validators, await validators.assemble())
     began, miners = time.monotonic(), swarm.miners
     miners += [swarm.join() for _ in range(options.miners)]
-    await validators.wait(lambda: all(one.since is not None for one in miners), "all miners")
+    await validators.until(lambda: all(one.since is not None for one in miners), "all miners")
     start = time.monotonic() - began
     print(f"{len(miners)} miners that started at once have data after {start:.0f} s", flush=True)
     await swarm.churn(options.rounds)
     victim = options.validators - 1
-    await validators.wait(lambda: all(one.client.news.collects for one in miners[:1]), "a round")
+    await validators.until(lambda: all(one.client.news.collects for one in miners[:1]), "a round")
     orphans = {one.key for one in miners if one.client.home and one.client.home.rank == victim}
-    validators.programs[victim].kill()
+    validators.commands[victim].kill()
     killed = validators.round
     print(f"killed rank {victim}, the home of {len(orphans)} miners, during a round", flush=True)
-    await validators.wait(lambda: validators.round >= killed + 3, "three more rounds")
+    await validators.until(lambda: validators.round >= killed + 3, "three more rounds")
     while len(miners) > max(1, options.miners // 10):
         swarm.dismiss(miners.pop())
     first, until = validators.round + 1, swarm.joins + options.joins

@@ -26,8 +26,8 @@ sys.path.insert(0, str(ROOT))
 
 from bench.bed.chain import ENDPOINT, NETUID, MemoryChain, make_wallet  # noqa: E402
 from bench.bed.internet import Bed, Link  # noqa: E402
-from bench.bed.job import Members, Step  # noqa: E402
-from bench.bed.processes import Program  # noqa: E402
+from bench.bed.invited import Command, InvitedJob  # noqa: E402
+from bench.bed.job import Step  # noqa: E402
 from papilio._bittensor import command as bittensor  # noqa: E402
 
 FOUNDER, ANNA, BEN, GUEST, CHEATER, FLOOD = range(6)
@@ -56,10 +56,14 @@ def install(wheel: pathlib.Path | None, folder: pathlib.Path) -> str:
     return python
 
 
-class Demo(Members):
+class Demo(InvitedJob):
+    members_listen = False
+
     def __init__(self, bed: Bed, folder: pathlib.Path, python: str) -> None:
-        super().__init__(bed)
-        self.folder, self.python, self.code = folder, python, ""
+        super().__init__(bed, folder, env={"PYTHONPATH": ""})
+        self.python = python
+        self.code = ""
+        self._users = {FOUNDER: "owner"}  # Each user of a host has a folder and keys.
         self.project = folder / "owner"
         (self.project / "data").mkdir(parents=True)
         shutil.copy(ROOT / "examples/train_open.py", self.project)
@@ -73,28 +77,26 @@ class Demo(Members):
         found = re.search(r"\] round (\d+), step", line)
         return found and {"step": int(found[1])}
 
-    def papilio(self, host: int, user: str, *arguments: object, **env: str) -> Program:
-        (place := self.folder / user).mkdir(exist_ok=True)
-        command = [ROOT / "bench/bed/terminal.py", place, "y", self.python, "-m", "papilio"]
-        env = {"PAPILIO_HOME": str(place / "state"), "PYTHONPATH": ""} | env
-        return self.bed.python(host, [*map(str, command), *map(str, arguments)], env)
+    def host_folder(self, host: int) -> pathlib.Path:
+        (place := self.folder / self._users[host]).mkdir(exist_ok=True)
+        return place
 
-    def start(self) -> str:
-        flags = ["--start", "--open", "--share", "data", "--admit", f"{HERE}/rules.py:admit"]
+    def open(self) -> str:
+        flags = ["--open", "--share", "data", "--admit", f"{HERE}/rules.py:admit"]
         env = {"DEMO_HOTKEYS": " ".join(self.hotkeys.values()), "PYTHONPATH": str(ROOT)}
-        script = ["train_open.py", "--delay", 0.03]
-        founder = self.add(FOUNDER, self.papilio(FOUNDER, "owner", "run", *flags, *script, **env))
-        self.wait(lambda: "run --join" in founder.text(), 120, "the join code")
+        founder = self.found(*flags, "train_open.py", "--delay", 0.03, python=self.python, env=env)
+        founder.says("run --join")
         return re.findall(r"run --join (\w+)", founder.text())[0]
 
-    def join(self, host: int, user: str, wallet: str = "") -> Program:
+    def volunteer(self, host: int, user: str, wallet: str = "") -> Command:
+        self._users[host] = user
         flags, env = [], {"PYTHONPATH": str(HERE / "cheat")} if host == CHEATER else {}
         if wallet:
             where = ["--wallet", wallet, "--wallet-path", self.folder / "wallets"]
-            prover = self.papilio(host, user, "bittensor", "prove", self.code, *where)
+            prover = self.papilio(host, "bittensor", "prove", self.code, *where, python=self.python)
             assert prover.wait(120) == 0, prover.text()
             flags = ["--proof", prover.text().split()[-1]]
-        return self.add(host, self.papilio(host, user, "run", "--join", self.code, *flags, **env))
+        return self.join(host, *flags, using=self.code, python=self.python, env=env)
 
     def status(self) -> dict:
         path = self.project / "status/status.json"
@@ -126,10 +128,10 @@ class Demo(Members):
 
 
 def volunteers_join(demo: Demo) -> Verdicts:
-    demo.code = demo.start()
-    demo.join(ANNA, "anna", "anna")
-    demo.join(BEN, "ben", "ben")
-    guest = demo.join(GUEST, "guest")
+    demo.code = demo.open()
+    demo.volunteer(ANNA, "anna", "anna")
+    demo.volunteer(BEN, "ben", "ben")
+    guest = demo.volunteer(GUEST, "guest")
     demo.honest_miners_earn()
     seen = guest.text().partition("[rank")[0]
     print(f"\nThe guest behind NAT types\n\n$ papilio run --join {demo.code}\n{seen}", flush=True)
@@ -138,7 +140,7 @@ def volunteers_join(demo: Demo) -> Verdicts:
 
 def cheater_returns(demo: Demo) -> Verdicts:
     for name, who in (("mallory", "a cheater"), ("mallory2", "with a new key and hotkey, it")):
-        cheater = demo.join(CHEATER, name, name)
+        cheater = demo.volunteer(CHEATER, name, name)
         demo.wait(lambda at=name: demo.member(at).get("state") == "convicted", 400, "a conviction")
         cheater.wait(120)
         found = demo.member(name)
@@ -146,7 +148,7 @@ def cheater_returns(demo: Demo) -> Verdicts:
             f"{who} is convicted, and earns nothing for the {found['samples']} samples it claimed"
         )
         yield found["samples"] > found["paid_samples"] == found["score"] == 0, text
-    cheater = demo.join(CHEATER, "mallory3", "mallory")
+    cheater = demo.volunteer(CHEATER, "mallory3", "mallory")
     refused = cheater.wait(120) != 0 and "this account is convicted" in cheater.text()
     yield refused, "with a new key and its first hotkey, it is refused"
 
@@ -179,7 +181,7 @@ def flood(demo: Demo, count: int) -> Verdicts:
 def founder_restarts(demo: Demo) -> Verdicts:
     demo.processes[FOUNDER].kill()
     demo.processes[FOUNDER].wait(60)
-    yield demo.start() == demo.code, "the founder is killed, and starts again with the same code"
+    yield demo.open() == demo.code, "the founder is killed, and starts again with the same code"
     demo.honest_miners_earn()
     stayed = {ANNA, BEN, GUEST}.isdisjoint(demo.ended())
     yield stayed, "the volunteers earn again without typing anything"
@@ -235,8 +237,11 @@ def main() -> int:
     add("--flood", type=int, default=10_000, help="applications (%(default)s)")
     options = parser.parse_args()
     options.output.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as name, Bed(LINKS, nat=[GUEST]) as bed:
-        demo = Demo(bed, pathlib.Path(name), install(options.wheel, pathlib.Path(name)))
+    with (
+        tempfile.TemporaryDirectory() as name,
+        Bed(LINKS, nat=[GUEST]) as bed,
+        Demo(bed, pathlib.Path(name), install(options.wheel, pathlib.Path(name))) as demo,
+    ):
         for met, text in run(demo, options):
             print(f"{'ok' if met else 'MISSED':8}{text}", flush=True)
             misses += not met

@@ -118,8 +118,11 @@ def main() -> None:
     parser.add_argument("--plot", type=pathlib.Path, default=default, help="default: %(default)s")
     args = parser.parse_args()
     script = [str(ROOT / "examples/train_internet.py"), "--epochs", "3"]
-    with tempfile.TemporaryDirectory() as folder, Bed(LINKS, NAT) as bed:
-        job = Demo(bed, pathlib.Path(folder), script)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Bed(LINKS, NAT) as bed,
+        Demo(bed, pathlib.Path(folder), script) as job,
+    ):
         events = play(job)
         check(job)
     plot(job, events, args.plot)
