@@ -1,6 +1,7 @@
-"""docs/commands.md and docs/api.md match the parsers and the docstrings."""
+"""The pages that describe the commands, the API and the architecture match the source."""
 
 import pathlib
+import re
 import sys
 
 import pytest
@@ -36,3 +37,11 @@ def test_every_public_name_has_an_entry():
     modules = (papilio, papilio.admission)
     public = {f"{module.__name__}.{name}" for module in modules for name in module.__all__}
     assert public - names_on("docs/api.md") == set()
+
+
+def test_the_architecture_names_files_that_exist():
+    text = (REPOSITORY / "docs/architecture.md").read_text()
+    paths = re.findall(r"`([\w/]+\.(?:py|cpp|hpp))`", text)
+    roots = [REPOSITORY / root for root in (".", "csrc", "csrc/process_group/device", "papilio")]
+    assert paths
+    assert [path for path in paths if not any((root / path).exists() for root in roots)] == []
