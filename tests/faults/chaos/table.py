@@ -67,7 +67,7 @@ def _covered(values: Collection, records: list[dict], key: str) -> str:
 
 
 def fault_rows(result: dict) -> list[list[str]]:
-    lines = [["Fault", "Phases", "Sizes", "Ranks", "Passed", "Failed", "n/a"]]
+    lines = [["Fault", "Passed", "Failed", "n/a", "Phases", "Sizes", "Ranks"]]
     dimensions = ((PHASES, "phase"), (SIZES, "size"), (RANKS, "ranks"))
     for fault in FAULTS:
         records = [record for record in result["cases"] if record["fault"] == fault]
@@ -75,7 +75,7 @@ def fault_rows(result: dict) -> list[list[str]]:
         counts = Counter(record["result"] for record in records)
         if records:
             covered = [_covered(values, ran, key) for values, key in dimensions]
-            lines.append([fault, *covered, *(str(counts[key]) for key in ("ok", "failed", "n/a"))])
+            lines.append([fault, *(str(counts[key]) for key in ("ok", "failed", "n/a")), *covered])
     return lines
 
 
