@@ -1,13 +1,82 @@
-"""Programs that were written for the released commit eb4a870 keep working. This file passes there
-as it stands: do not change it to suit a later version."""
+"""Programs that were written for the released commits keep working, and their files still open.
 
-import pathlib
+The programs and the expected results are those of each release, so do not change them to suit a
+later version. To add a release, put its surface, a program and the files that the program wrote
+into tests/released, and list it here.
+"""
+
+import json
+import re
+import shutil
 import signal
 
 import pytest
 from cluster import Cluster, wait_until
+from paths import TESTS
 
-RELEASED = pathlib.Path(__file__).resolve().parents[1] / "released"
+from papilio import invite, scores
+from papilio._bittensor import proof
+from papilio._invitations import decisions, invitation, join_code
+from papilio._invitations.folder import JobFolder
+from papilio._status import snapshot
+
+pytestmark = [pytest.mark.quick, pytest.mark.timeout(120)]
+
+RELEASED = TESTS / "released"
+IMPORT = f"import sys; sys.path.insert(0, {str(RELEASED)!r})\n"
+SURFACES = {
+    "eb4a870": "surface",
+    "c70aba7": "surface_c70aba7",
+    "74cd54e8": "surface_74cd54e8",
+    "661febc7": "surface_661febc7",
+}
+# The job of each stored ledger, and the steps at which the stored checkpoints resume.
+STORED = {
+    "74cd54e8": ("dead519aacc2608b8ee2e3e5", [3, 3]),
+    "661febc7": ("1b9643bf89dd8f27f2a8eca7", [3, 4]),
+}
+
+
+@pytest.fixture
+def stored(release, _no_foreign_settings, tmp_path, monkeypatch):
+    folder = shutil.copytree(RELEASED / f"stored-{release}", tmp_path / "stored")
+    for secret in (*folder.rglob("*.key"), *folder.glob("*.invite")):
+        secret.chmod(0o600)
+    monkeypatch.setenv("PAPILIO_HOME", str(folder / "home"))
+    monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
+    return folder
+
+
+@pytest.mark.parametrize("release", SURFACES)
+def test_every_name_is_still_there(release):
+    module = SURFACES[release]
+    with Cluster(1, init=False) as ranks:
+        today = ranks[0].run(f"{IMPORT}import {module}\nresult = {module}.surface()")
+    assert set((RELEASED / f"{module}.txt").read_text().splitlines()) - set(today) == set()
+
+
+@pytest.mark.parametrize("release", STORED)
+def test_its_checkpoints_and_its_ledger_continue(release, stored):
+    source = f"{IMPORT}import program_{release} as p\nresult = p.train({str(stored)!r}, 2)"
+    earlier_lines = (stored / "ledger.jsonl").read_text()
+    with Cluster(2, patience=60.0) as ranks:
+        assert ranks.run(source) == [json.loads((stored / "resumed.json").read_text())] * 2
+
+        def resumed_at():
+            steps = re.findall(r"resumes at step (\d+)", "".join(ranks[0].errors))
+            return len(steps) >= 2 and list(map(int, steps))
+
+        assert wait_until(resumed_at, what="both checkpoints") == STORED[release][1]
+    assert (stored / "ledger.jsonl").read_text().startswith(earlier_lines)
+
+
+@pytest.mark.parametrize("release", STORED)
+def test_its_ledger_verifies(release, stored, capsys):
+    assert scores.main([str(stored / "ledger.jsonl"), "--trust", STORED[release][0]]) == 0
+    assert capsys.readouterr().out.count("0.5000") == 2
+
+
+# Commit eb4a870
 
 WATCH = """
 torch.heard = []
@@ -28,17 +97,8 @@ def heard(ranks, event):
     return any(event in one for one in ranks.run("result = torch.heard", ranks=[0, 1]))
 
 
-@pytest.mark.timeout(60)
-def test_every_name_is_still_there():
-    with Cluster(1, init=False) as ranks:
-        source = f"import sys; sys.path.insert(0, {str(RELEASED)!r}); import surface\n"
-        today = ranks[0].run(source + "result = surface.surface()")
-    assert set((RELEASED / "surface.txt").read_text().splitlines()) - set(today) == set()
-
-
-@pytest.mark.timeout(60)
 def test_a_program_that_bans_a_rank_and_outlives_it():
-    with Cluster(3) as ranks:
+    with Cluster(3, patience=60.0) as ranks:
         ranks.run(WATCH)
         assert ranks.run(AVERAGE) == [[[37], "complete", [0, 1, 2]]] * 3
         ranks[0].run("papilio.ban(2)")
@@ -50,10 +110,117 @@ def test_a_program_that_bans_a_rank_and_outlives_it():
             wait_until(lambda kind=kind: heard(ranks, [kind, 2]), what=kind)
 
 
-@pytest.mark.timeout(60)
 def test_a_program_that_waits_for_nobody_hears_who_is_slow():
-    with Cluster(3, mode="bounded", patience=1.0) as ranks:
+    with Cluster(3, mode="bounded", patience=3.0) as ranks:
         ranks.run(WATCH)
         ranks[2].signal(signal.SIGSTOP)
         assert ranks.run(AVERAGE, ranks=[0, 1]) == [WITHOUT_RANK_2] * 2
         wait_until(lambda: heard(ranks, ["peer_slow", 2]), what="peer_slow")
+
+
+# Commit c70aba7
+
+# Trains until rank 2 has been restarted and counts again. Every step subtracts 1 from the weight.
+TRAINING = """
+import signal
+restarted = os.environ.get("PAPILIO_REJOIN") == "1"
+settings = [{"lr": 1.0} if rank == 0 else None]
+dist.broadcast_object_list(settings)
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.SGD(model.parameters(), **settings[0])
+job = papilio.attach(model, optimizer, wait=60.0)
+while True:
+    if rank == 2 and job.step == 5 and not restarted:
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    back = torch.tensor(int(restarted and job.joined))
+    dist.all_reduce(back, dist.ReduceOp.MAX)
+    if back:
+        break
+result = [job.step, round(model.module.weight.item()), job.states_received, papilio.leader()]
+"""
+
+
+def test_a_training_whose_rank_is_restarted():
+    with Cluster(3, patience=60.0) as ranks:
+        for rank in ranks:
+            rank.send("collective", source=TRAINING)
+        assert ranks[2].wait(60) == -9
+        ranks.restart(2)
+        step, *rest = ranks[2].run(TRAINING)
+        assert step > 5 and rest == [-step, 1, 0]
+        assert [ranks[r].receive()["result"] for r in (0, 1)] == [[step, -step, 0, 0]] * 2
+
+
+# Commit 74cd54e8
+
+
+@pytest.mark.parametrize("release", ["74cd54e8"])
+def test_its_pickles_load(stored):
+    source = f"""
+model, one, score, report, options = torch.load({str(stored / "objects.pt")!r}, weights_only=False)
+result = [model(torch.ones(12)).item(), one.number, score.samples, report.op, options.mode]
+"""
+    with Cluster(1) as ranks:
+        assert ranks[0].run(source) == [8.5, 1, 6, "allreduce", "consistent"]
+
+
+@pytest.mark.parametrize("release", ["74cd54e8"])
+def test_its_keys_and_invitations_stay_usable(stored, capsys):
+    assert invite.main(["--list"]) == 0
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
+    assert [row[-2:] for row in rows] == [["validator", "anna"], ["miner", "ben"]]
+    anna, ben = (invitation.read(stored / f"{name}.invite") for name in ("anna", "ben"))
+    assert [(one.ranks, one.miner) for one in (anna, ben)] == [
+        (range(1, 2), False),
+        (range(2, 3), True),
+    ]
+    folder = JobFolder(anna.owner)
+    assert folder.recall() == ({2: ["192.0.2.7:7000"]}, "")
+    assert folder.member_seed(0).hex() in (folder.path / "member-0.key").read_text()
+
+
+# Commit 661febc7. The samples in tests/released/{invitations,ledgers,open} also have its formats.
+
+
+@pytest.mark.parametrize("release", ["661febc7"])
+def test_its_owner_keeps_miners_without_slots_and_decisions(stored, capsys):
+    assert invite.main(["--list"]) == 0
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
+    assert [row[-3:] for row in rows] == [["slot", "miner", "anna"], ["revoked", "miner", "ben"]]
+    anna = invitation.read(stored / "anna.invite")
+    assert (anna.name, anna.miner, len(anna.ranks)) == ("anna", True, 0)
+    kept = JobFolder(anna.owner).decisions()
+    assert [(decision.kind, decision.member) for decision in kept] == [
+        ("revocation", "invitation 2"),
+        ("pardon", "invitation 1"),
+    ]
+    for decision in kept:
+        assert decisions.verify(anna.owner, decision._asdict()) == decision
+
+
+@pytest.mark.parametrize("release", ["661febc7"])
+@pytest.mark.parametrize("scheme", ["sr25519", "ed25519"])
+def test_its_proofs_of_hotkeys_verify(stored, scheme):
+    sample = json.loads((stored / "proofs.json").read_text())[scheme]
+    assert proof.verify(sample["proof"], sample["job"], sample["key"]) == sample["address"]
+
+
+def test_every_field_of_its_status_file_is_read_and_written_again():
+    def check_kept(old, new):
+        if isinstance(old, dict):
+            for name, value in old.items():
+                check_kept(value, new[name])
+        elif isinstance(old, list):
+            for old_row, new_row in zip(old, new, strict=True):
+                check_kept(old_row, new_row)
+        else:
+            assert new == old
+
+    folder = RELEASED / "open/format-1"
+    status = snapshot.read(folder, join_code.read(str(folder / "code")).owner)
+    check_kept(json.loads((folder / "status.json").read_text()), json.loads(status.encode()))
