@@ -1,4 +1,4 @@
-"""Lays the status page out in Chromium. `make browser-tests` runs it."""
+"""Lays the status page out in Chromium. `make suite NAME=browser-tests` runs it."""
 
 import contextlib
 import html

@@ -5,6 +5,9 @@ import os
 import secrets
 from unittest import mock
 
+import paths  # noqa: F401 - it makes `bench` importable
+
+from bench.bed.ports import reserved_port
 from papilio import admission
 from papilio._diloco.records import Round
 from papilio._invitations import owner
@@ -45,7 +48,8 @@ class OpenJob(contextlib.ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.project, self.status, self.copy = (folder / one for one in ("job", "status", "copy"))
-        self.warnings, self.port = [], 0
+        self.warnings = []
+        self.port = reserved_port()
         self._running = self.enter_context(contextlib.ExitStack())
         self.enter_context(mock.patch.dict(os.environ, PAPILIO_HOME=str(folder / "home")))
         write(self.project, {"train.py": "open('ran', 'a').write('x')\n", "data/a.txt": "first"})
@@ -57,7 +61,7 @@ class OpenJob(contextlib.ExitStack):
         self.stop()
         self.shared = SharedFiles(self.project, ["train.py", *arguments], ["data"])
         listener = self._running.enter_context(reception.listen("127.0.0.1", self.port))
-        self.port, self.digest = listener.getsockname()[1], self.shared.manifest.digest
+        self.digest = self.shared.manifest.digest
         self.code = JoinCode(self.owner, (f"127.0.0.1:{self.port}",))
         registrar = Registrar("default", admit, places, self.status, self.warnings.append)
         self.reception = reception.Reception(

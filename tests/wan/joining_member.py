@@ -24,4 +24,4 @@ job = papilio.DiLoCo(model, optimizer, every=40, on_round=on_round)
 for _ in job.steps(10_000):
     began = time.monotonic()
     optimizer.step()
-    time.sleep(max(0, began + 1 - time.monotonic()))
+    time.sleep(max(0, began + 1 - time.monotonic()))  # input: the length of a step

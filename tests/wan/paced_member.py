@@ -26,4 +26,4 @@ every = int(every) if every.isdigit() else every
 job = papilio.DiLoCo(model, optimizer, every=every, on_round=on_round)
 for _ in job.steps(100_000):
     optimizer.step()
-    time.sleep(float(seconds))
+    time.sleep(float(seconds))  # input: the length of a step

@@ -78,8 +78,11 @@ def visible(frames, bed, secrets):
 
 def test_a_job_with_invitations_shows_nothing(tmp_path):
     # The last member joins late, so the capture includes its state and a forwarded link.
-    with Bed([LINK] * 3, nat=[1, 2]) as bed, capture(bed) as frames:
-        job = InvitedJob(bed, tmp_path, program(mib=MIB, buffers=True))
+    with (
+        Bed([LINK] * 3, nat=[1, 2]) as bed,
+        capture(bed) as frames,
+        InvitedJob(bed, tmp_path, program(mib=MIB, buffers=True)) as job,
+    ):
         job.start(members=2, slots=4)
         job.reach(2, members=2)
         job.invite(2)

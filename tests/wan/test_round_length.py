@@ -14,8 +14,10 @@ STEP_SECONDS = 0.05
 
 
 def train(folder, every):
-    with Bed([Link(rate, rate, 10) for rate in (100, 5, 100)]) as bed:
-        job = InvitedJob(bed, folder, [SCRIPT, every, str(STEP_SECONDS)])
+    with (
+        Bed([Link(rate, rate, 10) for rate in (100, 5, 100)]) as bed,
+        InvitedJob(bed, folder, [SCRIPT, every, str(STEP_SECONDS)]) as job,
+    ):
         job.start(3)
         rounds = job.reach(9, 3, seconds=200)
         job.verify()

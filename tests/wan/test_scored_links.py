@@ -20,8 +20,7 @@ def test_links_are_measured_within_a_tenth_and_latecomers_get_the_whole_ledger(t
     script = [str(pathlib.Path(REPOSITORY, "examples/train_miners.py")), "--steps", "300"]
     roles = {host: ["--role", "miner"] for host in MINERS}
     ledgers = {host: ["--ledger", str(path)] for host, path in enumerate(paths)}
-    with Bed(LINKS, nat=[2]) as bed:
-        job = InvitedJob(bed, tmp_path, script, roles, ledgers)
+    with Bed(LINKS, nat=[2]) as bed, InvitedJob(bed, tmp_path, script, roles, ledgers) as job:
         job.start(members=4)
         job.wait(paths[0].exists, 120, "the first line")
         for host in LATE:

@@ -33,8 +33,10 @@ def test_a_long_download_delays_no_step_by_a_patience():
 @pytest.mark.parametrize("members", [1, 2])
 def test_rounds_continue_while_a_member_downloads_100_mb(tmp_path, members):
     script = [str(pathlib.Path(__file__).with_name("joining_member.py"))]
-    with Bed([Link(rate, rate, 10) for rate in [200] * members + [10]]) as bed:
-        job = InvitedJob(bed, tmp_path, script)
+    with (
+        Bed([Link(rate, rate, 10) for rate in [200] * members + [10]]) as bed,
+        InvitedJob(bed, tmp_path, script) as job,
+    ):
         job.start(members)
         first, second = job.reach(2, members, seconds=200)
         job.invite(members)

@@ -27,8 +27,10 @@ HANDSHAKE_TIMEOUT = 5
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
-    with Bed([Link(100, 100, 10)] * (MEMBERS + 1)) as bed:
-        job = InvitedJob(bed, tmp_path_factory.mktemp("keys"), program(mib=1))
+    with (
+        Bed([Link(100, 100, 10)] * (MEMBERS + 1)) as bed,
+        InvitedJob(bed, tmp_path_factory.mktemp("keys"), program(mib=1)) as job,
+    ):
         job.start(MEMBERS)
         job.reach(10, MEMBERS, seconds=90)
         yield job

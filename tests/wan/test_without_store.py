@@ -7,9 +7,10 @@ import signal
 import time
 
 import pytest
-from cluster import Cluster, Rank, Zygote, free_port, wait_until
+from cluster import Cluster, Rank, Zygote, wait_until
 from linked import Training
 
+from bench.bed.ports import reserved_port
 from papilio._invitations.owner import Entry, Owner
 
 pytestmark = pytest.mark.timeout(120)
@@ -42,7 +43,7 @@ def test_an_evicted_rank_returns_and_all_exit_without_the_store(tmp_path, fault)
 def invited(tmp_path, monkeypatch):
     """Starts the process of a slot in a job with 40 slots. Its ``init`` has not answered yet."""
     monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "owner"))
-    ports = {slot: free_port() for slot in (0, 1, 7, 39)}
+    ports = {slot: reserved_port() for slot in (0, 1, 7, 39)}
     addresses = [f"127.0.0.1:{port}" for port in ports.values()]
     entries = [Entry("", slot, 1) for slot in range(40)]
     owner = Owner("17" * 32, entries, 40, announced=addresses, local=addresses[0])

@@ -17,15 +17,15 @@ import torch
 import torch.distributed as dist
 from scripts import compute
 
-from papilio._internet import entrance, member
+from papilio._internet import entrance
 
-member.prepare_torch()  # this process was forked after its import of Papilio
 entrance._LISTEN = 3.0  # all members of the test can be dialled
 os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "PAPILIO_REJOIN": "0"}  # as launched
 SETTINGS = json.loads(sys.argv[1])
 SAMPLES, EPOCHS, RATE = 300, 2, 0.5
 BATCH, ACCUMULATE = SETTINGS["batch"], SETTINGS["accumulate"]
 FOLDER, STEPS = pathlib.Path(SETTINGS["folder"]), SETTINGS.get("max_steps", -1)
+TAGS = random.Random(SETTINGS["seed"])
 OPTIONS = {"norm_limit": None}
 if SETTINGS["diloco"]:
     OPTIONS |= {"every": 4, "codec": "raw", "outer_lr": 1, "outer_momentum": 0}
@@ -49,7 +49,7 @@ class Tally(torch.nn.Module):
         if not self.training:
             report("evaluation", step=self.step(), counted=self.counted())
             return {"loss": -self.tally[0].sum().float()}
-        numbers, tag = labels + job.epoch % EPOCHS * SAMPLES, random.SystemRandom().random()
+        numbers, tag = labels + job.epoch % EPOCHS * SAMPLES, TAGS.random()
         if job.joined:
             values = {"numbers": numbers.tolist(), "tag": tag, "step": job.step, "lr": self.rate()}
             report("batch", **values, time=time.time())

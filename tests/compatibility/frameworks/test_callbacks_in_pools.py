@@ -10,9 +10,8 @@ import torch
 from pools import Pool, _counted_uses
 
 from bench.bed.processes import server_with
-from papilio._invitations import invitation, owner
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 SCRIPT = pathlib.Path(__file__).with_name("tally_member.py")
 TOTAL, STEP, RATE = 600, 4, 0.5  # samples of both epochs and of one step, and the first rate
@@ -21,13 +20,9 @@ TOTAL, STEP, RATE = 600, 4, 0.5  # samples of both epochs and of one step, and t
 @pytest.fixture(params=["transformers", "lightning"])
 def pool_with(request, tmp_path):
     def create(diloco, **settings):
-        server_with("torch").load({"transformers": "transformers.trainer"}.get(name, name))
-        pool = Pool(tmp_path, SCRIPT, framework=name, diloco=diloco, **settings)
-        if name == "lightning" and not diloco:  # DDPStrategy broadcasts objects
-            with pool.at_home("owner"), owner.edit("default") as job:
-                job.allow_pickle = True
-            pool.owner.invited = job.issue(invitation.FOUNDER)
-        return pool
+        server_with({"transformers": "transformers.trainer"}.get(name, name))
+        pickles = name == "lightning" and not diloco  # DDPStrategy broadcasts objects
+        return Pool(tmp_path, SCRIPT, pickles, framework=name, diloco=diloco, **settings)
 
     name = request.param
     return create
@@ -60,7 +55,7 @@ def test_attach_deals_the_data_to_the_members(pool_with):
     with pool_with(diloco=False, seconds=0.05) as pool:
         first = pool.owner.start(wait_for=2)
         halves = {"batch": 2, "accumulate": 2} if pool.settings["framework"] != "lightning" else {}
-        anna = pool.invite("anna", **halves).start()
+        anna = pool.machine("anna", **halves).start()
         anna.trains(10)
         kill_and_return(anna)
         end, used = finish(pool, first, anna)
@@ -82,7 +77,7 @@ def test_diloco_counts_each_sample_once(pool_with):
     """Anna is killed and returns. Then all members are killed, and the job resumes."""
     with pool_with(diloco=True, seconds=0.05) as pool:
         first = pool.owner.start(wait_for=2)
-        anna = pool.invite("anna", batch=2, accumulate=2).start()
+        anna = pool.machine("anna", batch=2, accumulate=2).start()
         anna.trains(10)
         kill_and_return(anna)
         first.wait(lambda: list(first.folder.glob("saved/papilio/*-step-*")), "a checkpoint")
@@ -106,7 +101,7 @@ def test_a_slow_member_evaluates_and_saves_the_shared_weights(pool_with):
     with pool_with(diloco=True, max_steps=45, seconds=0.05) as pool:
         pool.release()
         first = pool.owner.start(wait_for=2)
-        anna = pool.invite("anna", seconds=0.2).start()
+        anna = pool.machine("anna", seconds=0.2).start()
         end, _ = finish(pool, first, anna)
     assert (end["step"], end["lr"]) == (45, 0) and len(anna.reports("batch")) < 30
     rounds = (sum(one["samples"].values()) for one in first.reports("round"))

@@ -6,7 +6,7 @@ from pools import Pool
 
 from bench.bed.processes import server_with
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 
 @pytest.mark.parametrize(
@@ -28,12 +28,12 @@ def test_each_sample_counts_once(tmp_path, monkeypatch, data, diloco, workers, b
     """A friend joins late, the owner leaves, and the job stops and resumes."""
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
-    server_with("torch").load("pandas")
+    server_with("pandas")
     pool_libraries.write_files(tmp_path)
     with Pool(tmp_path, data=data, diloco=diloco, workers=workers, files=str(tmp_path)) as pool:
         owner = pool.owner.start()
         owner.trains()
-        anna = pool.invite("anna", batch=2 if by_shard else 4, accumulate=2).start()
+        anna = pool.machine("anna", batch=2 if by_shard else 4, accumulate=2).start()
         anna.trains(10)
         owner.leave()
         anna.trains(60)
@@ -44,6 +44,6 @@ def test_each_sample_counts_once(tmp_path, monkeypatch, data, diloco, workers, b
         assert f"resumes at step {newest}" in anna.said
         pool.finish(owner, anna, departures=2)
         assert ("reads the whole stream" in owner.said) == (not by_shard and "indexed" not in data)
-        assert "from the start of the stream" not in pool.log() or "skip" in data
+        assert "from the start of the stream" not in pool.transcript() or "skip" in data
         if by_shard:  # the shards have only 100 samples, so what is compared and resumed shows
             assert max(owner.overhead(), anna.overhead()) < 1.5

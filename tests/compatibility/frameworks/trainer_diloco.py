@@ -12,7 +12,6 @@ import os
 import pathlib
 import re
 import signal
-import socket
 import sys
 import tempfile
 import time
@@ -25,47 +24,32 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "support"))
 
 from cluster import wait_until
 
-from bench.bed.invited import papilio_command
+from bench.bed.invited import OWNER, InvitedJob
 from examples import finetune_trainer as example
 
 OBSERVED = pathlib.Path(__file__).with_name("observed.py")
 MODEL = "distilbert/distilgpt2"
-RANKS = {"owner": 1, "anna": 1, "ben": 2}
+RANKS = {OWNER: 1, 1: 1, 2: 2}  # of each host
 SHARDED = {2, 3}
 LIMIT = 1200  # seconds for each event
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+class Pool(InvitedJob):
+    members_listen = False
+    prints_failures = True
 
-
-class Pool:
     def __init__(self, folder, model):
-        self.folder, self._model, self._port = folder, model, free_port()
-        self.running, self._all = {}, []
+        flags = {host: [folder / f"output{host}", "--model", model] for host in RANKS}
+        super().__init__(None, folder, [OBSERVED, folder, example.__file__], script_flags=flags)
         self._reports = []
         (folder / "reports").touch()
 
-    def _papilio(self, name, *arguments):
-        return papilio_command(None, 0, self.folder / name / "home", arguments)
-
-    def start(self, name):
-        if name == "owner":
-            flags = ["--start", "--slots", 8, "--wait-for", sum(RANKS.values())]
-            flags += ["--listen", self._port, "--announce", f"127.0.0.1:{self._port}"]
+    def launch(self, host):
+        if host == OWNER:
+            address = f"127.0.0.1:{self.port(OWNER)}"
+            self.found("--slots", 8, "--wait-for", sum(RANKS.values()), "--announce", address)
         else:
-            flags = ["--join", self.folder / f"{name}.invite", "--restarts", 1]
-        script = [example.__file__, self.folder / name / "output", "--model", self._model]
-        self.running[name] = self._papilio(name, "run", *flags, OBSERVED, self.folder, *script)
-        self._all.append((name, self.running[name]))
-
-    def invite(self, name):
-        process = self._papilio("owner", "invite", "--name", name, "--ranks", RANKS[name])
-        assert process.wait(LIMIT) == 0, process.text()
-        (path := self.folder / f"{name}.invite").touch(0o600)
-        path.write_text(process.text())
+            self.join(host, "--restarts", 1)
 
     def reports(self, kind, since=0.0):
         lines = (self.folder / "reports").read_text().split("\n")[:-1]
@@ -76,9 +60,9 @@ class Pool:
         """The ranks that have counted in each round."""
         return [set(map(int, one["samples"])) for one in self.reports("round", since)]
 
-    def wait(self, condition, what):
+    def expect(self, condition, what):
         def failed():
-            return [name for name, one in self.running.items() if one.poll()]
+            return [host for host, command in self.processes.items() if command.poll()]
 
         wait_until(lambda: condition() or failed(), LIMIT, what)
         assert not failed(), f"{failed()} failed before the {what}"
@@ -90,47 +74,39 @@ class Pool:
         yield
         (self.folder / manner).unlink()
 
-    def kill(self):
-        """The ranks die with their launchers."""
-        for process in self.running.values():
-            process.kill()
-        for process in self.running.values():
-            process.wait(LIMIT)
-
-    def log(self):
-        texts = ((name, one.text().replace("\r", "\n")) for name, one in self._all)
-        lines = (f"{name}: {line}" for name, text in texts for line in text.splitlines())
+    def transcript(self):
+        lines = super().transcript().splitlines()
         return "\n".join(line for line in lines if not re.search(r"leaked|it/s|s/it|: *$", line))
 
 
 def train(pool):
     """Returns the time at which the job was started again."""
     with pool.training("slow"):
-        pool.start("owner")
-        pool.wait(lambda: "papilio invite" in pool.running["owner"].text(), "start of the owner")
-        for name in ("anna", "ben"):
-            pool.invite(name)
-            pool.start(name)
-        pool.wait(lambda: {0, 1, 2, 3} in pool.counted(), "round with all members")
+        pool.launch(OWNER)
+        for host in (1, 2):
+            pool.invite(host, "--ranks", str(RANKS[host]))
+            pool.launch(host)
+        pool.expect(lambda: {0, 1, 2, 3} in pool.counted(), "round with all members")
         assert {one["rank"] for one in pool.reports("ready") if one["sharded"]} == SHARDED
         (victim,) = (one["pid"] for one in pool.reports("ready") if one["rank"] == 3)
         os.kill(victim, signal.SIGKILL)
         killed = time.time()
-        pool.wait(lambda: {0, 1} in pool.counted(killed), "round without the killed member")
+        pool.expect(lambda: {0, 1} in pool.counted(killed), "round without the killed member")
         with pool.training("pause"):
-            pool.wait(lambda: len(pool.reports("ready", killed)) == 2, "restart of its ranks")
+            pool.expect(lambda: len(pool.reports("ready", killed)) == 2, "restart of its ranks")
         back = time.time()
-        pool.wait(lambda: any(one >= SHARDED for one in pool.counted(back)), "round with it")
-        pool.wait(
-            lambda: list(pool.folder.glob("owner/output/papilio/*-step-*[0-9]")), "checkpoint"
-        )
+        pool.expect(lambda: any(one >= SHARDED for one in pool.counted(back)), "round with it")
+        pool.expect(lambda: list(pool.folder.glob("output0/papilio/*-step-*[0-9]")), "checkpoint")
     with pool.training("pause"):  # the owner has then reported all rounds that a checkpoint has
-        pool.wait(lambda: any(one["rank"] == 0 for one in pool.reports("paused", back)), "stop")
-        pool.kill()
+        pool.expect(lambda: any(one["rank"] == 0 for one in pool.reports("paused", back)), "stop")
+        for command in pool.processes.values():
+            command.kill()  # The ranks die with their launchers.
+        for command in pool.processes.values():
+            command.ends()
     resumed = time.time()
-    for name in reversed(RANKS):
-        pool.start(name)
-    pool.wait(lambda: all(one.poll() == 0 for one in pool.running.values()), "end of the job")
+    for host in reversed(RANKS):
+        pool.launch(host)
+    pool.expect(lambda: all(one.poll() == 0 for one in pool.processes.values()), "end of the job")
     return resumed
 
 
@@ -167,18 +143,19 @@ def verify(pool, resumed, model, samples):
     wanted = [zlib.crc32(one["input_ids"].numpy()) for one in samples[example.HELD_OUT :]]
     assert sorted(counted) == sorted(wanted), f"{len(counted)} of {len(wanted)} samples counted"
     final, *others = (
-        AutoModelForCausalLM.from_pretrained(pool.folder / name / "output") for name in RANKS
+        AutoModelForCausalLM.from_pretrained(pool.folder / f"output{host}") for host in RANKS
     )
     for other in others:
         torch.testing.assert_close(other.state_dict(), final.state_dict(), rtol=0, atol=0)
     before = held_out_loss(AutoModelForCausalLM.from_pretrained(model), samples)
     after = held_out_loss(final, samples)
     assert after < before, (before, after)
-    texts = (process.text() for process in pool.running.values())
+    texts = (process.text() for process in pool.processes.values())
     losses = [float(one) for text in texts for one in re.findall(r"held-out loss (\S+)", text)]
     assert len(losses) == sum(RANKS.values()) and max(losses) - min(losses) < 1e-3, losses
+    resumes = re.search("resumes at step [0-9]+", pool.transcript())[0]
     print(
-        f"The job {re.search('resumes at step [0-9]+', pool.log())[0]}. Each of the {len(wanted)} "
+        f"The job {resumes}. Each of the {len(wanted)} "
         f"samples has counted once, and {trained - len(wanted)} were repeated after the faults. "
         f"The saved models are equal, and the held-out loss fell from {before:.4f} to {after:.4f}."
     )
@@ -196,14 +173,8 @@ def main():
         AutoModelForCausalLM.from_pretrained(model)  # downloads it once for all members
         samples = example.load_samples(model)
         os.environ["HF_HUB_OFFLINE"] = os.environ["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
-        pool = Pool(pathlib.Path(folder), model)
-        try:
+        with Pool(pathlib.Path(folder), model) as pool:
             verify(pool, train(pool), model, samples)
-        except BaseException:
-            print(pool.log())
-            raise
-        finally:
-            pool.kill()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import math
 import os
 import pathlib
 import sys
-import threading
+import time
 
 import torch.distributed as dist
 
@@ -30,4 +30,4 @@ for step in job.steps(10**6):
     assert rank == 2 or all(parameter.isfinite().all() for parameter in model.parameters())
     if job.convicted:
         print(record(job)["convicted"], flush=True)
-        threading.Event().wait(0.02)
+        time.sleep(0.02)  # input: stands for the computation

@@ -2,7 +2,7 @@
 
 import pathlib
 import sys
-import threading
+import time
 
 import torch
 import torch.distributed as dist
@@ -40,7 +40,7 @@ for root in (0, 3):
 
 dist.barrier()
 while rank != 3 and not group.is_awaited():  # all must notice that a miner has begun
-    threading.Event().wait(0.01)
+    time.sleep(0.01)  # poll: a miner's message arrives on another thread
 assert list(group.gather().everyone) == [0, 2, 3]
 
 saved = pathlib.Path(sys.argv[1], f"saved{rank}")
@@ -70,5 +70,5 @@ print("weights", [round(weight, 6) for weight in layer.weight[0].tolist()], flus
 if rank != 3:
     job._job.membership.bar({"invitation 3": "cheated"})
 for _ in job.steps(10**6):
-    threading.Event().wait(0.05)
+    time.sleep(0.05)  # input: stands for the computation
     train()

@@ -1,5 +1,6 @@
 """A member that shards its model if it has several ranks, and trains until a file exists."""
 
+import json
 import os
 import pathlib
 import sys
@@ -22,7 +23,7 @@ model, optimizer = sharded_if_possible(model, torch.optim.AdamW, 0.01)
 
 
 def on_round(one):
-    print(f'"members": {sorted(one.samples)}', flush=True)
+    print("REPORT", json.dumps({"kind": "step", "members": sorted(one.samples)}), flush=True)
 
 
 job = papilio.DiLoCo(

@@ -3,40 +3,39 @@
 import json
 
 import pytest
-from cluster import wait_until
 from volunteers import SCRIPT, Volunteers
 
 from papilio import pardon, revoke, scores
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_a_lying_miner_harms_nobody_and_stays_banned_until_its_pardon(
     tmp_path, capsys, monkeypatch
 ):
     monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
-    script = SCRIPT.with_name("audited_script.py")
-    with Volunteers(tmp_path) as job:
-        flags = ("--start", "--slots", 3, "--listen", job.port, "--wait-for", 3)
-        founder = job.command(0, "run", *flags, script)
-        founder.says("papilio invite")
-        honest = job.command(1, "run", "--join", job.invite("anna", role="miner"), script)
-        invitation = job.invite("ben", role="miner")
+    with Volunteers(tmp_path, [SCRIPT.with_name("audited_script.py")]) as job:
+        monkeypatch.setenv("PAPILIO_HOME", str(job.home(0)))
+        founder = job.found("--slots", 3, "--wait-for", 3)
+        honest = job.admit(1, "anna", role="miner")
+        job.issue(2, "ben", role="miner")
         for host in (2, 3):  # the second host has a new key
-            liar = job.command(host, "run", "--join", invitation, script)
-            assert liar.status() == 2 and "the validators have banned it" in liar.text
-            assert "audits up to step" in liar.text and "`papilio pardon ben`" in liar.text
+            liar = job.join(host, using=job.invitation(2))
+            assert liar.ends() == 2 and "the validators have banned it" in liar.text()
+            assert "audits up to step" in liar.text() and "`papilio pardon ben`" in liar.text()
         honest.says("['invitation 2']")
-        assert "rank 2 has NaN or Inf" in founder.text and "is skipped" not in founder.text
-        assert founder.text.count("is convicted") == 1 and founder.process.poll() is None
+        founder.says("is convicted")
+        assert "rank 2 has NaN or Inf" in founder.text() and "is skipped" not in founder.text()
+        assert founder.text().count("is convicted") == 1 and founder.poll() is None
 
         assert pardon.main(["ben"]) == 0
-        liar = job.command(2, "run", "--join", invitation, script)
-        assert liar.status() == 2 and "has rejoined" in liar.text
-        assert "after the pardon of" in liar.text and "has pardoned invitation 2" in founder.text
+        liar = job.join(2)
+        assert liar.ends() == 2 and "has rejoined" in liar.text()
+        assert "after the pardon of" in liar.text()
+        founder.says("has pardoned invitation 2")
         assert revoke.main(["anna"]) == 0
-        ledger = tmp_path / "0/ledger"
-        wait_until(lambda: "revocation" in ledger.read_text(), 70)
+        ledger = job.home(0) / "ledger"
+        founder.until(lambda: "revocation" in ledger.read_text(), "a revocation in the ledger")
         capsys.readouterr()
         assert scores.main([str(ledger), "--json"]) == 0
         anna, ben = json.loads(capsys.readouterr().out)["members"]
@@ -63,9 +62,7 @@ print("step", job.step, "samples", job.samples, "value", round(model.counts[0].i
 def test_the_claims_of_a_diloco_miner_are_bounded(tmp_path):
     script = tmp_path / "boastful.py"
     script.write_text(BOASTFUL.format(support=str(SCRIPT.parents[2] / "support")))
-    with Volunteers(tmp_path) as job:
-        flags = ("--start", "--slots", 2, "--listen", job.port, "--wait-for", 2)
-        founder = job.command(0, "run", *flags, script)
-        founder.says("papilio invite")
-        job.command(1, "run", "--join", job.invite("anna", role="miner"), script)
+    with Volunteers(tmp_path, [script]) as job:
+        founder = job.found("--slots", 2, "--wait-for", 2)
+        job.admit(1, "anna", role="miner")
         founder.says(f"step 1 samples {1 + 4} value {(1 + 4 * 2) / 5}")

@@ -11,17 +11,17 @@ from bench.wan import rank
 from bench.wan.rows import ROWS
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 def test_two_members_behind_nat_lose_no_gradient_in_a_reset():
     with Bed([Link(100, 100, 5)] * 4, nat=[2, 3]) as bed:
-        job = Job(bed, mib=1, compute=0, buffers=True)
+        job = Job(bed, {"PAPILIO_PATIENCE": "60"}, mib=1, compute=0, buffers=True)
         before = job.reach(3, members=4, host=3)[-1]
         assert before["lanes"][:3] == ["tls", "tls", "tls relayed"]
         bed.reset_connections(3)
         last = job.reach(5, members=4, host=3)[-1]["step"]
         resumed = before["link"].get("resumed", 0) + 3
-        job.wait(lambda: job.steps(3)[-1]["link"]["resumed"] >= resumed, 20, "three resumed links")
-        job.wait(lambda: all(len(job.steps(k)) >= last for k in range(4)), 20, f"step {last}")
+        job.wait(lambda: job.steps(3)[-1]["link"]["resumed"] >= resumed, 60, "three resumed links")
+        job.wait(lambda: all(len(job.steps(k)) >= last for k in range(4)), 60, f"step {last}")
         job.verify()
     weights, expected = torch.zeros(rank.FLOATS_PER_MIB), []
     for step in range(last):

@@ -5,15 +5,17 @@ import shutil
 import textwrap
 
 import pytest
-from cluster import free_port
 from paths import TESTS
 from volunteers import own_job
 
+from bench.bed.ports import reserved_port
 from papilio import _native, invite, revoke, run
 from papilio._internet.greeting import Greeting
 from papilio._invitations import addresses, invitation, owner, revocations
 from papilio._invitations.folder import JobFolder, RankLock
 from papilio.doctor.__main__ import main as doctor
+
+pytestmark = pytest.mark.quick
 
 RELEASED = TESTS / "released/invitations/format-1"
 SAMPLE = (RELEASED / "ben.invite").read_text()
@@ -137,7 +139,7 @@ def test_other_faults_are_named():
 
 @pytest.mark.parametrize("which", ["anna", "1", "anna.invite"])
 def test_a_revocation_frees_the_slots_and_travels_in_later_invitations(which, tmp_path, capsys):
-    own_job(free_port())
+    own_job(reserved_port())
     assert invited("anna", "--ranks", "2").ranks == range(1, 3)
     assert (tmp_path / "anna.invite").stat().st_mode & 0o777 == 0o600
     assert invited("ben").ranks == range(3, 4)
@@ -213,7 +215,7 @@ def test_wrong_flags_start_nothing(flags, status, words, capsys):
 
 
 def test_the_doctor_names_the_address_that_does_not_answer(capsys):
-    own_job(port := free_port())
+    own_job(port := reserved_port())
     invited("anna")
     assert doctor(["--join", "anna.invite"]) == 1
     report = capsys.readouterr().out

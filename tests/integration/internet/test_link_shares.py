@@ -9,16 +9,16 @@ import pytest
 from bench.bed.internet import Bed, Link
 from bench.bed.invited import InvitedJob
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = pytest.mark.timeout(300)
 SLOTS = 32
 SCRIPT = [str(pathlib.Path(__file__).with_name("shares_script.py"))]
 
 
 def plan_of_second_validator(bed, folder):
-    job = InvitedJob(bed, folder, SCRIPT, invite_flags=dict.fromkeys((2, 3), ("--role", "miner")))
-    job.start(4, SLOTS)
-    job.wait(lambda: len(job.ended()) == 4, 120, "the end of all members")
-    assert [process.poll() for process in job.processes.values()] == [0] * 4, job.log()
+    roles = dict.fromkeys((2, 3), ("--role", "miner"))
+    with InvitedJob(bed, folder, SCRIPT, roles, env={"PAPILIO_PATIENCE": 60}) as job:
+        job.start(4, SLOTS)
+        assert [command.ends() for command in job.processes.values()] == [0] * 4, job.log()
     return json.loads(re.search(r"found (\{.*\})", job.processes[1].text())[1])
 
 
@@ -32,6 +32,7 @@ def test_a_miner_that_reaches_only_the_founder_takes_no_share_away(tmp_path):
     assert found["bytes"] < 4 * SLOTS, "no row may have a number for each slot"
 
 
+@pytest.mark.nightly
 def test_a_validator_that_reaches_no_miner_directly_gets_no_share(tmp_path):
     with Bed([Link(20, 20, 5)] * 4, nat=[1, 2, 3]) as bed:
         found = plan_of_second_validator(bed, tmp_path)

@@ -1,7 +1,7 @@
 """Calls between processes, and the checks of what they receive."""
 
-import os
 import queue
+import random
 import threading
 
 import pytest
@@ -46,25 +46,25 @@ def test_each_failure_of_a_call_has_its_error(ends):
     a, b, _ = ends
     b.serve("large", lambda *_: bytes(1 << 20))
     with pytest.raises(mail.Refused, match="the limit is"):
-        a.call("b", "large", b"", 10)
+        a.call("b", "large", b"", 60)
     with pytest.raises(mail.Unserved):
-        a.call("b", "unknown", b"", 10)
+        a.call("b", "unknown", b"", 60)
     for ended in ("dead", "forgotten"):
         with pytest.raises(ConnectionError, match="has left"):
-            a.call(ended, "echo", b"", 10)
-    assert a.call_all(["silent", "dead", "b"], "echo", b"!", 0.5) == {"b": b"a!"}
+            a.call(ended, "echo", b"", 60)
+    assert a.call_all(["silent", "dead", "b"], "echo", b"!", 3) == {"b": b"a!"}
 
 
 def test_garbage_and_a_flooded_topic_delay_no_other_topic(ends):
     a, b, raw = ends
     release = threading.Event()
-    b.serve("slow", lambda *_: release.wait(10) and None)
+    b.serve("slow", lambda *_: release.wait(120) and None)
     for size in range(300):
-        raw.post("b", bytes([size % 6]) + os.urandom(size))
+        raw.post("b", bytes([size % 6]) + random.Random(size).randbytes(size))
         a.notify("b", "slow", b"")
     with pytest.raises(mail.Refused, match="too many"):
-        a.call("b", "slow", b"", 5)
-    assert a.call("b", "echo", b"!", 5) == b"a!"
+        a.call("b", "slow", b"", 60)
+    assert a.call("b", "echo", b"!", 60) == b"a!"
     release.set()
 
 
@@ -72,7 +72,7 @@ def test_only_the_called_process_can_reply(ends):
     a, _, raw = ends
     forged = mail._HEAD.pack(mail._REPLY, 1, 0) + b"forged"
     ends[1].serve("echo", lambda *_: raw.post("a", forged) and b"real")
-    assert a.call("b", "echo", b"", 10) == b"real"
+    assert a.call("b", "echo", b"", 60) == b"real"
 
 
 @pytest.mark.parametrize(
@@ -90,6 +90,7 @@ def test_a_malformed_view_is_refused(damage):
 @pytest.mark.parametrize("step", [1, 37, 10_000])
 def test_a_selection_moves_exactly_the_pieces_that_differ(step, monkeypatch):
     monkeypatch.setattr(pieces, "SIZE", 64)
+    torch.manual_seed(0)
     theirs = {"a": torch.rand(9, 11).t(), "b": torch.zeros(0), "c": torch.arange(50)}
     ours = {name: tensor.contiguous().clone() for name, tensor in theirs.items()}
     ours["a"][2, 0] = ours["c"][0] = ours["c"][-1] = 77

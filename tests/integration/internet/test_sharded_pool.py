@@ -3,27 +3,24 @@
 import re
 
 import pytest
-from volunteers import SCRIPT, Volunteers
+from volunteers import SCRIPT, Volunteers, trains_with
 
 
 @pytest.mark.timeout(300)
 def test_sharded_members_found_a_job_join_it_and_return(tmp_path):
-    def run(host, *flags):
-        script = (SCRIPT.with_name("sharded_script.py"), tmp_path / "stop", tmp_path / f"s{host}")
-        return job.command(host, "run", *flags, "--restarts", 1, *script)
-
-    with Volunteers(tmp_path) as job:
-        founder = run(0, "--start", "--slots", 6, "--listen", job.port, "-n", 2)
-        founder.trains_with(0, 1)
-        plain = run(1, "--join", job.invite("anna", role="validator"))
-        miner = run(2, "--join", job.invite("ben", ranks=2, role="miner"))
-        miner.trains_with(0, 1, 2, 3, 4)
+    script = ["--restarts", 1, SCRIPT.with_name("sharded_script.py"), tmp_path / "stop"]
+    with Volunteers(tmp_path, script, saves=True) as job:
+        founder = job.found("--slots", 6, "-n", 2)
+        trains_with(founder, 0, 1)
+        plain = job.admit(1, "anna", role="validator")
+        miner = job.admit(2, "ben", ranks=2, role="miner")
+        trains_with(miner, 0, 1, 2, 3, 4)
         founder.crash_rank()
-        plain.trains_with(2, 3, 4)
+        trains_with(plain, 2, 3, 4)
         founder.says("has rejoined")
-        founder.trains_with(0, 1, 2, 3, 4)
+        trains_with(founder, 0, 1, 2, 3, 4)
         (tmp_path / "stop").touch()
-        assert [one.status() for one in (founder, plain, miner)] == [0] * 3
-        states = re.findall(r"final state: (\d+)", founder.text + plain.text + miner.text)
+        assert [one.ends() for one in (founder, plain, miner)] == [0] * 3
+        states = re.findall(r"final state: (\d+)", founder.text() + plain.text() + miner.text())
     assert states == states[:1] * 5
-    assert all(list(tmp_path.glob(f"s{host}/*step*")) for host in (0, 1))
+    assert all(list(tmp_path.glob(f"saved{host}/*step*")) for host in (0, 1))

@@ -7,7 +7,7 @@ add up to the number of steps.
 import json
 import os
 import sys
-import threading
+import time
 
 import torch
 import torch.distributed as dist
@@ -36,7 +36,7 @@ job = papilio.attach(model, optimizer, **saving)
 own = torch.eye(size, dtype=torch.float64)[rank]
 for step in job.steps(10**6):
     optimizer.zero_grad()
-    threading.Event().wait(0.05)  # stands for the computation
+    time.sleep(0.05)  # input: stands for the computation
     model(own).backward()
     members = layer.weight.grad[0].nonzero().flatten().tolist()
     optimizer.step()
@@ -49,7 +49,7 @@ for step in job.steps(10**6):
         line["links"] = sum(link["state"] != "ended" for link in world.network().links())
         gathers = (one.nbytes for one in world.reports(50) if "gather" in one.op)
         line["largest_gather"] = max(gathers, default=0)
-        print(json.dumps(line | {"weights": layer.weight[0].tolist()}))
+        print("REPORT", json.dumps(line | {"kind": "step", "weights": layer.weight[0].tolist()}))
         if stop:
             break
 dist.all_reduce(own, group=dist.new_group())

@@ -1,17 +1,11 @@
-"""Runs the commands of a job with invitations, each host with its own PAPILIO_HOME."""
+"""A job that runs volunteer_script.py or another script of this folder, and its assertions."""
 
-import contextlib
-import json
-import os
 import pathlib
-import re
-import signal
 
+import paths  # noqa: F401 - it makes `bench` importable
 import pytest
-from cluster import free_port, wait_until
 
-from bench.bed.invited import papilio_command
-from bench.bed.processes import children
+from bench.bed.invited import InvitedJob
 from papilio._invitations import owner
 
 SCRIPT = pathlib.Path(__file__).with_name("volunteer_script.py")
@@ -26,86 +20,44 @@ def own_job(port=29600, slots=4, name="default"):
     return job
 
 
-class Command:
-    def __init__(self, process):
-        self.process = process
-
-    @property
-    def text(self):
-        return self.process.text()
-
-    def _wait(self, condition, what):
-        wait_until(lambda: condition() or self.process.poll() is not None, 70, what)
-        assert condition(), f"the command ended before {what}"
-
-    def says(self, words):
-        self._wait(lambda: words in self.text, repr(words))
-
-    def steps(self):
-        return [json.loads(line) for line in re.findall(r'\{"step".*\}', self.text)]
-
-    def trains_with(self, *members):
-        """Waits for three further steps with exactly these ranks."""
-        start, wanted = len(self.text), f'"members": {list(members)}'
-        self._wait(lambda: self.text.count(wanted, start) >= 3, wanted)
-
-    def rank_pid(self):
-        return children(self.process.pid)[0]
-
-    def crash_rank(self):
-        os.kill(self.rank_pid(), signal.SIGKILL)
-        self.says("killed by SIGKILL")
-
-    def kill(self):
-        """The ranks die with their launcher."""
-        self.process.kill()
-        self.status()
-
-    def status(self):
-        return self.process.wait(70)
+def steps(command):
+    return command.reports("step")
 
 
-class Volunteers(contextlib.ExitStack):
-    """Host 0 is the owner's. Without a bed, all hosts use loopback."""
+def trains_with(command, *members):
+    """Waits for three further steps with exactly these ranks."""
 
-    def __init__(self, folder, bed=None):
-        super().__init__()
-        self.folder, self.bed, self.port = folder, bed, free_port()
-        self.commands = []
-        self.enter_context(pytest.MonkeyPatch.context()).setenv("PAPILIO_HOME", f"{folder}/0")
+    def count():
+        return sum(step["members"] == list(members) for step in steps(command))
 
-    def command(self, host, *arguments):
-        command = Command(papilio_command(self.bed, host, f"{self.folder}/{host}", arguments))
-        self.commands.append(command)
-        self.callback(lambda: print(f"host {host}:", re.sub(r'.*\{"step".*\n', "", command.text)))
-        self.callback(command.kill)
-        return command
+    wanted = count() + 3
+    command.until(lambda: count() >= wanted, f"steps with the ranks {members}")
 
-    def _run(self, host, flags, saves):
-        saved = [self.folder / f"saved{host}"] if saves else []
-        return self.command(host, "run", *flags, SCRIPT, self.folder / "stop", *saved)
 
-    def start(self, *flags, saves=False):
-        founder = self._run(0, ["--start", "--slots", 5, "--listen", self.port, *flags], saves)
-        founder.says("papilio invite")
-        return founder
+class Volunteers(InvitedJob):
+    """Only a test that waits for an eviction passes a short ``patience``."""
 
-    def invite(self, name, ranks=1, role=""):
-        with owner.edit("default") as job:
-            (self.folder / name).write_text(job.invite(name, ranks, role).text)
-        (self.folder / name).chmod(0o600)
-        return self.folder / name
+    members_listen = False
+    prints_failures = True
 
-    def join(self, host, invitation, *flags, saves=False):
-        return self._run(host, ["--join", invitation, *flags], saves)
+    def __init__(self, folder, script=None, bed=None, saves=False, patience=60):
+        saved = {host: [folder / f"saved{host}"] for host in range(4) if saves}
+        script = script or [SCRIPT, folder / "stop"]
+        env = {"PAPILIO_PATIENCE": patience}
+        super().__init__(bed, folder, script, script_flags=saved, env=env)
+
+    def admit(self, host, name, *flags, ranks=1, role="", **options):
+        """Invites the host, and lets it join."""
+        self.issue(host, name, ranks, role)
+        return self.join(host, *flags, **options)
 
     def finish(self, *running):
         (self.folder / "stop").touch()
-        assert [command.status() for command in running] == [0] * len(running)
+        assert [command.ends() for command in running] == [0] * len(running)
         for command in running:
-            assert f"a new group has {command.steps()[-1]['members']}" in command.text
+            assert f"a new group has {steps(command)[-1]['members']}" in command.text()
         weights = {}
-        for line in (line for command in running for line in command.steps()):
+        for line in (line for command in running for line in steps(command)):
             assert sum(line["weights"]) == pytest.approx(line["step"] + 1)
             assert weights.setdefault(line["step"], line["weights"]) == line["weights"]
-        assert {command.steps()[-1]["step"] for command in running} == {max(weights)}
+        assert {steps(command)[-1]["step"] for command in running} == {max(weights)}

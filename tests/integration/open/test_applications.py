@@ -27,6 +27,7 @@ def refused(words):
     return pytest.raises(ValueError, match=f"the job refuses this host: .*{words}")
 
 
+@pytest.mark.quick
 def test_a_key_keeps_its_account_and_its_conviction(job):
     anna, other = job.start().caller(), job.caller()
     first = anna.apply(job.digest, "anna")
@@ -83,12 +84,13 @@ def test_an_allow_list_may_change_while_the_job_runs(job, tmp_path, line, encodi
 
 
 def test_a_faulty_function_refuses_and_tells_only_the_owner(job, monkeypatch):
-    monkeypatch.setattr(registrar, "ADMIT_SECONDS", 1.0)
     answers, released = {"true": True, "none": None, "long": "x" * 65}, threading.Event()
     job.start(lambda one: released.wait() if one.name == "hang" else answers[one.name])
     for name, words in dict(
         true="True", none="None", long="xx", key="KeyError", hang="1 s"
     ).items():
+        if name == "hang":
+            monkeypatch.setattr(registrar, "ADMIT_SECONDS", 1.0)
         with refused("its admission function has failed; try again later, or tell its owner$"):
             job.caller().apply(job.digest, name)
         assert words in job.warnings.pop()
@@ -166,6 +168,7 @@ def test_noise_silence_and_large_requests_are_cut_off(job, monkeypatch):
         with pytest.raises(Unreachable):
             job.caller().apply(job.digest, name, proof)
     with monkeypatch.context() as patch:
+        patch.setattr(flood, "random", random.Random(0))
         patch.setattr(reception, "REQUEST_SECONDS", 0.2)
         for number in range(2, 52):
             assert flood.send_noise("127.0.0.1", job.port, f"127.0.0.{number}") == "disconnected"

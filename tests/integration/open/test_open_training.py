@@ -1,28 +1,31 @@
 """Open jobs with the real commands and ranks, on loopback."""
 
-import contextlib
-import itertools
 import json
-import os
 import random
 import re
 import signal
-import socket
 import sys
 
 import paths
 import pytest
-from cluster import wait_until
 from open_jobs import write
 
-from bench.bed.processes import Host, Program
+from bench.bed.invited import OWNER, InvitedJob
 from papilio._internet.directory import CALL_TIMEOUT, wait_for
 from papilio._internet.visit import visit
 from papilio._invitations import invitation
+from papilio._runtime._status import EXIT_CANNOT_START
 from papilio.doctor.__main__ import main as doctor
 
 pytestmark = pytest.mark.timeout(600)
+ANNA, BEN, CLEO = 1, 2, 3
 SAMPLES = 96_000
+SEEDS = """
+import random
+from papilio._miners import auditor
+auditor.secret = random.Random(0)
+torch.manual_seed(int(os.environ["RANK"]))
+"""
 # The ranks train slowly while the file in HOLD exists, so that no event depends on their speed.
 SCRIPT = (
     (paths.ROOT / "examples/train_open.py")
@@ -30,69 +33,64 @@ SCRIPT = (
     .replace("import time", "import os, time")
     .replace("(args.delay)", "(0.1 * (job.counts and os.path.exists(os.environ['HOLD'])))")
     .replace("audit_every=15", "audit_every=2")
+    .replace("import papilio\n", f"import papilio\n{SEEDS}")
     .replace("save_every=300", "save_every=60")
 )
 
 
-def two_unused_ports():
-    """They are below the ephemeral range, because the founder listens again after a pause."""
-    for port in itertools.count(27_000 + os.getpid() % 500 * 4, 4):
-        with contextlib.suppress(OSError):
-            for one in (port - 1, port):
-                socket.create_server(("127.0.0.1", one)).close()
-            return port
+class Job(InvitedJob):
+    members_listen = False
+    prints_failures = True
 
-
-class Job(contextlib.ExitStack):
     def __init__(self, folder, script=SCRIPT):
-        super().__init__()
-        self.folder, self.port, self.hold = folder, two_unused_ports(), folder / "hold"
+        self.hold = folder / "hold"
+        self.hold.touch()
+        # The launcher must resolve the relative home, because a volunteer's ranks run elsewhere.
+        env = {"PAPILIO_HOME": "home", "PAPILIO_PATIENCE": 20, "HOLD": self.hold}
+        super().__init__(None, folder, env=env)
         words = (paths.ROOT / "LICENSE").read_text().split()
         text = " ".join(random.Random(0).choices(words, k=SAMPLES))[: SAMPLES + 8]
         self.files = {"train.py": script, "data/text.txt": text}
-        write(folder / "owner", self.files)
-        self.hold.touch()
+        write(self.host_folder(OWNER), self.files)
 
-    def papilio(self, user, *arguments):
-        (place := self.folder / user).mkdir(exist_ok=True)
-        env = dict(PAPILIO_HOME="state", PAPILIO_INTERFACE="127.0.0.1", HOLD=str(self.hold))
-        command = [
-            paths.ROOT / "bench/bed/terminal.py",
-            place,
-            "y",
-            sys.executable,
-            "-m",
-            "papilio",
-        ]
-        program = Program(Host(), [*map(str, command), *map(str, arguments)], env)
-        self.callback(lambda: print(f"--- {user}\n{program.text()[-6000:]}"))
-        self.callback(program.wait, 60)
-        self.callback(program.kill)
-        return program
+    def papilio(self, host, *arguments, **options):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.chdir(self.host_folder(host))
+            return super().papilio(host, *arguments, **options)
 
-    def start(self, *arguments):
-        flags = ["--start", "--open", "--share", "data", "--listen", self.port]
-        founder = self.papilio("owner", "run", *flags, "train.py", "--epochs=1", *arguments)
-        self.code = wait_until(lambda: re.search(r"--join (\w+)", founder.text()), 120)[1]
+    def open(self, *arguments, **options):
+        flags = ["--open", "--share", "data", "train.py", "--epochs=1"]
+        founder = self.found(*flags, *arguments, **options)
+        founder.until(lambda: re.search(r"--join (\w+)", founder.text()), "the join code")
+        self.code = re.search(r"--join (\w+)", founder.text())[1]
         return founder
 
-    def join(self, user, *flags):
-        return self.papilio(user, "run", "--join", self.code, "--name", user, *flags)
+    def volunteer(self, *flags, **options):
+        return self.join(ANNA, "--name", "anna", *flags, using=self.code, **options)
 
-    def status(self, user="owner"):
-        path = self.folder / user / "status/status.json"
+    def review(self):
+        """Without a terminal, Anna's launcher only shows the job. Returns its text and the hash."""
+        launcher = self.volunteer()
+        assert launcher.ends() == EXIT_CANNOT_START
+        return launcher.text(), re.search(r"--accept (\w+)", launcher.text())[1]
+
+    def status(self, host=OWNER):
+        path = self.host_folder(host) / "status/status.json"
         return json.loads(path.read_text()) if path.exists() else {"members": []}
 
-    def member(self, name, user="owner"):
-        return next((m for m in self.status(user)["members"] if m["name"].startswith(name)), {})
+    def member(self, name, host=OWNER):
+        return next((m for m in self.status(host)["members"] if m["name"].startswith(name)), {})
 
-    def counts(self, name, user="owner"):
-        before = self.member(name, user).get("samples", 0)
-        wait_until(lambda: self.member(name, user).get("samples", 0) > before, 240, name)
+    def counts(self, name, host=OWNER):
+        def samples():
+            return self.member(name, host).get("samples", 0)
+
+        before = samples()
+        self.processes[host].until(lambda: samples() > before, f"samples of {name}")
 
     def finish(self, *programs):
         self.hold.unlink()
-        assert [one.wait(300) for one in programs] == [0] * len(programs)
+        assert [one.ends() for one in programs] == [0] * len(programs)
         ends = {
             end for one in programs for end in re.findall("finished with.*", one.text()) or [""]
         }
@@ -100,19 +98,19 @@ class Job(contextlib.ExitStack):
 
 
 def stop(program):
-    program.kill(signal.SIGINT)
-    assert program.wait(120) == 130
+    assert program.stop(signal.SIGINT) == 130
 
 
 def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, monkeypatch):
     with Job(tmp_path) as job:
-        founder, anna = job.start(), job.join("anna")
+        founder = job.open(python=sys.executable)
+        anna = job.volunteer(python=sys.executable)
         job.counts("anna")
-        wait_until(lambda: "has passed its trial" in anna.text(), 120)
+        anna.says("has passed its trial")
 
         monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "elsewhere"))
         monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
-        (path,) = tmp_path.glob("anna/state/jobs/*/*.invite")
+        (path,) = job.home(ANNA).glob("jobs/*/*.invite")
         assert doctor(["--join", str(path)]) == 0
         assert "accepts this miner" in capsys.readouterr().out
         with visit(invitation.read(path)) as directory:
@@ -120,17 +118,18 @@ def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, mo
             assert "only be the client" in str(directory.dialer.outcomes())
 
         stop(founder)
-        founder = job.start("--delay=1")
-        assert anna.wait(240) and "to review the job's new files" in anna.text()
+        founder = job.open("--delay=1")
+        assert anna.ends() and "to review the job's new files" in anna.text()
         assert "has joined at step" in anna.text() and "Traceback" not in anna.text()
-        anna = job.join("anna", "-n", "2")
+        shown, digest = job.review()
+        assert "has changed since you agreed" in shown
+        anna = job.volunteer("-n", "2", "--accept", digest)
         job.counts("anna")
-        assert "has changed since you agreed" in anna.text()
         job.finish(founder, anna)
 
         status, found = job.status(), job.member("anna")
-        scores = job.papilio("ben", "scores", "../owner/job.ledger", "--json", "--trust", job.code)
-        assert scores.wait(120) == 0
+        scores = job.papilio(BEN, "scores", "../host0/job.ledger", "--json", "--trust", job.code)
+        assert scores.ends() == 0
         ledger = json.loads(scores.text())
         assert (status["ledger_hash"], status["running"]) == (ledger["last_hash"], False)
         assert found["samples"] == ledger["members"][0]["samples"] >= found["paid_samples"] > 0
@@ -139,27 +138,26 @@ def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, mo
         assert losses[0] > 2 * losses[-1] and "127.0.0.1" not in json.dumps(status)
 
 
+@pytest.mark.nightly
 def test_a_volunteer_returns_while_the_founder_is_away(tmp_path):
     with Job(tmp_path) as job:
-        founder = job.start()
-        invite = job.papilio("owner", "invite", "--name", "cleo", "--role", "validator")
-        assert invite.wait(120) == 0
-        write(tmp_path / "cleo", job.files | {"cleo.invite": invite.text()})
-        flags = ["--join", "cleo.invite", "--status", "status"]
-        cleo = job.papilio("cleo", "run", *flags, "train.py", "--epochs=1")
+        founder = job.open()
+        job.invite(CLEO, "--name", "cleo", "--role", "validator")
+        write(job.host_folder(CLEO), job.files)
+        cleo = job.join(CLEO, "--status", "status", "train.py", "--epochs=1")
         job.counts("cleo")
-        anna = job.join("anna")
+        anna = job.volunteer("--accept", job.review()[1])
         job.counts("anna")
         stop(anna)
         stop(founder)
-        wait_until(lambda: job.member("founder", "cleo")["state"] == "absent", 120)
-        anna = job.join("anna")
-        job.counts("anna", "cleo")
+        cleo.until(lambda: job.member("founder", CLEO)["state"] == "absent", "its absence")
+        anna = job.volunteer()
+        job.counts("anna", CLEO)
         assert "using the earlier invitation" in anna.text()
-        founder = job.start()
-        job.counts("founder", "cleo")
+        founder = job.open()
+        job.counts("founder", CLEO)
         job.finish(founder, cleo, anna)
-        assert job.status()["members"][0] == job.status("cleo")["members"][0]
+        assert job.status()["members"][0] == job.status(CLEO)["members"][0]
 
 
 @pytest.mark.parametrize(
@@ -175,5 +173,5 @@ def test_a_volunteer_returns_while_the_founder_is_away(tmp_path):
 )
 def test_a_script_that_cannot_audit_is_not_opened(tmp_path, old, new, words):
     with Job(tmp_path, SCRIPT.replace(old, new)) as job:
-        founder = job.start()
-        assert founder.wait(120) and words in founder.text()
+        founder = job.open()
+        assert founder.ends() and words in founder.text()

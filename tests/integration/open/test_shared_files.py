@@ -59,6 +59,7 @@ def offer(job, **changes):
     job.reception._signed, job.reception._digest = signature + changed.encode(), changed.digest
 
 
+@pytest.mark.quick
 def test_nothing_runs_without_consent_and_a_change_asks_again(job, tmp_path):
     write(job.project, {"data/old/b.txt": "old", "data/empty": "", "data/größe 1.bin": BIG})
     job.start(arguments=["--note", "a\x1b[2J b"])

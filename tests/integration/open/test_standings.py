@@ -14,6 +14,8 @@ from papilio._status import page, standings
 from papilio._status.publisher import Publisher
 from papilio._status.snapshot import Event, Point, Snapshot
 
+pytestmark = pytest.mark.quick
+
 
 def opened(folder, say=print, owner=bytes(32)):
     return contextlib.closing(Publisher(folder, owner, "founder", say))

@@ -90,8 +90,8 @@ def run(plan, folder):
     with Pool(folder, **common) as pool:
         machines = {"owner": pool.owner}
         for name in list(members)[1:]:
-            machines[name] = pool.invite(name, "miner" * (name == plan["miner"]), **members[name])
-        odd = pool.invite("odd", odd=plan["odd"]) if plan["odd"] else None
+            machines[name] = pool.machine(name, "miner" * (name == plan["miner"]), **members[name])
+        odd = pool.machine("odd", odd=plan["odd"]) if plan["odd"] else None
         first = [one for name, one in machines.items() if name not in ("owner", *plan["late"])]
         first += [odd] if odd and not plan["odd_is_late"] else []
         pool.owner.start(wait_for=1 + len(first), **members["owner"])

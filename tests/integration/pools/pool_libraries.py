@@ -1,4 +1,4 @@
-"""The samples of pool_member.py, streamed by the real libraries. It needs `make frameworks`."""
+"""The samples of pool_member.py, streamed by the libraries of `make suite NAME=frameworks`."""
 
 import io
 import json

@@ -32,6 +32,7 @@ def tell(kind, **values):
 def sample(number, settings):
     shift, reverse = settings.get("odd") == "labels", settings.get("odd") == "files"
     number = SAMPLES - 1 - number if reverse else number
+    # Only its differing from each earlier draw matters, also in a loader's forked workers.
     noise = random.SystemRandom().random() if settings.get("augments") else 0
     return {"number": number, "label": (number + shift) % 4, "input": 3.0 + number % 5 + noise}
 
@@ -117,6 +118,7 @@ class Counter(nn.Module):
 
 def train(settings):
     odd, accumulate = settings.get("odd"), settings["accumulate"]
+    torch.manual_seed(settings["seed"])
     model = counter = Counter(settings)
     optimizer = torch.optim.SGD([counter.tally], lr=0.5 if odd == "lr" else 1.0)
     length = 500 if odd == "schedule" else 10**6
@@ -136,9 +138,10 @@ def train(settings):
         model = nn.parallel.DistributedDataParallel(counter)
         job = papilio.attach(model, optimizer, *others, **options)
     loader, hold = loader_of(settings), pathlib.Path(settings["hold"])
+    tags = random.Random(settings["seed"])
     for epoch in job.epochs(1 if odd == "length" else EPOCHS):
         for index, batch in enumerate(job.batches(loader, accumulate), 1):
-            tag = random.SystemRandom().uniform(1, 2)
+            tag = tags.uniform(1, 2)
             if job.counts:
                 numbers = (epoch * SAMPLES + batch["number"]).tolist()
                 tell("batch", step=job.step, rank=settings["key"], numbers=numbers, tag=tag)
@@ -150,7 +153,8 @@ def train(settings):
                 others[0].step()
                 if settings["buffers"]:
                     ema.update_parameters(counter)
-                time.sleep(HELD if hold.exists() else settings["seconds"])
+                seconds = HELD if hold.exists() else settings["seconds"]
+                time.sleep(seconds)  # input: stands for the computation
         if settings.get("collectives"):
             dist.all_reduce(ranks := torch.tensor([2.0 ** dist.get_rank()]), dist.ReduceOp.AVG)
             tell("sum", ranks=ranks.item())
@@ -167,7 +171,6 @@ def train(settings):
 
 
 if __name__ == "__main__":
-    papilio._member.prepare_torch()  # the process was forked after the import
     entrance._LISTEN = 3.0  # all members of the test can be dialled
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     dist.init_process_group("papilio")

@@ -1,67 +1,39 @@
-"""A job with invitations on loopback, whose ranks are forked, and the account of its samples."""
+"""A pool whose members run pool_member.py without launchers, and the account of its samples."""
 
 import bisect
 import collections
-import contextlib
-import itertools
 import json
-import os
 import pathlib
 import signal
-import socket
-import threading
-from unittest import mock
 
+import paths  # noqa: F401 - it makes `bench` importable
 import pytest
-from cluster import wait_until
 
-from bench.bed import processes
-from papilio._invitations import invitation, owner
-from papilio._invitations.folder import JobFolder
+from bench.bed.invited import OWNER, InvitedJob
 
 SCRIPT = pathlib.Path(__file__).with_name("pool_member.py")
 SLOTS, TOTAL = 4, 2400
-_ports = itertools.count(10_000 + os.getpid() % 1000 * 16, 2)
-_environment = threading.Lock()
-
-
-def _unused_port():
-    """It is below the ephemeral range, because a machine listens on it again after a pause."""
-    while True:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port := next(_ports)))
-            return port
 
 
 class Machine:
-    def __init__(self, pool, name, invited, settings):
-        self.pool, self.name, self.invited, self.settings = pool, name, invited, settings
-        self.folder, self.port = pool.folder / name, _unused_port()
+    """A host with the settings of its script. ``runs`` has each of its processes."""
+
+    def __init__(self, pool, host, name, invited, settings):
+        self.pool = pool
+        self.host = host
+        self.name = name
+        self.invited = invited
+        self.settings = settings
+        self.folder = pool.host_folder(host)
         self.runs = []
-        self._read, self._reports = collections.Counter(), collections.defaultdict(list)
 
     def start(self, wait_for=1, **changes):
-        pool, self.settings = self.pool, self.settings | changes
-        with pool.at_home(self.name):
-            path = JobFolder(self.invited.owner).keep(self.invited)
-        env = {
-            "RANK": self.invited.ranks.start if self.invited.ranks else SLOTS - 1,
-            "WORLD_SIZE": SLOTS,
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": 0,
-            "PAPILIO_HOME": self.folder / "home",
-            "PAPILIO_INVITATION": path,
-            "PAPILIO_INTERFACE": "127.0.0.1",
-            "PAPILIO_LISTEN": self.port,
-            "PAPILIO_WAIT_FOR": wait_for,
-            "PAPILIO_PATIENCE": 20,
-            "PAPILIO_BLACKLIST_SECONDS": 2,
-        }
-        files = {"folder": self.folder / "saved", "counter": self.counter, "hold": pool.hold}
-        settings = {name: str(one) for name, one in files.items()} | self.settings
-        settings["key"] = self.key
-        command, env = [str(pool.script), json.dumps(settings)], {k: str(v) for k, v in env.items()}
-        self.runs.append(processes.Program(processes.Host(), command, env))
+        self.settings = self.settings | changes
+        files = {"folder": self.folder / "saved", "counter": self.counter, "hold": self.pool.hold}
+        seed = 100 * self.host + len(self.runs)
+        settings = json.dumps(files | self.settings | {"key": self.key, "seed": seed}, default=str)
+        self.runs.append(self.pool.run_rank(self.host, self.invited, settings, wait_for=wait_for))
+        self.runs[-1].name = self.name
         return self
 
     @property
@@ -79,16 +51,10 @@ class Machine:
 
     @property
     def said(self):
-        lines = self.runs[-1].text().partition("nanobind: leaked")[0].splitlines()
-        return "\n".join(line for line in lines if "REPORT " not in line)
+        return self.runs[-1].messages()
 
     def reports(self, kind, runs=slice(None)):
-        for run in self.runs:
-            lines = run.output[self._read[run] :]
-            self._read[run] += len(lines)
-            for text in filter(None, (line.partition("REPORT ")[2] for _, line in lines)):
-                self._reports[run, (one := json.loads(text))["kind"]].append(one)
-        return [one for run in self.runs[runs] for one in self._reports[run, kind]]
+        return [report for run in self.runs[runs] for report in run.reports(kind)]
 
     def overhead(self):
         """The samples that it has read for each one that it has trained on."""
@@ -99,75 +65,44 @@ class Machine:
         return sorted(int(one.name.split("-")[-1]) for one in self.folder.glob("saved/*-step-*"))
 
     def wait(self, condition, what):
-        wait_until(lambda: condition() or self.status is not None, 240, f"{what} on {self.name}")
-        assert condition(), f"{self.name} has ended with status {self.status} before {what}"
+        self.runs[-1].until(condition, what)
 
     def trains(self, batches=3):
         wanted = len(self.reports("batch")) + batches
         self.wait(lambda: len(self.reports("batch")) >= wanted, "further batches")
 
     def ends(self):
-        self.wait(lambda: self.status is not None, "the end")
-        return self.status
+        return self.runs[-1].ends()
 
     def leave(self):
-        self.runs[-1].kill(signal.SIGINT)
-        self.ends()
+        self.runs[-1].stop(signal.SIGINT)
         assert "Traceback" not in self.said
 
 
-class Pool(contextlib.ExitStack):
+class Pool(InvitedJob):
     """Its members train slowly until ``release()``, so that no event depends on their speed."""
 
-    def __init__(self, folder, script=SCRIPT, **settings):
-        super().__init__()
-        self.folder, self.script, self.hold = folder, script, folder / "hold"
+    prints_failures = True
+
+    def __init__(self, folder, script=SCRIPT, allow_pickle=False, **settings):
+        env = {"PAPILIO_PATIENCE": 20, "PAPILIO_BLACKLIST_SECONDS": 2}
+        super().__init__(None, folder, [script], env=env)
         self.settings = dict(batch=4, accumulate=1, buffers=False, seconds=0, data="indexed")
         self.settings |= settings
+        self.hold = folder / "hold"
         self.hold.touch()
-        self.machines = [Machine(self, "owner", None, self.settings)]
-        self.owner = self.machines[0]
-        with self.at_home("owner"), owner.edit("default", create=True) as job:
-            processes.server_with("torch").load("torch._dynamo")
-            processes.server_with("torch").load("torch.distributed.checkpoint")
-            job.configure(SLOTS, 1, allow_pickle=False)
-            job.local = f"127.0.0.1:{self.owner.port}"
-            job.announced = [job.local]
-        self.owner.invited = job.issue(invitation.FOUNDER)
-        self.callback(self._end)
+        self.owner = Machine(self, OWNER, "owner", self.create(SLOTS, allow_pickle), self.settings)
+        self.machines = [self.owner]
 
-    @contextlib.contextmanager
-    def at_home(self, name):
-        with _environment, mock.patch.dict(os.environ, PAPILIO_HOME=f"{self.folder}/{name}/home"):
-            yield
-
-    def invite(self, name, role="", slots=1, **settings):
-        with self.at_home("owner"), owner.edit("default") as job:
-            invited = job.invite(name, slots, role)
-        self.machines.append(Machine(self, name, invited, self.settings | settings))
+    def machine(self, name, role="", slots=1, **settings):
+        """Invites a further machine."""
+        host = len(self.machines)
+        invited = self.issue(host, name, slots, role)
+        self.machines.append(Machine(self, host, name, invited, self.settings | settings))
         return self.machines[-1]
 
     def release(self):
         self.hold.unlink(missing_ok=True)
-
-    def _end(self):
-        for run in (run for machine in self.machines for run in machine.runs):
-            run.kill()
-            run.wait(60)
-
-    def log(self):
-        texts = [(m.name, run.text()) for m in self.machines for run in m.runs]
-        lines = (
-            (name, line)
-            for name, text in texts
-            for line in text.partition("nanobind")[0].splitlines()
-        )
-        return "\n".join(f"{name}: {line[:600]}" for name, line in lines if "REPORT " not in line)
-
-    def __exit__(self, kind, error, trace):
-        if error:
-            print(self.log())
-        return super().__exit__(kind, error, trace)
 
     def finish(self, *running, departures=0):
         """Returns the final state, once it has been compared with the members' reports."""

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import pathlib
+import random
 import sys
 import time
 import zlib
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import papilio
 from papilio._internet import entrance
+from papilio._miners import auditor
 from papilio._miners.download import Download
 
 SHARD = 640  # samples
@@ -59,7 +61,7 @@ def delay_results():
             while not (now := client.lease).trial:
                 if now.audits > first.audits and now.number == first.number:
                     return result
-                await asyncio.sleep(0.001)
+                await asyncio.sleep(0.001)  # poll: the lease changes in another task
             tell("late", number=round)
         return result
 
@@ -67,6 +69,7 @@ def delay_results():
 
 
 def train(settings):
+    auditor.secret = random.Random(settings["seed"])
     if settings.get("late_results"):
         delay_results()
     loader, model, hold = loader_of(settings), network(0.1), pathlib.Path(settings["hold"])
@@ -81,7 +84,7 @@ def train(settings):
     job = papilio.DiLoCo(
         model, optimizer, scheduler, audit=True, ledger=ledger, on_round=on_round, **options
     )
-    torch.seed()
+    torch.manual_seed(2 + settings["seed"])  # Seed 1 has drawn the data.
     steps, accumulate = {"counted": 0, "others": 0}, settings["accumulate"]
     for epoch in job.epochs(settings["epochs"]):
         tell("epoch", number=epoch)
@@ -98,13 +101,13 @@ def train(settings):
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
-                time.sleep(0.06 if hold.exists() and job.counts else settings["seconds"])
+                seconds = 0.06 if hold.exists() and job.counts else settings["seconds"]
+                time.sleep(seconds)  # input: stands for the computation
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     tell("end", weights=zlib.crc32(weights.numpy()), steps=steps, samples=job.samples)
 
 
 if __name__ == "__main__":
-    papilio._member.prepare_torch()  # the process was forked after the import
     entrance._LISTEN = 3.0  # all members of the test can be dialled
     dist.init_process_group("papilio")
     train(json.loads(sys.argv[1]))

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import secrets
 
 import numpy as np
 import pytest
@@ -28,7 +27,7 @@ GARBAGE = [
 class Liar:
     def __init__(self, machine):
         self._changed, self._key, self._number = asyncio.Event(), machine.key, 0
-        seed = secrets.token_bytes(32)
+        seed = b"l" * 32
         self.client = Client(machine.invited, seed, self._key, (), self._changed.set)
         self._task = asyncio.ensure_future(self.client.serve())
 
@@ -75,14 +74,14 @@ def test_a_validator_survives_them_and_its_model_stays_right(tmp_path):
         assert await liar.upload(1.0, shift=10**6) == seats.INVALID
         assert await liar.upload(float("nan"))
         assert await liar.upload(1e30)
-        with pool.at_home("owner"):
+        with pool.at_home(pool.owner.host):
             assert await asyncio.to_thread(revoke.main, ["anna"]) == 0
         assert "revoked" in (await liar.wait(lambda: liar.client.refusal)).why
 
     with Pool(tmp_path, diloco=True) as pool:
         owner = pool.owner.start()
         owner.wait(lambda: len(owner.reports("round")) > 2, "some rounds")
-        asyncio.run(lie(pool, pool.invite("anna", "miner", slots=0)))
+        asyncio.run(lie(pool, pool.machine("anna", "miner", slots=0)))
         pool.release()
         assert owner.ends() == 0
         shares = owner.reports("end")[0]["state"]["0.tally"][0]

@@ -17,9 +17,9 @@ def counts_again(machine, witness):
 @pytest.mark.parametrize("data", ["indexed", "plain", "sharded"])
 def test_each_sample_counts_once_while_miners_and_their_homes_die(tmp_path, data):
     with Pool(tmp_path, diloco=True, data=data, seconds=0.004, buffers=data == "plain") as pool:
-        owner, second = pool.owner.start(wait_for=2), pool.invite("second", "validator").start(2)
-        anna = pool.invite("anna", "miner", slots=0, batch=4 if data == "plain" else 6).start()
-        ben = pool.invite("ben", "miner", slots=0).start()
+        owner, second = pool.owner.start(wait_for=2), pool.machine("second", "validator").start(2)
+        anna = pool.machine("anna", "miner", slots=0, batch=4 if data == "plain" else 6).start()
+        ben = pool.machine("ben", "miner", slots=0).start()
         for miner in (anna, ben):
             counts_again(miner, second)
         ben.runs[-1].kill()
@@ -33,11 +33,12 @@ def test_each_sample_counts_once_while_miners_and_their_homes_die(tmp_path, data
         assert all(one.reports("end") for one in (second, anna, ben))
 
 
+@pytest.mark.quick
 def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp_path):
     with Pool(tmp_path, diloco=True, collectives=True, seconds=0.004) as pool:
-        owner, anna = pool.owner.start(wait_for=2), pool.invite("anna", "miner").start(2)
+        owner, anna = pool.owner.start(wait_for=2), pool.machine("anna", "miner").start(2)
         counts_again(anna, owner)
-        ben, cleo = pool.invite("ben", "miner").start(), pool.invite("cleo", "miner", 0).start()
+        ben, cleo = pool.machine("ben", "miner").start(), pool.machine("cleo", "miner", 0).start()
         counts_again(ben, owner)
         counts_again(cleo, owner)
         pool.finish(owner, anna, ben, cleo)
@@ -55,7 +56,7 @@ def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp
 def test_a_miner_with_another_script_is_refused(tmp_path, odd):
     with Pool(tmp_path, diloco=True) as pool:
         owner = pool.owner.start()
-        anna = pool.invite("anna", "miner", slots=0, odd=odd).start()
+        anna = pool.machine("anna", "miner", slots=0, odd=odd).start()
         assert anna.ends() and not anna.reports("batch")
         owner.wait(lambda: f"rank {anna.key} cannot take part" in owner.said, "the report")
         pool.finish(owner)

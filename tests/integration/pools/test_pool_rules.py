@@ -13,6 +13,8 @@ from papilio._replication.judge import Judge
 from papilio._replication.lineage import Saved
 from papilio._state.records import Position
 
+pytestmark = pytest.mark.quick
+
 
 def differing(own, theirs):
     own, theirs = ({Section.SAMPLES: samples.summarize(one)} for one in (own, theirs))

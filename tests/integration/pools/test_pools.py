@@ -16,7 +16,7 @@ def test_a_generated_pool(seed, tmp_path):
 
 def test_a_newer_checkpoint_that_turns_up_late_is_named_and_kept(tmp_path):
     with Pool(tmp_path, diloco=True) as pool:
-        owner, anna = pool.owner.start(wait_for=2), pool.invite("anna").start()
+        owner, anna = pool.owner.start(wait_for=2), pool.machine("anna").start()
         owner.wait(owner.saved_steps, "a checkpoint")
         owner.leave()
         pool.release()
@@ -39,7 +39,7 @@ def test_a_checkpoint_of_another_job_is_not_used_and_a_failed_write_is_logged(tm
         other.release()
         assert other.owner.start().ends() == 0
     with Pool(tmp_path, diloco=True, batch=10) as pool:
-        anna = pool.invite("anna")
+        anna = pool.machine("anna")
         shutil.copytree(other.owner.folder / "saved", anna.folder / "saved")
         theirs = set(anna.folder.glob("saved/*"))
         owner = pool.owner.start(wait_for=2)
@@ -47,7 +47,7 @@ def test_a_checkpoint_of_another_job_is_not_used_and_a_failed_write_is_logged(tm
         shutil.rmtree(owner.folder / "saved")
         (owner.folder / "saved").touch()
         pool.finish(owner, anna)
-        assert "does not use" in anna.said and "resumes" not in pool.log()
+        assert "does not use" in anna.said and "resumes" not in pool.transcript()
         assert theirs < set(anna.folder.glob("saved/*"))
         assert "this rank cannot write the checkpoint" in owner.said
 
@@ -56,6 +56,6 @@ def test_a_checkpoint_of_another_job_is_not_used_and_a_failed_write_is_logged(tm
 def test_a_member_reads_only_its_own_shards(tmp_path, diloco):
     with Pool(tmp_path, diloco=diloco, data="sharded", batch=10, seconds=0.005) as pool:
         pool.release()
-        members = [pool.owner.start(wait_for=2), pool.invite("anna").start()]
+        members = [pool.owner.start(wait_for=2), pool.machine("anna").start()]
         pool.finish(*members)
         assert max(one.overhead() for one in members) <= 1.1

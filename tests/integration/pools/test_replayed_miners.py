@@ -1,4 +1,4 @@
-"""Validators replay the updates of miners. `make replay-soak` runs the long versions."""
+"""Validators replay the updates of miners. `make suite NAME=replay-soak` has long versions."""
 
 import json
 
@@ -25,7 +25,7 @@ def finish(pool, *machines):
 
 def scores_of(pool, capsys, *flags, status=0):
     capsys.readouterr()
-    with pool.at_home("owner"):
+    with pool.at_home(pool.owner.host):
         assert scores.main([str(pool.owner.folder / "ledger"), "--json", *flags]) == status
     output, errors = capsys.readouterr()
     return {one["name"]: one for one in json.loads(output or "{}").get("members", ())}, errors
@@ -43,9 +43,9 @@ def has_counted(machine, witness, rounds=1):
 def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
     with open_pool(tmp_path, data=data, samples=640 * 48, audit_every=4) as pool:
         owner = pool.owner.start()
-        anna = pool.invite("anna", "miner", 0, batch=8, accumulate=2).start()
-        ben = pool.invite("ben", "miner", 0, cheat="idle").start()
-        cleo = pool.invite("cleo", "miner", cheat="after its trial").start()
+        anna = pool.machine("anna", "miner", 0, batch=8, accumulate=2).start()
+        ben = pool.machine("ben", "miner", 0, cheat="idle").start()
+        cleo = pool.machine("cleo", "miner", cheat="after its trial").start()
         assert ben.ends() == EXIT_REFUSED and "has failed 4 replays" in ben.said
         assert "has passed its trial" not in ben.said
         owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
@@ -75,7 +75,7 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
 def test_a_miner_sends_its_trial_although_an_earlier_result_is_missing(tmp_path):
     with open_pool(tmp_path, samples=640 * 240, audit_every=1) as pool:
         pool.owner.start()
-        ben = pool.invite("ben", "miner", 0, cheat="after its trial", late_results=True).start()
+        ben = pool.machine("ben", "miner", 0, cheat="after its trial", late_results=True).start()
         ben.wait(lambda: len(ben.reports("late")) > 1, "work that counts after a second trial")
 
 
@@ -83,7 +83,7 @@ def test_a_late_miner_begins_in_the_jobs_epoch(tmp_path):
     with open_pool(tmp_path, samples=640, epochs=1000) as pool:
         owner = pool.owner.start()
         owner.wait(lambda: len(owner.reports("epoch")) > 1, "the second epoch")
-        anna = pool.invite("anna", "miner", 0).start()
+        anna = pool.machine("anna", "miner", 0).start()
         anna.wait(lambda: anna.reports("epoch"), "an epoch")
         assert anna.reports("epoch")[0]["number"] >= 1
 
@@ -94,14 +94,14 @@ def unequal_miners(pool):
         dict(seconds=0.004, bf16=True),
         dict(seconds=0.012, batch=8, accumulate=2),
     ]
-    return [pool.invite(f"miner {k}", "miner", 0, **one).start() for k, one in enumerate(kinds)]
+    return [pool.machine(f"miner {k}", "miner", 0, **one).start() for k, one in enumerate(kinds)]
 
 
 def test_honest_miners_pass_their_audits(tmp_path, capsys):
     wanted = 300 if SOAK else 12
     settings = dict(codec="int4", audit_every=1, every=40, epochs=1000, seconds=0.002)
     with open_pool(tmp_path, samples=640 * 200, **settings) as pool:
-        owner, _ = pool.owner.start(wait_for=2), pool.invite("second", "validator").start(2)
+        owner, _ = pool.owner.start(wait_for=2), pool.machine("second", "validator").start(2)
         miners, audits, restarts = unequal_miners(pool), 0, 0
         pool.release()
         while audits < wanted or not restarts:

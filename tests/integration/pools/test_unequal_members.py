@@ -37,6 +37,7 @@ result = [due, tracked, ema.updates, state_of(model)]
 """
 
 
+@pytest.mark.quick
 def test_buffers_averages_and_periodic_actions_follow_the_work():
     with Cluster(2) as ranks:
         slow, fast = ranks.run(HEAD + SLOW_LEADER)
@@ -215,6 +216,7 @@ result = [torch.equal(copy, mean), size / len(mean)]
     assert equal and size < limits[codec]
 
 
+@pytest.mark.quick
 def test_a_checkpoint_of_format_2_resumes_within_a_shard(tmp_path):
     folder = shutil.copytree(TESTS / "released/checkpoints/format-2", tmp_path / "saved")
     source = FAR.format(kind="DiLoCo", sharded=1, folder=str(folder), stop=0)
