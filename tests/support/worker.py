@@ -32,6 +32,36 @@ def error_of(error: BaseException) -> dict:
     return out
 
 
+def wait_until_blocked(thread: threading.Thread) -> None:
+    """Returns when ``thread`` sleeps in one native call, such as the wait for a collective.
+
+    A thread that waits for a processor does not count as sleeping. One that waits for the
+    interpreter lock does, but it moves on between two polls.
+    """
+    deadline = time.monotonic() + 30
+    places: list = []
+    while len(places) < 10 or None in places[-10:] or len(set(places[-10:])) > 1:
+        assert time.monotonic() < deadline, f"{thread.name} does not block"
+        time.sleep(0.01)  # poll: the kernel does not announce that a thread sleeps
+        with open(f"/proc/self/task/{thread.native_id}/stat") as file:
+            sleeps = file.read().rpartition(")")[2].split()[0] == "S"
+        frame = sys._current_frames()[thread.ident]
+        places.append((frame.f_code, frame.f_lasti) if sleeps else None)
+
+
+def call_when_blocked(action) -> threading.Thread:
+    """Starts a thread that calls ``action`` as soon as the current thread blocks."""
+    caller = threading.current_thread()
+
+    def watch():
+        wait_until_blocked(caller)
+        action()
+
+    thread = threading.Thread(target=watch)
+    thread.start()
+    return thread
+
+
 def init(options=None, backend="papilio", timeout=60.0):
     start = time.monotonic()
     options = options or {}
