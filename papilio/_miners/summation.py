@@ -33,6 +33,21 @@ class Summation:
     def __init__(self, coding: Coding, clips: bool) -> None:
         self._coding, self._clips = coding, clips
         self._reference: _Reference | None = None
+        self._peak: _Reference | None = None  # it has one norm, that of the whole progress
+
+    def on_peak(self, norm: float, steps: int, samples: int) -> None:
+        """Takes the largest progress of any validator, or a norm of 0 if there has been none.
+
+        It limits the updates until this validator's own progress has counted. That may never
+        happen, for example with a weight of 0, and its miners' work must count nevertheless.
+        """
+        if self._clips:
+            self._peak = _Reference([norm], steps, samples, round=0)
+
+    @property
+    def lacks_reference(self) -> bool:
+        """Whether clipping would reduce every update to zero."""
+        return not self._reference and self._peak is not None and not self._peak.norms[0]
 
     def on_own_progress(self, values: np.ndarray, steps: int, samples: int, round: int) -> None:
         known = self._reference
@@ -48,10 +63,18 @@ class Summation:
         ratio = min(term.steps / reference.steps, most)
         return _MARGIN * max(ratio, math.sqrt(ratio))
 
+    def _scale_to_peak(self, term: Term) -> float:
+        """The factor that clips an update as a whole."""
+        if self._peak is None or not term.content.norm:
+            return 1.0
+        limit = self._growth(term, self._peak) * self._peak.norms[0]
+        return min(1.0, limit / term.content.norm)
+
     def add(self, values: np.ndarray, terms: list[Term], factor: float) -> list[float] | None:
         """With clipping, returns each update's cosine with what ``values`` held, unless 0."""
         reference, products, squares = self._reference, np.zeros(len(terms)), 0.0
         growths = [self._growth(term, reference) if reference else 0 for term in terms]
+        scales = [] if reference else [self._scale_to_peak(term) for term in terms]
         for index, place in enumerate(self._coding.places):
             total, own = values[place], values[place].copy() if self._clips else None
             squares += 0 if own is None else norm_of(own) ** 2
@@ -61,7 +84,7 @@ class Summation:
                 piece = content.stored.read(index)
                 if own is not None:
                     products[at] += np.einsum("i,i", own, piece)
-                limit = growths[at] * reference.norms[index] if reference else norm
+                limit = growths[at] * reference.norms[index] if reference else scales[at] * norm
                 piece *= factor * weight * min(1, limit / norm)
                 total += piece
         if not squares:
