@@ -39,6 +39,7 @@ nav:
       - Choose a setup: setup.md
   - Training:
       - Let ranks rejoin: restarts.md
+      - The training state: state.md
       - Save and resume: checkpoints.md
       - Check replicas: check.md
       - Use a framework: frameworks.md
@@ -63,6 +64,9 @@ nav:
       - Options: options.md
       - Commands: commands.md
       - Collectives: collectives.md
+      - Process groups: groups.md
+      - What members must have in common: members.md
+      - Links: links.md
       - Glossary: glossary.md
   - Measurements:
       - Benchmarks: benchmarks.md

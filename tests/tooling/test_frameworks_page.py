@@ -1,7 +1,11 @@
-"""docs/frameworks.md names the programs that `make frameworks` runs, and shows lines of them."""
+"""docs/frameworks.md names every recipe of examples/frameworks, and shows lines of them."""
 
 import pathlib
 import re
+
+import pytest
+
+pytestmark = pytest.mark.quick
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RECIPES = {path.name: path.read_text() for path in (ROOT / "examples/frameworks").glob("*.py")}
@@ -18,3 +22,9 @@ def test_the_lines_on_the_page_are_those_of_the_recipes():
     assert blocks
     for block in blocks:
         assert any(block in recipe for recipe in RECIPES.values()), block
+
+
+def test_the_page_names_the_versions_that_are_tested():
+    lock = (ROOT / "tests/compatibility/frameworks/requirements.lock").read_text()
+    versions = dict(re.findall(r"^(lightning|transformers)==(\d+\.\d+)", lock, re.M))
+    assert f"Lightning {versions['lightning']} and transformers {versions['transformers']}." in PAGE
