@@ -3,7 +3,7 @@ project(papilio VERSION 0.1.0 LANGUAGES CXX)
 
 option(PAPILIO_PYTHON "Build the Python extension papilio/_C.so (needs torch)" ON)
 option(PAPILIO_TESTS "Build the C++ tests" ON)
-option(PAPILIO_BENCH "Offer papilio_micro and papilio_perf (need Google Benchmark)" ON)
+option(PAPILIO_BENCH "Offer papilio_micro (needs Google Benchmark)" ON)
 option(PAPILIO_UCX "Build the UCX data lane" ON)
 option(PAPILIO_CUDA "Build the CUDA kernels (needs nvcc)" OFF)
 option(PAPILIO_WHEEL "For other hosts: relative run paths, OpenSSL within" OFF)
@@ -59,7 +59,7 @@ if(PAPILIO_TESTS)
   if(NOT PAPILIO_SANITIZE MATCHES "thread")  # virtual time on one thread: no race to be found
     papilio_tests(sim ROOMS fault core)
     # All tests of the protocol over a build whose rules can be switched off, one at a time. Not part
-    # of `all`: `make mutants` builds and runs it.
+    # of `all`: `make suite NAME=mutants` builds and runs it.
     file(GLOB mutated CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/fault/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/csrc/fault/*/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/unit/fault/*.cpp"
@@ -110,23 +110,12 @@ if(PAPILIO_TESTS)
 endif()
 
 if(PAPILIO_BENCH)
-  # Not part of `all`: `make bench-micro` builds and runs it.
+  # Not part of `all`: `make measure NAME=bench-micro` builds and runs it.
   find_package(benchmark QUIET)
   file(GLOB micro_sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/bench/micro/*.cpp")
   if(benchmark_FOUND)
     add_executable(papilio_micro EXCLUDE_FROM_ALL ${micro_sources})
     target_link_libraries(papilio_micro PRIVATE papilio_engine papilio_fault papilio_core
                           benchmark::benchmark benchmark::benchmark_main)
-  endif()
-  # The same for `make bench-perf`: engine and lanes between processes, without torch and Python.
-  if(benchmark_FOUND AND PAPILIO_UCX)
-    papilio_publish(process_group)
-    file(GLOB perf_sources CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/bench/perf/*.cpp")
-    add_executable(papilio_perf EXCLUDE_FROM_ALL ${perf_sources}
-                   csrc/process_group/lanes.cpp csrc/process_group/network.cpp)
-    target_include_directories(papilio_perf PRIVATE "${CMAKE_SOURCE_DIR}/bench"
-                                                    "${PAPILIO_INCLUDE_ROOT}/process_group")
-    target_link_libraries(papilio_perf PRIVATE papilio_engine papilio_control papilio_ucx_transport
-                          papilio_shm_transport benchmark::benchmark benchmark::benchmark_main)
   endif()
 endif()

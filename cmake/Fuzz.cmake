@@ -1,4 +1,4 @@
-# The libFuzzer targets of tests/fuzz, for `make fuzz`. They link only with clang and the preset
+# The libFuzzer targets of tests/fuzz, for tools/fuzz.sh. They link only with clang and the preset
 # `fuzz`; other configurations have them so that clang-tidy knows their flags.
 add_library(fuzzed_parsers OBJECT EXCLUDE_FROM_ALL tests/fuzz/entry.cpp
   csrc/shm_transport/shm_address.cpp csrc/ucx_transport/lane_address.cpp)

@@ -116,7 +116,4 @@ if(NOT PAPILIO_WHEEL)
   papilio_torch_module(papilio_fake_device tests/unit process_group/fake_device
                        "${CMAKE_BINARY_DIR}/tests" papilio_cuda_twins)
   include(CudaStandIn)
-  if(PAPILIO_BENCH)
-    papilio_torch_module(papilio_bare bench bare "${CMAKE_BINARY_DIR}" papilio_engine)
-  endif()
 endif()

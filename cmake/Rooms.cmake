@@ -85,5 +85,10 @@ function(papilio_tests room)
     target_compile_definitions(${target} PRIVATE
                                PAPILIO_TEST_DATA="${folder}")
   endforeach()
-  add_test(NAME ${room}_test COMMAND ${room}_test)
+  # `make test` leaves out the suites whose names begin with "Slow".
+  include(GoogleTest)
+  set(discovery ${room}_test TEST_PREFIX ${room}. DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT 120
+      NO_PRETTY_VALUES WORKING_DIRECTORY "${CMAKE_SOURCE_DIR}")
+  gtest_discover_tests(${discovery} TEST_FILTER "-Slow*" PROPERTIES LABELS quick)
+  gtest_discover_tests(${discovery} TEST_FILTER "Slow*" PROPERTIES LABELS slow)
 endfunction()

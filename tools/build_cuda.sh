@@ -3,7 +3,7 @@
 # compiler made of them, and runs the tests; those that need a device say so when there is none.
 # Table of registers and spills: build/cuda/resources.txt.
 #
-# tools/build_cuda.sh --if-there: the same for `make test`; without nvcc it says so, and that is all.
+# tools/build_cuda.sh --if-there: the same for CI; without nvcc it says so, and that is all.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 nvcc=${CUDACXX:-$(command -v nvcc || echo /usr/local/cuda/bin/nvcc)}

@@ -115,49 +115,14 @@ MACHINE_PATH = re.compile(r"(?<![\w.$}])/(?:home|root|work|Users|mnt)/")
 CITES = re.compile(r"\bprotocol [A-Z]\d\b|\bREADME decision\b|\(ucx \d")
 # A test neither sleeps nor hides a hole.
 TEST_HOLES = re.compile(
-    r"\btime\.sleep\(|from time import .*sleep|\bsleep_(?:for|until)\(|\busleep\(|nanosleep|"
+    r"\btime\.sleep\(|\bEvent\(\)\.wait\((?!\))|\bselect\(\[\], \[\], \[\]|"
+    r"from time import .*sleep|\bsleep_(?:for|until)\(|\busleep\(|nanosleep|"
     r"xfail|pytest\.skip|mark\.skip|\bskipif\b|importorskip|unittest\.skip|GTEST_SKIP|\bDISABLED_"
 )
+# A sleep in Python is no synchronization if it is the test's input or the interval of a poll.
+EXPLAINED_SLEEP = re.compile(r"\btime\.sleep\(.*# (?:input|poll): \S")
 # (file, word) -> why it is all right there.
 ALLOWED = {
-    ("tests/integration/pools/pool_member.py", "time.sleep("): "stands for computation",
-    ("tests/integration/pools/replayed_member.py", "time.sleep("): "stands for computation",
-    ("tests/wan/joining_member.py", "time.sleep("): "stands for computation",
-    ("tests/wan/paced_member.py", "time.sleep("): "stands for computation",
-    ("tests/support/cluster.py", "time.sleep("): "polls real processes, always with a deadline",
-    (
-        "tests/integration/commands/test_run.py",
-        "time.sleep(",
-    ): "polls with a deadline; keeps two signals apart",
-    (
-        "tests/integration/training/test_ddp.py",
-        "time.sleep(",
-    ): "stretches training so that a kill hits its middle",
-    (
-        "tests/integration/groups/test_reconfigure.py",
-        "time.sleep(",
-    ): "polls the rank's state with a deadline",
-    (
-        "tests/integration/commands/test_peers.py",
-        "time.sleep(",
-    ): "the computing of the ranks, which is measured",
-    (
-        "tests/integration/commands/test_top.py",
-        "time.sleep(",
-    ): "the computing of the ranks, which is looked at",
-    (
-        "tests/integration/groups/test_teardown.py",
-        "time.sleep(",
-    ): "a collective is to hang for a while",
-    ("tests/faults/test_soak.py", "time.sleep("): "how long the stopped process stays stopped",
-    (
-        "tests/integration/groups/test_lanes.py",
-        "time.sleep(",
-    ): "when a starting rank is stopped, and how long",
-    (
-        "tests/integration/collectives/test_huddle.py",
-        "time.sleep(",
-    ): "when a rank is stopped or killed, at random",
     ("tests/unit/engine/faults_test.cpp", "sleep_until("): "how long the frozen rank stays frozen",
     ("tests/unit/engine/loop_test.cpp", "sleep_for("): "the time over which idle cost is measured",
     ("tests/unit/engine/pieces_test.cpp", "sleep_for("): "the stop that the clock is to notice",
@@ -166,6 +131,7 @@ ALLOWED = {
         "sleep_for(",
     ): "disturbs the order of what is not ordered",
     ("tests/cuda_stand_in/communicator.cpp", "sleep_for("): "polls, as NCCL's kernels do",
+    ("tests/cuda_stand_in/nccl.cpp", "sleep_for("): "an abort takes time",
     ("tests/cuda_stand_in/launches.cpp", "sleep_for("): "the kernel of torch.cuda._sleep()",
 }
 
@@ -255,9 +221,9 @@ def check_package(path: pathlib.PurePath, text: str) -> Iterator[tuple[int, str]
 
 def check_test(path: str, lines: list, allowed: dict):
     for number, line in enumerate(lines, 1):
-        match = TEST_HOLES.search(line)
+        match = TEST_HOLES.search(EXPLAINED_SLEEP.sub("", line))
         if match and (path, match[0]) not in allowed:
-            yield number, f"'{match[0]}' in a test; allowed only with a reason in check_layout.py"
+            yield number, f"'{match[0]}' in a test; see the section on tests in CONTRIBUTING.md"
 
 
 def check_file(path: pathlib.PurePath, text: str, allowed: dict):

@@ -1,5 +1,6 @@
 #!/bin/bash
 # tools/lint.sh          checks format, style, types, layout and clang-tidy; one line per finding
+# tools/lint.sh --new    the same, but clang-tidy checks only the C++ lines that have changed
 # tools/lint.sh --python the Python part alone, in seconds
 # tools/lint.sh --fix    formats the sources and applies ruff's safe fixes
 set -euo pipefail
@@ -34,6 +35,8 @@ if [[ "${1:-}" == --python ]]; then
   exit 0
 fi
 
+checks=(check_layout run_tidy "lint_new --all")
+[[ "${1:-}" == --new ]] && checks=(check_layout lint_new)
 out=build/lint/findings.txt
 # Absolute names are cut to the repository's.
 {
@@ -41,12 +44,14 @@ out=build/lint/findings.txt
     sed -nE 's/^(.*:[0-9]+):[0-9]+: (warning|error): .*/\1: not formatted; run `make format`/p' |
     sort -u -t: -k1,1
   check_python
-  for tool in check_layout run_tidy lint_new; do
-    $bin/python tools/$tool.py 2>build/lint/$tool.err || (($? == 1)) || echo "tools/$tool.py was ended"
+  for check in "${checks[@]}"; do
+    read -r tool flag <<<"$check"
+    $bin/python tools/$tool.py $flag 2>build/lint/$tool.err || (($? == 1)) || echo "tools/$tool.py was ended"
     # A tool that broke has found nothing, and that is a finding.
     grep -H "^[A-Za-z]*\(Error\|Exception\): " build/lint/$tool.err || true
   done
 } | sed "s|^$PWD/||" | tee "$out"
+grep -h "^lint: " build/lint/lint_new.err >&2 || true
 count=$(wc -l <"$out")
 if [[ $count -gt 0 ]]; then
   echo "lint: $count findings" >&2

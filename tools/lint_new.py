@@ -1,4 +1,7 @@
-"""Runs clang-format and clang-tidy on the C++ lines that are new since BASE, tests included.
+"""Runs clang-format and clang-tidy on the C++ lines that are new since a commit, tests included.
+
+    tools/lint_new.py          since the commit in .ci/linted, which a clean run moves to HEAD
+    tools/lint_new.py --all    since the tests became subject to these checks
 
 Prints one line per finding; the exit status is 1 if there is any.
 """
@@ -13,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 import run_tidy
 from run_tidy import ROOT
 
-BASE = "74cd54e8"  # the last release
+FIRST_BASE = "74cd54e8"
+LAST_CLEAN = ROOT / ".ci" / "linted"
 SUFFIXES = (".cpp", ".hpp", ".cu", ".cuh")
 Lines = dict[str, set[int]]  # by path, relative to the root
 
@@ -75,12 +79,21 @@ def tidy_findings(paths: list[str]) -> set[str]:
         return set().union(*pool.map(lambda p: run_tidy.tidy(p, jobs[p], shared, False), jobs))
 
 
+def record_clean_commit() -> None:
+    """Spares later runs the committed lines, so that the time of CI does not grow with history."""
+    if os.environ.get("CI") or new_lines(ROOT, "HEAD"):
+        return
+    LAST_CLEAN.write_bytes(subprocess.check_output(["git", "-C", str(ROOT), "rev-parse", "HEAD"]))
+    print("lint: commit .ci/linted, so that CI does not check these lines again", file=sys.stderr)
+
+
 def main() -> int:
+    base = FIRST_BASE if "--all" in sys.argv else LAST_CLEAN.read_text().strip()
     try:
-        lines = new_lines(ROOT, BASE)
+        lines = new_lines(ROOT, base)
     except subprocess.CalledProcessError:
         print(
-            f"lint: this copy lacks commit {BASE}, so clang-tidy does NOT run and only the format "
+            f"lint: this copy lacks commit {base}, so clang-tidy does NOT run and only the format "
             "is checked; use a full clone (git fetch --unshallow)",
             file=sys.stderr,
         )
@@ -89,8 +102,10 @@ def main() -> int:
     else:
         print(f"lint: checking {len(lines)} C++ files with new lines", file=sys.stderr)
         code = [path for path, numbers in lines.items() if has_new_code(path, numbers)]
-        found = format_findings(list(lines)) | tidy_findings(code)
+        found = format_findings(list(lines)) | (tidy_findings(code) if code else set())
         findings = {finding for finding in found if is_new(finding, lines)}
+        if lines and not findings:
+            record_clean_commit()
     for finding in sorted(findings):
         print(finding)
     return 1 if findings else 0

@@ -10,7 +10,7 @@ for torch in 2.11.0 2.12.1 2.13.0 2.14.1 2.15.0 2.16.0; do
     "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python - -o "$lock"
   echo "lock: wrote $lock" >&2
 done
-# What `make frameworks` installs beside those.
+# What `make suite NAME=frameworks` installs beside those.
 torch=requirements-torch2.16.lock
 "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python -c $torch \
   tests/compatibility/frameworks/requirements.in | grep -vxFf $torch >tests/compatibility/frameworks/requirements.lock

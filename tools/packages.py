@@ -1,6 +1,6 @@
 """Tries every way in which people install papilio, each in a fresh environment of its own.
 
-    .venv/bin/python tools/packages.py [PART ...] [--torch 2.14]      (make packages)
+    .venv/bin/python tools/packages.py [PART ...] [--torch 2.14]      (make suite NAME=packages)
 
 A part is a line as it is typed, with the environment active.
 After it tests/compatibility/wheel/program.py has to

@@ -28,7 +28,7 @@ def start(program, kind, first, rounds, log):
     }
     with open(log, "wb") as file:
         return subprocess.Popen(
-            ["nice", program, f"--gtest_filter={kind}.*"],
+            ["nice", program, f"--gtest_filter=*{kind}.*"],
             stdout=file,
             stderr=subprocess.STDOUT,
             env=environment,
@@ -42,7 +42,7 @@ def verdict(log, code, counts, kind, program):
     failed = [match for match in map(FAILED.match, text.splitlines()) if match]
     for match in failed:
         print(f"seed {match[1]}: {match[2]}")
-        print(f"  PAPILIO_SIM_SEED={match[1]} {program} --gtest_filter={kind}.*")
+        print(f"  PAPILIO_SIM_SEED={match[1]} {program} --gtest_filter='*{kind}.*'")
     for match in done:
         for key, value in zip(
             ("rounds", "jobs", "returns"), (match[1], match[2], match[4]), strict=True

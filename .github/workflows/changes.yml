@@ -13,24 +13,19 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  check:
-    name: make ${{ matrix.targets }}
+  ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        targets: [lint-new docs, test]
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - run: make ${{ matrix.targets }}
+      # The tests of network faults create namespaces.
+      - run: sudo CI=true .ci/run
 
-  test-all:
+  without-root:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      # The tests of network faults create namespaces.
-      - run: sudo make test-all
+      - run: make test

@@ -16,11 +16,30 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, chaos, bounds, trainings, programs, wan-tests, demo-open, frameworks, asan, tsan]
+        target:
+          - test-nightly
+          - lint
+          - demo-open
+          - suite NAME=asan
+          - suite NAME=tsan
+          - suite NAME=fuzz
+          - suite NAME=chaos
+          - suite NAME=bounds
+          - suite NAME=trainings
+          - suite NAME=programs
+          - suite NAME=pools
+          - suite NAME=soak-sim
+          - suite NAME=mutants
+          - suite NAME=wan-tests
+          - suite NAME=replay-soak
+          - suite NAME=conformance
+          - suite NAME=frameworks
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      - if: matrix.target == 'suite NAME=fuzz'
+        run: sudo apt-get install -y clang libclang-rt-dev
       # Several suites create network namespaces.
       - run: sudo make ${{ matrix.target }}
 
@@ -30,4 +49,5 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo env "PATH=$PATH" make clusters-setup clusters
+      - run: sudo make suite NAME=clusters-setup
+      - run: sudo env "PATH=$PATH" make suite NAME=clusters

@@ -37,7 +37,7 @@ def folder(name: str, peers: str) -> str:
     if os.path.exists(os.path.join(path, "bin", "mpiexec")):
         return path
     raise ValueError(
-        f"there is no {name} in {peers}: make bench-peers, or pip install --target "
+        f"there is no {name} in {peers}: run tools/peers.sh, or pip install --target "
         f"{os.path.join(peers, name)} mpi4py {name}"
     )
 

@@ -10,6 +10,8 @@ spec = importlib.util.spec_from_file_location("check_layout", ROOT / "tools" / "
 check_layout = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(check_layout)
 
+pytestmark = pytest.mark.quick
+
 
 def test_this_tree_is_clean():
     assert check_layout.findings() == []
@@ -42,6 +44,7 @@ def test_this_tree_is_clean():
         ("csrc/newroom/a.cpp", "int x;", "room table"),
         ("csrc/engine/a.cpp", "// TODO: later", "left over"),
         ("tests/faults/test_a.py", "    time.sleep(1)", "in a test"),
+        ("tests/faults/test_a.py", "threading.Event().wait(0.5)", "in a test"),
         ("tests/faults/test_a.py", "from time import monotonic, sleep", "in a test"),
         ("tests/unit/engine/a.cpp", "  std::this_thread::sleep_for(1s);", "in a test"),
         ("tests/faults/test_a.py", "@pytest.mark.xfail", "in a test"),
@@ -99,3 +102,9 @@ def test_allowed_with_a_reason(tmp_path):
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests" / "a.py").write_text("time.sleep(1)\n")
     assert check_layout.findings(tmp_path, allowed={("tests/a.py", "time.sleep("): "why"}) == []
+
+
+def test_a_sleep_may_name_its_reason(tmp_path):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "a.py").write_text("time.sleep(1)  # input: the rank is slow\n")
+    assert check_layout.findings(tmp_path, allowed={}) == []

@@ -17,10 +17,15 @@ PROGRAM = f"import sys; open(sys.argv[1], 'w').write({RESULTS!r}); print('ok\\n'
 
 def test_the_assertions_of_a_failure_are_shown(tmp_path, capsys):
     run_program = runpy.run_path(str(ROOT / "tools" / "run_tests.py"))["run_program"]
-    tally = run_program(
-        "sum_test", lambda xml: [sys.executable, "-c", PROGRAM, xml], 60, os.environ, tmp_path
-    )
-    assert (tally.passed, tally.failed) == (1, 1)
+    results = tmp_path / "sum_test.xml"
+    tally = run_program([sys.executable, "-c", PROGRAM, results], results, 60, os.environ)
+    assert (tally.passed, len(tally.failures)) == (1, 1)
     shown = capsys.readouterr().out
     assert shown.startswith("FAIL sum_test (exit status 1)")
-    assert shown.endswith("Sum.IsExact: sum_test.cpp:7: 3 is not 4\nsum_test.cpp:9: 5 is not 6\n")
+    assert shown.endswith("IsExact: sum_test.cpp:7: 3 is not 4\nsum_test.cpp:9: 5 is not 6\n")
+
+
+def test_a_program_without_results_has_failed(tmp_path):
+    run_program = runpy.run_path(str(ROOT / "tools" / "run_tests.py"))["run_program"]
+    tally = run_program(["true"], tmp_path / "none.xml", 60, os.environ)
+    assert tally.failures == ["none: exit status 0"]

@@ -136,10 +136,10 @@ void playMany(bool views, bool congested = false, bool roles = false) {
   EXPECT_GE(changed, views ? jobs / 4 : 0);
 }
 
-TEST(Random, AllGetTheSameWhoeverFails) { playMany(false); }
-TEST(Random, AllEnterTheSameViewWhoeverFails) { playMany(true); }
-TEST(Random, AllGetTheSameBehindAFullLinkWhoeverFails) { playMany(false, true); }
-TEST(Random, AllGetTheSameWhateverMinersSay) { playMany(false, false, true); }
+TEST(SlowRandom, AllGetTheSameWhoeverFails) { playMany(false); }
+TEST(SlowRandom, AllEnterTheSameViewWhoeverFails) { playMany(true); }
+TEST(SlowRandom, AllGetTheSameBehindAFullLinkWhoeverFails) { playMany(false, true); }
+TEST(SlowRandom, AllGetTheSameWhateverMinersSay) { playMany(false, false, true); }
 TEST(Random, AllEnterTheSameViewWhateverMinersSay) { playMany(true, false, true); }
 
 // A rank wakes that was frozen for several patiences, and whom it had held up has not moved yet.

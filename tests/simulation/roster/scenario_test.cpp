@@ -210,7 +210,7 @@ TEST(Scenario, OfTwoHalvesOneGoesOn) {
 // The chair loses one of three, and the other one a moment after its answer: before it has heard
 // who is out. Of the two that the chair takes for all it is the lowest, but the others are two of
 // three.
-TEST(Scenario, AChairThatIsCutOffStepByStepDoesNotGoOnAlone) {
+TEST(SlowScenario, AChairThatIsCutOffStepByStepDoesNotGoOnAlone) {
   for (Duration second = 20ms; second < 600ms; second += 5ms) {
     SCOPED_TRACE(milliseconds(second));
     Job job = four(true);

@@ -87,7 +87,7 @@ void play(std::uint64_t seed, Sum& sum) {
   }
 }
 
-TEST(Broadcast, SurvivorsAgreeWhoeverDiesWhenever) {
+TEST(SlowBroadcast, SurvivorsAgreeWhoeverDiesWhenever) {
   Sum sum;
   for (std::uint64_t seed = 1; seed <= 400; ++seed) play(seed, sum);
   for (const auto& [source, count] : sum.broadcasts) {

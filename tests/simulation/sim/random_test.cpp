@@ -70,8 +70,8 @@ std::string explain(std::uint64_t seed, const Kind& kind) {
   } else {
     out += excerpt(job.world->lines());
   }
-  return out + "replay: PAPILIO_SIM_SEED=" + std::to_string(seed) +
-         " sim_test --gtest_filter=" + kind.suite + "." + testOf(kind.places) + "\n";
+  return out + "replay: PAPILIO_SIM_SEED=" + std::to_string(seed) + " sim_test --gtest_filter='*" +
+         kind.suite + "." + testOf(kind.places) + "'\n";
 }
 
 void add(Checker::Tally& sum, const Checker::Tally& one) {
@@ -141,13 +141,13 @@ void holdTheInvariants(const Kind& suite, std::uint64_t usual) {
 }
 
 TEST(RandomJobs, HoldTheInvariants) { holdTheInvariants(kJobs, 12'000); }
-TEST(Swarms, HoldTheInvariants) { holdTheInvariants(kSwarms, 12'000); }
+TEST(SlowSwarms, HoldTheInvariants) { holdTheInvariants(kSwarms, 12'000); }
 
-TEST(RandomJobs, OnSharedHostsToo) { holdTheInvariants(kSharedJobs, 8'000); }
-TEST(Swarms, OnSharedHostsToo) { holdTheInvariants(kSharedSwarms, 8'000); }
+TEST(SlowRandomJobs, OnSharedHostsToo) { holdTheInvariants(kSharedJobs, 8'000); }
+TEST(SlowSwarms, OnSharedHostsToo) { holdTheInvariants(kSharedSwarms, 8'000); }
 
-TEST(RandomJobs, OnDevicesToo) { holdTheInvariants(kDeviceJobs, 6'000); }
-TEST(Swarms, OnDevicesToo) { holdTheInvariants(kDeviceSwarms, 6'000); }
+TEST(SlowRandomJobs, OnDevicesToo) { holdTheInvariants(kDeviceJobs, 6'000); }
+TEST(SlowSwarms, OnDevicesToo) { holdTheInvariants(kDeviceSwarms, 6'000); }
 
 }  // namespace
 }  // namespace papilio::sim

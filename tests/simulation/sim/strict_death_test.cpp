@@ -83,7 +83,7 @@ void play(std::uint64_t seed, Sum& sum) {
   checkValues(world, work, seed, sum);
 }
 
-TEST(StrictDeath, EveryValueIsOneSumAndTheRestGoesOn) {
+TEST(SlowStrictDeath, EveryValueIsOneSumAndTheRestGoesOn) {
   Sum sum;
   for (std::uint64_t seed = 1; seed <= 150; ++seed) play(seed, sum);
   std::cout << "strict all-reduces: " << sum.values << " values, " << sum.over_the_rest

@@ -11,9 +11,12 @@
 
 #include "control/planes.hpp"
 #include "control/record.hpp"
+#include "timing.hpp"
 
 namespace papilio::control::testing {
 namespace {
+
+using papilio::testing::allowedTime;
 
 // A child process with a plane of its own that answers until it is killed.
 class Child {
@@ -198,7 +201,7 @@ TEST(Frozen, ShutdownKeepsItsLimit) {
   while (a.send(0, word)) a.wait(0ms);
   const auto start = std::chrono::steady_clock::now();
   a.plane->shutdown(200);
-  EXPECT_LT(std::chrono::steady_clock::now() - start, 1500ms);
+  EXPECT_LT(std::chrono::steady_clock::now() - start, allowedTime(1500ms));
 }
 
 TEST(Leftovers, NoDescriptorAfterAnyOfIt) {

@@ -107,7 +107,7 @@ TEST(Links, AMinerWhoseRecordHidesItsRoleGetsNoLink) {
   }
 }
 
-TEST(Links, TwoHomesContinueThroughAnotherMemberWhenTheirForwarderFails) {
+TEST(SlowLinks, TwoHomesContinueThroughAnotherMemberWhenTheirForwarderFails) {
   for (const bool dies : {true, false}) {
     Volunteer a(1), b(2), first(3), second(4);
     a.dial(first);

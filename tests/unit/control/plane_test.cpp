@@ -7,9 +7,12 @@
 #include <thread>
 
 #include "control/planes.hpp"
+#include "timing.hpp"
 
 namespace papilio::control::testing {
 namespace {
+
+using papilio::testing::allowedTime;
 
 TEST(Plane, BothSidesComeUpOnceAndKnowEachOther) {
   Plane low(1), high(2);
@@ -172,7 +175,7 @@ TEST(Wait, LastsNoLongerThanAsked) {
   a.wait(20ms);
   const auto waited = std::chrono::steady_clock::now() - start;
   EXPECT_GE(waited, 19ms);
-  EXPECT_LT(waited, 5s);
+  EXPECT_LT(waited, allowedTime(5s));
   a.wait(0ms);
 }
 
@@ -188,9 +191,9 @@ TEST(Wait, TheWatchedDescriptorEndsItButNotANap) {
   EXPECT_GE(timed([&] { a.wait(20ms); }), 19ms);
   ASSERT_EQ(eventfd_write(fd, 1), 0);
   // Readable and not read: ends every wait at once, also the tenth.
-  for (int i = 0; i < 10; ++i) EXPECT_LT(timed([&] { a.wait(kPatience); }), 10s);
+  for (int i = 0; i < 10; ++i) EXPECT_LT(timed([&] { a.wait(kPatience); }), kPatience);
   EXPECT_GE(timed([&] { a.nap(20ms); }), 19ms);
-  EXPECT_LT(timed([&] { a.wait(kPatience); }), 10s);
+  EXPECT_LT(timed([&] { a.wait(kPatience); }), kPatience);
   a.plane->shutdown(10);
   a.plane.reset();
   EXPECT_EQ(eventfd_write(fd, 1), 0) << "the plane closed a descriptor that is not its own";

@@ -17,14 +17,14 @@ std::string misleading(const Plane& plane) {
   return formatRecord(record);
 }
 
-TEST(Ways, TheNextOneIsTriedWhenOneLeadsNowhere) {
+TEST(SlowWays, TheNextOneIsTriedWhenOneLeadsNowhere) {
   Plane a(1);
   Plane b(2, "job secret", [](Config& config) { config.addresses = {"127.0.0.9", "127.0.0.1"}; });
   join(a, b);
   EXPECT_EQ(a.seen.ups[0].second.address, "127.0.0.1:" + std::to_string(b.port()));
 }
 
-TEST(Ways, AnnouncedAddressesComeFirst) {
+TEST(SlowWays, AnnouncedAddressesComeFirst) {
   Plane a(1);
   const auto port = std::to_string(a.port());
   Plane b(2, "job secret", [&](Config& config) { config.announce = "127.0.0.1:" + port; });
@@ -33,7 +33,7 @@ TEST(Ways, AnnouncedAddressesComeFirst) {
   join(a, b);  // the first one is its own listener: another process
 }
 
-TEST(Ways, OnlyOneSideCanBeCalled) {
+TEST(SlowWays, OnlyOneSideCanBeCalled) {
   Plane lower(1);
   Plane higher(2, "job secret", [](Config& config) { config.call_back_after = 50ms; });
   lower.plane->connect(PeerId{0}, misleading(higher), kPatience);
@@ -47,7 +47,7 @@ TEST(Ways, OnlyOneSideCanBeCalled) {
   EXPECT_TRUE(lower.seen.downs.empty() && higher.seen.downs.empty());
 }
 
-TEST(Ways, BothCallAtTheSameTime) {
+TEST(SlowWays, BothCallAtTheSameTime) {
   for (int i = 0; i < 100; ++i) {
     Plane a(1, "job secret", callAtOnce);
     Plane b(2, "job secret", callAtOnce);
@@ -63,7 +63,7 @@ TEST(Ways, BothCallAtTheSameTime) {
   }
 }
 
-TEST(Ways, NoneLeadsThere) {
+TEST(SlowWays, NoneLeadsThere) {
   const auto hasty = [](Config& config) {
     config.reach_time = 300ms;
     config.call_back_after = 100ms;
@@ -83,34 +83,34 @@ TEST(Ways, NoneLeadsThere) {
 }
 
 // Its system takes the call: the process may be stopped, and the way is fine.
-TEST(Ways, APeerThatIsOnlySilentIsNotUnreachable) {
+TEST(SlowWays, APeerThatIsOnlySilentIsNotUnreachable) {
   Plane lower(1, "job secret", [](Config& config) {
-    config.reach_time = 700ms;  // longer than the pause between two calls
+    config.reach_time = 2s;  // longer than the pause between two calls
     config.handshake_timeout = 50ms;
   });
   Plane stopped(2);
   lower.connect(0, stopped);
-  EXPECT_FALSE(pump({&lower}, [&] { return !lower.seen.downs.empty(); }, 1200ms));
+  EXPECT_FALSE(pump({&lower}, [&] { return !lower.seen.downs.empty(); }, 3s));
   stopped.connect(0, lower);
   EXPECT_TRUE(pump({&lower, &stopped}, [&] { return !lower.seen.ups.empty(); }));
 }
 
 // Opening UCX for one peer can block the thread before it has called the others.
-TEST(Ways, AStallOfThisProcessDoesNotMakeAPeerUnreachable) {
+TEST(SlowWays, AStallOfThisProcessDoesNotMakeAPeerUnreachable) {
   Plane stalled(2, "job secret", [](Config& config) {
-    config.reach_time = 800ms;
+    config.reach_time = 3s;
     config.call_back_after = 100ms;
   });
   Plane healthy(1);
   stalled.connect(0, healthy);
   const auto decided = [&] { return !stalled.seen.ups.empty() || !stalled.seen.downs.empty(); };
-  ASSERT_FALSE(pump({&healthy}, decided, 1s));
+  ASSERT_FALSE(pump({&healthy}, decided, 3200ms));
   ASSERT_TRUE(pump({&stalled, &healthy}, decided));
   EXPECT_TRUE(stalled.seen.downs.empty());
 }
 
-TEST(Ways, APeerThatHangsUpLateGetsTheWholeTimeAgain) {
-  Plane lower(1, "job secret", [](Config& config) { config.reach_time = 800ms; });
+TEST(SlowWays, APeerThatHangsUpLateGetsTheWholeTimeAgain) {
+  Plane lower(1, "job secret", [](Config& config) { config.reach_time = 3s; });
   Plane overloaded(2);
   lower.connect(0, overloaded);
   const auto gave_up = [&] { return !lower.seen.downs.empty(); };
@@ -118,11 +118,11 @@ TEST(Ways, APeerThatHangsUpLateGetsTheWholeTimeAgain) {
   const auto hung_up = std::chrono::steady_clock::now();
   overloaded.plane.reset();
   ASSERT_TRUE(pump({&lower}, gave_up));
-  EXPECT_GE(std::chrono::steady_clock::now() - hung_up, 800ms);
+  EXPECT_GE(std::chrono::steady_clock::now() - hung_up, 3s);
   EXPECT_EQ(lower.seen.downs[0].cause, DownCause::unreachable);
 }
 
-TEST(Ways, AWrongSecretIsHeardOnBothSides) {
+TEST(SlowWays, AWrongSecretIsHeardOnBothSides) {
   Plane a(1, "this secret", callAtOnce);
   Plane b(2, "that secret", callAtOnce);
   a.connect(0, b);
@@ -135,7 +135,7 @@ TEST(Ways, AWrongSecretIsHeardOnBothSides) {
   }
 }
 
-TEST(Ways, APortOfTheUsersChoice) {
+TEST(SlowWays, APortOfTheUsersChoice) {
   std::uint16_t port = 0;
   {
     const Plane probe(1);
@@ -156,7 +156,7 @@ TEST(Ways, APortOfTheUsersChoice) {
   }
 }
 
-TEST(Ways, AllAddressesOfTheHost) {
+TEST(SlowWays, AllAddressesOfTheHost) {
   Plane b(2, "job secret", [](Config& config) {
     config.listen_address = "";
     config.addresses = {"127.0.0.9"};  // all of 127.0.0.0/8 is this host

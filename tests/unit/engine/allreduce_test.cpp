@@ -147,7 +147,7 @@ TEST(Allreduce, MemoryComesBack) {
         },
         10s))
         << in_use;
-    EXPECT_TRUE(eventually([&] { return cluster.stat(r, "queue.bytes_in_flight") == 0; }, 10s));
+    EXPECT_TRUE(eventually([&] { return cluster.stat(r, "queue.bytes_in_flight") == 0; }));
     EXPECT_LE(cluster.stat(r, "staging.bytes_held"), 32.0 * (1 << 20));
   }
 }
@@ -276,7 +276,7 @@ TEST(Groups, ImpossibleSizesAreRefused) {
 }
 
 // A record that is none: that rank is gone at once, with the reason; the group is usable.
-TEST(Groups, ABrokenRecord) {
+TEST(SlowGroups, ABrokenRecord) {
   Cluster cluster(1);
   auto config = cluster.configFor(7, 0, {0});
   config.size = 2;

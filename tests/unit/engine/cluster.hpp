@@ -16,8 +16,9 @@ inline constexpr std::chrono::seconds kPatience{60};  // a failing wait ends her
 
 // Options for tests whose peers are healthy: nothing may be taken for slow on a loaded machine.
 fault::GroupOptions patient();
-// Options for tests that wait for a member to be given up on.
-fault::GroupOptions hasty(Duration patience = 300ms);
+// Options for tests that wait for a member to be given up on. A shorter patience would also expire
+// for healthy members on a loaded machine.
+fault::GroupOptions hasty(Duration patience = 2s);
 
 RoundShape tolerant(std::uint64_t numel, DType dtype = DType::float32, ReduceOp op = ReduceOp::avg,
                     double premul = 1.0);

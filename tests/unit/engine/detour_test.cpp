@@ -79,7 +79,7 @@ TEST(LaneLog, OnlyTheLastAreKnownAndNothingIsBelieved) {
 }
 
 // The peer stands on its own: nobody could fetch anything from a third rank.
-TEST(Detour, AStalledConnectionCostsNobodyItsPlace) {
+TEST(SlowDetour, AStalledConnectionCostsNobodyItsPlace) {
   Cluster cluster(2, hasty(2s));
   cluster.network.offerDetours();
   constexpr std::uint64_t kNumel = 1'000'000;
@@ -105,7 +105,7 @@ TEST(Detour, AStalledConnectionCostsNobodyItsPlace) {
 }
 
 // Its link may be a slow one that others use too. Repeats would make it slower.
-TEST(Detour, ThereIsNoneAsLongAsOtherDataMoves) {
+TEST(SlowDetour, ThereIsNoneAsLongAsOtherDataMoves) {
   Cluster cluster(3, hasty(1s));
   cluster.network.offerDetours();
   const auto others = cluster.addGroup(7, {0, 2});

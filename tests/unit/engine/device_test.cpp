@@ -118,7 +118,7 @@ std::vector<std::uint32_t> firstN(std::uint32_t n) {
   return out;
 }
 
-TEST(OnDevice, EveryElementOnEveryRank) {
+TEST(SlowOnDevice, EveryElementOnEveryRank) {
   unsigned seed = 0;
   for (const std::uint32_t n : {1u, 2u, 3u, 5u}) {
     OnDevices test(n);
@@ -140,7 +140,7 @@ TEST(OnDevice, EveryElementOnEveryRank) {
   }
 }
 
-TEST(OnDevice, AMinorityThatIsNotFiniteIsLeftOut) {
+TEST(SlowOnDevice, AMinorityThatIsNotFiniteIsLeftOut) {
   OnDevices test(4);
   auto& round = test.start(tolerant(200'000), firstN(4), 1, {2});
   bool left_out = false;
@@ -160,7 +160,7 @@ TEST(OnDevice, AMinorityThatIsNotFiniteIsLeftOut) {
 }
 
 // Rank 0 sees that a sum has a NaN when its own call is over, and its tensor has been used again.
-TEST(OnDevice, TheSecondLookDoesNotNeedTheTensor) {
+TEST(SlowOnDevice, TheSecondLookDoesNotNeedTheTensor) {
   OnDevices test(4);
   const auto shape = tolerant(16'000);  // one chunk, of which rank 0 reduces the fourth
   for (unsigned seed = 1; seed < 4; ++seed) {
@@ -185,7 +185,7 @@ TEST(OnDevice, TheSecondLookDoesNotNeedTheTensor) {
   }
 }
 
-TEST(OnDevice, ARankThatDiesInTheMiddleCostsNothingElse) {
+TEST(SlowOnDevice, ARankThatDiesInTheMiddleCostsNothingElse) {
   OnDevices test(4);
   test.cluster.network.stall(2, 0);
   auto& round = test.start(tolerant(1'000'000), firstN(4), 1);
@@ -199,7 +199,7 @@ TEST(OnDevice, ARankThatDiesInTheMiddleCostsNothingElse) {
 }
 
 // Nobody hears that it is over as long as the device may write to the tensor.
-TEST(OnDevice, ARoundIsOverWhenTheDeviceHasDoneIt) {
+TEST(SlowOnDevice, ARoundIsOverWhenTheDeviceHasDoneIt) {
   OnDevices test(2);
   test.devices.stuck[1] = true;
   auto& round = test.start(tolerant(100'000), firstN(2), 1);
@@ -208,7 +208,7 @@ TEST(OnDevice, ARoundIsOverWhenTheDeviceHasDoneIt) {
   for (std::uint32_t r = 0; r < 2; ++r) test.end(round, r);
 }
 
-TEST(OnDevice, AnAbortEndsEvenWhatTheDeviceNeverDoes) {
+TEST(SlowOnDevice, AnAbortEndsEvenWhatTheDeviceNeverDoes) {
   OnDevices test(2);
   test.devices.stuck[0] = test.devices.stuck[1] = true;
   auto& round = test.start(tolerant(100'000), firstN(2), 1);
@@ -219,7 +219,7 @@ TEST(OnDevice, AnAbortEndsEvenWhatTheDeviceNeverDoes) {
 }
 
 // One rank has its tensor in host memory: another collective, not another way for the same one.
-TEST(OnDevice, IsNotAveragedWithTheHosts) {
+TEST(SlowOnDevice, IsNotAveragedWithTheHosts) {
   OnDevices test(3, hasty());
   auto& round = test.start(tolerant(100'000), {0, 1}, 1);
   Bytes tensor = round.inputs[2];

@@ -6,9 +6,12 @@
 
 #include "engine/cluster.hpp"
 #include "engine/oracle.hpp"
+#include "timing.hpp"
 
 namespace papilio::engine::testing {
 namespace {
+
+using papilio::testing::allowedTime;
 
 struct FaultyRound {
   std::vector<Bytes> inputs;
@@ -115,7 +118,7 @@ TEST(Dead, WhoseLaneBreaksFirstIsNotMerelyUnreachable) {
 }
 
 TEST(Dead, ABrokenLaneIsAnUnreachablePeer) {
-  Cluster cluster(3, hasty(300ms));
+  Cluster cluster(3, hasty());
   auto& round = start(cluster, 100'000, {0, 2});
   for (const std::size_t other : {0u, 2u}) {
     cluster.network.breakLane(other, 1);
@@ -130,7 +133,7 @@ TEST(Dead, ABrokenLaneIsAnUnreachablePeer) {
 }
 
 TEST(Frozen, OneRoundCostsPatienceTheNextCostNothing) {
-  Cluster cluster(3, hasty(500ms));
+  Cluster cluster(3, hasty());
   auto& warm = start(cluster, 100'000, {0, 1, 2});
   for (auto& each : warm.pending) get(each);
   cluster.network.freeze(2);
@@ -140,21 +143,22 @@ TEST(Frozen, OneRoundCostsPatienceTheNextCostNothing) {
     const auto done = get(round.pending[r]);
     expectExplained(cluster, round, r, done);
   }
-  EXPECT_LT(std::chrono::steady_clock::now() - begin, 5s);
+  EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(5s));
   const auto hit = std::chrono::steady_clock::now();
-  for (unsigned i = 0; i < 10; ++i) {
+  for (unsigned i = 0; i < 30; ++i) {
     auto& next = start(cluster, 1000, {0, 1}, 3 + i);
     for (const std::uint32_t r : {0u, 1u}) {
       const auto done = get(next.pending[r]);
       expectExplained(cluster, next, r, done);
     }
   }
-  EXPECT_LT(std::chrono::steady_clock::now() - hit, 5s) << "ten rounds, not ten patiences";
+  EXPECT_LT(std::chrono::steady_clock::now() - hit, allowedTime(5s))
+      << "the rounds wait for the frozen rank";
 }
 
 // The frozen rank comes back when the others have gone on, and hears it.
 TEST(Frozen, AndBack) {
-  Cluster cluster(3, hasty(400ms));
+  Cluster cluster(3, hasty());
   for (unsigned i = 0; i < 3; ++i) {
     auto& warm = start(cluster, 50'000, {0, 1, 2}, i);
     for (auto& each : warm.pending) get(each);
@@ -173,8 +177,8 @@ TEST(Frozen, AndBack) {
 }
 
 // Its window of sends stays out and its results wait, whatever the number of rounds.
-TEST(Frozen, MemoryDoesNotGrow) {
-  Cluster cluster(3, hasty(200ms));
+TEST(SlowFrozen, MemoryDoesNotGrow) {
+  Cluster cluster(3, hasty());
   cluster.network.freeze(2);
   double early = 0;
   double late = 0;
@@ -192,10 +196,10 @@ TEST(Frozen, MemoryDoesNotGrow) {
 }
 
 // Many frozen peers together must not hold the staging memory that the live ones need.
-TEST(Frozen, ManyDoNotStarveTheLive) {
+TEST(SlowFrozen, ManyDoNotStarveTheLive) {
   constexpr std::uint32_t kSize = 16;
   const std::vector<std::uint32_t> live{0, 1, 2, 3, 4, 5, 6, 7, 8};
-  Cluster cluster(kSize, hasty(300ms));
+  Cluster cluster(kSize, hasty());
   for (std::uint32_t r = 9; r < kSize; ++r) cluster.network.freeze(r);
   for (unsigned i = 0; i < 3; ++i) {
     auto& round = start(cluster, 1'000'000, live, i);
@@ -229,7 +233,7 @@ TEST(Teardown, WithADeadAFrozenAndASlowPeer) {
     EXPECT_TRUE(cluster.groups[0]->aborted());
     cluster.groups[0]->leave();  // again: nothing
     cluster.engines[0]->shutdown();
-    EXPECT_LT(std::chrono::steady_clock::now() - begin, 2s) << kind;
+    EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(2s)) << kind;
     get(round.pending[0]);
   }
 }
@@ -239,7 +243,7 @@ TEST(Teardown, ShutdownWithoutLeavingEndsEverything) {
   auto& round = start(cluster, 800'000, {0});
   const auto begin = std::chrono::steady_clock::now();
   cluster.engines[0]->shutdown();
-  EXPECT_LT(std::chrono::steady_clock::now() - begin, 2s);
+  EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(2s));
   EXPECT_EQ(get(round.pending[0]).error.kind, fault::ErrorKind::aborted);
   std::vector<float> tensor(10);
   auto refused = allreduce(*cluster.groups[0], tensor, tolerant(10));

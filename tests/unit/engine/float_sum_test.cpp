@@ -31,7 +31,7 @@ std::size_t firstWrong(const std::vector<float>& values, Factor factor) {
 
 // All mantissas by all odd numbers of contributors: other exponents and even numbers differ by a
 // power of two.
-TEST(FloatSum, DividesEveryMantissaByEveryNumberOfContributors) {
+TEST(SlowFloatSum, DividesEveryMantissaByEveryNumberOfContributors) {
   constexpr std::uint32_t kBlock = 1 << 18, kMantissas = 1 << 23;
   std::vector<float> values(kBlock);
   for (std::uint32_t first = 0; first < kMantissas; first += kBlock) {

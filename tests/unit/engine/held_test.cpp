@@ -192,7 +192,7 @@ TEST(Held, ResultsThatAllHaveAreNot) {
   for (const auto& values : data) ASSERT_EQ(values, std::vector<float>(kMany, 2.0F));
   for (std::size_t node = 0; node < 2; ++node) {
     const auto kept = [&] { return cluster.stat(node, "staging.bytes_in_use"); };
-    EXPECT_TRUE(eventually([&] { return kept() <= 2 * kCredits * 256.0 * 1024; }, 5s))
+    EXPECT_TRUE(eventually([&] { return kept() <= 2 * kCredits * 256.0 * 1024; }))
         << kept() << " bytes on node " << node;
   }
 }

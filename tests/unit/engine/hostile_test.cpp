@@ -303,7 +303,7 @@ TEST(Hostile, LanesThatOvertakeEachOther) {
 // Results that never check out leave nothing in the tensor. These are large enough to go there
 // before their checksum is known.
 TEST(UserMemory, HasTheLocalGradientWhereResultsAreDamaged) {
-  Cluster cluster(2, hasty(300ms));
+  Cluster cluster(2, hasty());
   cluster.network.onData([](FakeNetwork::Message message) {
     DataHeader header;
     if (parse(message.header, header) == ParseError::none && header.type == MessageType::result &&
@@ -382,7 +382,7 @@ TEST(UserMemory, IsNotScratchWhichDamageMayReach) {
 // It answers and has come to one of the first averages, which wait for those that have not. But no
 // data comes.
 TEST(FirstSteps, WaitForNobodyWhoseDataStandsStill) {
-  Cluster cluster(3, hasty(300ms));
+  Cluster cluster(3, hasty());
   expectHealthy(cluster);
   for (std::uint32_t to : {0u, 1u}) cluster.network.stall(2, to);
   std::vector<std::vector<float>> tensors(3, std::vector<float>(1000, 1.0F));
@@ -403,7 +403,7 @@ TEST(FirstSteps, WaitForNobodyWhoseDataStandsStill) {
 
 // After DoneFn the tensor is the user's: what still arrives, or is still being sent, is not it.
 TEST(UserMemory, IsUntouchedAndUnreadAfterTheEnd) {
-  Cluster cluster(3, hasty(300ms));
+  Cluster cluster(3, hasty());
   expectHealthy(cluster);  // a member that never contributed is given a minute
   cluster.network.stall(2, 0);
   cluster.network.stall(0, 2);

@@ -89,7 +89,7 @@ TEST(CallbackThreads, BlocksAreSeenAgainAndAgain) {
 TEST(CallbackThreads, AJobThatSaysSoIsOvertakenAtOnce) {
   CallbackThreads callbacks;
   const auto start = std::chrono::steady_clock::now();
-  constexpr int kTimes = 200;
+  constexpr int kTimes = 4000;
   for (int k = 0; k < kTimes; ++k) {
     std::promise<void> inner;
     std::promise<bool> outer;

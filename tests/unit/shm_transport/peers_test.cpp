@@ -16,9 +16,12 @@
 #include "shm_transport/lanes.hpp"
 #include "shm_transport/segment.hpp"
 #include "shm_transport/shm_address.hpp"
+#include "timing.hpp"
 
 namespace papilio::shm::testing {
 namespace {
+
+using papilio::testing::allowedTime;
 
 constexpr PeerId kPeer{0};
 
@@ -219,10 +222,10 @@ TEST(ShmPeers, ShutdownDoesNotWaitForAStoppedPeer) {
   waitpid(child.pid(), nullptr, WUNTRACED);
   ASSERT_TRUE(a->send(0, Bytes(64), Bytes(Child::kPayload), 1));
   const auto start = std::chrono::steady_clock::now();
-  EXPECT_TRUE(a->transport->shutdown(1000));
+  EXPECT_TRUE(a->transport->shutdown(60'000));
   EXPECT_EQ(a->seen.done[1], std::vector<bool>{false});
   a.reset();
-  EXPECT_LT(std::chrono::steady_clock::now() - start, std::chrono::milliseconds(500));
+  EXPECT_LT(std::chrono::steady_clock::now() - start, allowedTime(std::chrono::milliseconds(500)));
   EXPECT_FALSE(mapped("/proc/self/maps", "memfd:papilio"));
 }
 

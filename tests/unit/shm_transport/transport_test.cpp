@@ -10,9 +10,12 @@
 
 #include "shm_transport/lanes.hpp"
 #include "shm_transport/segment.hpp"
+#include "timing.hpp"
 
 namespace papilio::shm::testing {
 namespace {
+
+using papilio::testing::allowedTime;
 
 constexpr std::size_t kChunk = 256 * 1024;
 
@@ -334,7 +337,7 @@ TEST(ShmTransport, NoWakeUpIsLost) {
   other.join();
   EXPECT_TRUE(second);
   // A wake-up that was lost costs the nap of pump(), 20 ms.
-  EXPECT_LT(std::chrono::steady_clock::now() - start, std::chrono::seconds(15));
+  EXPECT_LT(std::chrono::steady_clock::now() - start, allowedTime(std::chrono::seconds(15)));
 }
 
 std::uint64_t pagesOf(int fd) {

@@ -136,8 +136,8 @@ void expectNoAllocation(fault::Mode mode, bool near = false) {
 }
 
 TEST(SteadyRounds, AllocateNothing) { expectNoAllocation(fault::Mode::bounded); }
-TEST(SteadyRounds, NeitherWhereAllGetTheSame) { expectNoAllocation(fault::Mode::consistent); }
-TEST(SteadyRounds, NorInHuddles) { expectNoAllocation(fault::Mode::consistent, true); }
+TEST(SlowSteadyRounds, NeitherWhereAllGetTheSame) { expectNoAllocation(fault::Mode::consistent); }
+TEST(SlowSteadyRounds, NorInHuddles) { expectNoAllocation(fault::Mode::consistent, true); }
 
 }  // namespace
 }  // namespace papilio

@@ -12,10 +12,13 @@
 #include <set>
 #include <sstream>
 
+#include "timing.hpp"
 #include "ucx_transport/lanes.hpp"
 
 namespace papilio::ucx::testing {
 namespace {
+
+using papilio::testing::allowedTime;
 
 constexpr std::size_t kChunk = 256 * 1024;
 constexpr std::size_t kSmall = 60'000;  // for a stream
@@ -114,7 +117,7 @@ TEST(Stopped, ProgressDoesNotBlockAndTheRestIsSentLater) {
   EXPECT_GT(pair.lane.open(), 0u);
   const auto begin = std::chrono::steady_clock::now();
   for (int i = 0; i < 1000; ++i) pair.lane.transport->progress();
-  EXPECT_LT(std::chrono::steady_clock::now() - begin, 2s);
+  EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(2s));
   EXPECT_TRUE(pair.lane.seen.errors.empty()) << "a stop is no death";
   pair.child.kill(SIGCONT);
   ASSERT_TRUE(pump({&pair.lane}, [&] { return pair.lane.open() == 0; }));
@@ -134,10 +137,10 @@ TEST(Stopped, ShutdownIsBounded) {
     ASSERT_GT(pair.lane.open(), 0u);
     const auto begin = std::chrono::steady_clock::now();
     EXPECT_TRUE(pair.lane.transport->shutdown(1000));
-    EXPECT_LT(std::chrono::steady_clock::now() - begin, 1500ms);
+    EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(1500ms));
     EXPECT_EQ(pair.lane.open(), 0u);
     pair.lane.transport.reset();
-    EXPECT_LT(std::chrono::steady_clock::now() - begin, 2s);
+    EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(2s));
   }
   EXPECT_EQ(openDescriptors(), before);
 }

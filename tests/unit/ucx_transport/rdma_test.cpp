@@ -208,7 +208,8 @@ TEST_F(Rdma, ReportsPeersWithoutCardsOnce) {
   EXPECT_THAT(warnings, ElementsAre(HasSubstr("to reach rank 2: that peer offers no RDMA card")));
 }
 
-TEST_F(Rdma, ReportsAFabricThatDoesNotConnect) {
+using SlowRdma = Rdma;
+TEST_F(SlowRdma, ReportsAFabricThatDoesNotConnect) {
   fabric->loses = [](Tag) { return true; };
   start();
   expectTcp();
