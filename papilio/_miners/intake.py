@@ -72,12 +72,18 @@ class Intake:
 
     def exchange(self, own: Entry | None) -> dict[int, list]:
         """A collective. ``own`` describes the progress in the buffer, if that counts."""
-        with self._server.changed:
-            self._own = dict(self._server.sessions.ready)
+        totals = self._training.replica.totals
         if own:
             values = self._training.replica.weights.buffer.numpy()
-            rounds = self._training.replica.totals.rounds
-            self._summation.on_own_progress(values, own.steps, own.samples, rounds)
+            self._summation.on_own_progress(values, own.steps, own.samples, totals.rounds)
+        steps = min(totals.most_steps, self._training.every)  # the peak covers at most these
+        samples = totals.most_samples * steps // totals.most_steps
+        self._summation.on_peak(self._training.judge.peak, steps, samples)
+        with self._server.changed:
+            self._own = dict(self._server.sessions.ready)
+        if not own and self._summation.lacks_reference:
+            # No validator has finished a step yet. The updates stay open, as late ones do.
+            self._own = {key: u for key, u in self._own.items() if not u.content.stored}
         order = self._job.order
         row = [bool(order and order.items_are_samples), [u.delivery() for u in self._own.values()]]
         texts = self._job.group.gather_bytes(json.dumps(row).encode(), limit=0).validators
