@@ -1,4 +1,7 @@
-"""What a build does with other versions of torch and nvcc. The installs: `make packages`."""
+"""What a build does with other versions of torch and nvcc.
+
+`make suite NAME=packages` tests the installations themselves.
+"""
 
 import os
 import re

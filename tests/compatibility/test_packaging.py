@@ -1,6 +1,6 @@
 """What an installation consists of: the command, the types, and the torch that a build is for.
 
-The installs themselves: `make packages`.
+The installs themselves: `make suite NAME=packages`.
 """
 
 import os
@@ -13,6 +13,8 @@ import textwrap
 import pytest
 import torch
 from cluster import REPOSITORY
+
+from bench.bed import forked
 
 MINOR = ".".join(torch.__version__.split(".")[:2])
 COMMAND = "import sys, papilio_entry; sys.exit(papilio_entry.command())"
@@ -40,10 +42,14 @@ def bare(tmp_path_factory):
     return folder / "bin" / "python"
 
 
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
 def test_python_sources_are_clean():
     assert output("tools/lint.sh", "--python") == ""
 
 
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
 def test_types_find_mistakes_and_nothing_else(tmp_path):
     program = tmp_path / "train.py"
     program.write_text(
@@ -75,7 +81,8 @@ def test_the_command_helps():
         text = output(sys.executable, "-c", COMMAND, *words, status=status)
         assert all(f"\n  {word} " in text for word in ("run", "top", "doctor", "bench"))
     assert "there is no command 'rnu'" in output(sys.executable, "-c", COMMAND, "rnu", status=64)
-    text = output(sys.executable, "-m", "papilio", "run", "--help")
+    command = [sys.executable, "-m", "papilio", "run", "--help"]
+    text = forked.run(command, capture_output=True, text=True, check=True).stdout
     assert text.startswith("usage: papilio run ") and "--grace" in text
 
 
@@ -85,6 +92,7 @@ def test_the_command_without_torch(bare):
     assert "run" in output(bare, "-c", COMMAND, "--help")
 
 
+@pytest.mark.quick
 def test_invite_scores_and_top_need_no_torch(bare, tmp_path):
     released = pathlib.Path(REPOSITORY, "tests/released")
     shutil.copytree(released / "invitations/format-2/state", tmp_path / "state")

@@ -4,7 +4,7 @@ The benchmark imports this module in every rank (``--import bench_backends``).
 """
 
 import os
-import threading
+import signal
 
 import torch.distributed as dist
 
@@ -70,7 +70,8 @@ class Stuck(_Faulty):
 
     def spoil(self, result, before):
         if self.rank() == 1 and self.calls == 2:
-            threading.Event().wait()
+            while True:
+                signal.pause()
 
 
 class Dying(_Faulty):

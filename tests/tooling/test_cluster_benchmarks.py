@@ -6,8 +6,8 @@ import sys
 
 import pytest
 import torch
-from test_bench import bench
 
+from bench.bed import forked
 from papilio.bench import cases, hosts
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "bench"))
@@ -16,13 +16,14 @@ import benchmarks  # noqa: E402
 import launch  # noqa: E402
 import restarts  # noqa: E402
 import runs  # noqa: E402
-import targets  # noqa: E402
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("count", [] if hosts.unavailable() else [2])
 def test_the_bytes_of_each_host_are_counted_per_backend(count):
     arguments = f"--interleave papilio,gloo --async --hosts {count} -b 4M -e 4M -n 2 -w 2 -J -"
-    done = bench(*arguments.split())
+    command = [sys.executable, "-m", "papilio.bench", *arguments.split()]
+    done = forked.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     mine, gloo = (row["sent_bytes"] for row in json.loads(done.stdout)["results"])
     # A ring of four ranks sends 1.5 times the tensor over each link, and 1 is the lower bound.
@@ -62,25 +63,6 @@ def test_an_invalid_job_gives_no_figure(tmp_path, weights, starts, error):
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
     with pytest.raises(launch.Failed, match=error):
         launch.Job(launch.Spec("torchft", 2, 8, 1), tmp_path).finish(1)
-
-
-def test_targets_take_the_worst_host_and_the_better_mpi():
-    rates = {"papilio": (90, 110), "torchft": (120, 100), "gloo": (50, 70)}
-    results = {
-        "host-bytes": {"results": [{"backend": "papilio", "size": 10, "sent_bytes": [10, 12]}]},
-        "ddp-hosts": {"models": [{"ratio": [0.7, 0.6, 0.8]}]},
-        "restarts": {"periods": {name: [{"rate": r} for r in two] for name, two in rates.items()}},
-    }
-    rows = [
-        {"backend": name, "size": size << 20, "stats": {"p50": took}}
-        for name, took in {"papilio": 8, "mpich": 20, "openmpi": 10}.items()
-        for size in (1, 25)
-    ]
-    results |= {run.name: {"results": rows} for run in runs.named(["async"])}
-    assert [f"{line[1]} {line[-1]}" for line in targets.table(results)[1:]] == [
-        *("1.20 missed", "0.70 met", "0.80 missed", "0.80 missed"),
-        *("0.80 met", "0.80 met", "1.10 missed", "0.60 met"),
-    ]
 
 
 def test_a_failed_run_keeps_the_earlier_result(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""`make diloco-worth` turns losses into the right figures, and notices each missed target."""
+"""`make measure NAME=diloco-worth` turns losses into the right figures, and notices each miss."""
 
 import math
 
@@ -71,7 +71,7 @@ def test_worth_uses_the_steps_that_counted_and_the_machine_with_the_same_seed():
         ({"papilio": 31}, ("torchft", [False])),
         ({"papilio": math.inf}, ("torchft", [False])),
         ({"papilio": 40, "rival": math.inf}, ("torchft", [False])),
-        ({"tuned": 3.94}, ("finetune", [False])),
+        ({"tuned": 3.94}, ("fine-tuned", [False])),
     ],
 )
 def test_a_miss_shows_in_its_row_only(change, missed):

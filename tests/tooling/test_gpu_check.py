@@ -3,10 +3,11 @@
 import os
 import pathlib
 import runpy
-import subprocess
 import sys
 
 import torch
+
+from bench.bed import forked
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 BLIND = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
@@ -14,7 +15,7 @@ BLIND = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
 
 def test_without_a_gpu_it_says_so(tmp_path):
     output = tmp_path / "check.json"
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, ROOT / "tools" / "gpu_check.py", "--output", output],
         capture_output=True,
         text=True,
@@ -41,7 +42,7 @@ def test_it_runs_every_program_of_the_stand_in_but_the_counts():
 
 
 def test_gpu_tests_are_said_not_to_run():
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-m", "pytest", "-q", ROOT / "tests" / "gpu"],
         capture_output=True,
         text=True,

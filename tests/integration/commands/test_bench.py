@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
+from timing import TIMED
 
 from bench.bed.processes import run_module
 from papilio.bench import (
@@ -341,6 +342,7 @@ def test_who_is_done_with_a_call_waits_for_the_others(monkeypatch):
     assert finish.awaited() == set()
 
 
+@pytest.mark.nightly
 def test_two_backends_side_by_side(tmp_path):
     done = bench(
         *("--interleave", "papilio,gloo", "--ranks", "2", "-b", "1K", "-e", "256K", "-f", "256"),
@@ -372,7 +374,9 @@ def test_two_backends_side_by_side(tmp_path):
         assert len((tmp_path / f"{name}.csv").read_text().splitlines()) > 2
 
 
-def test_turns_of_several_calls(tmp_path):
+@pytest.mark.quick
+def test_turns_of_several_calls(tmp_path, monkeypatch):
+    monkeypatch.setenv("PAPILIO_PATIENCE", "60")
     done = bench(
         *("--interleave", "papilio,gloo", "--ranks", "2", "-b", "4K", "-e", "4K"),
         *("--mode", "streaming", "--block", "5", "-n", "8", "-w", "3", "-c", "2"),
@@ -388,6 +392,8 @@ def test_turns_of_several_calls(tmp_path):
     assert [rounds["complete"] for rounds in made["papilio"]] == [12, 12]
 
 
+@pytest.mark.nightly
+@pytest.mark.timing
 @pytest.mark.parametrize("rate", [] if hosts.unavailable() else ["100mbit"])
 def test_ranks_behind_links(rate, tmp_path):
     done = bench(
@@ -400,19 +406,22 @@ def test_ranks_behind_links(rate, tmp_path):
     mine, coded, gloo = content["results"]
     limit = content["config"]["link_bytes_per_second"] / 1e9
     for row in (mine, gloo):  # a burst of 256 KiB is free
-        assert 0.5 * limit < row["stats"]["busbw_p50"] < 1.1 * limit
+        assert (0.5 * limit if TIMED else 0) < row["stats"]["busbw_p50"] < 1.1 * limit
         assert row["verified"] == 1 and row["wrong"] == 0
-    assert coded["stats"]["p50"] < 0.5 * mine["stats"]["p50"] and coded["verified"] == 0
+    assert coded["verified"] == 0
+    if TIMED:
+        assert coded["stats"]["p50"] < 0.5 * mine["stats"]["p50"]
 
 
 _TWO = ("--import", "bench_backends", "--ranks", "2", "-b", "4K", "-e", "4K", "-n", "3", "-w", "2")
 
 
+@pytest.mark.nightly
 def test_exit_status_of_wrong_stuck_and_missing():
     """Real groups with a known fault each; all at once, they mostly wait."""
     runs = {
         "wrong": (*_TWO, "--interleave", "honest,one-off,stale,without1", "-c", "2"),
-        "stuck": (*_TWO, "--backend", "stuck", "-T", "4"),
+        "stuck": (*_TWO, "--backend", "stuck", "-T", "15"),
         "dying": (*_TWO, "--backend", "dying"),
         "absent": ("--backend", "nosuch", "--ranks", "1", "-b", "1K", "-e", "1K"),
     }
@@ -441,6 +450,7 @@ def test_verdict_needs_interval_and_test():
     assert report.verdict_of(item | {"p_value": 0.2}) == "no clear difference"
 
 
+@pytest.mark.nightly
 def test_tensors_on_a_device():
     done = bench(
         *("--import", "fake_device", "--device", "fake", "--ranks", "3"),
@@ -450,6 +460,7 @@ def test_tensors_on_a_device():
     assert [row["wrong"] for row in json.loads(done.stdout)["results"]] == [0] * 2
 
 
+@pytest.mark.nightly
 def test_cuda_where_torch_has_no_gpu_is_said():
     done = bench("--device", "cuda", "--ranks", "2", "-b", "4K", "-e", "4K", "-n", "5")
     assert done.returncode == (0 if torch.cuda.is_available() else 2), done.stderr

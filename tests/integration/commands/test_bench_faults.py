@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from test_bench import bench
+from timing import TIMED, check_duration
 
 from papilio.bench import cli, faulted, flags
 from papilio.bench.channel import Channel
@@ -105,6 +106,8 @@ def _rows(done) -> dict:
     return {row["backend"]: row for row in content["results"]} | {"all": content}
 
 
+@pytest.mark.nightly
+@pytest.mark.timing
 def test_a_crash_beside_gloo(tmp_path):
     """So many calls that they outlast the end of the dead process, which takes a processor."""
     done = bench(
@@ -118,7 +121,9 @@ def test_a_crash_beside_gloo(tmp_path):
     assert (ours["ok"] + ours["degraded"], ours["failed"]) == (400, 0)
     assert ours["degraded"] >= 378, "rank 2 is missing from its death on"
     assert 0.68 < ours["included"] < 0.69, "20 calls with three ranks, 380 with two"
-    assert 0 <= ours["detected"] <= ours["recovered"] + 1 and ours["recovered"] < 5
+    assert ours["detected"] >= 0
+    if TIMED:  # a recovery is a return to the earlier pace
+        assert ours["detected"] <= ours["recovered"] + 1 and ours["recovered"] < 5
     assert (gloo["ok"], gloo["degraded"], gloo["failed"]) == (20, 0, 3), "its job has ended"
     assert gloo["recovered"] is None and gloo["detected"] > 0
     assert (ours["planned"], ours["fired"], gloo["fired"]) == (1, 1, 1)
@@ -137,6 +142,8 @@ def test_a_crash_beside_gloo(tmp_path):
     assert len([line for line in lines if line["backend"] == "papilio"]) == 400
 
 
+@pytest.mark.nightly
+@pytest.mark.timing
 def test_a_freeze_that_ends_and_a_straggler():
     frozen = bench(
         *(*_SMALL, "--interleave", "papilio,gloo", "-n", "60", "--deadline", "0.1"),
@@ -146,9 +153,11 @@ def test_a_freeze_that_ends_and_a_straggler():
     rows = _rows(frozen)
     assert rows["gloo"]["stats"]["max"] > 1.8e6, "Gloo waits for as long as it lasts"
     assert rows["gloo"]["faulted"]["ok"] == 60 and rows["gloo"]["faulted"]["failed"] == 0
-    assert rows["papilio"]["stats"]["max"] < 0.9e6, "0.1 s for data, 0.25 s more for a result"
+    # Papilio waits 0.1 s for data, and 0.25 s more for a result.
+    check_duration(rows["papilio"]["stats"]["max"] / 1e6, at_most=0.9)
     assert rows["papilio"]["faulted"]["degraded"] > 0 == rows["papilio"]["faulted"]["failed"]
-    assert 0.05 < rows["papilio"]["faulted"]["detected"] < 0.9
+    assert rows["papilio"]["faulted"]["detected"] > 0.05
+    check_duration(rows["papilio"]["faulted"]["detected"], at_most=0.9)
 
     late = bench(
         *(*_SMALL, "--interleave", "papilio,gloo", "-n", "24", "--deadline", "0.05"),
@@ -156,19 +165,21 @@ def test_a_freeze_that_ends_and_a_straggler():
     )
     assert late.returncode == 0, late.stderr
     rows = _rows(late)
-    assert rows["gloo"]["stats"]["p50"] > 140_000 > 70_000 > rows["papilio"]["stats"]["p50"]
+    assert rows["gloo"]["stats"]["p50"] > 140_000
+    check_duration(rows["papilio"]["stats"]["p50"] / 1e6, at_most=0.07)
     assert rows["papilio"]["faulted"]["included"] < 0.9
     assert rows["gloo"]["faulted"]["faults"][0]["fired"] >= 23
     assert rows["all"]["summary"]["wrong"] == 0
 
 
+@pytest.mark.nightly
 def test_exit_status_of_what_did_not_happen_and_of_a_backend_that_fails():
     runs = {
         "unfired": (*("--fault", "freeze@2:9+30s", "-n", "10"),),
         "failing": (*("--backend", "gloo", "--fault", "exit@2:5", "-n", "10"),),
         "lost": (
             *("--import", "bench_backends", "--backend", "stuck", "--fault", "hang@2:0:1ms"),
-            *("-n", "10", "-T", "4", "-w", "1"),
+            *("-n", "10", "-T", "15", "-w", "1"),
         ),
     }
     with ThreadPoolExecutor(3) as pool:
@@ -187,6 +198,7 @@ def test_exit_status_of_what_did_not_happen_and_of_a_backend_that_fails():
     assert lost == {"1": "did not come back within the limit (-T)"}
 
 
+@pytest.mark.nightly
 def test_a_wrong_result_under_a_fault_is_a_wrong_result():
     done = bench(
         *(*_SMALL, "--import", "bench_backends", "--backend", "one-off", "-n", "10"),

@@ -1,7 +1,7 @@
 """MPI in ``papilio.bench``: a rank becomes the process that mpiexec knows.
 
-The launcher here is one of the tests' own; `make bench-peers` measures and checks MPICH and Open
-MPI themselves.
+The launcher here is one of the tests' own; `make measure NAME=bench-peers` measures and checks
+MPICH and Open MPI themselves.
 """
 
 import os

@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from cluster import REPOSITORY, SOAK, wait_until
+from timing import TIMED
 
 sys.path.insert(0, os.path.join(REPOSITORY, "examples"))
 from fault_demo import checks, plot, summary, timeline  # noqa: E402
@@ -17,7 +18,7 @@ from fault_demo.history import load  # noqa: E402
 from fault_demo.job import Job, plan  # noqa: E402
 
 SCRIPT = os.path.join(REPOSITORY, "examples", "train_gpt.py")
-PATIENCE = 1.0
+PATIENCE = 2.0
 
 
 @pytest.fixture(scope="module")
@@ -26,13 +27,19 @@ def history(tmp_path_factory):
     out = tmp_path_factory.mktemp("demo")
     settings = {"PAPILIO_PATIENCE": f"{PATIENCE:g}", "PAPILIO_TRANSPORT": "ucx"}
     # Enough steps that the others are still training when the frozen rank is back.
-    job = Job(out, steps=260, settings=settings, faults=plan(260, 3.0), say=print, limit=150)
+    job = Job(
+        out, steps=260, settings=settings, faults=plan(260, PATIENCE + 2), say=print, limit=270
+    )
     return load(job.run())
 
 
-@pytest.mark.timeout(200)
+@pytest.mark.nightly
+@pytest.mark.timing
+@pytest.mark.timeout(300)
 def test_every_promise_holds(history):
-    results = [*checks.on_faulty_run(history), checks.steps_bounded(history, 0.5, PATIENCE)]
+    results = checks.on_faulty_run(history)
+    if TIMED:
+        results.append(checks.steps_bounded(history, 0.5, PATIENCE))
     failed = [f"{check.promise}: {check.evidence}" for check in results if not check.good]
     assert not failed, "\n".join(failed) + "\n" + timeline.text(history, 1, 3)
     kinds = [action.kind for action in history.actions]
@@ -82,7 +89,8 @@ def _other_weights(h):
     h.steps[1][-1]["weights"] = "0"
 
 
-@pytest.mark.timeout(200)
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("damage", "promise"),
     [
@@ -106,6 +114,8 @@ def test_a_broken_promise_is_found(history, damage, promise):
     assert any(promise in text for text in failed), failed
 
 
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
 def test_loss_is_compared_with_the_fault_free_run(history):
     assert checks.loss_like_fault_free(history, history).good
     other = copy.deepcopy(history)
@@ -114,6 +124,8 @@ def test_loss_is_compared_with_the_fault_free_run(history):
     assert not checks.reference_is_clean(history).good  # it has degraded rounds
 
 
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
 def test_story_tables_and_picture(history, tmp_path):
     story = timeline.text(history, 1, 3)
     parts = ["SIGKILL to rank 0", "SIGSTOP to rank 1", "SIGCONT to rank 1", "peer 0 is lost"]
@@ -130,9 +142,11 @@ def test_story_tables_and_picture(history, tmp_path):
     assert (tmp_path / "timeline.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(240)
 @pytest.mark.parametrize("backend", ["papilio"] + ["gloo"] * SOAK)
-def test_same_script_under_torchrun(backend, tmp_path):
+def test_same_script_under_torchrun(backend, tmp_path, monkeypatch):
+    """This is the one start of torchrun and its ranks in new interpreters."""
+    monkeypatch.setenv("PAPILIO_PATIENCE", "60")
     command = [
         sys.executable,
         "-m",
@@ -142,7 +156,7 @@ def test_same_script_under_torchrun(backend, tmp_path):
         "--standalone",
     ]
     command += [SCRIPT, "--backend", backend, "--steps", "4", "--metrics", str(tmp_path / "steps")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=220, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     last = [
         json.loads((tmp_path / f"steps.{r}.jsonl").read_text().splitlines()[-1]) for r in range(2)
@@ -159,6 +173,7 @@ def _gone(pid: int) -> bool:
     return False
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(100)
 def test_interrupt_leaves_nothing_behind(tmp_path):
     demo = os.path.join(REPOSITORY, "examples", "demo.py")

@@ -3,33 +3,39 @@
 import json
 import os
 import resource
-import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
-from cluster import REPOSITORY, Cluster
+from cluster import Cluster
 
-from papilio.doctor import facts, trial
+from bench.bed import forked
+from papilio.doctor import facts
+
+DOCTOR = """
+import resource, runpy
+if limit := {limit_files}:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+runpy.run_module("papilio.doctor", run_name="__main__")
+"""
 
 
-def doctor(*arguments, limit_files=None, **environment):
-    def lower():
-        if limit_files:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limit_files, limit_files))
-
-    return subprocess.run(
-        [sys.executable, "-m", "papilio.doctor", *arguments],
-        env=os.environ | {"PYTHONPATH": REPOSITORY} | environment,
+def python(source, *arguments, **environment):
+    return forked.run(
+        [sys.executable, "-c", source, *arguments],
+        env=os.environ | environment,
         capture_output=True,
         text=True,
         timeout=120,
-        preexec_fn=lower,
     )
 
 
+def doctor(*arguments, limit_files=None, **environment):
+    return python(DOCTOR.format(limit_files=limit_files), *arguments, **environment)
+
+
 def test_a_healthy_machine_and_its_lanes():
-    done = doctor("--json")
+    done = doctor("--json", PAPILIO_PATIENCE="60")
     lines = json.loads(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
     assert not [line for line in lines if line["problem"]]
@@ -63,6 +69,7 @@ def test_what_is_wrong_is_named_with_what_to_do():
     assert lost.returncode == 1 and "no.such.host.invalid" in lost.stdout
 
 
+@pytest.mark.quick
 def test_what_others_would_be_told(monkeypatch):
     monkeypatch.setenv("PAPILIO_INTERFACE", "lo")
     assert "only ranks of this host can reach this one" in facts._reach("")[0].text
@@ -93,16 +100,18 @@ def test_rdma_ports_and_why_they_are_not_used(monkeypatch, tmp_path):
     assert line.problem and "PAPILIO_RDMA='maybe' is not allowed" in line.text
 
 
-def test_a_lane_that_does_not_work_is_said(monkeypatch):
-    monkeypatch.setenv("PAPILIO_PATIENCE", "-1")  # every rank ends with an error
-    found, wrong = trial.run("shm")
+def test_a_lane_that_does_not_work_is_said():
+    source = "import json; from papilio.doctor import trial; print(json.dumps(trial.run('shm')))"
+    done = python(source, PAPILIO_PATIENCE="-1")  # every rank ends with an error
+    found, wrong = json.loads(done.stdout)
     assert found == {} and "PAPILIO_PATIENCE" in wrong
 
 
+@pytest.mark.quick
 def test_descriptors_are_as_many_as_it_says(lane):
     used = {}
     for n in (2, 4):
-        with Cluster(n, init=False) as ranks:
+        with Cluster(n, init=False, patience=60.0) as ranks:
             before = [len(rank.call("footprint")["fds"]) for rank in ranks]
             ranks.start()
             for _ in range(3):  # the first one asks for streams, the others use them

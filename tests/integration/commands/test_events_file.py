@@ -3,27 +3,30 @@
 import json
 import os
 import signal
-import subprocess
 import sys
 
 import pytest
 from cluster import Cluster, wait_until
 
+from bench.bed import forked
+
 
 def lines_of(path) -> list:
-    return [json.loads(line) for line in path.read_text().splitlines()]
+    """Omits a last line that a rank is still writing."""
+    return [json.loads(line) for line in path.read_text().split("\n")[:-1]]
 
 
 def rounds_in(path) -> list:
     return [line for line in lines_of(path) if line["kind"] == "round"]
 
 
+@pytest.mark.quick
 @pytest.mark.timeout(120)
 def test_every_round_and_event_is_recorded(tmp_path):
     rounds = 400  # more than the recorder reads at once
     template = str(tmp_path / "events.{rank}.jsonl")
     environment = {"PAPILIO_EVENTS_FILE": template}
-    with Cluster(3, environment=environment, report_history=5000) as ranks:
+    with Cluster(3, environment=environment, report_history=5000, patience=60.0) as ranks:
         ranks.all("many", sizes=[1000] * rounds, salt=1)
         ranks[0].kill()
         last = ranks.all("allreduce", ranks=[1, 2], numel=1000, salt=2)
@@ -48,7 +51,7 @@ def test_every_round_and_event_is_recorded(tmp_path):
 @pytest.mark.timeout(120)
 def test_short_history_says_that_reports_are_missing(tmp_path):
     environment = {"PAPILIO_EVENTS_FILE": str(tmp_path / "all.jsonl")}
-    with Cluster(2, environment=environment, report_history=2) as ranks:
+    with Cluster(2, environment=environment, report_history=2, patience=60.0) as ranks:
         ranks.all("many", sizes=[10] * 300, salt=1)
         path = tmp_path / "all.jsonl"  # shared by both
         wait_until(
@@ -67,7 +70,7 @@ def test_interpreter_exit_writes_what_is_left(tmp_path):
         "for _ in range(5): d.all_reduce(torch.ones(4))\n"
     )
     environment = os.environ | {"PAPILIO_EVENTS_FILE": str(path)}
-    subprocess.run([sys.executable, "-c", source], env=environment, check=True, timeout=50)
+    forked.run([sys.executable, "-c", source], env=environment, check=True, timeout=50)
     assert [x["kind"] for x in lines_of(path)] == ["group"] + ["round"] * 5
 
 

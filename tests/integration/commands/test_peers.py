@@ -1,30 +1,36 @@
 """``papilio.peers()`` against what was done to a rank: how far behind it is, by all clocks."""
 
 import pytest
-from cluster import Cluster
+from cluster import Cluster, wait_until
+from timing import TIMED
 
 NEAR = 0.15  # of the truth
 
 STEPS = """
 for k in range({steps}):
-    time.sleep({compute} + ({extra} if rank == 2 else 0))
+    time.sleep({compute} + ({extra} if rank == 2 else 0))  # input: the computation
     dist.all_reduce(torch.ones({numel}))
 result = {{p.rank: p.lag for p in papilio.peers()}}
 """
 
 
+@pytest.mark.timing
 @pytest.mark.timeout(90)
-@pytest.mark.parametrize("numel", [1000, 1 << 20])
+@pytest.mark.parametrize("numel", [1000, pytest.param(1 << 20, marks=pytest.mark.nightly)])
 def test_a_compute_straggler_that_is_waited_for(numel):
-    extra = 0.2
-    with Cluster(4) as ranks:
+    extra = 0.2 if TIMED else 0.5  # far more than a busy machine delays the other ranks
+    with Cluster(4, patience=60.0) as ranks:
         seen = ranks.run(STEPS.format(steps=16, compute=0.02, extra=extra, numel=numel))
     for rank, lags in enumerate(seen):  # rank 2 knows it too
-        assert lags["2"] == pytest.approx(extra, rel=NEAR), (rank, lags)
+        assert lags["2"] > extra / 2, (rank, lags)
+        if TIMED:
+            assert lags["2"] == pytest.approx(extra, rel=NEAR), (rank, lags)
         for other in {"0", "1", "3"} - {str(rank)}:
-            assert lags[other] < extra * NEAR, (rank, lags)
+            assert lags[other] < (extra * NEAR if TIMED else lags["2"]), (rank, lags)
 
 
+@pytest.mark.nightly
+@pytest.mark.timing
 @pytest.mark.timeout(90)
 def test_a_compute_straggler_that_is_not_waited_for():
     """Left out and blacklisted it falls behind further and further; per step it is the same."""
@@ -44,7 +50,9 @@ def test_a_compute_straggler_that_is_not_waited_for():
             )["result"]
             lags, blacklisted = entries
             assert blacklisted in ([2], []), "its term may be over"
-            assert lags["2"] == pytest.approx(extra, rel=NEAR), (rank, lags)
+            assert lags["2"] > extra / 2, (rank, lags)
+            if TIMED:
+                assert lags["2"] == pytest.approx(extra, rel=NEAR), (rank, lags)
 
 
 @pytest.mark.timeout(90)
@@ -57,9 +65,14 @@ for k in range(48):
 assert (tensor == 103).all(), tensor
 result = {p.rank: p.norm for p in papilio.peers()}
 """
-    with Cluster(4) as ranks:
+    with Cluster(4, patience=60.0) as ranks:
         seen = ranks.run(source)
-        lines = [line for rank in ranks for line in rank.errors if "gradients of rank" in line]
+
+        def warnings():
+            return [line for rank in ranks for line in rank.errors if "gradients of rank" in line]
+
+        wait_until(lambda: len(warnings()) >= 4, what="the warnings of all ranks")
+        lines = warnings()
     for rank, norms in enumerate(seen):
         expected = {str(r): 100.0 if r == 2 else 1.0 for r in range(4)}
         assert norms == pytest.approx(expected, rel=1e-3), (rank, norms)

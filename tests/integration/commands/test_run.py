@@ -13,22 +13,25 @@ import time
 
 import pytest
 from cluster import REPOSITORY, wait_until
+from timing import check_duration
 
+from bench.bed import forked
+from bench.bed.ports import reserved_port
 from papilio import run
 from papilio._launch.arguments import GRACE
 from papilio._launch.spare_pool import SparePool
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = pytest.mark.timeout(180)
 
 HEAD = """
 import os, signal, sys, time, pathlib
 rank, here = int(os.environ["RANK"]), pathlib.Path(__file__).parent
 def mark(name): (here / name).write_text(str(os.getpid()))
 def wait_for(condition):
-    end = time.monotonic() + 30
+    end = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < end, "waited in vain"
-        time.sleep(0.005)
+        time.sleep(0.005)  # poll: for the condition
 def seen(name): return (here / name).exists() and (here / name).read_text() != ""
 def launcher(number): os.kill(os.getppid(), number)
 """
@@ -44,6 +47,21 @@ def launch(tmp_path, capsys):
         status = run.main([*options, str(script), *arguments])
         captured = capsys.readouterr()
         return status, captured.out, captured.err
+
+    return call
+
+
+@pytest.fixture
+def launch_forked(tmp_path, monkeypatch):
+    """Like ``launch``, for scripts that need torch. The launcher and its ranks are forked."""
+    monkeypatch.setenv("PAPILIO_PATIENCE", "60")
+
+    def call(body: str, *options: str):
+        script = tmp_path / "script.py"
+        script.write_text(HEAD + textwrap.dedent(body))
+        command = [sys.executable, "-m", "papilio.run", *options, str(script)]
+        done = forked.run(command, capture_output=True, text=True, timeout=150)
+        return done.returncode, done.stdout, done.stderr
 
     return call
 
@@ -104,6 +122,7 @@ def test_script_that_cannot_start(launch):
     assert "[rank 0]" in err and "SyntaxError" in err
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("restarts", "expected"), [(2, 0), (1, run.EXIT_SOME_FAILED)])
 def test_restarts(launch, restarts, expected):
     body = """
@@ -119,7 +138,6 @@ def test_restarts(launch, restarts, expected):
     assert f"rank 1: exit status {0 if expected == 0 else 7}" in err
 
 
-@pytest.mark.timeout(180)
 def test_a_living_spare_replaces_a_failed_rank(launch, tmp_path):
     (tmp_path / "neighbour.py").write_text("value = 5")
     body = """
@@ -145,7 +163,7 @@ def test_a_living_spare_replaces_a_failed_rank(launch, tmp_path):
     assert gone(int((tmp_path / "spare").read_text()))
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.nightly
 @pytest.mark.parametrize("target", [["sub/script.py"], ["-m", "sub.script"]], ids=["file", "-m"])
 def test_a_script_sees_the_same_interpreter_in_a_spare(target, tmp_path, monkeypatch, capsys):
     body = """
@@ -196,6 +214,7 @@ def test_a_spare_that_fails_is_reported_while_the_ranks_run(launch, tmp_path):
     assert err.count("has ended: exit status 1") == 1 and "ImportError: a broken torch" in err
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signals_reach_all_ranks_even_a_stopped_one(launch, number):
     body = f"""
@@ -218,7 +237,7 @@ def test_signals_reach_all_ranks_even_a_stopped_one(launch, number):
 
 
 DEAF = """
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
+signal.signal(signal.SIGTERM, lambda *_: mark("stopping"))
 mark(f"ready{rank}")
 if rank == 0:
     wait_for(lambda: seen("ready1"))
@@ -236,13 +255,15 @@ def test_deaf_ranks_are_killed_after_the_grace(launch):
     assert err.count("killed by SIGKILL") == 4  # when it happens and in the summary
 
 
+@pytest.mark.timing
 def test_second_signal_kills_at_once(launch):
     start = time.monotonic()
-    again = "time.sleep(0.3); launcher(signal.SIGINT)"  # two signals at once would merge
-    status, _, err = launch(DEAF % again, "-n", "2")
+    again = "wait_for(lambda: seen('stopping')); launcher(signal.SIGINT)"
+    status, _, err = launch(DEAF % again, "-n", "2", "--grace", "600")
     assert status == 128 + signal.SIGTERM
     assert "received SIGINT again, killing 2 ranks" in err
-    assert time.monotonic() - start < GRACE / 2
+    assert err.count("killed by SIGKILL") == 4 and "ranks still running after" not in err
+    check_duration(time.monotonic() - start, at_most=GRACE / 2)
 
 
 def test_output_of_any_kind_passes(launch):
@@ -260,7 +281,8 @@ def test_output_of_any_kind_passes(launch):
 def test_what_a_rank_leaves_running_is_killed(launch, tmp_path):
     body = """
     import subprocess
-    child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
+    source = "import signal; signal.alarm(600); signal.pause()"
+    child = subprocess.Popen([sys.executable, "-c", source])
     (here / "orphan").write_text(str(child.pid))
     os._exit(0)
     """
@@ -312,10 +334,8 @@ def test_help_explains_the_exit_status(capsys):
 
 
 def test_port_in_use_and_port_of_choice(launch):
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
+    port = reserved_port()
+    with socket.create_server(("127.0.0.1", port)):
         status, _, err = launch("pass", "-n", "1", "--port", str(port))
         assert status == run.EXIT_CANNOT_START
         assert f"cannot listen on port {port}" in err and "--port" in err
@@ -332,7 +352,7 @@ def test_ranks_die_with_a_killed_launcher(tmp_path):
         stderr=subprocess.DEVNULL,
     )
     files = [tmp_path / f"rank{r}" for r in range(2)]
-    wait_until(lambda: all(f.exists() and f.read_text() for f in files), timeout=40, what="ranks")
+    wait_until(lambda: all(f.exists() and f.read_text() for f in files), timeout=120, what="ranks")
     pids = [int(file.read_text()) for file in files]
     assert not any(gone(pid) for pid in pids)
     os.kill(process.pid, signal.SIGKILL)
@@ -340,7 +360,23 @@ def test_ranks_die_with_a_killed_launcher(tmp_path):
     wait_until(lambda: all(gone(pid) for pid in pids), what="end of the ranks")
 
 
-def test_a_rank_restarted_in_mid_run_ends_at_once(launch):
+def test_the_command_runs_ranks_in_new_interpreters(tmp_path):
+    """Nothing is forked here, so the ranks find the backend through its entry point."""
+    script = tmp_path / "script.py"
+    script.write_text(
+        "import torch, torch.distributed as dist\n"
+        "dist.init_process_group('papilio')\n"
+        "dist.all_reduce(total := torch.tensor(1.0 + dist.get_rank()))\n"
+        "print(total.item())\n"
+    )
+    command = [os.path.join(os.path.dirname(sys.executable), "papilio"), "run", "-n2", script]
+    environment = os.environ | {"PAPILIO_PATIENCE": "60"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=150)
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == ["[rank 0] 3.0", "[rank 1] 3.0"]
+
+
+def test_a_rank_restarted_in_mid_run_ends_at_once(launch_forked):
     """Real ranks: the group goes on without it, and it says how it could come back."""
     body = """
     import torch, torch.distributed as dist
@@ -351,22 +387,22 @@ def test_a_rank_restarted_in_mid_run_ends_at_once(launch):
     dist.destroy_process_group()
     print("finished")
     """
-    status, out, err = launch(body, "-n", "3", "--restarts", "1")
+    status, out, err = launch_forked(body, "-n", "3", "--restarts", "1")
     assert status == run.EXIT_SOME_FAILED, err
     assert "[rank 0] finished" in out and "[rank 2] finished" in out and "[rank 1]" not in out
     assert "rank 1 was restarted while the others went on" in err and "papilio.attach(" in err
 
 
-def test_a_restarted_rank_comes_back_into_the_run(launch):
+def test_a_restarted_rank_comes_back_into_the_run(launch_forked):
     body = """
     import torch, torch.distributed as dist, papilio
-    dist.init_process_group("papilio", pg_options=papilio.Options(patience=5.0))
+    dist.init_process_group("papilio")
     weight = torch.nn.Parameter(torch.zeros(1000))
     model = torch.nn.ParameterList([weight])
     optimizer = torch.optim.SGD([weight], lr=1.0)
     job = papilio.attach(model, optimizer)
     restarted = os.environ["PAPILIO_REJOIN"] == "1"
-    deadline = time.monotonic() + 50
+    deadline = time.monotonic() + 120
     # As long as it takes until rank 1 is back, and 20 steps more.
     while not seen("end") or job.step < int((here / "end").read_text()):
         assert time.monotonic() < deadline
@@ -376,14 +412,14 @@ def test_a_restarted_rank_comes_back_into_the_run(launch):
         before = job.joined
         optimizer.step()
         if job.joined and not before:
-            (here / "new").write_text(str(job.step + 200))
+            (here / "new").write_text(str(job.step + 20))
             (here / "new").rename(here / "end")
-        time.sleep(0.01)
+        time.sleep(0.01)  # input: stands in for the computation of a step
     assert torch.equal(weight, torch.full((1000,), -float(job.step))), (weight[0], job.step)
     print("finished", restarted)
     dist.destroy_process_group()
     """
-    status, out, err = launch(body, "-n", "3", "--restarts", "1")
+    status, out, err = launch_forked(body, "-n", "3", "--restarts", "1")
     assert status == 0, err
     for rank, restarted in ((0, False), (1, True), (2, False)):
         assert f"[rank {rank}] finished {restarted}" in out

@@ -5,9 +5,9 @@ import contextlib
 import socket
 
 import pytest
-from cluster import free_port
 from paths import ROOT
 
+from bench.bed.ports import reserved_port
 from papilio import run
 from papilio._launch.arguments import parse
 from papilio._launch.placement import Placement, first_host
@@ -100,8 +100,9 @@ def test_flags_that_make_no_sense(placed, flags, variables, says, capsys):
     assert says in capsys.readouterr().err
 
 
+@pytest.mark.quick
 def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys):
-    script, port = tmp_path / "script.py", free_port()
+    script, port = tmp_path / "script.py", reserved_port()
     names = ["RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "TORCHELASTIC_MAX_RESTARTS"]
     script.write_text(f"import os; print(*map(os.getenv, {names}))")
     flags = f"--nnodes 2 -n 2 --node-rank 1 --rdzv-endpoint 127.0.0.1:{port}".split()
@@ -117,7 +118,7 @@ def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys):
 
 
 def test_assigned_node_ranks_outlive_the_first_node():
-    placement = Placement(1, free_port(), nodes=3, node_rank=None, run_id="x")
+    placement = Placement(1, reserved_port(), nodes=3, node_rank=None, run_id="x")
     with contextlib.ExitStack() as stack, concurrent.futures.ThreadPoolExecutor() as pool:
 
         def join(_=None):

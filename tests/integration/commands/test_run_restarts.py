@@ -6,9 +6,10 @@ import subprocess
 import sys
 
 import pytest
-from cluster import free_port
-from test_run import HEAD, launch  # noqa: F401
+from test_run import HEAD, launch_forked  # noqa: F401
 
+from bench.bed import forked
+from bench.bed.ports import reserved_port
 from papilio._launch.restarts import Restarts
 from papilio._runtime._notes import Note
 
@@ -34,6 +35,7 @@ def test_only_an_hour_as_a_member_resets_the_count():
     assert restarts.on_exit(1, 1, 3600.0, 0.0) is None
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(200))
 def test_no_member_is_ever_killed_and_every_job_ends(seed):
     """The model knows which processes have the state. All of them fail, or finish, in the end."""
@@ -89,8 +91,8 @@ def training(options="", dies_during="False", dies_after="False"):
     return TRAINING.format(options=options, dies_during=dies_during, dies_after=dies_after)
 
 
-def test_all_ranks_resume_from_the_checkpoint_when_all_have_died(launch):  # noqa: F811
-    status, out, err = launch(training(SAVES, "step == 11 + rank"), "-n2", "--restarts=1")
+def test_all_ranks_resume_from_the_checkpoint_when_all_have_died(launch_forked):  # noqa: F811
+    status, out, err = launch_forked(training(SAVES, "step == 11 + rank"), "-n2", "--restarts=1")
     assert status == 0 and err.count("killed by SIGKILL") == 2, err
     assert err.count("all ranks start again") == 1 and "Traceback" not in err
     for rank in range(2):
@@ -98,31 +100,32 @@ def test_all_ranks_resume_from_the_checkpoint_when_all_have_died(launch):  # noq
         assert f"[rank {rank}] ends with -20.0" in out
 
 
-def test_a_rank_that_is_killed_after_the_last_step_does_not_fail_the_job(launch):  # noqa: F811
-    status, out, err = launch(training(dies_after="rank == 1"), "-n2", "--restarts=1")
+def test_a_rank_that_is_killed_after_the_last_step_does_not_fail_the_job(launch_forked):  # noqa: F811
+    status, out, err = launch_forked(training(dies_after="rank == 1"), "-n2", "--restarts=1")
     assert status == 0 and "killed by SIGKILL" in err and "returned too late" in err, err
     assert re.findall("ends with.*", out) == ["ends with -20.0"]
 
 
-def test_the_code_after_the_loop_runs_again_if_rank_0_was_killed_there(launch):  # noqa: F811
-    status, out, err = launch(training(SAVES, dies_after="rank == 0"), "-n2", "--restarts=1")
+def test_the_code_after_the_loop_runs_again_if_rank_0_was_killed_there(launch_forked):  # noqa: F811
+    status, out, err = launch_forked(training(SAVES, dies_after="rank == 0"), "-n2", "--restarts=1")
     assert status == 0 and "killed by SIGKILL" in err, err
     assert "[rank 0] begins at 20 True" in out and "[rank 0] ends with -20.0" in out
 
 
-def test_without_a_checkpoint_the_lost_work_of_rank_0_is_an_error(launch):  # noqa: F811
-    status, out, err = launch(training(dies_after="rank == 0"), "-n2", "--restarts=1")
+def test_without_a_checkpoint_the_lost_work_of_rank_0_is_an_error(launch_forked):  # noqa: F811
+    status, out, err = launch_forked(training(dies_after="rank == 0"), "-n2", "--restarts=1")
     assert status == 1 and "the code after it has not run" in err, err
     assert "[rank 0] ends with" not in out and "start again" not in err
 
 
-def test_a_second_node_that_is_killed_after_the_last_step_ends_well(tmp_path):
-    script, port = tmp_path / "script.py", free_port()
+def test_a_second_node_that_is_killed_after_the_last_step_ends_well(tmp_path, monkeypatch):
+    monkeypatch.setenv("PAPILIO_PATIENCE", "60")
+    script, port = tmp_path / "script.py", reserved_port()
     script.write_text(HEAD + training(dies_after="rank == 1"))
     command = [sys.executable, "-m", "papilio.run", "--nnodes=2", "-n1", "--restarts=1"]
     command += [f"--rdzv-endpoint=127.0.0.1:{port}"]
     nodes = [
-        subprocess.Popen([*command, f"--node-rank={node}", script], stderr=subprocess.PIPE)
+        forked.Popen([*command, f"--node-rank={node}", str(script)], stderr=subprocess.PIPE)
         for node in range(2)
     ]
     try:

@@ -10,7 +10,7 @@ import pytest
 from cluster import REPOSITORY, wait_until
 from test_run import HEAD, launch  # noqa: F401
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = pytest.mark.timeout(180)
 
 SAVES_ON_SIGTERM = """
 def save(number, frame):
@@ -57,19 +57,21 @@ def test_a_notice_reaches_the_ranks_that_handle_it_and_kills_nobody(launch, name
     assert status == 0 and f"received {name}, passed on to the 1 of 2 ranks" in err
 
 
-def test_a_signal_that_is_delivered_twice_leaves_the_grace_period(launch):  # noqa: F811
+def test_a_signal_that_comes_twice_leaves_the_grace_period(launch, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("papilio._launch.signals._REPEAT", 600.0)
     body = """
     signal.signal(signal.SIGTERM, lambda *_: mark("stopping"))
-    signal.signal(signal.SIGUSR1, lambda *_: mark("noticed"))
     launcher(signal.SIGTERM)
     wait_for(lambda: seen("stopping"))
     launcher(signal.SIGTERM)
-    for _ in range(2):  # the second round trip begins after the launcher has acted on the repeat
-        (here / "noticed").unlink(missing_ok=True)
-        wait_for(lambda: launcher(signal.SIGUSR1) or seen("noticed"))
+    # The second round trip begins after the launcher has acted on the repeat.
+    for notice in (signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(notice, lambda *_: mark(notice.name))
+        launcher(notice)
+        wait_for(lambda: seen(notice.name))
     print("saved")
     """
-    status, out, _ = launch(body, "-n1")
+    status, out, _ = launch(body, "-n1", "--grace=600")
     assert (status, out) == (128 + signal.SIGTERM, "[rank 0] saved\n")
 
 
@@ -91,12 +93,12 @@ def test_the_batch_script_passes_on_signals_that_reach_only_its_shell(tmp_path):
         stdout=subprocess.PIPE,
         text=True,
     ) as batch:
-        wait_until((tmp_path / "ready").exists, 60, "the rank")
+        wait_until((tmp_path / "ready").exists, 120, "the rank")
         task = int((tmp_path / "task").read_text())
         os.kill(task, signal.SIGUSR1)
-        wait_until((tmp_path / "noticed").exists, 10, "SIGUSR1 at the rank")
+        wait_until((tmp_path / "noticed").exists, 30, "SIGUSR1 at the rank")
         os.kill(task, signal.SIGTERM)
-        assert batch.communicate(timeout=20)[0] == "[rank 0] saved after SIGTERM\n"
+        assert batch.communicate(timeout=30)[0] == "[rank 0] saved after SIGTERM\n"
     assert batch.returncode == 128 + signal.SIGTERM
 
 

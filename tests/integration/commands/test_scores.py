@@ -46,6 +46,7 @@ def three_lines(samples=100):
     return signed(*[[report(0, seen(1, samples)), report(1, seen(0, 300))]] * 3)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("flags", "points"),
     [
@@ -208,6 +209,7 @@ def test_a_huge_line_is_refused_before_it_is_parsed(tmp_path, start, unit, count
         tracemalloc.stop()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("version", [1, 2, 3])
 def test_a_stored_ledger_gives_the_same_scores_as_ever(run, version):
     folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
@@ -223,6 +225,7 @@ def test_a_miner_without_the_ledger_learns_where_to_get_it(tmp_path, capsys):
     assert "ask the job's owner for a copy" in capsys.readouterr().err
 
 
+@pytest.mark.quick
 def test_receipts_show_what_a_ledger_lacks(run, tmp_path):
     folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
     lines = (folder / "format-3.jsonl").read_text().splitlines(keepends=True)

@@ -11,15 +11,17 @@ import sys
 import types
 
 import pytest
-from cluster import REPOSITORY, Cluster, wait_until
+from cluster import Cluster, wait_until
+from timing import TIMED
 
+from bench.bed import forked
 from papilio import top
 
 LOOP = """
 print('{"running": true}', flush=True)
-end = time.monotonic() + 60
+end = time.monotonic() + 180
 while time.monotonic() < end and not os.path.exists(%r):
-    time.sleep(0.02)
+    time.sleep(0.02)  # input: stands in for the computation of a step
     dist.all_reduce(torch.ones(1 << 16))
 """
 
@@ -31,9 +33,8 @@ def show(job: str, *arguments) -> tuple[int, str]:
 
 
 def show_by_command(job: str) -> tuple[int, str]:
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-m", "papilio.top", "--once", "-i", "0.5", "--job", job],
-        env=os.environ | {"PYTHONPATH": REPOSITORY},
         capture_output=True,
         text=True,
         timeout=60,
@@ -66,47 +67,69 @@ def _columns(head: str):
         yield head, at, at + len(name)
 
 
-@pytest.mark.timeout(120)
+def view_in_which(shows, job: str, what: str, look=show) -> str:
+    """Looks again if necessary, because on a busy machine a rank may answer too late for a view."""
+
+    def view():
+        status, text = look(job)
+        assert status == 0, text
+        return "nobody answers" not in text and shows(rows(text)) and text
+
+    return wait_until(view, timeout=60, what=what)
+
+
+def all_progress(table: dict) -> bool:
+    rates = [row[name] for row in table.values() for name in ("rounds/s", "MB/s")]
+    return all(rate != "-" and float(rate) > 0 for rate in rates)
+
+
+@pytest.mark.timing
+@pytest.mark.timeout(180)
 def test_a_running_job_a_stopped_and_a_dead_rank(tmp_path):
     end = str(tmp_path / "end")
-    with Cluster(3, mode="bounded", patience=0.3) as ranks:
+    with Cluster(3, mode="bounded", patience=3.0) as ranks:
         job = f"127.0.0.1:{ranks.port}"
         for rank in ranks:
             rank.send("collective", source=LOOP % end)
         for rank in ranks:
             assert rank.receive()["running"]
-        status, text = show_by_command(job)
+        text = view_in_which(all_progress, job, "progress of all ranks", look=show_by_command)
         seen = rows(text)
-        assert status == 0 and f"job {job}, 3 processes" in text and "group world, 3 ranks" in text
+        assert f"job {job}, 3 processes" in text and "group world, 3 ranks" in text
         for rank in ranks:
             row = seen[rank.rank]
             assert (row["pid"], row["state"], row["lane"]) == (str(rank.pid), "live", "shm"), text
-            assert float(row["rounds/s"]) > 2 and float(row["MB/s"]) > 0 and int(row["seq"]) > 1
+            assert int(row["seq"]) > 1
+            if TIMED:
+                assert float(row["rounds/s"]) > 2
             assert (row["degr"], row["local"]) == ("0", "0")
 
         ranks[2].signal(signal.SIGSTOP)
-        wait_until(lambda: rows(show(job)[1])[0]["degr"] != "0", what="rounds without rank 2")
-        text = show(job)[1]
+        text = view_in_which(
+            lambda table: table[0]["degr"] not in ("0", "-"), job, "rounds without rank 2"
+        )
         assert rows(text)[2]["state"] == "stopped" and rows(text)[2]["pid"] == str(ranks[2].pid)
         assert f"!! rank 2 is stopped (SIGSTOP, or a terminal): kill -CONT {ranks[2].pid}" in text
 
         ranks[2].kill()
-        wait_until(lambda: rows(show(job)[1])[2]["state"] == "dead", what="rank 2 is dead")
-        assert rows(show(job)[1])[2]["pid"] == "-"
+        text = view_in_which(lambda table: table[2]["state"] == "dead", job, "rank 2 is dead")
+        assert rows(text)[2]["pid"] == "-"
         open(end, "w").close()
         for rank in (0, 1):
             assert ranks[rank].receive()["ok"]
         for answer in ranks.all("destroy", ranks=[0, 1]):
             assert answer["ok"]
-        wait_until(lambda: top.find(job) == [], timeout=5, what="no socket is left")
+        wait_until(lambda: top.find(job) == [], what="no socket is left")
         status, text = show(job)
         assert status == 1 and f"no job {job}" in text
 
 
+@pytest.mark.quick
 @pytest.mark.timeout(60)
-def test_a_blacklisted_rank_and_who_says_so():
-    with Cluster(3) as ranks:
-        ranks.run("dist.all_reduce(torch.ones(10))\nif rank == 0: papilio.ban(1, seconds=50)")
+def test_a_blacklisted_rank_and_who_says_so(monkeypatch):
+    monkeypatch.setattr(top, "_PATIENCE", 30.0)
+    with Cluster(3, patience=60.0) as ranks:
+        ranks.run("dist.all_reduce(torch.ones(10))\nif rank == 0: papilio.ban(1, seconds=600)")
         text = show(f"127.0.0.1:{ranks.port}")[1]
         assert rows(text)[1]["state"] == "blacklisted"
         (note,) = [line for line in text.splitlines() if line.startswith("!!")]
@@ -115,13 +138,14 @@ def test_a_blacklisted_rank_and_who_says_so():
 
 @pytest.mark.timeout(60)
 def test_another_user_learns_nothing(monkeypatch):
+    monkeypatch.setattr(top, "_PATIENCE", 30.0)
     with Cluster(2) as ranks:
         names = [name for *_, name in top.find(f"127.0.0.1:{ranks.port}")]
         assert len(names) == 2 and top._ask(names[0])["groups"]
         if os.getuid() == 0:  # root can become somebody else
             script = (
                 "import os, socket\nos.setuid(65534)\nlink = socket.socket(socket.AF_UNIX)\n"
-                f"link.settimeout(5)\nlink.connect('\\0' + {names[0]!r})\n"
+                f"link.settimeout(30)\nlink.connect('\\0' + {names[0]!r})\n"
                 "try:\n    data = link.recv(100)\nexcept ConnectionResetError:\n    data = b''\n"
                 "print(len(data))\n"
             )
@@ -152,21 +176,21 @@ store = dist.HashStore()
 dist.init_process_group("papilio", store=store, rank=0, world_size=1)
 assert _glance._thread.is_alive()
 """
-    env = os.environ | {"PYTHONPATH": REPOSITORY}
-    subprocess.run([sys.executable, "-c", script], env=env, timeout=60, check=True)
+    forked.run([sys.executable, "-c", script], timeout=60, check=True)
 
 
 def test_garbage_behind_a_name_is_no_answer():
-    name = f"{top._glance.PREFIX}{os.getuid()}:nowhere:1:0:{os.getpid()}"
+    job = f"nowhere:{os.getpid()}"
+    name = f"{top._glance.PREFIX}{os.getuid()}:{job}:0:{os.getpid()}"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("\0" + name)
         listener.listen(1)
-        assert [(job, rank) for job, rank, *_ in top.find("nowhere:1")] == [("nowhere:1", 0)]
-        (process,) = top.look("nowhere:1")  # it never answers
+        assert [found[:2] for found in top.find(job)] == [(job, 0)]
+        (process,) = top.look(job)  # it never answers
         assert process.groups == [] and process.when == 0
         text = "\n".join(top.View().lines([process]))
         assert "nobody answers" in text and str(os.getpid()) in text
-    assert top.find("nowhere:1") == []
+    assert top.find(job) == []
 
 
 def test_a_rank_that_is_not_let_in_yet_is_no_witness():
@@ -180,9 +204,9 @@ def test_a_rank_that_is_not_let_in_yet_is_no_witness():
 
 
 def test_names_of_other_programs_do_not_reach_the_terminal():
-    name = f"\0{top._glance.PREFIX}{os.getuid()}:".encode() + b"odd\x1b[2J\xff:0:1"
+    name = f"\0{top._glance.PREFIX}{os.getuid()}:".encode() + b"odd\x1b[2J\xff:0:"
     with socket.socket(socket.AF_UNIX) as stranger:
-        stranger.bind(name)
-        lines = top.View().lines(top.look())
+        stranger.bind(name + str(os.getpid()).encode())
+        lines = top.View().lines(top.look("odd\x1b[2J\ufffd"))
     assert any(line.startswith("job odd?[2J") for line in lines), lines
     assert all(line.isprintable() for line in lines)

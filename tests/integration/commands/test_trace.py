@@ -20,12 +20,13 @@ def replay(path, *flags) -> str:
     return done.stdout
 
 
+@pytest.mark.quick
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("hierarchy", ["off", "host"])
 def test_traces_around_a_kill_are_answered_alike(tmp_path, hierarchy):
     environment = {"PAPILIO_TRACE": str(tmp_path / "trace.%r")}
     others = [0, 1, 3]
-    with Cluster(4, environment=environment, hierarchy=hierarchy) as ranks:
+    with Cluster(4, environment=environment, hierarchy=hierarchy, patience=60.0) as ranks:
         assert all(a["wrong"] == 0 for a in ranks.all("allreduce", numel=NUMEL, salt=1))
         for rank in ranks:
             rank.send("allreduce", numel=NUMEL, salt=2, announce=True)
@@ -51,7 +52,7 @@ def test_one_rank_without_shared_memory_has_all_cut_for_packets(tmp_path, last, 
         {"PAPILIO_TRACE": str(tmp_path / "trace.%r"), "PAPILIO_TRANSPORT": lane}
         for lane in ("auto", "auto", "auto", last)
     ]
-    with Cluster(4, environments=own) as ranks:
+    with Cluster(4, environments=own, patience=60.0) as ranks:
         assert all(a["wrong"] == 0 for a in ranks.all("allreduce", numel=NUMEL, salt=1))
         assert all(a["ok"] for a in ranks.all("destroy"))
     for rank in range(4):
