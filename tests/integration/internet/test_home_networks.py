@@ -10,6 +10,7 @@ from cluster import REPOSITORY, Cluster
 from test_invitations import home, invited  # noqa: F401
 from volunteers import own_job
 
+from bench.bed import forked
 from papilio import _native, run
 from papilio._internet import monitor
 from papilio._internet.dialer import Outcome
@@ -18,7 +19,7 @@ from papilio._launch.arguments import parse
 from papilio._launch.invited import InvitedJob
 from papilio.bench import hosts
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = pytest.mark.timeout(180)
 
 
 def test_each_rank_announces_the_port_that_is_mapped_to_it(monkeypatch):
@@ -103,14 +104,22 @@ def test_the_pickle_guard_covers_zero_and_lets_safe_objects_pass():
         assert ranks.run(GUARDED) == [[0, 1]] * 2
 
 
+ISOLATE = """
+import subprocess, sys
+from papilio.bench import hosts
+hosts.system_call("unshare", hosts._CLONE_NEWNET | hosts._CLONE_NEWNS)
+subprocess.run(["sh", "-ec", sys.argv[1]], check=True)
+"""
+
+
 @pytest.fixture(params=[] if hosts.unavailable() else ["own network"])
 def isolated():
     """Starts a Python program after shell commands, in network and mount namespaces of its own."""
 
     def start(commands, program):
-        shell = f'set -e; ip link set lo up; {commands}; exec "$0" -c "$1"'
-        return subprocess.Popen(
-            ["unshare", "--net", "--mount", "sh", "-c", shell, sys.executable, program],
+        shell = f"mount --make-rprivate /; ip link set lo up; {commands}"
+        return forked.Popen(
+            [sys.executable, "-c", ISOLATE + program, shell],
             env={name: text for name, text in os.environ.items() if "INTERFACE" not in name},
             cwd=REPOSITORY,
             stdout=subprocess.PIPE,

@@ -15,9 +15,12 @@ SCRIPT = [str(pathlib.Path(__file__).with_name("shares_script.py"))]
 
 
 def plan_of_second_validator(bed, folder):
-    roles = dict.fromkeys((2, 3), ("--role", "miner"))
-    with InvitedJob(bed, folder, SCRIPT, roles, env={"PAPILIO_PATIENCE": 60}) as job:
-        job.start(4, SLOTS)
+    with InvitedJob(bed, folder, SCRIPT, env={"PAPILIO_PATIENCE": 60}) as job:
+        job.found("--slots", SLOTS, "--wait-for", 4)
+        for host, role in ((1, ""), (2, "miner"), (3, "miner")):
+            job.issue(host, f"host{host}", role=role)
+        for host in (1, 2, 3):
+            job.join(host)
         assert [command.ends() for command in job.processes.values()] == [0] * 4, job.log()
     return json.loads(re.search(r"found (\{.*\})", job.processes[1].text())[1])
 

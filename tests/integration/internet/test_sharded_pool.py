@@ -5,9 +5,12 @@ import re
 import pytest
 from volunteers import SCRIPT, Volunteers, trains_with
 
+from bench.bed.processes import server_with
+
 
 @pytest.mark.timeout(300)
 def test_sharded_members_found_a_job_join_it_and_return(tmp_path):
+    server_with("torch.distributed.fsdp", "pytest")  # Each of the seven ranks imports them.
     script = ["--restarts", 1, SCRIPT.with_name("sharded_script.py"), tmp_path / "stop"]
     with Volunteers(tmp_path, script, saves=True) as job:
         founder = job.found("--slots", 6, "-n", 2)

@@ -1,7 +1,4 @@
-"""One volunteer's way through a job, with the real commands on loopback.
-
-These launchers and their ranks are new interpreters. Those of the other tests are forked.
-"""
+"""One volunteer's way through a job, with the real commands on loopback."""
 
 import subprocess
 import sys
@@ -12,14 +9,37 @@ from volunteers import Volunteers, steps, trains_with
 from papilio import revoke
 from papilio.doctor.__main__ import main as doctor
 
+pytestmark = pytest.mark.timeout(300)
+
+# It has no optimizer, whose imports would double the time of the start.
+SUM = """
+import pytest, torch, torch.distributed as dist
+dist.init_process_group("papilio")
+with pytest.raises(dist.DistBackendError, match="refuses an object collective"):
+    dist.all_gather_object([None, None], 1)
+dist.all_reduce(total := torch.tensor([1 + dist.get_rank()]))
+print("the sum is", total.item())
+dist.destroy_process_group()
+"""
+
+
+def test_new_interpreters_start_and_join_a_job(tmp_path):
+    """The other tests fork their launchers and ranks after the import of Papilio."""
+    script = tmp_path / "sum.py"
+    script.write_text(SUM)
+    with Volunteers(tmp_path, [script]) as job:
+        job.found("--slots", 2, "--wait-for", 2, python=sys.executable)
+        job.admit(1, "anna", python=sys.executable)
+        for launcher in job.commands:
+            assert launcher.ends() == 0 and "the sum is 3" in launcher.text()
+
 
 @pytest.mark.quick
-@pytest.mark.timeout(300)
 def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
     with Volunteers(tmp_path) as job:
         monkeypatch.setenv("PAPILIO_HOME", str(job.home(0)))
-        founder = job.found("--slots", 5, "--announce", "localhost", python=sys.executable)
+        founder = job.found("--slots", 5, "--announce", "localhost")
         job.issue(1, "anna")
         invitation = job.invitation(1)
         trains_with(founder, 0)
@@ -28,7 +48,7 @@ def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkey
         for words in ("rank 1 of 5", "rank 0 answers", "can dial it at 127.0.0.1", "Mbit/s down"):
             assert words in report
 
-        anna = job.join(1, "--restarts", "3", python=sys.executable)
+        anna = job.join(1, "--restarts", "3")
         trains_with(anna, 0, 1)
         latest = steps(anna)[-2]
         assert latest["group"] == [0, 1]

@@ -7,6 +7,7 @@ import threading
 import time
 
 import pytest
+import tiers
 from cluster import wait_until
 from open_jobs import OpenJob, observation, score
 
@@ -127,7 +128,8 @@ def test_newcomers_and_rates_stay_within_their_limits(seed):
     assert now / 60 <= max(allowed.values()) <= 5 + now / 60
 
 
-def test_one_address_cannot_keep_others_out(job):
+@pytest.mark.parametrize("count", tiers.cases([200, 1000], ci=[200]))
+def test_one_address_cannot_keep_others_out(job, count):
     asked = []
 
     def admit(applicant):
@@ -138,7 +140,7 @@ def test_one_address_cannot_keep_others_out(job):
 
     job.start(admit)
     began = time.monotonic()
-    outcomes = {flood.apply(job.code, job.digest, "127.0.0.2") for _ in range(1000)}
+    outcomes = {flood.apply(job.code, job.digest, "127.0.0.2") for _ in range(count)}
     assert outcomes == {"refused", "disconnected"}
     assert len(asked) <= reception.CALLS[0] + time.monotonic() - began
     with contextlib.ExitStack() as stack:

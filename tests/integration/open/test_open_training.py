@@ -102,6 +102,7 @@ def stop(program):
 
 
 def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, monkeypatch):
+    """The first launchers and their ranks are new interpreters, and Anna's has a terminal."""
     with Job(tmp_path) as job:
         founder = job.open(python=sys.executable)
         anna = job.volunteer(python=sys.executable)
@@ -118,12 +119,22 @@ def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, mo
             assert "only be the client" in str(directory.dialer.outcomes())
 
         stop(founder)
-        founder = job.open("--delay=1")
+        job.open("--delay=1")
         assert anna.ends() and "to review the job's new files" in anna.text()
         assert "has joined at step" in anna.text() and "Traceback" not in anna.text()
-        shown, digest = job.review()
-        assert "has changed since you agreed" in shown
-        anna = job.volunteer("-n", "2", "--accept", digest)
+        assert "has changed since you agreed" in job.review()[0]
+
+
+@pytest.mark.nightly
+def test_a_volunteer_returns_to_a_changed_job_with_two_ranks_and_is_paid(tmp_path):
+    with Job(tmp_path) as job:
+        founder = job.open()
+        anna = job.volunteer("--accept", job.review()[1])
+        job.counts("anna")
+        stop(founder)
+        founder = job.open("--delay=1")
+        assert anna.ends()
+        anna = job.volunteer("-n", "2", "--accept", job.review()[1])
         job.counts("anna")
         job.finish(founder, anna)
 

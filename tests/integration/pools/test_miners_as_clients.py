@@ -1,6 +1,7 @@
 """Under DiLoCo, miners are the clients of validators. The model counts each use of a sample."""
 
 import pytest
+import tiers
 from pools import Pool
 
 pytestmark = pytest.mark.timeout(300)
@@ -14,7 +15,7 @@ def counts_again(machine, witness):
     )
 
 
-@pytest.mark.parametrize("data", ["indexed", "plain", "sharded"])
+@pytest.mark.parametrize("data", tiers.cases(["indexed", "plain", "sharded"], ci=["indexed"]))
 def test_each_sample_counts_once_while_miners_and_their_homes_die(tmp_path, data):
     with Pool(tmp_path, diloco=True, data=data, seconds=0.004, buffers=data == "plain") as pool:
         owner, second = pool.owner.start(wait_for=2), pool.machine("second", "validator").start(2)
@@ -52,7 +53,7 @@ def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp
         assert "own collectives return only this rank's values" in cleo.said
 
 
-@pytest.mark.parametrize("odd", ["shape", "files"])
+@pytest.mark.parametrize("odd", tiers.cases(["shape", "files"], ci=["files"]))
 def test_a_miner_with_another_script_is_refused(tmp_path, odd):
     with Pool(tmp_path, diloco=True) as pool:
         owner = pool.owner.start()

@@ -3,13 +3,15 @@
 import shutil
 
 import pytest
+import tiers
 from generated_pools import draw_plan, run
 from pools import Pool
 
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest.mark.parametrize("seed", [0, 2, 18, 19])
+# In CI, a synchronous and a DiLoCo pool each have a late member, stop and resume.
+@pytest.mark.parametrize("seed", tiers.cases([0, 2, 18, 19], ci=[0, 18]))
 def test_a_generated_pool(seed, tmp_path):
     run(draw_plan(seed), tmp_path)
 
@@ -52,7 +54,7 @@ def test_a_checkpoint_of_another_job_is_not_used_and_a_failed_write_is_logged(tm
         assert "this rank cannot write the checkpoint" in owner.said
 
 
-@pytest.mark.parametrize("diloco", [False, True])
+@pytest.mark.parametrize("diloco", tiers.cases([False, True], ci=[True]))
 def test_a_member_reads_only_its_own_shards(tmp_path, diloco):
     with Pool(tmp_path, diloco=diloco, data="sharded", batch=10, seconds=0.005) as pool:
         pool.release()

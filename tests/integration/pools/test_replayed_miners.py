@@ -3,6 +3,7 @@
 import json
 
 import pytest
+import tiers
 from cluster import SOAK, wait_until
 from pools import SCRIPT, Pool
 
@@ -39,7 +40,7 @@ def has_counted(machine, witness, rounds=1):
     witness.wait(lambda: count() >= wanted, f"a round with {machine.name}")
 
 
-@pytest.mark.parametrize("data", ["indexed", "sharded"])
+@pytest.mark.parametrize("data", tiers.cases(["indexed", "sharded"], ci=["indexed"]))
 def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
     with open_pool(tmp_path, data=data, samples=640 * 48, audit_every=4) as pool:
         owner = pool.owner.start()
@@ -97,6 +98,7 @@ def unequal_miners(pool):
     return [pool.machine(f"miner {k}", "miner", 0, **one).start() for k, one in enumerate(kinds)]
 
 
+@pytest.mark.nightly
 def test_honest_miners_pass_their_audits(tmp_path, capsys):
     wanted = 300 if SOAK else 12
     settings = dict(codec="int4", audit_every=1, every=40, epochs=1000, seconds=0.002)

@@ -4,6 +4,7 @@ import itertools
 import shutil
 
 import pytest
+import tiers
 from cluster import Cluster
 from diloco_scripts import HEAD, with_restarts
 from paths import TESTS
@@ -148,7 +149,10 @@ result = [int(batch[-1]) + 1, len(produced)]
 """
 
 
-@pytest.mark.parametrize(("kind", "sharded"), list(itertools.product(["attach", "DiLoCo"], [0, 1])))
+@pytest.mark.parametrize(
+    ("kind", "sharded"),
+    tiers.cases(itertools.product(["attach", "DiLoCo"], [0, 1]), ci=[("attach", 1), ("DiLoCo", 0)]),
+)
 def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, kind, sharded):
     results = []
     for stop in (9_900_000, 0):
@@ -198,7 +202,9 @@ result = [sizes, digests, float(ema.module.counts.sum()), float(model.counts.sum
     assert late[1].items() <= first[1].items() and late[2:] == first[2:]
 
 
-@pytest.mark.parametrize("codec", ["int8", "int4", "int2", "bf16", "raw"])
+@pytest.mark.parametrize(
+    "codec", tiers.cases(["int8", "int4", "int2", "bf16", "raw"], ci=["int4", "raw"])
+)
 def test_a_missed_mean_is_sent_exactly_and_in_the_size_of_its_codec(codec):
     source = f"""
 from papilio._diloco import means
