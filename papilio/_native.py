@@ -56,6 +56,19 @@ def check_torch(built: str) -> str:
     return here
 
 
+def refuse_snapshot() -> None:
+    """Raises ImportError for a torch that was built before its release, as nightly builds and those
+    of NVIDIA's containers are. Its virtual functions may differ from those of the release."""
+    import torch
+
+    version = torch.__version__.partition("+")[0]
+    if "a" in version or "dev" in version:
+        raise ImportError(
+            f"this wheel of papilio fits only released versions of torch, and {torch.__version__} "
+            "is a snapshot; build papilio from source with `pip install --no-build-isolation .`"
+        )
+
+
 def select_build() -> None:
     """Called at import, before anything is loaded. What was not built yet is told by load().
 
@@ -69,6 +82,7 @@ def select_build() -> None:
         return
     folder = os.path.join(os.path.dirname(__file__), f"torch{check_torch(_built.TORCH)}")
     if os.path.isdir(folder):
+        refuse_snapshot()
         papilio.__path__.insert(0, folder)
 
 

@@ -61,11 +61,18 @@ LocalAddress chosen(const std::string& wanted, const std::vector<LocalAddress>& 
                               (known.empty() ? "none" : known));
 }
 
+// A job with invitations confines NCCL to loopback, and keeps the user's own choice in this
+// variable.
+std::string interfacesForNccl() {
+  const char* original = std::getenv("_PAPILIO_NCCL_SOCKET_IFNAME");
+  return original != nullptr ? original : variable("NCCL_SOCKET_IFNAME");
+}
+
 }  // namespace
 
 Surroundings lookAround(const std::string& store) {
   return {localAddresses(), addressTowards(store), defaultInterface(),
-          variable("GLOO_SOCKET_IFNAME"), variable("NCCL_SOCKET_IFNAME")};
+          variable("GLOO_SOCKET_IFNAME"), interfacesForNccl()};
 }
 
 std::vector<LocalAddress> selected(const std::vector<LocalAddress>& all, std::string_view list,

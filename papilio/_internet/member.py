@@ -45,6 +45,10 @@ def prepare_torch() -> None:
     _torch_compat.use_private_store()
     _torch_compat.choose_group_stores(_require_supported)
     _torch_compat.before_pickling(_require_consent)
+    # NCCL serves only this host here, and would open unauthenticated ports on a public address.
+    # Papilio's own choice of an interface still follows what the user has set.
+    os.environ.setdefault("_PAPILIO_NCCL_SOCKET_IFNAME", os.environ.get("NCCL_SOCKET_IFNAME", ""))
+    os.environ["NCCL_SOCKET_IFNAME"] = "lo"
 
 
 def _require_supported(store: dist.Store, backend: str, ranks: list[int], kind: str) -> dist.Store:

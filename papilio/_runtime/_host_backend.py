@@ -45,11 +45,15 @@ def _nccl_environment() -> Iterator[None]:
 
 def _nccl(store: dist.Store, rank: int, size: int, timeout: datetime.timedelta, group: str) -> Any:
     """Returns a group on the current device that connects in its first collective."""
+    # NVIDIA does not support an abort and restart with NVLink SHARP. NCCL reads this variable once
+    # per process, at a moment of its own choice, so it stays set.
+    os.environ.setdefault("NCCL_NVLS_ENABLE", "0")
+    torch.cuda.empty_cache()  # NCCL allocates outside this cache, which may hold the whole GPU.
     kind: Any = dist.ProcessGroupNCCL
     options = kind.Options()
     options._timeout = timeout
     options.group_name = group
-    options.config.blocking = 0  # a blocking communicator cannot be aborted while it connects
+    options.config.blocking = 0  # a blocking communicator cannot be aborted during a call
     arguments = [store, rank, size, options]
     if kind is getattr(dist, "ProcessGroupNCCL2", None):
         # torch's own factory would guess the device from LOCAL_RANK and connect immediately.

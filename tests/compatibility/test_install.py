@@ -109,3 +109,21 @@ def test_a_gpu_without_code_is_named_at_the_start(monkeypatch):
 def test_the_stub_declares_exactly_the_private_members_of_the_backend():
     members = {name for name in vars(_native.load().Backend) if re.fullmatch("_[a-z_]*[a-z]", name)}
     assert members == check_layout.private_backend_members()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("suffix", "refused"),
+    [(".0", False), (".1+cu130.a1", False), (".0a0+b4e4ee8.nv26.12", True), (".0.dev2026", True)],
+)
+def test_only_the_wheel_refuses_a_snapshot_of_torch(monkeypatch, suffix, refused):
+    monkeypatch.setattr(torch, "__version__", _built.TORCH + suffix)
+    _native.select_build()  # a source build was compiled against that very torch
+    monkeypatch.setattr(os.path, "isdir", lambda path: path.endswith(f"torch{_built.TORCH}"))
+    monkeypatch.setattr(sys.modules["papilio"], "__path__", [])
+    if refused:
+        with pytest.raises(ImportError, match="is a snapshot; build papilio from source"):
+            _native.select_build()
+    else:
+        _native.select_build()
+        assert len(sys.modules["papilio"].__path__) == 1

@@ -22,8 +22,14 @@ struct Communicator::Header {
   std::atomic<bool> mail[kMostRanks][kMostRanks];
 };
 
-Communicator::Communicator(std::string path, int rank, int size, int gpu)
-    : path_(std::move(path)), rank_(rank), size_(size) {
+Communicator::Communicator(std::string path, int rank, int size, int gpu,
+                           std::chrono::duration<double> start_time)
+    : device(currentDevice()),
+      path_(std::move(path)),
+      rank_(rank),
+      size_(size),
+      earliest_start_(std::chrono::steady_clock::now() +
+                      std::chrono::duration_cast<std::chrono::nanoseconds>(start_time)) {
   const std::size_t bytes = (1 + size + size * size) * kSlotBytes;
   const int file = open(path_.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
   if (file < 0 || ftruncate(file, static_cast<off_t>(bytes)) != 0)
@@ -38,6 +44,10 @@ Communicator::Communicator(std::string path, int rank, int size, int gpu)
 
 bool Communicator::allArrived() const {
   return std::all_of(header_->gpus, header_->gpus + size_, [](int gpu) { return gpu != 0; });
+}
+
+bool Communicator::hasStarted() const {
+  return allArrived() && std::chrono::steady_clock::now() >= earliest_start_;
 }
 
 bool Communicator::sharesGpu() const {

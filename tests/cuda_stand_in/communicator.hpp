@@ -3,6 +3,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -14,11 +15,13 @@ class Communicator {
  public:
   static constexpr std::size_t kSlotBytes = 1 << 20;
 
-  Communicator(std::string path, int rank, int size, int gpu);
+  // The start lasts until all ranks have arrived, and at least for `start_time`.
+  Communicator(std::string path, int rank, int size, int gpu,
+               std::chrono::duration<double> start_time);
 
   int rank() const { return rank_; }
   int size() const { return size_; }
-  bool allArrived() const;
+  bool hasStarted() const;
   bool sharesGpu() const;
   void abort();
   bool await(const std::function<bool()>& condition) const;
@@ -32,11 +35,15 @@ class Communicator {
   bool receive(int from, std::byte* data, std::size_t bytes);
 
   std::atomic<int> error{0};  // an ncclResult_t
+  const int device;
+  // The real library would have freed the object. This one stays, so that a use can be counted.
+  std::atomic<bool> freed{false};
   std::atomic<std::int64_t> launched = 0;
   std::atomic<std::int64_t> finished = 0;
 
  private:
   struct Header;
+  bool allArrived() const;
   bool meet();
   std::byte* mailbox(int from, int to) const {
     return slots_ + (size_ + from * size_ + to) * kSlotBytes;
@@ -45,6 +52,7 @@ class Communicator {
   const std::string path_;
   const int rank_;
   const int size_;
+  const std::chrono::steady_clock::time_point earliest_start_;
   Header* header_;
   std::byte* slots_;
   std::atomic<bool> aborted_{false};

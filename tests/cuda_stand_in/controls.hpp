@@ -1,6 +1,7 @@
 // What the tests (tests/support/stand_in.py) and operators.cpp call in the preloaded library.
 #pragma once
 
+#include <cstddef>
 #include <functional>
 
 extern "C" {
@@ -12,9 +13,14 @@ void standInFail(int error);
 // JSON: the counters, and the cause of each context.
 const char* standInStats();
 // The next all-reduce of NCCL in this process reaches the peers, and then has this fault here:
-// "silent" (wrong values), "error", "hang", "kill" or "stop". With "start", the next communicator
-// fails instead. `skipped` all-reduces pass before that.
+// "silent" (wrong values), "error", "hang", "kill" or "stop". With "die", the process is killed
+// before it reaches them, and with "start", the next communicator fails instead.
+// `skipped` all-reduces pass before that.
 void standInSpoilNccl(const char* fault, int skipped);
+// Each GPU has so much memory from now on, instead of 80 GiB.
+void standInSetMemory(std::size_t bytes);
+// Each later start of NCCL takes so long, instead of 0.1 s.
+void standInSetNcclStart(double seconds);
 
 // These return a cudaError_t.
 int standInLaunch(void* stream, int device, std::function<void()>* kernel);

@@ -1,10 +1,13 @@
 // The runtime's functions for memory and copies. They count the bytes that would cross the bus.
+#include "memory.hpp"
+
 #include <cuda_runtime_api.h>
 #include <sys/mman.h>
 
 #include <algorithm>
 #include <cstring>
 
+#include "controls.hpp"
 #include "machine.hpp"
 
 namespace {
@@ -14,6 +17,9 @@ using stand_in::machine;
 // A device's number, or one of these.
 constexpr int kPinned = -1;
 constexpr int kPageable = -2;
+
+std::atomic<std::size_t> capacity{80ULL << 30};
+std::array<std::atomic<std::size_t>, stand_in::kDevices> used_memory{};
 
 class Blocks {
  public:
@@ -28,6 +34,7 @@ class Blocks {
     const std::lock_guard lock(mutex_);
     const Block block = blocks_.extract(static_cast<const char*>(data)).mapped();
     machine().count(counterOf(block.place), -static_cast<std::int64_t>(block.bytes));
+    if (block.place >= 0) stand_in::returnMemory(block.place, block.bytes);
     return block.bytes;
   }
 
@@ -59,6 +66,7 @@ Blocks& blocks() {
 
 cudaError_t allocate(void** out, std::size_t bytes, int place) {
   bytes = std::max<std::size_t>(bytes, 1);
+  if (place >= 0 && !stand_in::reserveMemory(bytes)) return cudaErrorMemoryAllocation;
   *out = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (*out == MAP_FAILED) return cudaErrorMemoryAllocation;
   blocks().add(*out, bytes, place);
@@ -73,6 +81,22 @@ cudaError_t release(void* data) {
 }
 
 }  // namespace
+
+void standInSetMemory(std::size_t bytes) { capacity = bytes; }
+
+std::size_t stand_in::totalMemory() { return capacity; }
+
+std::size_t stand_in::freeMemory() {
+  return capacity - std::min<std::size_t>(capacity, used_memory.at(currentDevice()));
+}
+
+bool stand_in::reserveMemory(std::size_t bytes) {
+  if (bytes > freeMemory()) return false;
+  used_memory.at(currentDevice()) += bytes;
+  return true;
+}
+
+void stand_in::returnMemory(int device, std::size_t bytes) { used_memory.at(device) -= bytes; }
 
 cudaError_t cudaMalloc(void** out, size_t bytes) {
   STAND_IN_ENTER;

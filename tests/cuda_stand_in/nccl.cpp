@@ -7,20 +7,32 @@
 #include <cstring>
 #include <filesystem>
 #include <random>
+#include <thread>
 #include <utility>
 
 #include "communicator.hpp"
 #include "controls.hpp"
 #include "machine.hpp"
+#include "memory.hpp"
 
 using stand_in::Communicator;
 using stand_in::machine;
 
 namespace {
 
-enum Result : int { kSuccess = 0, kSystemError = 2, kInvalidUsage = 5, kInProgress = 7 };
+enum Result : int {
+  kSuccess = 0,
+  kCudaError = 1,
+  kSystemError = 2,
+  kInvalidUsage = 5,
+  kInProgress = 7
+};
 enum class Type : int { int8, uint8, int32, uint32, int64, uint64, half, float32, float64, bfloat };
 enum class Op : int { sum, product, max, min, average };
+
+constexpr std::size_t kCommunicatorBytes = 128 << 20;
+constexpr std::chrono::milliseconds kAbortTime{20};
+std::atomic<double> start_seconds{0.1};
 
 struct UniqueId {
   char path[128];
@@ -104,8 +116,15 @@ Result missingInNccl(const char* what) {
   return kInvalidUsage;
 }
 
+Result usedAfterAbort(const char* call) {
+  std::fprintf(stderr, "stand-in: %s used a communicator during or after its abort\n", call);
+  machine().count("nccl_uses_after_abort");
+  return kInvalidUsage;
+}
+
 // The kernels of a communicator run in the order of their launches, whatever their streams.
 Result launch(Communicator* communicator, cudaStream_t stream, stand_in::Step kernel) {
+  if (communicator->freed) return usedAfterAbort("a collective");
   if (machine().enter("a kernel of NCCL") != cudaSuccess) return kSystemError;
   machine().count("nccl_calls");
   machine().push(machine().resolve(stream),
@@ -125,6 +144,8 @@ thread_local std::vector<std::function<void()>> deferred_receives;
 
 void standInSpoilNccl(const char* fault, int skipped) { next_fault.set(fault, skipped); }
 
+void standInSetNcclStart(double seconds) { start_seconds = seconds; }
+
 extern "C" {
 
 // Communicators.
@@ -137,7 +158,8 @@ Result ncclGetUniqueId(UniqueId* id) {
 }
 
 Result ncclCommGetAsyncError(Communicator* communicator, int* out) {
-  *out = !communicator->allArrived() ? kInProgress
+  if (communicator->freed) return usedAfterAbort(__func__);
+  *out = !communicator->hasStarted() ? kInProgress
          : communicator->sharesGpu() ? kInvalidUsage
                                      : communicator->error.load();
   return kSuccess;
@@ -146,11 +168,18 @@ Result ncclCommGetAsyncError(Communicator* communicator, int* out) {
 Result ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int rank, Config* config) {
   machine().useContext(__func__);
   if (!next_fault.take(true).empty()) return kSystemError;
+  if (!stand_in::reserveMemory(kCommunicatorBytes)) {
+    machine().count("nccl_starts_without_memory");
+    return kCudaError;
+  }
+  // On a host with NVSwitch, this is the default.
+  const char* multicast = std::getenv("NCCL_NVLS_ENABLE");
+  if (multicast == nullptr || std::strcmp(multicast, "0") != 0) machine().count("nccl_multicast");
   machine().count("nccl_communicators");
   const int gpu = stand_in::visibleDevices().at(stand_in::currentDevice());
-  *out = new Communicator(id.path, rank, size, gpu);
+  *out = new Communicator(id.path, rank, size, gpu, std::chrono::duration<double>(start_seconds));
   if (config != nullptr && config->blocking == 0) return kInProgress;
-  (*out)->await([&] { return (*out)->allArrived(); });
+  (*out)->await([&] { return (*out)->hasStarted(); });
   return (*out)->sharesGpu() ? kInvalidUsage : kSuccess;
 }
 
@@ -163,12 +192,20 @@ Result ncclCommInitRankScalable(Communicator** out, int size, int rank, int /*co
   return ncclCommInitRankConfig(out, size, *ids, rank, config);
 }
 
-Result ncclCommAbort(Communicator* communicator) {
+Result ncclCommRevoke(Communicator* communicator) {
   communicator->abort();
   return kSuccess;
 }
 
-Result ncclCommRevoke(Communicator* communicator) { return ncclCommAbort(communicator); }
+Result ncclCommAbort(Communicator* communicator) {
+  if (communicator->freed.exchange(true)) return usedAfterAbort(__func__);
+  machine().count("nccl_aborts");
+  communicator->abort();
+  std::this_thread::sleep_for(kAbortTime);
+  stand_in::returnMemory(communicator->device, kCommunicatorBytes);
+  return kSuccess;
+}
+
 Result ncclCommFinalize() { return kSuccess; }
 Result ncclCommDestroy() { return kSuccess; }
 Result ncclCommDeregister() { return kSuccess; }
@@ -198,6 +235,7 @@ Result ncclAllReduce(const std::byte* from, std::byte* to, size_t count, Type ty
   if (combine == nullptr) return missingInNccl("this reduction");
   return launch(communicator, stream,
                 [=, all = count * widthOf(type), fault = next_fault.take(false)] {
+                  if (fault == "die") std::raise(SIGKILL);
                   communicator->exchange(from, all, [&](std::size_t offset, std::size_t bytes) {
                     combine(*communicator, op, to + offset, bytes);
                   });

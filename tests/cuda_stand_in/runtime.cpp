@@ -7,13 +7,12 @@
 
 #include "controls.hpp"
 #include "machine.hpp"
+#include "memory.hpp"
 
 using stand_in::currentDevice;
 using stand_in::machine;
 
 namespace {
-
-constexpr std::size_t kDeviceBytes = 80ULL << 30;
 
 int unsupportedDriverCall() { return cudaErrorNotSupported; }
 
@@ -52,7 +51,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* out, int device) {
   *out = {};
   std::strncpy(out->name, "stand-in", sizeof(out->name) - 1);
   out->major = 9;
-  out->totalGlobalMem = kDeviceBytes;
+  out->totalGlobalMem = stand_in::totalMemory();
   out->multiProcessorCount = 132;
   out->warpSize = 32;
   out->maxThreadsPerBlock = 1024;
@@ -80,7 +79,8 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
   STAND_IN_ENTER;
-  *free = *total = kDeviceBytes;
+  *free = stand_in::freeMemory();
+  *total = stand_in::totalMemory();
   return cudaSuccess;
 }
 

@@ -29,3 +29,11 @@ def fail():
 def spoil_nccl(fault, skipped=0):
     """controls.hpp lists the faults."""
     _library.standInSpoilNccl(fault.encode(), skipped)
+
+
+def set_memory(mebibytes):
+    _library.standInSetMemory(ctypes.c_size_t(mebibytes << 20))
+
+
+def set_nccl_start(seconds):
+    _library.standInSetNcclStart(ctypes.c_double(seconds))

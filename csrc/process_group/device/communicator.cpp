@@ -14,6 +14,7 @@ namespace papilio::pg {
 
 struct Communicator::State {
   static constexpr std::int64_t kLargestSelfTest = 8 << 20;  // elements; DDP's buckets have fewer
+  static constexpr Duration kLongestCall = 500ms;  // a call that takes longer waits for a peer
 
   explicit State(c10::Device place) : device(place) {}
 
@@ -51,7 +52,6 @@ struct Communicator::State {
     std::promise<void> finished;
     auto hung = std::async(std::launch::async, [this, limit, end = finished.get_future()] {
       if (end.wait_for(limit) == std::future_status::ready) return false;
-      closed = true;
       abortOnce();
       return true;
     });
@@ -62,30 +62,45 @@ struct Communicator::State {
       error = std::current_exception();
     }
     finished.set_value();
-    TORCH_CHECK(!hung.get(), "a sum of its self-test did not end within ", toSeconds(limit), " s");
+    if (hung.get()) {
+      throw SelfTestFailed(
+          c10::str("a sum of its self-test did not end within ", toSeconds(limit), " s"));
+    }
     if (error) std::rethrow_exception(error);
-    TORCH_CHECK(values.equal(pattern.mul_(size).add_(size * (size - 1) / 2)),
-                "its self-test gave a wrong sum");
+    if (!values.equal(pattern.mul_(size).add_(size * (size - 1) / 2)))
+      throw SelfTestFailed("its self-test gave a wrong sum");
+  }
+
+  // NCCL frees a communicator in its abort, and forbids any other call from then on. That includes
+  // Work::wait(), which aborts the communicator itself when it finds an error.
+  template <class Call>
+  auto whileOpen(Call call) {
+    const std::lock_guard lock(calling);
+    TORCH_CHECK(!closed, "the communicator was closed");
+    return call();
   }
 
   c10::intrusive_ptr<c10d::Work> launch(const at::Tensor& values) {
-    TORCH_CHECK(!closed, "the communicator was closed");
-    in_use = {values};
-    return backend->allreduce(in_use);
+    return whileOpen([&] {
+      in_use = {values};
+      return backend->allreduce(in_use);
+    });
   }
 
   void await(c10d::Work& work) {
-    while (!work.isCompleted()) {
-      TORCH_CHECK(!closed, "the communicator was closed");
+    while (!whileOpen([&] { return work.isCompleted(); })) {
       std::this_thread::sleep_for(std::chrono::microseconds(20));
     }
-    work.wait();  // throws its error, or orders the current stream after it
+    whileOpen([&] { work.wait(); });  // throws its error, or orders the current stream after it
     in_use.clear();
   }
 
   void abortOnce() {
+    closed = true;
     std::lock_guard lock(mutex);
     if (!backend || std::exchange(aborted, true)) return;
+    // Only the abort can end a call that is blocked, so it does not wait for such a call.
+    const std::unique_lock idle(calling, kLongestCall);
     try {
       adoptDevice(device);
       backend->abort();
@@ -119,7 +134,8 @@ struct Communicator::State {
 
   const c10::Device device;
   std::atomic<bool> closed{false};
-  std::mutex mutex;  // orders the creation of the backend and its abort
+  std::timed_mutex calling;  // held during each call of the worker
+  std::mutex mutex;          // orders the creation of the backend and its abort
   c10::intrusive_ptr<c10d::Backend> backend;
   bool aborted = false;
   bool stuck = false;              // the abort failed

@@ -8,10 +8,17 @@
 #include <functional>
 #include <future>
 #include <memory>
+#include <stdexcept>
 
 #include "core/time.hpp"
 
 namespace papilio::pg {
+
+// A sum of the self-test was wrong or did not end. Other errors of a start, such as a lack of
+// memory, say nothing about the hardware.
+struct SelfTestFailed : std::runtime_error {
+  using std::runtime_error::runtime_error;
+};
 
 class Communicator {
  public:

@@ -75,7 +75,7 @@ fault::HostBallot HostBackend::firstBallot(const Call& call, std::optional<HostS
   fault::HostBallot ballot{.weight = options.weight, .gpu = call.gpu};
   if (call.op == nullptr) return ballot;
   ballot.on_device = 1;
-  link_.describe(ballot, call.op->device(), group);
+  link_.describe(ballot, call.op->device());
   ballot.yes =
       ballot.yes && ballot.gpu != 0 && has_turn && !call.recorded &&
       sum.emplace(*call.op).prepare(options.weight, options.nonfinite == fault::NonFinite::drop);

@@ -2,13 +2,18 @@
 
 #include <c10/util/Exception.h>
 
+#include <algorithm>
 #include <atomic>
+#include <utility>
 
 namespace papilio::pg {
 
 namespace {
 
-constexpr int kStartPatiences = 12;  // nothing waits for a start, so this can be generous
+// A start of NCCL can take a minute, and nothing waits for it.
+constexpr Duration kLeastStartLimit = 120s;
+// The ranks connect an algorithm in its first sum, and do not finish that at the same time.
+constexpr Duration kLeastSelfTestLimit = 3s;
 constexpr Duration kShutdownLimit = 5s;
 constexpr Duration kPeerCheckPeriod = 20ms;
 
@@ -30,15 +35,15 @@ ContributorSet liveRanks(engine::Group& group) {
   return out;
 }
 
-void HostLink::describe(fault::HostBallot& ballot, c10::Device device, engine::Group& group) {
-  ballot.yes = pollStarted(group) && communicator_->device() == device;
+void HostLink::describe(fault::HostBallot& ballot, c10::Device device) {
+  ballot.yes = pollStarted() && communicator_->device() == device;
   if (config_.name == "auto" && self_test == SelfTest::failed) ballot.gpu = 0;
   ballot.communicator = communicator_ ? started_by_.value : 0;
   ballot.connected = connected_;
   ballot.may_start = backoff_.allows(now());
 }
 
-bool HostLink::pollStarted(engine::Group& group) {
+bool HostLink::pollStarted() {
   if (!communicator_) return false;
   try {
     if (communicator_->started().wait_for(0s) == std::future_status::ready) {
@@ -46,16 +51,24 @@ bool HostLink::pollStarted(engine::Group& group) {
       self_test = SelfTest::passed;
       return true;
     }
-    const Duration limit = kStartPatiences * config_.patience;
+    const Duration limit = std::max(kLeastStartLimit, config_.patience);
     TORCH_CHECK(now() < started_at_ + limit, "it did not start within ", toSeconds(limit), " s");
+  } catch (const SelfTestFailed& error) {
+    failed_test_ = error.what();
   } catch (const std::exception& error) {
-    const bool all_live = (connected_ - liveRanks(group)).empty();
-    fail(error.what(), config_.name == "auto" && self_test == SelfTest::open && all_live);
+    fail(error.what(), false);
   }
   return false;
 }
 
 void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like) {
+  if (!failed_test_.empty()) {
+    // A peer that dies or gives up its start also spoils the test. If all ranks still have this
+    // communicator, the hardware is at fault.
+    const bool undisturbed = plan.step == fault::HostPlan::Step::keep;
+    fail(std::exchange(failed_test_, {}),
+         undisturbed && config_.name == "auto" && self_test == SelfTest::open);
+  }
   if (plan.step == fault::HostPlan::Step::close) communicator_.reset();
   if (plan.step != fault::HostPlan::Step::start) return;
   started_by_ = vote;
@@ -67,7 +80,7 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& l
        key = config_.key + "-" + std::to_string(vote.value), rank, size = connected_.count()] {
         return make(name, key, static_cast<int>(rank), static_cast<int>(size));
       },
-      like.device(), like.numel(), config_.patience);
+      like.device(), like.numel(), std::max(kLeastSelfTestLimit, config_.patience));
 }
 
 bool HostLink::sum(const at::Tensor& values, engine::Group& group) {
@@ -85,6 +98,7 @@ bool HostLink::sum(const at::Tensor& values, engine::Group& group) {
                   " s); raise patience if no rank was frozen");
     }
     summed.get();
+    last_warning_.clear();
     return true;
   } catch (const std::exception& error) {
     fail(error.what(), false);
@@ -96,11 +110,13 @@ void HostLink::fail(const std::string& why, bool for_good) {
   communicator_.reset();
   backoff_.onFailure(now());
   if (for_good) self_test = SelfTest::failed;
-  config_.warn((config_.name == "auto" ? "NCCL" : config_.name) +
-               " between the ranks of this host failed: " + why.substr(0, why.find('\n')) +
-               ". Tensors go through host memory " +
-               (for_good ? "from now on, which is slower; NCCL_DEBUG=WARN shows more"
-                         : "until it has restarted"));
+  const std::string warning =
+      (config_.name == "auto" ? "NCCL" : config_.name) +
+      " between the ranks of this host failed: " + why.substr(0, why.find('\n')) +
+      ". Tensors go through host memory " +
+      (for_good ? "from now on, which is slower" : "until it has restarted") +
+      "; NCCL_DEBUG=WARN shows more";
+  if (std::exchange(last_warning_, warning) != warning) config_.warn(warning);
 }
 
 void HostLink::shutdown() {

@@ -29,7 +29,7 @@ class HostLink {
   explicit HostLink(Config config) : config_(std::move(config)) {}
 
   // Fills in what the ballot says about the communicator and the GPU.
-  void describe(fault::HostBallot& ballot, c10::Device device, engine::Group& group);
+  void describe(fault::HostBallot& ballot, c10::Device device);
   // Starts or closes the communicator, as the plan says.
   void follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like);
   // Sums in place. Returns false after a failure, and the values must then not be used again.
@@ -38,7 +38,7 @@ class HostLink {
   void shutdown();
 
  private:
-  bool pollStarted(engine::Group& group);
+  bool pollStarted();
   void fail(const std::string& why, bool for_good);
 
   const Config config_;
@@ -47,6 +47,8 @@ class HostLink {
   Time started_at_{};
   ContributorSet connected_;
   fault::RestartBackoff backoff_;
+  std::string failed_test_;  // why the communicator's self-test has failed; the next vote judges it
+  std::string last_warning_;
 };
 
 }  // namespace papilio::pg

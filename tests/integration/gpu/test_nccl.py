@@ -3,7 +3,7 @@
 import pytest
 from cluster import wait_until
 from device_paths import require_path
-from device_ranks import NAMES, OnGpus, contributors, paths, require_whole
+from device_ranks import NAMES, SHORT_LIMITS, OnGpus, contributors, paths, require_whole
 from gpu_ranks import visible_gpus
 from scripts import await_line
 
@@ -24,10 +24,11 @@ def three(shared):
     ("options", "path"), [("", "host_backend"), ("host_backend='off'", "staging")]
 )
 def test_exact_sums_a_late_rank_ddp_and_a_kill(options, path):
-    with OnGpus(min(3, len(visible_gpus())), options) as ranks:
+    with OnGpus(min(3, len(visible_gpus())), f"{SHORT_LIMITS}, {options}") as ranks:
         require_path(ranks, path)
 
 
+@pytest.mark.quick
 def test_the_tensor_does_not_pass_through_the_engine(three):
     source = """
 before = papilio.stats()["bytes"]["received"]
@@ -170,13 +171,12 @@ def test_a_program_with_nccl_groups_stages_unless_it_asks_for_nccl():
 @pytest.mark.parametrize(
     ("fault", "why"),
     [
-        ("start", "host failed"),
         ("silent", "self-test gave a wrong sum"),
-        ("hang", "self-test did not end within 2 s"),
+        ("hang", "self-test did not end within 4 s"),
     ],
 )
 def test_a_failed_self_test_means_staging(fault, why):
-    with OnGpus(2) as ranks:
+    with OnGpus(2, SHORT_LIMITS if fault == "hang" else "") as ranks:
         ranks[1].run(f"import stand_in; stand_in.spoil_nccl({fault!r})")
         require_whole(ranks.reduced("1"))
         # A kernel's first launch waits for the one that hangs.
@@ -184,6 +184,14 @@ def test_a_failed_self_test_means_staging(fault, why):
         require_staging_with_one_line(ranks, 1, why)
         await_line(ranks[1], "through host memory from now on")
         ranks.run("dist.destroy_process_group()")
+
+
+@pytest.mark.stand_in
+def test_a_start_that_fails_is_repeated():
+    with OnGpus(2) as ranks:
+        ranks[1].run("import stand_in; stand_in.spoil_nccl('start')")
+        ranks.reach("host_backend")
+        await_line(ranks[1], "through host memory until it has restarted")
 
 
 @pytest.mark.stand_in
@@ -198,7 +206,7 @@ def test_nccl_that_was_asked_for_is_tried_again():
 @pytest.mark.parametrize("fault", ["error", "hang", "kill", "stop"])
 def test_a_sum_that_completes_on_some_ranks_counts_on_none(fault):
     """Rank 0 gets the right sum, rank 2 a wrong one without an error, and rank 1 the fault."""
-    with OnGpus(3, "mode='bounded'") as ranks:
+    with OnGpus(3, f"{SHORT_LIMITS}, mode='bounded'") as ranks:
         ranks.reach("host_backend")
         ranks.run(f"import stand_in; stand_in.spoil_nccl(['', '{fault}', 'silent'][rank])")
         alive = [0, 1, 2] if fault in ("error", "hang") else [0, 2]
