@@ -1,6 +1,6 @@
 """The processor time per GB of a rank's busiest thread, in asynchronous all-reduces of 25 MiB.
 
-    python bench/threads.py [--ranks 4] [--turns 15] [--output-dir build/threads]
+    python bench/threads.py [--ranks 2] [--turns 15] [--output-dir build/threads]
 
 On a machine with idle cores, that thread sets the speed. The backends take turns in the same
 processes. Prints one table and writes bench.json.
@@ -27,7 +27,12 @@ from papilio.bench.stats import ratio_of_medians
 BYTES = 25 << 20
 CALLS = 4  # in a turn
 Lane = Literal["shm", "ucx"]
-LANES: dict[Lane, str] = {"shm": "shared memory", "ucx": "UCX over TCP"}
+# The transport, PAPILIO_SOCKET_THREADS, and the label of each row.
+PATHS: dict[str, tuple[Lane, str, str]] = {
+    "shm": ("shm", "off", "shared memory"),
+    "ucx": ("ucx", "off", "TCP"),
+    "socket_threads": ("ucx", "on", "TCP with socket threads"),
+}
 
 
 def _nanoseconds() -> dict[str, int]:
@@ -73,18 +78,19 @@ def measure(ranks: int, turns: int, lane: Lane) -> list:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
-    parser.add_argument("--ranks", type=int, default=4, choices=range(2, 17), metavar="N")
+    parser.add_argument("--ranks", type=int, default=2, choices=range(2, 17), metavar="N")
     parser.add_argument("--turns", type=int, default=15, choices=range(1, 1000), metavar="N")
     parser.add_argument("--output-dir", type=pathlib.Path, default=pathlib.Path("build/threads"))
     options = parser.parse_args()
     facts, ratios = environment.collect(), {}
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     lines = [["path", "papilio, busiest", "gloo, busiest", "papilio, all", "gloo, all", "ratio"]]
-    for lane, label in LANES.items():
+    for name, (lane, socket_threads, label) in PATHS.items():
+        os.environ["PAPILIO_SOCKET_THREADS"] = socket_threads
         busiest, total = measure(options.ranks, options.turns, lane)
-        ratios[lane] = ratio_of_medians(busiest[0], busiest[1], 1)
+        ratios[name] = ratio_of_medians(busiest[0], busiest[1], 1)
         medians = (f"{statistics.median(turns):.2f} s" for turns in busiest + total)
-        lines.append([label, *medians, "{:.2f} ({:.2f} to {:.2f})".format(*ratios[lane])])
+        lines.append([label, *medians, "{:.2f} ({:.2f} to {:.2f})".format(*ratios[name])])
     place = f"{options.ranks} ranks on {facts['host'][0]['cpus']} CPUs {facts['host'][0]['cpu']}"
     tables.keep(options.output_dir, facts, place, lines, ratios=ratios)
     return 0

@@ -124,6 +124,7 @@ def stats(group=None) -> dict:
     - ``bytes.rdma.sent``: The part of ``bytes.ucx.sent`` that peers acknowledged over RDMA.
     - ``bytes.stream.sent``, ``.lent``: The part of ``bytes.ucx.sent`` that used plain TCP streams,
       and the part of that sent without copying.
+    - ``bytes.stream.threaded``: What the socket threads have sent or received.
     - ``sends_failed``: Messages that the transport could not deliver.
     - ``link.resumed``, ``.forwarded_bytes``: Connections that links have replaced after a break, a
       stall or a measurement, and bytes forwarded for other members.

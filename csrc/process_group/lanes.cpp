@@ -2,14 +2,17 @@
 
 #include <unistd.h>
 
+#include <algorithm>
 #include <cstdlib>
 #include <memory>
 #include <span>
+#include <stdexcept>
 #include <utility>
 #include <vector>
 
 #include "control/control_plane.hpp"
 #include "core/layout.hpp"
+#include "engine/memory/cpu_limits.hpp"
 #include "shm_transport/shm_transport.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 
@@ -24,6 +27,31 @@ std::vector<std::byte> bytesOf(const std::string& text) {
   return {view.begin(), view.end()};
 }
 
+// Without LOCAL_WORLD_SIZE, the job's ranks may all be here, up to the usual number of GPUs.
+long ranksOnThisHost() {
+  constexpr long kUsualMost = 8;
+  const auto number = [](const char* name) {
+    const char* text = std::getenv(name);
+    return text != nullptr ? std::strtol(text, nullptr, 10) : 0;
+  };
+  if (const long local = number("LOCAL_WORLD_SIZE"); local > 0) return local;
+  const long world = number("WORLD_SIZE");
+  return world > 0 ? std::min(world, kUsualMost) : kUsualMost;
+}
+
+bool wantsSocketThreads() {
+  // The script, the engine and the two socket threads each need a processor.
+  constexpr long kProcessorsPerRank = 4;
+  const char* text = std::getenv("PAPILIO_SOCKET_THREADS");
+  const std::string choice = text != nullptr && *text != '\0' ? text : "auto";
+  if (choice == "on" || choice == "off") return choice == "on";
+  if (choice != "auto") {
+    throw std::invalid_argument("papilio: PAPILIO_SOCKET_THREADS='" + choice +
+                                "' is not allowed; use auto, on or off");
+  }
+  return static_cast<long>(engine::usableProcessors()) / ranksOnThisHost() >= kProcessorsPerRank;
+}
+
 ucx::Config networkConfig(const LaneSettings& settings, const Log& log, Log warn) {
   ucx::Config network;
   network.max_payload = kMaxChunkBytes;
@@ -36,6 +64,7 @@ ucx::Config networkConfig(const LaneSettings& settings, const Log& log, Log warn
   const char* rank = std::getenv("RANK");
   network.name = (rank != nullptr ? "rank " + std::string(rank) : "a rank") + " on " + hostName();
   network.rdma = ucx::rdmaOfThisProcess();
+  network.socket_threads = wantsSocketThreads();
   const bool linked = settings.encrypted || settings.exposed;
   if (linked) network.rdma.expects_other_hosts = false;
   const bool ucx_within_host = settings.transport == "ucx" || settings.devices;

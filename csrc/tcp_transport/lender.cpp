@@ -33,24 +33,26 @@ ssize_t spliceQuietly(int from, int to, std::size_t bytes) {
 }  // namespace
 
 bool Lender::works() {
-  if (!std::exchange(tried_, true)) open();
-  return static_cast<bool>(nowhere_);
+  if (!tried_) open();
+  return works_;
 }
 
 void Lender::open() {
+  tried_ = true;
   std::array<int, 2> ends{};
   if (pipe2(ends.data(), O_CLOEXEC | O_NONBLOCK) != 0) return;
   out_of_ = Descriptor(ends[0]);
   into_ = Descriptor(ends[1]);
   fcntl(into_.get(), F_SETPIPE_SZ, kPipeBytes);
   nowhere_ = Descriptor(::open("/dev/null", O_WRONLY | O_CLOEXEC));
+  works_ = static_cast<bool>(nowhere_);
 }
 
 ssize_t Lender::lend(int socket, std::span<const std::byte> bytes) {
   const iovec pages{const_cast<std::byte*>(bytes.data()), bytes.size()};
   const ssize_t piped = vmsplice(into_.get(), &pages, 1, SPLICE_F_NONBLOCK);
   if (piped <= 0) {
-    nowhere_ = {};
+    works_ = false;
     return 0;
   }
   const ssize_t taken = spliceQuietly(out_of_.get(), socket, piped);
@@ -58,12 +60,12 @@ ssize_t Lender::lend(int socket, std::span<const std::byte> bytes) {
   const ssize_t left = taken < 0 ? piped : piped - taken;
   if (left == 0) return taken;
   if (splice(out_of_.get(), nullptr, nowhere_.get(), nullptr, left, SPLICE_F_NONBLOCK) != left) {
-    nowhere_ = {};  // what stays in the pipe must never go to a socket
+    works_ = false;  // what stays in the pipe must never go to a socket
   }
   // Whatever else is wrong may be splice()'s alone: a copy finds out.
-  if (taken < 0 && error != EAGAIN && error != EPIPE && error != ECONNRESET) nowhere_ = {};
+  if (taken < 0 && error != EAGAIN && error != EPIPE && error != ECONNRESET) works_ = false;
   errno = error;
-  return taken < 0 && !nowhere_ ? 0 : taken;
+  return taken < 0 && !works_ ? 0 : taken;
 }
 
 }  // namespace papilio::ucx

@@ -4,6 +4,7 @@
 
 #include <sys/types.h>
 
+#include <atomic>
 #include <cstddef>
 #include <span>
 
@@ -13,6 +14,7 @@ namespace papilio::ucx {
 
 using engine::Descriptor;
 
+// One thread at a time may lend. After its first call, works() is thread-safe.
 class Lender {
  public:
   // False: this system does not let it (a sandbox, no descriptors), and copies have to do.
@@ -25,10 +27,11 @@ class Lender {
   void open();
 
   bool tried_ = false;
+  std::atomic<bool> works_{false};
   // Pages get to a socket only by a pipe. It is empty between calls, so one serves all sockets.
   Descriptor into_;
   Descriptor out_of_;
-  Descriptor nowhere_;  // for what a socket had no room for; none: it does not work
+  Descriptor nowhere_;  // for what a socket had no room for
 };
 
 }  // namespace papilio::ucx

@@ -1,13 +1,9 @@
 #include "tcp_transport/stream.hpp"
 
 #include <sys/socket.h>
-#include <sys/uio.h>
 
 #include <algorithm>
-#include <cerrno>
-#include <cstring>
-#include <new>
-#include <system_error>
+#include <utility>
 
 namespace papilio::ucx {
 
@@ -15,94 +11,64 @@ namespace {
 
 // Below that, the calls to lend cost more than a copy.
 constexpr std::size_t kWorthLending = 128 * 1024;
-// Of buffers that a burst has needed, so many stay.
-constexpr std::size_t kBuffersKept = 96;
-
-bool tryAgain(int error) { return error == EAGAIN || error == EINTR; }
-
-iovec partOf(std::span<const std::byte> bytes) {
-  return {const_cast<std::byte*>(bytes.data()), bytes.size()};
-}
+// After so many small messages in a row, the engine's thread reads the socket again.
+constexpr std::uint64_t kSmallRun = 16;
 
 }  // namespace
 
-StreamCommons::Buffer StreamCommons::takeBuffer() {
-  const auto idle = [](const Buffer& buffer) { return buffer.use_count() == 1; };
-  while (buffers.size() > kBuffersKept && idle(buffers.back())) buffers.pop_back();
-  const auto found = std::ranges::find_if(buffers, idle);
-  if (found != buffers.end()) return *found;
-  // The kernel copies page by page, and is fastest at it when both sides begin one.
-  constexpr std::align_val_t kPage{4096};
-  return buffers.emplace_back(static_cast<std::byte*>(operator new(max_payload, kPage)),
-                              [](std::byte* data) { operator delete(data, kPage); });
+Stream::Stream(Descriptor socket, engine::PeerId peer, StreamCommons& commons)
+    : socket_(std::move(socket)), peer_(peer), commons_(commons) {
+  if (commons_.threads) threaded_ = commons_.threads->add(peer_, fd(), writer_, reader_);
+}
+
+Stream::~Stream() {
+  if (threaded_) threaded_->close();
 }
 
 // What goes.
 
 void Stream::send(std::span<const std::byte> header, std::span<const std::byte> payload,
                   engine::SendToken token) {
+  const std::size_t size = payload.size();
+  const bool lends = size >= kWorthLending && lent_now_ + size <= kMostLent &&
+                     commons_.lent_now + size <= kMostLentToAll && commons_.lender.works();
+  if (lends) {
+    lent_now_ += size;
+    commons_.lent_now += size;
+  }
+  const FramePrefix prefix{static_cast<std::uint32_t>(header.size()),
+                           static_cast<std::uint32_t>(size), taken_};
+  const OutgoingFrame frame{prefix, header, payload, lends};
+  const bool first = unsent_.empty();
+  if (first) untold_ = 0;  // a message that has to wait may tell the peer too late
   if (spare_.empty()) spare_.emplace_back();
-  spare_.front() = {header, payload, token};
+  spare_.front() = {frame, token, ++numbered_};
   unsent_.splice(unsent_.end(), spare_, spare_.begin());
-  commons_.sent += payload.size();
-  if (unsent_.size() == 1) write();
+  commons_.sent += size;
+  if (!threaded_) {
+    if (first) write();
+  } else if (first && size < kWorthHolding && writer_.write(fd(), frame, commons_.lender)) {
+    onWritten();
+  } else {
+    commons_.threaded += size;
+    threaded_->send(frame);
+  }
 }
 
 void Stream::write() {
-  while (!unsent_.empty() && why_.empty() && writeFirst()) onWritten();
-}
-
-// True: all of it.
-bool Stream::writeFirst() {
-  const Message& message = unsent_.front();
-  const std::size_t size = message.payload.size();
-  const std::size_t head = sizeof(Prefix) + message.header.size();
-  if (gone_ == 0) {
-    going_ = {static_cast<std::uint32_t>(message.header.size()), static_cast<std::uint32_t>(size),
-              taken_};
-    untold_ = 0;
-    lends_ = size >= kWorthLending && lent_now_ + size <= kMostLent &&
-             commons_.lent_now + size <= kMostLentToAll && commons_.lender.works();
+  while (waitsForRoom() && why_.empty()) {
+    if (!writer_.write(fd(), unsent_.front().frame, commons_.lender))
+      return noteError(writer_.error());
+    onWritten();
   }
-  while (gone_ < head + size) {
-    const bool pages = lends_ && commons_.lender.works();
-    const ssize_t taken = pages && gone_ >= head
-                              ? commons_.lender.lend(fd(), message.payload.subspan(gone_ - head))
-                              : copySome(message, pages ? 0 : size);
-    if (taken < 0) {
-      if (!tryAgain(errno)) fail(std::generic_category().message(errno));
-      return false;
-    }
-    gone_ += taken;
-  }
-  gone_ = 0;
-  return true;
-}
-
-// What is left of the frame, with `upto` bytes of its payload.
-ssize_t Stream::copySome(const Message& message, std::size_t upto) {
-  std::array parts{partOf(std::as_bytes(std::span(&going_, 1))), partOf(message.header),
-                   partOf(message.payload.first(upto))};
-  std::size_t skip = gone_;
-  for (iovec& part : parts) {
-    const std::size_t here = std::min(skip, part.iov_len);
-    part = {static_cast<std::byte*>(part.iov_base) + here, part.iov_len - here};
-    skip -= here;
-  }
-  msghdr all{};
-  all.msg_iov = parts.data();
-  all.msg_iovlen = parts.size();
-  return sendmsg(fd(), &all, MSG_NOSIGNAL | (upto < message.payload.size() ? MSG_MORE : 0));
 }
 
 void Stream::onWritten() {
-  Message& message = unsent_.front();
-  message.number = ++written_;
-  if (!lends_) return finish(unsent_, true);
+  const Message& message = unsent_.front();
+  if (message.frame.lends) commons_.lent += message.frame.payload.size();
+  // The peer's answer can overtake the report of the sending thread.
+  if (!message.frame.lends || message.number <= taken_by_peer_) return finish(unsent_, true);
   lent_.splice(lent_.end(), unsent_, unsent_.begin());
-  lent_now_ += message.payload.size();
-  commons_.lent_now += message.payload.size();
-  commons_.lent += message.payload.size();
   commons_.observer.onSendQueued(message.token);
 }
 
@@ -110,9 +76,9 @@ void Stream::onWritten() {
 void Stream::finish(Messages& list, bool delivered) {
   const Message message = list.front();
   spare_.splice(spare_.begin(), list, list.begin());
-  if (&list == &lent_) {
-    lent_now_ -= message.payload.size();
-    commons_.lent_now -= message.payload.size();
+  if (message.frame.lends) {
+    lent_now_ -= message.frame.payload.size();
+    commons_.lent_now -= message.frame.payload.size();
   }
   commons_.observer.onSendDone(message.token, delivered);
 }
@@ -120,74 +86,39 @@ void Stream::finish(Messages& list, bool delivered) {
 // What comes.
 
 void Stream::read() {
-  const bool between = !body_;
-  readOnce();
-  // What belongs to a header has mostly come with it.
-  if (between && body_ && !ended_) readOnce();
+  if (thread_reads_) return;
+  reader_.read(fd(), commons_.buffers, [this](const IncomingFrame& frame) { deliver(frame); });
+  if (!reader_.error().empty()) end(reader_.error());
+  if (ended_ || !threaded_ || taken_ >= large_until_) return;
+  thread_reads_ = true;
+  threaded_->startReading();
 }
 
-void Stream::readOnce() {
-  const std::size_t lacking = body_ ? coming_.payload_bytes - in_body_ : 0;
-  std::array parts{iovec{body_ ? body_.get() + in_body_ : nullptr, lacking},
-                   iovec{front_.data() + in_front_, front_.size() - in_front_}};
-  msghdr all{};
-  all.msg_iov = parts.data();
-  all.msg_iovlen = parts.size();
-  const ssize_t got = recvmsg(fd(), &all, 0);
-  if (got < 0 && tryAgain(errno)) return;
-  if (got <= 0) {
-    fail(got == 0 ? "the peer has closed the connection" : std::generic_category().message(errno));
-    ended_ = true;
-    return;
-  }
-  const std::size_t of_body = std::min<std::size_t>(got, lacking);
-  in_body_ += of_body;
-  in_front_ += got - of_body;
-  if (body_ && of_body == lacking) {
-    const StreamCommons::Buffer whole = std::move(body_);
-    commons_.reported = in_body_ >= kWorthHolding ? &whole : nullptr;
-    deliver(std::span(coming_header_).first(coming_.header_bytes), {whole.get(), in_body_});
-    commons_.reported = nullptr;
-  }
-  parseFront();
+void Stream::collect() {
+  handleResults();
+  if (ended_ || !thread_reads_ || taken_ < large_until_) return;
+  threaded_->stopReading();
+  thread_reads_ = false;
+  handleResults();  // these frames precede those that are still in the socket
 }
 
-void Stream::parseFront() {
-  std::span<const std::byte> rest(front_.data(), in_front_);
-  while (!ended_ && rest.size() >= sizeof(Prefix)) {
-    std::memcpy(&coming_, rest.data(), sizeof(Prefix));
-    if (!accept(coming_)) return;
-    if (rest.size() < sizeof(Prefix) + coming_.header_bytes) break;
-    const auto header = rest.subspan(sizeof(Prefix), coming_.header_bytes);
-    rest = rest.subspan(sizeof(Prefix) + header.size());
-    const auto payload = rest.first(std::min<std::size_t>(rest.size(), coming_.payload_bytes));
-    rest = rest.subspan(payload.size());
-    if (payload.size() < coming_.payload_bytes) {
-      body_ = commons_.takeBuffer();
-      in_body_ = payload.size();
-      std::memcpy(body_.get(), payload.data(), payload.size());
-      std::memcpy(coming_header_.data(), header.data(), header.size());
-    } else {
-      deliver(header, payload);
-    }
+// The observer may close the stream in any of its calls.
+void Stream::handleResults() {
+  if (ended_) return;
+  threaded_->takeResults(results_);
+  for (std::uint64_t count = 0; count < results_.written && !ended_; ++count) onWritten();
+  noteError(results_.write_error);
+  for (std::size_t index = 0; index < results_.frameCount(); ++index) {
+    const IncomingFrame frame = results_.takeFrame(index);
+    commons_.threaded += frame.payload.size();
+    deliver(frame);
   }
-  std::memmove(front_.data(), rest.data(), rest.size());
-  in_front_ = rest.size();
-}
-
-// False: no stream writes such a thing, and where the next frame begins is not known.
-bool Stream::accept(const Prefix& prefix) {
-  if (prefix.header_bytes > kMaxEncodedHeader || prefix.payload_bytes > commons_.max_payload ||
-      prefix.taken > written_) {
-    fail("the peer sent a malformed message");
-    ended_ = true;
-    return false;
-  }
-  onTaken(prefix.taken);
-  return true;
+  if (!results_.read_error.empty()) end(results_.read_error);
+  results_.clear();
 }
 
 void Stream::onTaken(std::uint64_t count) {
+  taken_by_peer_ = std::max(taken_by_peer_, std::min(count, numbered_));
   while (!lent_.empty() && lent_.front().number <= count) finish(lent_, true);
 }
 
@@ -197,23 +128,35 @@ std::optional<std::uint64_t> Stream::takeUntold() {
   return taken_;
 }
 
-void Stream::deliver(std::span<const std::byte> header, std::span<const std::byte> payload) {
+void Stream::deliver(const IncomingFrame& frame) {
+  if (frame.taken > numbered_) end(kMalformedFrame);
+  if (!ended_) onTaken(frame.taken);
+  if (ended_) return;
+  const bool large = frame.payload.size() >= kWorthHolding;
   ++taken_;
-  untold_ += payload.size();
-  commons_.received += payload.size();
-  commons_.observer.onMessage(peer_, header, payload);
+  if (large) large_until_ = taken_ + kSmallRun;
+  untold_ += frame.payload.size();
+  commons_.received += frame.payload.size();
+  commons_.reported = large ? &frame.buffer : nullptr;
+  commons_.observer.onMessage(peer_, frame.header, frame.payload);
+  commons_.reported = nullptr;
 }
 
-// What has come by now can still be read; then read() finds the end.
-void Stream::fail(const std::string& why) {
+// After an error of the writer, what has arrived can still be read.
+void Stream::noteError(const std::string& why) {
   if (why_.empty()) why_ = why;
-  shutdown(fd(), SHUT_RDWR);
+}
+
+void Stream::end(const std::string& why) {
+  noteError(why);
+  ended_ = true;
+  if (socket_) shutdown(fd(), SHUT_RDWR);
 }
 
 void Stream::close() {
+  if (threaded_) std::exchange(threaded_, nullptr)->close();
   socket_ = {};
-  ended_ = true;
-  if (why_.empty()) why_ = "closed";
+  end("closed");
   while (!lent_.empty()) finish(lent_, false);
   while (!unsent_.empty()) finish(unsent_, false);
 }

@@ -18,10 +18,12 @@ constexpr char kAccepted = 1;
 
 }  // namespace
 
-Streams::Streams(engine::TransportObserver& observer, std::uint32_t max_payload, Tell tell)
+Streams::Streams(engine::TransportObserver& observer, std::uint32_t max_payload, Tell tell,
+                 bool socket_threads)
     : events_(epoll_create1(EPOLL_CLOEXEC)),
       commons_{observer, max_payload},
-      tell_(std::move(tell)) {
+      tell_(std::move(tell)),
+      wants_threads_(socket_threads) {
   if (!events_) throw std::system_error(errno, std::generic_category(), "watching sockets (epoll)");
 }
 
@@ -57,7 +59,20 @@ void Streams::hearAnswer(Way& way) {
   recv(way.socket.get(), &answer, 1, 0) == 1 && answer == kAccepted ? stand(way) : end(way);
 }
 
+// Without the threads, the engine makes the system calls itself.
+void Streams::startThreads() {
+  try {
+    commons_.threads.emplace(commons_.buffers, commons_.lender);
+  } catch (const std::system_error&) {
+    return;
+  }
+  epoll_event event{EPOLLIN, {.ptr = &commons_.threads}};
+  if (epoll_ctl(events_.get(), EPOLL_CTL_ADD, commons_.threads->eventFd(), &event) != 0)
+    commons_.threads.reset();
+}
+
 void Streams::stand(Way& way) {
+  if (std::exchange(wants_threads_, false)) startThreads();
   way.stream = std::make_unique<Stream>(std::move(way.socket), way.peer, commons_);
   way.state = State::standing;
   way.carries = true;
@@ -66,7 +81,8 @@ void Streams::stand(Way& way) {
 bool Streams::watch(Way& way, int fd, std::uint32_t events) {
   if (events == way.watched) return true;
   epoll_event event{events, {.ptr = &way}};
-  const int operation = std::exchange(way.watched, events) == 0 ? EPOLL_CTL_ADD : EPOLL_CTL_MOD;
+  const bool known = std::exchange(way.watched, events) != 0;
+  const int operation = !known ? EPOLL_CTL_ADD : events == 0 ? EPOLL_CTL_DEL : EPOLL_CTL_MOD;
   return epoll_ctl(events_.get(), operation, fd, &event) == 0;
 }
 
@@ -84,7 +100,10 @@ bool Streams::send(PeerId peer, std::span<const std::byte> header,
 
 void Streams::watchStream(Way& way) {
   if (!way.stream) return;
-  watch(way, way.stream->fd(), way.stream->waitsForRoom() ? EPOLLIN | EPOLLOUT : EPOLLIN);
+  std::uint32_t events = 0;
+  if (way.stream->waitsForData()) events |= EPOLLIN;
+  if (way.stream->waitsForRoom()) events |= EPOLLOUT;
+  watch(way, way.stream->fd(), events);
 }
 
 bool Streams::stands(PeerId peer) const {
@@ -109,10 +128,22 @@ std::uint32_t Streams::progress(std::vector<std::pair<PeerId, std::string>>& bro
   for (const epoll_event& event : std::span(ready).first(count > 0 ? count : 0)) {
     if (event.data.ptr == nullptr) continue;
     ++events;
+    if (event.data.ptr == &commons_.threads) {
+      commons_.threads->takeReady(with_results_);
+      for (const PeerId peer : with_results_) {
+        Way& way = ways_.at(peer);
+        if (way.stream) way.stream->collect();
+        review(way, broken);
+      }
+      continue;
+    }
     Way& way = *static_cast<Way*>(event.data.ptr);
     switch (way.state) {
       case State::asking: hearAnswer(way); break;
-      case State::standing: serve(way, event.events, broken); break;
+      case State::standing:
+        serve(way, event.events);
+        review(way, broken);
+        break;
       case State::none:
       case State::over: break;
     }
@@ -120,11 +151,16 @@ std::uint32_t Streams::progress(std::vector<std::pair<PeerId, std::string>>& bro
   return events;
 }
 
-void Streams::serve(Way& way, std::uint32_t events,
-                    std::vector<std::pair<PeerId, std::string>>& broken) {
+void Streams::serve(Way& way, std::uint32_t events) {
   Stream& stream = *way.stream;
   if ((events & EPOLLOUT) != 0) stream.write();
   if (events != EPOLLOUT && !stream.ended()) stream.read();
+}
+
+// The observer may have closed the stream meanwhile.
+void Streams::review(Way& way, std::vector<std::pair<PeerId, std::string>>& broken) {
+  if (!way.stream) return;
+  Stream& stream = *way.stream;
   // Not over the stream: if the sender has closed it, its kernel would answer with a reset, and
   // drop what it still has to send.
   if (const auto taken = stream.takeUntold()) {

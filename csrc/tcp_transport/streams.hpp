@@ -26,8 +26,9 @@ class Streams {
   // Brings the bytes to the peer's hear(), if it can. They stay valid.
   using Tell = std::function<void(PeerId, std::span<const std::byte>)>;
 
-  // Throws std::system_error without a descriptor.
-  Streams(engine::TransportObserver& observer, std::uint32_t max_payload, Tell tell);
+  // Socket threads start with the first stream. Throws std::system_error without a descriptor.
+  Streams(engine::TransportObserver& observer, std::uint32_t max_payload, Tell tell,
+          bool socket_threads = false);
 
   // An epoll, readable when progress() has work. Others may add to it, with null as their data.
   int eventFd() const { return events_.get(); }
@@ -74,12 +75,16 @@ class Streams {
   void watchStream(Way& way);
   void hearAnswer(Way& way);
   void stand(Way& way);
-  void serve(Way& way, std::uint32_t events, std::vector<std::pair<PeerId, std::string>>& broken);
+  void startThreads();
+  void serve(Way& way, std::uint32_t events);
+  void review(Way& way, std::vector<std::pair<PeerId, std::string>>& broken);
   void end(Way& way);
 
   Descriptor events_;
   StreamCommons commons_;
   const Tell tell_;
+  bool wants_threads_;
+  std::vector<PeerId> with_results_;
   std::unordered_map<PeerId, Way> ways_;         // stable addresses: the epoll has them
   std::vector<std::unique_ptr<Stream>> closed_;  // one may be in a call of the observer
 };

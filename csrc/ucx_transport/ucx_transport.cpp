@@ -36,10 +36,10 @@ class UcxTransport final : public engine::Transport {
   UcxTransport(Config config, engine::TransportObserver& observer)
       : config_(std::move(config)),
         observer_(observer),
-        streams_(observer, config_.max_payload,
-                 [this](PeerId peer, std::span<const std::byte> told) {
-                   post(peer, {.payload = told});
-                 }),
+        streams_(
+            observer, config_.max_payload,
+            [this](PeerId peer, std::span<const std::byte> told) { post(peer, {.payload = told}); },
+            config_.socket_threads),
         sends_(config_.self, std::bind_front(&UcxTransport::onSendDone, this)),
         rdma_({config_, observer, sends_, streams_.eventFd(),
                [this]() -> Worker& { return addWorker(Fabric::rdma, {}); },
@@ -197,6 +197,7 @@ class UcxTransport final : public engine::Transport {
     out["bytes.rdma.sent"] += static_cast<double>(rdma_.bytesSent());
     out["bytes.stream.sent"] += static_cast<double>(streams.sent);
     out["bytes.stream.lent"] += static_cast<double>(streams.lent);
+    out["bytes.stream.threaded"] += static_cast<double>(streams.threaded);
   }
 
   bool shutdown(std::uint32_t limit_ms) override {

@@ -38,6 +38,7 @@ struct Config {
   std::function<void(const std::string&)> warn;
   std::string name;  // of this process, ending with its host: "rank 3 on node7"
   RdmaConfig rdma;
+  bool socket_threads = false;  // see tcp_transport/socket_threads.hpp
 };
 
 // Opens context and worker. All calls, the destructor included, belong to one thread. Throws

@@ -16,7 +16,7 @@ import struct
 from papilio import _native
 
 _SIOCGIFADDR = 0x8915
-DESCRIPTORS = 28  # of a process with a group, at most …
+DESCRIPTORS = 32  # of a process with a group, at most …
 # … and for each other process: control connection, pidfd, and two bells or two data connections
 DESCRIPTORS_PER_PEER = 4
 _OTHERS = 64  # descriptors of the training script itself

@@ -4,10 +4,10 @@ import os
 import pathlib
 import signal
 import subprocess
-import time
 
 import pytest
-from cluster import Cluster
+from cluster import Cluster, wait_until
+from timing import TIMED, pause
 
 NUMEL = 300_000
 LANES = "result = [p.lane for p in papilio.peers()]"
@@ -18,7 +18,6 @@ def reduce(ranks, **options):
     return ranks.all("allreduce", numel=NUMEL, **options)
 
 
-@pytest.mark.timeout(60)
 def test_shared_memory_within_a_host():
     with Cluster(2) as ranks:
         assert all(a["ok"] and a["wrong"] == 0 for a in reduce(ranks, salt=1))
@@ -27,7 +26,6 @@ def test_shared_memory_within_a_host():
             assert sent["shm"] >= NUMEL * 4 // 2, sent
 
 
-@pytest.mark.timeout(60)
 def test_ucx_alone(monkeypatch):
     monkeypatch.setenv("PAPILIO_TRANSPORT", "ucx")
     with Cluster(2) as ranks:
@@ -37,11 +35,13 @@ def test_ucx_alone(monkeypatch):
             assert sent["shm"] == 0 and sent["ucx"] >= NUMEL * 4 // 2, sent
 
 
-@pytest.mark.timeout(60)
-def test_large_tensors_go_by_streams_and_a_kill_is_survived_there(monkeypatch):
+@pytest.mark.quick
+@pytest.mark.parametrize("socket_threads", ["off", "on"])
+def test_large_tensors_go_by_streams_and_a_kill_is_survived_there(monkeypatch, socket_threads):
     """Without checksums: nothing would hide a page that was written to while it was lent."""
     monkeypatch.setenv("PAPILIO_TRANSPORT", "ucx")
     monkeypatch.setenv("PAPILIO_INTEGRITY", "header")
+    monkeypatch.setenv("PAPILIO_SOCKET_THREADS", socket_threads)
     numel = 3 << 20
     with Cluster(3) as ranks:
         for salt in range(4):
@@ -49,13 +49,15 @@ def test_large_tensors_go_by_streams_and_a_kill_is_survived_there(monkeypatch):
             assert all(a["ok"] and a["wrong"] == 0 for a in answers)
         for counts in ranks.run("result = papilio.stats()['bytes']"):
             assert counts["stream"]["lent"] > counts["sent"] / 2, counts
+            threaded = counts["stream"]["threaded"]
+            assert threaded > counts["sent"] if socket_threads == "on" else threaded == 0, counts
         ranks[1].kill()
         for answer in ranks.all("allreduce", ranks=[0, 2], numel=numel, salt=9):
             assert answer["ok"] and answer["wrong"] == 0
             assert answer["report"]["blamed"] == {"1": "dead"}
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_both_in_one_group():
     """Rank 3 has no shared memory: the others reach it over UCX and each other without."""
     own = [{}, {}, {}, {"PAPILIO_TRANSPORT": "ucx"}]
@@ -71,7 +73,6 @@ def test_both_in_one_group():
             assert answer["report"]["blamed"] == {"1": "dead"}
 
 
-@pytest.mark.timeout(60)
 def test_shared_memory_only_needs_it_everywhere():
     """One rank pauses at some point of the start, so that either may be the first to give up."""
     own = [{"PAPILIO_TRANSPORT": "shm"}, {"PAPILIO_TRANSPORT": "ucx"}]
@@ -80,14 +81,16 @@ def test_shared_memory_only_needs_it_everywhere():
         "the peer has nothing but shared memory (transport='shm', or UCX did not start there)",
     ]
     named = set()
-    for turn in range(16):
+    for turn in range(64):
+        if turn >= 16 and named == set(causes):
+            break
         with Cluster(2, init=False, environments=own) as ranks:
             ranks.run("import papilio._C; result = None")
             for rank in ranks:
                 rank.send("init")
-            time.sleep(turn * 0.01)
+            pause(turn % 16 * 0.01, why="the instant of the stop")
             ranks[turn % 2].signal(signal.SIGSTOP)
-            time.sleep(0.15)
+            pause(0.15, why="the length of the stop")
             ranks[turn % 2].signal(signal.SIGCONT)
             for answer in [rank.receive() for rank in ranks]:
                 assert answer["error"] == "DistBackendError"
@@ -97,23 +100,28 @@ def test_shared_memory_only_needs_it_everywhere():
     assert named == set(causes)
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timing
 def test_nothing_stays_behind_kill_9():
     """No name in /dev/shm, and a survivor lets go of the memory that it had mapped."""
     before = set(os.listdir("/dev/shm"))
+
+    def no_new_names():  # Unless this test runs alone, others may use that folder.
+        return not TIMED or set(os.listdir("/dev/shm")) == before
+
     mapped = "result = open('/proc/self/maps').read().count('memfd:papilio')"
     with Cluster(3) as ranks:
         reduce(ranks, salt=1)
-        assert set(os.listdir("/dev/shm")) == before
+        for footprint in ranks.all("footprint"):
+            assert footprint["shm"] == [] and "/dev/shm" not in str(footprint["fds"]), footprint
+        assert no_new_names()
         assert ranks.run(mapped) == [3, 3, 3]
         ranks[1].signal(signal.SIGKILL)
         ranks[1].wait()
         ranks.all("allreduce", ranks=[0, 2], numel=NUMEL, salt=2)
-        assert ranks.run(mapped, ranks=[0, 2]) == [2, 2]
-    assert set(os.listdir("/dev/shm")) == before
+        wait_until(lambda: ranks.run(mapped, ranks=[0, 2]) == [2, 2], what="the end of its memory")
+    assert no_new_names()
 
 
-@pytest.mark.timeout(60)
 def test_variables_for_other_users_of_ucx(monkeypatch):
     """What a cluster sets for MPI takes no lane away, and what it says to others stays as it is."""
     monkeypatch.setenv("UCX_TLS", "rc,sm,self")
@@ -131,7 +139,6 @@ def test_variables_for_other_users_of_ucx(monkeypatch):
             ]
 
 
-@pytest.mark.timeout(60)
 def test_shared_memory_needs_no_ucx(monkeypatch):
     monkeypatch.setenv("PAPILIO_UCX_RNDV_THRESH", "much")  # so that it does not open
     with Cluster(2) as ranks:
@@ -143,7 +150,6 @@ def test_shared_memory_needs_no_ucx(monkeypatch):
         assert "rejects PAPILIO_UCX_RNDV_THRESH=much" in answer["text"], answer
 
 
-@pytest.mark.timeout(60)
 def test_an_old_ucx_is_named(tmp_path):
     source = tmp_path / "old.c"
     source.write_text(

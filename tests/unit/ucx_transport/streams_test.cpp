@@ -8,6 +8,7 @@
 
 #include <cstdlib>
 #include <cstring>
+#include <random>
 #include <set>
 
 #include "engine/own_sockets.hpp"
@@ -221,6 +222,115 @@ TEST(Streams, ALivePeerThatIsDisconnectedIsStillHeard) {
   EXPECT_FALSE(two.a.send(0, Bytes(64), Bytes(10), ++two.next));
   EXPECT_TRUE(two.pass(two.b, two.a, kChunk));
   EXPECT_TRUE(two.a.seen.errors.empty() && two.b.seen.errors.empty());
+}
+
+// Two lanes with socket threads, and a stream between them.
+struct Threaded : Two {
+  static Config withThreads(std::uint64_t process) {
+    Config config = overLoopback(process);
+    config.socket_threads = true;
+    return config;
+  }
+  Threaded() : Two(withThreads(1), withThreads(2)) { EXPECT_TRUE(getStream(a, b)); }
+};
+
+TEST(SocketThreads, MoveLargePayloadsAndLeaveSmallOnesToTheEngine) {
+  Threaded two;
+  const auto moved = [](const Lane& lane) { return lane.stat("bytes.stream.threaded"); };
+  two.pass(two.a, two.b, kChunk);  // the receiver's engine reads the first one itself
+  const double sent = moved(two.a);
+  const double received = moved(two.b);
+  for (int i = 0; i < 10; ++i) two.pass(two.a, two.b, kChunk);
+  EXPECT_EQ(moved(two.a) - sent, 10 * kChunk);
+  EXPECT_EQ(moved(two.b) - received, 10 * kChunk);
+
+  ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return two.a.open() == 0; }));
+  for (int i = 0; i < 20; ++i) two.pass(two.a, two.b, 100);
+  const double before = moved(two.a) + moved(two.b);
+  for (int i = 0; i < 20; ++i) two.pass(two.a, two.b, 100);
+  EXPECT_EQ(moved(two.a) + moved(two.b), before);
+}
+
+// Runs of small messages make the socket change hands between the engine and the threads.
+TEST(SocketThreads, KeepOrderAndContentsWhilePayloadsAreReused) {
+  Threaded two;
+  std::mt19937 random(7);  // NOLINT(bugprone-random-generator-seed)
+  const std::array<Lane*, 2> lanes{&two.a, &two.b};
+  std::array<std::vector<Bytes>, 2> expected;
+  for (Lane* lane : lanes) {
+    lane->seen.messages.clear();
+    lane->seen.on_done = [lane](SendToken token) { lane->forget(token); };
+  }
+  for (int run = 0; run < 60; ++run) {
+    const std::size_t sender = random() % 2;
+    const std::size_t largest = run % 3 == 0 ? kChunk : 9000;
+    for (std::size_t count = random() % (largest == kChunk ? 12 : 40); count > 0; --count) {
+      const std::size_t size = random() % (largest + 1);
+      const Bytes& payload = expected[sender].emplace_back(pattern(size, ++two.next));
+      ASSERT_TRUE(lanes[sender]->send(0, Bytes(64), payload, two.next));
+      if (random() % 2 == 0) lanes[random() % 2]->transport->progress();
+    }
+    if (run % 4 != 3) continue;
+    ASSERT_TRUE(pump({&two.a, &two.b}, [&] {
+      return two.b.seen.messages.size() == expected[0].size() &&
+             two.a.seen.messages.size() == expected[1].size();
+    }));
+  }
+  for (const std::size_t sender : {0U, 1U}) {
+    const auto& messages = lanes[1 - sender]->seen.messages;
+    for (std::size_t index = 0; index < expected[sender].size(); ++index) {
+      ASSERT_TRUE(messages.at(index).payload == expected[sender][index]) << index;
+    }
+    for (const auto& [token, times] : lanes[sender]->seen.done) EXPECT_EQ(times, 1) << token;
+  }
+}
+
+TEST(SocketThreads, DoNotReadWithoutLimitForAnEngineThatStandsStill) {
+  Threaded two;
+  two.pass(two.a, two.b, kChunk);
+  for (const int fd : connections()) {
+    const int little = 100'000;
+    setsockopt(fd, SOL_SOCKET, SO_SNDBUF, &little, sizeof little);
+    setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &little, sizeof little);
+  }
+  constexpr std::size_t kMessages = 60;
+  two.b.seen.messages.clear();
+  for (std::size_t i = 0; i < kMessages; ++i) two.a.send(0, Bytes(64), Bytes(kChunk), ++two.next);
+  ASSERT_TRUE(pump({&two.a}, [&] { return two.a.open() <= kMessages - 8; }));
+  EXPECT_FALSE(pump({&two.a}, [&] { return two.a.open() < kMessages - 30; }, 300ms));
+  EXPECT_TRUE(pump({&two.a, &two.b}, [&] { return two.b.seen.messages.size() == kMessages; }));
+}
+
+TEST(SocketThreads, ReportEachOpenSendOnceWhenTheConnectionBreaks) {
+  Threaded two;
+  two.pass(two.a, two.b, kChunk);
+  two.a.seen.on_done = [&](SendToken token) { two.a.forget(token); };
+  const SendToken first = two.next + 1;
+  for (int i = 0; i < 100; ++i) two.a.send(0, Bytes(64), Bytes(kChunk), ++two.next);
+  two.breakAll(true);
+  ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return !two.a.seen.errors.empty(); }));
+  ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return !two.b.seen.errors.empty(); }));
+  for (SendToken token = first; token <= two.next; ++token) EXPECT_EQ(two.a.seen.done[token], 1);
+  EXPECT_FALSE(two.a.seen.delivered.at(two.next));
+}
+
+TEST(SocketThreads, LoseNoLastMessageAndLeaveNoDescriptor) {
+  {
+    const Threaded warm;
+  }  // UCX keeps descriptors from its first use
+  const std::size_t before = openDescriptors();
+  for (int attempt = 0; attempt < 10; ++attempt) {
+    Threaded two;
+    two.b.seen.messages.clear();
+    const Bytes last = pattern(kWorthHolding, attempt);
+    two.a.send(0, Bytes(64), last, ++two.next);
+    ASSERT_TRUE(two.a.transport->shutdown(20'000));
+    two.a.transport.reset();
+    ASSERT_TRUE(pump({&two.b}, [&] { return !two.b.seen.errors.empty(); }));
+    ASSERT_EQ(two.b.seen.messages.size(), 1U);
+    EXPECT_TRUE(two.b.seen.messages[0].payload == last);
+  }
+  EXPECT_EQ(openDescriptors(), before);
 }
 
 }  // namespace
