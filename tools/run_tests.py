@@ -35,15 +35,17 @@ class Tier:
     markers: str
     labels: str | None  # a regular expression; None selects no C++ test
     callbacks: bool = False  # also the tests that need transformers and Lightning
+    # Workers share a file's tests unless that would repeat expensive fixtures of its module.
+    distribution: str = "worksteal"
 
 
 TIERS = {
     "quick": Tier("quick", "quick"),
     "rest": Tier("not quick and not nightly", "slow", callbacks=True),
     "ci": Tier("not nightly", "quick|slow", callbacks=True),
-    "nightly": Tier("nightly", None),
+    "nightly": Tier("nightly", None, distribution="loadfile"),
     "timing": Tier("timing", "quick|slow"),
-    "all": Tier("", "quick|slow"),
+    "all": Tier("", "quick|slow", distribution="loadfile"),
 }
 
 
@@ -157,8 +159,9 @@ def main() -> int:
     if options.only != "python" and tier.labels is not None:
         tallies.append(run_cpp(options, tier.labels, out))
     if options.only != "cpp":
-        workers = ["-n", str(options.jobs), "--dist=worksteal"] if options.jobs > 1 else []
-        pytest = [sys.executable, "-m", "pytest", *workers]
+        pytest = [sys.executable, "-m", "pytest"]
+        if options.jobs > 1:
+            pytest += ["-n", str(options.jobs), f"--dist={tier.distribution}"]
         tallies.append(run_python(options, pytest, out / "pytest.xml"))
         if tier.callbacks:
             tallies.append(run_callbacks(options, out))

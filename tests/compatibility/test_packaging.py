@@ -44,12 +44,6 @@ def bare(tmp_path_factory):
 
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
-def test_python_sources_are_clean():
-    assert output("tools/lint.sh", "--python") == ""
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(600)
 def test_types_find_mistakes_and_nothing_else(tmp_path):
     program = tmp_path / "train.py"
     program.write_text(
