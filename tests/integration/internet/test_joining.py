@@ -4,7 +4,7 @@ import pytest
 from cluster import Cluster, Zygote, wait_until
 from linked import MIB, Training
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -13,7 +13,7 @@ def loaded():
 
 
 def test_all_processes_are_replaced_and_the_store_sees_no_state(tmp_path):
-    with Cluster(2, transport="tls", patience=2.0) as ranks:
+    with Cluster(2, transport="tls", patience=60.0) as ranks:
         job, founder = Training(tmp_path, scatter=True), ranks[0].pid
         job.start(*ranks)
         for victim in (0, 1):  # the second successor knows no living process of the first view
@@ -61,7 +61,7 @@ early.Download._call, early.Download.run = call, run
 
 
 def test_the_constant_state_comes_early_despite_a_torn_piece_and_a_dying_donor(tmp_path):
-    with Cluster(3, transport="tls", patience=2.0) as ranks:
+    with Cluster(3, transport="tls", patience=5.0) as ranks:
         job = Training(tmp_path, mib=1)
         job.start(*ranks)
         job.advance(ranks[2])

@@ -28,7 +28,7 @@ def test_new_interpreters_start_and_join_a_job(tmp_path):
     script = tmp_path / "sum.py"
     script.write_text(SUM)
     with Volunteers(tmp_path, [script]) as job:
-        job.found("--slots", 2, "--wait-for", 2, python=sys.executable)
+        job.found("--slots", 2, "--wait-for", 2, "--announce", "localhost", python=sys.executable)
         job.admit(1, "anna", python=sys.executable)
         for launcher in job.commands:
             assert launcher.ends() == 0 and "the sum is 3" in launcher.text()
@@ -39,7 +39,7 @@ def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkey
     monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
     with Volunteers(tmp_path) as job:
         monkeypatch.setenv("PAPILIO_HOME", str(job.home(0)))
-        founder = job.found("--slots", 5, "--announce", "localhost")
+        founder = job.found("--slots", 5)
         job.issue(1, "anna")
         invitation = job.invitation(1)
         trains_with(founder, 0)

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from papilio._diloco import round_rules
+from papilio._miners import auditor
 from papilio._replication import lineage, samples, shard_rules, stash
 from papilio._replication.definition_rules import Claim, Section, differences, reference
 from papilio._replication.judge import Judge
@@ -111,3 +112,7 @@ def test_batches_beyond_the_memory_limit_go_to_files(monkeypatch):
     kept.keep(lambda item: item % 2)
     assert [kept.get(item)["x"][0] for item in range(4) if item in kept] == [1, 3]
     assert len(kept._files) == 1
+
+
+def test_a_miner_cannot_predict_the_draws_of_replays():
+    assert isinstance(auditor.secret, random.SystemRandom)

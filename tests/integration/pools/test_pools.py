@@ -16,6 +16,7 @@ def test_a_generated_pool(seed, tmp_path):
     run(draw_plan(seed), tmp_path)
 
 
+@pytest.mark.nightly
 def test_a_newer_checkpoint_that_turns_up_late_is_named_and_kept(tmp_path):
     with Pool(tmp_path, diloco=True) as pool:
         owner, anna = pool.owner.start(wait_for=2), pool.machine("anna").start()

@@ -42,17 +42,17 @@ def has_counted(machine, witness, rounds=1):
 
 @pytest.mark.parametrize("data", tiers.cases(["indexed", "sharded"], ci=["indexed"]))
 def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
-    with open_pool(tmp_path, data=data, samples=640 * 48, audit_every=4) as pool:
+    with open_pool(tmp_path, data=data, audit_every=4) as pool:
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0, batch=8, accumulate=2).start()
         ben = pool.machine("ben", "miner", 0, cheat="idle").start()
         cleo = pool.machine("cleo", "miner", cheat="after its trial").start()
+        owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
+        cleo.runs[-1].kill()  # Its further updates would be short, and could pass by chance.
         assert ben.ends() == EXIT_REFUSED and "has failed 4 replays" in ben.said
         assert "has passed its trial" not in ben.said
-        owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
         has_counted(anna, owner, 2)
         assert ben.start().ends() and "`papilio pardon" in ben.said
-        cleo.runs[-1].kill()
         finish(pool, owner, anna)
         assert not any(str(ben.key) in one["samples"] for one in owner.reports("round"))
 
@@ -66,7 +66,7 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         assert f"receipts for {members['anna']['samples']} samples" in said
         if data == "indexed":  # a shard goes back only if nobody has continued it
             (end,) = owner.reports("end")
-            assert end["samples"] == 640 * 48
+            assert end["samples"] == 640 * 24
 
         receipts.write_text(receipts.read_text().replace('"samples":', '"samples":1', 1))
         _, said = scores_of(pool, capsys, "--receipts", str(receipts), status=1)

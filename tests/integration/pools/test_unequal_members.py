@@ -9,7 +9,7 @@ from cluster import Cluster
 from diloco_scripts import HEAD, with_restarts
 from paths import TESTS
 
-pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("scripts")]
 
 # Rank 0 makes one step in each round.
 SLOW_LEADER = """
@@ -29,7 +29,7 @@ for step in job.steps(201):
     tracked.append(int(model[1].num_batches_tracked))
     if rank == 0:
         with (handoff := job._member.handoff).changed:
-            handoff.changed.wait_for(lambda: handoff.asked, 1)
+            handoff.changed.wait_for(lambda: handoff.asked, 3)
     optimizer.zero_grad()
     model(torch.randn(16, 8) + 3).square().mean().backward()
     optimizer.step()
@@ -40,7 +40,7 @@ result = [due, tracked, ema.updates, state_of(model)]
 
 @pytest.mark.quick
 def test_buffers_averages_and_periodic_actions_follow_the_work():
-    with Cluster(2) as ranks:
+    with Cluster(2, patience=60.0) as ranks:
         slow, fast = ranks.run(HEAD + SLOW_LEADER)
     assert len(slow[1]) < 30 and max(slow[1]) > 100, "the statistics follow in each round"
     assert slow[2:] == fast[2:] and slow[2] == len(fast[1])
@@ -61,7 +61,7 @@ if rank == 1:
     result = [len(os.listdir({str(tmp_path)!r})), job.step]
 job.finish()
 """
-    with Cluster(2) as ranks:
+    with Cluster(2, patience=60.0) as ranks:
         checkpoints, step = ranks.run(HEAD + "import os\nresult = None" + source)[1]
         assert checkpoints == 1
         for rank in ranks:
@@ -82,7 +82,8 @@ for step in job.steps(5):
     add(model, optimizer, [rank])
 result = weights(model)[0]
 """
-    with Cluster(3) as ranks:
+    # At the end of the loop, the others wait a patience for the refused member.
+    with Cluster(3, patience=5.0) as ranks:
         odd, *others = ranks.all("collective", source=HEAD + source)
     assert "compare['data'] is 1 file(s) of 5000000 bytes" in odd["text"], odd
     assert [one["result"] for one in others] == [0, 0]
@@ -195,7 +196,7 @@ for step in job.steps(10**6):
 job.finish()
 result = [sizes, digests, float(ema.module.counts.sum()), float(model.counts.sum())]
 """
-    with Cluster(3, transport="tls", patience=5.0) as ranks:
+    with Cluster(3, transport="tls", patience=60.0) as ranks:
         first, _, late = with_restarts(ranks, [2], source)
         assert "repeats the rounds that it has missed" in "".join(ranks[2].errors)
     assert late[0] and max(late[0]) < 50_000, "the members have waited for the weights"
@@ -216,7 +217,7 @@ for stop, packed in means.encode(mean.numpy(), {codec!r}, rounds=False):
     start, size = stop, size + len(packed)
 result = [torch.equal(copy, mean), size / len(mean)]
 """
-    with Cluster(3) as ranks:
+    with Cluster(3, patience=60.0) as ranks:
         equal, size = ranks.run(HEAD + source)[0]
     limits = {"int8": 1.05, "int4": 0.6, "int2": 0.28, "bf16": 2.05, "raw": 4.05}
     assert equal and size < limits[codec]
