@@ -3,8 +3,6 @@
 import pytest
 from cluster import Cluster, wait_until
 
-pytestmark = pytest.mark.timeout(90)
-
 # Small tensors have one reducer, which changes from call to call; large ones have a shard on each.
 AVERAGES = """
 result = set()
@@ -23,6 +21,7 @@ STEP = "torch.job.step_boundary(); dist.barrier(); result = papilio.last_report(
 
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("itself", [True, False])
+@pytest.mark.quick
 def test_no_shard_has_the_banned_data(size, itself):
     callers = [rank for rank in range(size) if itself or rank != 1]
     with Cluster(size) as ranks:

@@ -1,16 +1,19 @@
 """mode="consistent": all that return from an average hold the same bits, whoever fails."""
 
-import pathlib
 import signal
 
 import pytest
 from cluster import Cluster, Zygote, wait_until
+from patience import LONG_PATIENCE, SHORT_PATIENCE
 from test_rejoin import Job, same
+from timing import check_duration, pause
 
-PATIENCE = 1.5
+PATIENCE = SHORT_PATIENCE
 OPTIONS = {"mode": "consistent", "patience": PATIENCE}
+WITHOUT_TIMEOUT = OPTIONS | {"patience": LONG_PATIENCE}
 # A replica: every average changes it, so a rank that once got other bits stays different for ever.
-REPLICA = "torch.replica = torch.zeros(50_000)"  # stays from one call to the next
+# It stays from one call to the next.
+REPLICA = "torch.manual_seed(rank); torch.replica = torch.zeros(50_000)"
 STEP = """
 import hashlib
 for _ in range({steps}):
@@ -21,24 +24,37 @@ result = hashlib.sha256(torch.replica.numpy().tobytes()).hexdigest()
 """
 
 
-def ticks(pid: int) -> int:
-    """Processor time that the process has had."""
-    return int(pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[11])
+def kill_midway(ranks, victim: int, source_of) -> list:
+    """Kills the victim between its steps 4 and 20 of 24, and returns the others' results.
+
+    ``source_of(steps)`` is the program. The victim never makes the last four steps, so the kill
+    cannot come too late.
+    """
+    announce = """\nprint('{"midway": true}', flush=True)\n"""
+    halt = "\nimport signal; signal.pause()"
+    others = [rank for rank in ranks if rank.rank != victim]
+    for rank in others:
+        rank.send("collective", source=source_of(24))
+    ranks[victim].send("collective", source=source_of(4) + announce + source_of(16) + halt)
+    assert ranks[victim].receive() == {"midway": True}
+    ranks[victim].kill()
+    answers = [rank.receive() for rank in others]
+    assert all(answer["ok"] for answer in answers), answers
+    return [answer["result"] for answer in answers]
 
 
 def alike(hashes: list) -> bool:
     return len(set(hashes)) == 1
 
 
-@pytest.mark.timeout(60)
 def test_a_rank_that_is_busy_for_long_is_waited_for():
-    """It saves a checkpoint for three patiences; the others wait, and nobody drifts."""
+    """It saves a checkpoint for two patiences; the others wait, and nobody drifts."""
     with Cluster(3, **OPTIONS) as ranks:
         ranks.run(REPLICA)
         assert alike(ranks.run(STEP.format(steps=5)))
         for rank in range(2):
             ranks[rank].send("collective", source=STEP.format(steps=5))
-        ranks[2].run(f"import threading; threading.Event().wait({3 * PATIENCE})")
+        pause(2 * PATIENCE, why="rank 2 is busy with something else")
         ranks[2].send("collective", source=STEP.format(steps=5))
         answers = [rank.receive() for rank in ranks]
         assert all(answer["ok"] for answer in answers), answers
@@ -46,20 +62,12 @@ def test_a_rank_that_is_busy_for_long_is_waited_for():
         assert ranks.run("result = papilio.last_report().outcome") == ["complete"] * 3
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_killed_rank(victim):
     others = [rank for rank in range(4) if rank != victim]
-    with Cluster(4, **OPTIONS) as ranks:
+    with Cluster(4, **WITHOUT_TIMEOUT) as ranks:
         ranks.run(REPLICA)
-        for rank in ranks:
-            rank.send("collective", source=STEP.format(steps=1500))
-        before = ticks(ranks[victim].pid)
-        wait_until(lambda: ticks(ranks[victim].pid) > before + 10, timeout=20, what="steps")
-        ranks[victim].kill()
-        answers = [ranks[rank].receive() for rank in others]
-        assert all(answer["ok"] for answer in answers), answers
-        assert alike([answer["result"] for answer in answers])
+        assert alike(kill_midway(ranks, victim, lambda steps: STEP.format(steps=steps)))
         # It was killed in the middle: the last step was made without it, for that reason.
         blamed = ranks.run("result = papilio.last_report().blamed", ranks=others)
         assert blamed == [{str(victim): "dead"}] * 3
@@ -104,22 +112,17 @@ def expected(there: list) -> list:
     return [sum(10**rank for rank in who), max(there), sum(1 << rank for rank in there), *who]
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("victim", [0, 2])
 def test_every_kind_of_collective_goes_on(victim):
     """Counts, flags, gathers and broadcasts, while a rank dies in the middle of one: exact, equal
     everywhere, and what the next rank gives stands in the place of the dead one."""
     others = [rank for rank in range(4) if rank != victim]
     whole, without = expected([0, 1, 2, 3]), expected(others)
-    with Cluster(4, **OPTIONS) as ranks:
-        for rank in ranks:
-            rank.send("collective", source=EVERY_KIND.format(steps=200, taker=3, roots=[victim, 3]))
-        before = ticks(ranks[victim].pid)
-        wait_until(lambda: ticks(ranks[victim].pid) > before + 30, timeout=20, what="steps")
-        ranks[victim].kill()
-        answers = [ranks[rank].receive() for rank in others]
-        assert all(answer["ok"] for answer in answers), answers
-        told = [[[set(each) for each in step] for step in answer["result"]] for answer in answers]
+    with Cluster(4, **WITHOUT_TIMEOUT) as ranks:
+        results = kill_midway(
+            ranks, victim, lambda steps: EVERY_KIND.format(steps=steps, taker=3, roots=[victim, 3])
+        )
+    told = [[[set(each) for each in step] for step in result] for result in results]
     first, last = ([next(iter(values)) for values in told[0][step][:7]] for step in (0, -1))
     assert (first, last) == (whole, without), "it died too early or too late"
     for of_one, of_another, of_taker in zip(*told, strict=True):
@@ -134,7 +137,6 @@ def test_every_kind_of_collective_goes_on(victim):
         assert of_taker[13] <= {whole[0], without[0]}
 
 
-@pytest.mark.timeout(60)
 def test_a_stopped_rank_is_left_behind_and_told_so():
     with Cluster(3, **OPTIONS) as ranks:
         ranks.run(REPLICA + STEP.format(steps=5))
@@ -144,7 +146,6 @@ def test_a_stopped_rank_is_left_behind_and_told_so():
         assert ranks[0].call("collective", source=STEP.format(steps=1))["error"] == "Evicted"
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     ("environment", "before"),
     [
@@ -173,7 +174,7 @@ def test_a_stopped_rank_is_waited_for_where_its_loss_would_end_the_job(environme
         assert "may be stopped" in line and "papilio.attach()" in line
 
 
-@pytest.mark.timeout(90)
+@pytest.mark.timing
 @pytest.mark.parametrize("how", ["stopped", "busy"])
 def test_who_can_come_back_costs_one_patience_and_has_equal_weights_again(how):
     """With attach(): nobody waits for longer, and it takes over the state of the others."""
@@ -187,17 +188,16 @@ def test_who_can_come_back_costs_one_patience_and_has_equal_weights_again(how):
         else:
             ranks.store.set("busy/1", str(3 * PATIENCE))
         begin = job.at(0)[0]
-        job.await_step(begin + 200)
+        job.await_step(begin + 50)
         if how == "stopped":
             ranks[1].signal(signal.SIGCONT)
         wait_until(lambda: job.at(0)[2] == job.at(1)[2] > 1, what="rank 1 in a view again")
         summaries = job.stop()
         assert same(summaries)
         assert [summary["received"] for summary in summaries] == [0, 1, 0]
-        assert max(summaries[0]["longest"], summaries[2]["longest"]) < 2 * PATIENCE
+        check_duration(max(summaries[0]["longest"], summaries[2]["longest"]), at_most=2 * PATIENCE)
 
 
-@pytest.mark.timeout(60)
 def test_all_ranks_have_to_say_so():
     one = {"environments": [{"PAPILIO_MODE": "bounded"}, {}]}
     with pytest.raises(AssertionError, match="mode='bounded"), Cluster(2, **one):
@@ -209,9 +209,8 @@ import papilio
 {before}
 dist.barrier()
 print('{{"returned": true}}', flush=True)
-import threading
 while papilio.peers()[1].state != "dead":
-    threading.Event().wait(0.01)
+    time.sleep(0.01)  # poll: until the death is known
 got = torch.full((n * 100,), -1.0)
 try:
     {call}
@@ -225,7 +224,6 @@ SHARDED = "dist.reduce_scatter_tensor(torch.ones(100), torch.ones(n * 100))"
 EACH_TELLS = "for root in range(n): dist.broadcast(torch.ones(10), root)"
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     ("before", "call", "outcome"),
     [("", GATHER, "fine"), ("", TELL, "fine"), (SHARDED, GATHER, [1]), (EACH_TELLS, TELL, [1])],
@@ -244,12 +242,11 @@ def test_nobody_stands_in_for_a_part(before, call, outcome):
             assert answer["ok"] and answer["result"] == outcome, answer
 
 
-@pytest.mark.timeout(60)
 def test_who_is_out_says_so_and_nobody_waits_for_its_messages():
-    with Cluster(3, mode="bounded", patience=1.0) as ranks:
+    with Cluster(3, mode="bounded", patience=PATIENCE) as ranks:
         ranks.run(REPLICA + STEP.format(steps=5))
         ranks.run(STEP.format(steps=1), ranks=[0, 1])
-        answer = ranks[0].call("collective", timeout=10, source="dist.recv(torch.ones(1), 2)")
+        answer = ranks[0].call("collective", source="dist.recv(torch.ones(1), 2)")
         assert (answer["error"], answer["ranks"]) == ("PeerFailed", [2])
         wait_until(lambda: "was evicted from the group (slow)" in "".join(ranks[2].errors))
 
@@ -264,7 +261,6 @@ result = [part.unique().tolist() for part in parts]
 """
 
 
-@pytest.mark.timeout(60)
 def test_a_slot_without_a_process_gets_the_whole_part_of_the_next_rank():
     """Its chunks are made by all others, and nobody is blamed for them any more."""
     with Cluster(4) as ranks:

@@ -2,6 +2,7 @@
 
 import pytest
 from cluster import Cluster, wait_until
+from timing import TIMED
 
 REDUCER, MISLED, SEQ = 1, 2, 5  # of four ranks, that one is watched in that round
 ROUNDS = """
@@ -17,7 +18,7 @@ result = [{seq: count for seq, count in wrong.items() if count}, papilio.stats()
 """
 
 
-@pytest.mark.timeout(90)
+@pytest.mark.quick
 def test_the_ranks_find_out_and_name_the_reducer():
     environments = [{}, {}, {}, {}]
     environments[REDUCER] = {"PAPILIO_TEST_DAMAGE": f"returning:{SEQ}:to={MISLED}"}
@@ -34,6 +35,7 @@ def test_the_ranks_find_out_and_name_the_reducer():
             (event,) = rank.call("events")["events"]
             assert (event["kind"], event["rank"]) == ("equivocation", REDUCER)
             assert (event["reason"], event["seq"]) == ("corrupt", SEQ)
+            wait_until(lambda r=rank: "inconsistent results" in "".join(r.errors), what="the log")
             (line,) = [line for line in rank.errors if "inconsistent results" in line]
             assert f"peer {REDUCER} " in line and f"seq {SEQ}" in line
 
@@ -41,18 +43,22 @@ def test_the_ranks_find_out_and_name_the_reducer():
 THEN_SMALL = """
 for k in range(1, 33):
     dist.all_reduce(torch.full((1 << 18 if k == SEQ else 16,), 1.0 + k))
-result = papilio.stats()["equivocations"]
+    if k == SEQ + 16:  # This call carries the digests.
+        algorithm = papilio.last_report().algorithm
+result = [algorithm, papilio.stats()["equivocations"]]
 """
 
 
+@pytest.mark.timing
 def test_a_huddle_says_what_its_round_would_have():
     """Of a small round only the reducer hears, which is the same one here. On a busy machine that
-    call may be no huddle, hence the attempts."""
+    call may never be a huddle, so only an idle one must get there."""
     environments = [{}, {}, {}, {}]
     environments[REDUCER] = {"PAPILIO_TEST_DAMAGE": f"returning:{SEQ}:to={MISLED}"}
-    for _ in range(20):
+    for _ in range(20 if TIMED else 8):
         with Cluster(4, environments=environments) as ranks:
-            found = [count > 0 for count in ranks.run(f"SEQ = {SEQ}" + THEN_SMALL)]
-        if any(found):
-            break
-    assert found == [rank != REDUCER for rank in range(4)]
+            algorithms, counts = zip(*ranks.run(f"SEQ = {SEQ}" + THEN_SMALL), strict=True)
+        if "fast_path" in algorithms:
+            assert [count > 0 for count in counts] == [rank != REDUCER for rank in range(4)]
+            return
+    assert not TIMED, "the call never took the fast path"

@@ -1,18 +1,29 @@
 """SIGKILL before, during and after an all-reduce of 64 MiB: the others return in under a second
-with values that their reports explain exactly. `make soak` repeats each case 50 times."""
+with values that their reports explain exactly. `make suite NAME=soak` repeats each case 50 times.
+"""
 
 import random
 import threading
-import time
 
 import pytest
 from cluster import SOAK, Cluster, RankDied, wait_until
+from patience import LONG_PATIENCE
+from tiers import cases
+from timing import check_duration
 
 pytestmark = pytest.mark.usefixtures("lane")
 
 NUMEL = 16 * 1024 * 1024  # 64 MiB of float32
 LIMIT = 1.0  # seconds from the kill, or from the call when the rank was dead before
 REPEAT = 50 if SOAK else 1
+
+
+def on_both_lanes(victims: list, ci: tuple):
+    """Parametrizes a test with each lane and each (victim, store_in_rank0)."""
+    values = [(lane, *victim) for lane in ("shm", "ucx") for victim in victims]
+    return pytest.mark.parametrize(
+        ("lane", "victim", "store_in_rank0"), cases(values, ci=[ci]), indirect=["lane"]
+    )
 
 
 def last_words(rank) -> list:
@@ -51,9 +62,9 @@ def explained(ranks, answers: dict, victim: int, why: tuple = ("dead",)):
 def check(ranks, answers: dict, victim: int, since: float = 0.0):
     """The same, and nobody back later than LIMIT."""
     explained(ranks, answers, victim)
-    for rank, answer in answers.items():
+    for answer in answers.values():
         seconds = answer["end"] - max(answer["begin"], since)
-        assert seconds < LIMIT, (rank, seconds, ranks[rank].errors)
+        check_duration(seconds, at_most=LIMIT)
 
 
 def go_on(ranks, victim: int):
@@ -63,7 +74,7 @@ def go_on(ranks, victim: int):
         assert answer["ok"] and answer["wrong"] == 0
         assert answer["report"]["outcome"] == "degraded"
         assert answer["report"]["blamed"] == {str(victim): "dead"}
-        assert answer["seconds"] < LIMIT
+        check_duration(answer["seconds"], at_most=LIMIT)
 
 
 def enter(ranks):
@@ -86,7 +97,7 @@ def finish(ranks, victim: int) -> dict:
 def kill_during(victim: int, store_in_rank0: bool, share: float) -> bool:
     """After that share of the first call's time. False: the victim had returned from the call
     before it died, so nothing was proven."""
-    with Cluster(4, store_in_rank0=store_in_rank0) as ranks:
+    with Cluster(4, store_in_rank0=store_in_rank0, patience=LONG_PATIENCE) as ranks:
         warm = ranks.all("allreduce", numel=NUMEL, salt=1)
         assert all(a["ok"] and a["wrong"] == 0 for a in warm)
         delay = share * min(a["seconds"] for a in warm)
@@ -103,25 +114,27 @@ def kill_during(victim: int, store_in_rank0: bool, share: float) -> bool:
         return True
 
 
-@pytest.mark.timeout(1800 if SOAK else 120)
-@pytest.mark.parametrize("victim,store_in_rank0", [(0, True), (0, False), (1, False), (3, False)])
+@pytest.mark.timeout(1800 if SOAK else 300)
+@pytest.mark.timing
+@on_both_lanes([(0, True), (0, False), (1, False), (3, False)], ci=("ucx", 0, True))
 def test_kill_during(victim, store_in_rank0):
-    chance = random.Random(time.time_ns())
+    chance = random.Random(victim)
     proven, latest = 0, 0.9
-    for _ in range(5 * REPEAT):
+    for _ in range(10 * REPEAT):
         hit = kill_during(victim, store_in_rank0, chance.random() * latest)
         proven += hit
         latest = 0.9 if hit else latest / 2  # the first call is a slow one
         if proven == REPEAT:
             return
-    raise AssertionError(f"the victim was hit in the call only {proven} times of {5 * REPEAT}")
+    raise AssertionError(f"the victim was hit in the call only {proven} times of {10 * REPEAT}")
 
 
-@pytest.mark.timeout(900 if SOAK else 120)
-@pytest.mark.parametrize("victim,store_in_rank0", [(0, True), (2, False)])
+@pytest.mark.timeout(900 if SOAK else 300)
+@pytest.mark.timing
+@on_both_lanes([(0, True), (2, False)], ci=("shm", 0, True))
 def test_kill_before(victim, store_in_rank0):
     for _ in range(REPEAT):
-        with Cluster(4, store_in_rank0=store_in_rank0) as ranks:
+        with Cluster(4, store_in_rank0=store_in_rank0, patience=LONG_PATIENCE) as ranks:
             assert all(a["ok"] for a in ranks.all("allreduce", numel=NUMEL, salt=1))
             ranks[victim].kill()
             others = [r for r in range(4) if r != victim]
@@ -130,12 +143,13 @@ def test_kill_before(victim, store_in_rank0):
             go_on(ranks, victim)
 
 
-@pytest.mark.timeout(900 if SOAK else 120)
-@pytest.mark.parametrize("victim,store_in_rank0", [(0, True), (1, False)])
+@pytest.mark.timeout(900 if SOAK else 300)
+@pytest.mark.timing
+@on_both_lanes([(0, True), (1, False)], ci=("shm", 1, False))
 def test_kill_after(victim, store_in_rank0):
     """The victim has its result and dies; what it owed the others as a reducer may be missing."""
     for _ in range(REPEAT):
-        with Cluster(4, store_in_rank0=store_in_rank0) as ranks:
+        with Cluster(4, store_in_rank0=store_in_rank0, patience=LONG_PATIENCE) as ranks:
             assert all(a["ok"] for a in ranks.all("allreduce", numel=NUMEL, salt=1))
             enter(ranks)
             assert ranks[victim].receive() == {"returned": True}
@@ -144,9 +158,9 @@ def test_kill_after(victim, store_in_rank0):
             go_on(ranks, victim)
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.quick
 def test_kill_one_after_the_other():
-    with Cluster(4) as ranks:
+    with Cluster(4, patience=LONG_PATIENCE) as ranks:
         ranks.all("allreduce", numel=1000, salt=1)
         ranks[0].kill()
         ranks[2].kill()

@@ -16,14 +16,17 @@ import time
 import pytest
 import roles
 from cluster import SOAK, Cluster, RankDied, wait_until
+from patience import LONG_PATIENCE
+from timing import check_duration
+
+pytestmark = pytest.mark.timing
 
 N = 4
-# Nobody stands in for the one that fails, and all hear in time for whom the others wait.
-STRICT = {"PAPILIO_MODE": "strict", "PAPILIO_PATIENCE": "0.5"}
 SMALL = 500  # elements of int32
 LARGE = 3_000_000 if SOAK else 500_000
 HARD = 1.0  # seconds, for thirteen collectives at once
-SOFT = 2.0  # the groups' timeout, in tests with a frozen rank
+PATIENCE = 2.0  # with a frozen rank; the others then learn for whom everybody waits
+SOFT = 3 * PATIENCE  # the groups' timeout, in tests with a frozen rank
 ROOM = 2.0  # seconds beyond that timeout
 REPEAT = 10 if SOAK else 1
 
@@ -59,6 +62,23 @@ def name(story: Story) -> str:
     return f"{'root' if story.is_root else 'other'}{story.victim}"
 
 
+def faults(in_ci: set):
+    """Parametrizes a test with each story and signal. Those not named ``in_ci`` run nightly."""
+    parameters = []
+    for story in STORIES:
+        for label, number in (("kill", signal.SIGKILL), ("stop", signal.SIGSTOP)):
+            case = f"{name(story)}-{label}"
+            marks = [] if case in in_ci else [pytest.mark.nightly]
+            parameters.append(pytest.param(story, number, id=case, marks=marks))
+    return pytest.mark.parametrize(("story", "number"), parameters)
+
+
+def strict_cluster(number) -> Cluster:
+    """In strict mode, no rank substitutes for the one that fails."""
+    patience = LONG_PATIENCE if number == signal.SIGKILL else PATIENCE
+    return Cluster(N, environment={"PAPILIO_MODE": "strict", "PAPILIO_PATIENCE": str(patience)})
+
+
 def prepare(ranks, story: Story, timeout: float, label: str) -> None:
     make = f"result = roles.groups({roles.KINDS}, {list(range(N))}, {timeout}, '{label}')"
     assert ranks.run("import roles\n" + make) == [len(roles.KINDS)] * N
@@ -88,7 +108,7 @@ def judge(ranks, story: Story, answers: dict, since: float, limit: float, reason
                 assert outcome["reason"] in reasons, context
                 assert f"rank {story.victim}" in outcome["text"], context
             took = outcome["end"] - max(since, outcome["begun"])
-            assert took < limit, (took, context)
+            check_duration(took, at_most=limit)
     for kind, outcomes in by_kind.items():  # those that have a value agree on whose
         if kind.startswith("all_reduce"):
             values = {str(o["contributors"]) for o in outcomes.values() if o["ok"]}
@@ -147,9 +167,7 @@ def thaw(ranks, story: Story, pending: bool) -> None:
 
 def known_dead(ranks, story: Story) -> None:
     ask = f"import roles\nresult = roles.knows({story.victim})"
-    wait_until(
-        lambda: all(ranks.run(ask, ranks=story.survivors)), timeout=5, what="news of the death"
-    )
+    wait_until(lambda: all(ranks.run(ask, ranks=story.survivors)), what="news of the death")
 
 
 def next_call(ranks, story: Story, number, since: float = 0.0) -> None:
@@ -175,12 +193,11 @@ def next_call(ranks, story: Story, number, since: float = 0.0) -> None:
             assert "DeadlineExceeded" in errors, outcomes
 
 
-@pytest.mark.timeout(900 if SOAK else 60)
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["kill", "stop"])
-@pytest.mark.parametrize("story", STORIES, ids=name)
+@pytest.mark.timeout(900 if SOAK else 300)
+@faults(in_ci={"root0-kill", "other3-kill", "other3-stop"})
 def test_before(story, number):
     for _ in range(REPEAT):
-        with Cluster(N, environment=STRICT) as ranks:
+        with strict_cluster(number) as ranks:
             prepare(ranks, story, 60 if number == signal.SIGKILL else SOFT, "before")
             strike(ranks, story, number)
             next_call(ranks, story, number)
@@ -189,14 +206,13 @@ def test_before(story, number):
                 thaw(ranks, story, pending=False)
 
 
-@pytest.mark.timeout(900 if SOAK else 60)
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["kill", "stop"])
-@pytest.mark.parametrize("story", STORIES, ids=name)
+@pytest.mark.timeout(900 if SOAK else 300)
+@faults(in_ci={"root0-kill", "other3-kill", "root0-stop"})
 def test_inside(story, number):
     """Everybody but one has entered; the victim is seen to be in each of them when it is hit."""
     killed = number == signal.SIGKILL
     for _ in range(REPEAT):
-        with Cluster(N, environment=STRICT) as ranks:
+        with strict_cluster(number) as ranks:
             prepare(ranks, story, 60 if killed else SOFT, "inside")
             early = [r for r in range(N) if r != story.late]
             ranks.run(start(story, SMALL), ranks=early)
@@ -228,12 +244,12 @@ def test_inside(story, number):
                 thaw(ranks, story, pending=True)
 
 
-def words(rank, until=None) -> list:
+def words(rank) -> list:
     """What the victim said: until an answer, or until it was dead."""
     out = []
-    with contextlib.suppress(RankDied, TimeoutError):
+    with contextlib.suppress(RankDied):
         while True:
-            word = rank.receive(timeout=0.2 if until is None else 20)
+            word = rank.receive()
             if "ok" in word:
                 return out
             out.append(word)
@@ -256,7 +272,7 @@ def answer_of(rank, timeout: float = 60):
 def in_the_middle(story: Story, number, fraction: float) -> set:
     """All ranks have large ones in flight when it happens; which of them it hit."""
     killed = number == signal.SIGKILL
-    with Cluster(N, environment=STRICT) as ranks:
+    with strict_cluster(number) as ranks:
         prepare(ranks, story, 60 if killed else SOFT + 2, "during")
         begun = time.monotonic()
         ranks.run(start(story, LARGE))
@@ -290,12 +306,11 @@ def in_the_middle(story: Story, number, fraction: float) -> set:
         return failed
 
 
-@pytest.mark.timeout(1800 if SOAK else 120)
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["kill", "stop"])
-@pytest.mark.parametrize("story", STORIES, ids=name)
+@pytest.mark.timeout(1800 if SOAK else 300)
+@faults(in_ci={"other3-kill"})
 def test_during(story, number):
     """At a random moment, until the victim was in some of them (long form: in each of them)."""
-    chance = random.Random(time.time_ns())
+    chance = random.Random(story.victim)
     wanted = set(roles.KINDS) if SOAK else set()
     hit: set = set()
     for attempt in range(40 if SOAK else 12):
@@ -307,14 +322,13 @@ def test_during(story, number):
     raise AssertionError(f"the victim was only hit in {sorted(hit)}")
 
 
-@pytest.mark.timeout(900 if SOAK else 60)
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["kill", "stop"])
-@pytest.mark.parametrize("story", STORIES, ids=name)
+@pytest.mark.timeout(900 if SOAK else 300)
+@faults(in_ci={"root0-kill", "other3-kill"})
 def test_after(story, number):
     """The victim has returned from all of them, the others perhaps not; then the next ones."""
     killed = number == signal.SIGKILL
     for _ in range(REPEAT):
-        with Cluster(N, environment=STRICT) as ranks:
+        with strict_cluster(number) as ranks:
             prepare(ranks, story, 60 if killed else SOFT, "after")
             for rank in ranks:
                 rank.send("collective", source=start(story, SMALL) + "result = roles.finish()")

@@ -2,11 +2,11 @@
 
 import pytest
 from cluster import Cluster
+from tiers import cases
 
 pytestmark = pytest.mark.usefixtures("lane")
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("kind", ["numel", "dtype"])
 def test_one_rank_differs(kind):
     right = {"numel": 5000, "salt": 2}
@@ -35,7 +35,7 @@ def test_one_rank_differs(kind):
         assert [(e["rank"], e["reason"], e["expires"]) for e in entries] == [(3, "schema", None)]
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.quick
 def test_fingerprint_differs():
     with Cluster(4, init=False) as ranks:
         for rank in ranks:
@@ -48,7 +48,6 @@ def test_fingerprint_differs():
             assert answers[r]["report"]["blamed"] == {"1": "schema"}
 
 
-@pytest.mark.timeout(120)
 def test_two_ranks_that_disagree_both_fail():
     with Cluster(2) as ranks:
         ranks[0].send("allreduce", numel=100, salt=1)
@@ -59,7 +58,7 @@ def test_two_ranks_that_disagree_both_fail():
             assert answer["mine"] != answer["theirs"]
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.parametrize("lane", cases(["shm", "ucx"], ci=["shm"]), indirect=True)
 @pytest.mark.parametrize(
     ("call", "advice"),
     [
@@ -69,7 +68,7 @@ def test_two_ranks_that_disagree_both_fail():
     ],
 )
 def test_the_error_names_the_usual_cause(call, advice):
-    with Cluster(3, patience=1.0) as ranks:
+    with Cluster(3) as ranks:
         source = f"{call} if rank == 0 else dist.all_reduce(torch.ones(5000))"
         wrong, *others = ranks.all("collective", source=source)
     assert wrong["error"] == "SchemaMismatch" and advice in wrong["text"]

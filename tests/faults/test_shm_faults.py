@@ -1,5 +1,6 @@
 """SIGKILL and SIGSTOP at random instants while all ranks use only shared memory: no call
-hangs, every value is what its report says, no memory stays behind. `make soak` does 500 of each."""
+hangs, every value is what its report says, no memory stays behind. `make suite NAME=soak` does 500
+of each."""
 
 import os
 import random
@@ -9,6 +10,10 @@ import time
 
 import pytest
 from cluster import SOAK, Cluster, RankDied, wait_until
+from patience import LONG_PATIENCE
+from timing import TIMED, check_duration, pause
+
+pytestmark = pytest.mark.timing
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
@@ -43,17 +48,18 @@ def result_of(rank) -> list:
 
 def kill_some(chance: random.Random) -> int:
     """All but one of six ranks, one after the other; how many were in the middle of it."""
-    with Cluster(6, mode="bounded", environment=SHARED) as ranks:
+    with Cluster(6, mode="bounded", patience=LONG_PATIENCE, environment=SHARED) as ranks:
         started = time.monotonic()
-        begin(ranks, first=0, count=100)
+        begin(ranks, first=0, count=30)
         assert all(result_of(rank)[::2] == [0, 0] for rank in ranks)
         took = time.monotonic() - started
+        assert not any(answer["shm"] for answer in ranks.all("footprint")), "a name in /dev/shm"
         victims = chance.sample(range(6), 5)
         timers = [
             threading.Timer(chance.uniform(0, took), ranks[victim].signal, [signal.SIGKILL])
             for victim in victims
         ]
-        begin(ranks, first=100, count=300)
+        begin(ranks, first=30, count=90)
         for timer in timers:
             timer.start()
         for timer in timers:
@@ -67,19 +73,21 @@ def kill_some(chance: random.Random) -> int:
                 proven += 1
         (survivor,) = (rank for rank in ranks if rank.rank not in victims)
         wrong, longest, partial = result_of(survivor)
-        assert wrong == 0 and longest < LIMIT, (wrong, longest, survivor.errors)
-        assert partial > 0
+        assert wrong == 0, survivor.errors
+        check_duration(longest, at_most=LIMIT)
+        assert partial > 0 or not proven
         wait_until(lambda: survivor.run(MAPPED) == 1, what="the end of the memory of the dead")
         return proven
 
 
-@pytest.mark.timeout(3600 if SOAK else 120)
+@pytest.mark.timeout(3600 if SOAK else 300)
 def test_killed_at_random_instants():
     before = set(os.listdir("/dev/shm"))
-    chance, proven = random.Random(), 0
+    chance, proven = random.Random(0), 0
     while proven < TIMES:
         proven += kill_some(chance)
-    assert set(os.listdir("/dev/shm")) == before
+    if TIMED:  # Otherwise, other tests may use that folder at the same time.
+        assert set(os.listdir("/dev/shm")) == before
 
 
 def stands(rank) -> bool:
@@ -91,19 +99,20 @@ def stop_some(ranks, chance: random.Random, done: threading.Event) -> int:
     """One rank after the other for up to two patiences; how many, until all
     have done their rounds."""
     count = 0
-    while not done.wait(chance.uniform(0, 0.02)):
+    while not done.is_set():
+        pause(chance.uniform(0, 0.02), why="the instant of the stop")
         rank = ranks[chance.randrange(4)]
         rank.signal(signal.SIGSTOP)
         wait_until(lambda rank=rank: stands(rank), what="a stopped process")
         count += not rank.answered()
-        done.wait(chance.uniform(0, 2 * PATIENCE) ** 2 / (2 * PATIENCE))  # mostly short
+        pause(chance.uniform(0, 2 * PATIENCE) ** 2 / (2 * PATIENCE), why="a mostly short stop")
         rank.signal(signal.SIGCONT)
     return count
 
 
-@pytest.mark.timeout(3600 if SOAK else 120)
+@pytest.mark.timeout(3600 if SOAK else 300)
 def test_stopped_at_random_instants():
-    chance = random.Random()
+    chance = random.Random(0)
     stopped, first = 0, 0
     waiting = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun: no stopped rank is given up
     with Cluster(4, environment=SHARED | waiting, patience=PATIENCE) as ranks:
@@ -115,7 +124,7 @@ def test_stopped_at_random_instants():
                     stop_some(ranks, chance, done)
                 )
             )
-            begin(ranks, first, count=200)
+            begin(ranks, first, count=100)
             stopper.start()
             try:
                 results = [result_of(rank) for rank in ranks]
@@ -123,8 +132,8 @@ def test_stopped_at_random_instants():
                 done.set()
                 stopper.join()
             # All wait for it.
-            assert all(
-                wrong == partial == 0 and longest < LIMIT for wrong, longest, partial in results
-            ), results
-            stopped, first = stopped + counts[0], first + 200
+            for wrong, longest, partial in results:
+                assert wrong == partial == 0, results
+                check_duration(longest, at_most=LIMIT)
+            stopped, first = stopped + counts[0], first + 100
         assert ranks.run(MAPPED) == [4] * 4

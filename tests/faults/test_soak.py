@@ -4,10 +4,12 @@ stays flat), and a process that stands still for longer than any timer of the ne
 import math
 import random
 import signal
-import time
 
 import pytest
 from cluster import SOAK, Cluster, wait_until
+from patience import LONG_PATIENCE
+from tiers import cases
+from timing import pause
 
 from papilio.bench import hosts
 
@@ -24,18 +26,23 @@ def sizes(count: int, seed: int) -> list:
 
 
 @pytest.mark.usefixtures("lane")
-@pytest.mark.timeout(3600 if SOAK else 240)
-def test_mixed_sizes():
-    with Cluster(4) as ranks:
+@pytest.mark.timeout(3600 if SOAK else 300)
+@pytest.mark.parametrize(
+    ("lane", "rounds"),
+    cases([("shm", 100), ("shm", ROUNDS), ("ucx", ROUNDS)], ci=[("shm", 100)]),
+    indirect=["lane"],
+)
+def test_mixed_sizes(rounds):
+    with Cluster(4, patience=LONG_PATIENCE) as ranks:
         warm = sizes(100, seed=0) + [LARGEST] * 4
         for answer in ranks.all("many", sizes=warm, salt=1, timeout=200):
             assert answer["ok"], answer
         before = [rank.call("footprint") for rank in ranks]
-        answers = ranks.all("many", sizes=sizes(ROUNDS, seed=1), salt=1000, timeout=3000)
+        answers = ranks.all("many", sizes=sizes(rounds, seed=1), salt=1000, timeout=3000)
         for answer in answers:
             assert answer["ok"], answer
             assert answer["wrong"] == 0
-            assert answer["outcomes"] == {"complete": ROUNDS}, answer
+            assert answer["outcomes"] == {"complete": rounds}, answer
         assert len({answer["digest"] for answer in answers}) == 1
         for rank, earlier in zip(ranks, before, strict=False):
             later = rank.call("footprint")
@@ -47,7 +54,6 @@ def test_mixed_sizes():
 
 
 @pytest.mark.usefixtures("lane")
-@pytest.mark.timeout(120)
 def test_memory_of_a_large_all_reduce():
     """64 MiB on 4 ranks: at most 128 MiB beyond the tensor, at the peak."""
     prepare = """
@@ -61,7 +67,7 @@ for _ in range(5):
     dist.all_reduce(builtins.tensor, op=dist.ReduceOp.AVG)
 result = float(builtins.tensor.min())
 """
-    with Cluster(4) as ranks:
+    with Cluster(4, patience=LONG_PATIENCE) as ranks:
         ranks.run(prepare)
         before = ranks.all("footprint", restart_peak=True)
         assert ranks.run(reduce) == [1.0] * 4
@@ -74,9 +80,9 @@ result = float(builtins.tensor.min())
 STOPPED = 80  # seconds; what a kernel would wait for a host that has vanished is less
 
 
-# Not in `make test`: test_own_sockets.py looks at the limits instead, and make chaos says why there
-# can be no hosts.
-@pytest.mark.parametrize("seconds", [STOPPED] if SOAK and not hosts.unavailable() else [])
+# In CI, test_own_sockets.py checks the sockets' limits instead.
+@pytest.mark.nightly
+@pytest.mark.parametrize("seconds", [] if hosts.unavailable() else [STOPPED])
 @pytest.mark.timeout(60 + 2 * STOPPED)
 def test_stopped_amid_a_large_message(seconds):
     """The other host's buffers are full, and it answers for as long as it takes."""
@@ -91,7 +97,7 @@ def test_stopped_amid_a_large_message(seconds):
                 rank.send("allreduce", numel=16 * MIB, salt=1)  # 64 MiB
             wait_until(lambda: net.sent(0) - before > 8 * MIB, what="the middle of the transfer")
             ranks[1].signal(signal.SIGSTOP)
-            time.sleep(seconds)
+            pause(seconds, why="the length of the stop")
             ranks[1].signal(signal.SIGCONT)
             for rank in ranks:
                 answer = rank.receive()

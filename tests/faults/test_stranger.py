@@ -1,7 +1,7 @@
 """Strangers on the control port while a group works: counted and dropped, results unchanged."""
 
 import contextlib
-import os
+import random
 import socket
 import ssl
 import time
@@ -31,19 +31,20 @@ def client_hello() -> bytes:
 def strangers(address) -> list:
     """One of every kind; the sockets stay open until the caller closes them."""
     hello = client_hello()
+    chance = random.Random(0)
     messages = [
-        os.urandom(4096),
+        chance.randbytes(4096),
         b"GET / HTTP/1.1\r\nHost: papilio\r\n\r\n",
         b"",
         b"\x16\x03\x01\xff\xff",  # an oversized record
         hello[: len(hello) // 2],
-        hello + os.urandom(64),
-        hello + b"\x17\x03\x03\x00\x20" + os.urandom(32),  # data before the handshake's end
+        hello + chance.randbytes(64),
+        hello + b"\x17\x03\x03\x00\x20" + chance.randbytes(32),  # data before the handshake's end
         b"\0" * 100000,
     ]
     connections = []
     for message in messages:
-        connection = socket.create_connection(address, timeout=5)
+        connection = socket.create_connection(address, timeout=30)
         connection.setblocking(True)
         with contextlib.suppress(ConnectionError, TimeoutError):  # hung up on already
             connection.sendall(message)
@@ -51,7 +52,6 @@ def strangers(address) -> list:
     return connections
 
 
-@pytest.mark.timeout(120)
 def test_strangers_are_counted_and_change_nothing():
     with Cluster(3) as ranks:
         places = addresses(ranks)
@@ -60,9 +60,11 @@ def test_strangers_are_counted_and_change_nothing():
         for rank in ranks:
             rank.send("many", sizes=sizes, salt=5)
         connections = []
-        while not all(rank.answered() for rank in ranks) and len(connections) < 400:
+        while len(connections) < 400:
             for place in places:
                 connections += strangers(place)
+            if all(rank.answered() for rank in ranks):
+                break
         answers = [rank.receive(timeout=60) for rank in ranks]
         for answer in answers:
             assert answer["ok"], answer
@@ -86,15 +88,14 @@ def test_strangers_are_counted_and_change_nothing():
             assert [e for e in rank.call("events")["events"]] == []
 
 
-@pytest.mark.timeout(120)
 def test_silent_strangers_are_thrown_out():
     """Connections that say nothing hold no descriptor for long, and the group still accepts."""
     with Cluster(2) as ranks:
         place = addresses(ranks)[0]
-        silent = [socket.create_connection(place, timeout=5) for _ in range(100)]
+        silent = [socket.create_connection(place, timeout=30) for _ in range(100)]
         source = "g = dist.new_group([0, 1]); t = torch.ones(100); dist.all_reduce(t, group=g)\n"
         assert ranks.run(source + "result = float(t[0])") == [2.0, 2.0]
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + 100
         for connection in silent:
             connection.settimeout(max(0.1, deadline - time.monotonic()))
             try:
@@ -108,19 +109,18 @@ def test_silent_strangers_are_thrown_out():
         )
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_wrong_secret_is_named_on_both_sides():
     secrets = [{"PAPILIO_SECRET": "right"}, {"PAPILIO_SECRET": "wrong"}]
     with Cluster(2, init=False, environments=secrets) as ranks:
         for rank in ranks:
-            rank.send("init", timeout=6.0)
+            rank.send("init", timeout=30.0)
         answers = [rank.receive(timeout=40) for rank in ranks]
         assert any("secret" in answer.get("text", "") for answer in answers), answers
         for answer in answers:
             assert not answer["ok"] and answer["error"] == "DistBackendError", answers
 
 
-@pytest.mark.timeout(60)
 def test_job_secret_from_a_file(tmp_path):
     path = tmp_path / "secret"
     path.write_text("a long and good secret\n")

@@ -229,7 +229,7 @@ def inside() -> list:
     return [c.kind for c in calls if c.work is not None and not c.work.is_completed()]
 
 
-def finish(timeout: float = 30) -> dict:
+def finish(timeout: float = 50) -> dict:
     end = time.monotonic() + timeout
     calls = STATE["calls"].values()
     return {call.kind: call.finish(max(end - time.monotonic(), 0)) for call in calls}

@@ -39,11 +39,13 @@ def wait_until_blocked(thread: threading.Thread) -> None:
     interpreter lock does, but it moves on between two polls.
     """
     deadline = time.monotonic() + 30
+    # After a fork, Python 3.11 keeps the parent's id in the main thread's `native_id`.
+    task = os.getpid() if thread is threading.main_thread() else thread.native_id
     places: list = []
     while len(places) < 10 or None in places[-10:] or len(set(places[-10:])) > 1:
         assert time.monotonic() < deadline, f"{thread.name} does not block"
         time.sleep(0.01)  # poll: the kernel does not announce that a thread sleeps
-        with open(f"/proc/self/task/{thread.native_id}/stat") as file:
+        with open(f"/proc/self/task/{task}/stat") as file:
             sleeps = file.read().rpartition(")")[2].split()[0] == "S"
         frame = sys._current_frames()[thread.ident]
         places.append((frame.f_code, frame.f_lasti) if sleeps else None)

@@ -1,7 +1,6 @@
 """The rank's side of false_strikes.py: small fault-free rounds, each compared with its oracle."""
 
 import os
-import threading
 import time
 
 import numpy as np
@@ -48,12 +47,11 @@ def computes(rounds: int, mean: float, deviation: float) -> np.ndarray:
 def series(rounds: int, mean: float, deviation: float) -> dict:
     """What became of the rounds, and what this rank holds against others afterwards."""
     inputs = [Inputs(numel) for numel in SIZES]
-    busy = threading.Event()  # never set: stands for the computing of a model
     outcomes: dict = {}
     wrong, took = 0, []
     spent = computes(rounds, mean, deviation)
     for number in range(rounds):
-        busy.wait(spent[number])
+        time.sleep(spent[number])  # input: the computation of a model
         own = inputs[number % len(SIZES)]
         own.fill(number)
         begin = time.monotonic()

@@ -7,7 +7,6 @@ digest of the replica after each and the time (CLOCK_MONOTONIC, the same in all 
 import collections
 import json
 import math
-import threading
 import time
 import zlib
 
@@ -56,7 +55,6 @@ class Learner(Trainer):
         self.partial: dict = {}  # step: whose elements it averaged, if not all; why replicas drift
         self.ready = 0.0  # when it had done its steps alone and asked to be let in
         self.log: collections.deque = collections.deque(maxlen=_KEPT)
-        self.busy = threading.Event()  # never set: stands for the computing of a bigger model
 
     def step(self) -> None:
         was = self.job.joined
@@ -67,7 +65,7 @@ class Learner(Trainer):
         if was and average.outcome != "complete":
             of = [[c.start, c.stop, sorted(c.contributors)] for c in average.chunks]
             self.partial[self.job.step] = of
-        self.busy.wait(self.compute)
+        time.sleep(self.compute)  # input: the computation of a bigger model
         for group in self.optimizer.param_groups:
             group["lr"] = _RATE * (1 - self.job.step / self.steps)
         self.wrong += not math.isfinite(loss.item())

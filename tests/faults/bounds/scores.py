@@ -32,7 +32,7 @@ go_on = torch.ones(1, dtype=torch.int32)
 begin = time.monotonic()
 tensor = torch.ones({numel})
 while go_on.item():
-    threading.Event().wait({pause})
+    time.sleep({pause})  # input: the computation of a model
     dist.all_reduce(tensor)
     go_on.fill_(int(time.monotonic() - begin < {seconds}))
     dist.broadcast(go_on, 0)

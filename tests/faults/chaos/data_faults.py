@@ -109,6 +109,7 @@ class DamagedForGood(Damaged):
     """The same, however often it is sent: nothing comes through, and it has to go."""
 
     absent, waits, told, stays_slow = True, True, True, True
+    times_out = True
     copies = 1_000_000
 
     def first(self, reports):

@@ -12,6 +12,9 @@ import threading
 import time
 
 from cases import WARM_BYTES
+from cluster import wait_until
+from patience import LONG_PATIENCE, SHORT_PATIENCE
+from timing import pause
 
 PATIENCE = 1.0
 SHORT = 0.5  # patience of cases in which a second of absence is to be too long
@@ -29,6 +32,8 @@ class Fault:
     waits = True  # the others may have to wait for the victims once
     network = False
     store = "outside"
+    absence = ABSENCE
+    times_out = False  # the others go on only after the patience
 
     def __init__(self, case, plan):
         self.case, self.plan = case, plan
@@ -41,6 +46,12 @@ class Fault:
     longer = 0.0  # seconds on top until the others know who it is
     stays_slow = False  # the others may have to wait for the victims more than once
     again = 10.0  # seconds until everybody counts in every average again
+
+    def tolerate_load(self) -> None:
+        """Stretches the case for a busy machine, on which healthy ranks are late too."""
+        self.patience = SHORT_PATIENCE if self.times_out else LONG_PATIENCE
+        self.absence = 2 * SHORT_PATIENCE
+        self.again = 30.0
 
     def arrange(self, job) -> None:
         """Before the first round."""
@@ -98,7 +109,7 @@ class Exit(Fault):
     def strike(self, job):
         (victim,) = self.plan.victims
         job.hooks[victim].order("exit")
-        status = job.ended(victim, 10)
+        status = job.ended(victim, 30)
         assert status == 7, f"it should have exited with 7, not {status}"
         self.evidence["exit status"] = status
 
@@ -122,20 +133,22 @@ class Leave(Fault):
 
 
 def stopped(pid: int) -> bool:
-    tasks = pathlib.Path(f"/proc/{pid}/task").iterdir()
-    return all((t / "stat").read_text().rpartition(")")[2].split()[0] == "T" for t in tasks)
+    states = set()
+    for task in pathlib.Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
+            states.add((task / "stat").read_text().rpartition(")")[2].split()[0])
+    return states == {"T"}
 
 
 def stop(job, victim: int) -> None:
     job.ranks[victim].signal(signal.SIGSTOP)
-    limit = time.monotonic() + 5
-    while not stopped(job.ranks[victim].pid):
-        assert time.monotonic() < limit, "SIGSTOP did not stop it"
+    wait_until(lambda: stopped(job.ranks[victim].pid), what="SIGSTOP")
     job.hooks[victim].release()  # it reads that when it is continued
 
 
 class Stop(Fault):
     answers = False
+    times_out = True
     reasons = ("unreachable",)
 
     def strike(self, job):
@@ -153,7 +166,7 @@ class StopShortly(Stop):
     def strike(self, job):
         super().strike(job)
         (victim,) = self.plan.victims
-        self._timer = threading.Timer(ABSENCE, job.ranks[victim].signal, (signal.SIGCONT,))
+        self._timer = threading.Timer(self.absence, job.ranks[victim].signal, (signal.SIGCONT,))
         self._begin = time.monotonic()
         self._timer.start()
 
@@ -186,12 +199,13 @@ class StopShortlyOverTcp(OverTcp, StopShortly):
 
 class Straggler(Fault):
     patience, told = SHORT, True
+    times_out = True
     reasons = ("slow",)
 
     def rounds_of(self, rank, rounds):
         if rank not in self.plan.victims:
             return rounds
-        return [rounds[0] | {"compute": ABSENCE}, *rounds[1:]]
+        return [rounds[0] | {"compute": self.absence}, *rounds[1:]]
 
     def strike(self, job):  # the hook is reached when it comes, a second late
         job.hooks[self.plan.victims[0]].release()
@@ -199,7 +213,7 @@ class Straggler(Fault):
     def check(self, job, results, victims_results):
         (rounds,) = victims_results.values()
         behind = rounds[0]["begin"] - max(r[0]["begin"] for r in results.values())
-        assert behind > ABSENCE / 2, f"it entered only {behind} s after the others"
+        assert behind > self.absence / 2, f"it entered only {behind} s after the others"
         self.evidence["seconds late"] = round(behind, 2)
 
 
@@ -207,6 +221,7 @@ class TwoAtOnce(Fault):
     """One is killed, one stands still for ever, in the same moment."""
 
     answers = False
+    times_out = True
     reasons = ("dead", "unreachable")
 
     def strike(self, job):
@@ -219,6 +234,10 @@ class TwoAtOnce(Fault):
 
 class WrongSchema(Fault):
     reasons = ("schema",)
+
+    def tolerate_load(self):
+        super().tolerate_load()
+        self.patience = 15.0  # The coordinator may have to poll again, after a fifth of this.
 
     def rounds_of(self, rank, rounds):
         if rank not in self.plan.victims:
@@ -293,9 +312,11 @@ class Garbage(Fault):
         for connection in self._open:
             with contextlib.suppress(OSError):
                 connection.close()
-        after = sum(job.ask(0, "aftermath()")["rejected"].values())
-        self.evidence["counted by rank 0"] = after - self._rejected
-        assert after > self._rejected, "rank 0 did not notice any stranger"
+
+        def counted() -> int:
+            return sum(job.ask(0, "aftermath()")["rejected"].values()) - self._rejected
+
+        self.evidence["counted by rank 0"] = wait_until(counted, what="rank 0's count of strangers")
 
 
 class StoreKilled(Fault):
@@ -313,6 +334,7 @@ class LinkFault(Fault):
     """Of the victim's link. Whoever is cut off may be taken for slow, dead or unreachable."""
 
     network, stays_slow, told = True, True, True
+    times_out = True
     reasons = ("slow", "dead", "unreachable")
 
     def arrange(self, job):
@@ -372,6 +394,7 @@ class OneWay(Dropping):
 
 
 class RandomDrop(Dropping):
+    times_out = False
     # And the tenth one each way: chance alone may spare all where few are sent.
     rules = (f"numgen random mod 100 < {DROP_PERCENT}", "numgen inc mod 1000000 == 9")
 
@@ -389,6 +412,6 @@ class LinkDownAndUp(LinkFault):
     def mend(self, network):
         left = self._begin + ABSENCE - time.monotonic()
         if left > 0:
-            threading.Event().wait(left)
+            pause(left, why="the length of the outage")
         network.reset()
         self.evidence["seconds without carrier"] = round(time.monotonic() - self._begin, 2)

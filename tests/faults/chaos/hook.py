@@ -18,7 +18,7 @@ class Hook:
             # For reading and writing: neither side's open() ever waits for the other one.
             self._ends[name] = os.open(f"{self.path}.{name}", os.O_RDWR)
 
-    def reached(self, timeout: float = 20) -> float:
+    def reached(self, timeout: float = 60) -> float:
         """Waits until the rank is held in its phase; when that was (CLOCK_MONOTONIC)."""
         if not select.select([self._ends["at"]], [], [], timeout)[0]:
             raise TimeoutError(f"rank {self.rank} was never {self.phase} within {timeout} s")

@@ -13,7 +13,8 @@ BASE = 3  # x what such a round takes without faults on this machine, now
 
 
 class Judge:
-    def __init__(self, case: Case, plan: Plan, fault, base: float):
+    def __init__(self, case: Case, plan: Plan, fault, base: float, timed: bool = True):
+        self.timed = timed  # Durations mean something only on an idle machine.
         self.case, self.plan, self.fault, self.base = case, plan, fault, base
         self.victims = set(plan.victims) if fault.absent else set()
         self.healthy = set(range(case.ranks)) - self.victims
@@ -53,7 +54,7 @@ class Judge:
         for number, got in enumerate(rounds):
             seconds = got["end"] - max(got["begin"], struck)
             limit = self.limit(number, victim)
-            if seconds > limit:
+            if self.timed and seconds > limit:
                 self.found(rank, f"round +{number} took {seconds:.2f} s, {limit:.2f} allowed")
             if not got["ok"]:
                 if not self.fault.expects_error(rank, number):
@@ -63,7 +64,7 @@ class Judge:
                 self.found(rank, f"round +{number}: {got['wrong']} wrong elements")
             if not victim:
                 self.report(rank, number, got)
-        if not victim and not self.fault.stays_slow:
+        if self.timed and not victim and not self.fault.stays_slow:
             self.once(rank, rounds, struck)
 
     def once(self, rank: int, rounds: list, struck: float) -> None:

@@ -17,7 +17,7 @@ def one_round(numel, salt, dtype="float32", compute=0.0, bad=None, then=None) ->
     """``bad``: as in nonfinite.py. ``then`` gets the tensor that came back."""
     rank, n = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     if compute:
-        threading.Event().wait(compute)  # the fault: this rank is busy with its model
+        time.sleep(compute)  # input: this rank is busy with its model
     tensor = oracle.tensor(rank, salt, numel, dtype)
     spoiled = 0
     if bad and bad["rank"] == rank:
@@ -77,8 +77,8 @@ def obey(path: str) -> None:
         if word == "leave":
             leaving = threading.Thread(target=dist.destroy_process_group)
             leaving.start()
-            # It waits for the progress thread, which is held: by now it has asked it to leave.
-            leaving.join(0.2)
+            # It waits for the progress thread, which is held, once it has asked it to leave.
+            worker.wait_until_blocked(leaving)
             ASKED_TO_LEAVE.append(leaving.is_alive())
             with open(path + ".go", "w") as go:
                 go.write(".")

@@ -32,7 +32,7 @@ class RestartAndRejoin(Kill):
         self.evidence["let in"] = f"at step {joined} of {last}, having begun when it was {began}"
         self.evidence["longest step of the others"] = f"{longest:.2f} s"
         limit = self.patience + SLACK + BASE * base
-        if longest > limit:
+        if judge.timed and longest > limit:
             judge.findings.append(f"a step took {longest:.2f} s, {limit:.2f} allowed")
         for rank, end in ends.items():
             self.ended(rank, end, joined, last, rank == victim)

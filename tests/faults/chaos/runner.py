@@ -28,9 +28,12 @@ class Outcome:
 
 
 class Run:
-    def __init__(self, case: Case, network=None):
+    def __init__(self, case: Case, network=None, timed: bool = True):
         self.case, self.plan = case, plan(case)
         self.fault = KINDS[case.fault](case, self.plan)
+        self.timed = timed
+        if not timed:
+            self.fault.tolerate_load()
         self.network = network if self.fault.network else None
         self.base = 0.0
         self.salt = 0
@@ -52,7 +55,7 @@ class Run:
     def run(self) -> list:
         fault = self.fault
         options = {"patience": fault.patience, "mode": "bounded"}
-        if self.plan.round == 1:
+        if self.timed and self.plan.round == 1:
             self.base = base_of(self.case)
         job = Job(self.case.ranks, self.plan, options, fault.store, self.network, fault)
         with job:
@@ -83,7 +86,7 @@ class Run:
             hook.reached()
         fault.strike(job)
         struck = time.monotonic()
-        judge = Judge(case, self.plan, fault, self.base)
+        judge = Judge(case, self.plan, fault, self.base, self.timed)
         results = {rank: job.end(rank) for rank in sorted(judge.healthy)}
         fault.heal(job)
         late = {rank: job.end(rank) for rank in sorted(judge.victims) if fault.answers}
@@ -130,10 +133,15 @@ def base_of(case: Case) -> float:
     return _base_of(case.numel, case.ranks)
 
 
-def run(case: Case, network=None, traces: pathlib.Path | None = None) -> Outcome:
-    """``traces``: a folder in which a case that fails leaves one of its own."""
+def run(
+    case: Case, network=None, traces: pathlib.Path | None = None, timed: bool = True
+) -> Outcome:
+    """``traces``: a folder in which a case that fails leaves one of its own.
+
+    Unless ``timed``, the case gets a longer patience, and its durations are not judged.
+    """
     begin = time.monotonic()
-    one = Run(case, network)
+    one = Run(case, network, timed)
     folder = traces / str(case).replace(" / ", "-").replace(" ", "_") if traces else None
     if folder:
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,10 +1,11 @@
 """A part of the chaos matrix for every run of the tests: each fault that is handled, each phase,
-each size and each number of ranks at least once. The whole matrix: `make chaos`."""
+each size and each number of ranks at least once. The whole matrix: `make suite NAME=chaos`."""
 
 import cases
 import pytest
 import runner
 import table
+from timing import TIMED
 
 from bench.bed import network
 
@@ -48,14 +49,14 @@ CHOSEN_NETWORK = [
 
 def judged(case: cases.Case, net=None) -> None:
     assert cases.not_a_case(case) is None
-    outcome = runner.run(case, net)
+    outcome = runner.run(case, net, timed=TIMED)
     assert not outcome.findings, "\n".join(outcome.findings)
     assert outcome.evidence or not net
 
 
 @pytest.fixture(scope="module")
 def net():
-    """None where there are none; `make chaos` says why, and so does the test."""
+    """None where there are none; `make suite NAME=chaos` says why, and so does the test."""
     if network.unavailable():
         yield None
         return
@@ -66,8 +67,8 @@ def net():
         made.close()
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("case", [cases.Case(*c) for c in CHOSEN], ids=str)
+@pytest.mark.timing
 def test_process_fault(case):
     judged(case)
 
@@ -75,8 +76,8 @@ def test_process_fault(case):
 NETWORK_CASES = [] if network.unavailable() else [cases.Case(*c) for c in CHOSEN_NETWORK]
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("case", NETWORK_CASES, ids=str)
+@pytest.mark.timing
 def test_network_fault(case, net):
     judged(case, net)
 

@@ -1,8 +1,11 @@
 """What a rank sends last, before ``destroy_process_group``, arrives whole, however far it is to the
 others; and what ``papilio.peers()`` says of links whose rate is known."""
 
+import math
+
 import pytest
 from cluster import SOAK, Cluster, wait_until
+from timing import TIMED, check_duration
 
 from bench.bed import network
 from bench.bed.internet import Bed
@@ -46,7 +49,7 @@ assert float(again.sum()) == 3000
 LIMIT = 15
 
 
-# None where there are no namespaces; `make chaos` says why.
+# None where there are no namespaces; `make suite NAME=chaos` says why.
 DISTANCES = [(0.15, 0)] + [(0.02, 0), (0.05, 0), (0.0, 50)] * SOAK
 
 
@@ -58,6 +61,7 @@ def far(request):
         yield net
 
 
+@pytest.mark.timing
 def test_the_last_data_is_whole(far):
     cases = [(REDUCE, SMALL), (HANDED_ON, SMALL)]
     if SOAK:
@@ -67,7 +71,7 @@ def test_the_last_data_is_whole(far):
             ranks.start()
             for low, high, took in ranks.run(LAST.format(numel=numel, call=call)):
                 assert (low, high) == (111.0, 111.0), call
-                assert took < LIMIT, call
+                check_duration(took, at_most=LIMIT)
 
 
 SEND = "for _ in range(2):\n    dist.all_reduce(torch.ones({mib} << 18))"
@@ -86,6 +90,7 @@ PAYLOAD = 1448 / 1514  # of a frame
 
 
 @pytest.mark.parametrize("link", [] if network.unavailable() else LINKS, ids=str)
+@pytest.mark.timing
 def test_rate_of_a_link(link):
     rate, seconds, mib = link
     with (
@@ -95,11 +100,18 @@ def test_rate_of_a_link(link):
         ranks.start()
         for _, goodput in ranks.run("dist.barrier()" + PEER):
             assert goodput == 0, "nothing was sent that would tell"
-        ranks.run(SEND.format(mib=mib) + "\nresult = None", timeout=120)
-        for _, goodput in ranks.run(PEER):
-            assert goodput == pytest.approx(rate / 8 * 1e6 * PAYLOAD, rel=0.2)
+
+        def measured():
+            ranks.run(SEND.format(mib=mib) + "\nresult = None", timeout=120)
+            return all(goodput > 0 for _, goodput in ranks.run(PEER))
+
+        # On a busy machine, some averages say nothing about the rate.
+        wait_until(measured, timeout=120, what="a measured rate")
+        if TIMED:
+            for _, goodput in ranks.run(PEER):
+                assert goodput == pytest.approx(rate / 8 * 1e6 * PAYLOAD, rel=0.2)
         # Pings come once a second, and the first ones had data in their way.
-        longest = 2 * seconds * 1.2 + 0.002
+        longest = 2 * seconds * 1.2 + 0.002 if TIMED else math.inf
         wait_until(
             lambda: all(2 * seconds <= rtt <= longest for rtt, _ in ranks.run(PEER)),
             timeout=15,

@@ -4,6 +4,7 @@ import signal
 
 from cluster import Cluster
 from hook import Hook
+from patience import LONG_PATIENCE
 
 VICTIM = 1
 OTHERS = [0, 2, 3]
@@ -22,7 +23,7 @@ result = [[row.unique().tolist() for row in parts], [sorted(share) for share in 
 def test_a_gathered_piece_is_one_ranks(tmp_path):
     hook = Hook(str(tmp_path), VICTIM, "returning", 2)
     environments = [hook.environment if rank == VICTIM else {} for rank in range(4)]
-    with Cluster(4, environments=environments) as ranks:
+    with Cluster(4, environments=environments, patience=LONG_PATIENCE) as ranks:
         ranks.run("dist.barrier()")
         for rank in ranks:
             rank.send("collective", source=GATHER.format(each=EACH))

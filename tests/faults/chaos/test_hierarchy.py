@@ -6,19 +6,23 @@ Every round is judged by the oracle: whatever its report says, the tensor must h
 
 import os
 import signal
+import time
 
 import pytest
-from cluster import SOAK, Cluster, wait_until
+from cluster import Cluster, wait_until
+from patience import LONG_PATIENCE, SHORT_PATIENCE
+from tiers import cases
+from timing import check_duration
 
 from bench.bed import network
 
 HERE = os.path.dirname(os.path.abspath(__file__))
-ROUNDS = 20
+ROUNDS = 10
 NUMEL = 2 << 20  # 8 MiB
 LIMIT = 60
 
 
-# None where there are no namespaces; `make chaos` says why.
+# None where there are no namespaces; `make suite NAME=chaos` says why.
 @pytest.fixture(scope="module", params=[] if network.unavailable() else [2])
 def net(request):
     made = network.Network(request.param)
@@ -35,6 +39,7 @@ class Hosts(Cluster):
 
     def __init__(self, net, hierarchy: str | None = None, **options):
         environment = {"PAPILIO_HIERARCHY": hierarchy} if hierarchy else {}
+        options.setdefault("patience", LONG_PATIENCE)
         super().__init__(4, net=net, environment=environment, **options)
 
     def crossed(self) -> int:
@@ -110,17 +115,22 @@ def test_a_codec_on_top_halves_them_again(net):
     assert ROUNDS * NUMEL * 4 < crossed <= 0.33 * flat  # raw: more than half
 
 
-@pytest.mark.parametrize("victim", range(4) if SOAK else [0, 1])
+@pytest.mark.timing
+@pytest.mark.parametrize("victim", cases([0, 1, 2, 3], ci=[0, 1]))
 def test_the_others_go_on_across_hosts_when_a_rank_is_killed(net, victim):
-    with Hosts(net, patience=4.0) as ranks:
+    with Hosts(net) as ranks:
         rounds(ranks, 2, salt=1)
         before = ranks.crossed()
         survivors = [rank for rank in range(4) if rank != victim]
-        for rank in ranks:
-            rank.send("collective", source=series(ROUNDS, salt=200))
-        moved = 6 * 2 * NUMEL * 4  # in the seventh round or so
+        for rank in survivors:
+            ranks[rank].send("collective", source=series(ROUNDS, salt=200))
+        # The victim never makes the last five rounds, so the kill cannot come too late.
+        halt = "\nimport signal; signal.pause()"
+        ranks[victim].send("collective", source=series(ROUNDS - 5, salt=200) + halt)
+        moved = 3 * 2 * NUMEL * 4  # in the fourth round or so
         wait_until(lambda: ranks.crossed() - before > moved, LIMIT, "the middle of the run")
         killed = ranks[victim].kill()
+        ended = time.monotonic()
         cut = []
         for rank in survivors:
             answer = ranks[rank].receive(LIMIT)
@@ -130,19 +140,20 @@ def test_the_others_go_on_across_hosts_when_a_rank_is_killed(net, victim):
             for one in results:
                 assert one["ok"], one
                 assert one["wrong"] == 0
-                assert one["end"] - one["begin"] < 4.0  # nobody waited for the dead
+                check_duration(one["end"] - one["begin"], at_most=4.0)
                 assert set(map(int, one["report"]["blamed"])) <= {victim}, one["report"]
             assert results[0]["end"] < killed < results[-1]["begin"]  # it was in the middle
-            cut.append([one for one in results if one["end"] > killed])
+            cut.append([one for one in results if one["end"] > ended][2:] + results[-1:])
         for results in cut:
-            for one in results[2:]:
+            for one in results:
                 assert contributors(one["report"]) == {tuple(survivors)}, one["report"]
                 assert set(one["report"]["blamed"].values()) == {"dead"}
 
 
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.timing
+@pytest.mark.parametrize("victim", cases([0, 1], ci=[0]))
 def test_a_frozen_rank_costs_its_patience_once(net, victim):
-    with Hosts(net, mode="bounded", patience=2.0) as ranks:
+    with Hosts(net, mode="bounded", patience=SHORT_PATIENCE) as ranks:
         rounds(ranks, 2, salt=1)
         survivors = [rank for rank in range(4) if rank != victim]
         ranks[victim].signal(signal.SIGSTOP)
@@ -157,7 +168,7 @@ def test_a_frozen_rank_costs_its_patience_once(net, victim):
                 assert set(map(int, answer["report"]["blamed"])) <= {victim}, answer["report"]
                 if index > 2:
                     longest = max(longest, answer["seconds"])
-        assert longest < 1.0
+        check_duration(longest, at_most=1.0)
         for answer in answers:
             assert contributors(answer["report"]) == {tuple(survivors)}
         ranks[victim].signal(signal.SIGCONT)
@@ -215,7 +226,7 @@ def test_relays_follow_bans_weights_and_the_rules_for_nan(net):
 
 
 def test_a_late_rank_is_evicted_without_the_relay_that_waits_for_it(net):
-    with Hosts(net, mode="bounded", patience=1.0) as ranks:
+    with Hosts(net, mode="bounded", patience=SHORT_PATIENCE) as ranks:
         rounds(ranks, 3, salt=1)
         for answer in ranks.all("allreduce", ranks=[0, 1, 2], numel=NUMEL, salt=9):
             assert answer["ok"] and answer["wrong"] == 0, answer

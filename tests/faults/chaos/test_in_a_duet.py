@@ -8,6 +8,7 @@ import pytest
 from cluster import Cluster, wait_until
 from faults import stopped
 from hook import Hook
+from patience import LONG_PATIENCE, SHORT_PATIENCE
 
 NUMEL, HALF, SLICE = 262_147, 131_072, 4096
 # Until the test says so, or a call is not complete. Element i is (i + 1) times 1 at rank 0 and
@@ -41,11 +42,11 @@ result = {
 
 
 @contextlib.contextmanager
-def halfway(folder, victim, calls=CALLS, **options):
+def halfway(folder, victim, calls=CALLS, patience=LONG_PATIENCE, **options):
     source = f"NUMEL, END = {NUMEL}, {str(folder / 'end')!r}" + calls
     with contextlib.closing(Hook(str(folder), victim, "halfway", 20)) as hook:
         environments = [hook.environment if rank == victim else {} for rank in range(2)]
-        with Cluster(2, environments=environments, **options) as ranks:
+        with Cluster(2, environments=environments, patience=patience, **options) as ranks:
             for rank in ranks:
                 rank.send("collective", source=source)
             hook.reached(60)
@@ -68,7 +69,6 @@ def half_done(rank, rest, error=None):
     return kept
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("victim", [0, 1])  # the common memory is that of rank 0
 def test_killed(victim, tmp_path):
     with halfway(tmp_path, victim) as (ranks, _):
@@ -76,7 +76,6 @@ def test_killed(victim, tmp_path):
         half_done(ranks[1 - victim], 2 * 8 ** (1 - victim))
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("fallback, rest", [("local", 2), ("zero", 0)])
 def test_killed_where_one_is_too_few(fallback, rest, tmp_path):
     with halfway(tmp_path, 1, min_peers=2, fallback=fallback) as (ranks, _):
@@ -90,7 +89,6 @@ result = event.detail
         assert ranks.run(source, ranks=[0]) == [f"{4 * (NUMEL - kept)} bytes kept the local value"]
 
 
-@pytest.mark.timeout(120)
 def test_killed_in_a_strict_call(tmp_path):
     with halfway(tmp_path, 1, mode="strict") as (ranks, _):
         (tmp_path / "end").touch()
@@ -99,9 +97,8 @@ def test_killed_in_a_strict_call(tmp_path):
         assert (got["error"], got["runs"]) == ("PeerFailed", [[NUMEL, 1]])
 
 
-@pytest.mark.timeout(120)
 def test_stopped_until_the_other_has_gone_on(tmp_path):
-    with halfway(tmp_path, 1, mode="bounded", patience=2.0) as (ranks, hook):
+    with halfway(tmp_path, 1, mode="bounded", patience=SHORT_PATIENCE) as (ranks, hook):
         ranks[1].signal(signal.SIGSTOP)
         wait_until(lambda: stopped(ranks[1].pid), what="SIGSTOP")
         kept = half_done(ranks[0], 2)
@@ -110,7 +107,6 @@ def test_stopped_until_the_other_has_gone_on(tmp_path):
         assert half_done(ranks[1], 16, "Evicted") == kept
 
 
-@pytest.mark.timeout(120)
 def test_another_thread_does_not_overtake_the_rest(tmp_path):
     """Rank 1 has a second thread waiting to call while its duet is held; rank 0 calls in order."""
     source = """

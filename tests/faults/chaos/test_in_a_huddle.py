@@ -7,6 +7,7 @@ import pytest
 from cluster import Cluster, wait_until
 from faults import stopped
 from hook import Hook
+from patience import LONG_PATIENCE, SHORT_PATIENCE
 
 # Until a call lacks a rank. Each rank gives k times a power of two of its own, so the mean says
 # whose data is in it.
@@ -36,11 +37,11 @@ def mean(k: int, ranks: list) -> list:
 
 
 @contextlib.contextmanager
-def held(folder, phase: str, victim: int, **options):
+def held(folder, phase: str, victim: int, patience=LONG_PATIENCE, **options):
     """The ranks, the hook, and the number of the call in which it holds the victim."""
     with contextlib.closing(Hook(str(folder), victim, phase, 20)) as hook:
         environments = [hook.environment if rank == victim else {} for rank in range(3)]
-        with Cluster(3, environments=environments, **options) as ranks:
+        with Cluster(3, environments=environments, patience=patience, **options) as ranks:
             for rank in ranks:
                 rank.send("collective", source=f"FOLDER = {str(folder)!r}" + CALLS)
             hook.reached(60)
@@ -58,7 +59,6 @@ def first_without(ranks, victim: int, phase: str, call: int) -> int:
     return last
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("victim", [0, 2])  # the common memory is that of rank 0
 @pytest.mark.parametrize("phase", COUNTS)
 def test_killed(phase, victim, tmp_path):
@@ -67,10 +67,9 @@ def test_killed(phase, victim, tmp_path):
         first_without(ranks, victim, phase, call)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("phase", COUNTS)
 def test_stopped_until_the_others_have_gone_on(phase, tmp_path):
-    with held(tmp_path, phase, 1, mode="bounded", patience=2.0) as (ranks, hook, call):
+    with held(tmp_path, phase, 1, mode="bounded", patience=SHORT_PATIENCE) as (ranks, hook, call):
         ranks[1].signal(signal.SIGSTOP)
         wait_until(lambda: stopped(ranks[1].pid), what="SIGSTOP")
         last = first_without(ranks, 1, phase, call)

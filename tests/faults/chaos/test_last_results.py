@@ -4,6 +4,7 @@ and hands it on all the same."""
 import pytest
 from cluster import Cluster
 from hook import Hook
+from patience import LONG_PATIENCE
 
 VICTIM, OTHERS = 1, [0, 2, 3]
 NUMEL = 33_088  # a shard is one chunk, so whoever has its result may have returned
@@ -15,7 +16,7 @@ def test_reach_all_when_one_has_them(late, tmp_path):
     """`late`: the victim comes last, so that its own data has reached nobody."""
     hook = Hook(str(tmp_path), VICTIM, "returning", 3)
     environments = [hook.environment if rank == VICTIM else {} for rank in range(4)]
-    with Cluster(4, environments=environments) as ranks:
+    with Cluster(4, environments=environments, patience=LONG_PATIENCE) as ranks:
         for salt in (1, 2):
             ranks.all("allreduce", numel=NUMEL, salt=salt)
         for rank in [*OTHERS, VICTIM] if late else [VICTIM, *OTHERS]:

@@ -4,6 +4,8 @@ paths is broken, or TCP has lost the same packet again and again."""
 import cases
 import pytest
 from job import Job
+from patience import LONG_PATIENCE
+from timing import check_duration
 
 from bench.bed import network
 
@@ -13,10 +15,12 @@ HURT = range(WARM + 1, WARM + 4)
 
 
 @pytest.mark.parametrize("ranks", [] if network.unavailable() else [2, 3])
+@pytest.mark.timing
 def test_its_data_goes_another_way(ranks):
     net = network.Network(ranks)
     try:
-        with Job(ranks, cases.Plan(0, (), ()), {"mode": "bounded"}, network=net) as job:
+        options = {"mode": "bounded", "patience": LONG_PATIENCE}
+        with Job(ranks, cases.Plan(0, (), ()), options, network=net) as job:
 
             def rounds(salts) -> dict:
                 sizes = [{"numel": NUMEL, "salt": salt} for salt in salts]
@@ -33,8 +37,8 @@ def test_its_data_goes_another_way(ranks):
                     assert one["ok"] and not one["wrong"], one
                     report = one["report"]
                     assert (report["outcome"], report["blamed"]) == ("complete", {}), (rank, report)
-                assert got[0]["end"] - got[0]["begin"] < 1.0  # far from a patience
-                assert got[-1]["end"] - got[-1]["begin"] < 0.25  # once is enough
+                check_duration(got[0]["end"] - got[0]["begin"], at_most=1.0)
+                check_duration(got[-1]["end"] - got[-1]["begin"], at_most=0.25)  # once is enough
             thoughts = [job.ask(rank, "aftermath()") for rank in range(ranks)]
             assert not any(thinks["events"] for thinks in thoughts), thoughts
             assert sum(thinks["lane_detours"] for thinks in thoughts) in (1, 2)  # one for each end

@@ -27,7 +27,10 @@ from programs import KINDS  # noqa: E402
 
 from bench.bed import network  # noqa: E402
 
-BEGIN = "<!-- trainings: begin (make trainings-docs writes what is between these lines) -->"
+BEGIN = (
+    "<!-- trainings: begin (make measure NAME=trainings-docs "
+    "writes what is between these lines) -->"
+)
 END = "<!-- trainings: end -->"
 GROUNDS = [(4, 1), (8, 1), (4, 2), (8, 2)]  # ranks, hosts
 

@@ -5,17 +5,18 @@ import dataclasses
 import pathlib
 import signal
 import tempfile
-import threading
 
 from cluster import Cluster, wait_until
 from faults import stopped
 from programs import write
+from timing import pause
 
 from bench.bed import network
 
 HERE = pathlib.Path(__file__).resolve().parent
 NOISE = 0.05  # of the loss on held-out data; an untrained model has nine times that loss
 LEAST_STEPS = 100
+GONE = 15  # seconds of silence after which a host counts as lost
 LIMIT = 120  # seconds for anything to come about
 
 
@@ -67,7 +68,7 @@ class Ordeal:
             return all(self.at(rank) >= step for rank in self.there)
 
         wait_until(
-            lambda: reached() or threading.Event().wait(0.05), LIMIT, f"step {step} after {what}"
+            lambda: reached() or pause(0.05, why="a poll"), LIMIT, f"step {step} after {what}"
         )
 
     def recover(self, fault):
@@ -75,6 +76,13 @@ class Ordeal:
         for steps in (2, 8):
             self.marks[fault] = max(map(self.at, self.there)) + steps
             self.reach(self.marks[fault], fault)
+
+    def outlast(self, seconds):
+        """Waits for the length of a fault, and until rank 1 has gone on if the fault allows it."""
+        step = self.at(1)
+        pause(seconds, why="the length of the fault")
+        if self.plan.attached and seconds > self.plan.patience:
+            wait_until(lambda: self.at(1) > step + 3, LIMIT, "steps during the fault")
 
     def slow(self, rank):
         write(self.folder / f"slow.{rank}", "")
@@ -85,7 +93,7 @@ class Ordeal:
         self.struck.add(rank)
         self.ranks[rank].signal(signal.SIGSTOP)
         wait_until(lambda: stopped(self.ranks[rank].pid), what="SIGSTOP")
-        threading.Event().wait(seconds)
+        self.outlast(seconds)
         assert stopped(self.ranks[rank].pid), "somebody else has let it go on"
         self.ranks[rank].signal(signal.SIGCONT)
         if self.plan.loses_the_stopped:
@@ -100,7 +108,7 @@ class Ordeal:
     def busy(self, rank):
         path = self.folder / f"busy.{rank}"
         write(path, self.plan.busy)
-        threading.Event().wait(self.plan.busy)
+        pause(self.plan.busy, why="the length of the other work")
         wait_until(lambda: not path.exists(), LIMIT, "the end of the other work")
         self.recover("other work")
 
@@ -109,11 +117,16 @@ class Ordeal:
         self.struck |= set(range(self.plan.ranks // 2, self.plan.ranks))
         before = len(self.ranks[1].errors)
         self.net.drop(1)
-        threading.Event().wait(self.plan.partition if self.plan.attached else 10)
+        self.outlast(self.plan.partition if self.plan.attached else 10)
         assert all(self.net.dropped().values())
-        if self.plan.attached:  # a request to come back, of an earlier time, lets nobody in now
-            said = "".join(self.ranks[1].errors[before:])
-            assert said.count(f"peer {self.plan.ranks - 1} lost") == 1
+        if self.plan.attached and self.plan.partition > GONE:
+
+            def losses():
+                said = "".join(self.ranks[1].errors[before:])
+                return said.count(f"peer {self.plan.ranks - 1} lost")
+
+            # A request to come back, of an earlier time, lets nobody in now.
+            assert wait_until(losses, what="the loss of the other host") == 1
         self.net.reset()
         self.recover("a partition")
 

@@ -7,7 +7,6 @@ end), ``busy.RANK`` (seconds to spend in Python, once), ``slow.RANK``; ranks wri
 
 import os
 import pathlib
-import threading
 import time
 import zlib
 
@@ -87,11 +86,11 @@ def train(kind, attached, folder, pace):
         if busy.exists():
             end = time.monotonic() + float(busy.read_text())
             while time.monotonic() < end:
-                threading.Event().wait(0.01)
+                time.sleep(0.01)  # input: the other work
                 sum(range(10_000))
             busy.unlink()
         slow_steps += slow.exists()
-        threading.Event().wait(pace * (SLOWER if slow.exists() else 1))
+        time.sleep(pace * (SLOWER if slow.exists() else 1))  # input: the device's computation
         x, y = batch(step, rank)
         with torch.autocast("cpu", torch.float16, enabled=kind == "amp"):
             loss = nn.functional.mse_loss(model(x, step), y)

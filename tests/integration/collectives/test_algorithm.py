@@ -6,6 +6,8 @@ from device_ranks import NAMES
 from test_device import Devices
 from test_huddle import TOOLS
 
+pytestmark = pytest.mark.quick
+
 USED = """
 def used(numel, async_op):
     tensor = torch.full((numel,), rank + 1.0)

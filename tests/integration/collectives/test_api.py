@@ -6,13 +6,17 @@ import pickle
 import pytest
 from cluster import Cluster, wait_until
 
+pytestmark = pytest.mark.quick
+
 REPORT = """
 import dataclasses, pickle
 tensor = torch.full((1000,), float(rank))
+begin = time.monotonic()
 work = dist.all_reduce(tensor, async_op=True)
 work.wait()
 report = papilio.report(work)
 result = {
+    "seconds": time.monotonic() - begin,
     "same": papilio.last_report() == report == papilio.reports(last=1)[0],
     "pickled": pickle.loads(pickle.dumps(report)) == report,
     "dict": report.asdict(),
@@ -29,7 +33,6 @@ def ranks():
         yield cluster
 
 
-@pytest.mark.timeout(60)
 def test_report(ranks):
     ranks.run("for _ in range(20):\n    dist.barrier()")
     for answer in ranks.run(REPORT):
@@ -38,7 +41,8 @@ def test_report(ranks):
         assert report["op"] == "allreduce" and report["reduce_op"] == "SUM"
         assert report["outcome"] == "complete" and report["mode"] == "consistent"
         assert (report["numel"], report["nbytes"], report["view"]) == (1000, 4000, 1)
-        assert 0 < report["elapsed"] < 10 and report["blamed"] == {} and report["late"] == []
+        assert 0 < report["elapsed"] <= answer["seconds"]
+        assert report["blamed"] == {} and report["late"] == []
         assert report["self_suspect"] is False
         assert [(c["start"], c["stop"], c["source"]) for c in report["chunks"]] == [
             (0, 1000, "reduced")
@@ -50,7 +54,6 @@ def test_report(ranks):
     assert ranks.run("result = len(papilio.reports(last=1000))") == [8] * 3
 
 
-@pytest.mark.timeout(60)
 def test_report_of_a_running_work():
     source = """
 work = dist.all_reduce(torch.ones(100), async_op=True)
@@ -62,10 +65,9 @@ result = [papilio.report(work) is None, work.is_completed()]
         ranks[1].run("dist.all_reduce(torch.ones(100))")
 
 
-@pytest.mark.timeout(60)
 def test_peers(ranks):
     # On a busy machine some averages say nothing about the pace.
-    for _ in range(10):
+    for _ in range(100):
         ranks.run("for _ in range(5):\n    dist.all_reduce(torch.ones(1 << 22))")
         known = ranks.run("result = sum(p.goodput > 0 for p in papilio.peers())")
         if known == [2, 2, 2]:
@@ -86,7 +88,6 @@ def test_peers(ranks):
                 assert peer["goodput"] > 0 and 0 <= peer["last_seen"] < 30, peer
 
 
-@pytest.mark.timeout(60)
 def test_ban_and_unban():
     look = "result = [vars(e) for e in papilio.blacklist()]"
     with Cluster(3) as ranks:
@@ -123,7 +124,6 @@ def test_ban_and_unban():
             assert answer["error"] == "ValueError", (bad, answer)
 
 
-@pytest.mark.timeout(60)
 def test_stats_and_prometheus(ranks):
     before = ranks[0].run("result = papilio.stats()")
     ranks.run("for _ in range(5):\n    dist.all_reduce(torch.ones(150000).double())")  # no huddle
@@ -141,7 +141,6 @@ def test_stats_and_prometheus(ranks):
     assert float(lines['papilio_rounds_complete{group="world"}']) >= after["rounds"]["complete"]
 
 
-@pytest.mark.timeout(60)
 def test_events_reach_every_handler():
     setup = """
 papilio_seen = []
@@ -163,15 +162,15 @@ papilio.on_event(lambda event: builtins.seen.append([event.kind, event.rank, eve
             lambda: ranks[0].run("import builtins; result = builtins.seen"), what="an event"
         )
         assert seen[0] == ["peer_lost", 1, "dead", "world", True, "papilio-events"], seen
+        for text in ("this handler is broken on purpose", "peer 1 lost"):
+            wait_until(lambda text=text: text in "".join(ranks[0].errors), what=text)
         errors = "".join(ranks[0].errors)
-        assert "this handler is broken on purpose" in errors
         lost = [line for line in ranks[0].errors if line.startswith("papilio[rank 0/2 world seq ")]
         assert any("peer 1 lost (dead: process ended, " in line for line in lost), errors
         refused = ranks[0].call("collective", source="papilio.on_event(3)")
         assert refused["error"] == "TypeError"
 
 
-@pytest.mark.timeout(60)
 def test_rank_0_logs_its_deadlines_once():
     with Cluster(2, environment={"PAPILIO_LOG": "info"}, patience=3.0) as ranks:
         ranks.run("dist.barrier()")
@@ -185,7 +184,6 @@ def test_rank_0_logs_its_deadlines_once():
         assert ladders(ranks[1]) == []
 
 
-@pytest.mark.timeout(60)
 def test_weights_fallback_and_reports():
     with Cluster(3, init=False) as ranks:
         for rank in ranks:
@@ -243,7 +241,6 @@ def test_errors_are_backend_errors():
         assert kind("text").ranks == ()
 
 
-@pytest.mark.timeout(60)
 def test_quorum_lost():
     with Cluster(3, min_peers=2) as ranks:
         ranks.run("dist.barrier()")

@@ -1,7 +1,8 @@
 """Bad input gets a clear error at the right rank; never a crash, a hang or a changed result."""
 
 import pytest
-from cluster import SOAK, Cluster
+from cluster import SOAK, Cluster, wait_until
+from timing import check_duration
 
 BACKEND = "dist.group.WORLD._get_backend(torch.device('cpu'))"
 
@@ -47,7 +48,6 @@ def ranks():
         yield cluster
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("source,kind,word", REFUSED)
 def test_refused_before_any_traffic(ranks, source, kind, word):
     alone = source.startswith("dist.gather")  # only the root sees this mistake
@@ -80,7 +80,6 @@ INIT = [
 ]
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("environment,kind,word", INIT)
 def test_bad_environment(environment, kind, word):
     answer = init_alone(environment)
@@ -91,7 +90,6 @@ def test_bad_environment(environment, kind, word):
         assert answer["error"] in ("ValueError", "RuntimeError", "DistBackendError"), answer
 
 
-@pytest.mark.timeout(60)
 def test_unknown_option_and_bad_option():
     with Cluster(1, init=False) as ranks:
         answer = ranks[0].call("init", options={"patients": 1})
@@ -100,14 +98,12 @@ def test_unknown_option_and_bad_option():
         assert answer["error"] == "ValueError" and "Options.patience=0" in answer["text"]
 
 
-@pytest.mark.timeout(60)
 def test_unknown_variable_is_named_on_stderr():
     with Cluster(1, environment={"PAPILIO_PATIENSE": "3"}) as ranks:
         ranks.run("dist.barrier()")
-        assert "did you mean PAPILIO_PATIENCE?" in "".join(ranks[0].errors)
+        wait_until(lambda: "did you mean PAPILIO_PATIENCE?" in "".join(ranks[0].errors))
 
 
-@pytest.mark.timeout(60)
 def test_missing_rank_is_named():
     """Only two of three come: both say who is missing."""
     source = """
@@ -120,7 +116,6 @@ dist.init_process_group("papilio", store=store, rank=rank, world_size=3,
             assert not answer["ok"] and "rank 2" in answer["text"], answer
 
 
-@pytest.mark.timeout(60)
 def test_different_world_sizes():
     source = """
 store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False)
@@ -139,12 +134,13 @@ dist.init_process_group("papilio", store=store, rank=rank, world_size={size},
         assert "rank 2" in texts[1] or "world size" in texts[1], texts
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timing
 def test_missing_store():
     """Nobody listens at MASTER_PORT: torch's own error, in bounded time, and the process lives."""
     with Cluster(1, init=False, environment={"MASTER_PORT": "1"}) as ranks:
         answer = ranks[0].call("collective", source=MISSING, timeout=40)
-        assert answer["ok"] and answer["result"][0] < 20, answer
+        assert answer["ok"], answer
+        check_duration(answer["result"][0], at_most=20)
 
 
 MISSING = """
@@ -158,7 +154,6 @@ except dist.DistError as error:
 """
 
 
-@pytest.mark.timeout(60)
 def test_store_that_dies_during_the_meeting():
     source = """
 store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False)
@@ -183,7 +178,6 @@ dist.init_process_group("papilio", store=store, rank=0, world_size=2,
         assert answer["error"] in ("DistBackendError", "DistNetworkError", "DistStoreError"), answer
 
 
-@pytest.mark.timeout(60)
 def test_port_in_use_is_torchs_error():
     """The store's port is taken by a stranger: rank 0 is told so."""
     import socket
@@ -200,7 +194,6 @@ def test_port_in_use_is_torchs_error():
             assert not answer["ok"] and "in use" in answer["text"].lower(), answer
 
 
-@pytest.mark.timeout(90)
 @pytest.mark.parametrize("limit", [20, 26, 34] if SOAK else [26])
 def test_too_few_descriptors(limit):
     """The limit is reached at some point of the start: a clear error on that rank, no crash."""

@@ -56,7 +56,7 @@ result = wrong
 """
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_coalesced_collectives(trio):
     assert trio.run(COALESCED) == [[]] * 3
 
@@ -103,7 +103,6 @@ except ValueError as error:
 """
 
 
-@pytest.mark.timeout(60)
 def test_blocks_return_one_work(trio):
     for answer in trio.run(BLOCKS):
         assert answer == [[3.0, 3.0], [1.0, 2, 3.0], [True, True, []], True]
@@ -135,7 +134,6 @@ result.append(papilio.stats()["rounds"] == before)
 """
 
 
-@pytest.mark.timeout(60)
 def test_wrong_arguments_send_nothing(trio):
     for answer in trio.run(WRONG):
         assert answer == [True] * 8
@@ -154,7 +152,6 @@ for numel in (0, 1, 50_000):
 """
 
 
-@pytest.mark.timeout(60)
 def test_gather_into_one_tensor(trio):
     assert trio.run(GATHER) == [[True] * 3] * 3
 
@@ -191,7 +188,7 @@ result = [result, refusals]
 """
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_sparse_all_reduce(trio):
     for good, refusals in trio.run(SPARSE):
         assert good == [True] * 15
@@ -213,7 +210,6 @@ except papilio.PeerFailed as error:
 """
 
 
-@pytest.mark.timeout(60)
 def test_a_dead_rank_ends_a_coalesced_call_with_its_name():
     with Cluster(3, mode="strict") as ranks:
         ranks[2].signal(signal.SIGKILL)

@@ -1,18 +1,28 @@
 """Options.codec on real ranks: the same bits on all of them, errors within bounds, values exact
 where the codec is, through a SIGKILL too, and trainings that end where raw ones do."""
 
+import itertools
+
 import coded
 import pytest
 from cluster import Cluster, RankDied
+from tiers import cases
 
 CODECS = ("raw", "bf16", "fp16", "int8", "int4")
-COMPRESSED = CODECS[1:]
+COMPRESSED = list(CODECS[1:])
+LANES = ("shm", "ucx")
 
 
 @pytest.mark.usefixtures("lane")
-@pytest.mark.timeout(120)
-@pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize("n", [2, 4])
+@pytest.mark.parametrize(
+    ("lane", "n", "codec"),
+    cases(
+        itertools.product(LANES, (2, 4), CODECS),
+        quick=[("shm", 2, codec) for codec in CODECS] + [("ucx", 4, "int8")],
+        ci=[("shm", 4, "bf16"), ("shm", 4, "int4"), ("ucx", 2, "fp16")],
+    ),
+    indirect=["lane"],
+)
 def test_replicas_are_equal_and_errors_bounded(n, codec):
     with Cluster(n, codec=codec) as ranks:
         for numel in (10, 1000, 70_001, 500_003):
@@ -26,7 +36,6 @@ def test_replicas_are_equal_and_errors_bounded(n, codec):
                 assert answers[0]["error"] > coded.BOUND["raw"] * 10
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("dtype", ["float64", "float16", "bfloat16"])
 def test_other_types(dtype):
     with Cluster(2, codec="int8") as ranks:
@@ -38,13 +47,20 @@ def test_other_types(dtype):
 
 
 @pytest.mark.usefixtures("lane")
-@pytest.mark.timeout(120)
-@pytest.mark.parametrize("codec", CODECS[:-1])  # int4 cannot represent these means
+@pytest.mark.parametrize(
+    ("lane", "codec"),
+    # int4 cannot represent these means.
+    cases(itertools.product(LANES, CODECS[:-1]), ci=[("shm", "int8"), ("ucx", "bf16")]),
+    indirect=["lane"],
+)
 def test_exact_through_a_kill(codec):
     count, victim = 40, 2
     with Cluster(4, codec=codec) as ranks:
+        rounds = "import coded; result = coded.rounds({}, 200_003)"
+        # The victim never makes the last 15 rounds, so the kill cannot come too late.
+        halting = rounds.format(count - 15) + "; import signal; signal.pause()"
         for rank in ranks:
-            rank.send("collective", source=f"import coded; result = coded.rounds({count}, 200_003)")
+            rank.send("collective", source=halting if rank.rank == victim else rounds.format(count))
         while ranks[victim].receive() != {"begin": 13}:
             pass
         ranks[victim].kill()
@@ -70,7 +86,6 @@ def test_int4_feeds_back_both_roundings():
         assert max(ranks.run("import coded; result = coded.error_over_time(300_002, 100)")) < 0.01
 
 
-@pytest.mark.timeout(60)
 def test_different_codecs_are_a_schema_mismatch():
     with Cluster(2, environments=[{"PAPILIO_CODEC": "int8"}, {"PAPILIO_CODEC": "bf16"}]) as ranks:
         for rank, answer in enumerate(ranks.all("allreduce", numel=1000, salt=1)):
@@ -87,18 +102,18 @@ def test_different_codecs_are_a_schema_mismatch():
         ) == [True, True]
 
 
-@pytest.mark.timeout(240)
-def test_trainings_end_where_raw_ones_do(capsys):
+@pytest.mark.parametrize("compressed", cases([["int4"], COMPRESSED], ci=[["int4"]]), ids="-".join)
+def test_trainings_end_where_raw_ones_do(compressed, capsys):
     losses, weights = {}, set()
-    for codec in CODECS:
+    for codec in ["raw", *compressed]:
         with Cluster(2, codec=codec) as ranks:
             answers = ranks.run("import coded; result = coded.training(400)", timeout=120)
         assert answers[0]["crc"] == answers[1]["crc"], "replicas differ"
         assert answers[0]["last"] < answers[0]["first"] / 5, "it did not train"
         losses[codec] = answers[0]["last"]
         weights.add(answers[0]["crc"])
-    assert len(weights) == len(CODECS), "a codec that changes nothing was not used"
+    assert len(weights) == len(losses), "a codec that changes nothing was not used"
     with capsys.disabled():
         print("  final loss: " + ", ".join(f"{codec} {loss:.9f}" for codec, loss in losses.items()))
-    for codec in COMPRESSED:
+    for codec in compressed:
         assert abs(losses[codec] - losses["raw"]) <= 0.01 * losses["raw"], losses

@@ -33,7 +33,7 @@ work.wait()
 """
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_entries_and_their_states():
     arguments = {"backend": "papilio"} if TELLS_ENDS else {}
     source = RECORDED.format(tells_ends=TELLS_ENDS, arguments=arguments)

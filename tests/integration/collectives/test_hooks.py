@@ -2,6 +2,7 @@
 
 import pytest
 from cluster import Cluster
+from timing import check_duration
 
 SEQUENCE = """
 from torch.distributed.distributed_c10d import _coalescing_manager
@@ -56,7 +57,6 @@ def ranks():
         yield cluster
 
 
-@pytest.mark.timeout(60)
 def test_a_coalesced_call_has_one_sequence_number():
     with Cluster(3) as fresh:
         for seen, numbers, titles in fresh.run(SEQUENCE):
@@ -94,7 +94,7 @@ result = [sorted(infos), waited, len(infos), second, has]
 """
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_completion_hook_and_pending_works(ranks):
     for infos, waited, in_the_end, second, has in ranks.run(COMPLETION):
         names = [["ALLREDUCE", k, True, True] for k in (1, 2, 3, 4, 5, 7)]
@@ -130,7 +130,6 @@ else:
 """
 
 
-@pytest.mark.timeout(60)
 def test_abort_hooks(ranks):
     first, *others = ranks.run(ABORT)
     assert first == [True, [["first", False], ["second"]], "aborted", True]
@@ -145,7 +144,7 @@ for _ in range(2):
     try:
         dist.all_reduce(torch.ones(4), async_op=True).wait(timedelta(seconds=0.2))
     except papilio.DeadlineExceeded:
-        assert called.wait(10)
+        assert called.wait(30)
 result = calls
 """
     with Cluster(2) as two:
@@ -172,7 +171,6 @@ result = late
 """
 
 
-@pytest.mark.timeout(60)
 def test_a_profiler_may_end_with_the_collective(ranks):
     assert ranks.run(PROFILED) == [0, 0, 0]
 
@@ -200,7 +198,6 @@ if rank == 0:
 """
 
 
-@pytest.mark.timeout(60)
 def test_a_slow_abort_hook_holds_up_nobody_who_waits(ranks):
     assert ranks.run(SLOW_HOOK)[0] == [True, False, [True]]
 
@@ -223,22 +220,22 @@ if rank == 0:
     plain = fails_after()
     error = backend.get_error() == ErrorType.TIMEOUT
     pg._add_ephemeral_timeout(timedelta(milliseconds=900))
-    pg._add_ephemeral_timeout(timedelta(milliseconds=700))
+    pg._add_ephemeral_timeout(timedelta(milliseconds=4700))
     result = [plain, error, fails_after(), fails_after(), backend.options.timeout.total_seconds()]
 dist.barrier()
 """
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timing
 def test_timeouts_can_be_set_and_extended_for_a_while(ranks):
     plain, error, extended, after, option = ranks.run(TIMEOUTS)[0]
-    assert 0.4 <= plain < 1.9 and error
-    assert extended >= 2.0
-    assert 0.4 <= after < 1.9
+    assert plain >= 0.4 and error
+    assert extended >= 6.0
+    assert 0.4 <= after < extended - 1, "the extension was not used up"
+    check_duration(max(plain, after), at_most=1.9)
     assert option == 0.4
 
 
-@pytest.mark.timeout(60)
 def test_get_error_after_a_death():
     source = """
 from torch._C._distributed_c10d import ErrorType
@@ -266,7 +263,7 @@ def hook(info):
     with lock:
         at_once += 1
         most = max(most, at_once)
-    threading.Event().wait(0.002)  # without the interpreter: a second one could come in
+    time.sleep(0.002)  # input: without the interpreter lock, a second hook could come in
     with lock:
         at_once -= 1
 pg._register_on_completion_hook(hook)
@@ -286,7 +283,6 @@ result[-1] = most
 """
 
 
-@pytest.mark.timeout(60)
 def test_callbacks_may_wait_for_other_collectives():
     with Cluster(3) as fresh:
         for chained, crossed, waited, hooks_at_once in fresh.run(BLOCKING):

@@ -1,12 +1,14 @@
 """Sums within a host take a short way. Nothing but their time and a counter tells."""
 
+import itertools
 import os
 import random
 import signal
-import time
 
 import pytest
 from cluster import SOAK, Cluster, wait_until
+from tiers import cases
+from timing import pause
 
 TOOLS = """
 def huddles():
@@ -45,7 +47,7 @@ for (dtype, op), numel, mode in itertools.product([*floats, *others], (1, 20_001
         return tensor.view(torch.uint8).numpy().tobytes(), told
     short = huddled(call)
     while papilio.last_report().algorithm in ("fast_path", "pairwise"):
-        time.sleep(0.005 * (rank == 0))  # the fault: a late rank
+        time.sleep(0.005 * (rank == 0))  # input: a late rank
         long = call()
     if not short == long == huddled(lambda: call(async_op=True)):
         result.append([str(dtype), str(op), numel, mode.__name__, str(short[1]), str(long[1])])
@@ -53,8 +55,10 @@ for (dtype, op), numel, mode in itertools.product([*floats, *others], (1, 20_001
 WARM = TOOLS + "huddled(lambda: dist.all_reduce(torch.ones(100)))\n"
 
 
-@pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("weight", [1.0, 0.3])
+@pytest.mark.parametrize(
+    ("size", "weight"),
+    cases(itertools.product([2, 3], [1.0, 0.3]), quick=[(2, 1.0)], ci=[(3, 0.3)]),
+)
 def test_bits_and_reports_are_those_of_the_long_way(size, weight):
     with Cluster(size, weight=weight) as ranks:
         assert ranks.run(TOOLS + BOTH_WAYS) == [[]] * size
@@ -114,7 +118,7 @@ plain = torch.nn.Sequential(*(torch.nn.Linear(300, 300, False) for _ in range(4)
 inputs = torch.randn(2, 300)
 first, second = (torch.autograd.grad(plain(x).sum(), plain.parameters()) for x in inputs)
 for layer in plain:  # the CPU is idle during the backward pass, and one rank is slower
-    layer.weight.register_hook(lambda _: time.sleep(0.002 + 0.003 * rank))
+    layer.weight.register_hook(lambda _: time.sleep(0.002 + 0.003 * rank))  # input: the device
 model = torch.nn.parallel.DistributedDataParallel(plain, bucket_cap_mb=0.3)
 for _ in range(500):
     model.zero_grad()
@@ -211,7 +215,7 @@ result = [wrong, digest.hexdigest(), k, huddles() - before]
 
 @pytest.mark.parametrize("turn", range(100 if SOAK else 3))
 def test_ranks_are_stopped_and_killed_in_the_middle_of_them(turn, tmp_path):
-    chance, end = random.Random(), tmp_path / "end"
+    chance, end = random.Random(turn), tmp_path / "end"
     with Cluster(3, environment={"TORCHELASTIC_RUN_ID": "none"}) as ranks:  # none is given up
         ranks.run(WARM + "result = None")
         for rank in ranks:
@@ -219,9 +223,9 @@ def test_ranks_are_stopped_and_killed_in_the_middle_of_them(turn, tmp_path):
         for _ in range(100):
             rank = ranks[chance.randrange(3)]
             for number in (signal.SIGSTOP, signal.SIGCONT):
-                time.sleep(chance.uniform(0, 0.006))  # any instant; about what a huddle waits
+                pause(chance.uniform(0, 0.006), why="any instant; about what a huddle waits")
                 rank.signal(number)
-        time.sleep(chance.uniform(0.01, 0.02))
+        pause(chance.uniform(0.01, 0.02), why="the instant of the kill")
         ranks[turn % 3].kill()
         end.touch()
         one, other = (rank.receive() for rank in ranks if rank.rank != turn % 3)

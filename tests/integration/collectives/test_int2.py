@@ -6,11 +6,13 @@ from audited import PREAMBLE
 from cluster import Cluster
 from diloco_scripts import HEAD
 from hook import Hook
+from patience import LONG_PATIENCE
 from scripts import results_of
+from tiers import cases
 
 from papilio._diloco import means
 
-pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
+pytestmark = pytest.mark.usefixtures("scripts")
 
 # The drift is the sum of the results minus the exact means of the reported contributors.
 KILLED = """
@@ -33,7 +35,8 @@ result = dict(crcs=crcs, drift=drift.std(), sources=sorted(sources))
 
 def test_a_reducer_dies_after_its_first_result(tmp_path):
     hook = Hook(str(tmp_path), 2, "returning", 10)
-    with Cluster(3, codec="int2", environments=[{}, {}, hook.environment]) as ranks:
+    environments = [{}, {}, hook.environment]
+    with Cluster(3, codec="int2", patience=LONG_PATIENCE, environments=environments) as ranks:
         for rank in ranks:
             rank.send("collective", source=KILLED)
         hook.reached()
@@ -75,7 +78,7 @@ result = dict(
 """
 
 
-@pytest.mark.parametrize("audit", [False, True])
+@pytest.mark.parametrize("audit", cases([False, True], ci=[True]))
 def test_diloco_follows_the_exact_means(audit):
     with Cluster(3) as ranks:
         results, sent = zip(*ranks.run(HEAD + ROUNDS.format(audit=audit)), strict=True)

@@ -11,7 +11,6 @@ def ranks():
         yield cluster
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     "part",
     ["strides", "views", "uneven", "dtypes", "sums", "integer_means", "buffers", "nonfinite"],
@@ -21,7 +20,6 @@ def test_takes(ranks, part):
     assert ranks.run(source, timeout=50) == [[], [], []]
 
 
-@pytest.mark.timeout(60)
 def test_a_profiler_shows_each_call_once_with_its_inputs(ranks):
     source = "import odd_tensors\nresult = odd_tensors.profiled(rank, n)"
     for rank, answer in enumerate(ranks.run(source, timeout=50)):
@@ -39,7 +37,6 @@ def test_a_profiler_shows_each_call_once_with_its_inputs(ranks):
         ]
 
 
-@pytest.mark.timeout(60)
 def test_who_drops_a_gradient_with_nan_says_whose_once():
     source = """
 result = []

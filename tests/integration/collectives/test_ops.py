@@ -5,6 +5,8 @@ All collectives against an oracle: test_matrix.py."""
 import pytest
 from cluster import Cluster
 
+pytestmark = pytest.mark.quick
+
 REFERENCE = r"""
 DTYPES = [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int8, torch.uint8,
           torch.int16, torch.int32, torch.int64, torch.bool, torch.complex64, torch.complex128]
@@ -14,7 +16,7 @@ OPS = {"SUM": dist.ReduceOp.SUM, "AVG": dist.ReduceOp.AVG, "PRODUCT": dist.Reduc
 if hasattr(dist, "_make_nccl_premul_sum"):
     OPS["PREMUL_SUM"] = dist._make_nccl_premul_sum(0.5)
 
-def allowed(name, dtype):  # see "Tensors" in csrc/process_group/README.md
+def allowed(name, dtype):
     fractions = dtype.is_floating_point or dtype.is_complex
     if name == "AVG":
         return dtype != torch.bool
@@ -106,7 +108,6 @@ result = [wrong, compared, with_gloo, refused]
 )
 
 
-@pytest.mark.timeout(120)
 def test_dtype_and_op_matrix():
     with Cluster(3) as ranks:
         for wrong, compared, with_gloo, refused in ranks.run(ALL_REDUCE, timeout=100):
@@ -116,7 +117,6 @@ def test_dtype_and_op_matrix():
             assert refused == 5 * (12 * 9 - 77)
 
 
-@pytest.mark.timeout(60)
 def test_object_collectives():
     source = """
 objects = [None] * n

@@ -5,13 +5,15 @@ import time
 
 import pytest
 from cluster import Cluster
+from patience import LONG_PATIENCE
+from timing import check_duration
 
 pytestmark = pytest.mark.usefixtures("lane")
 
 
 @pytest.fixture
 def pair(lane):
-    with Cluster(2) as ranks:
+    with Cluster(2, patience=LONG_PATIENCE) as ranks:
         yield ranks
 
 
@@ -29,7 +31,6 @@ for numel in (0, 1, 1000, 1_000_003):
 """
 
 
-@pytest.mark.timeout(60)
 def test_ring_of_all_sizes_and_types():
     with Cluster(4) as ranks:
         for good in ranks.run(RING):
@@ -53,7 +54,6 @@ else:
 """
 
 
-@pytest.mark.timeout(60)
 def test_tags_keep_their_order_and_unmatched_sends_do_not_block(pair):
     assert pair.run(TAGS)[1] == [list(range(tag, 30, 3)) for tag in range(3)]
 
@@ -72,7 +72,6 @@ else:
 """
 
 
-@pytest.mark.timeout(60)
 def test_from_anybody():
     with Cluster(4) as ranks:
         assert ranks.run(ANY)[0] == [[1, 10], [2, 20], [3, 30]]
@@ -101,7 +100,7 @@ result = [bool(ok), objects]
 """
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_batches_and_objects():
     with Cluster(4) as ranks:
         answers = ranks.run(BATCH)
@@ -127,7 +126,6 @@ else:
 """
 
 
-@pytest.mark.timeout(60)
 def test_works_that_nobody_keeps(pair):
     assert pair.run(DROPPED) == [0, 0]
 
@@ -149,7 +147,6 @@ result = [bad, papilio.last_report().outcome]
 """
 
 
-@pytest.mark.timeout(60)
 def test_beside_collectives(pair):
     """Messages have numbers of their own: collectives of all ranks stay in step."""
     assert pair.run(MIXED) == [[0, "complete"]] * 2
@@ -159,7 +156,6 @@ def error_of(answer) -> tuple:
     return answer.get("error"), answer.get("ranks")
 
 
-@pytest.mark.timeout(60)
 def test_another_size_is_an_error_on_both_sides(pair):
     pair[0].send("collective", source="dist.send(torch.zeros(100), 1)")
     pair[1].send("collective", source="dist.recv(torch.zeros(99), 0)")
@@ -167,16 +163,16 @@ def test_another_size_is_an_error_on_both_sides(pair):
     assert error_of(pair[1].receive()) == ("SchemaMismatch", [0])
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("what", ["send", "recv", "any"])
+@pytest.mark.timing
 def test_a_dead_peer_ends_it_at_once(what):
     call = {"send": "dist.send(t, 1)", "recv": "dist.recv(t, 1)", "any": "dist.recv(t)"}[what]
-    with Cluster(2) as ranks:
+    with Cluster(2, patience=LONG_PATIENCE) as ranks:
         ranks[0].send("collective", source=f"t = torch.zeros(1 << 22)\n{call}")
         ranks[1].run("result = 1")
         killed = ranks[1].kill()
         answer = ranks[0].receive()
-        assert time.monotonic() - killed < 1.0
+        check_duration(time.monotonic() - killed, at_most=1.0)
         assert error_of(answer) == ("PeerFailed", [1]), answer
         again = ranks[0].call("collective", source=f"t = torch.zeros(10)\n{call}")
         assert again["error"] == "PeerFailed"
@@ -205,7 +201,6 @@ except dist.DistBackendError as error:
 STAGED = "result = papilio.stats()['staging']['bytes_in_use']"
 
 
-@pytest.mark.timeout(60)
 def test_a_frozen_receiver_costs_the_timeout_and_no_staging(pair):
     assert pair.run(LARGE) == [0, 0]
     pair[1].signal(signal.SIGSTOP)
@@ -218,7 +213,6 @@ def test_a_frozen_receiver_costs_the_timeout_and_no_staging(pair):
     assert pair.run(LARGE) == [0, 0]
 
 
-@pytest.mark.timeout(60)
 def test_bad_arguments(pair):
     for call, kind in (
         ("dist.distributed_c10d._get_default_group().send([t], 0, 0)", "ValueError"),

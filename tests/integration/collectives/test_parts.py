@@ -52,8 +52,8 @@ PARTS = ("layer", "partial", "counts", "shards", "description")
 SCALED = (1 + 100) / 2 * 3
 
 
-@pytest.mark.timeout(90)
 @pytest.mark.parametrize(("mode", "of_replicas"), [("consistent", SCALED), ("strict", 101)])
+@pytest.mark.quick
 def test_a_lost_part_is_an_error(mode, of_replicas):
     Zygote.get().load("torch.distributed.tensor.parallel")
     with Cluster(3, environment={"PAPILIO_MODE": mode}) as ranks:
@@ -68,7 +68,6 @@ def test_a_lost_part_is_an_error(mode, of_replicas):
             assert got == expected, json.dumps(got)
 
 
-@pytest.mark.timeout(60)
 def test_ranks_need_not_make_a_call_in_the_same_way():
     """torch.compile turns a call into a functional one, and may do so on some ranks only."""
     program = """
@@ -84,7 +83,6 @@ result = total.unique().tolist()
         assert ranks.run(program) == [[11], [11]]
 
 
-@pytest.mark.timeout(60)
 def test_the_dimensions_of_a_mesh_are_known_by_their_names():
     """Rank 3 dies: rank 1 had the same part as it, rank 2 the other one."""
     program = """

@@ -81,12 +81,8 @@ optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.0
 @pytest.fixture(scope="module", autouse=True)
 def loaded():
     """Ranks of this module are forked from a process that has the large parts of torch loaded."""
-    before, Zygote._instances = Zygote._instances, {}
     for module in ("torch.distributed.fsdp", "torch.distributed.tensor"):
         Zygote.get().load(module)
-    yield
-    Zygote.get().end()
-    Zygote._instances = before
 
 
 def on(backend: str, source: str, before: str = "") -> list:
@@ -98,13 +94,11 @@ def on(backend: str, source: str, before: str = "") -> list:
         return ranks.run(source, timeout=100)
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("source", [TENSORS, FUNCTIONAL], ids=["dtensor", "functional"])
 def test_equals_gloo(source):
     assert on("papilio", source) == on("gloo", source)
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("source", [SHARDED, ZERO], ids=["hsdp", "zero"])
 def test_training_agrees_with_gloo(source):
     for ours, theirs in zip(on("papilio", source), on("gloo", source), strict=True):
@@ -133,7 +127,6 @@ except RuntimeError as error:
 """
 
 
-@pytest.mark.timeout(120)
 def test_detail_mode_checks_every_collective():
     # The variable TORCH_DISTRIBUTED_DEBUG is read when torch is loaded, before a rank is forked.
     answers = on("papilio", DETAIL, before="dist.set_debug_level(dist.DebugLevel.DETAIL)")

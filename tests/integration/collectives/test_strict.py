@@ -2,6 +2,8 @@
 
 import pytest
 from cluster import Cluster, wait_until
+from patience import LONG_PATIENCE
+from timing import check_duration
 
 LIMIT = 5.0  # seconds; far below the group's timeout of 60
 
@@ -34,17 +36,17 @@ PAIRS = {
 }
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("kind", PAIRS)
+@pytest.mark.timing
 def test_one_rank_calls_something_else(kind):
     right, wrong = (CALL.format(call=call) for call in PAIRS[kind])
     with Cluster(4, mode="strict") as ranks:
         for rank in ranks:
             rank.send("collective", source=wrong if rank.rank == 2 else right)
         for rank in ranks:
-            answer = rank.receive(timeout=20)
+            answer = rank.receive()
             assert answer["ok"], answer["trace"]
-            assert answer["seconds"] < LIMIT, answer
+            check_duration(answer["seconds"], at_most=LIMIT)
             outcome, low, high = answer["result"]
             if rank.rank == 2:
                 assert outcome[0] == "SchemaMismatch", answer
@@ -62,16 +64,17 @@ MIXED = (
 )
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("right,wrong", [MIXED, MIXED[::-1]])
+@pytest.mark.timing
 def test_one_rank_calls_another_kind(right, wrong):
     with Cluster(4) as ranks:
         for rank in ranks:
             call = wrong if rank.rank == 2 else right
             rank.send("collective", source=CALL.format(call=call))
-        answers = [rank.receive(timeout=20) for rank in ranks]
+        answers = [rank.receive() for rank in ranks]
         for rank, answer in enumerate(answers):
-            assert answer["ok"] and answer["seconds"] < LIMIT, answer
+            assert answer["ok"], answer
+            check_duration(answer["seconds"], at_most=LIMIT)
             outcome = answer["result"][0]
             if rank == 2:
                 assert outcome[0] == "SchemaMismatch", answer
@@ -81,14 +84,13 @@ def test_one_rank_calls_another_kind(right, wrong):
                 assert outcome == "fine", answer
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("kind", PAIRS)
 def test_two_ranks_disagree(kind):
     with Cluster(2, mode="strict") as ranks:
         for rank, call in zip(ranks, PAIRS[kind], strict=False):
             rank.send("collective", source=CALL.format(call=call))
         for rank in ranks:
-            answer = rank.receive(timeout=20)
+            answer = rank.receive()
             assert answer["ok"], answer["trace"]
             outcome, low, high = answer["result"]
             assert outcome[:2] == ["SchemaMismatch", [1 - rank.rank]], answer
@@ -115,19 +117,18 @@ AFTER_A_DEATH = {
 }
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timing
+@pytest.mark.quick
 def test_after_a_death():
-    with Cluster(4, mode="strict") as ranks:
+    with Cluster(4, mode="strict", patience=LONG_PATIENCE) as ranks:
         ranks.run("dist.barrier()")
         ranks[3].kill()
         # A strict call that began before somebody knew of the death may end in PeerFailed.
         known = "result = papilio.peers()[3].state"
         wait_until(lambda: ranks.run(known, ranks=[0, 1, 2]) == ["dead"] * 3, what="a known death")
         for source, expected in AFTER_A_DEATH.items():
-            for rank, answer in enumerate(
-                ranks.all("collective", ranks=[0, 1, 2], source=source, timeout=20)
-            ):
-                assert answer.get("seconds", 0) < LIMIT
+            for rank, answer in enumerate(ranks.all("collective", ranks=[0, 1, 2], source=source)):
+                check_duration(answer.get("seconds", 0), at_most=LIMIT)
                 if expected == "PeerFailed":
                     assert answer["error"] == "PeerFailed", (source, answer)
                     assert answer["ranks"] == [3] and answer["reason"] == "dead", answer
@@ -142,7 +143,6 @@ def test_after_a_death():
             assert [c["contributors"] for c in report["chunks"]] == [[0, 1, 2]], report
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     "call",
     [
@@ -152,19 +152,20 @@ def test_after_a_death():
         "dist.barrier()",
     ],
 )
+@pytest.mark.timing
 def test_death_of_a_rank_that_others_wait_for(call):
     source = f"print('{{\"begun\": true}}', flush=True)\n{call}"
-    with Cluster(4, mode="strict") as ranks:
+    with Cluster(4, mode="strict", patience=LONG_PATIENCE) as ranks:
         ranks.run("dist.barrier()")
         for rank in (0, 1, 2):
             ranks[rank].send("collective", source=source)
             assert ranks[rank].receive()["begun"]
         moment = ranks[3].kill()
         for rank in (0, 1, 2):
-            answer = ranks[rank].receive(timeout=20)
+            answer = ranks[rank].receive()
             if "barrier" in call:
                 assert answer["ok"], answer
-                assert answer["end"] - moment < LIMIT
+                check_duration(answer["end"] - moment, at_most=LIMIT)
                 continue
             if answer["ok"]:  # the death was known before the call: it ran over the rest
                 assert "int64" in call, answer
@@ -182,20 +183,20 @@ result = [float(tensor.min()), float(tensor.max()), papilio.last_report().asdict
 """
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("enters", [False, True])
+@pytest.mark.timing
 def test_broadcast_goes_on_without_its_root(enters):
     begin = """print('{"begun": true}', flush=True)"""
-    with Cluster(4) as ranks:
+    with Cluster(4, patience=LONG_PATIENCE) as ranks:
         ranks.run("dist.barrier()")
         for rank in (0, 1, 2) + ((3,) if enters else ()):
             ranks[rank].send("collective", source=BROADCAST.format(begin=begin))
             assert ranks[rank].receive()["begun"]
         moment = ranks[3].kill()
-        answers = [ranks[rank].receive(timeout=20) for rank in (0, 1, 2)]
+        answers = [ranks[rank].receive() for rank in (0, 1, 2)]
         for answer in answers:
             assert answer["ok"], answer
-            assert answer["end"] - moment < LIMIT
+            check_duration(answer["end"] - moment, at_most=LIMIT)
             low, high, report = answer["result"]
             # The root's, if somebody had got all of it, else that of the lowest live rank.
             assert low == high == answers[0]["result"][0]
@@ -214,7 +215,6 @@ def test_broadcast_goes_on_without_its_root(enters):
             assert (answer["error"], answer["ranks"]) == ("PeerFailed", [3]), answer
 
 
-@pytest.mark.timeout(60)
 def test_strict_group_has_no_broadcast_without_its_root():
     with Cluster(3, mode="strict") as ranks:
         ranks.run("dist.broadcast(torch.ones(3), 0)")
@@ -225,7 +225,6 @@ def test_strict_group_has_no_broadcast_without_its_root():
             assert (answer["error"], answer["ranks"]) == ("PeerFailed", [0]), answer
 
 
-@pytest.mark.timeout(60)
 def test_strict_group_never_gives_a_partial_result():
     with Cluster(3, mode="strict") as ranks:
         for answer in ranks.all("allreduce", numel=100000, salt=1):

@@ -2,11 +2,11 @@
 
 import pytest
 from cluster import Cluster
+from timing import TIMED, check_duration
 
 pytestmark = pytest.mark.usefixtures("lane")
 
 
-@pytest.mark.timeout(60)
 def test_futures_of_works_that_were_waited_for():
     source = """
 import threading
@@ -31,7 +31,7 @@ result = [set(values) == {300.0}, {int(r) for r in results} == {0}]
             assert answer == [True, True]
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timing
 def test_a_wait_that_ends_as_the_work_does():
     """Explicit timeouts of about the time that a call takes: either way every work is closed."""
     source = """
@@ -49,5 +49,7 @@ result = [outcomes, time.monotonic() - begin]
 """
     with Cluster(2) as ranks:
         for outcomes, seconds in ranks.run(source):
-            assert outcomes["done"] + outcomes["late"] == 300 and outcomes["done"] > 0
-            assert seconds < 30
+            assert outcomes["done"] + outcomes["late"] == 300
+            assert outcomes["done"] > 0 or not TIMED
+            check_duration(seconds, at_most=30)
+        ranks.run("dist.barrier()")

@@ -80,7 +80,7 @@ class Talker:
         self.program.stdout.close()
 
 
-# None where there can be no hosts; `make chaos` says why.
+# None where there can be no hosts; `make suite NAME=chaos` says why.
 @pytest.fixture(params=[] if hosts.unavailable("nft") else [2])
 def net(request):
     made = hosts.Hosts(request.param)
@@ -101,7 +101,6 @@ def talk(*talkers) -> list:
         second.close()
 
 
-@pytest.mark.timeout(60)
 def test_forwarded_port(net):
     """The second host is reached where it says, and answers on that connection: it can not call."""
     nft(net.names[0], CLOSED)
@@ -115,7 +114,6 @@ def test_forwarded_port(net):
 
 
 @pytest.mark.parametrize("closed", [0, 1])
-@pytest.mark.timeout(60)
 def test_one_can_not_be_called(net, closed):
     nft(net.names[closed], CLOSED)
     assert talk(Talker(net.names[0], 1), Talker(net.names[1], 2)) == ["ok", "ok"]

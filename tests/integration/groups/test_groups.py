@@ -2,6 +2,7 @@
 
 import pytest
 from cluster import Cluster, wait_until
+from timing import check_duration
 
 IN_FLIGHT = """
 works, tensors = [], []
@@ -86,8 +87,9 @@ except papilio.DeadlineExceeded as error:
     status = work.get_future_result().wait()
     timeout = int(torch._C._distributed_c10d.WorkResult.TIMEOUT)
     text = str(error)
-    result = [0.4 < seconds < 3, work.is_completed(), status == timeout,
-              " Timed out because" in text and "before timing out" in text, error.seq, text]
+    result = [seconds > 0.4, work.is_completed(), status == timeout,
+              " Timed out because" in text and "before timing out" in text, error.seq, text,
+              seconds]
 """
 
 
@@ -97,30 +99,26 @@ def ranks():
         yield cluster
 
 
-@pytest.mark.timeout(60)
 def test_many_in_flight(ranks):
     assert ranks.run(IN_FLIGHT) == [True] * 4
 
 
-@pytest.mark.timeout(60)
 def test_two_groups_from_two_threads(ranks):
     for wrong, reports in ranks.run(TWO_THREADS):
         assert wrong == []
         assert reports == [[60, True, 60]] * 2
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.quick
 def test_subgroups(ranks):
     for rank, answer in enumerate(ranks.run(SUBGROUPS)):
         assert answer == [2.0 if rank % 2 == 0 else 4.0, rank % 2, 4.0, 4.0]
 
 
-@pytest.mark.timeout(60)
 def test_future_then_and_result(ranks):
     assert ranks.run(FUTURE) == [[12.0, True, True, True, 1, True, True]] * 4
 
 
-@pytest.mark.timeout(60)
 def test_dropped_works_complete(ranks):
     before = ranks[0].run("result = papilio.stats()['rounds']['complete']")
     for value in ranks.run(DROPPED):
@@ -131,16 +129,17 @@ def test_dropped_works_complete(ranks):
     )
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timing
 def test_wait_with_timeout():
     with Cluster(2) as ranks:
         ranks.run("dist.barrier()")
         answer = ranks[0].run(TIMEOUT)
         assert answer[:4] == [True, True, True, True], answer
         assert answer[4] == 2 and "rank 0/2" in answer[5], answer
+        assert "after 500 ms" in answer[5], answer
+        check_duration(answer[6], at_most=3)
 
 
-@pytest.mark.timeout(60)
 def test_exception_of_a_failed_work():
     source = """
 work = dist.all_gather_into_tensor(torch.zeros(2000), torch.ones(1000), async_op=True)

@@ -1,16 +1,13 @@
 """Which addresses a job listens on, as `ss` shows them on hosts of our own."""
 
 import re
-import subprocess
-import sys
 
 import pytest
 from cluster import wait_until
 from test_start import ADDRESS, BY_VARIABLES, net, ranks_at, start  # noqa: F401
 
+from bench.bed.processes import Host, Program
 from papilio.bench import hosts
-
-pytestmark = pytest.mark.timeout(120)
 
 SCRIPT = """
 import os, torch, torch.distributed as dist
@@ -36,15 +33,27 @@ def listening(host):
     return {line.split()[3] for line in table.splitlines()}
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_our_commands_listen_on_loopback_only(net, command, tmp_path):  # noqa: F811
-    (tmp_path / "script.py").write_text(SCRIPT)
-    words = ["ip", "netns", "exec", net.names[2], sys.executable, *COMMANDS[command]]
+def addresses_of(command, host):
+    """Runs the command on the host, and returns the addresses on which it was seen to listen."""
     seen = set()
-    with subprocess.Popen(words, cwd=tmp_path) as job:
-        wait_until(lambda: seen.update(listening(net.names[2])) or job.poll() is not None, 100)
-    assert {address.rpartition(":")[0] for address in seen} == {"127.0.0.1"}, seen
-    assert job.returncode == 0
+    job = Program(Host(host), command, {})
+    try:
+        wait_until(lambda: seen.update(listening(host)) or job.poll() is not None, 200)
+    finally:
+        job.kill()
+    assert job.status == 0, job.text()
+    return seen
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_our_commands_listen_on_loopback_only(net, command, tmp_path, monkeypatch):  # noqa: F811
+    (tmp_path / "script.py").write_text(SCRIPT)
+    monkeypatch.chdir(tmp_path)
+    for _ in range(5):  # On a busy machine, a short job may end between two polls.
+        seen = addresses_of(COMMANDS[command], net.names[2])
+        assert {address.rpartition(":")[0] for address in seen} <= {"127.0.0.1"}, seen
+        if len(seen) >= 5:
+            break
     assert len(seen) >= 5, "the store, and a control and a data port of each rank"
 
 

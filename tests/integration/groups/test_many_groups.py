@@ -4,6 +4,7 @@ import time
 
 import pytest
 from cluster import SOAK, Cluster
+from tiers import cases
 
 MIB = 1 << 20
 SERIES = 50  # groups per command
@@ -88,30 +89,33 @@ def assert_flat(ranks, before: list, most: int) -> None:
         assert callbacks <= CALLBACKS, later["threads"]
 
 
-@pytest.mark.timeout(900 if SOAK else 120)
-def test_created_used_once_and_destroyed():
+@pytest.mark.timeout(900 if SOAK else 300)
+@pytest.mark.parametrize("count", cases([300, GROUPS], ci=[300]))
+def test_created_used_once_and_destroyed(count):
     with Cluster(3) as ranks:
         cycle = CYCLE.format(series=SERIES)
         for _ in range(WARM // SERIES):
             assert ranks.run(cycle) == [[]] * 3
         before = footprint(ranks)
         begun = time.monotonic()
-        for _ in range(GROUPS // SERIES):
+        for _ in range(count // SERIES):
             assert ranks.run(cycle) == [[]] * 3
-        print(f"{GROUPS} groups in {time.monotonic() - begun:.1f} s")
+        print(f"{count} groups in {time.monotonic() - begun:.1f} s")
         # torch itself keeps a little of every group (names, counters in its store).
-        assert_flat(ranks, before, 4 * MIB + GROUPS * 4 * 1024)
+        assert_flat(ranks, before, 4 * MIB + count * 4 * 1024)
 
 
-@pytest.mark.timeout(900 if SOAK else 120)
-def test_hundreds_alive_at_once():
+@pytest.mark.timeout(900 if SOAK else 300)
+@pytest.mark.parametrize("alive", cases([100, ALIVE], ci=[100]))
+def test_hundreds_alive_at_once(alive):
     with Cluster(3) as ranks:
-        source = ALIVE_AT_ONCE.format(count=ALIVE)
+        source = ALIVE_AT_ONCE.format(count=alive)
         for _ in range(2):  # the second still touches new pages of the rings and of the allocator
             assert ranks.run(source, timeout=100) == [[]] * 3
         before = footprint(ranks)
         begun = time.monotonic()
         for _ in range(ROUNDS):
             assert ranks.run(source, timeout=100) == [[]] * 3
-        print(f"{ROUNDS} times {ALIVE} groups at once in {time.monotonic() - begun:.1f} s")
+        print(f"{ROUNDS} times {alive} groups at once in {time.monotonic() - begun:.1f} s")
+        # A smaller limit for fewer groups would be within the allocator's noise.
         assert_flat(ranks, before, ROUNDS * ALIVE * 4 * 1024)

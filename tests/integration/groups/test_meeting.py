@@ -1,7 +1,6 @@
 """How a group meets: attempts of a launcher on one store, leftovers of earlier ones, one secret."""
 
-import pytest
-from cluster import Cluster, Rank
+from cluster import Cluster, Rank, wait_until
 
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "none", "TORCHELASTIC_MAX_RESTARTS": "3"}
 SUM = "t = torch.full((100,), float(rank)); dist.all_reduce(t); result = float(t[0])"
@@ -24,7 +23,6 @@ def assert_met(ranks: Cluster) -> None:
     assert ranks.run(SUM) == [sum(range(ranks.n))] * ranks.n
 
 
-@pytest.mark.timeout(90)
 def test_every_attempt_of_torchrun_starts_anew():
     with Cluster(3, init=False, environment=TORCHRUN) as ranks:
         start(ranks, [0, 1, 2])
@@ -40,7 +38,6 @@ def test_every_attempt_of_torchrun_starts_anew():
         assert ranks.run(SUM) == [3.0] * 3
 
 
-@pytest.mark.timeout(90)
 def test_ranks_of_another_agent_notice_that_all_start_anew():
     """torchrun's static rendezvous: rank 2's agent hears nothing of the other one's restart."""
     two_agents = TORCHRUN | {"GROUP_WORLD_SIZE": "2"}
@@ -62,11 +59,11 @@ def test_ranks_of_another_agent_notice_that_all_start_anew():
         assert ranks[2].receive()["leaving"]
         start(ranks, [0, 1])
         assert ranks[2].wait(timeout=40) == 1, "".join(ranks[2].errors)
+        wait_until(lambda: "restarted the other ranks" in "".join(ranks[2].errors), what="the log")
         errors = "".join(ranks[2].errors)
-        assert "restarted the other ranks" in errors and "Traceback" not in errors, errors
+        assert "Traceback" not in errors, errors
 
 
-@pytest.mark.timeout(60)
 def test_two_processes_with_one_rank():
     source = """
 store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False)
@@ -92,7 +89,6 @@ for members in ([0, 1], [2, 3], [0, 2], [1, 3], [0, 1, 2, 3]):
 """
 
 
-@pytest.mark.timeout(60)
 def test_overlapping_groups_beside_another_backend():
     """Two disjoint groups first, whose members meet later: the job has one secret."""
     with Cluster(4, init=False) as ranks:
@@ -100,7 +96,6 @@ def test_overlapping_groups_beside_another_backend():
         assert answers == [[1.0, 2.0, 6.0], [1.0, 4.0, 6.0], [5.0, 2.0, 6.0], [5.0, 4.0, 6.0]]
 
 
-@pytest.mark.timeout(60)
 def test_different_secrets_are_told_at_once_on_both_sides(tmp_path):
     for rank, secret in enumerate(("right", "Right")):
         (tmp_path / str(rank)).write_text(secret)
@@ -111,7 +106,6 @@ def test_different_secrets_are_told_at_once_on_both_sides(tmp_path):
             assert "PAPILIO_SECRET_FILE" in answer["text"], answer
 
 
-@pytest.mark.timeout(60)
 def test_a_message_that_nobody_waited_for_arrives_after_the_script_has_ended():
     with Cluster(2) as ranks:
         ranks[0].run("dist.isend(torch.arange(1000.0), 1)")

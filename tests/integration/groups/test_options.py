@@ -10,6 +10,8 @@ from papilio import _environment, _options
 from papilio._monitoring import _metrics
 from papilio._runtime import _secret
 
+pytestmark = pytest.mark.quick
+
 BAD = [
     ("mode", "sloppy", "'bounded'"),
     ("mode", 3, "'bounded'"),

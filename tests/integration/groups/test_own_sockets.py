@@ -1,6 +1,5 @@
 """What a rank starts does not get its connections: they would outlive it, and the others wait."""
 
-import pytest
 from cluster import Cluster
 
 # Connections and listening sockets over TCP, but those to the store; by inode, as children have
@@ -51,7 +50,6 @@ result = len(own), forked, [link for link in own if link in executed.stdout], li
 )
 
 
-@pytest.mark.timeout(60)
 def test_no_child_gets_them(monkeypatch):
     """Three ranks: each has two listening sockets, two control connections and two of UCX."""
     monkeypatch.setenv("PAPILIO_TRANSPORT", "ucx")

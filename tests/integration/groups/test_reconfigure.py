@@ -6,10 +6,11 @@ import time
 
 import pytest
 from cluster import Cluster, Rank, wait_until
+from timing import check_duration, pause
 
 INIT = """
 dist.init_process_group("papilio", enable_reconfigure=True, timeout=timedelta(seconds=30),
-                        pg_options=papilio.Options(patience=1.0))
+                        pg_options=papilio.Options(patience=10.0))
 result = [dist.distributed_c10d._supports_reconfigure()]
 try:
     dist.barrier()
@@ -46,7 +47,7 @@ def watch():
             if "being reconfigured" in str(error):
                 os.write(1, b'{"under_way": true}\\n')
                 return
-        time.sleep(0.001)
+        time.sleep(0.001)  # poll: until the reconfigure has begun
 threading.Thread(target=watch).start()
 """
 
@@ -133,7 +134,6 @@ def members():
         yield chosen
 
 
-@pytest.mark.timeout(120)
 def test_views_come_and_go(members):
     members.install([0, 1, 2, 3])
     members.install([0, 1, 2, 3])  # the same again
@@ -148,7 +148,6 @@ def test_views_come_and_go(members):
     members.check(order)
 
 
-@pytest.mark.timeout(120)
 def test_a_refused_reconfigure_changes_nothing(members):
     members.install([0, 1, 2])
     for answer in members.reconfigure([0, 1, 2], uuid=members.uuid).values():
@@ -164,7 +163,6 @@ def test_a_refused_reconfigure_changes_nothing(members):
     assert members.cluster.run(source, ranks=[0, 1, 2]) == [3] * 3
 
 
-@pytest.mark.timeout(120)
 def test_who_does_not_come_is_named_and_the_next_attempt_works(members):
     members.install([0, 1, 2])
     for answer in members.reconfigure([0, 1, 3], by=[0, 1], limit=0.5).values():
@@ -180,13 +178,13 @@ def test_who_does_not_come_is_named_and_the_next_attempt_works(members):
     members.install([0, 1, 2, 3])
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timing
 def test_success_takes_an_answer_from_those_that_are_about_to_give_up(members):
     """Ranks 0 and 1 joined and are past their deadline, frozen, when rank 2 comes."""
     members.install([0, 1, 2])  # so that all are connected
     for _ in range(2):
         members.uuid += 1
-        for i, limit in enumerate((1, 1, 30)):
+        for i, limit in enumerate((3, 3, 30)):
             how = {"handles": members.handles[:3], "uuid": members.uuid, "as_set": False}
             source = WATCH + RECONFIGURE.format(limit=limit, **how)
             members.ranks[i].send("collective", source=source)
@@ -194,7 +192,7 @@ def test_success_takes_an_answer_from_those_that_are_about_to_give_up(members):
             if i < 2:
                 over = time.monotonic() + limit  # its deadline is before that
                 members.ranks[i].signal(signal.SIGSTOP)
-        wait_until(lambda end=over: time.monotonic() > end, what="the deadline of ranks 0 and 1")
+        pause(max(0, over - time.monotonic()), why="ranks 0 and 1 stay frozen past their deadline")
         members.ranks[0].signal(signal.SIGCONT)
         # Rank 1 is frozen until both have answered, so nobody can have heard from it.
         answers = [members.ranks[i].receive()["result"] for i in (0, 2)]
@@ -204,11 +202,11 @@ def test_success_takes_an_answer_from_those_that_are_about_to_give_up(members):
             assert answer.get("error") in ("PeerFailed", "DeadlineExceeded"), answers
         late = answers[1]
         assert late["error"] == "PeerFailed" and set(late["ranks"]) <= {0, 1}, answers
-        assert late["seconds"] < 20, answers  # because rank 0 gave up, not at its own deadline
+        check_duration(late["seconds"], at_most=20)  # rank 0 gave up before its own deadline
         members.install([0, 1, 2])
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timing
 def test_after_abort_and_out_of_a_stuck_collective(members):
     members.install([0, 1, 2, 3])
     source = """
@@ -234,17 +232,19 @@ papilio.test_thread.start()
         handles=members.handles[:2], uuid=1000, limit=25, as_set=False
     ).replace(
         "begin = time.monotonic()",
-        "begin = time.monotonic()\nthreading.Timer(0.3, backend.abort).start()",
+        "begin = time.monotonic()\nimport worker\nworker.call_when_blocked(backend.abort)",
     )
     aborted = members.ranks[0].run(waiting)
-    assert aborted["error"] == "Aborted" and aborted["seconds"] < 15
+    assert aborted["error"] == "Aborted"
+    check_duration(aborted["seconds"], at_most=15)
     assert aborted["status"] == "COMM_ERROR"
     members.install([0, 1, 2])
     done = "papilio.test_thread.join()\nresult = papilio.test_outcome"
     assert members.ranks[0].run(done) == "Aborted"
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timing
+@pytest.mark.quick
 def test_a_killed_member_is_named_and_replaced(members):
     members.install([0, 1, 2, 3])
     members.ranks[2].kill()
@@ -254,7 +254,8 @@ def test_a_killed_member_is_named_and_replaced(members):
     )
     answer = members.reconfigure([0, 1, 2], by=[0])[0]
     assert answer["error"] == "PeerFailed" and answer["ranks"] == [2]
-    assert answer["seconds"] < 10 and answer["status"] == "REMOTE_ERROR"
+    check_duration(answer["seconds"], at_most=10)
+    assert answer["status"] == "REMOTE_ERROR"
     members.install([0, 1, 3])
     # A new process in the place of the dead one.
     cluster = members.cluster
@@ -272,14 +273,14 @@ def test_a_killed_member_is_named_and_replaced(members):
     members.install([0, 1, 2, 3])
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timing
 def test_a_frozen_member_holds_nobody_up_and_comes_back(members):
     members.install([0, 1, 2, 3])
     members.ranks[3].signal(signal.SIGSTOP)
     begin = time.monotonic()
-    for answer in members.reconfigure([0, 1, 2, 3], by=[0, 1, 2], limit=1).values():
+    for answer in members.reconfigure([0, 1, 2, 3], by=[0, 1, 2], limit=3).values():
         assert answer["error"] == "DeadlineExceeded" and answer["ranks"] == [3]
-    assert time.monotonic() - begin < 20
+    check_duration(time.monotonic() - begin, at_most=20)
     members.install([0, 1, 2])
     members.ranks[3].signal(signal.SIGCONT)
     members.install([0, 1, 2, 3])

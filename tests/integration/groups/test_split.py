@@ -1,7 +1,5 @@
 """Groups made of a group: split_group, shrink_group, merge_remote_group, device meshes."""
 
-import os
-
 import pytest
 import torch.distributed as dist
 from cluster import Cluster, wait_until
@@ -142,11 +140,11 @@ result.append(float(tensor[0]))
 
 @pytest.fixture(scope="module")
 def ranks():
-    with Cluster(4, patience=3.5, min_peers=1) as cluster:
+    with Cluster(4, patience=35.0, min_peers=1) as cluster:
         yield cluster
 
 
-@pytest.mark.timeout(90)
+@pytest.mark.quick
 def test_split_group(ranks):
     sums = {0: [1, 2], 1: [1, 4, 4], 2: [5, 2], 3: [5, 4, 4]}
     members = {0: [0, 1], 1: [0, 1], 2: [3, 2], 3: [3, 2]}
@@ -162,23 +160,20 @@ def test_split_group(ranks):
         assert everybody == 6.0
 
 
-@pytest.mark.timeout(60)
 def test_options_are_carried_over(ranks):
     for answer in ranks.run(CARRIED):
-        assert answer[:4] == [True, 3.5, 1, 7.0]
+        assert answer[:4] == [True, 35.0, 1, 7.0]
         assert answer[4:9] == [1.25, 2.0, "strict", 1, 8.0]
         assert "patience=-1" in answer[9] and "between" in answer[9]
         assert answer[10:] == [[True] * 3, True]
 
 
-@pytest.mark.timeout(60)
 def test_device_mesh(ranks):
     for rank, answer in enumerate(ranks.run(MESH)):
         row, column = divmod(rank, 2)
         assert answer == [[2.0 * column + 2, row], [4.0 * row + 1, column], 6.0]
 
 
-@pytest.mark.timeout(90)
 def test_split_without_a_store_and_with_a_dead_member():
     with Cluster(4) as ranks:
         ranks.run("dist.barrier()")
@@ -196,25 +191,24 @@ def test_split_without_a_store_and_with_a_dead_member():
             assert states[1 if rank == 0 else 0] == "self"
 
 
-@pytest.mark.timeout(90)
+@pytest.mark.quick
 def test_shrink_group_after_a_death():
-    with Cluster(4, patience=2.5) as ranks:
+    with Cluster(4, patience=25.0) as ranks:
         ranks.run("dist.barrier()")
         ranks[1].kill()
         for rank, answer in zip((0, 2, 3), ranks.run(SHRINK, ranks=[0, 2, 3]), strict=True):
             place = [0, 2, 3].index(rank)
             states = ["live", "live", "live"]
             states[place] = "self"
-            assert answer == [place, 3, 8.0, [0.0, 2.0, 3.0], states, 2.5]
+            assert answer == [place, 3, 8.0, [0.0, 2.0, 3.0], states, 25.0]
 
 
-@pytest.mark.timeout(90)
 def test_merge_of_two_jobs():
-    secret = {"PAPILIO_SECRET": os.urandom(8).hex()}
+    secret = {"PAPILIO_SECRET": "the secret of both jobs"}
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     with (
-        Cluster(2, patience=1.5, environment=dict(secret)) as first,
-        Cluster(2, patience=2.5, environment=dict(secret)) as second,
+        Cluster(2, patience=15.0, environment=dict(secret)) as first,
+        Cluster(2, patience=25.0, environment=dict(secret)) as second,
     ):
         both = [*first, *second]
         for index, rank in enumerate(both):
@@ -223,6 +217,6 @@ def test_merge_of_two_jobs():
             answer = rank.receive()
             assert answer["ok"], answer
             size, own, total, gathered, patience = answer["result"]
-            assert (size, total, patience) == (4, 22.0, (1.5, 2.5)[index // 2])
+            assert (size, total, patience) == (4, 22.0, (15.0, 25.0)[index // 2])
             assert gathered[own] == 10 * (index // 2) + index % 2
             assert sorted(gathered) == [0, 1, 10, 11]

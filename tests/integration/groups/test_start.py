@@ -2,18 +2,21 @@
 talk, no rank begins, and each of them says who can not reach whom."""
 
 import contextlib
+import itertools
 import os
 import socket
 import time
 
 import pytest
 import torch.distributed as dist
-from cluster import Cluster, Rank, free_port
+from cluster import Cluster, Rank
+from timing import check_duration
 
 from papilio.bench import hosts
 
 ADDRESS = "10.213.0.{}"  # of host k + 1
 PORT = 29641  # in networks of our own
+STORE_PORTS = itertools.count(29700)  # likewise
 WITHIN = 10.0  # seconds until all ranks know that they can not talk
 USE = """
 x = torch.full((70000,), float(rank + 1))
@@ -89,7 +92,7 @@ WAYS = {
 
 @pytest.mark.parametrize("how", WAYS)
 def test_without_a_master_address(net, how, tmp_path):
-    source = WAYS[how].format(port=free_port(), file=tmp_path / "store")
+    source = WAYS[how].format(port=next(STORE_PORTS), file=tmp_path / "store")
     with ranks_at(net, [0, 1], [{}, {}]) as ranks:
         joins(ranks, source)
 
@@ -98,7 +101,7 @@ def test_names_and_variables_as_people_have_them(net):
     """The first host takes its own name for 127.0.1.1; interfaces are named for other libraries."""
     own = [{"MASTER_ADDR": "127.0.1.1"}, {"MASTER_ADDR": ADDRESS.format(1)}]
     for variables in ({}, {"GLOO_SOCKET_IFNAME": "eth0"}, {"NCCL_SOCKET_IFNAME": "^docker,lo"}):
-        common = {"MASTER_PORT": str(free_port()), **variables}
+        common = {"MASTER_PORT": str(next(STORE_PORTS)), **variables}
         with ranks_at(net, [0, 1], own, **common) as ranks:
             first, second = joins(ranks, BY_VARIABLES)
         assert first[0].startswith(ADDRESS.format(2)) and second[0].startswith(ADDRESS.format(1))
@@ -119,6 +122,7 @@ def drop(net, host: int, packets: str) -> None:
     hosts.run("ip", "netns", "exec", net.names[host], "nft", "-f", "-", text=rules)
 
 
+@pytest.mark.timing
 def test_all_ranks_or_none(net):
     """Of three ranks one pair has no way to each other, and all three hear of it. Two others have
     one for the control port only. Both at the same time: each takes as long as the limit."""
@@ -143,7 +147,8 @@ def test_all_ranks_or_none(net):
             made.append(groups.enter_context(ranks_at(net, places, [{}] * len(places), **common)))
         begin = time.monotonic()
         texts = refused(made[0] + made[1])
-        assert time.monotonic() - begin < WITHIN + 3  # that the ranks start is in it
+        # This includes the start of the ranks.
+        check_duration(time.monotonic() - begin, at_most=WITHIN + 3)
     for text in texts[:3]:
         assert f"rank 0 (10.213.0.1:{PORT}" in text and f"rank 2 (10.213.0.3:{PORT}" in text, text
         assert "no answer" in text and "rank 1" not in text.split("] ", 1)[1], text
@@ -152,15 +157,16 @@ def test_all_ranks_or_none(net):
         assert "no data comes through" in text and "PAPILIO_ANNOUNCE" in text, text
 
 
+@pytest.mark.timing
 def test_a_wrong_secret_is_named_on_both_sides(net):
     own = [{"PAPILIO_SECRET": "one word"}, {"PAPILIO_SECRET": "another word"}]
-    common = {"MASTER_ADDR": ADDRESS.format(1), "MASTER_PORT": str(free_port())}
+    common = {"MASTER_ADDR": ADDRESS.format(1), "MASTER_PORT": str(next(STORE_PORTS))}
     begin = time.monotonic()
     with ranks_at(net, [0, 1], own, **common) as ranks:
         for text in refused(ranks):
             assert "another job secret" in text and "set the same PAPILIO_SECRET" in text
             assert "word" not in text
-    assert time.monotonic() - begin < WITHIN
+    check_duration(time.monotonic() - begin, at_most=WITHIN)
 
 
 def test_ports_that_can_not_be():

@@ -9,8 +9,6 @@ from test_start import BY_VARIABLES, drop, joins, ranks_at, start
 
 from papilio.bench import hosts
 
-pytestmark = pytest.mark.timeout(90)
-
 NOWHERE = "addr flush dev eth0\naddr add 172.30.{k}.1/24 dev eth0\n"
 SIX = "addr add fd00:213::{k}/64 dev eth0 nodad\n"
 # The commands of `ip` on host k, and the address of the first host.
@@ -75,11 +73,10 @@ def begin(ranks, source=BY_VARIABLES):
 
 # The client of a rank on a busy host: it is late with every look at the store.
 SLOW_STORE = """
-import threading
 inner = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
 def late(name):
     def call(self, *arguments):
-        threading.Event().wait(0.15)
+        time.sleep(0.15)  # input: the slow client
         return getattr(inner, name)(*arguments)
     return call
 names = ("set", "get", "add", "check", "wait", "compare_set")
@@ -154,7 +151,7 @@ for _ in range(25):
     dist.all_reduce(x, dist.ReduceOp.AVG)
     assert x.unique().tolist() == [0.5]
 """
-    options = {"PAPILIO_LISTEN": "30000", "PAPILIO_MODE": "bounded", "PAPILIO_PATIENCE": "3"}
+    options = {"PAPILIO_LISTEN": "30000", "PAPILIO_MODE": "bounded", "PAPILIO_PATIENCE": "20"}
     options["PAPILIO_UCX_TLS"] = "tcp"  # a stream would carry the data past the stalled port
     with ranks_at(net, [0, 1], [{}] * 2, **STORE, **options) as ranks:
         joins(ranks, BY_VARIABLES)

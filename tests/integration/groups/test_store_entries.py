@@ -7,8 +7,6 @@ import pytest
 from cluster import Cluster, wait_until
 from test_ban import ATTACH, STEP
 
-pytestmark = pytest.mark.timeout(60)
-
 BROADCAST = """
 text = torch.tensor(list(b"honest" if rank == 0 else b"......"), dtype=torch.uint8)
 dist.broadcast(text, 0)
@@ -62,6 +60,7 @@ def test_a_changed_list_of_members_is_refused(ranks):
     assert not answer["ok"] and "entry in the store was changed" in answer["text"], answer
 
 
+@pytest.mark.quick
 def test_a_changed_view_is_refused(ranks):
     change(ranks, "/view", b'"absent": [2]', b'"absent": [0]')
     ranks.restart(2)
@@ -82,5 +81,5 @@ def test_a_forged_request_to_join_is_ignored(ranks):
     place = key_of(ranks, "/view").removesuffix("/view")
     ranks.store.set(f"{place}/join/1", json.dumps({"rank": 2, "record": "a stranger"}))
     ranks.store.add(f"{place}/joins", 1)
-    wait_until(lambda: "refuses the store entry" in "".join(ranks[0].errors), 5, "the warning")
+    wait_until(lambda: "refuses the store entry" in "".join(ranks[0].errors), what="the warning")
     assert ranks.run(STEP, ranks=[0, 1]) == [2, 2]

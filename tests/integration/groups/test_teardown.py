@@ -5,6 +5,10 @@ import time
 
 import pytest
 from cluster import Cluster, wait_until
+from patience import LONG_PATIENCE, SHORT_PATIENCE
+from timing import TIMED, check_duration
+
+pytestmark = pytest.mark.timing
 
 LIMIT = 2.0  # seconds
 OURS = ("papilio", "async", "ucx")  # names of threads: engine, callbacks, events; UCX's own
@@ -28,9 +32,14 @@ def assert_clean(rank, before: dict):
     nothing = {"threads": [], "fds": [], "shm": []}
     wait_until(  # the thread of event handlers ends when it has been idle for a moment
         lambda: leftovers(before, rank.call("footprint")) == nothing,
-        timeout=5,
         what=f"a clean process, not {leftovers(before, rank.call('footprint'))},",
     )
+
+
+def destroy(ranks, chosen=None):
+    for answer in ranks.all("destroy", ranks=chosen, timeout=30):  # half of the group's timeout
+        assert answer["ok"], answer
+        check_duration(answer["seconds"], at_most=LIMIT)
 
 
 def start(ranks):
@@ -38,20 +47,17 @@ def start(ranks):
     good is loaded; then the footprint, then the group under test."""
     ranks.start()
     ranks.run("dist.all_reduce(torch.ones(1 << 20))")
-    for answer in ranks.all("destroy"):
-        assert answer["ok"] and answer["seconds"] < LIMIT
+    destroy(ranks)
     before = [rank.call("footprint") for rank in ranks]
     ranks.start()
     ranks.run("dist.all_reduce(torch.ones(1 << 20))")
     return before
 
 
-@pytest.mark.timeout(60)
 def test_after_success_and_again():
     with Cluster(3, init=False) as ranks:
         before = start(ranks)
-        for answer in ranks.all("destroy"):
-            assert answer["ok"] and answer["seconds"] < LIMIT
+        destroy(ranks)
         for rank in ranks:
             assert_clean(rank, before[rank.rank])
         # Once more in the same processes.
@@ -59,25 +65,23 @@ def test_after_success_and_again():
         for answer in ranks.all("allreduce", numel=5000, salt=1):
             assert answer["ok"] and answer["wrong"] == 0
             assert answer["report"]["outcome"] == "complete" and answer["report"]["seq"] == 1
-        for answer in ranks.all("destroy"):
-            assert answer["ok"] and answer["seconds"] < LIMIT
+        destroy(ranks)
         for rank in ranks:
             assert_clean(rank, before[rank.rank])
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("used", [False, True])
 def test_with_a_dead_or_frozen_peer(number, used):
     """`used`: the peers met the dead or frozen rank in a collective before they leave."""
-    with Cluster(3, mode="bounded", init=False, patience=0.5) as ranks:
+    patience = SHORT_PATIENCE if used and number == signal.SIGSTOP else LONG_PATIENCE
+    with Cluster(3, mode="bounded", init=False, patience=patience) as ranks:
         before = start(ranks)
         ranks[2].signal(number)
         if used:
             for answer in ranks.all("allreduce", ranks=[0, 1], numel=1 << 20, salt=1):
                 assert answer["ok"] and answer["wrong"] == 0
-        for answer in ranks.all("destroy", ranks=[0, 1]):
-            assert answer["ok"] and answer["seconds"] < LIMIT
+        destroy(ranks, [0, 1])
         for rank in (0, 1):
             assert_clean(ranks[rank], before[rank])
 
@@ -88,11 +92,10 @@ print('{{"waiting": true}}', flush=True)
 backend = dist.group.WORLD._get_backend(torch.device("cpu"))
 moments = []
 def abort():
-    time.sleep(0.3)  # not a wait for anything: the collective is to hang for a while
     moments.append(time.monotonic())
     backend.abort()
-thread = threading.Thread(target=abort)
-thread.start()
+import worker
+thread = worker.call_when_blocked(abort)
 try:
     work.wait()
     result = "finished"
@@ -113,13 +116,12 @@ del work, backend  # this scope is a reference cycle, which would keep the engin
 NO_TRACE = {"TORCH_FR_DUMP_ON_TIMEOUT": "0"}
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     "call",
     ["dist.barrier(async_op=True)", "dist.all_reduce(torch.ones(1 << 20), async_op=True)"],
 )
 def test_abort_from_another_thread_while_a_peer_is_frozen(call):
-    with Cluster(3, init=False, patience=30.0, environment=NO_TRACE) as ranks:
+    with Cluster(3, init=False, patience=LONG_PATIENCE, environment=NO_TRACE) as ranks:
         before = start(ranks)
         ranks[2].signal(signal.SIGSTOP)
         for rank in (0, 1):
@@ -131,7 +133,7 @@ def test_abort_from_another_thread_while_a_peer_is_frozen(call):
             assert answer["ok"], answer["trace"]
             (error, after_abort), teardown = answer["result"]
             assert error == "Aborted" or "barrier" in call, answer
-            assert after_abort < LIMIT and teardown < LIMIT, answer
+            check_duration(max(after_abort, teardown), at_most=LIMIT)
             assert_clean(ranks[rank], before[rank])
 
 
@@ -146,11 +148,10 @@ def exit_without_a_group() -> float:
         return time.monotonic() - min(begun)
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("state", ["idle", "dead", "frozen", "in flight", "handler"])
 def test_interpreter_exit_without_destroy(state):
-    without = exit_without_a_group()
-    with Cluster(3, patience=30.0) as ranks:
+    without = exit_without_a_group() if TIMED else 0.0
+    with Cluster(3, patience=LONG_PATIENCE) as ranks:
         ranks.run("dist.all_reduce(torch.ones(1 << 20))")
         if state in ("dead", "frozen", "in flight"):
             ranks[2].signal(signal.SIGKILL if state == "dead" else signal.SIGSTOP)
@@ -162,18 +163,18 @@ def test_interpreter_exit_without_destroy(state):
                 ranks=[0, 1],
             )
         if state == "handler":  # a user function runs when the interpreter ends
-            ranks.run("papilio.on_event(lambda event: time.sleep(0.2))", ranks=[0, 1])
+            slow = "papilio.on_event(lambda event: time.sleep(0.2))"  # input: a slow handler
+            ranks.run(slow, ranks=[0, 1])
             ranks[2].kill()
         for rank in (0, 1):
             ranks[rank].send("leave")
         for rank in (0, 1):
             begun = wait_for(ranks[rank], "leaving")
-            assert wait_for(ranks[rank], "handlers_done") - begun < LIMIT
+            check_duration(wait_for(ranks[rank], "handlers_done") - begun, at_most=LIMIT)
             assert ranks[rank].wait(timeout=40) == 0, "".join(ranks[rank].errors)
             # What the interpreter takes for itself is seconds on a busy machine.
             whole = time.monotonic() - begun
-            print(f"{state}, rank {rank}: {whole:.2f} s, without a group {without:.2f} s")
-            assert whole < LIMIT + without
+            check_duration(whole, at_most=LIMIT + without)
             errors = "".join(ranks[rank].errors)
             assert "Traceback" not in errors and "terminate" not in errors, errors
 
@@ -186,7 +187,6 @@ def wait_for(rank, word: str) -> float:
             return answer[word]
 
 
-@pytest.mark.timeout(60)
 def test_use_after_the_end():
     source = """
 backend = dist.group.WORLD._get_backend(torch.device("cpu"))
@@ -209,7 +209,6 @@ result = errors
             assert errors == ["DistBackendError", "DistBackendError", "ValueError", "ValueError"]
 
 
-@pytest.mark.timeout(60)
 def test_fork_leaves_the_group_to_the_parent():
     source = """
 pid = os.fork()
