@@ -69,5 +69,5 @@ def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkey
         assert doctor(["--join", str(invitation)]) == 1
         assert "has revoked this invitation" in capsys.readouterr().out
         job.finish(founder)
-    private = [*tmp_path.glob("host[01]/home/owner/*"), *tmp_path.glob("host[01]/home/jobs/*/*")]
+    private = [*tmp_path.glob("host[01]/*/owner/*"), *tmp_path.glob("host[01]/*/jobs/*/*")]
     assert {path.stat().st_mode & 0o777 for path in private} == {0o600}
