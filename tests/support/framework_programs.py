@@ -5,7 +5,6 @@ import itertools
 import os
 import signal
 
-import datasets
 import lightning
 import torch
 import torch.distributed as dist
@@ -124,6 +123,8 @@ def with_transformers(
 
     stops_early, training = more.pop("stops_early", False), data
     if shards := more.pop("shards", 0):
+        import datasets  # only the full environment has it
+
         rows = datasets.Dataset.from_dict({"input_ids": TOKENS, "labels": TOKENS[:, 0] % 2})
         training = rows.to_iterable_dataset(shards).with_format("torch")
     arguments = TrainingArguments(

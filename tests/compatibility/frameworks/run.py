@@ -1,7 +1,7 @@
 """Runs the recipes of docs/frameworks.md.
 
-    make frameworks                                     (all of them)
-    make frameworks FRAMEWORKS_ARGS="accelerate ray"    (these)
+    make suite NAME=frameworks                          (all of them)
+    make suite NAME=frameworks ARGS="accelerate ray"    (these)
 
 ``with_NAME.py`` is run by two ranks with Gloo, then with Papilio, from the same seeds, and prints
 its losses with all their digits. A sum of two numbers has one rounding whatever the order, so the

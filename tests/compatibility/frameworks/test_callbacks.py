@@ -6,9 +6,10 @@ import signal
 
 import pytest
 from cluster import Cluster, Zygote, wait_until
+from patience import LONG_PATIENCE
 from scripts import results_of
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 ENVIRONMENT = {"GROUP_RANK": "0", "LOCAL_WORLD_SIZE": "3", "HF_HUB_OFFLINE": "1"}
 
@@ -20,7 +21,8 @@ import contextlib, sys, framework_programs
 with contextlib.redirect_stdout(sys.stderr):
     result = framework_programs.with_{framework}({str(folder)!r}, {fault!r}, **{options})
 """
-    with Cluster(3, patience=2.0, environment=ENVIRONMENT) as ranks:
+    patience = 3.0 if fault in ("freeze", "death") else LONG_PATIENCE
+    with Cluster(3, patience=patience, environment=ENVIRONMENT) as ranks:
         for rank in ranks:
             rank.send("collective", source=source)
         if fault == "freeze":
@@ -132,6 +134,7 @@ def test_diloco_stops_early_and_after_a_part_of_an_epoch(tmp_path):
 
 @pytest.mark.parametrize(("callback", "shards"), [("new", 1), ("new", 6), ("diloco", 6)])
 def test_the_trainer_reads_a_stream(callback, shards, tmp_path):
+    Zygote.get().load("datasets")
     options = {"shards": shards, "max_steps": 18, "save_strategy": "steps", "save_steps": 7}
     results = run("transformers", tmp_path, callback=callback, **options)
     for result in results:

@@ -6,7 +6,7 @@ import pytest
 from gpu_ranks import HOST_COUNTS, Gpus, emulated
 from scripts import results_of
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 SOURCE = """
 import contextlib, sys, framework_programs
@@ -22,7 +22,7 @@ result["weights"] = hash(tuple(result["weights"]))
 def test_a_restarted_rank_ends_like_the_others(framework, hosts, tmp_path):
     # Importing the frameworks initializes CUDA, so the fork server must not preload them.
     source = SOURCE.format(framework, str(tmp_path), "restart")
-    with emulated(hosts) as net, Gpus(4, net, {"HF_HUB_OFFLINE": "1"}, patience=2.0) as ranks:
+    with emulated(hosts) as net, Gpus(4, net, {"HF_HUB_OFFLINE": "1"}, patience=30.0) as ranks:
         for rank in ranks:
             rank.send("collective", source=source)
         assert ranks[0].wait(100) == -signal.SIGKILL

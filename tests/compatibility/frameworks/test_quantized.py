@@ -4,7 +4,7 @@ import pytest
 from cluster import Zygote
 from quantized import check_rejoin_and_resume
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 
 @pytest.mark.parametrize("kind", ["attach", "DiLoCo"])
