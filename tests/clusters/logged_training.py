@@ -5,7 +5,7 @@ import os
 import pathlib
 import secrets
 import sys
-import threading
+import time
 
 import torch
 import torch.distributed as dist
@@ -78,7 +78,7 @@ def main(kind, folder):
         log(step=step, row=row, weight=weight.tolist(), ballast=ballast.sum().item())
         if last.exists() and step >= int(last.read_text()):
             break
-        threading.Event().wait(0.2)  # stands for a larger model
+        time.sleep(0.2)  # input: stands for a larger model
     dist.destroy_process_group()
 
 

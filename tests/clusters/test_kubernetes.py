@@ -28,7 +28,7 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 \
   --advertise-address 10.213.0.5 --service-cluster-ip-range 10.214.0.0/24 --cert-dir certificates \
   --token-auth-file tokens --service-account-issuer test --service-account-key-file accounts.key \
   --service-account-signing-key-file accounts.key --disable-admission-plugins ServiceAccount &
-until kubectl --kubeconfig kubeconfig get --raw /readyz; do sleep 2; done
+until kubectl --kubeconfig kubeconfig get --raw /readyz; do sleep 2; done  # poll: the server starts
 touch ready
 kube-controller-manager --kubeconfig kubeconfig --controllers job --leader-elect=false \
   --secure-port 0

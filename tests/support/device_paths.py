@@ -15,7 +15,7 @@ LATE_LOOP = """
 result = []
 for blocking in (True, False):
     xs = [oracle.tensor(rank, salt, 1 << 15).to(dev.NAME) for salt in range(60)]
-    if rank == 1: threading.Timer(1.2 if blocking else 0.3, dev.hold().open).start()
+    if rank == 1: threading.Timer(2.4 if blocking else 0.3, dev.hold().open).start()
     works = [dist.all_reduce(x, async_op=not blocking) for x in xs]
     for work in reversed(works):
         if work: work.wait()
@@ -26,7 +26,7 @@ for blocking in (True, False):
 
 
 def require_path(ranks, algorithm):
-    """Exact sums, a late rank, DDP and a kill, on ranks with patience=2."""
+    """Exact sums, a late rank, DDP and a kill, on ranks with SHORT_LIMITS."""
     ranks.reach(algorithm)
     for call in ("1", "2, op='avg'", "3, dtype='float64'", "4, 100_003, 'avg', 'bfloat16'"):
         answers = ranks.reduced(call)

@@ -5,8 +5,14 @@ import time
 
 from cluster import Cluster, Rank, wait_until
 from gpu_ranks import Gpus
+from patience import LONG_PATIENCE
+from timing import check_duration
 
 LIMIT = 60  # seconds for one call
+# NCCL gets half of the patience for a sum, so only the tests about timeouts take this option.
+SHORT_LIMITS = "patience=4.0"
+# Mismatched calls often wait a fifth of the patience for the coordinator's second poll.
+MISMATCH_LIMITS = "patience=10.0"
 
 
 # A group's first 256 KiB of results are kept for a restarted rank, and so are staged.
@@ -15,7 +21,9 @@ USE_UP_FIRST_RESULTS = "dist.all_reduce(torch.zeros(1 << 16))"
 
 def options_for(how) -> str:
     """Where nobody waits for a frozen rank."""
-    return "patience=2.0" + (", mode='bounded'" if how == signal.SIGSTOP else "")
+    return (
+        f"{SHORT_LIMITS}, mode='bounded'" if how == signal.SIGSTOP else f"patience={LONG_PATIENCE}"
+    )
 
 
 # `reduced` on a rank: one all-reduce, and how many elements differ from what its report says.
@@ -88,7 +96,7 @@ import device_under_test as dev
 dist.init_process_group(
     f"cpu:papilio,{{dev.NAME}}:papilio",
     timeout=timedelta(seconds=30),
-    pg_options=papilio.Options(**dict(patience=2.0) | dict({options})),
+    pg_options=papilio.Options(**dict(patience={LONG_PATIENCE}) | dict({options})),
 )
 """
 
@@ -140,11 +148,18 @@ def require_going_on(ranks, victim: int, how, numel="1 << 17"):
         answers = ranks.reduced(f"{salt}, {numel}", ranks=others)
         for answer in answers:
             assert set(map(int, answer["report"]["blamed"])) <= {victim}, answer["report"]
-    assert time.monotonic() - begin < 10.0
+    check_duration(time.monotonic() - begin, at_most=10.0)
+    require_one_wait(ranks, others, how)
     for answer in answers:
         assert contributors(answer["report"]) == {tuple(others)}
-        assert answer["seconds"] < 1.0
+        check_duration(answer["seconds"], at_most=1.0)
     ranks.require_order(others)
+
+
+def require_one_wait(ranks, others, how):
+    """They have waited one patience for a stopped rank, and none for a dead one."""
+    stalls = ranks.run("result = papilio.stats()['stalls']", others)
+    assert max(stalls) <= (how == signal.SIGSTOP), stalls
 
 
 def contributors(report) -> set:

@@ -9,17 +9,17 @@ import pathlib
 import random
 import signal
 import sys
-import threading
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint  # slow to import, so the zygote does it
+from timing import pause
 from torch.optim import lr_scheduler, swa_utils
 from torch.utils import data
 
 import papilio
 
-SAMPLES, BATCH, EPOCHS, STEPS, PATIENCE = 203, 3, 4, 60, 1.0
+SAMPLES, BATCH, EPOCHS, STEPS, PATIENCE = 203, 3, 4, 60, 2.5
 GPU_FAULTS = ("gpu_error", "gpu_hang", "gpu_memory")  # each ends the rank, which is restarted
 DRIVEN = ("epochs", "steps", "steps_with_batches")
 INPUTS = torch.randn(SAMPLES, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
@@ -132,6 +132,7 @@ class Rank(Model):
             save_every=7 if program.saves and program.loop in DRIVEN else None,
         )
         self.batches, self.exhausts = 0, False
+        self.batches_without_victim = 0
         self.log("start")
 
     def log(self, kind, **more):
@@ -155,7 +156,7 @@ class Rank(Model):
         if program.fault in ("restart", "freeze", *GPU_FAULTS):
             (self.folder / "away").touch()
         if program.fault == "busy":
-            threading.Event().wait(1.6 * PATIENCE)
+            pause(1.6 * PATIENCE, why="the fault")
         elif program.fault == "flip":
             self.net[0].weight.data[2, 1].add_(1)
         elif program.fault in GPU_FAULTS:
@@ -177,7 +178,9 @@ class Rank(Model):
         if job.states_received and self.rank == program.victim:
             (self.folder / "away").unlink(missing_ok=True)
         if job.joined and (self.folder / "away").exists():
-            threading.Event().wait(0.15)  # stands for a job that outlasts the restart
+            self.batches_without_victim += 1
+            seconds = min(1, 0.01 * self.batches_without_victim)  # longer the later the victim is
+            pause(seconds, why="stands for a job that outlasts the restart")
         factor = float("nan") if self.strike("forward") and program.fault == "nan" else 1.0
         if job.counts:
             self.log("batch", ids=ids, epoch=epoch)

@@ -20,6 +20,7 @@ from generated_program import (
     loss_of,
 )
 from gpu_ranks import Gpus, emulated, preload
+from patience import LONG_PATIENCE
 from scripts import await_line
 
 
@@ -60,15 +61,18 @@ def collect(ranks):
 
 @contextlib.contextmanager
 def started(program, size):
+    # The end of a loop waits one patience for a rank that has died or cannot follow.
+    times_out = program.fault in ("freeze", "busy", "gpu_hang", "death") or program.loop == "range"
+    patience = PATIENCE if times_out else LONG_PATIENCE
     if program.device == "cpu":
         Zygote.get().load("generated_program")
-        with Cluster(size, patience=PATIENCE) as ranks:
+        with Cluster(size, patience=patience) as ranks:
             yield ranks
     else:
         preload("generated_program")
         with (
             emulated(program.hosts) as net,
-            Gpus(size, net, patience=PATIENCE, gpu_timeout=4.0) as ranks,
+            Gpus(size, net, patience=patience, gpu_timeout=4.0) as ranks,
         ):
             yield ranks
 

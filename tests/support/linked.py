@@ -5,11 +5,11 @@ import json
 import os
 import pathlib
 import signal
-import threading
 
 import torch
 import torch.distributed as dist
 from cluster import wait_until
+from timing import pause
 
 import papilio
 from papilio._state import pieces, transfer
@@ -73,7 +73,7 @@ def train(folder, mib=0, scatter=False, **options):
     result["leader"], counter.value = papilio.leader(), 1000 + rank
     with open(folder / f"steps-{os.getpid()}", "w", buffering=1) as log:
         for batch in job.batches(torch.utils.data.DataLoader(range(SAMPLES), batch_size=2)):
-            threading.Event().wait(0 if (folder / "hurry").exists() else 0.05)
+            pause(0 if (folder / "hurry").exists() else 0.05, why="stands for computation")
             for order in list(folder.glob(f"signal-{os.getpid()}.*")):
                 order.unlink()
                 signal.raise_signal(int(order.suffix[1:]))

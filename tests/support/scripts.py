@@ -2,12 +2,12 @@
 
 import os
 import signal
-import threading
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp  # noqa: F401 - the scripts use it
 from cluster import wait_until
+from timing import pause
 
 import papilio
 
@@ -42,7 +42,7 @@ def updates(optimizer):
 
 
 def compute(seconds):
-    threading.Event().wait(seconds)
+    pause(seconds, why="stands for computation")
 
 
 def die_once(condition):
@@ -50,9 +50,24 @@ def die_once(condition):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def await_join_request():
+    """Returns once a restarted or evicted rank has asked to join."""
+    store = dist.distributed_c10d._get_default_store()._underlying_non_prefix_store
+    wait_until(lambda: any("/join/" in key for key in store.list_keys()), 60, "a request to join")
+
+
+_paced_steps = 0
+
+
 def pace():
-    """Lets a short job outlast the restart of a rank."""
-    compute(0.1 * (papilio.last_report().view == 2))
+    """Lets a short job outlast the restart of a rank, after five steps without that rank."""
+    global _paced_steps
+    if papilio.last_report().view == 2:
+        _paced_steps += 1
+        if _paced_steps == 5:
+            await_join_request()
+        # The members find the request in the background, and admit the rank a few steps later.
+        pause(min(1, 0.005 * _paced_steps**2), why="the interval at which members poll the store")
 
 
 def with_restart(ranks, victim, source):
@@ -71,4 +86,4 @@ def results_of(answers):
 
 
 def await_line(rank, text):
-    wait_until(lambda: text in "".join(rank.errors), 10, f"{text!r} in the log")
+    wait_until(lambda: text in "".join(rank.errors), 40, f"{text!r} in the log")

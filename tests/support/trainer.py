@@ -4,14 +4,13 @@ The gradient of rank r in step s is 12 times the oracle's input (r, s), so that 
 3 or 4 contributors is an integer; plain SGD adds up integers. Every rank keeps its own account from
 its reports alone and compares after each step.
 
-The parent steers through the store: ``stop`` (the step at which all end), ``busy/RANK``
-(seconds that the rank does something else for, once), ``at/RANK`` (written by the ranks: step,
-whether joined, view).
+The parent steers through the store: ``stop`` (the step at which all end), ``stopping`` (the ranks
+wait while the parent chooses that step), ``busy/RANK`` (seconds that the rank does something else
+for, once), ``at/RANK`` (written by the ranks: step, whether joined, view).
 """
 
 import json
 import signal
-import threading
 import time
 import zlib
 
@@ -19,6 +18,7 @@ import numpy as np
 import oracle
 import torch
 import torch.distributed as dist
+from timing import pause
 from torch.nn.parallel import DistributedDataParallel
 
 import papilio
@@ -60,9 +60,10 @@ class Trainer:
         return oracle.tensor(rank, step, NUMEL) * 12
 
     def _book(self, report, step: int) -> None:
+        gradients = [self._gradient(rank, step) for rank in range(self.n)]
         for chunk in report.chunks:
             part = slice(chunk.start, chunk.stop)
-            total = sum(self._gradient(r, step)[part].double() for r in chunk.contributors)
+            total = sum(gradients[r][part].double() for r in chunk.contributors)
             self.account[part] -= (total / len(chunk.contributors)).numpy()
 
     def step(self) -> None:
@@ -93,15 +94,18 @@ class Trainer:
             self.views.append(report.view)
 
     def told_to_stop(self) -> bool:
+        if self.store.check(["stopping"]):
+            self.store.wait(["stop"])
         return self.store.check(["stop"]) and self.job.step >= int(self.store.get("stop"))
 
-    def run(self, for_ever=False) -> dict:
+    def run(self, for_ever=False, step_seconds=0.0) -> dict:
         """Trains until told to stop; comes back when the others went on without it."""
         while for_ever or not self.told_to_stop():
             if self.store.check([f"busy/{self.rank}"]):
                 seconds = float(self.store.get(f"busy/{self.rank}"))
                 self.store.delete_key(f"busy/{self.rank}")
-                threading.Event().wait(seconds)
+                pause(seconds, why="the test has made this rank busy")
+            pause(step_seconds, why="stands for computation")
             try:
                 self.step()
             except papilio.Evicted:

@@ -4,8 +4,12 @@ would have to be there to load it."""
 import pathlib
 import subprocess
 
+import pytest
+
 import papilio
 from papilio import _built
+
+pytestmark = pytest.mark.quick
 
 EXTENSION = pathlib.Path(papilio.__file__).with_name("_C.so")
 

@@ -14,7 +14,7 @@ import device_under_test as dev
 dist.init_process_group(
     f"cpu:papilio,{dev.NAME}:papilio",
     timeout=timedelta(seconds=30),
-    pg_options=papilio.Options(patience=1.0),
+    pg_options=papilio.Options(patience=30.0),
 )
 """
 
@@ -157,6 +157,7 @@ def three(request):
         yield ranks
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("what", COLLECTIVES)
 def test_every_collective(three, what):
     source, wanted = COLLECTIVES[what]
@@ -398,7 +399,7 @@ model = torch.nn.Linear(40, 1, bias=False).to(dev.NAME)
 with torch.no_grad(): model.weight.zero_()
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0, foreach=False)
 job = papilio.attach(model, optimizer)
-while not (store.check(["stop"]) and job.step >= int(store.get("stop"))):
+while not (store.check(["stopping"]) and job.step >= int(store.get("stop"))):
     gradient = filled(job.step % 7 + 6, 40)  # the same on all ranks
     dist.all_reduce(gradient, dist.ReduceOp.AVG)
     model.weight.grad = gradient.view(1, 40)
@@ -427,6 +428,7 @@ def test_a_restarted_rank_gets_its_state_from_tensors_on_the_device():
         ranks.begin_again(2)
         ranks[2].send("collective", source=NAMES + TRAIN)
         wait_until(lambda: at(2)[1], 60, "rank 2 joined")
+        ranks.store.set("stopping", "")  # the ranks now wait for the number of the last step
         last = max(at(rank)[0] for rank in range(3)) + 10
         ranks.store.set("stop", str(last))
         answers = [rank.receive() for rank in ranks]

@@ -8,9 +8,11 @@ round is judged by the oracle: whatever its report says, the tensor must hold.
 import signal
 
 import pytest
+import tiers
 from cluster import Cluster
 from device_ranks import (
     LIMIT,
+    MISMATCH_LIMITS,
     NAMES,
     OnDevice,
     contributors,
@@ -31,7 +33,7 @@ dist.init_process_group(
 
 
 class Direct(OnDevice, Cluster):
-    def __init__(self, n, options="patience=2.0", **how):
+    def __init__(self, n, options="", **how):
         super().__init__(n, init=False, **how)
         self._begin = INIT % options
 
@@ -41,7 +43,7 @@ class Direct(OnDevice, Cluster):
         return self.run(text, ranks=ranks)
 
 
-@pytest.mark.parametrize("n", [1, 2, 4, 5])
+@pytest.mark.parametrize("n", tiers.cases([1, 2, 4, 5], quick=[4], ci=[1, 2]))
 def test_averages_are_exact(n):
     with Direct(n) as ranks:
         salt = 0
@@ -91,7 +93,7 @@ try:
 except papilio.SchemaMismatch as error:
     result = str(error)
 """
-    with Direct(4) as ranks:
+    with Direct(4, MISMATCH_LIMITS) as ranks:
         answers = ranks.run(NAMES + text, timeout=LIMIT)
         assert isinstance(answers[1], str), answers[1]
         for rank in (0, 2, 3):
@@ -100,6 +102,7 @@ except papilio.SchemaMismatch as error:
                 assert contributors(answer["report"]) == {(0, 2, 3)}, answer["report"]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_rank_that_does_not_come_costs_one_deadline(how):
     with Direct(4, options_for(how)) as ranks:

@@ -1,16 +1,16 @@
 """The paths of device tensors on the simulated device, which detects data races."""
 
 from device_paths import require_path
-from device_ranks import NAMES, OneHost
+from device_ranks import NAMES, SHORT_LIMITS, OneHost
 
 
 def test_host_staging():
-    with OneHost(3) as ranks:
+    with OneHost(3, SHORT_LIMITS) as ranks:
         require_path(ranks, "staging")
 
 
 def test_gpu_direct():
-    with OneHost(3, "gpu_direct='on'") as ranks:
+    with OneHost(3, f"gpu_direct='on', {SHORT_LIMITS}") as ranks:
         require_path(ranks, "gpu_direct")
 
 
@@ -19,7 +19,7 @@ def test_gpu_direct_uses_the_device_of_the_first_tensor():
     source = """
 assert dev.averaging_device() == -1
 x = torch.full((100_000,), rank + 1.0).to(f"{dev.NAME}:{rank}")
-if rank == 1: threading.Event().wait(0.3)
+if rank == 1: time.sleep(0.3)  # input: a late rank
 dist.all_reduce(x)
 result = [x.cpu().unique().item(), dev.averaging_device(), papilio.last_report().algorithm]
 """

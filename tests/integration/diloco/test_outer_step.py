@@ -4,6 +4,7 @@ import pathlib
 import shutil
 
 import pytest
+import tiers
 import torch
 from cluster import Cluster
 from diloco_scripts import HEAD, expected_by_default
@@ -38,7 +39,7 @@ def run_loops(folder, totals, overlap=False, size=3):
     return results[0]
 
 
-@pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.parametrize("overlap", tiers.cases([True, False], ci=[True]))
 def test_loops_and_checkpoints_have_no_look_ahead_but_keep_the_momentum(overlap, tmp_path):
     _, *loops = run_loops(tmp_path / "saved", [25, 31], overlap)
     _, (after, later) = run_loops(tmp_path / "saved", [40], overlap)

@@ -5,6 +5,7 @@ import functools
 import random
 
 import pytest
+import tiers
 import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
@@ -77,7 +78,10 @@ ADAM = functools.partial(torch.optim.AdamW, lr=2e-3)
 SGD = functools.partial(torch.optim.SGD, lr=0.02, momentum=0.9)
 
 
-@pytest.mark.parametrize(("optimizer", "dropout"), [(ADAM, 0), (SGD, 0), (ADAM, 0.1), (ADAM, 0.5)])
+@pytest.mark.parametrize(
+    ("optimizer", "dropout"),
+    tiers.cases([(ADAM, 0), (SGD, 0), (ADAM, 0.1), (ADAM, 0.5)], ci=[(ADAM, 0.1)]),
+)
 def test_honest_work_never_fails_and_noise_never_passes(optimizer, dropout):
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)

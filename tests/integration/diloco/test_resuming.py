@@ -4,6 +4,7 @@ import pathlib
 import shutil
 
 import pytest
+import tiers
 from cluster import Cluster
 from diloco_scripts import HEAD
 
@@ -52,12 +53,13 @@ def resume(folder, size, batch=2):
     return samples
 
 
-@pytest.mark.parametrize(("size", "batch"), [(2, 2), (4, 1)])
+@pytest.mark.parametrize(("size", "batch"), tiers.cases([(2, 2), (4, 1)], ci=[(4, 1)]))
 def test_with_another_number_of_members(size, batch, tmp_path):
     stop_midway(tmp_path)
     assert resume(tmp_path, size, batch) == 200
 
 
+@pytest.mark.quick
 def test_from_a_stored_sample(tmp_path):
     assert resume(shutil.copytree(SAMPLE, tmp_path / "saved"), 2) == 200
 
@@ -85,7 +87,7 @@ for step in job.steps(100):
 job.finish()
 result = [weights(model), counted(rounds, 2), [one.step for one in rounds]]
 """
-    with Cluster(2) as ranks:
+    with Cluster(2, patience=3) as ranks:
         assert ranks.run(HEAD + setup + training) == [[[4, 1], [[4, 0], [0, 1]], [4, 4]]] * 2
     with Cluster(1) as ranks:
         assert ranks.run(HEAD + setup + "result = weights(model)") == [[4, 1]]

@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+import tiers
 from cluster import Cluster
 from diloco_scripts import HEAD, expected, expected_by_default, with_restarts
 from scripts import await_line, results_of
@@ -11,7 +12,11 @@ pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 
 
 @pytest.mark.parametrize(
-    ("loop", "transport"), [("for _ in job.steps(10**6)", "tls"), ("while True", "auto")]
+    ("loop", "transport"),
+    [
+        ("for _ in job.steps(10**6)", "tls"),
+        pytest.param("while True", "auto", marks=pytest.mark.nightly),
+    ],
 )
 def test_a_restarted_rank_0_counts_again_and_its_weights_never_do(loop, transport):
     source = f"""
@@ -38,6 +43,7 @@ result = [weights(model), counted(rounds, 2), job.states_received]
     assert healthy[0][:2] == expected(healthy[1], [1, 1], momentum=0.5)
 
 
+@pytest.mark.quick
 def test_the_samples_of_a_killed_member_are_dealt_again(tmp_path):
     source = """
 model, optimizer = tally(240)
@@ -78,7 +84,7 @@ for step in job.steps(10**6):
 job.finish()
 result = [weights(model), counted(rounds, 3), job.states_received]
 """
-    with Cluster(3, patience=2) as ranks:
+    with Cluster(3, patience=3) as ranks:
         for rank in ranks:
             rank.send("collective", source=HEAD + source)
         assert ranks[0].receive() is True
@@ -142,7 +148,7 @@ result = [weights(model), counted(rounds, 2)]
     assert one[0][:2] == expected_by_default(one[1], [1, 1], 2)
 
 
-@pytest.mark.parametrize("victims", [[], [1], [2, 3]])
+@pytest.mark.parametrize("victims", tiers.cases([[], [1], [2, 3]], ci=[[], [1]]))
 def test_ddp_within_hosts(victims):
     source = f"""
 model, optimizer = tally()

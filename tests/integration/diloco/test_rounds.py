@@ -68,7 +68,12 @@ for epoch in job.epochs(2):
 
 
 @pytest.mark.parametrize(
-    ("codec", "dtype"), [("int8", "float32"), ("int4", "bfloat16"), ("int2", "bfloat16")]
+    ("codec", "dtype"),
+    [
+        ("int8", "float32"),
+        pytest.param("int4", "bfloat16", marks=pytest.mark.nightly),
+        pytest.param("int2", "bfloat16", marks=pytest.mark.nightly),
+    ],
 )
 def test_an_own_loop_with_amp_learns_and_ends_with_equal_models(codec, dtype):
     source = f"""
@@ -178,6 +183,7 @@ job.finish()
     assert "samples by rank: 0: 15, 1: 18" in text
 
 
+@pytest.mark.nightly
 def test_host_memory_per_parameter():
     source = """
 def resident(key):

@@ -5,6 +5,7 @@ import signal
 import pytest
 from cluster import Cluster, Zygote
 from diloco_scripts import HEAD, expected_by_default
+from patience import SHORT_PATIENCE
 from scripts import results_of
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("scripts")]
@@ -101,7 +102,7 @@ def check_return(results):
 
 def test_a_member_that_loses_a_rank_restarts_as_a_whole():
     source = HEAD + RETURNS.format(fault="die_once(rank == 4 and len(rounds) >= 2)")
-    with hosts(1, 1, 1, 2) as ranks:
+    with hosts(1, 1, 1, 2, patience=SHORT_PATIENCE) as ranks:
         for rank in ranks:
             rank.send("collective", source=source)
         assert ranks[4].wait(90) == -signal.SIGKILL and ranks[3].wait(30) == 1
@@ -113,7 +114,7 @@ def test_a_member_that_loses_a_rank_restarts_as_a_whole():
 
 def test_the_ranks_of_a_member_rejoin_together_if_one_is_evicted():
     fault = "if rank == 0 and len(rounds) == 2: job._job.membership.expel([4])"
-    with hosts(1, 1, 1, 2) as ranks:
+    with hosts(1, 1, 1, 2, patience=SHORT_PATIENCE) as ranks:
         check_return(ranks.run(HEAD + RETURNS.format(fault=fault), timeout=120))
 
 

@@ -2,7 +2,9 @@
 those with the marker `stand_in`."""
 
 import pytest
+import tiers
 from gpu_ranks import HOST_COUNTS, emulated, preload
+from healthy_ranks import long_patience_and_seed  # noqa: F401 - an automatic fixture
 
 
 @pytest.fixture(autouse=True)
@@ -10,8 +12,9 @@ def _scripts():
     preload("scripts")
 
 
-@pytest.fixture(params=HOST_COUNTS, ids=lambda count: f"{count}_hosts")
+@pytest.fixture(params=tiers.cases(HOST_COUNTS, ci=HOST_COUNTS[-1:]), ids="{}_hosts".format)
 def net(request):
+    """CI takes two hosts where it can emulate them, because that path also uses NCCL on each."""
     with emulated(request.param) as made:
         yield made
 

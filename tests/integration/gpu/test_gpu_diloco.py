@@ -1,6 +1,7 @@
 """DiLoCo on GPUs, alone and over DDP within each host."""
 
 import pytest
+import tiers
 from diloco_scripts import HEAD, expected, expected_by_default, with_restarts
 from gpu_ranks import Gpus, preload
 
@@ -46,7 +47,7 @@ result = [weights(model), counted(rounds, 3)]
         assert ranks.run(HEAD + setup + "result = weights(model)") == [weights] * 2
 
 
-@pytest.mark.parametrize("victims", [[], [2]])
+@pytest.mark.parametrize("victims", tiers.cases([[], [2]], ci=[[2]]))
 def test_ddp_over_nccl_within_each_host(net, victims):
     source = f"""
 model, optimizer = tally(100_000, "cuda")

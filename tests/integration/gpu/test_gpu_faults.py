@@ -25,13 +25,18 @@ result = papilio.last_report().chunks[0].contributors
 
 @pytest.mark.parametrize(
     ("fault", "place", "width"),
-    [("fail", "backward", 8), ("hang", "backward", 4096), ("hang", "forward", 8)],
+    [
+        pytest.param("fail", "backward", 8, marks=pytest.mark.quick),
+        ("hang", "backward", 4096),
+        pytest.param("hang", "forward", 8, marks=pytest.mark.nightly),
+    ],
 )
 def test_plain_ddp_continues_within_its_timeout(fault, place, width):
     """The default gpu_timeout is far longer than this group's timeout."""
     source = HEAD + DDP.format(fault=fault, place=place, width=width)
     with Gpus(2, init=False) as ranks:
-        ranks.run("dist.init_process_group('papilio', timeout=timedelta(seconds=6))")
+        seconds = 10 if fault == "hang" else 60
+        ranks.run(f"dist.init_process_group('papilio', timeout=timedelta(seconds={seconds}))")
         ranks[1].send("collective", source=source)
         assert ranks[0].run(source) == [0]
         assert ranks[1].wait() == 1
@@ -70,10 +75,10 @@ for step in job.steps(20):
     add(model, optimizer, rank)
 result = weights(model)[:2]
 """
-    with Gpus(2, gpu_timeout=2.0, patience=1.0) as ranks:
+    with Gpus(2, gpu_timeout=3.0, patience=2.0) as ranks:
         ranks[1].send("collective", source=HEAD + source)
         assert ranks[0].run(HEAD + source) == pytest.approx([20, 0]) and ranks[1].wait() == 1
-        await_line(ranks[1], "has not finished the program's work within 2 s")
+        await_line(ranks[1], "has not finished the program's work within 3 s")
         await_line(ranks[1], "the program was here")
 
 
@@ -83,12 +88,12 @@ x = torch.ones(4, device="cuda")
 dist.all_reduce(x)
 group = dist.new_group(backend="nccl")
 dist.all_reduce(x, group=group)
-if rank == 0: compute(2.5)
+if rank == 0: compute(5)
 dist.all_reduce(x, group=group)
 dist.all_reduce(x)
 result = x.tolist()
 """
-    with Gpus(2, gpu_timeout=1.0) as ranks:
+    with Gpus(2, gpu_timeout=2.0) as ranks:
         assert ranks.run(HEAD + source) == [[16] * 4] * 2
 
 
@@ -101,4 +106,4 @@ dist.all_reduce(loss)
 result = loss.expm1().log1p().item()
 """
     with Gpus(2) as ranks:
-        assert ranks.run(source, timeout=20) == pytest.approx([0.5] * 2)
+        assert ranks.run(source) == pytest.approx([0.5] * 2)

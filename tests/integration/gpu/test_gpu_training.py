@@ -6,6 +6,7 @@ import hsdp_program
 import pytest
 from gpu_ranks import Gpus, preload
 from scripts import results_of
+from timing import check_duration
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -103,9 +104,10 @@ def test_a_restarted_rank_gets_the_first_results_and_the_bucket_order():
     assert first == second and first[0][0] == [1, 3] and first[1:] == [[200], 30]
 
 
+@pytest.mark.nightly
 def test_a_rank_with_another_bucket_order_cannot_join():
     """The broadcasts use up the record of the first results."""
-    with Gpus(2) as ranks:
+    with Gpus(2, patience=5.0) as ranks:
         source = TOWERS.format(more="for _ in range(1024): dist.broadcast(torch.zeros(1), 0)")
         (second,) = with_restart(ranks, 1, source, awaited=[1])
         ranks[1].kill()
@@ -161,6 +163,7 @@ result = [hash(tuple(weights(model))), job.states_received]
     assert results == [[results[0][0], 0]] * 3
 
 
+@pytest.mark.timing
 def test_a_slow_gpu_counts_as_busy_although_its_host_only_waits():
     source = """
 from scripts import *
@@ -170,14 +173,16 @@ stragglers = job._training.stragglers
 for step in range(4):
     loss = loss_at(model, step)
     stragglers.restart_clock()
-    torch.cuda._sleep(600_000_000 * (rank == 1 and step == 3))
+    torch.cuda._sleep(3_000_000_000 * (rank == 1 and step == 3))
     loss.backward()
     result = stragglers.take_busy_time()
     optimizer.step()
 """
     with Gpus(2) as ranks:
         fast, slow = ranks.run(source)
-    assert slow > 0.25 > fast
+    assert slow > 1.0  # the kernel runs for 1.2 s at 2.5 GHz
+    assert fast < slow / 2, "the wait for rank 1 has counted as work"
+    check_duration(fast, at_most=0.25)
 
 
 def test_strict_reaches_the_backward_pass_and_a_barrier_waits_for_the_gpu():

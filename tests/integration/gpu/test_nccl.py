@@ -3,7 +3,15 @@
 import pytest
 from cluster import wait_until
 from device_paths import require_path
-from device_ranks import NAMES, SHORT_LIMITS, OnGpus, contributors, paths, require_whole
+from device_ranks import (
+    MISMATCH_LIMITS,
+    NAMES,
+    SHORT_LIMITS,
+    OnGpus,
+    contributors,
+    paths,
+    require_whole,
+)
 from gpu_ranks import visible_gpus
 from scripts import await_line
 
@@ -237,7 +245,7 @@ try:
 except papilio.SchemaMismatch as error:
     result = str(error)
 """
-    with OnGpus(3) as ranks:
+    with OnGpus(3, MISMATCH_LIMITS) as ranks:
         ranks.reach("host_backend")
         first, second, third = ranks.run(NAMES + source)
         assert first == third == 0 and "numel=100001" in second

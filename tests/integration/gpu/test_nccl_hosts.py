@@ -7,23 +7,28 @@ import signal
 import time
 
 import pytest
+import tiers
 from cluster import wait_until
 from device_paths import require_path
 from device_ranks import (
     LIMIT,
+    MISMATCH_LIMITS,
     NAMES,
+    SHORT_LIMITS,
     USE_UP_FIRST_RESULTS,
     OnGpus,
     contributors,
     options_for,
     paths,
+    require_one_wait,
 )
+from timing import check_duration
 
 BACKENDS = {"auto": "host_backend", "off": "hierarchical"}
 
 
 def test_exact_sums_a_late_rank_ddp_and_a_kill(two_hosts):
-    with OnGpus(4, net=two_hosts) as ranks:
+    with OnGpus(4, SHORT_LIMITS, net=two_hosts) as ranks:
         require_path(ranks, "host_backend")
         assert not any("this host failed" in line for rank in ranks for line in rank.errors)
 
@@ -78,13 +83,15 @@ try:
 except papilio.SchemaMismatch as error:
     result = str(error)
 """
-    with OnGpus(4, "fingerprint='another' if rank == 1 else 'one'", net=two_hosts) as ranks:
+    options = f"{MISMATCH_LIMITS}, fingerprint='another' if rank == 1 else 'one'"
+    with OnGpus(4, options, net=two_hosts) as ranks:
         answers = ranks.run(NAMES + source, timeout=LIMIT)
     assert isinstance(answers.pop(1), str)
     for answer in (answer for own in answers for answer in own):
         assert answer["wrong"] == 0 and contributors(answer["report"]) == {(0, 2, 3)}, answer
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_dead_or_frozen_rank_costs_itself_and_no_host(two_hosts, how):
     with OnGpus(4, options_for(how), net=two_hosts) as ranks:
@@ -94,12 +101,13 @@ def test_a_dead_or_frozen_rank_costs_itself_and_no_host(two_hosts, how):
         for salt in range(2, 8):
             answers = ranks.reduced(str(salt), ranks=[0, 2, 3])
             assert all(contributors(answer["report"]) == {(0, 2, 3)} for answer in answers)
-        assert time.monotonic() - begin < 10.0
+        check_duration(time.monotonic() - begin, at_most=10.0)
+        require_one_wait(ranks, [0, 2, 3], how)
         used = [answer["report"]["algorithm"] for answer in answers]
         assert used == ["hierarchical", "host_backend", "host_backend"]
 
 
-@pytest.mark.parametrize("victims", [[1], [1, 2], [1, 2, 3]])
+@pytest.mark.parametrize("victims", tiers.cases([[1], [1, 2], [1, 2, 3]], ci=[[1, 2]]))
 def test_slices_that_are_lost_in_the_round_are_made_up_for(two_hosts, victims):
     """The victims die when the first bytes of the round reach them, with most slices unsent."""
     source = f"""
@@ -113,7 +121,7 @@ result = reduced(2, 1 << 21), [one.outcome for one in papilio.reports(last=2)]
     with OnGpus(4, net=two_hosts) as ranks:
         ranks.reach("host_backend")
         for host in range(2):
-            two_hosts.limit(host, "100mbit")
+            two_hosts.limit(host, "40mbit")
         for victim in victims:
             ranks[victim].send("collective", source=NAMES + source)
         answers, outcomes = zip(*ranks.run(NAMES + source, alive), strict=True)
@@ -124,9 +132,9 @@ result = reduced(2, 1 << 21), [one.outcome for one in papilio.reports(last=2)]
 
 
 @pytest.mark.stand_in
-@pytest.mark.parametrize("fault", ["hang", "kill"])
+@pytest.mark.parametrize("fault", tiers.cases(["hang", "kill"], ci=["hang"]))
 def test_a_result_that_nccl_fails_to_gather_comes_from_the_host(two_hosts, fault):
-    with OnGpus(4, net=two_hosts) as ranks:
+    with OnGpus(4, SHORT_LIMITS, net=two_hosts) as ranks:
         ranks.reach("host_backend")
         ranks.run(f"import stand_in; stand_in.spoil_nccl(['silent', '{fault}'][rank], 1)", [0, 1])
         if fault == "kill":

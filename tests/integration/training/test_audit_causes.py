@@ -36,10 +36,14 @@ result = record(job)
 
 
 @pytest.mark.parametrize(
-    ("bf16", "dropout", "cause"), [(True, 0, "another precision"), (False, 0.5, "train/eval mode")]
+    ("bf16", "dropout", "cause"),
+    [
+        (True, 0, "another precision"),
+        pytest.param(False, 0.5, "train/eval mode", marks=pytest.mark.nightly),
+    ],
 )
 def test_a_member_with_other_conditions_leaves_unbanned_and_unpaid(bf16, dropout, cause):
-    with Cluster(3) as ranks:
+    with Cluster(3, patience=5.0) as ranks:
         source = PREAMBLE + DIFFERS.format(bf16=bf16, dropout=dropout)
         answers = ranks.all("collective", source=source)
         assert "leaving" in answers.pop(2), answers
@@ -76,6 +80,7 @@ def test_buffers_that_follow_the_data_pass_if_shared_and_are_unverified_otherwis
     assert not own["convicted"] and own["scores"] == [0, 0, 0]
 
 
+@pytest.mark.nightly
 def test_buffers_on_which_the_loss_does_not_depend_are_no_excuse():
     with Cluster(3) as ranks:
         source = PREAMBLE + BUFFERS.format(first="nn.BatchNorm1d(8)", broadcast=False, lazy=2)

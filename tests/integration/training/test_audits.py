@@ -62,6 +62,7 @@ def test_half_the_work_is_convicted_and_the_ledger_keeps_the_ban(tmp_path, monke
         convict(ranks, 0, "work(model, rank, step)", ledger, steps=4)
 
 
+@pytest.mark.quick
 def test_flipped_signs_are_convicted_and_the_checkpoint_keeps_the_ban(tmp_path):
     checkpoint = f"checkpoint='{tmp_path}'"
     with Cluster(3) as ranks:
@@ -106,7 +107,8 @@ result = record(job)
 
 def test_a_member_with_other_dropout_masks_leaves_unbanned(tmp_path, monkeypatch):
     monkeypatch.setenv("PAPILIO_HOME", str(tmp_path))
-    with Cluster(5) as ranks:  # with fewer, its two failed controls would dismiss the audit
+    # With fewer ranks, its two failed controls would dismiss the audit.
+    with Cluster(5, patience=5.0) as ranks:
         source = OTHER_MASKS.format(differs=True, folder=tmp_path)
         answers = ranks.all("collective", source=PREAMBLE + source)
         assert "leaving" in answers.pop(2), answers
@@ -166,7 +168,7 @@ if {compares}:
     [
         ("torch.utils.data.DataLoader(Noisy(), 4, shuffle=True)", "raw"),
         ("torch.utils.data.DataLoader(Noisy(), 4, num_workers=1, persistent_workers=True)", "int8"),
-        ("list(torch.randn(50, 3, 4, 4).split(4))", "int4"),
+        pytest.param("list(torch.randn(50, 3, 4, 4).split(4))", "int4", marks=pytest.mark.nightly),
     ],
 )
 def test_honest_work_passes_an_audit_in_every_step(loader, codec):

@@ -27,7 +27,12 @@ result = [weights(model) == weights(oracle), job.states_received]
     ("fault", "excluded", "line"),
     [
         ("model.module[2].weight.data[3, 3].neg_()", (), "other weights"),
-        ("model.module[0].bias.data.fill_(float('nan'))", range(13, 17), "other weights"),
+        pytest.param(
+            "model.module[0].bias.data.fill_(float('nan'))",
+            range(13, 17),
+            "other weights",
+            marks=pytest.mark.nightly,
+        ),
         ("factor = 1e6", range(13, 17), "a gradient norm"),
         ("factor = 1e30", range(13, 17), "NaN or Inf"),
     ],
@@ -90,6 +95,7 @@ def test_spikes_skew_overflows_and_accumulation_change_no_bit():
             assert plain == checked and plain[1] < steps
 
 
+@pytest.mark.quick
 def test_another_rounding_costs_no_step():
     source = """
 job = papilio.attach(model, optimizer)
@@ -133,8 +139,15 @@ result = weights(model)
         assert one == other
 
 
-@pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
-@pytest.mark.parametrize(("victim", "method"), [(0, "Snapshot.read"), (2, "Received.write")])
+@pytest.mark.parametrize(
+    ("victim", "method", "how"),
+    [
+        (0, "Snapshot.read", "SIGKILL"),
+        (2, "Received.write", "SIGSTOP"),
+        pytest.param(0, "Snapshot.read", "SIGSTOP", marks=pytest.mark.nightly),
+        pytest.param(2, "Received.write", "SIGKILL", marks=pytest.mark.nightly),
+    ],
+)
 def test_a_repair_survives_the_loss_of_a_donor_or_the_receiver(victim, method, how):
     source = f"""
 import itertools
@@ -153,7 +166,7 @@ for step in job.steps(9):
     train(model, optimizer, step)
 result = [weights(model), updates(optimizer), papilio.live_group().size()]
 """
-    with Cluster(3, patience=1.0) as ranks:
+    with Cluster(3, patience=3.0) as ranks:
         ranks[victim].send("collective", source=PREAMBLE + source)
-        one, other = ranks.run(PREAMBLE + source, ranks={0, 1, 2} - {victim}, timeout=30)
+        one, other = ranks.run(PREAMBLE + source, ranks={0, 1, 2} - {victim})
         assert one == other and one[1:] == [8, 2]

@@ -24,6 +24,7 @@ sys.addaudithook(refuse)
 NO_FOLDER_RENAMES = MOUNT.format("os.path.isdir(arguments[0])")
 
 
+@pytest.mark.quick
 def test_a_bucket_that_cannot_rename_folders_keeps_checkpoints(tmp_path):
     expected = results_of(run(training(tmp_path / "disk"), 2))[0]
     assert "outage" in run(NO_FOLDER_RENAMES + training(tmp_path / "bucket", 18), 2)[0]["text"]
@@ -33,6 +34,7 @@ def test_a_bucket_that_cannot_rename_folders_keeps_checkpoints(tmp_path):
     assert names == ["000007-step-28", "000008-step-30"]
 
 
+@pytest.mark.nightly
 def test_a_kill_at_any_file_operation_leaves_a_checkpoint_in_a_bucket(tmp_path):
     first, folder = tmp_path / "first", tmp_path / "bucket"
     results_of(run(saving(first)))

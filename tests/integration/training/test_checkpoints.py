@@ -40,6 +40,7 @@ def training(folder, stop=None):
     return TRAINING.format(folder=f"{str(folder)!r} + f'/{{rank}}'", stop=stop)
 
 
+@pytest.mark.quick
 def test_a_resumed_job_ends_with_the_same_bits(tmp_path):
     expected = results_of(run(training(tmp_path / "whole"), 2))[0]
     assert "outage" in run(training(tmp_path / "cut", 18), 2)[0]["text"]
@@ -67,6 +68,7 @@ def test_a_checkpoint_of_format_1_resumes_within_a_stream(tmp_path):
     assert results_of(run(STREAM.format(folder=str(folder), stop=None))) == [[3, 4, 5]]
 
 
+@pytest.mark.quick
 def test_a_checkpoint_of_format_1_resumes(tmp_path):
     shutil.copytree(SAMPLES / "format-1", tmp_path / "0")
     first, last, weights = results_of(run(training(tmp_path), 2))[0]
@@ -171,7 +173,14 @@ result = [updates(optimizer), scheduler.last_epoch]
 
 
 @pytest.mark.parametrize(
-    "how", ["periodic", "before the batch", "before the scheduler", "after the scheduler", "break"]
+    "how",
+    [
+        "periodic",
+        pytest.param("before the batch", marks=pytest.mark.nightly),
+        "before the scheduler",
+        pytest.param("after the scheduler", marks=pytest.mark.nightly),
+        pytest.param("break", marks=pytest.mark.nightly),
+    ],
 )
 def test_no_part_of_an_epoch_is_repeated_or_skipped(how, tmp_path):
     run(EPOCHS.format(how=how, stops=True, folder=str(tmp_path)))

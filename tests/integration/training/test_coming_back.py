@@ -3,8 +3,10 @@
 import time
 
 import pytest
+import tiers
 from cluster import Cluster, Zygote, wait_until
-from test_rejoin import PATIENCE, START, Job, same
+from test_rejoin import START, Job, same
+from timing import check_duration
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -39,9 +41,9 @@ began = [folder, pids, part, highest.tolist(), mean.tolist(), whole.tolist()]
 """
 
 
-@pytest.mark.parametrize("victim", [0, 2])
+@pytest.mark.parametrize("victim", tiers.cases([0, 2], ci=[0]))
 def test_collectives_before_the_training_give_a_restarted_rank_what_its_predecessor_got(victim):
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         job = Job(ranks, "wrapped=True")
         job.source = BEGINNING + job.source + "\nresult['began'] = began"
         job.start()
@@ -63,6 +65,7 @@ def test_collectives_before_the_training_give_a_restarted_rank_what_its_predeces
             assert whole == [[pid] * 3 for pid in pids]
 
 
+@pytest.mark.nightly
 def test_a_script_that_begins_in_another_way_after_a_restart_keeps_its_own_values():
     beginning = """
 if "PAPILIO_REJOIN" not in os.environ:
@@ -71,7 +74,7 @@ if "PAPILIO_REJOIN" not in os.environ:
 seen = torch.full((n,), rank)
 dist.all_gather_into_tensor(seen, torch.tensor([rank]))
 """
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         job = Job(ranks)
         job.source = beginning + job.source + "\nresult['seen'] = seen.tolist()"
         job.start()
@@ -85,7 +88,7 @@ dist.all_gather_into_tensor(seen, torch.tensor([rank]))
 
 
 def test_a_schedule_that_nobody_handed_over_is_named_and_comes_along():
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         job = Job(ranks, "handed=False")
         job.start()
         job.await_step(20)
@@ -117,7 +120,7 @@ def ended_well(rank) -> bool:
 
 
 def test_a_rank_that_is_restarted_when_the_others_have_finished_ends_well():
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(10)
@@ -130,7 +133,7 @@ def test_a_rank_that_is_restarted_when_the_others_have_finished_ends_well():
 
 
 def test_a_rank_that_came_back_ends_with_the_job_whatever_its_own_loop_says():
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(10)
@@ -144,7 +147,7 @@ def test_a_rank_that_came_back_ends_with_the_job_whatever_its_own_loop_says():
 
 
 def test_who_leads_is_the_lowest_rank_that_lives():
-    with Cluster(4, patience=PATIENCE) as ranks:
+    with Cluster(4) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(10, 3)
@@ -166,23 +169,30 @@ def test_who_leads_is_the_lowest_rank_that_lives():
         assert {tuple(leaders[-1]) for leaders in others} == {tuple(back[-1])}
 
 
+@pytest.mark.timing
 def test_the_others_train_on_while_it_stays_away():
-    with Cluster(3, patience=0.5, slow_strikes=1, blacklist_seconds=2.0) as ranks:
+    patience = 2.0
+    busy = 4.0
+    away = 5.0
+    with Cluster(3, patience=patience, slow_strikes=1, blacklist_seconds=away) as ranks:
         job = Job(ranks)
+        job.source = job.source.replace("run()", "run(step_seconds=0.03)")
         job.start()
         job.await_step(20)
-        ranks.store.set("busy/1", "1.5")
-        wait_until(lambda: said(ranks[1], "rejoining in 2 s"), what="its word")
-        begin, step = time.monotonic(), job.at(0)[0]
-        wait_until(lambda: job.at(0)[2] == job.at(1)[2] > 1, what="rank 1 in a view again")
-        assert time.monotonic() - begin > 1.5 and job.at(0)[0] > step + 20
-        summaries = job.stop()
+        begin = time.monotonic()
+        ranks.store.set("busy/1", str(busy))
+        wait_until(lambda: said(ranks[1], "rejoining in 5 s"), 40, "its word")
+        step = job.at(0)[0]
+        wait_until(lambda: job.at(0)[2] == job.at(1)[2] > 1, 60, "rank 1 in a view again")
+        assert time.monotonic() - begin > busy + away and job.at(0)[0] > step + 20
+        summaries = job.stop(after=10)
         assert same(summaries)
-        assert max(summaries[0]["longest"], summaries[2]["longest"]) < 1.0
+        check_duration(max(summaries[0]["longest"], summaries[2]["longest"]), at_most=2 * patience)
 
 
+@pytest.mark.nightly
 def test_two_that_came_back_do_not_train_on_when_the_job_is_over():
-    with Cluster(4, patience=PATIENCE) as ranks:
+    with Cluster(4) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(10)

@@ -1,9 +1,12 @@
 """What attach() finds by itself: the optimizer in a wrapper, schedules, gradient scalers."""
 
+import pytest
 import torch
 from torch.optim import lr_scheduler
 
 from papilio._state.companions import forgotten, innermost
+
+pytestmark = pytest.mark.quick
 
 
 class Wrapped(torch.optim.Optimizer):

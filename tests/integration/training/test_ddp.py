@@ -2,7 +2,9 @@
 the gradients itself, and training that goes on without a rank."""
 
 import pytest
+import tiers
 from cluster import SOAK, Cluster
+from timing import check_duration
 
 MODEL = """
 import builtins
@@ -88,8 +90,8 @@ for step in range(60):
     optimizer.step()
     longest = max(longest, time.monotonic() - begin)
     losses.append(float(loss.detach()))
-    if step >= 20:
-        time.sleep(0.01)  # leaves the kill time to hit the middle
+    if (rank, step) == (0, 40):
+        threading.Event().wait()  # for the kill, if that has not come yet
 last = papilio.last_report()
 result = [len(losses), longest, losses[-1] < losses[0], sorted(last.blamed.items()),
           digest(model.parameters())]
@@ -98,7 +100,7 @@ result = [len(losses), longest, losses[-1] < losses[0], sorted(last.blamed.items
 
 
 @pytest.mark.timeout(90)
-@pytest.mark.parametrize("unused", [False, True])
+@pytest.mark.parametrize("unused", tiers.cases([False, True], ci=[False]))
 def test_equal_to_one_process(unused):
     with Cluster(4) as ranks:
         answers = ranks.run(TRAIN.format(unused=unused), timeout=80)
@@ -108,6 +110,8 @@ def test_equal_to_one_process(unused):
             assert outcomes == ["complete"]
 
 
+@pytest.mark.quick
+@pytest.mark.timing
 @pytest.mark.timeout(90)
 def test_rank_0_dies_with_the_store():
     with Cluster(4, store_in_rank0=True) as ranks:
@@ -121,7 +125,7 @@ def test_rank_0_dies_with_the_store():
             assert answer["ok"], answer["trace"]
             steps, longest, better, blamed, _ = answer["result"]
             assert steps == 60 and better, answer
-            assert longest < 2.0, answer
+            check_duration(longest, at_most=2.0)
             assert blamed == [[0, "dead"]], answer
 
 
@@ -164,6 +168,8 @@ losses = []
 for step in range(40):
     if step == 20:
         moment.set()
+    if (rank, step) == (0, 30):
+        threading.Event().wait()  # for the kill, if that has not come yet
     begin = time.monotonic()
     optimizer.zero_grad()
     loss = loss_of(ddp, rank, step % 10)
@@ -172,11 +178,12 @@ for step in range(40):
     model.mark.fill_(1000 * step + rank)
     longest = max(longest, time.monotonic() - begin)
     losses.append(float(loss.detach()))
-result = [seen, longest, sum(losses[30:]) < sum(losses[:10]), told.wait(5) and views]
+result = [seen, longest, sum(losses[30:]) < sum(losses[:10]), told.wait(30) and views]
 """
 )
 
 
+@pytest.mark.timing
 @pytest.mark.timeout(90)
 @pytest.mark.parametrize("delay", [0, 0.0005, 0.001, 0.004] if SOAK else [0.0005])
 def test_buffers_outlive_rank_0(delay):
@@ -188,7 +195,8 @@ def test_buffers_outlive_rank_0(delay):
         for answer in answers:
             assert answer["ok"], answer
             seen, longest, better, views = answer["result"]
-            assert better and longest < 2.0, (longest, better)
+            assert better
+            check_duration(longest, at_most=2.0)
             assert seen == answers[0]["result"][0]  # every buffer, at every step
             marks = [low for low, high, _ in seen if low == high]
             assert len(marks) == 40, seen

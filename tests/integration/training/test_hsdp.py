@@ -13,7 +13,11 @@ pytestmark = pytest.mark.timeout(180)
 
 @pytest.mark.parametrize(
     ("victim", "place", "backend", "averaged"),
-    [(3, "forward", None, (0,)), (0, "backward", None, ()), (2, "between", "gloo", (0,))],
+    [
+        pytest.param(3, "forward", None, (0,), marks=pytest.mark.quick),
+        pytest.param(0, "backward", None, (), marks=pytest.mark.nightly),
+        pytest.param(2, "between", "gloo", (0,), marks=pytest.mark.nightly),
+    ],
 )
 def test_a_replica_restarts_after_a_kill(victim, place, backend, averaged, tmp_path):
     program = Program(faults=((victim, 2, place, "SIGKILL"),), shard_backend=backend)
@@ -23,6 +27,7 @@ def test_a_replica_restarts_after_a_kill(victim, place, backend, averaged, tmp_p
     assert {r for r, one in outcome.results.items() if one["received"]} == {victim, victim ^ 1}
 
 
+@pytest.mark.nightly
 def test_epochs_with_accumulation_resume_from_a_checkpoint(tmp_path):
     options = {"checkpoint": str(tmp_path / "saved"), "save_every": 2}
     for epochs in (1, 2):

@@ -5,6 +5,7 @@ import re
 import signal
 
 import pytest
+import tiers
 from cluster import Cluster, wait_until
 from ledgers import report, seen, signed
 
@@ -72,7 +73,10 @@ def test_a_restarted_job_continues_a_shared_file_whose_end_was_cut_off(tmp_path)
     assert not list(tmp_path.glob("*.old*"))
 
 
-@pytest.mark.parametrize("place", ["Agreement.add_line", "roles.sign", "Group.broadcast"])
+@pytest.mark.parametrize(
+    "place",
+    tiers.cases(["Agreement.add_line", "roles.sign", "Group.broadcast"], ci=["Agreement.add_line"]),
+)
 def test_a_validator_dies_while_another_catches_up(ranks, tmp_path, place):
     ranks[1].run(OPEN % (tmp_path / "late"))
     ranks[0].run(DIE_IN % place)
@@ -112,6 +116,7 @@ def test_another_file_is_never_overwritten(ranks, tmp_path):
     assert (tmp_path / "notes").read_text() == "my notes"
 
 
+@pytest.mark.quick
 def test_top_and_prometheus_show_the_scores(ranks, monkeypatch):
     metrics, job = ranks[0].run("result = papilio.prometheus(), papilio._glance.job()")
     assert 'papilio_member_samples{group="world",member="rank 2",name=""} 60\n' in metrics

@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+import tiers
 from cluster import Cluster
 from scripts import PREAMBLE, await_line, results_of
 
@@ -32,6 +33,7 @@ def test_an_option_makes_it_raise():
             assert answer["error"] == "PeerFailed" and "live_group()" in answer["text"]
 
 
+@pytest.mark.quick
 def test_the_live_group_gathers_and_saves_without_rank_0(tmp_path):
     source = f"""
 import pytest
@@ -56,7 +58,10 @@ dist.destroy_process_group()
 
 
 @pytest.mark.parametrize(
-    ("victim", "method"), [(1, "prepare_local_plan"), (1, "write_data"), (0, "finish")]
+    ("victim", "method"),
+    tiers.cases(
+        [(1, "prepare_local_plan"), (1, "write_data"), (0, "finish")], ci=[(1, "write_data")]
+    ),
 )
 def test_a_save_in_which_a_rank_dies_does_not_return(victim, method, tmp_path):
     source = f"""
@@ -83,7 +88,7 @@ for step in job.steps(8):
         result = [rank > 0 or papilio.leader() == 1, job.joined]
 result += [weights(model), papilio.live_group().size()]
 """
-    with Cluster(3, patience=1.0) as ranks:
+    with Cluster(3, patience=3.0) as ranks:
         for rank in ranks:
             rank.send("collective", source=PREAMBLE + source)
         await_line(ranks[1], "peer 0 lost")

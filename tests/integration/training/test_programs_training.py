@@ -2,6 +2,7 @@
 
 import pytest
 from cluster import Cluster, Zygote
+from patience import LONG_PATIENCE
 
 N = 4
 
@@ -203,22 +204,24 @@ if rank == 0:
 @pytest.fixture(scope="module")
 def both():
     """Ranks on Papilio and ranks on Gloo, forked from a process that has the large parts loaded."""
-    before, Zygote._instances = Zygote._instances, {}
     modules = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel")
     for module in (*modules, "torch.distributed.checkpoint"):
         Zygote.get().load(module)
+    options = {"patience": LONG_PATIENCE}
     with Cluster(N, init=False) as ours, Cluster(N, init=False) as theirs:
         for ranks, backend in ((ours, "papilio"), (theirs, "gloo")):
-            for answer in ranks.all("init", timeout=90, backend=backend):
+            for answer in ranks.all("init", timeout=90, backend=backend, options=options):
                 assert answer["ok"], answer
         yield ours, theirs
-    Zygote.get().end()
-    Zygote._instances = before
 
 
 def run(both, source: str) -> tuple:
     """What it gives on every rank, on Papilio and on Gloo."""
-    return tuple(ranks.run(MODEL + source, timeout=100) for ranks in both)
+    results = tuple(ranks.run(MODEL + source, timeout=100) for ranks in both)
+    # No program meets a fault, so no average may have missed anybody.
+    outcomes = both[0].run("result = sorted({r.outcome for r in papilio.reports(last=256)})")
+    assert outcomes == [["complete"]] * N
+    return results
 
 
 @pytest.mark.timeout(240)
@@ -236,10 +239,3 @@ def test_equals_gloo(both, name):
     ours, theirs = run(both, EXACT[name])
     assert ours[0] is not None
     assert ours == theirs
-
-
-@pytest.mark.timeout(60)
-def test_every_round_was_whole(both):
-    """None of the programs met a fault, so no average may have missed anybody."""
-    for outcomes in both[0].run("result = sorted({r.outcome for r in papilio.reports(last=256)})"):
-        assert outcomes == ["complete"]

@@ -1,17 +1,20 @@
 """Ranks that die and come back into the running training; members that change between steps."""
 
 import gc
+import itertools
 import json
 import random
 import signal
 
 import pytest
+import tiers
 from cluster import SOAK, Cluster, Zygote, wait_until
+from patience import SHORT_PATIENCE
+from timing import check_duration
 
 pytestmark = pytest.mark.timeout(120)
 
 START = "from trainer import Trainer; trainer = Trainer({}); result = trainer.run()"
-PATIENCE = 2.0
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -53,8 +56,10 @@ class Job:
     def stop(self, chosen=None, after: int = 50) -> list:
         """All end at one step; their summaries."""
         chosen = list(chosen if chosen is not None else range(self.ranks.n))
+        self.ranks.store.set("stopping", "")  # or they could pass the last step meanwhile
         last = max(self.at(rank)[0] for rank in chosen) + after
         self.ranks.store.set("stop", str(last))
+        self.ranks.store.delete_key("stopping")
         summaries = []
         for rank in chosen:
             answer = self.ranks[rank].receive()
@@ -73,10 +78,16 @@ def same(summaries) -> bool:
     return len({summary["crc"] for summary in summaries}) == 1
 
 
-@pytest.mark.parametrize("victim", [0, 2])
-@pytest.mark.parametrize("wrapped", ["", "wrapped=True"])
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    ("wrapped", "victim"),
+    tiers.cases(
+        list(itertools.product(["", "wrapped=True"], [0, 2])),
+        quick=[("wrapped=True", 0)],
+    ),
+)
 def test_a_killed_rank_comes_back(victim, wrapped):
-    with Cluster(4, patience=PATIENCE) as ranks:
+    with Cluster(4) as ranks:
         job = Job(ranks, wrapped)
         job.start()
         other = (victim + 1) % 4
@@ -95,7 +106,7 @@ def test_a_killed_rank_comes_back(victim, wrapped):
             # One view without it, one with it again; nobody waited for its start.
             assert summary["views"] == [1, 2, 3]
             assert summary["received"] == 0
-            assert summary["longest"] < PATIENCE
+            check_duration(summary["longest"], at_most=2.0)
         events = ranks[other].call("events")["events"]
         views = [e for e in events if e["detail"].startswith("view ")]
         kinds = [(e["kind"], e["rank"]) for e in views]
@@ -105,8 +116,9 @@ def test_a_killed_rank_comes_back(victim, wrapped):
         assert {summary["epoch"] for summary in summaries} == {summaries[0]["step"]}
 
 
+@pytest.mark.nightly
 def test_two_come_back_at_once():
-    with Cluster(4, patience=PATIENCE) as ranks:
+    with Cluster(4) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(30)
@@ -121,7 +133,7 @@ def test_two_come_back_at_once():
 
 
 def test_a_rank_that_dies_while_it_comes_back_holds_nobody_up():
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(20)
@@ -143,7 +155,7 @@ def requests(store) -> list:
 
 
 def test_the_others_go_on_when_the_coordinator_dies_too():
-    with Cluster(4, patience=PATIENCE) as ranks:
+    with Cluster(4) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(30, 3)
@@ -158,7 +170,7 @@ def test_the_others_go_on_when_the_coordinator_dies_too():
 
 
 def test_one_that_was_frozen_during_a_change_is_told_and_comes_back():
-    with Cluster(4, mode="bounded", patience=0.5) as ranks:
+    with Cluster(4, mode="bounded", patience=SHORT_PATIENCE) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(30)
@@ -177,7 +189,7 @@ def test_one_that_was_frozen_during_a_change_is_told_and_comes_back():
 
 
 def test_one_that_was_frozen_in_its_optimizer_comes_back_without_an_exception():
-    with Cluster(3, patience=0.5) as ranks:
+    with Cluster(3, patience=SHORT_PATIENCE) as ranks:
         job = Job(ranks)
         job.source = "import trainer; trainer.FREEZES = (1, 20)\n" + job.source
         job.start()
@@ -192,9 +204,9 @@ def test_one_that_was_frozen_in_its_optimizer_comes_back_without_an_exception():
 
 # All but rank 1 save a checkpoint, for several patiences, before each boundary.
 SAVING = """
-import threading
+from timing import pause
 while papilio.last_report().view < 2:
-    threading.Event().wait(0 if rank == 1 else 1.5)
+    pause(0 if rank == 1 else 6, why="stands for saving a checkpoint")
     papilio.step_boundary()
     dist.barrier()
 result = [sorted(papilio.last_report().chunks[0].contributors), torch.job.states_received]
@@ -203,7 +215,7 @@ result = [sorted(papilio.last_report().chunks[0].contributors), torch.job.states
 
 @pytest.mark.timeout(60)
 def test_who_comes_to_a_view_long_before_all_others_does_not_give_them_up():
-    with Cluster(4, patience=0.5) as ranks:
+    with Cluster(4, patience=2.0) as ranks:
         ranks.run(
             "torch.manual_seed(0)\n"
             "model = torch.nn.Linear(1, 1)\n"
@@ -218,7 +230,7 @@ def test_who_comes_to_a_view_long_before_all_others_does_not_give_them_up():
 
 
 def test_a_lone_restarted_rank_says_that_nobody_is_left():
-    with Cluster(2, patience=PATIENCE) as ranks:
+    with Cluster(2, patience=2.0) as ranks:
         job = Job(ranks)
         job.start()
         job.await_step(10)
@@ -249,7 +261,7 @@ def test_a_restarted_rank_waits_for_silent_members_within_the_patience():
 
 
 def test_unless_told_so_a_second_process_is_refused():
-    with Cluster(2, patience=PATIENCE) as ranks:
+    with Cluster(2) as ranks:
         ranks[1].kill()
         answer = ranks.start_again(1, "0")
         assert not answer["ok"]
@@ -258,7 +270,7 @@ def test_unless_told_so_a_second_process_is_refused():
 
 def test_training_goes_on_without_the_store():
     steps = "for _ in range({}): trainer.T.step()\nresult = trainer.T.summary()"
-    with Cluster(3, patience=PATIENCE) as ranks:
+    with Cluster(3) as ranks:
         source = "import trainer; trainer.T = trainer.Trainer()\n"
         assert same(ranks.run(source + steps.format(20)))
         ranks.store = None  # the server ends with its last reference
@@ -290,14 +302,15 @@ papilio.attach(whole, optimizer)
 with pytest.raises(ValueError, match="attached already"):
     papilio.attach(whole, optimizer)
 """
-    with Cluster(2, patience=PATIENCE) as ranks:
+    with Cluster(2) as ranks:
         ranks.run(source)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("cycles", [20 if SOAK else 3])
 def test_cycles_of_kill_and_restart(cycles):
     choose = random.Random(7)
-    with Cluster(4, patience=PATIENCE) as ranks:
+    with Cluster(4) as ranks:
         job = Job(ranks, "wrapped=True")
         job.start()
         for _ in range(cycles):

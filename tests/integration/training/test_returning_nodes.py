@@ -3,6 +3,7 @@
 import pytest
 from cluster import Cluster, Rank, wait_until
 
+from bench.bed.ports import reserved_port
 from papilio._runtime._local_job import open_store
 from papilio._store import keys
 
@@ -33,7 +34,7 @@ while together < 4:
     dist.all_reduce(present, dist.ReduceOp.MAX)
     together += torch.job.joined and bool(present.all())
     torch.optimizer.step()
-    __import__("threading").Event().wait(0.02)
+    time.sleep(0.02)  # poll: until all ranks have joined
 total = torch.tensor(rank + 1.0)
 if rank != 1:
     dist.all_reduce(total, group=torch.pair)
@@ -45,10 +46,17 @@ result = sum("/own/" in key or "/start/" in key for key in list(copies)) == 6
 """
 
 
+class Nodes(Cluster):
+    def _open_store(self):
+        """The port stays reserved while a test has no store."""
+        self.store = open_store(port=reserved_port())
+        return "127.0.0.1", self.store.port
+
+
 def nodes(**variables):
     shared = {"TORCHELASTIC_RUN_ID": "none", "GROUP_WORLD_SIZE": "3", "LOCAL_RANK": "0"}
     own = [shared | variables | {"GROUP_RANK": str(rank)} for rank in range(3)]
-    return Cluster(3, init=False, environments=own)
+    return Nodes(3, init=False, environments=own)
 
 
 def start(ranks, chosen):
@@ -87,6 +95,7 @@ def ranks():
         yield cluster
 
 
+@pytest.mark.quick
 def test_nodes_return_to_an_empty_store_until_none_of_the_first_processes_is_left(ranks):
     drawn = ranks[0].pid
     for dead in ([0, 1], [0, 2]):

@@ -1,6 +1,7 @@
 """What a restarted rank's script sees, and what it cannot do to the others."""
 
 import pytest
+import tiers
 from cluster import Cluster
 from scripts import PREAMBLE, await_line, results_of, with_restart
 
@@ -17,13 +18,16 @@ for step in range(80):
 dist.barrier()
 result = job.step
 """
-    with Cluster(2) as ranks:
+    with Cluster(2, patience=10.0) as ranks:
         returned, healthy = with_restart(ranks, 0, source)
         assert results_of([healthy]) == [80]
         assert returned["error"] == "SchemaMismatch" and "job.steps()" in returned["text"]
 
 
-@pytest.mark.parametrize("loop", ["while job.step < 80", "for _ in job.steps(80)"])
+@pytest.mark.parametrize(
+    "loop",
+    tiers.cases(["while job.step < 80", "for _ in job.steps(80)"], ci=["for _ in job.steps(80)"]),
+)
 def test_hooks_groups_and_per_rank_state_come_back(loop):
     source = f"""
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
@@ -115,7 +119,12 @@ def test_a_dataset_that_each_rank_has_cut_is_named():
 
 
 @pytest.mark.parametrize(
-    "option", ["static_graph", "find_unused_parameters", "gradient_as_bucket_view"]
+    "option",
+    [
+        "static_graph",
+        pytest.param("find_unused_parameters", marks=pytest.mark.nightly),
+        pytest.param("gradient_as_bucket_view", marks=pytest.mark.nightly),
+    ],
 )
 def test_options_of_ddp_with_buffers_and_two_optimizers(option):
     source = f"""

@@ -59,14 +59,20 @@ def script(victim=0, before=0, alone=0, given="[trains, optimizer]", use=TRAINED
 @pytest.mark.parametrize(
     "case",
     [
-        {"before": 0},
+        pytest.param({"before": 0}, marks=pytest.mark.nightly),
         {"before": 1},
-        {"before": 1, "victim": 1, "gradient_as_bucket_view": True},
-        {"before": 6},
-        {"before": 6, "given": "optimizer, second, trains"},
-        {"before": 0, "alone": 1},
+        pytest.param(
+            {"before": 1, "victim": 1, "gradient_as_bucket_view": True}, marks=pytest.mark.nightly
+        ),
+        pytest.param({"before": 6}, marks=pytest.mark.nightly),
+        pytest.param(
+            {"before": 6, "given": "optimizer, second, trains"}, marks=pytest.mark.nightly
+        ),
+        pytest.param({"before": 0, "alone": 1}, marks=pytest.mark.nightly),
         {"before": 2, "alone": 1, "static_graph": True},
-        {"before": 3, "given": "optimizer", "use": TEACHES},
+        pytest.param(
+            {"before": 3, "given": "optimizer", "use": TEACHES}, marks=pytest.mark.nightly
+        ),
     ],
     ids=str,
 )

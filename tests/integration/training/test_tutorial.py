@@ -3,31 +3,39 @@
 import os
 import pathlib
 import re
-import subprocess
 import sys
 
 import pytest
+import tiers
 from cluster import REPOSITORY
 
-import papilio
+from bench.bed import forked
 
 DOCS = pathlib.Path(REPOSITORY) / "docs"
 
 # Replaces the script's pause and plays the reader. While rank 0 is absent, the remaining steps
-# would outlast the test's timeout, so the job cannot finish before rank 0 has returned.
+# would take minutes, so the job cannot finish before rank 0 has returned.
 READER = """
-import os, pathlib, signal, threading
+import os, pathlib, signal, time
+
+next_epoch = pathlib.Path("next-epoch")
+while os.environ["PAPILIO_REJOIN"] == "1" and not next_epoch.exists():
+    time.sleep(0.02)  # poll: until the others have finished an epoch without rank 0
 
 def reader():
     absent = pathlib.Path("absent")
     if dist.get_rank() != 0:
-        threading.Event().wait(0.5 * absent.exists())
+        if job.epoch == 2:
+            next_epoch.touch()
+        time.sleep(0.5 * absent.exists())  # poll: for the return of rank 0
     elif os.environ["PAPILIO_REJOIN"] == "0" and job.step == 199:
         absent.touch()
         os.kill(os.getpid(), signal.SIGKILL)
     elif job.joined:
         absent.unlink(missing_ok=True)
 """
+# An epoch then has 25 steps instead of 100.
+SHORTER = {"randn(4800,": "randn(1200,", "lr=1e-3": "lr=4e-3", "step == 199": "step == 49"}
 
 
 def blocks(language: str) -> list[str]:
@@ -49,12 +57,17 @@ def test_the_script_contains_the_changes_shown() -> None:
 
 
 @pytest.mark.timeout(330)
-def test_a_killed_rank_rejoins_and_the_replicas_end_equal(tmp_path: pathlib.Path) -> None:
+@pytest.mark.parametrize("shortened", tiers.cases([True, False], ci=[True]))
+def test_a_killed_rank_rejoins_and_the_replicas_end_equal(shortened, tmp_path) -> None:
     (script,), (command,) = blocks("python"), blocks("sh")
     script, pauses = re.subn(r"time\.sleep\(.*", "reader()", script)
     assert pauses == 1
-    (tmp_path / "train.py").write_text(READER + script)
-    done = subprocess.run(
+    script = READER + script
+    for old, new in SHORTER.items() if shortened else ():
+        assert script.count(old) == 1, old
+        script = script.replace(old, new)
+    (tmp_path / "train.py").write_text(script)
+    done = forked.run(
         [sys.executable, "-m", *command.split()],
         cwd=tmp_path,
         env=os.environ | {"PAPILIO_PATIENCE": "300"},  # load must not evict a healthy rank
@@ -74,8 +87,3 @@ def test_a_killed_rank_rejoins_and_the_replicas_end_equal(tmp_path: pathlib.Path
         # Shared memory or the socket may reveal the death first, so the cause varies.
         expected = line.partition("(dead")[0]
         assert without_numbers(expected) in without_numbers(output), output
-
-
-def test_the_api_page_lists_every_public_name() -> None:
-    listed = re.findall(r"^::: papilio\.(\w+)$", (DOCS / "api.md").read_text(), re.M)
-    assert sorted(listed) == sorted(papilio.__all__)

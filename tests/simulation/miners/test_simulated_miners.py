@@ -105,6 +105,7 @@ def _pay(quotients, samples, every, draw):
     return sum(one.verified for one in rules.verdicts)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "quotients",
     [[1] * 30 + [0] * 30, [0] * 30 + [1] * 30, [1, 0, 0] * 20, [0.9] * 60, [0] * 60, [1] * 60],

@@ -13,6 +13,8 @@ from papilio._replication import donors
 from papilio._replication.findings import Finding, Kind
 from papilio._store import arrival_rules
 
+pytestmark = pytest.mark.quick
+
 
 class Inner(NamedTuple):
     count: int

@@ -3,28 +3,30 @@
 import collections
 
 import pytest
+import tiers
 from cluster import SOAK, Cluster
 from paths import TESTS
 
-JOBS = 40_000 if SOAK else 2000
+SEEDS = [range(200), range(200, 500), range(500, 40_000 if SOAK else 2000)]
 # The fakes replace parts of the package, so they get processes of their own.
 IMPORT = f"import sys; sys.path.insert(0, {str(TESTS / 'simulation/training')!r})\n"
 
 
 @pytest.mark.timeout(3600 if SOAK else 300)
-def test_survivors_decide_alike_count_each_sample_once_and_end():
+@pytest.mark.parametrize("seeds", tiers.cases(SEEDS, quick=SEEDS[:1], ci=SEEDS[1:2]), ids=str)
+def test_survivors_decide_alike_count_each_sample_once_and_end(seeds):
     source = f"""
 import simulated_job
 with simulated_job.fakes():
-    result = simulated_job.simulate(range(rank, {JOBS}, n))
+    result = simulated_job.simulate({seeds}[rank::n])
 """
     with Cluster(2, init=False) as ranks:
         results = ranks.run(IMPORT + source, timeout=3600)
     assert [failure for failure, _ in results] == [None, None]
     counts = sum((collections.Counter(some) for _, some in results), collections.Counter())
-    assert counts["jobs"] == JOBS
+    assert counts["jobs"] == len(seeds)
     for event in ("deaths", "evictions", "lies", "joins", "rounds", "lines of ledgers"):
-        assert counts[event] > JOBS / 2, event
+        assert counts[event] > len(seeds) / 2, event
 
 
 def test_the_simulation_notices_each_disabled_rule():
