@@ -134,10 +134,14 @@ def run_python(options: argparse.Namespace, pytest: list[str], results: pathlib.
 
 
 def run_callbacks(options: argparse.Namespace, out: pathlib.Path) -> Tally:
-    if status := subprocess.call([f"{FRAMEWORKS}/environment.sh"], cwd=ROOT):
+    if status := subprocess.call([f"{FRAMEWORKS}/environment.sh", "callbacks"], cwd=ROOT):
         return Tally(failures=[f"{FRAMEWORKS}/environment.sh: exit status {status}"])
-    files = sorted(map(str, (ROOT / FRAMEWORKS).glob("test_*.py")))
-    pytest = ["build/frameworks/bin/python", "-m", "pytest", *files]
+    pytest = [
+        "build/frameworks/bin/python",
+        "-m",
+        "pytest",
+        f"{FRAMEWORKS}/test_callback_faults.py",
+    ]
     return run_python(options, pytest, out / "callbacks.xml")
 
 
