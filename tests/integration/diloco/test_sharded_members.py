@@ -82,7 +82,7 @@ RETURNS = """
 model, optimizer = sharded_if_possible(Tally(7), torch.optim.SGD, 1.0)
 job = papilio.DiLoCo(model, optimizer, every=4, on_round=rounds.append)
 for step in job.steps(10**6):
-    compute(0.01)
+    compute(0.05)
     {fault}
     back = job.states_received > 0
     add(model, optimizer, [rank, 6] if back else rank)
