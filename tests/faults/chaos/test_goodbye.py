@@ -62,10 +62,11 @@ def far(request):
 
 
 @pytest.mark.timing
-def test_the_last_data_is_whole(far):
-    cases = [(REDUCE, SMALL), (HANDED_ON, SMALL)]
+@pytest.mark.parametrize("first", [REDUCE, HANDED_ON], ids=["all-reduce", "send"])
+def test_the_last_data_is_whole(far, first):
+    cases = [(first, SMALL)]
     if SOAK:
-        cases = [*cases, (REDUCE, LARGE), (GATHER, SMALL), (ONE_OF_TWO, SMALL)] * 4
+        cases = cases * 4 + [(REDUCE, LARGE), (GATHER, SMALL), (ONE_OF_TWO, SMALL)] * 2
     with Cluster(3, init=False, net=far) as ranks:
         for call, numel in cases:
             ranks.start()

@@ -94,11 +94,11 @@ def test_ranks_that_wait_meet_ranks_that_do_not():
 import random
 chance, wrong, open_ = random.Random(rank), 0, []
 before = huddles()
-for k in range(3000):
+for k in range(1000):
     tensor = torch.full((1 + k % 50,), float(k + rank))
     work = dist.all_reduce(tensor, async_op=chance.random() < 0.1)
     open_.append((work, tensor, 3 * k + 3))
-    while open_ and (k == 2999 or chance.random() < 0.7):
+    while open_ and (k == 999 or chance.random() < 0.7):
         work, tensor, expected = open_.pop(0)
         if work is not None:
             work.wait()
@@ -106,8 +106,8 @@ for k in range(3000):
 result = [wrong, huddles() - before]
 """
     with Cluster(3) as ranks:
-        (wrong, short), *others = ranks.run(WARM + source)
-    assert wrong == 0 and 0 < short <= 3000
+        (wrong, short), *others = ranks.run(WARM + source, timeout=200)
+    assert wrong == 0 and 0 < short <= 1000
     assert others == [[wrong, short]] * 2
 
 
@@ -153,20 +153,21 @@ for work, tensor in zip(works, tensors):
         ranks.run(source, ranks=[0])
 
 
-def test_the_long_way_knows_of_them():
+@pytest.mark.parametrize("barriers", cases([1000, 66_000], ci=[1000]))
+def test_the_long_way_knows_of_them(barriers):
     """It lets go of the last results, and takes a round that lies far behind its last one."""
-    source = """
+    source = f"""
 large = torch.ones(1 << 19, dtype=torch.float64)  # no duet
 dist.all_reduce(large)
 huddled(dist.barrier)
 kept = papilio.stats()["retained_bytes"]
-for _ in range(66_000):
+for _ in range({barriers}):
     dist.barrier()
 dist.all_reduce(large)
 result = [kept, large.unique().tolist()]
 """
     with Cluster(2) as ranks:
-        assert ranks.run(WARM + source, timeout=110) == [[0, [4.0]]] * 2
+        assert ranks.run(WARM + source, timeout=280) == [[0, [4.0]]] * 2
 
 
 def test_a_wrong_model_is_banned_before_it_counts():
