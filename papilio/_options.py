@@ -83,7 +83,7 @@ _RULES = {
 
 @dataclasses.dataclass
 class Options:
-    """The options of one process group, which ``docs/options.md`` describes field by field.
+    """The options of one process group. The manual's [Options](options.md) describes each field.
 
     Pass them as ``init_process_group("papilio", pg_options=papilio.Options(patience=2.0))``.
     A field that is None takes the value of its environment variable, such as ``PAPILIO_PATIENCE``,

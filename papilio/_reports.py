@@ -89,7 +89,8 @@ class Peer:
     - ``state``: ``self``, ``live``, ``suspect`` (evicted, but may return), ``blacklisted``,
       ``dead``, ``left`` or ``joining``.
     - ``lane``, ``address``: The peer's transport and network address. A link is ``tls``, or ``tls
-      relayed`` if another member forwards it.
+      relayed`` if another member forwards it. The lane is ``none`` for a peer that is not connected
+      yet or has exited.
     - ``lag``: Its delay behind the median member, averaged over eight rounds. Ranks whose data
       arrives within their host's sum share that sum's delay.
     - ``rtt``: The shortest round-trip time of the control connection in the last minute.

@@ -24,13 +24,13 @@ _STATUSES: dict[int | str, str] = {
 def build_parser() -> Parser:
     parser = Parser(
         prog="papilio pardon",
-        description="Lifts the ban that audits have imposed on a member, and restores its score.",
+        description="Lifts a member's conviction for failed audits, and restores its score.",
         epilog=exit_statuses(_STATUSES),
     )
     parser.add_argument("invitation", nargs="?", help="its name, number or file")
     parser.add_argument("--job", default=owner.DEFAULT_JOB, metavar="NAME", help="as for --start")
     add_peer_flag(parser)
-    parser.add_argument("--rank", type=int, help="the banned rank of a job without invitations")
+    parser.add_argument("--rank", type=int, help="the convicted rank of a job without invitations")
     parser.add_argument(
         "--ledger", metavar="FILE", help="with --rank, the `ledger` of another rank"
     )

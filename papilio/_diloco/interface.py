@@ -113,8 +113,8 @@ class DiLoCo(Attachment):
         norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
             far by this factor.
         audit: whether to clip the miners' updates, and to replay some updates of each miner in
-            ``batches()``. A miner then counts only after a trial, and failed audits ban it. The
-            validators' own updates are clipped and compared only in rounds without a miner's
+            ``batches()``. A miner then counts only after a trial, and failed audits convict it.
+            The validators' own updates are clipped and compared only in rounds without a miner's
             update.
         audit_every: a validator replays one of so many updates of each miner.
     """

@@ -62,7 +62,7 @@ def attach(
         busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
         audit: a function that returns any member's loss: ``audit(model, batch)`` in
             ``job.batches()``, and ``audit(model, rank, step)`` in ``job.steps()``. With it,
-            gradients are clipped and audited, and members that fail the audits are banned.
+            gradients are clipped and audited, and members that fail the audits are convicted.
         samples: each member's samples per iteration of ``job.steps()``, for the scores.
         ledger: a file for the signed record of each member's work.
         compare: further values that must be equal on all members, by name. A ``pathlib.Path``

@@ -92,7 +92,7 @@ class Attachment:
 
     @property
     def convicted(self) -> dict[str, str]:
-        """The reasons for which audits have banned members, by the members' ids."""
+        """The reasons for which audits have convicted members, by the members' ids."""
         return dict(self._job.accounts.convicted) if self._job.accounts else {}
 
     def scores(self) -> list[Score]:
@@ -120,7 +120,7 @@ class Attachment:
         return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1))
 
     def every(self, steps: int) -> bool:
-        """Replaces ``job.step % steps == 0``, which may never hold on a member that skips ahead.
+        """Replaces ``job.step % steps == 0``, which may never hold on a slow member under DiLoCo.
 
         It is true if ``step`` has reached or passed a multiple of ``steps`` since this place in
         the script last asked. It is false while this rank is outside the job.

@@ -314,8 +314,8 @@ def _add_method(parser) -> None:
         "--block",
         type=_count(1, 1000),
         metavar="N",
-        help="the backends take turns of N calls, back to back, after one that is not counted; a "
-        "sample is their mean; with --mode streaming (they take turns call by call)",
+        help="time N consecutive calls of each backend in turn, after one untimed call, and use "
+        "their mean as one sample; needs --mode streaming (default: alternate after each call)",
     )
     add(
         "--expect",
