@@ -142,9 +142,6 @@ class Rank(Process):
             self._stdin.close()
 
 
-free_port = reserved_port
-
-
 class Cluster:
     """``with Cluster(4) as ranks: ...``: n ranks in one group named by ``init``.
 
