@@ -113,9 +113,9 @@ def test_a_member_that_loses_a_rank_restarts_as_a_whole():
 
 
 def test_the_ranks_of_a_member_rejoin_together_if_one_is_evicted():
-    fault = "if rank == 0 and len(rounds) == 2: job._job.membership.expel([4])"
+    fault = "if rank == 0 and len(rounds) >= 2 and due: job._job.membership.expel([due.pop()])"
     with hosts(1, 1, 1, 2, patience=SHORT_PATIENCE) as ranks:
-        check_return(ranks.run(HEAD + RETURNS.format(fault=fault), timeout=120))
+        check_return(ranks.run(HEAD + "due = [4]" + RETURNS.format(fault=fault), timeout=120))
 
 
 def test_other_ways_to_shard_are_refused():
