@@ -79,7 +79,8 @@ overhead, and their calls are always blocking. An *asynchronous* call to Papilio
     "threads": """## Processor time
 
 Where cores are idle, a rank's *busiest* thread sets the speed. The table compares that thread, and
-also gives the time of *all* threads. It takes the worst rank in each turn.
+also gives the time of *all* threads. It takes the worst rank in each turn. The last row forces the
+[socket threads](clusters.md#socket-threads) on, which the machine has too few cores to use well.
 """,
 }
 
@@ -90,10 +91,9 @@ _WEAKNESSES = """## Where Papilio is slower
   call's time.
 - **Asynchronous calls.** [Open MPI](#asynchronous-all-reduce) is faster at 1 MiB. Such a call
   passes from the caller to the engine, to the thread that completes its future, and back.
-- **TCP with idle cores.** One thread of a rank does all the copies, sums and socket calls, whereas
-  Gloo divides them among three. Over TCP, that thread is [busier than any of
-  Gloo's](#processor-time), and spends about half of its time in the kernel. Within a host, it is
-  limited by one core's memory bandwidth.
+- **TCP without socket threads.** One thread of a rank then does all the copies, sums and socket
+  calls, whereas Gloo divides them among three. That thread is [busier than any of
+  Gloo's](#processor-time). Within a host, it is limited by one core's memory bandwidth.
 - **One rank per host.** If the links are the bottleneck, a [DDP step](#training) without a codec
   is no faster than with Gloo.
 - **Overlap.** On a host without idle CPUs, DDP's communication [does not overlap](#training) with

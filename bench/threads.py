@@ -1,6 +1,6 @@
 """The processor time per GB of a rank's busiest thread, in asynchronous all-reduces of 25 MiB.
 
-    python bench/threads.py [--ranks 2] [--turns 15] [--output-dir build/threads]
+    python bench/threads.py [--ranks 2] [--turns 21] [--output-dir build/threads]
 
 On a machine with idle cores, that thread sets the speed. The backends take turns in the same
 processes. Prints one table and writes bench.json.
@@ -79,7 +79,7 @@ def measure(ranks: int, turns: int, lane: Lane) -> list:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
     parser.add_argument("--ranks", type=int, default=2, choices=range(2, 17), metavar="N")
-    parser.add_argument("--turns", type=int, default=15, choices=range(1, 1000), metavar="N")
+    parser.add_argument("--turns", type=int, default=21, choices=range(1, 1000), metavar="N")
     parser.add_argument("--output-dir", type=pathlib.Path, default=pathlib.Path("build/threads"))
     options = parser.parse_args()
     facts, ratios = environment.collect(), {}

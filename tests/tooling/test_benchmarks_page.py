@@ -156,7 +156,7 @@ def test_the_page_has_the_text_and_the_order_of_its_generator() -> None:
 
 
 def test_a_missing_mpi_is_named(tmp_path):
-    with pytest.raises(ValueError, match="there is no mpich in .* make .*bench-peers"):
+    with pytest.raises(ValueError, match="there is no mpich in .* run tools/peers.sh"):
         mpi.folder("mpich", str(tmp_path))
 
 

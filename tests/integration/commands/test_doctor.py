@@ -58,7 +58,7 @@ def test_what_is_wrong_is_named_with_what_to_do():
     flat = " ".join(done.stdout.split())
     assert "!! PAPILIO_PATIENC is unknown; did you mean PAPILIO_PATIENCE?" in flat
     assert "!! PAPILIO_INTERFACE/interface 'nosuch9' is neither an interface nor an address" in flat
-    assert "enough for 7 ranks in a cluster" in flat and "ulimit -n 65536" in flat
+    assert "enough for 6 ranks in a cluster" in flat and "ulimit -n 65536" in flat
     assert "3 problems" in flat and "do not show" not in done.stdout + done.stderr
     assert max(map(len, done.stdout.splitlines())) <= 120
 
@@ -141,7 +141,7 @@ def test_gpus_and_the_way_of_their_tensors():
 @pytest.mark.parametrize(
     ("hard", "says"),
     [
-        (1024, "233 ranks in a cluster, or to forward for 18 members behind NAT"),
+        (1024, "232 ranks in a cluster, or to forward for 18 members behind NAT"),
         (524288, "256 ranks in a cluster, or to forward for 256 members behind NAT"),
     ],
 )

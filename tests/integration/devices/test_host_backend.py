@@ -58,6 +58,7 @@ def test_nccl_is_made_nonblocking_and_without_a_watchdog(monkeypatch, nccl2):
     monkeypatch.setattr(dist, "ProcessGroupNCCL2", Recorder if nccl2 else None, raising=False)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun does
+    monkeypatch.setenv("NCCL_NVLS_ENABLE", "1")  # the user's choice stays
     before = dict(os.environ)
     made = _host_backend.maker({"host_backend": "nccl", "patience": 5.0})("nccl", "key", 0, 1)
     assert made.options.config.blocking == 0 and made.options.lazy_init == nccl2
