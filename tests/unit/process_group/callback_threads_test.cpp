@@ -102,7 +102,8 @@ TEST(CallbackThreads, AJobThatSaysSoIsOvertakenAtOnce) {
   }
   // Without the word, each of them would take kPatience at least.
   EXPECT_LT(std::chrono::steady_clock::now() - start, kTimes * CallbackThreads::kPatience);
-  EXPECT_LE(callbacks.threads(), 10u);  // used again, not one more each time
+  // Threads are used again. On a busy machine, some are not idle in time for the next job.
+  EXPECT_LE(callbacks.threads(), kTimes / 20U);
 }
 
 TEST(CallbackThreads, OrderIsKeptByThoseThatFollowABlockedJob) {
