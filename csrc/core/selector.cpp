@@ -36,8 +36,10 @@ Algorithm selectAlgorithm(const RoundShape& shape, bool on_device, const Topolog
     return bytes <= kMaxStrictDirectBytes ? strict_direct : strict_striped;
   // To clip, a reducer needs every contribution by itself and in host memory.
   if (!isLargeAverage(shape) || shape.clipped) return butterfly;
-  if (on_device && topology.gpu_direct && topology.codec == Codec::raw) return gpu_direct;
   if (on_device && topology.host_backend) return host_backend;
+  const bool raw = topology.codec == Codec::raw && shape.codec == Codec::raw;
+  const bool worth_kernels = topology.min_kernel_bytes != 0 && bytes >= topology.min_kernel_bytes;
+  if (on_device && raw && worth_kernels) return gpu_butterfly;
   return topology.hierarchical ? hierarchical : butterfly;
 }
 
@@ -54,6 +56,7 @@ const char* name(Algorithm algorithm) {
     case Algorithm::strict_striped: return "strict_striped";
     case Algorithm::fast_path: return "fast_path";
     case Algorithm::pairwise: return "pairwise";
+    case Algorithm::gpu_butterfly: return "gpu_butterfly";
   }
   return "";
 }
@@ -78,9 +81,7 @@ Algorithm selectFastPath(const RoundShape& shape, const Topology& topology) {
   return bytes <= fastPathCapacity(topology.ranks) ? Algorithm::fast_path : Algorithm::none;
 }
 
-bool usesRelays(const RoundShape& shape) {
-  return isLargeAverage(shape) && shape.codec != Codec::device && !shape.clipped;
-}
+bool usesRelays(const RoundShape& shape) { return isLargeAverage(shape) && !shape.clipped; }
 
 // Above this size the butterfly is faster, because it copies less. The last term keeps the shared
 // memory of a group below 20 MiB.

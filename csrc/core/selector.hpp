@@ -10,13 +10,17 @@ namespace papilio {
 enum class Algorithm : std::uint8_t {
   none,
   butterfly,
-  gpu_direct,    // the butterfly, between buffers in device memory
+  // gpu_butterfly or host_backend, with transfers between device buffers. It appears only in
+  // reports.
+  gpu_direct,
   hierarchical,  // the butterfly, with one partial sum per host and chunk
-  host_backend,  // the butterfly, after another backend has summed on the devices of each host
+  // gpu_butterfly or an ordinary round, after another backend has summed within each host.
+  host_backend,
   strict_direct,
   strict_striped,
-  fast_path,  // engine/fast_path/huddle.hpp
-  pairwise,   // engine/fast_path/duet.hpp
+  fast_path,      // engine/fast_path/huddle.hpp
+  pairwise,       // engine/fast_path/duet.hpp
+  gpu_butterfly,  // CUDA kernels average between the hosts
 };
 const char* name(Algorithm algorithm);
 
@@ -26,8 +30,10 @@ struct Topology {
   std::uint32_t ranks = 1;
   bool shared_memory = false;  // between all ranks
   bool hierarchical = false;   // allowed, and one of several hosts has several ranks
-  bool host_backend = false;
-  bool gpu_direct = false;  // every rank can send from device memory
+  bool host_backend = false;   // NCCL sums within hosts
+  // If this is not 0, kernels average raw device tensors of at least so many bytes, even without a
+  // host backend.
+  std::uint64_t min_kernel_bytes = 0;
   Codec codec = Codec::raw;
   // The weight may differ between ranks. It only affects the fast path, which is then cancelled.
   float weight = 1;

@@ -35,7 +35,11 @@ TEST(Selector, FollowsTheTable) {
   const Topology network{.ranks = 4};
   const Topology hosts{.ranks = 4, .hierarchical = true};
   const Topology nccl{.ranks = 4, .hierarchical = true, .host_backend = true};
-  const Topology direct{.ranks = 4, .gpu_direct = true};
+  const Topology kernels{.ranks = 4, .hierarchical = true, .min_kernel_bytes = kMiB};
+  RoundShape coded = sum(kMiB);
+  coded.codec = Codec::int8;
+  RoundShape clipped = sum(kMiB, DType::float32, ReduceOp::avg);
+  clipped.clipped = true;
   struct Row {
     RoundShape shape;
     bool on_device;
@@ -59,10 +63,20 @@ TEST(Selector, FollowsTheTable) {
       {strict(kMiB), kGpu, nccl, strict_striped, none},
       {sum(kMiB), kGpu, {.ranks = 4, .host_backend = true}, host_backend, none},
       {sum(kMiB), kCpu, {.ranks = 4, .host_backend = true}, butterfly, none},
-      {sum(kMiB), kGpu, direct, gpu_direct, none},
-      {sum(kMiB), kCpu, direct, butterfly, none},
-      {sum(64 * kKiB), kGpu, direct, butterfly, none},
-      {sum(kMiB), kGpu, {.ranks = 4, .gpu_direct = true, .codec = Codec::int8}, butterfly, none},
+      {sum(kMiB), kGpu, kernels, gpu_butterfly, none},
+      {sum(kMiB - 4), kGpu, kernels, hierarchical, none},
+      {sum(kMiB), kCpu, kernels, hierarchical, none},
+      {coded, kGpu, kernels, hierarchical, none},
+      {clipped, kGpu, kernels, butterfly, none},
+      {strict(kMiB), kGpu, kernels, strict_striped, none},
+      {sum(kMiB, DType::int32), kGpu, kernels, butterfly, none},
+      {sum(64 * kKiB), kGpu, {.ranks = 4, .min_kernel_bytes = 1}, butterfly, none},
+      {sum(kMiB), kGpu, {.ranks = 4, .min_kernel_bytes = 1, .codec = Codec::int8}, butterfly, none},
+      {sum(kMiB),
+       kGpu,
+       {.ranks = 4, .host_backend = true, .min_kernel_bytes = 1},
+       host_backend,
+       none},
       {sum(4), kCpu, host(1), butterfly, none},
       {sum(4), kGpu, host(4), butterfly, none},
       {sum(576 * kKiB), kCpu, host(3), butterfly, fast_path},
@@ -91,6 +105,12 @@ TEST(Selector, FollowsTheTable) {
     EXPECT_STREQ(name(plan.algorithm), name(row.algorithm)) << "row " << &row - rows.data();
     EXPECT_STREQ(name(plan.attempt), name(row.attempt)) << "row " << &row - rows.data();
   }
+}
+
+TEST(Selector, NamesTheGpuAlgorithms) {
+  EXPECT_STREQ(name(gpu_butterfly), "gpu_butterfly");
+  EXPECT_STREQ(name(host_backend), "host_backend");
+  EXPECT_STREQ(name(gpu_direct), "gpu_direct");
 }
 
 }  // namespace
