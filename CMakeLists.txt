@@ -88,7 +88,7 @@ if(PAPILIO_TESTS)
   add_executable(papilio_replay tests/simulation/replay/main.cpp ${replay})
   target_include_directories(papilio_replay PRIVATE ${PAPILIO_TEST_INCLUDES})
   target_link_libraries(papilio_replay PRIVATE papilio_trace)
-  papilio_tests(engine ROOMS engine cuda_twins SOURCES ${replay}
+  papilio_tests(engine ROOMS engine SOURCES ${replay}
                 csrc/process_group/collectives/agreed_requests.cpp
                 csrc/process_group/collectives/strict_requests.cpp
                 csrc/process_group/collectives/scratch.cpp)

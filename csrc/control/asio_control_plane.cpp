@@ -57,7 +57,6 @@ AsioControlPlane::AsioControlPlane(Config config, engine::ControlObserver& obser
   own_.host = hashBytes(config_.self.host_id);
   own_.network = static_cast<std::uint32_t>(hashBytes(config_.network));
   config_.self.network = own_.network;
-  own_.devices = config_.self.reaches_devices;
   own_.apart = config_.apart;
   own_.encrypted = config_.encrypted;
   own_.exposed = config_.exposed;

@@ -44,7 +44,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   Duration hostSilence(PeerId id) const override;
   bool endsUnheard() override;
   bool endUnheard(PeerId id) override;
-  void openStream(PeerId id) override;
+  void openStream(PeerId id, std::uint64_t key) override;
   engine::LinkLane* links() override { return &links_.peers(); }
   engine::ControlCounters counters() const override { return counters_; }
 
@@ -134,12 +134,15 @@ class AsioControlPlane final : public engine::ControlPlane {
   Pending* find(PendingId id);
   Pending* parked(ProcessId process);
   bool makeRoom();
+  std::size_t pendingLimit() const;
   void note(const std::string& line) const {
     if (config_.log) config_.log(line);
   }
 
   // Strangers hold at most so many descriptors; a silent one gives way to the next caller.
   static constexpr std::size_t kMaxPending = 64;
+  // A peer may open the transport's stream and three sockets at once. More succeed by retrying.
+  static constexpr std::size_t kPendingPerCaller = 4;
   static constexpr std::size_t kMaxParked = 1024;
   static constexpr int kReadyBatch = 256;
   static constexpr Duration kPidfdGrace = 20ms;

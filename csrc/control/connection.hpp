@@ -26,7 +26,7 @@ enum class Kind : std::uint8_t {
   ping,
   pong,
   bye,
-  stream,  // the last frame of a connection that continues in clear
+  stream,  // the last frame of a connection that continues in clear: stream_call.hpp
   // link/channel.hpp
   numbered,
   acknowledgement,

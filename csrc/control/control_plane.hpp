@@ -55,8 +55,6 @@ std::string hostIdentity();
 // Hash of the host identity of the process that published the record. Throws std::invalid_argument
 // for anything that is none.
 std::uint64_t hostOf(const std::string& record);
-// Can data go from a device of that process to one of another that says the same? Throws as above.
-bool reachesDevices(const std::string& record);
 bool seesGpu(const std::string& record);  // throws as above
 // Was that process told to share no memory? Throws as above.
 bool keepsApart(const std::string& record);

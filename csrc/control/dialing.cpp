@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "control/asio_control_plane.hpp"
+#include "control/stream_call.hpp"
 #include "engine/own_sockets.hpp"
 
 namespace papilio::control {
@@ -169,21 +170,18 @@ bool AsioControlPlane::isOf(const Peer& peer, const Connection& connection) cons
          connection.session().peer().key == peer.connection->session().peer().key;
 }
 
-void AsioControlPlane::openStream(PeerId id) {
+void AsioControlPlane::openStream(PeerId id, std::uint64_t key) {
   const auto found = peers_.find(id);
-  if (found == peers_.end()) return;
+  if (found == peers_.end() || !found->second.dialed) return;
   const Peer& peer = found->second;
-  const auto on_secured = [this, &peer](Call& call, Kind, ByteView) {
-    if (!isOf(peer, call.connection())) return call.cancel();
-    const ConnectionPtr connection = call.release();
-    connection->handOver(nullptr, nullptr);
-    connection->pause();  // the answer is for the transport
-    connection->onWritten([this, &peer, &stream = *connection] {
-      if (stream.flushed() && !closing_) observer_.onStream(peer.id, stream.releaseSocket(), true);
-    });
-    connection->send(Kind::stream, bytesOfValue(own_.process.value));
-  };
-  if (peer.dialed) Call::start(site_, {*peer.dialed}, on_secured, [](auto&&...) {});
+  StreamCall::Owner owner{
+      .wanted = [this, &peer] { return !closing_ && peer.state == Peer::State::up; },
+      .is_peer = [this, &peer](const Connection& connection) { return isOf(peer, connection); },
+      .deliver =
+          [this, id, key](engine::Descriptor socket) {
+            observer_.onStream(id, key, std::move(socket), true);
+          }};
+  std::make_shared<StreamCall>(site_, *peer.dialed, key, std::move(owner))->dial();
 }
 
 // Where a peer that is up was reached, or can be: it called from a port that nobody listens on.

@@ -3,6 +3,7 @@
 
 #include "control/asio_control_plane.hpp"
 #include "control/reach.hpp"
+#include "control/stream_call.hpp"
 #include "core/control_message.hpp"
 #include "core/hash.hpp"
 
@@ -177,12 +178,15 @@ void AsioControlPlane::gotHello(Pending& pending, std::span<const std::byte> bod
 }
 
 void AsioControlPlane::gotStream(Pending& pending, std::span<const std::byte> body) {
-  const Peer* peer = byProcess(ProcessId{takeValue<std::uint64_t>(body).value_or(0)});
+  const auto frame = takeValue<StreamFrame>(body);
+  const Peer* peer = frame ? byProcess(ProcessId{frame->process}) : nullptr;
   if (peer == nullptr || !isOf(*peer, *pending.connection)) {
     return reject(pending, counters_.rejected_garbage, "it has no control connection");
   }
-  observer_.onStream(peer->id, pending.connection->releaseSocket(), false);
+  engine::Descriptor socket = pending.connection->releaseSocket();
   pending_.erase(pending.id);
+  if (frame->key != engine::kTransportStream && !acceptStream(socket)) return;
+  observer_.onStream(peer->id, frame->key, std::move(socket), false);
 }
 
 // Known to the job, not yet to this process: it waits for connect(). Its side is up already and may
@@ -222,6 +226,14 @@ void AsioControlPlane::reject(Pending& pending, std::uint64_t& counter, const st
   note("refused a connection: " + why);
 }
 
+// A stream of a peer cannot be told from a stranger's connection before its handshake has ended.
+std::size_t AsioControlPlane::pendingLimit() const {
+  const auto callers = std::ranges::count_if(peers_, [](const auto& entry) {
+    return entry.second.state == Peer::State::up && !entry.second.dialed;
+  });
+  return kMaxPending + kPendingPerCaller * static_cast<std::size_t>(callers);
+}
+
 // Callers that said nothing yet give way, the oldest first; those in the middle of a handshake
 // only after a fifth of their time.
 bool AsioControlPlane::makeRoom() {
@@ -234,7 +246,7 @@ bool AsioControlPlane::makeRoom() {
     const bool idle = pending.connection->bytesRead() == 0 || pending.timer.expiry() < overdue;
     if (silent == nullptr && !pending.secured && idle) silent = &pending;
   }
-  if (strangers < kMaxPending) return true;
+  if (strangers < pendingLimit()) return true;
   if (silent == nullptr) return false;
   reject(*silent, counters_.rejected_timeout, "it was idle while other connections waited");
   return true;

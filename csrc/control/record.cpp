@@ -26,7 +26,7 @@ bool parseNumber(std::string_view text, int base, Number& out) {
 
 // So much fits: records travel in control messages too, where they are limited.
 constexpr std::size_t kMostBytes = (kMaxRecordBytes - kRecordWord.size()) / 4 * 3;
-constexpr std::uint8_t kDevices = 0x80, kApart = 0x40;  // in the byte that counts the endpoints
+constexpr std::uint8_t kApart = 0x40;  // in the byte that counts the endpoints
 constexpr std::uint8_t kEncrypted = 0x20, kExposed = 0x10, kMiner = 0x08;
 constexpr std::size_t kHead = 8 + 8 + 4 + sizeof(tls::KeyHash) + 2;
 static_assert((kMostBytes - kHead) / 6 < kMiner, "each has an address and a port at least");
@@ -69,7 +69,6 @@ std::optional<Record> tryParse(const std::string& text) {
   out.key = reader.read<tls::KeyHash>();
   out.sees_gpu = reader.read<std::uint8_t>() != 0;
   const auto count = reader.read<std::uint8_t>();
-  out.devices = (count & kDevices) != 0;
   out.apart = (count & kApart) != 0;
   out.encrypted = (count & kEncrypted) != 0;
   out.exposed = (count & kExposed) != 0;
@@ -128,10 +127,9 @@ std::string formatRecord(const Record& record) {
   writer.write(record.network);
   writer.write(record.key);
   writer.write(static_cast<std::uint8_t>(record.sees_gpu));
-  writer.write(
-      static_cast<std::uint8_t>(count | (record.devices ? kDevices : 0) |
-                                (record.apart ? kApart : 0) | (record.encrypted ? kEncrypted : 0) |
-                                (record.exposed ? kExposed : 0) | (record.miner ? kMiner : 0)));
+  writer.write(static_cast<std::uint8_t>(
+      count | (record.apart ? kApart : 0) | (record.encrypted ? kEncrypted : 0) |
+      (record.exposed ? kExposed : 0) | (record.miner ? kMiner : 0)));
   auto all = writer.take();
   all.insert(all.end(), places.begin(), places.end());
   std::array<unsigned char, kMaxRecordBytes + 4> code{};
@@ -211,7 +209,6 @@ bool isMiner(const std::string& record) {
 }
 
 std::uint64_t hostOf(const std::string& record) { return parseRecord(record).host; }
-bool reachesDevices(const std::string& record) { return parseRecord(record).devices; }
 bool seesGpu(const std::string& record) { return parseRecord(record).sees_gpu; }
 bool keepsApart(const std::string& record) { return parseRecord(record).apart; }
 std::string placesIn(const std::string& record) { return textOf(parseRecord(record).endpoints); }

@@ -21,7 +21,6 @@ struct Record {
   ProcessId process;
   std::uint64_t host = 0;     // hash of hostIdentity()
   std::uint32_t network = 0;  // hash of networkIdentity()
-  bool devices = false;       // data can go from one there to one of another process that says this
   bool apart = false;         // it shares no memory, not within its host either
   bool encrypted = false;     // it wants links even on a private network
   bool exposed = false;       // its traffic may cross the internet

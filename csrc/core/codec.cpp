@@ -15,8 +15,7 @@ std::uint64_t valueBytes(Codec codec, std::size_t element_size, std::uint64_t nu
     case Codec::int8: return numel;
     case Codec::int4: return (numel + 1) / 2;
     case Codec::int2: return (numel + 3) / 4;
-    case Codec::raw:
-    case Codec::device: break;
+    case Codec::raw: break;
   }
   return element_size * numel;
 }
@@ -31,13 +30,11 @@ std::string_view name(Codec codec) {
     case Codec::int8: return "int8";
     case Codec::int4: return "int4";
     case Codec::int2: return "int2";
-    case Codec::device: return "device";
   }
   return "unknown codec";
 }
 
 Codec codecFor(Codec wanted, std::size_t element_size, std::uint64_t numel) {
-  if (wanted == Codec::device) return wanted;
   const bool shorter = valueBytes(wanted, element_size, 1) < element_size;
   return shorter && element_size <= 4 && numel >= kCodecBlock ? wanted : Codec::raw;
 }

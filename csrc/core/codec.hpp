@@ -10,16 +10,15 @@
 namespace papilio {
 
 enum class Codec : std::uint8_t {
-  raw = 0,  // as in the tensor
-  bf16,     // 2 bytes
-  fp16,     // 2 bytes, and a scale per block
-  int8,     // 1 byte, and a scale per block
-  // As in the tensor, from one device's memory to the other's. Options.codec cannot select it.
-  device,
-  int4,  // half a byte, and a scale per block
-  int2,  // a quarter of a byte, and the block's levels in the place of a scale
+  raw = 0,   // as in the tensor
+  bf16,      // 2 bytes
+  fp16,      // 2 bytes, and a scale per block
+  int8,      // 1 byte, and a scale per block
+  int4 = 5,  // half a byte, and a scale per block
+  int2,      // a quarter of a byte, and the block's levels in the place of a scale
 };
 inline constexpr std::uint8_t kCodecLast = 6;
+inline constexpr std::uint8_t kCodecUnassigned = 4;  // invalid on the wire
 std::string_view name(Codec codec);
 
 // Values that share a scale. Counted from the start of a chunk.

@@ -25,12 +25,11 @@ bool valid(const RoundShape& shape) {
   const std::size_t element = elementSize(shape.dtype);
   if (element == 0 || shape.numel > kMaxTensorBytes / element) return false;
   if (reduces(shape.kind) && !supports(shape.dtype, shape.op)) return false;
-  if (!inEnum(static_cast<std::uint8_t>(shape.codec), 0, kCodecLast)) return false;
+  const auto codec = static_cast<std::uint8_t>(shape.codec);
+  if (codec > kCodecLast || codec == kCodecUnassigned) return false;
   const bool tolerant = shape.kind == OpKind::allreduce && !shape.strict && isFloating(shape.dtype);
   if (shape.codec != Codec::raw && !tolerant) return false;
-  if (shape.clipped && (!tolerant || shape.op != ReduceOp::avg || shape.codec == Codec::device)) {
-    return false;
-  }
+  if (shape.clipped && (!tolerant || shape.op != ReduceOp::avg)) return false;
   return std::isfinite(shape.premul) && shape.root < kMaxRanks;
 }
 

@@ -25,7 +25,6 @@ struct PeerHello {
   std::string address;                  // "10.0.0.3:41532" of its control listener
   std::string versions;                 // "papilio 0.1.0 ucx 1.22.0"
   std::vector<std::byte> data_address;  // Transport::localAddress()
-  bool reaches_devices = false;         // Transport::reachesDevices(); in the record only
   std::uint32_t network = 0;            // equal for processes that reach each other over loopback
 };
 
@@ -46,6 +45,11 @@ struct LaneNote {
   Duration quiet{};  // since data last came from anybody, or went to anybody
 };
 
+// The key of the transport's own stream. All other keys belong to Group::openSocket().
+inline constexpr std::uint64_t kTransportStream = 0;
+// A socket of Group::openSocket() is given up if its two ends have not met after so long.
+inline constexpr Duration kSocketLimit = 60s;
+
 struct ControlObserver {
   virtual ~ControlObserver() = default;
   // A handshake with `process` runs over this route. The observer may change the hello to be sent.
@@ -62,7 +66,7 @@ struct ControlObserver {
   // A ping was answered: round-trip time. Also proof of life of the peer's progress thread.
   virtual void onPong(PeerId peer, Duration rtt) = 0;
   // The result of ControlPlane::openStream(), at either end.
-  virtual void onStream(PeerId, Descriptor&&, bool /*dialed*/) {}
+  virtual void onStream(PeerId, std::uint64_t /*key*/, Descriptor&&, bool /*dialed*/) {}
   // A link to this process is about to begin. The observer calls connect() for it.
   virtual void onNewPeer(const std::string& /*record*/) {}
   // The peer's link ended long ago and has been freed. connect() throws for its record from now on.
@@ -139,9 +143,11 @@ class ControlPlane {
   // Ends a wait() or nap() from any thread. Signal-safe it need not be.
   virtual void wake() = 0;
 
-  // Opens a second connection to the peer's port, if this end has dialed the first one. It is
+  // Opens another connection to the peer's port, if this end has dialed the first one. It is
   // authenticated with TLS and then continues in clear. A failure is not reported.
-  virtual void openStream(PeerId) {}
+  // For kTransportStream there is one attempt, and the dialer must not write before the other end
+  // has. Other keys are retried until kSocketLimit, and both ends may write at once.
+  virtual void openStream(PeerId, std::uint64_t /*key*/) {}
   virtual LinkLane* links() { return nullptr; }
   virtual ControlCounters counters() const = 0;
 };

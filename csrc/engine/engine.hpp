@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <future>
 #include <map>
 #include <memory>
 #include <optional>
@@ -25,8 +26,7 @@
 
 namespace papilio::engine {
 
-class Clipping;    // engine/validation/clipping.hpp
-class DeviceWork;  // engine/memory/device_work.hpp
+class Clipping;  // engine/validation/clipping.hpp
 
 // How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
 // them.
@@ -64,10 +64,6 @@ struct GroupConfig {
   ContributorSet fresh;               // members that were not in the view before
   ContributorSet returned;            // members that have missed steps of the job
   std::vector<std::uint32_t> places;  // by rank; members with equal numbers share a host
-  // Where AllreduceRequest::on_device has its tensors, and where the data of others arrives. Asked
-  // until it names one, which lives longer than the engine. Null: such rounds are not for
-  // this rank.
-  std::function<DeviceWork*()> device;
 };
 
 // How a collective ended. Exactly one per submission.
@@ -92,8 +88,10 @@ struct Places {
   // Of a broadcast, but at its root: room for the tensor as it was. That is what this rank gives if
   // it comes to stand in, and what it has after an error.
   std::byte* before = nullptr;
-  // Edits the report of a successful call before anybody can read it. It must not block.
-  std::function<void(fault::Report&)> relabel{};
+  // Edits the report of a successful call before anybody can read it. It must not block. The
+  // reports that it adds to `further` follow that one in the history, because one call can stand
+  // for several. A request with this function never takes the shared-memory fast path.
+  std::function<void(fault::Report&, std::vector<fault::Report>& further)> relabel{};
   std::shared_ptr<Clipping> clipping{};  // of a round with RoundShape::clipped
 };
 
@@ -103,8 +101,6 @@ struct AllreduceRequest {
   void* data = nullptr;
   RoundShape shape;  // strict false; a raw codec stands for the group's
   Algorithm algorithm = Algorithm::butterfly;
-  // `data` is in the memory of GroupConfig::device, and done there is what it comes from.
-  bool on_device = false;
   // Whose data the tensor holds, if a host backend has summed it.
   std::optional<fault::HostShare> share = std::nullopt;
   bool awaited = false;  // the caller calls Group::drive() at once: nobody need be woken for it
@@ -275,6 +271,12 @@ class Group {
   virtual void setBusyLimit(Duration limit) = 0;
   // All members must set the same plan before any of them begins the collective `from`.
   virtual void setPlan(Seq from, const LinkPlan& plan) = 0;
+  // Opens a TCP connection to `peer` for use outside the engine. Both ends call it with the same
+  // key, which is not 0. The connection is authenticated with TLS and then continues in clear. The
+  // future may never become ready, or hold a broken promise, so wait with a limit. Keys are local
+  // to the group, and each serves one connection. The socket is non-blocking. The promise breaks at
+  // once for a peer that is absent, gone or reached over an encrypted link.
+  virtual std::future<Descriptor> openSocket(Rank peer, std::uint64_t key) = 0;
 
   // Blocking queries answered by the progress thread.
   virtual std::vector<PeerInfo> peers() = 0;

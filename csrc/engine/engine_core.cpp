@@ -7,7 +7,6 @@
 #include <stdexcept>
 
 #include "engine/group_handle.hpp"
-#include "engine/memory/device_work.hpp"
 
 namespace papilio::engine {
 
@@ -51,7 +50,6 @@ void EngineCore::openLanes() {
   hello.incarnation = context_.incarnation;
   hello.versions = config_.versions;
   hello.data_address = context_.transport->localAddress();
-  hello.reaches_devices = context_.transport->reachesDevices();
   context_.control = config_.lanes.control(receiver_, std::move(hello), drive_lock_);
   context_.record = context_.control->localRecord();
   context_.control->watch(context_.transport->eventFd());
@@ -119,7 +117,6 @@ bool EngineCore::step() {
     sends_.pumpDirty();
   }
   for (auto& [id, entry] : groups_) busy = entry.runtime->attempts().advance() || busy;
-  if (!devices_.empty()) busy = lookAtDevices() || busy;
   if (busy) refusals_ = idle_wakeups_ = 0;
   // Only events move deadlines: who looks again and again for one need not ask everybody. Deadlines
   // can wait until no event comes, but not for long.
@@ -248,29 +245,8 @@ Time EngineCore::looksAgain() const {
   return longest == Duration::max() || quiet() ? kNever : context_.clock.now() + longest;
 }
 
-bool EngineCore::lookAtDevices() {
-  bool any = false;
-  for (DeviceWork* device : devices_) any = device->look() || any;
-  if (any) context_.moved = context_.clock.now();
-  return any;
-}
-
-bool EngineCore::devicesIdle() const {
-  return std::all_of(devices_.begin(), devices_.end(),
-                     [](const DeviceWork* device) { return device->idle(); });
-}
-
-// What a device has done is known by asking only: again and again at first, as most of it takes
-// microseconds.
-Time EngineCore::nextLook() const {
-  if (devicesIdle()) return kNever;
-  return context_.clock.now() - context_.moved < kSpin ? context_.clock.now()
-                                                       : context_.clock.now() + kLook;
-}
-
 Time EngineCore::nextDeadline() const {
   Time next = context_.timers.empty() ? kNever : context_.timers.begin()->first;
-  next = std::min(next, nextLook());
   for (const auto& [id, entry] : groups_) {
     next = std::min({next, entry.runtime->nextDeadline(), entry.runtime->attempts().nextPoll()});
   }
@@ -323,7 +299,6 @@ void EngineCore::teardown() {
     entry.shared->aborted = entry.shared->left = true;
     entry.shared->changed.notify_all();
   }
-  for (DeviceWork* device : devices_) runGuarded([device] { device->finish(kDeviceLimit); });
   runGuarded([this] { context_.control->shutdown(300); });
   runGuarded([this] { context_.transport->shutdown(1000); });
   sends_.releasePayloads();

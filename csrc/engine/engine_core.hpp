@@ -9,7 +9,6 @@
 #include <memory>
 #include <mutex>
 #include <optional>
-#include <set>
 #include <string>
 #include <thread>
 #include <vector>
@@ -86,7 +85,7 @@ class EngineCore final : public Engine,
   // Progress thread, for GroupHandle.
   GroupRuntime* group(GroupId id) { return groups_.group(id); }
   GroupTable& groups() { return groups_; }
-  const PeerTable& peers() const { return peers_; }
+  PeerTable& peers() { return peers_; }
 
  private:
   static constexpr auto kAnswerLimit = std::chrono::seconds(5);
@@ -105,8 +104,6 @@ class EngineCore final : public Engine,
   // A waiting thread looks for so long whether something comes before it sleeps; a wake-up takes
   // about as long as a small message.
   static constexpr Duration kSpin = 200us;
-  static constexpr Duration kLook = 50us;                         // at devices that take their time
-  static constexpr std::chrono::milliseconds kDeviceLimit{1000};  // at the end
 
   // engine_core.cpp: the loop
   void main(std::promise<void>& started);
@@ -125,9 +122,6 @@ class EngineCore final : public Engine,
   bool noCommands() const { return !has_commands_.load(); }
   void wakeProgress();
   void tickDue();
-  bool lookAtDevices();
-  bool devicesIdle() const;
-  Time nextLook() const;
   Time looksAgain() const;
   Time nextDeadline() const;
   void teardown();
@@ -161,7 +155,6 @@ class EngineCore final : public Engine,
   void sendFirst() override { sends_.pumpDirty(); }
   void log(LogLevel level, const std::string& line) override;
   fault::Trace* trace() override { return trace_.get(); }
-  void watch(DeviceWork& device) override { devices_.insert(&device); }
 
   StatsMap collectStats();
 
@@ -194,7 +187,6 @@ class EngineCore final : public Engine,
   GroupTable groups_{context_, peers_};
   SendScheduler sends_{context_, peers_};
   Receiver receiver_{context_, peers_, groups_, sends_, std::bind_front(&EngineCore::log, this)};
-  std::set<DeviceWork*> devices_;  // that any group has used
   std::uint64_t huddled_bytes_ = 0;
   Time due_{};     // nothing is to be done before, unless something happens
   Time ticked_{};  // when deadlines were last looked at

@@ -121,7 +121,7 @@ bool EngineCore::dozeAsDriver(ActiveTime::RealTime end) {
 
 // Nothing is open here that others or the local rank wait for.
 bool EngineCore::quiet() const {
-  return !sends_.hasWork() && !sends_.waitsForMemory() && devicesIdle() &&
+  return !sends_.hasWork() && !sends_.waitsForMemory() &&
          std::all_of(groups_.begin(), groups_.end(),
                      [](const auto& entry) { return entry.second.runtime->quiet(); });
 }

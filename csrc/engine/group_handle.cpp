@@ -4,6 +4,8 @@
 #include <type_traits>
 #include <utility>
 
+#include "core/hash.hpp"
+
 namespace papilio::engine {
 
 namespace {
@@ -203,6 +205,21 @@ void GroupHandle::setPlan(Seq from, const LinkPlan& plan) {
   withGroup([from, plan](GroupRuntime& group) {
     group.collectives().tell<&fault::Machine::onPlan>(from, plan);
   });
+}
+
+std::future<Descriptor> GroupHandle::openSocket(Rank peer, std::uint64_t key) {
+  std::promise<Descriptor> promise;
+  auto future = promise.get_future();
+  if (key == kTransportStream) return future;
+  // Two processes can share several groups, which choose their keys independently.
+  const std::uint64_t scoped_key = std::max(hashCombine(id_.value, key), kTransportStream + 1);
+  engine_->post(
+      [engine = engine_.get(), id = id_, peer, scoped_key, promise = std::move(promise)]() mutable {
+        const GroupRuntime* group = engine->group(id);
+        if (group == nullptr || peer.value >= group->config().size) return;
+        engine->peers().openSocket(group->peerOf(peer), scoped_key, std::move(promise));
+      });
+  return future;
 }
 
 void GroupHandle::want(const Joiner& joiner) {

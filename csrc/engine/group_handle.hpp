@@ -30,6 +30,7 @@ class GroupHandle final : public Group {
   bool isAwaited() override;
   void setBusyLimit(Duration limit) override;
   void setPlan(Seq from, const LinkPlan& plan) override;
+  std::future<Descriptor> openSocket(Rank peer, std::uint64_t key) override;
   void want(const Joiner& joiner) override;
   std::vector<PeerInfo> peers() override;
   std::vector<BlacklistInfo> blacklist() override;

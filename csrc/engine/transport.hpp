@@ -13,7 +13,6 @@
 #include "core/ids.hpp"
 #include "core/time.hpp"
 #include "engine/descriptor.hpp"
-#include "engine/device_memory.hpp"
 
 namespace papilio::engine {
 
@@ -50,32 +49,8 @@ class CommonMemory {
   virtual void close() = 0;
 };
 
-// A payload in the memory of a device; that is used again when the last of these is gone.
-using DevicePayload = std::shared_ptr<const std::span<std::byte>>;
-
-// Memory of a device that the lanes send from and receive into. Outlives them.
-class DeviceArena : public Arena {
- public:
-  virtual device::Kind kind() const = 0;
-  // The whole piece of memory that `data` lies in; it stays for as long as the process.
-  virtual std::span<std::byte> pieceOf(const std::byte* data) const = 0;
-  // Null: there is no room.
-  DevicePayload block(std::uint32_t bytes) {
-    std::byte* data = take(bytes);
-    if (data == nullptr) return nullptr;
-    return {new std::span<std::byte>(data, bytes), [this](const std::span<std::byte>* used) {
-              giveBack(used->data(), static_cast<std::uint32_t>(used->size()));
-              delete used;
-            }};
-  }
-};
-
 struct TransportObserver {
   virtual ~TransportObserver() = default;
-  // Of messages of sendFromDevice(): where the payload is to arrive (nullptr: it is not wanted),
-  // and that it is there. The header is valid during the call.
-  virtual DeviceArena* arenaFor(PeerId, std::span<const std::byte>) { return nullptr; }
-  virtual void onDeviceMessage(PeerId, std::span<const std::byte>, const DevicePayload&) {}
   // A whole message. Both spans are valid only during the call. May call Transport::send().
   virtual void onMessage(PeerId from, std::span<const std::byte> header,
                          std::span<const std::byte> payload) = 0;
@@ -122,13 +97,6 @@ class Transport {
   // onSendDone inside. False: refused (no lane), onSendDone will not run.
   virtual bool send(PeerId peer, std::span<const std::byte> header,
                     std::span<const std::byte> payload, SendToken token) = 0;
-  // Can payloads go from device to device, and not through host memory?
-  virtual bool reachesDevices() const { return false; }
-  // send() of a payload that lies in `memory`, where nothing writes to it any more.
-  virtual bool sendFromDevice(PeerId, std::span<const std::byte>, std::span<const std::byte>,
-                              const DeviceArena&, SendToken) {
-    return false;
-  }
   // Sends a control message, of which nothing needs to stay valid, where that is faster than a
   // connection. False: not this way. Frames to one peer arrive in order, or that lane breaks.
   // `urgent`: it wakes the peer from armIdle() too.

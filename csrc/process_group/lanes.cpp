@@ -59,7 +59,6 @@ ucx::Config networkConfig(const LaneSettings& settings, const Log& log, Log warn
   if (settings.ports.listen != 0) network.port = settings.ports.listen + 1;
   network.announce = settings.ports.data;
   network.log = log;
-  network.devices = settings.devices;
   network.warn = std::move(warn);
   const char* rank = std::getenv("RANK");
   network.name = (rank != nullptr ? "rank " + std::string(rank) : "a rank") + " on " + hostName();
@@ -67,8 +66,7 @@ ucx::Config networkConfig(const LaneSettings& settings, const Log& log, Log warn
   network.socket_threads = wantsSocketThreads();
   const bool linked = settings.encrypted || settings.exposed;
   if (linked) network.rdma.expects_other_hosts = false;
-  const bool ucx_within_host = settings.transport == "ucx" || settings.devices;
-  if (ucx_within_host && network.rdma.use != ucx::RdmaUse::off) {
+  if (settings.transport == "ucx" && network.rdma.use != ucx::RdmaUse::off) {
     network.rdma.use = ucx::RdmaUse::all_peers;
   }
   return network;

@@ -7,7 +7,6 @@
 
 #include "control/link/service.hpp"
 #include "control/reach.hpp"
-#include "engine/device_memory.hpp"
 #include "engine/engine.hpp"
 #include "process_group/network.hpp"
 
@@ -18,8 +17,6 @@ struct LaneSettings {
   control::Reach reach;            // of this host
   Ports ports;                     // that the user chose
   std::string secret;              // job secret for the control handshake
-  // Data of tensors there goes from device to device; nullopt: through host memory.
-  std::optional<device::Kind> devices = std::nullopt;
   // See control::Config.
   bool encrypted = false;
   bool exposed = false;

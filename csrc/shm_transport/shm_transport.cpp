@@ -94,14 +94,6 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return await(message);
   }
 
-  // Shared memory is the host's.
-  bool reachesDevices() const override { return other_->reachesDevices(); }
-  bool sendFromDevice(PeerId peer, std::span<const std::byte> header,
-                      std::span<const std::byte> payload, const engine::DeviceArena& memory,
-                      SendToken token) override {
-    return stirOther().sendFromDevice(peer, header, payload, memory, token);
-  }
-
   bool sendFrame(PeerId peer, std::span<const std::byte> frame, bool urgent) override {
     const auto it = links_.find(peer);
     return it != links_.end() && it->second->open() && it->second->broken().empty() &&
@@ -230,13 +222,6 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   void onMessage(PeerId from, std::span<const std::byte> header,
                  std::span<const std::byte> payload) override {
     observer_.onMessage(from, header, payload);
-  }
-  engine::DeviceArena* arenaFor(PeerId from, std::span<const std::byte> header) override {
-    return observer_.arenaFor(from, header);
-  }
-  void onDeviceMessage(PeerId from, std::span<const std::byte> header,
-                       const engine::DevicePayload& payload) override {
-    observer_.onDeviceMessage(from, header, payload);
   }
   void onLaneFrame(PeerId from, std::span<const std::byte> frame) override {
     observer_.onLaneFrame(from, frame);

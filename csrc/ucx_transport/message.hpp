@@ -30,7 +30,6 @@ struct Message {
   std::span<const std::byte> header{};
   std::span<const std::byte> payload{};
   engine::SendToken token = kOwn;
-  const engine::DeviceArena* memory = nullptr;  // holds the payload; null for host memory
   Tag tag{};
 };
 

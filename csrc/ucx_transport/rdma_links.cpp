@@ -201,8 +201,8 @@ bool RdmaLinks::post(Link& link, const Message& message) {
   if (!link.address.empty()) openEndpoint(link);
   ucp_ep_h ep = endpoints_.get(link.peer);
   if (ep == nullptr) return false;
-  if (owner_.sends.post(*worker_, ep, link.peer, message)) return true;
-  fail(link, message.memory != nullptr ? "UCX refused GPU memory" : "UCX refused a message");
+  if (owner_.sends.post(ep, link.peer, message)) return true;
+  fail(link, "UCX refused a message");
   return false;
 }
 

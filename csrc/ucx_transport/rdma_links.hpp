@@ -35,7 +35,6 @@ class RdmaLinks {
   bool serves(const engine::Route& route) const;
   // Empty if the cards are not open.
   Bytes address() const { return worker_ != nullptr ? worker_->address().own : Bytes{}; }
-  bool owns(const Worker& worker) const { return &worker == worker_; }
 
   void connect(PeerId peer, const LaneAddress& address);
   void retire(PeerId peer);

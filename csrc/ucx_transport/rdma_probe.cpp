@@ -3,7 +3,6 @@
 #include <sys/epoll.h>
 
 #include <chrono>
-#include <fstream>
 
 #include "engine/descriptor.hpp"
 #include "ucx_transport/endpoint_table.hpp"
@@ -13,14 +12,6 @@
 namespace papilio::ucx {
 
 namespace {
-
-bool hasModule(const std::string& name) {
-  std::ifstream modules("/proc/modules");
-  for (std::string line; std::getline(modules, line);) {
-    if (line.starts_with(name + " ")) return true;
-  }
-  return false;
-}
 
 bool progressUntil(Worker& worker, const std::function<bool()>& done) {
   const auto end = std::chrono::steady_clock::now() + std::chrono::seconds(5);
@@ -37,15 +28,12 @@ std::string probeRdma(const Config& config) {
   const engine::Descriptor events(epoll_create1(EPOLL_CLOEXEC));
   const PeerId self{0};
   bool arrived = false;
-  const auto receive = [&](auto&&...) {
-    arrived = true;
-    return UCS_OK;
-  };
+  const auto receive = [&](auto&&...) { arrived = true; };
   Sends sends(config.self, [](auto...) {});
   EndpointTable endpoints;
-  Worker worker(config, Fabric::rdma, {}, events.get(), receive, nullptr);
+  Worker worker(config, Fabric::rdma, {}, events.get(), receive);
   endpoints.open(worker.get(), self, worker.address().own);
-  if (ucp_ep_h ep = endpoints.get(self); ep != nullptr && sends.post(worker, ep, self, {})) {
+  if (ucp_ep_h ep = endpoints.get(self); ep != nullptr && sends.post(ep, self, {})) {
     progressUntil(worker, [&] { return arrived; });
   }
   const auto way = endpoints.wayTo(self);
@@ -55,27 +43,6 @@ std::string probeRdma(const Config& config) {
   throw std::runtime_error(
       "a message from this host to itself did not arrive over RDMA; check the card's address, or "
       "select another card with PAPILIO_UCX_NET_DEVICES");
-}
-
-std::string obstacleToDevices() {
-  try {
-    Config config;
-    config.rdma = rdmaOfThisProcess();
-    config.devices = device::Kind::cuda;
-    probeRdma(config);
-    ucp_context_attr_t attributes{};
-    attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
-    check(library.ucp_context_query(openRdmaContext(config).get(), &attributes),
-          "querying a context");
-    if (UCS_BIT_GET(attributes.memory_types, UCS_MEMORY_TYPE_CUDA) == 0) {
-      return "UCX " + library.version + " was built without CUDA";
-    }
-  } catch (const std::exception& error) {
-    return error.what();
-  }
-  if (hasModule("nvidia_peermem")) return "";
-  return "the kernel module nvidia_peermem is not loaded (modprobe nvidia_peermem; with DMA-BUF, "
-         "set gpu_direct='on')";
 }
 
 }  // namespace papilio::ucx

@@ -10,17 +10,13 @@ Sends::~Sends() {
   if (pending() != 0) static_cast<void>(new std::deque<Slot>(std::move(slots_)));
 }
 
-bool Sends::post(Worker& worker, ucp_ep_h ep, PeerId peer, const Message& message) {
+bool Sends::post(ucp_ep_h ep, PeerId peer, const Message& message) {
   ucp_request_param_t param{};
   param.op_attr_mask = UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA |
                        UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_DATATYPE |
                        UCP_OP_ATTR_FIELD_MEMORY_TYPE;
   param.memory_type = UCS_MEMORY_TYPE_HOST;
   param.flags = UCP_AM_SEND_FLAG_EAGER;
-  if (message.memory != nullptr) {
-    param.flags = UCP_AM_SEND_FLAG_RNDV;  // an eager message would arrive in host memory
-    if (!worker.devices().describe(*message.memory, message.payload.data(), param)) return false;
-  }
   Slot& slot = takeSlot(peer, message);
   param.datatype = ucp_dt_make_contig(1);
   param.cb.send = &Sends::onSent;

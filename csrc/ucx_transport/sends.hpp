@@ -6,10 +6,13 @@
 #include <functional>
 #include <vector>
 
+#include "core/wire.hpp"
 #include "ucx_transport/message.hpp"
 #include "ucx_transport/worker.hpp"
 
 namespace papilio::ucx {
+
+using engine::PeerId;
 
 class Sends {
  public:
@@ -21,9 +24,9 @@ class Sends {
   Sends(const Sends&) = delete;
   Sends& operator=(const Sends&) = delete;
 
-  // Returns false, and does not call `done`, if UCX refuses the message or its memory. The header
+  // Returns false, and does not call `done`, if UCX refuses the message. The header
   // has at most kMaxEncodedHeader bytes.
-  bool post(Worker& worker, ucp_ep_h ep, PeerId peer, const Message& message);
+  bool post(ucp_ep_h ep, PeerId peer, const Message& message);
   std::size_t pending() const { return slots_.size() - free_.size(); }
 
  private:

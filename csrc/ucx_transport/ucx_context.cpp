@@ -15,20 +15,16 @@ namespace papilio::ucx {
 
 namespace {
 
-std::string transportsFor(const Config& config, const std::string& network) {
-  return config.devices == device::Kind::cuda ? network + ",cuda_copy" : network;
-}
-
-// Host payloads are copied into UCX's own registered buffers. Staging blocks are not registered,
+// Payloads are copied into UCX's own registered buffers. Staging blocks are not registered,
 // because the pool replaces their pages and a cached registration would refer to the old ones.
-// GPU payloads are read by their receiver, so that no peer writes into this process.
+// The rendezvous scheme is the one in which no peer writes into this process.
 std::vector<Setting> rdmaSettingsFor(const Config& config) {
   std::string ports;
   for (const std::string& port : config.rdma.host.activePorts()) {
     ports += (ports.empty() ? "" : ",") + port;
   }
   return {
-      {"TLS", transportsFor(config, "rc")},
+      {"TLS", "rc"},
       {.name = "NET_DEVICES", .value = ports, .fixed = true},
       {"ZCOPY_THRESH", "inf"},
       {"RCACHE_ENABLE", "n", /*optional=*/true},
@@ -48,7 +44,7 @@ std::vector<Setting> rdmaSettingsFor(const Config& config) {
 std::vector<Setting> settingsFor(const Config& config, const engine::Route& route) {
   const std::string segment = std::to_string(config.max_payload + 16 * 1024);
   std::vector<Setting> out{
-      {"TLS", transportsFor(config, "tcp")},
+      {"TLS", "tcp"},
       {"TCP_TX_SEG_SIZE", segment},
       {"TCP_RX_SEG_SIZE", segment},
       {"TCP_CONN_NB", "y"},

@@ -12,7 +12,6 @@
 #include "core/wire.hpp"
 #include "tcp_transport/sockets.hpp"
 #include "tcp_transport/streams.hpp"
-#include "ucx_transport/device_payloads.hpp"
 #include "ucx_transport/endpoint_table.hpp"
 #include "ucx_transport/lane_address.hpp"
 #include "ucx_transport/rdma_links.hpp"
@@ -51,7 +50,7 @@ class UcxTransport final : public engine::Transport {
   }
 
   ~UcxTransport() override {
-    if (busy() == 0) return;
+    if (sends_.pending() == 0) return;
     // UCX still uses memory of what did not drain: destroying the worker under it could crash.
     // Shutdown comes at the end of the process's use of the lane, so keep it instead.
     for (auto& worker : workers_) static_cast<void>(worker.release());
@@ -117,15 +116,6 @@ class UcxTransport final : public engine::Transport {
     return streams_.hold(payload);
   }
 
-  bool reachesDevices() const override { return config_.devices.has_value(); }
-
-  // The receiver fetches it: only that says where it is to go.
-  bool sendFromDevice(PeerId peer, std::span<const std::byte> header,
-                      std::span<const std::byte> payload, const DeviceArena& memory,
-                      SendToken token) override {
-    return dispatch(peer, {header, payload, token, &memory});
-  }
-
   void adoptStream(PeerId peer, Descriptor&& socket, bool dialed) override {
     if (uses_streams_) streams_.adopt(peer, std::move(socket), dialed);
   }
@@ -174,7 +164,7 @@ class UcxTransport final : public engine::Transport {
   bool arm() override {
     // While an endpoint closes, UCX reports no events for the discarded work, not even when the
     // close itself claims to be done: keep progressing.
-    if (!endpoints_.reap() || (busy() != 0 && Clock::now() < drain_until_)) return false;
+    if (!endpoints_.reap() || (sends_.pending() != 0 && Clock::now() < drain_until_)) return false;
     if (failed_ || !broken_.empty() || endpoints_.hasFailures() || !rdma_.settle()) return false;
     if (!expected_.empty()) return false;  // not for long
     return std::ranges::all_of(workers_, [](const auto& worker) {
@@ -213,7 +203,7 @@ class UcxTransport final : public engine::Transport {
     while (!drained && std::chrono::steady_clock::now() < end) {
       const bool idle = !progressWorkers();
       rdma_.progress();
-      drained = endpoints_.reap() && rdma_.settle() && busy() == 0;
+      drained = endpoints_.reap() && rdma_.settle() && sends_.pending() == 0;
       // Closing goes on without events; waits of a millisecond leave the core to the others.
       pollfd event{eventFd(), POLLIN, 0};
       if (idle && !drained) poll(&event, 1, 1);
@@ -251,14 +241,9 @@ class UcxTransport final : public engine::Transport {
   }
 
   Worker& addWorker(Fabric fabric, const engine::Route& route) {
-    return *workers_.emplace_back(std::make_unique<Worker>(
-        config_, fabric, route, streams_.eventFd(), std::bind_front(&UcxTransport::onReceive, this),
-        [this](PeerId from, Tag tag, std::span<const std::byte> header,
-               const DevicePayload& payload) {
-          if (!rdma_.onReceive(from, tag)) return;
-          received_ += payload->size();
-          runGuarded([&] { observer_.onDeviceMessage(from, header, payload); });
-        }));
+    return *workers_.emplace_back(
+        std::make_unique<Worker>(config_, fabric, route, streams_.eventFd(),
+                                 std::bind_front(&UcxTransport::onReceive, this)));
   }
 
   bool progressWorkers() {
@@ -271,10 +256,8 @@ class UcxTransport final : public engine::Transport {
   bool dispatch(PeerId peer, const Message& message) {
     if (message.header.size() > kMaxEncodedHeader) return false;
     if (!rdma_.send(peer, message)) {
-      if (message.memory == nullptr) {
-        if (streams_.send(peer, message.header, message.payload, message.token)) return true;
-        if (message.payload.size() >= kWorthHolding) wantStream(peer);
-      }
+      if (streams_.send(peer, message.header, message.payload, message.token)) return true;
+      if (message.payload.size() >= kWorthHolding) wantStream(peer);
       if (!post(peer, message)) return false;
     }
     sent_ += message.payload.size();
@@ -288,11 +271,7 @@ class UcxTransport final : public engine::Transport {
       early_.push_back({peer, message});
       return true;
     }
-    if (sends_.post(*worker_of_.at(peer), ep, peer, message)) return true;
-    if (message.memory != nullptr && endpoints_.get(peer) != nullptr) {
-      broken_.emplace_back(peer, "UCX can not use the memory of the device here; gpu_direct='off'");
-    }
-    return false;
+    return sends_.post(ep, peer, message);
   }
 
   // One side calls. The other one waits for that, as its endpoint then uses the same connection,
@@ -350,13 +329,6 @@ class UcxTransport final : public engine::Transport {
     });
   }
 
-  // Sends and payloads under way.
-  std::uint64_t busy() const {
-    std::uint64_t out = sends_.pending();
-    for (const auto& worker : workers_) out += worker->devices().open();
-    return out;
-  }
-
   void noteClose() { drain_until_ = Clock::now() + kDrainTime; }
 
   // Nothing may be thrown through UCX: progress() throws it on.
@@ -372,54 +344,29 @@ class UcxTransport final : public engine::Transport {
     if (failed_) std::rethrow_exception(std::exchange(failed_, nullptr));
   }
 
-  ucs_status_t onReceive(Worker& worker, std::span<const std::byte> message, void* data,
-                         std::size_t size, bool waits) noexcept {
-    const ucs_status_t dropped = waits ? UCS_ERR_REJECTED : UCS_OK;
+  void onReceive(std::span<const std::byte> message, std::span<const std::byte> payload) noexcept {
     Preamble preamble;
-    if (message.size() < sizeof preamble) return dropped;
+    if (message.size() < sizeof preamble) return;
     std::memcpy(&preamble, message.data(), sizeof preamble);
     const PeerId* peer = endpoints_.peerOf(preamble.sender);
-    if (peer == nullptr) return dropped;
+    if (peer == nullptr || !rdma_.onReceive(*peer, preamble.tag)) return;
     const auto header = message.subspan(sizeof preamble);
-    if (waits) return fetch(worker, *peer, preamble.tag, header, data, size);
-    if (!rdma_.onReceive(*peer, preamble.tag)) return dropped;
-    const std::span payload(static_cast<const std::byte*>(data), size);
     if (header.empty()) {
-      if (size == 0 || !uses_streams_) return dropped;
-      runGuarded([&] { streams_.hear(*peer, payload); });
-      return UCS_OK;
+      if (!payload.empty() && uses_streams_) runGuarded([&] { streams_.hear(*peer, payload); });
+      return;
     }
-    received_ += size;
+    received_ += payload.size();
     runGuarded([&] {
-      if (size >= kWorthHolding && preamble.tag.kind == Kind::plain) wantStream(*peer);
+      if (payload.size() >= kWorthHolding && preamble.tag.kind == Kind::plain) wantStream(*peer);
       observer_.onMessage(*peer, header, payload);
     });
-    return UCS_OK;
-  }
-
-  // The payload is in the memory of the sender's device. Nothing but devices sends like that.
-  ucs_status_t fetch(Worker& worker, PeerId from, Tag tag, std::span<const std::byte> header,
-                     void* descriptor, std::size_t size) noexcept {
-    ucs_status_t answer = UCS_ERR_REJECTED;
-    if (header.empty() || size == 0 || size > config_.max_payload) return answer;
-    runGuarded([&] {
-      DeviceArena* memory = observer_.arenaFor(from, header);
-      if (memory != nullptr) {
-        answer = worker.devices().fetch(from, tag, header, descriptor, size, *memory);
-      }
-      // A refusal counts as an arrival, unless a repeat over TCP could still succeed.
-      const bool retry = memory != nullptr && rdma_.owns(worker);
-      if (answer != UCS_OK && !retry) rdma_.onReceive(from, tag);
-    });
-    return answer;
   }
 
   Config config_;
   engine::TransportObserver& observer_;
-  // Payloads of devices go by UCX, so there its endpoint is what counts. A stream follows the
-  // control connection, which may not use the devices that the user has chosen.
-  const bool uses_streams_ =
-      !config_.devices && !userHasSetTcp() && !userHasSetDevices(config_.rdma.host);
+  // A stream follows the control connection, which may not use the devices that the user has
+  // chosen.
+  const bool uses_streams_ = !userHasSetTcp() && !userHasSetDevices(config_.rdma.host);
   Streams streams_;  // before the workers, which use its epoll
   Sends sends_;
   RdmaLinks rdma_;

@@ -6,7 +6,6 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
-#include <optional>
 #include <string>
 
 #include "engine/transport.hpp"
@@ -32,8 +31,6 @@ struct Config {
   std::string net_devices;                 // for peers without a route; empty: all
   std::uint16_t port = 0;                  // to listen on; 0: any free one
   std::string announce;                    // "address:port" by which others reach it, if elsewhere
-  // Of such devices payloads may stay in their memory (engine::Transport::sendFromDevice).
-  std::optional<device::Kind> devices = std::nullopt;
   std::function<void(const std::string&)> log;
   std::function<void(const std::string&)> warn;
   std::string name;  // of this process, ending with its host: "rank 3 on node7"
@@ -50,10 +47,6 @@ std::unique_ptr<engine::Transport> makeTransport(Config config,
 // Sends a message over RDMA to this process, and returns what UCX chose ("rc_mlx5/mlx5_0:1").
 // Throws std::runtime_error with the obstacle and its remedy.
 std::string probeRdma(const Config& config);
-
-// Why payloads can not go from the memory of a GPU here to one of another host, past the
-// processors; empty: they can.
-std::string obstacleToDevices();
 
 // "1.22.0", of the library that is loaded.
 std::string version();

@@ -23,13 +23,12 @@ Bytes addressOfWorker(ucp_worker_h worker) {
 }  // namespace
 
 Worker::Worker(const Config& config, Fabric fabric, const engine::Route& route, int events,
-               Receive receive, DevicePayloads::Deliver deliver)
+               Receive receive)
     : route_(route), receive_(std::move(receive)) {
   const AddressChoice choice(route_);
   const bool tcp = fabric == Fabric::tcp;
   context_ = tcp ? openContext(config, route_) : openRdmaContext(config);
   listening_ = openWorker(context_.get(), tcp ? config.port : 0, events);
-  devices_.emplace(context_.get(), get(), std::move(deliver));
   address_ = {orderOf(sockets()), addressOfWorker(get()), {}};
   if (!tcp && address_.own.size() > kMaxRdmaAddress) {
     throw std::runtime_error(
@@ -49,9 +48,11 @@ Worker::Worker(const Config& config, Fabric fabric, const engine::Route& route, 
 
 ucs_status_t Worker::onReceive(void* self, const void* header, std::size_t header_size, void* data,
                                std::size_t size, const ucp_am_recv_param_t* param) noexcept {
-  auto& worker = *static_cast<Worker*>(self);
-  return worker.receive_(worker, {static_cast<const std::byte*>(header), header_size}, data, size,
-                         (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0);
+  // This transport sends only eager messages. In a rendezvous, `data` would not be the payload.
+  if ((param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0) return UCS_ERR_REJECTED;
+  static_cast<Worker*>(self)->receive_({static_cast<const std::byte*>(header), header_size},
+                                       {static_cast<const std::byte*>(data), size});
+  return UCS_OK;
 }
 
 }  // namespace papilio::ucx

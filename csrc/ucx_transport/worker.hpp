@@ -4,8 +4,8 @@
 #pragma once
 
 #include <functional>
+#include <span>
 
-#include "ucx_transport/device_payloads.hpp"
 #include "ucx_transport/lane_address.hpp"
 #include "ucx_transport/ucx_context.hpp"
 
@@ -15,14 +15,13 @@ enum class Fabric : std::uint8_t { tcp, rdma };
 
 class Worker {
  public:
-  // Handles an active message, and must not throw. If `waits` is set, the payload is still at the
-  // sender and `data` describes it.
-  using Receive = std::function<ucs_status_t(Worker&, std::span<const std::byte> header, void* data,
-                                             std::size_t size, bool waits)>;
+  // Handles an active message, and must not throw.
+  using Receive =
+      std::function<void(std::span<const std::byte> header, std::span<const std::byte> payload)>;
 
   // The route's address may be empty. Events show at the epoll `events`. Throws std::runtime_error.
   Worker(const Config& config, Fabric fabric, const engine::Route& route, int events,
-         Receive receive, DevicePayloads::Deliver deliver);
+         Receive receive);
   Worker(const Worker&) = delete;
   Worker& operator=(const Worker&) = delete;
 
@@ -30,7 +29,6 @@ class Worker {
   const engine::Route& route() const { return route_; }
   const LaneAddress& address() const { return address_; }
   std::span<const sockaddr_storage> sockets() const { return listening_.sockets; }
-  DevicePayloads& devices() { return *devices_; }
 
  private:
   static ucs_status_t onReceive(void* self, const void* header, std::size_t header_size, void* data,
@@ -41,7 +39,6 @@ class Worker {
   ContextPtr context_;
   Listening listening_;
   LaneAddress address_;
-  std::optional<DevicePayloads> devices_;
 };
 
 }  // namespace papilio::ucx

@@ -21,11 +21,6 @@ _module.is_initialized = lambda: True
 _module.synchronize = papilio_fake_device.synchronize
 torch._register_device_module("fake", _module)
 
-# What Options.gpu_direct needs of a device.
-from papilio import _native  # noqa: E402
-
-_native.load().register_device_memory("fake:0", papilio_fake_device.device_memory())
-
 NAME = "fake"
 hold = papilio_fake_device.hold
 fill_later = papilio_fake_device.fill_later
@@ -34,8 +29,6 @@ synchronize = papilio_fake_device.synchronize
 races = papilio_fake_device.races
 uses = papilio_fake_device.uses
 set_capturing = papilio_fake_device.set_capturing
-averaging_device = papilio_fake_device.averaging_device
-averages = papilio_fake_device.averages
 
 
 class Stream:

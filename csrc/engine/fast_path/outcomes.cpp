@@ -22,8 +22,9 @@ bool AttemptOutcomes::eligible(const RoundShape& shape) const {
 }
 
 Attempt AttemptOutcomes::prepare(const Ticket& ticket, const AllreduceRequest& request) const {
+  const bool relabels = request.places && request.places->relabel;  // only a round calls it
   const bool fits =
-      !request.share && !request.on_device && sums(request.shape.kind) && eligible(request.shape);
+      !request.share && !relabels && sums(request.shape.kind) && eligible(request.shape);
   return {.shape = request.shape,
           .tensor = static_cast<std::byte*>(request.data),
           .expendable = request.expendable,

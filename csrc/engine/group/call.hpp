@@ -61,7 +61,6 @@ struct Call {
   // By phase and block, in the order of the ranks.
   std::pmr::map<std::pair<std::uint16_t, ChunkIndex>, std::pmr::vector<Summand>> summands;
 
-  bool onDevice() const { return shape.codec == Codec::device; }
   std::byte* output(ChunkIndex chunk) const;       // where its result goes
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
   // Before anything goes to `place`: the caller is to put what is there into `room`, for undo().

@@ -1,7 +1,6 @@
 #include "engine/group/collectives.hpp"
 
 #include "core/kinds.hpp"
-#include "engine/memory/device_work.hpp"
 
 namespace papilio::engine {
 
@@ -12,7 +11,7 @@ Collectives::Collectives(GroupContext& group, Copier& copier, Views& views, Mess
     : group_(group),
       views_(views),
       messages_(messages),
-      payloads_(group, calls_, copier, [this] { drain(); }),
+      payloads_(group, calls_, copier),
       sender_(group, calls_, payloads_) {
   news_.sayBeginning();
 }
@@ -29,12 +28,7 @@ Call& Collectives::add(Ticket ticket, const RoundShape& shape) {
 
 void Collectives::begin(Ticket ticket, const AllreduceRequest& request) {
   RoundShape shape = request.shape;
-  if (request.on_device && openDevice() == nullptr) {
-    return ticket.fail(shape, fault::ErrorKind::aborted,
-                       "the device of the tensor can not be used; see the log");
-  }
   if (averages(shape) && shape.codec == Codec::raw) shape.codec = group_.config.options.codec;
-  if (request.on_device) shape.codec = Codec::device;
   if (shape.kind == OpKind::gather) {
     const Rank root{shape.root};
     group_.need(root == group_.config.rank ? group_.on_demand : only(root));
@@ -79,7 +73,7 @@ void Collectives::setExpendable(bool yes) {
   if (std::exchange(expendable_, yes) != yes) group_.machine.tell<&Machine::onExpendable>(yes);
 }
 
-void Collectives::receive(Rank from, const DataHeader& header, const Incoming& payload) {
+void Collectives::receive(Rank from, const DataHeader& header, std::span<const std::byte> payload) {
   const Admission how = group_.machine.tell<&Machine::judge>(group_.host.now(), from, header);
   group_.shared->onBegun(header.seq);
   if (how == Admission::drop) return drain();
@@ -126,7 +120,7 @@ void Collectives::perform(const fault::effect::ApplyOwn& e) {
   Call* call = calls_.find(e.seq);
   const KeptChunk* kept = payloads_.buffers().result({e.seq, e.schema, e.chunk});
   if (call == nullptr || kept == nullptr) return;
-  if (!kept->in_tensor) payloads_.chunks(call->shape).applyKept(*call, e.chunk, kept->block);
+  if (!kept->in_tensor) payloads_.chunks().applyKept(*call, e.chunk, kept->block);
   settle(e.seq, e.chunk);
 }
 
@@ -134,7 +128,7 @@ void Collectives::perform(const fault::effect::FillLocal& e) {
   const Call* call = calls_.find(e.seq);
   if (call == nullptr) return;
   // Anything else has no local value but the one that it was.
-  if (averages(call->shape)) payloads_.chunks(call->shape).fillLocal(*call, e.chunk);
+  if (averages(call->shape)) payloads_.chunks().fillLocal(*call, e.chunk);
   settle(e.seq, e.chunk);
 }
 
@@ -158,16 +152,17 @@ void Collectives::perform(fault::effect::Finish& e) {
   }
   e.report.algorithm = call.algorithm;
   e.report.elapsed = Ticket::Clock::now() - call.ticket.issued;
-  if (call.places && call.places->relabel && !e.error) call.places->relabel(e.report);
+  std::vector<fault::Report> further;
+  if (call.places && call.places->relabel && !e.error) call.places->relabel(e.report, further);
   if (e.report.outcome != fault::Outcome::complete) news_.sayWhoIsLeftOut(e.report);
   {
     std::lock_guard lock(group_.shared->mutex);
     group_.shared->reports.add(e.report);
+    for (const fault::Report& report : further) group_.shared->reports.add(report);
   }
   const DoneFn& done = call.ticket.done;
   if (!done) return;
   Completion completion{e.seq, std::move(e.report), std::move(e.error), std::nullopt};
-  if (call.onDevice()) return openDevice()->then([done, completion] { done(completion); });
   done(completion);
   e.report = std::move(completion.report);  // the machine takes its memory back
 }

@@ -18,7 +18,7 @@ class Collectives {
   void begin(Ticket ticket, const AllreduceRequest& request);
   void begin(Ticket ticket, StrictRequest request);
   void setExpendable(bool yes);  // AllreduceRequest
-  void receive(Rank from, const DataHeader& header, const Incoming& payload);
+  void receive(Rank from, const DataHeader& header, std::span<const std::byte> payload);
   void onFallback(Seq seq,
                   std::uint64_t bytes);  // that the machine knows nothing of: remainder.hpp
   // Any other event, now: tell<&fault::Machine::unban>(rank).
@@ -34,7 +34,6 @@ class Collectives {
 
   Sender& sender() { return sender_; }
   const Sender& sender() const { return sender_; }
-  DeviceWork* openDevice() { return payloads_.openDevice(); }
   const Norms& norms() const { return payloads_.norms(); }
   void compareNorms(Seq seq, DType dtype, std::uint64_t numel,
                     std::span<const Norms::Sample> samples) {

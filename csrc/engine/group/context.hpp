@@ -42,8 +42,7 @@ class GroupHost {
   virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
   virtual void sendFirst() = 0;          // … and what takes long comes after it
   virtual void log(LogLevel level, const std::string& line) = 0;
-  virtual fault::Trace* trace() = 0;           // nullptr: none
-  virtual void watch(DeviceWork& device) = 0;  // it has steps to run
+  virtual fault::Trace* trace() = 0;  // nullptr: none
 };
 
 // The part of a group that other threads read.
@@ -79,12 +78,6 @@ struct Outgoing {
   EncodedHeader header;
   BlockRef payload;
   double pace = 0;  // see LinkLane::send()
-};
-
-// The payload of a message that is being handled.
-struct Incoming {
-  std::span<const std::byte> bytes;
-  BlockRef on_device{};  // the same, when they are in the memory of the group's device
 };
 
 // What came of asking for the next message to a rank. `when_idle`: there is one, ahead of its time.

@@ -75,12 +75,10 @@ KeptChunk HostChunks::stage(Call& call, ChunkIndex chunk) {
   return out;
 }
 
-void HostChunks::reduce(Reduction& job, const Reduced& then) {
-  if (!job.inputs.empty()) {
-    job.result.block = group_.host.pool().allocate(job.payload_bytes);
-    averages(job.shape) ? averageFinite(job) : reduceExactly(job);
-  }
-  then(job);
+void HostChunks::reduce(Reduction& job) {
+  if (job.inputs.empty()) return;
+  job.result.block = group_.host.pool().allocate(job.payload_bytes);
+  averages(job.shape) ? averageFinite(job) : reduceExactly(job);
 }
 
 // Once more without those who have a NaN or an infinity, where they are left out.
@@ -232,22 +230,20 @@ void HostChunks::reduceExactly(Reduction& job) {
   if (group_.checksums()) job.result.checksum = checksum({out, bytes});
 }
 
-bool HostChunks::apply(Call& call, const DataHeader& header, const Incoming& result) {
-  if (result.on_device) return false;
+bool HostChunks::apply(Call& call, const DataHeader& header, std::span<const std::byte> result) {
   if (const KeptChunk* own = buffers_.own(header.seq, header.chunk)) {
-    return replace(call, header, result.bytes, *own);
+    return replace(call, header, result, *own);
   }
   if (std::byte* before = call.claimBefore(header.chunk)) {  // no call ends with damaged bytes
-    return copier_.putAndSave(call.output(header.chunk), result.bytes, before,
-                              header.payload_checksum);
+    return copier_.putAndSave(call.output(header.chunk), result, before, header.payload_checksum);
   }
   // Checked before the first byte goes in: a damaged result must not cost the local gradient.
-  if (group_.checksums() && checksum(result.bytes) != header.payload_checksum) return false;
+  if (group_.checksums() && checksum(result) != header.payload_checksum) return false;
   // Now: the chunk still has what this rank contributed.
   if (header.contributors.contains(group_.config.rank) && call.encoded.contains(header.chunk)) {
     feedback_.onCounted(sourceOf(call, header.chunk));
   }
-  decodeInto(call, header.chunk, result.bytes.data(), call.layout.totalPayload());
+  decodeInto(call, header.chunk, result.data(), call.layout.totalPayload());
   return true;
 }
 

@@ -4,22 +4,27 @@
 #include <cstdlib>
 #include <memory>
 
-#include "engine/group/chunks.hpp"
+#include "engine/group/call.hpp"
+#include "engine/group/context.hpp"
 #include "engine/group/copier.hpp"
+#include "engine/group/reduction.hpp"
 #include "engine/kernels/error_feedback.hpp"
 
 namespace papilio::engine {
 
-class HostChunks final : public Chunks {
+class HostChunks {
  public:
   HostChunks(GroupContext& group, Copier& copier, RoundBuffers& buffers)
       : group_(group), copier_(copier), buffers_(buffers) {}
 
-  KeptChunk stage(Call& call, ChunkIndex chunk) override;
-  void reduce(Reduction& job, const Reduced& then) override;
-  bool apply(Call& call, const DataHeader& header, const Incoming& result) override;
-  void applyKept(Call& call, ChunkIndex chunk, const BlockRef& result) override;
-  void fillLocal(const Call& call, ChunkIndex chunk) override;
+  // What this rank gives, as it travels; an empty block without memory.
+  KeptChunk stage(Call& call, ChunkIndex chunk);
+  void reduce(Reduction& job);
+  // A result goes into the tensor. False: it came damaged, and Call::input() is as it was.
+  bool apply(Call& call, const DataHeader& header, std::span<const std::byte> result);
+  void applyKept(Call& call, ChunkIndex chunk, const BlockRef& result);
+  // No result will come for that chunk of an average: GroupOptions::fallback.
+  void fillLocal(const Call& call, ChunkIndex chunk);
 
   std::uint64_t residualBytes() const { return feedback_.bytes(); }
 

@@ -10,15 +10,11 @@
 
 namespace papilio::engine {
 
-Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier, std::function<void()> told)
+Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier)
     : group_(group),
       calls_(calls),
-      host_(group, copier, buffers_),
-      strict_(group, calls, copier),
-      reduced_([this, told = std::move(told)](Reduction& job) {
-        conclude(job);
-        told();
-      }) {}
+      chunks_(group, copier, buffers_),
+      strict_(group, calls, copier) {}
 
 // What comes.
 
@@ -33,31 +29,29 @@ bool Payloads::makeRoom(Rank from, Seq seq) {
 }
 
 bool Payloads::admit(fault::Admission how, Rank from, const DataHeader& header,
-                     const Incoming& payload) {
+                     std::span<const std::byte> payload) {
   if (how == fault::Admission::keep) return keepContribution(from, header, payload);
   if (how == fault::Admission::place) {
     Call* call = calls_.find(header.seq);
-    return call != nullptr && call->strict && strict_.place(*call, from, header, payload.bytes);
+    return call != nullptr && call->strict && strict_.place(*call, from, header, payload);
   }
   Call* call = nullptr;
   if (how == fault::Admission::apply) {
     call = calls_.find(header.seq);
-    if (call == nullptr || !chunks(call->shape).apply(*call, header, payload)) return false;
-  } else if (group_.checksums() && !payload.on_device &&
-             checksum(payload.bytes) != header.payload_checksum) {
+    if (call == nullptr || !chunks_.apply(*call, header, payload)) return false;
+  } else if (group_.checksums() && checksum(payload) != header.payload_checksum) {
     return false;
   }
   keepResult(header, payload, call);
   return true;
 }
 
-bool Payloads::keepContribution(Rank from, const DataHeader& header, const Incoming& payload) {
-  const auto& [bytes, on_device] = payload;
-  if ((header.shape.codec == Codec::device) != static_cast<bool>(on_device)) return false;
-  const bool check = group_.checksums() && !on_device;  // its way has checksums of its own
+bool Payloads::keepContribution(Rank from, const DataHeader& header,
+                                std::span<const std::byte> bytes) {
+  const bool check = group_.checksums();
   std::optional<std::uint32_t> later;
-  BlockRef block = on_device;
-  if (!block && bytes.size() >= kWorthHolding) block = group_.host.borrow(bytes);
+  BlockRef block;
+  if (bytes.size() >= kWorthHolding) block = group_.host.borrow(bytes);
   if (!block) {
     block = group_.host.pool().allocate(static_cast<std::uint32_t>(bytes.size()));
     if (!check) std::memcpy(block.data(), bytes.data(), bytes.size());
@@ -86,11 +80,11 @@ bool isReleasedEarly(const Layout& layout, ChunkIndex chunk, bool internet) {
 // Whoever lacks it may ask this rank, when its maker is gone. That takes no copy within a host,
 // where the maker's memory has it until all are through with it, nor while the tensor has it, nor
 // where it stays in a lane's buffer. That comes last: the next message would find it in the cache.
-void Payloads::keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to) {
-  const auto bytes = payload.bytes;
+void Payloads::keepResult(const DataHeader& header, std::span<const std::byte> bytes,
+                          Call* applied_to) {
   BlockPool& pool = group_.host.pool();
-  KeptChunk kept{payload.on_device, header.payload_checksum};
-  if (!kept.block && bytes.size() >= kWorthHolding) {
+  KeptChunk kept{BlockRef(), header.payload_checksum};
+  if (bytes.size() >= kWorthHolding) {
     // Only the checksum tells whether it is still there: in a tensor that a later pass of a
     // broadcast writes to, or in its maker's memory.
     const bool with_maker =
@@ -125,7 +119,7 @@ void Payloads::letGoOf(const Call& call) {
 KeptChunk Payloads::fetchResult(const ChunkKey& key) {
   const KeptChunk* kept = buffers_.result(key);
   if (kept == nullptr) return {};
-  if (!kept->block.foreign() || kept->block.device() != nullptr) return *kept;
+  if (!kept->block.foreign()) return *kept;
   KeptChunk out{group_.host.pool().allocate(kept->block.size()), kept->checksum};
   const std::uint32_t found = copyWithChecksum(out.block.data(), kept->block.view());
   if (found == out.checksum || !group_.checksums()) {
@@ -168,7 +162,8 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
   if (call != nullptr) job.tensor = call->original;
   if (call != nullptr && call->places) job.clipping = call->places->clipping.get();
   addInputs(what, call, job);
-  chunks(job.shape).reduce(job, reduced_);
+  chunks_.reduce(job);
+  conclude(job);
 }
 
 void Payloads::addInputs(const fault::effect::Reduce& what, const Call* call, Reduction& job) {
@@ -190,7 +185,6 @@ void Payloads::addInputs(const fault::effect::Reduce& what, const Call* call, Re
 
 void Payloads::conclude(Reduction& job) {
   const auto [seq, schema, chunk] = job.key;
-  if (group_.machine->shapeOf(seq, schema) == nullptr) return;  // nobody would drop the result
   if (const auto damaged = job.damaged(); !damaged.empty()) return reopen(job, damaged);
   nonfinite_dropped_ += job.left_out;
   if (Norms::wanted(seq)) compareNorms(job);
@@ -237,7 +231,7 @@ void Payloads::compareNorms(Seq seq, DType dtype, std::uint64_t numel,
 
 void Payloads::addStats(StatsMap& stats) const {
   stats["nonfinite_dropped"] = static_cast<double>(nonfinite_dropped_);
-  stats["residual_bytes"] = static_cast<double>(host_.residualBytes());
+  stats["residual_bytes"] = static_cast<double>(chunks_.residualBytes());
   stats["rejected.flood"] = static_cast<double>(flooded_);
 }
 

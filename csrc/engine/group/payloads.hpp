@@ -2,9 +2,8 @@
 // tensor.
 #pragma once
 
-#include <functional>
+#include <span>
 
-#include "engine/group/device_chunks.hpp"
 #include "engine/group/host_chunks.hpp"
 #include "engine/group/strict_blocks.hpp"
 #include "engine/validation/norms.hpp"
@@ -13,21 +12,17 @@ namespace papilio::engine {
 
 class Payloads {
  public:
-  // `told`: the machine has heard of a reduction, perhaps long after it asked for it.
-  Payloads(GroupContext& group, Calls& calls, Copier& copier, std::function<void()> told);
+  Payloads(GroupContext& group, Calls& calls, Copier& copier);
 
-  Chunks& chunks(const RoundShape& shape) {
-    if (shape.codec == Codec::device) return device_;
-    return host_;
-  }
+  HostChunks& chunks() { return chunks_; }
   StrictBlocks& strict() { return strict_; }
-  DeviceWork* openDevice() { return device_.open(); }
   RoundBuffers& buffers() { return buffers_; }
 
   // For one more contribution of that rank. False: it is as if it had been lost on the way.
   bool makeRoom(Rank from, Seq seq);
   // Does with a payload what the machine has said. False: it came damaged.
-  bool admit(fault::Admission how, Rank from, const DataHeader& header, const Incoming& payload);
+  bool admit(fault::Admission how, Rank from, const DataHeader& header,
+             std::span<const std::byte> payload);
   void reduce(const fault::effect::Reduce& what);
   // A kept result, in the memory of this process; an empty block: there is none.
   KeptChunk fetchResult(const ChunkKey& key);
@@ -43,8 +38,8 @@ class Payloads {
   void addStats(StatsMap& stats) const;
 
  private:
-  bool keepContribution(Rank from, const DataHeader& header, const Incoming& payload);
-  void keepResult(const DataHeader& header, const Incoming& payload, Call* applied_to);
+  bool keepContribution(Rank from, const DataHeader& header, std::span<const std::byte> bytes);
+  void keepResult(const DataHeader& header, std::span<const std::byte> bytes, Call* applied_to);
   void addInputs(const fault::effect::Reduce& what, const Call* call, Reduction& job);
   void conclude(Reduction& job);
   void reopen(Reduction& job, const ContributorSet& damaged);
@@ -53,10 +48,8 @@ class Payloads {
   GroupContext& group_;
   Calls& calls_;
   RoundBuffers buffers_{&group_.memory};
-  HostChunks host_;
+  HostChunks chunks_;
   StrictBlocks strict_;
-  DeviceChunks device_{group_};
-  Chunks::Reduced reduced_;
   Norms norms_{group_.config.size};
   std::uint64_t nonfinite_dropped_ = 0;
   std::uint64_t flooded_ = 0;  // contributions beyond what credits allow

@@ -1,5 +1,4 @@
-// One chunk that is being reduced: what goes in, and by which rules. The same wherever the bytes
-// are.
+// One chunk that is being reduced: what goes in, and by which rules.
 #pragma once
 
 #include <memory_resource>
@@ -41,7 +40,7 @@ struct Reduction {
   std::uint64_t start = 0;  // in elements of the tensor
   std::uint64_t numel = 0;
   std::uint32_t payload_bytes = 0;
-  // The chunk in the tensor, if a result that is made at once is certain to go there.
+  // The chunk in the tensor, if the result is certain to go there.
   std::byte* output = nullptr;
   const std::byte* tensor = nullptr;  // of this rank's call, unless that has ended
   Clipping* clipping = nullptr;       // the same

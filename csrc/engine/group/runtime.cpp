@@ -103,11 +103,8 @@ void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   collectives_.tell<&Machine::control>(from, body);
 }
 
-void GroupRuntime::receive(const DataHeader& header, const Incoming& payload) {
-  const bool chunk = header.type == MessageType::contribution || header.type == MessageType::result;
-  if (payload.on_device && !chunk) return;
-  if (header.type == MessageType::piece)
-    return messages_.receive(header.src, header, payload.bytes);
+void GroupRuntime::receive(const DataHeader& header, std::span<const std::byte> payload) {
+  if (header.type == MessageType::piece) return messages_.receive(header.src, header, payload);
   collectives_.receive(header.src, header, payload);
 }
 

@@ -35,7 +35,7 @@ class GroupRuntime {
   void onJoin(Rank rank, Incarnation incarnation);
   void onGone(Rank rank, Reason reason, const std::string& evidence);
   void onControl(Rank from, const ControlBody& body);
-  void receive(const DataHeader& header, const Incoming& payload);
+  void receive(const DataHeader& header, std::span<const std::byte> payload);
   Produced produce(Rank to, Outgoing& out, bool idle);  // `idle`: the engine has no other work
   void onPosted() {
     group_.hook.onPosted();

@@ -120,8 +120,7 @@ Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
 }
 
 KeptChunk Sender::stage(Call& call, const DataHeader& header) {
-  if ((header.flags & kFromRelay) == 0)
-    return payloads_.chunks(call.shape).stage(call, header.chunk);
+  if ((header.flags & kFromRelay) == 0) return payloads_.chunks().stage(call, header.chunk);
   return payloads_.fetchResult({header.seq, header.schema, fault::roster::relaySlot(header.chunk)});
 }
 
@@ -138,7 +137,7 @@ Produced Sender::produceFor(Rank reducer, Rank to, Outgoing& out, bool idle) {
     // While there is work, more large ones would only wait, and leave the caches meanwhile. Where
     // nothing is summed, all that listen read one copy.
     if (!idle && queue.next(busyCredits()) == nullptr && sums(call->shape.kind) &&
-        call->layout.payload(item.chunk) > BlockPool::kLargest / 2 && !call->onDevice()) {
+        call->layout.payload(item.chunk) > BlockPool::kLargest / 2) {
       return Produced::when_idle;
     }
     DataHeader header = group_.machine->contributionHeader(item.seq, item.chunk);

@@ -8,11 +8,13 @@
 #include <span>
 
 #include "core/dtype.hpp"
-#include "engine/device_memory.hpp"
 
 namespace papilio::engine {
 
-using ReduceInput = device::Input;
+struct ReduceInput {
+  const std::byte* data = nullptr;
+  float weight = 1.0F;
+};
 
 // What a sum is multiplied by, then divided by: two steps, so that the mean of three is the
 // quotient and not the product with a rounded third.

@@ -104,13 +104,6 @@ BlockRef BlockPool::refer(std::span<const std::byte> bytes, std::shared_ptr<cons
   return BlockRef(block);
 }
 
-BlockRef BlockPool::adopt(DevicePayload payload, DeviceWork& device) {
-  const auto bytes = *payload;
-  detail::Borrowed* block = lent(bytes, std::move(payload));
-  block->device = &device;
-  return BlockRef(block);
-}
-
 std::uint32_t BlockPool::bringHome(Time until) {
   std::uint32_t count = 0;
   for (; !borrowed_.empty() && borrowed_.front()->since <= until; ++count) {
@@ -136,9 +129,8 @@ void BlockPool::unstage(detail::Block& block) {
 }
 
 void BlockPool::giveBack(detail::Borrowed* block) {
-  const bool listed = !block->home && block->device == nullptr && block->since != kNever;
+  const bool listed = !block->home && block->since != kNever;
   if (listed) std::erase(borrowed_, block);
-  block->device = nullptr;
   block->home = {};
   block->hold.reset();
   free_borrowed_.emplace_back(block);

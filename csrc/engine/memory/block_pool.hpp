@@ -18,7 +18,6 @@
 namespace papilio::engine {
 
 class BlockPool;
-class DeviceWork;
 
 namespace detail {
 struct Block {
@@ -31,7 +30,6 @@ struct Block {
   bool staged = false;    // counts against the staging budget
   bool in_arena = false;  // of the lane; otherwise from the heap
   bool retired = false;   // its pages are not used again
-  DeviceWork* device = nullptr;
 };
 }  // namespace detail
 
@@ -56,8 +54,6 @@ class BlockRef {
   std::uint32_t size() const { return block_->size; }
   std::span<const std::byte> view() const { return {block_->data, block_->size}; }
   bool foreign() const;  // in the memory of a lane, or of another process
-  // Whose memory it is in; nullptr: the host's.
-  DeviceWork* device() const { return block_->device; }
 
  private:
   friend class BlockPool;
@@ -92,8 +88,6 @@ class BlockPool {
   BlockRef borrow(std::span<const std::byte> bytes, std::shared_ptr<const void> hold, Time now);
   // The same of bytes that stay there without any doing of this process (Transport::refer).
   BlockRef refer(std::span<const std::byte> bytes, std::shared_ptr<const void> memory);
-  // A block of that device. It stays where it is.
-  BlockRef adopt(DevicePayload payload, DeviceWork& device);
   // Copies what was borrowed until then, and gives it back to the lane; returns how many blocks.
   std::uint32_t bringHome(Time until);
   // A block of refer() whose bytes are about to go: they are copied if anybody else still has it.

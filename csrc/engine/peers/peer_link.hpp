@@ -16,6 +16,7 @@
 #include "engine/peers/frame_order.hpp"
 #include "engine/peers/goodput.hpp"
 #include "engine/peers/lane_log.hpp"
+#include "engine/peers/pending_sockets.hpp"
 #include "engine/transport.hpp"
 #include "fault/membership/departure.hpp"
 #include "fault/report.hpp"
@@ -46,6 +47,7 @@ struct PeerLink {
     down_reason = reason;
     down_detail = detail;
     leaves.clear();
+    sockets.clear();
   }
 
   PeerId id;
@@ -67,6 +69,7 @@ struct PeerLink {
   Goodput goodput;
   FrameOrder frames;
   LaneLog lane;
+  PendingSockets sockets;
   std::uint64_t got = 0;      // of our messages, by its newest ping
   fault::EarlyLeaves leaves;  // that its data has not caught up with
   Time mute{};                // nothing was heard when this rank left a group: then it waits once

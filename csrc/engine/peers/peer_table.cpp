@@ -91,6 +91,15 @@ void PeerTable::ping(PeerId to) {
   context_.control->ping(to, {(*this)[to].lane.messages(), context_.clock.now() - context_.moved});
 }
 
+void PeerTable::openSocket(PeerId to, std::uint64_t key, std::promise<Descriptor> promise) {
+  if (to == kNoPeer) return;
+  PeerLink& peer = (*this)[to];
+  if (peer.linked || peer.state == PeerLink::State::down) return;
+  const bool waits = peer.sockets.request(context_.clock.now(), key, std::move(promise));
+  // Receiver::onPeerUp() dials for a peer that is still connecting.
+  if (waits && peer.state == PeerLink::State::up) context_.control->openStream(to, key);
+}
+
 std::vector<PeerInfo> PeerTable::peersOf(const GroupRuntime& group) const {
   std::vector<PeerInfo> out;
   const auto& members = group.machine().members();

@@ -32,6 +32,8 @@ class PeerTable {
 
   void sendControl(PeerId to, const ControlMessage& message);
   void ping(PeerId to);
+  // See Group::openSocket().
+  void openSocket(PeerId to, std::uint64_t key, std::promise<Descriptor> promise);
 
   // See Engine::reachable().
   std::pair<std::size_t, std::size_t> reachable(const std::vector<std::string>& records) const;

@@ -1,7 +1,5 @@
 #include "engine/peers/receiver.hpp"
 
-#include "engine/memory/device_work.hpp"
-
 namespace papilio::engine {
 
 const char* name(DownCause cause) {
@@ -21,29 +19,10 @@ void Receiver::onMessage(PeerId from, std::span<const std::byte> bytes,
   DataHeader header;
   PeerLink& peer = peers_[from];
   GroupRuntime* found = addressee(peer, bytes, payload.size(), header);
-  if (found != nullptr) found->receive(header, {payload});
+  if (found != nullptr) found->receive(header, payload);
   if (passing_) context_.pool.bringHome(std::move(passing_));
   sends_.pumpDirty();  // now: its sender would stand idle while the messages behind it are handled
   if (!peer.leaves.empty()) groups_.hearLeaves(peer);
-}
-
-void Receiver::onDeviceMessage(PeerId from, std::span<const std::byte> bytes,
-                               const DevicePayload& payload) {
-  DataHeader header;
-  PeerLink& peer = peers_[from];
-  GroupRuntime* found = addressee(peer, bytes, payload->size(), header);
-  if (found != nullptr && found->collectives().openDevice() != nullptr) {
-    const BlockRef block = context_.pool.adopt(payload, *found->collectives().openDevice());
-    found->receive(header, {block.view(), block});
-  }
-  if (!peer.leaves.empty()) groups_.hearLeaves(peer);
-}
-
-DeviceArena* Receiver::arenaFor(PeerId, std::span<const std::byte> bytes) {
-  DataHeader header;
-  if (parse(bytes, header) != ParseError::none) return nullptr;
-  GroupRuntime* found = groups_.group(header.group);
-  return found != nullptr ? found->collectives().openDevice() : nullptr;
 }
 
 // nullptr: it is for nobody, or not from whom it says.
@@ -83,6 +62,16 @@ void Receiver::onPeerUp(PeerId id, const PeerHello& hello) {
   peer.lane_open = true;
   if (!peer.linked) context_.transport->connect(id, hello.process, hello.data_address);
   groups_.onPeerUp(peer);
+  for (const std::uint64_t key : peer.sockets.requestedKeys())
+    context_.control->openStream(id, key);
+}
+
+void Receiver::onStream(PeerId id, std::uint64_t key, Descriptor&& socket, bool dialed) {
+  if (key == kTransportStream)
+    return context_.transport->adoptStream(id, std::move(socket), dialed);
+  PeerLink& peer = peers_[id];
+  if (peer.state == PeerLink::State::up)
+    peer.sockets.onSocket(context_.clock.now(), key, std::move(socket));
 }
 
 void Receiver::onPeerDown(PeerId id, DownCause cause, const std::string& detail) {
@@ -211,6 +200,7 @@ void Receiver::pingPeers(Time now, bool quiet) {
   const bool misses = !quiet && now - context_.moved >= LaneLog::kStall;
   next_ping_ = (quiet || misses ? now : context_.moved) + LaneLog::kStall;
   for (PeerLink& peer : peers_) {
+    peer.sockets.dropExpired(now);
     if (peer.linked && peer.state == PeerLink::State::connecting) checkWay(peer);
     if (peer.state != PeerLink::State::up) continue;
     // One that leaves goes by what this rank says that it has got.

@@ -25,9 +25,6 @@ class Receiver final : public TransportObserver, public ControlObserver {
 
   void onMessage(PeerId from, std::span<const std::byte> header,
                  std::span<const std::byte> payload) override;
-  DeviceArena* arenaFor(PeerId from, std::span<const std::byte> header) override;
-  void onDeviceMessage(PeerId from, std::span<const std::byte> header,
-                       const DevicePayload& payload) override;
   GroupRuntime* addressee(PeerLink& peer, std::span<const std::byte> bytes,
                           std::size_t payload_bytes, DataHeader& header);
   void onLaneFrame(PeerId from, std::span<const std::byte> frame) override;
@@ -43,10 +40,10 @@ class Receiver final : public TransportObserver, public ControlObserver {
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;
   void onPing(PeerId peer, const LaneNote& theirs) override;
   void onPong(PeerId peer, Duration rtt) override;
-  void onStreamWanted(PeerId peer) override { context_.control->openStream(peer); }
-  void onStream(PeerId peer, Descriptor&& socket, bool dialed) override {
-    context_.transport->adoptStream(peer, std::move(socket), dialed);
+  void onStreamWanted(PeerId peer) override {
+    context_.control->openStream(peer, kTransportStream);
   }
+  void onStream(PeerId id, std::uint64_t key, Descriptor&& socket, bool dialed) override;
   void onNewPeer(const std::string& record) override { peers_.peerFor(record); }
   void onPeerForgotten(PeerId peer) override { peers_.forget(peer); }
   void onLinkMessage(PeerId from, std::span<const std::byte> header,

@@ -1,7 +1,5 @@
 #include "engine/peers/send_scheduler.hpp"
 
-#include "engine/memory/device_work.hpp"
-
 namespace papilio::engine {
 
 void SendScheduler::schedule(PeerId to) {
@@ -86,36 +84,18 @@ void SendScheduler::dispatch(PeerLink& peer, Outgoing message) {
   peer.in_flight_bytes += bytes;
   context_.count("bytes.sent", static_cast<double>(bytes));
   peer.lane.onSent(context_.clock.now(), slot.message.header);
+  const auto header = slot.message.header.view();
+  const auto payload = bytes != 0 ? slot.message.payload.view() : std::span<const std::byte>{};
   if (peer.linked) {
-    const auto payload = bytes != 0 ? slot.message.payload.view() : std::span<const std::byte>{};
     context_.count("bytes.tls.sent", static_cast<double>(bytes));
-    context_.links->send(peer.id, slot.message.header.view(), payload, slot.message.pace);
+    context_.links->send(peer.id, header, payload, slot.message.pace);
     return onSendDone(token, true);
   }
-  DeviceWork* device = bytes != 0 ? slot.message.payload.device() : nullptr;
-  if (device == nullptr) return give(token);
-  context_.count("payloads_from_device");
-  device->then([this, token] { give(token); });  // it may not have been written yet
-}
-
-void SendScheduler::give(SendToken token) {
-  Slot& slot = slots_[token];
-  const auto header = slot.message.header.view();
-  const auto payload =
-      slot.message.payload ? slot.message.payload.view() : std::span<const std::byte>{};
-  DeviceWork* device = payload.empty() ? nullptr : slot.message.payload.device();
-  if (slot.peer != kNoPeer) {
-    const bool given =
-        device == nullptr
-            ? context_.transport->send(slot.peer, header, payload, token)
-            : context_.transport->sendFromDevice(slot.peer, header, payload, *device, token);
-    if (given) return;
-    // Refused: the lane is broken and says so by onPeerError.
-    PeerLink& peer = peers_[slot.peer];
-    --peer.in_flight;
-    peer.in_flight_bytes -= payload.size();
-    peer.lane_open = false;
-  }
+  if (context_.transport->send(peer.id, header, payload, token)) return;
+  // Refused: the lane is broken and says so by onPeerError.
+  --peer.in_flight;
+  peer.in_flight_bytes -= bytes;
+  peer.lane_open = false;
   slot.message.payload = {};
   free_slots_.push_back(token);
 }

@@ -39,7 +39,6 @@ class SendScheduler {
   bool sendOne(PeerLink& peer, bool idle);
   void dispatch(PeerLink& peer, Outgoing message);
   void makeRoom(Slot& slot);
-  void give(SendToken token);
 
   EngineContext& context_;
   PeerTable& peers_;

@@ -370,9 +370,8 @@ void Node::take(const DataMessage& message) {
 }
 
 bool Node::keep(Rank from, const DataHeader& header, const SharedBytes& payload) {
-  // The engine does both: later for what it reads in the memory of a neighbour, never on a device.
-  const bool on_device = plan_.reduce_takes != Duration::zero();
-  const bool later = !on_device && header.chunk.value % 2 != 0;
+  // The engine does both: later for what it reads in the memory of a neighbour.
+  const bool later = header.chunk.value % 2 != 0;
   if (!later && checksum(*payload) != header.payload_checksum) return false;
   Kept kept{from, fault::termOf(header), whoseData(from, header), payload};
   if (later) kept.checksum = header.payload_checksum;

@@ -135,20 +135,12 @@ void Node::perform(const effect::Reduce& e) {
     }
   });
   if (!partial) observer_.reduces(me_, e.seq, counted);
-  const KeptResult result{std::make_shared<const Bytes>(out), checksum(out)};
-  const auto done = [this, e, key, actual, result] {
-    if (machine_->shapeOf(e.seq, e.schema) == nullptr) return;  // the round is forgotten
-    if (!actual.empty()) results_[key] = result;
-    machine_->onReduced(now(), e.seq, e.schema, e.chunk, actual);
-  };
-  if (plan_.reduce_takes != Duration::zero()) {
-    return queue_.after(plan_.reduce_takes, [this, done] { run(done); });
-  }
   // As the engine does: the oracle sees it if the report then says otherwise.
   if (!actual.empty() && !partial && averages(*shape) && machine_->takesResult(e.seq, chunk)) {
     std::ranges::copy(out, resultAt(locals_.at(e.seq), e.chunk));
   }
-  done();
+  if (!actual.empty()) results_[key] = {std::make_shared<const Bytes>(out), checksum(out)};
+  machine_->onReduced(now(), e.seq, e.schema, e.chunk, actual);
 }
 
 std::byte* Node::resultAt(Local& local, ChunkIndex chunk) {

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <optional>
 
-#include "core/hash.hpp"
 #include "sim/faults.hpp"
 
 namespace papilio::sim {
@@ -118,11 +117,6 @@ RandomJob randomJob(std::uint64_t seed, Trouble trouble, bool tracing, Places pl
     faults.emplace(random, work, Faults::Mix::swarm);
     calm = Calm::after(Seq{work.ops.size()});
     while (work.ops.size() < calm->ends.value) work.ops.push_back(afterwards(random));
-  }
-  if (places == Places::devices) {
-    for (std::uint32_t r = 0; r < work.size(); ++r) {
-      work.ranks[r].reduce_takes = std::chrono::microseconds(mix64(seed * kMaxRanks + r) % 2000);
-    }
   }
   if (work.size() % 2 == 0) {  // jobs of both kinds
     for (auto& rank : work.ranks) rank.options.mode = fault::Mode::bounded;

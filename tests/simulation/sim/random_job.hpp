@@ -19,8 +19,7 @@ struct RandomJob {
 // missing any more.
 enum class Trouble { none, some, swarm };
 // Does every rank have a host of its own, or do some share one, and combine their data there first?
-// devices: everybody has its own, and what is to be reduced takes a while.
-enum class Places { own, shared, devices };
+enum class Places { own, shared };
 
 RandomJob randomJob(std::uint64_t seed, Trouble trouble, bool tracing, Places places = Places::own);
 

@@ -35,16 +35,13 @@ struct Kind {
 };
 constexpr Kind kJobs{"RandomJobs", false, Places::own};
 constexpr Kind kSharedJobs{"RandomJobs", false, Places::shared};
-constexpr Kind kDeviceJobs{"RandomJobs", false, Places::devices};
 constexpr Kind kSwarms{"Swarms", true, Places::own};
 constexpr Kind kSharedSwarms{"Swarms", true, Places::shared};
-constexpr Kind kDeviceSwarms{"Swarms", true, Places::devices};
 
 const char* testOf(Places places) {
   switch (places) {
     case Places::own: return "HoldTheInvariants";
     case Places::shared: return "OnSharedHostsToo";
-    case Places::devices: return "OnDevicesToo";
   }
   return "";
 }
@@ -145,9 +142,6 @@ TEST(SlowSwarms, HoldTheInvariants) { holdTheInvariants(kSwarms, 12'000); }
 
 TEST(SlowRandomJobs, OnSharedHostsToo) { holdTheInvariants(kSharedJobs, 8'000); }
 TEST(SlowSwarms, OnSharedHostsToo) { holdTheInvariants(kSharedSwarms, 8'000); }
-
-TEST(SlowRandomJobs, OnDevicesToo) { holdTheInvariants(kDeviceJobs, 6'000); }
-TEST(SlowSwarms, OnDevicesToo) { holdTheInvariants(kDeviceSwarms, 6'000); }
 
 }  // namespace
 }  // namespace papilio::sim

@@ -23,7 +23,6 @@ namespace papilio::sim {
 struct RankPlan {
   fault::GroupOptions options{.nonfinite = fault::NonFinite::drop};
   Duration compute = 1ms;               // between two collectives
-  Duration reduce_takes{};              // on a device it is done later
   double clock_rate = 1.0;              // seconds of its clock per second of the world
   Duration clock_start = 1s;            // what it showed when the world began
   std::map<Seq, Duration> lag;          // extra computing before that one

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <atomic>
+#include <list>
 #include <thread>
 
 #include "control/planes.hpp"
@@ -56,17 +57,54 @@ TEST(Plane, FramesArriveWholeAndInOrder) {
 TEST(Plane, AStreamUsesTheSamePortAndContinuesInClear) {
   Plane a(1), b(2);
   join(a, b);
-  a.plane->openStream(PeerId{0});
-  b.plane->openStream(PeerId{0});
+  a.plane->openStream(PeerId{0}, engine::kTransportStream);
+  b.plane->openStream(PeerId{0}, engine::kTransportStream);
   ASSERT_TRUE(pump({&a, &b}, [&] { return a.seen.streams.size() * b.seen.streams.size() == 1; }));
   for (const auto& [from, to] : {std::pair{&a, &b}, {&b, &a}}) {
-    ASSERT_EQ(write(from->seen.streams[0].get(), "plain", 5), 5);
+    ASSERT_EQ(write(from->seen.streams.begin()->second.get(), "plain", 5), 5);
     std::array<char, 64> text{};
-    const int socket = to->seen.streams[0].get();
+    const int socket = to->seen.streams.begin()->second.get();
     ASSERT_TRUE(pump({&a, &b}, [&] { return read(socket, text.data(), 63) > 0; }));
     EXPECT_STREQ(text.data(), "plain");
   }
   EXPECT_EQ(resetConnectionsTo(b.port()), 2);
+}
+
+TEST(Plane, AKeyedStreamIsRetriedUntilTheListenerKnowsThePeer) {
+  Plane a(1), b(2);
+  a.connect(0, b);
+  ASSERT_TRUE(pump({&a, &b}, [&] { return a.seen.ups.size() == 1; }));
+  a.plane->openStream(PeerId{0}, 7);
+  ASSERT_TRUE(pump({&a, &b}, [&] { return b.plane->counters().rejected_garbage >= 2; }));
+  EXPECT_TRUE(a.seen.streams.empty());
+  b.connect(0, a);
+  ASSERT_TRUE(pump({&a, &b}, [&] { return a.seen.streams.contains(7); }));
+  EXPECT_EQ(b.seen.streams.count(7), 1u);
+}
+
+// These are more handshakes than a plane allows for strangers.
+TEST(Plane, ManyPeersOpenFourStreamsEachAtOnce) {
+  constexpr std::uint32_t kPeers = 24;
+  constexpr std::uint64_t kKeys = 4;
+  Plane listener(100);
+  std::list<Plane> dialers;
+  std::vector<Plane*> planes{&listener};
+  for (std::uint32_t peer = 0; peer < kPeers; ++peer) {
+    Plane& dialer = dialers.emplace_back(peer + 1);
+    planes.push_back(&dialer);
+    dialer.connect(0, listener);
+    ASSERT_TRUE(pump({&dialer, &listener}, [&] { return dialer.seen.ups.size() == 1; }));
+    listener.connect(peer, dialer);
+  }
+  ASSERT_TRUE(pump(planes, [&] { return listener.seen.ups.size() == kPeers; }));
+  for (Plane& dialer : dialers) {
+    for (std::uint64_t key = 0; key < kKeys; ++key) dialer.plane->openStream(PeerId{0}, key);
+  }
+  ASSERT_TRUE(pump(planes, [&] { return listener.seen.streams.size() == kPeers * kKeys; }));
+  for (std::uint64_t key = 0; key < kKeys; ++key)
+    EXPECT_EQ(listener.seen.streams.count(key), kPeers);
+  EXPECT_EQ(listener.plane->counters().rejected_garbage, 0u);
+  EXPECT_EQ(listener.plane->counters().rejected_timeout, 0u);
 }
 
 TEST(Plane, APingIsAnsweredAndOnlyOneIsOut) {

@@ -3,6 +3,7 @@
 
 #include <chrono>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -36,15 +37,15 @@ struct Recorder final : engine::ControlObserver {
   std::function<void()> on_up;
   int routes = 0;
   std::vector<std::vector<std::byte>> payloads;
-  std::vector<engine::Descriptor> streams;
+  std::multimap<std::uint64_t, engine::Descriptor> streams;  // by key
   std::function<void(const std::string&)> on_new_peer;
 
   void onNewPeer(const std::string& record) override { on_new_peer(record); }
   void onLinkMessage(PeerId, tls::ByteView, tls::ByteView payload) override {
     payloads.emplace_back(payload.begin(), payload.end());
   }
-  void onStream(PeerId, engine::Descriptor&& socket, bool) override {
-    streams.push_back(std::move(socket));
+  void onStream(PeerId, std::uint64_t key, engine::Descriptor&& socket, bool) override {
+    streams.emplace(key, std::move(socket));
   }
   void onRoute(ProcessId, const engine::Route&, PeerHello&) override { ++routes; }
   void onPeerUp(PeerId peer, const PeerHello& hello) override;

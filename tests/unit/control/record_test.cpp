@@ -22,18 +22,17 @@ Endpoint endpoint(const char* text) {
 TEST(Record, ComesBackAsItWas) {
   const std::vector<Endpoint> places{endpoint("10.0.0.3:41532"), endpoint("[fd00::3]:65535"),
                                      endpoint("127.0.0.1:1")};
-  for (const bool devices : {false, true}) {
-    Record written{places, ProcessId{0xfedcba9876543210}, 0xabcdef, 0x1234, devices, !devices};
-    written.sees_gpu = !devices;
+  for (const bool flag : {false, true}) {
+    Record written{places, ProcessId{0xfedcba9876543210}, 0xabcdef, 0x1234, flag};
+    written.sees_gpu = !flag;
     const auto text = formatRecord(written);
-    EXPECT_EQ(seesGpu(text), !devices);
+    EXPECT_EQ(seesGpu(text), !flag);
     const auto record = parseRecord(text);
     EXPECT_EQ(record.process, ProcessId{0xfedcba9876543210});
     EXPECT_EQ(record.host, 0xabcdefu);
     EXPECT_EQ(hostOf(text), 0xabcdefu);
     EXPECT_EQ(record.network, 0x1234u);
-    EXPECT_EQ(record.devices, devices);
-    EXPECT_EQ(keepsApart(text), !devices);
+    EXPECT_EQ(keepsApart(text), flag);
     EXPECT_EQ(record.endpoints, places);
     EXPECT_EQ(placesIn(text), "10.0.0.3:41532, [fd00::3]:65535, 127.0.0.1:1");
   }

@@ -149,8 +149,8 @@ TEST(Stranger, AMemberCannotOpenAStreamInAnotherOnesName) {
   join(a, b);
   Stranger third(b.port());
   third.authenticate(b);
-  const std::array<std::uint64_t, 1> process{1};
-  third.send(Kind::stream, std::as_bytes(std::span(process)));
+  const std::array<std::uint64_t, 2> process_and_key{1, engine::kTransportStream};
+  third.send(Kind::stream, std::as_bytes(std::span(process_and_key)));
   ASSERT_TRUE(pump({&b}, [&] { return third.closed(); }));
   EXPECT_TRUE(b.seen.streams.empty());
 }

@@ -114,6 +114,8 @@ TEST(CodecOnTheWire, WhatIsNotLegalIsRefused) {
     bytes[kAt] = static_cast<std::byte>(value);
     ASSERT_FALSE(onceMore(bytes)) << value;
   }
+  bytes[kAt] = std::byte{kCodecUnassigned};
+  EXPECT_FALSE(onceMore(bytes));
   bytes[kAt] = std::byte{1};
   for (std::size_t reserved = kAt + 1; reserved < kShapeBytes; ++reserved) {
     bytes[reserved] = std::byte{0x80};

@@ -74,13 +74,11 @@ GroupConfig Cluster::configFor(std::uint32_t id, std::uint32_t rank,
 
 std::vector<std::shared_ptr<Group>> Cluster::addGroup(std::uint32_t id,
                                                       const std::vector<std::size_t>& nodes,
-                                                      fault::GroupOptions options,
-                                                      const Devices& devices) {
+                                                      fault::GroupOptions options) {
   std::vector<std::shared_ptr<Group>> out;
   for (std::uint32_t rank = 0; rank < nodes.size(); ++rank) {
     auto config = configFor(id, rank, nodes);
     config.options = options;
-    if (!devices.empty()) config.device = [device = devices[rank]] { return device.get(); };
     out.push_back(engines[nodes[rank]]->createGroup(std::move(config)));
   }
   for (auto& group : out) {

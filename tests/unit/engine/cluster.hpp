@@ -36,15 +36,11 @@ class Cluster {
   std::vector<std::shared_ptr<Engine>> engines;
   std::vector<std::shared_ptr<Group>> groups;
 
-  // By rank; empty: none has one.
-  using Devices = std::vector<std::shared_ptr<DeviceWork>>;
-
   std::uint32_t size() const { return static_cast<std::uint32_t>(engines.size()); }
   // One more group over the given nodes, by their order; every member ready.
   std::vector<std::shared_ptr<Group>> addGroup(std::uint32_t id,
                                                const std::vector<std::size_t>& nodes,
-                                               fault::GroupOptions options = patient(),
-                                               const Devices& devices = {});
+                                               fault::GroupOptions options = patient());
   GroupConfig configFor(std::uint32_t id, std::uint32_t rank,
                         const std::vector<std::size_t>& nodes) const;
   double stat(std::size_t node, const std::string& name) const;

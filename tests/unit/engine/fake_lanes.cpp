@@ -30,13 +30,13 @@ void FakeTransport::disconnect(PeerId peer, bool) {
 }
 
 bool FakeTransport::send(PeerId peer, std::span<const std::byte> header,
-                         std::span<const std::byte> payload, SendToken token, bool from_device) {
+                         std::span<const std::byte> payload, SendToken token) {
   std::lock_guard lock(network_.mutex_);
   const auto to = nodeBehind(peer);
   if (!to || node_->closed.contains(*to) || node_->dead) return false;
   ++node_->in_flight;
   const bool detour = network_.detours_.contains({node_->index, *to});
-  network_.held_.push_back({node_->index, *to, header, payload, token, detour, from_device});
+  network_.held_.push_back({node_->index, *to, header, payload, token, detour});
   network_.flush();
   return true;
 }

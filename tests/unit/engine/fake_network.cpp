@@ -7,20 +7,6 @@
 
 namespace papilio::engine::testing {
 
-namespace {
-
-void arriveOnDevice(TransportObserver& observer, PeerId from, const std::vector<std::byte>& header,
-                    const std::vector<std::byte>& payload) {
-  DeviceArena* memory = observer.arenaFor(from, header);
-  if (memory == nullptr) return;
-  const auto block = memory->block(static_cast<std::uint32_t>(payload.size()));
-  if (!block) return;
-  std::copy(payload.begin(), payload.end(), block->begin());
-  observer.onDeviceMessage(from, header, block);
-}
-
-}  // namespace
-
 LaneFactory FakeNetwork::lanes() {
   LaneFactory out;
   out.transport = [this](TransportObserver& observer, ProcessId self) {
@@ -156,12 +142,6 @@ void FakeNetwork::deliver(const Held& message) {
   const int times =
       filter_ ? filter_({message.from, message.to, header, payload, message.payload}) : 1;
   for (int i = 0; i < times; ++i) {
-    if (message.from_device) {
-      to.data.push_back([id = sender->second, header, payload](TransportObserver& observer) {
-        arriveOnDevice(observer, id, header, payload);
-      });
-      continue;
-    }
     to.data.push_back(
         [id = sender->second, header, node = &to, holds = holds_.load(),
          bytes = std::make_shared<std::vector<std::byte>>(payload)](TransportObserver& observer) {

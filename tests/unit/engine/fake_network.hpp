@@ -89,7 +89,6 @@ class FakeNetwork {
     std::span<const std::byte> payload;
     SendToken token;
     bool detour;
-    bool from_device;
   };
 
   bool passes(const Held& message) const;

@@ -42,14 +42,7 @@ class FakeTransport final : public Transport {
   void connect(PeerId, ProcessId, std::span<const std::byte>) override {}
   void disconnect(PeerId peer, bool process_is_dead) override;
   bool send(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
-            SendToken token) override {
-    return send(peer, header, payload, token, false);
-  }
-  bool sendFromDevice(PeerId peer, std::span<const std::byte> header,
-                      std::span<const std::byte> payload, const DeviceArena&,
-                      SendToken token) override {
-    return send(peer, header, payload, token, true);
-  }
+            SendToken token) override;
   bool detour(PeerId peer) override;
   bool sendFrame(PeerId peer, std::span<const std::byte> frame, bool urgent) override;
   // Poisons the payload when it is let go.
@@ -63,8 +56,6 @@ class FakeTransport final : public Transport {
   bool shutdown(std::uint32_t limit_ms) override;
 
  private:
-  bool send(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
-            SendToken token, bool from_device);
   std::optional<std::size_t> nodeBehind(PeerId peer) const;
   FakeNetwork& network_;
   TransportObserver& observer_;

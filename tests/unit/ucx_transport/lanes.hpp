@@ -44,15 +44,7 @@ struct Recorder final : engine::TransportObserver {
   std::span<const std::byte> current;  // its payload, meanwhile
   std::function<void(SendToken)> on_done;
   std::map<PeerId, std::function<void()>> on_stream_wanted;  // in place of the control plane
-  engine::DeviceArena* arena = nullptr;
-  std::vector<engine::DevicePayload> on_device;
 
-  engine::DeviceArena* arenaFor(PeerId, std::span<const std::byte>) override { return arena; }
-  void onDeviceMessage(PeerId from, std::span<const std::byte> header,
-                       const engine::DevicePayload& payload) override {
-    on_device.push_back(payload);
-    onMessage(from, header, *payload);
-  }
   void onMessage(PeerId from, std::span<const std::byte> header,
                  std::span<const std::byte> payload) override;
   void onStreamWanted(PeerId peer) override {

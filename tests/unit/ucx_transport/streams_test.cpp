@@ -112,9 +112,12 @@ TEST(Streams, NoneWhereTheUserHasSetUcxsTcp) {
 }
 
 TEST(Streams, APeerThatWantsNoneCostsNothing) {
-  Config with_devices = overLoopback(2);
-  with_devices.devices = device::Kind::host;
-  Two two(overLoopback(1), with_devices);
+  // The variable turns streams off only where it names more than RDMA cards.
+  Config with_streams = overLoopback(1);
+  with_streams.rdma.host.only_cards_chosen = true;
+  setenv("PAPILIO_UCX_NET_DEVICES", "lo", 1);
+  Two two(with_streams, overLoopback(2));
+  unsetenv("PAPILIO_UCX_NET_DEVICES");
   EXPECT_FALSE(two.getStream(two.a, two.b));
   EXPECT_EQ(connections(), two.of_ucx);
   EXPECT_TRUE(two.a.seen.errors.empty());

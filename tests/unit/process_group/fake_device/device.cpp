@@ -14,7 +14,6 @@
 
 #include <string>
 
-#include "process_group/fake_device/slabs.hpp"
 #include "process_group/fake_device/streams.hpp"
 
 namespace fake {
@@ -238,13 +237,10 @@ at::Tensor readLater(const at::Tensor& tensor) {
 
 PYBIND11_MODULE(papilio_fake_device, m) {
   namespace py = pybind11;
-  Device::instance();  // by the program's own thread: data of other ranks may come before its first
+  Device::instance();  // it takes the thread that creates it for the program's own
   at::RegisterPrivateUse1HooksInterface(new Hooks());
   py::class_<Gate, std::shared_ptr<Gate>>(m, "Gate").def(
       "open", [](const std::shared_ptr<Gate>& gate) { Device::instance().open(gate); });
-  m.def("averaging_device", &averagingDevice);
-  m.def("averages", &averages);
-  m.def("device_memory", [] { return py::capsule(&deviceMemory(), "papilio.DeviceMemory"); });
   m.def("hold", [] { return Device::instance().hold(Device::instance().current()); });
   m.def("fill_later", &fillLater);
   m.def("read_later", &readLater);

@@ -24,14 +24,7 @@ Device& Device::instance() {
 
 Device::Device() : first_(std::this_thread::get_id()) { newStream(); }
 
-bool& Device::drives() {
-  static thread_local bool value = false;
-  return value;
-}
-
-std::size_t Device::hostActor() const {
-  return std::this_thread::get_id() == first_ && !drives() ? 0 : 1;
-}
+std::size_t Device::hostActor() const { return std::this_thread::get_id() == first_ ? 0 : 1; }
 Clock& Device::host() { return hosts_[hostActor()]; }
 
 std::int64_t Device::newStream() {
@@ -189,11 +182,6 @@ void* Device::allocate(std::size_t bytes, bool pinned) {
   blocks_[data] = {bytes, current_stream, pinned};
   memory_.allocated(data, bytes);
   return data;
-}
-
-void Device::adopt(void* data, std::size_t bytes) {
-  std::lock_guard lock(mutex_);
-  memory_.allocated(data, bytes);
 }
 
 void Device::release(void* data) {

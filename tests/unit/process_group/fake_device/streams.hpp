@@ -63,12 +63,8 @@ class Device {
   // allocator: its release comes after what is enqueued there.
   void* allocate(std::size_t bytes, bool pinned);
   void release(void* data);
-  // Memory from elsewhere that belongs to the device for good.
-  void adopt(void* data, std::size_t bytes);
   bool pinned(const void* data);
 
-  // Does the calling thread act for all but the program's first thread?
-  static bool& drives();
   // What the program did that works here by luck only.
   std::vector<std::string> races();
   std::uint64_t uses();
