@@ -5,7 +5,6 @@ option(PAPILIO_PYTHON "Build the Python extension papilio/_C.so (needs torch)" O
 option(PAPILIO_TESTS "Build the C++ tests" ON)
 option(PAPILIO_BENCH "Offer papilio_micro (needs Google Benchmark)" ON)
 option(PAPILIO_UCX "Build the UCX data lane" ON)
-option(PAPILIO_CUDA "Build the CUDA kernels (needs nvcc)" OFF)
 option(PAPILIO_WHEEL "For other hosts: relative run paths, OpenSSL within" OFF)
 option(PAPILIO_WERROR "Warnings are errors" ON)
 option(PAPILIO_UNITY "Compile each room as one unit: quicker to build, and inlined across files" ON)
@@ -31,6 +30,8 @@ papilio_room(shm_transport DEPENDS lanes)
 papilio_room(tcp_transport DEPENDS lanes)
 if(PAPILIO_UCX)
   papilio_room(ucx_transport DEPENDS lanes tcp_transport EXTERNAL papilio_ucx_libs)
+  # It implements the interface of a route, and needs nothing else of that room.
+  target_include_directories(papilio_ucx_transport PUBLIC "${PAPILIO_INCLUDE_ROOT}/slices")
 endif()
 papilio_room(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
 # At -O2 g++ 12 vectorizes next to nothing, and no choice between two floats while it cares for
@@ -44,6 +45,7 @@ set_source_files_properties(csrc/engine/kernels/kernels.cpp
                             PROPERTIES COMPILE_OPTIONS "-O3;-fno-trapping-math")
 # It asks the processor for what traps would tell.
 set_source_files_properties(csrc/engine/kernels/float_sum.cpp PROPERTIES COMPILE_OPTIONS "-O3")
+papilio_room(slices DEPENDS engine tcp_transport EXTERNAL Threads::Threads)
 include(Cuda)
 
 if(PAPILIO_PYTHON)
@@ -105,7 +107,7 @@ if(PAPILIO_TESTS)
     target_include_directories(steady_test PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
     target_include_directories(steady_cases PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endif()
-  papilio_cuda_tests()
+  papilio_tests(slices ROOMS slices cuda)
   include(Fuzz)
 endif()
 

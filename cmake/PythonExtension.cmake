@@ -17,12 +17,8 @@ list(JOIN numbers "." PAPILIO_TORCH_MINOR)
 if(NOT PAPILIO_TORCH_MINORS)  # all that the package has extensions for
   set(PAPILIO_TORCH_MINORS "${PAPILIO_TORCH_MINOR}")
 endif()
-set(PAPILIO_CUDA_VERSION "")
-if(PAPILIO_CUDA)
-  set(PAPILIO_CUDA_VERSION "${CUDAToolkit_VERSION}")
-endif()
 file(CONFIGURE OUTPUT "${PAPILIO_PYTHON_OUTPUT}/_built.py" CONTENT
-     "\"\"\"Made by CMake: what this build is for, and with which CUDA kernels (none: empty).\"\"\"\n\nTORCH = \"${PAPILIO_TORCH_MINORS}\"\nCUDA = \"${PAPILIO_CUDA_VERSION}\"\nCUDA_ARCHITECTURES = \"${CMAKE_CUDA_ARCHITECTURES}\"\n")
+     "\"\"\"Made by CMake: what this build is for.\"\"\"\n\nTORCH = \"${PAPILIO_TORCH_MINORS}\"\n")
 
 papilio_publish(keys)
 papilio_publish(process_group)
@@ -61,18 +57,15 @@ foreach(unit papilio_C_hot papilio_C_cold)
                              PAPILIO_VERSION="${PROJECT_VERSION}")
   target_include_directories(${unit} PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   target_link_libraries(${unit} PRIVATE papilio_python_headers papilio_engine papilio_control
-                        papilio_ucx_transport papilio_shm_transport)
-  if(PAPILIO_CUDA)
-    target_link_libraries(${unit} PRIVATE papilio_cuda)
-    target_compile_definitions(${unit} PRIVATE PAPILIO_CUDA)
-  endif()
+                        papilio_ucx_transport papilio_shm_transport papilio_cuda)
   if(PAPILIO_WHEEL)  # errors name their file, which installers unpack to another folder each time
     target_compile_options(${unit} PRIVATE "-ffile-prefix-map=${CMAKE_SOURCE_DIR}/=")
   endif()
 endforeach()
 
 # The cold unit comes last, because the linker keeps the first copy of each template's functions.
-set(units C_hot engine fault core shm_transport tcp_transport ucx_transport control tls C_cold)
+set(units C_hot engine fault core shm_transport tcp_transport ucx_transport control tls slices cuda
+          C_cold)
 list(TRANSFORM units REPLACE ".+" "$<TARGET_OBJECTS:papilio_\\0>")
 add_library(papilio_C MODULE ${units})
 add_dependencies(papilio_C papilio_keys)
@@ -82,16 +75,11 @@ set_target_properties(papilio_C PROPERTIES
   BUILD_WITH_INSTALL_RPATH ${PAPILIO_WHEEL}
   BUILD_RPATH "${PAPILIO_TORCH_FOLDER}/lib;${PAPILIO_UCX_FOLDER}/lib")
 target_link_libraries(papilio_C PRIVATE papilio_engine papilio_control papilio_ucx_transport
-  papilio_shm_transport papilio_fault papilio_core Threads::Threads
+  papilio_shm_transport papilio_cuda papilio_fault papilio_core Threads::Threads
   "${PAPILIO_TORCH_FOLDER}/lib/libtorch_python.so" "${PAPILIO_TORCH_FOLDER}/lib/libtorch_cpu.so"
   "${PAPILIO_TORCH_FOLDER}/lib/libc10.so")
-# Of the libraries within, as those of CUDA and OpenSSL in a wheel, nobody else sees a name.
+# Of the libraries within, as that of OpenSSL in a wheel, nobody else sees a name.
 target_link_options(papilio_C PRIVATE -Wl,--allow-shlib-undefined -Wl,--exclude-libs,ALL)
-if(PAPILIO_CUDA)
-  # The kernels and the runtime within: no library of CUDA is needed to load this, no
-  # driver either, and none of the runtime's names meets those of the one that torch brings along.
-  target_link_libraries(papilio_C PRIVATE papilio_cuda)
-endif()
 
 # A module of its own that torch loads, of the files in one folder below `root`; never shipped.
 function(papilio_torch_module name root folder output)
@@ -114,6 +102,6 @@ endfunction()
 if(NOT PAPILIO_WHEEL)
   # A device without hardware, for the Python tests.
   papilio_torch_module(papilio_fake_device tests/unit process_group/fake_device
-                       "${CMAKE_BINARY_DIR}/tests" papilio_cuda_twins)
+                       "${CMAKE_BINARY_DIR}/tests")
   include(CudaStandIn)
 endif()

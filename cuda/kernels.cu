@@ -1,59 +1,73 @@
-#include "cuda/kernels.hpp"
+// The entry points of the kernels. compiler.cpp compiles this file when a job starts.
+#include "cuda/bodies.hpp"
 
-#include <algorithm>
-
-#include "cuda/dispatch.hpp"
-#include "cuda/launch.cuh"
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 700
+#define PAPILIO_IN_PLACE __grid_constant__  // avoids a copy of the arguments per thread
+#else
+#define PAPILIO_IN_PLACE
+#endif
 
 namespace papilio::cuda {
-namespace {
 
-// Arguments live in constant memory, of which a kernel has 4 KiB on every device.
-static_assert(sizeof(Members) + sizeof(Scale) + 3 * sizeof(std::uint64_t) <= 4096);
+static_assert(sizeof(AverageArguments) <= 4096, "the limit of every GPU");
 
-template <class T>
-__global__ void __launch_bounds__(kThreads)
-    averageKernel(const __grid_constant__ Members members, const __grid_constant__ Scale scale,
-                  std::uint64_t numel, bool wide, void* out) {
-  averageElements<T>(members, scale, numel, wide, out, threadIndex(), threadCount());
+__device__ inline std::uint64_t threadIndex() {
+  return static_cast<std::uint64_t>(blockIdx.x) * kBlockThreads + threadIdx.x;
+}
+
+__device__ inline std::uint64_t threadCount() {
+  return static_cast<std::uint64_t>(gridDim.x) * kBlockThreads;
 }
 
 template <class T>
-__global__ void __launch_bounds__(kThreads)
-    scanKernel(const void* data, std::uint64_t numel, bool wide, unsigned* found) {
-  const bool mine = nonFiniteElements<T>(data, numel, wide, threadIndex(), threadCount());
-  if (__syncthreads_or(mine ? 1 : 0) != 0 && threadIdx.x == 0) atomicOr(found, 1u);
+__device__ inline void average(const AverageArguments& arguments) {
+  const std::uint64_t checksum = averagePacks<T>(arguments, threadIndex(), threadCount());
+  atomicAdd(&arguments.counters->balance[threadIdx.x], 0ULL - checksum);
 }
 
-// Threads that have a pack, or an element when access is narrow.
 template <class T>
-std::uint64_t threadsFor(std::uint64_t numel, bool wide) {
-  return wide ? std::max<std::uint64_t>(numel * sizeof(T) / kPackBytes, 1) : numel;
+__device__ inline void checksum(const ChecksumArguments& arguments) {
+  const Inspection found = inspectPacks<T>(arguments, threadIndex(), threadCount());
+  Counters& counters = *arguments.counters;
+  unsigned long long* slots = arguments.source == kResult ? counters.result : counters.balance;
+  atomicAdd(&slots[threadIdx.x], 0ULL + found.checksum);
+  if (found.nonfinite) atomicAdd(&counters.nonfinite[threadIdx.x], 1ULL);
 }
 
-}  // namespace
-
-cudaError_t average(DType dtype, const Members& members, const Scale& scale, std::uint64_t numel,
-                    void* out, cudaStream_t stream) {
-  if (members.count == 0 || members.count > kMaxMembers) return cudaErrorInvalidValue;
-  const bool wide = aligned(out) && std::all_of(members.data, members.data + members.count,
-                                                [](const void* data) { return aligned(data); });
-  return forFloating(dtype, cudaErrorInvalidValue, [&](auto element) {
-    using T = decltype(element);
-    if (numel == 0) return cudaSuccess;
-    return launch(averageKernel<T>, threadsFor<T>(numel, wide), stream, members, scale, numel, wide,
-                  out);
-  });
+template <class T>
+__device__ inline void narrow(const NarrowArguments& arguments) {
+  narrowPacks<T>(arguments, threadIndex(), threadCount());
 }
 
-cudaError_t scanNonFinite(DType dtype, const void* data, std::uint64_t numel, unsigned* found,
-                          cudaStream_t stream) {
-  const bool wide = aligned(data);
-  return forFloating(dtype, cudaErrorInvalidValue, [&](auto element) {
-    using T = decltype(element);
-    if (numel == 0) return cudaSuccess;
-    return launch(scanKernel<T>, threadsFor<T>(numel, wide), stream, data, numel, wide, found);
-  });
+template <class T>
+__device__ inline void project(const ProjectArguments& arguments) {
+  const Projection found = projectPacks<T>(arguments, threadIndex(), threadCount());
+  Counters& counters = *arguments.counters;
+  atomicAdd(&counters.drift[threadIdx.x], arguments.is_sum ? -found.sum : found.sum);
+  if (!arguments.is_sum) atomicAdd(&counters.magnitude[threadIdx.x], found.magnitude);
 }
 
 }  // namespace papilio::cuda
+
+// X(function, suffix of the name, element type, type of the arguments)
+#define PAPILIO_KERNELS(X)                           \
+  X(average, float16, Float16, AverageArguments)     \
+  X(average, bfloat16, BFloat16, AverageArguments)   \
+  X(average, float32, float, AverageArguments)       \
+  X(average, float64, double, AverageArguments)      \
+  X(checksum, float16, Float16, ChecksumArguments)   \
+  X(checksum, bfloat16, BFloat16, ChecksumArguments) \
+  X(checksum, float32, float, ChecksumArguments)     \
+  X(checksum, float64, double, ChecksumArguments)    \
+  X(narrow, float16, Float16, NarrowArguments)       \
+  X(narrow, bfloat16, BFloat16, NarrowArguments)     \
+  X(project, float32, float, ProjectArguments)       \
+  X(project, float64, double, ProjectArguments)
+
+#define PAPILIO_ENTRY_POINT(function, suffix, Type, Arguments)                                   \
+  extern "C" __global__ void __launch_bounds__(papilio::cuda::kBlockThreads)                     \
+      papilio_##function##_##suffix(const PAPILIO_IN_PLACE papilio::cuda::Arguments arguments) { \
+    using namespace papilio::cuda;                                                               \
+    function<Type>(arguments);                                                                   \
+  }
+PAPILIO_KERNELS(PAPILIO_ENTRY_POINT)

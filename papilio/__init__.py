@@ -61,7 +61,6 @@ from papilio._runtime import (
     _gpus,
     _host_backend,
     _interrupts,
-    _kernels,
     _nccl_groups,
     _notes,
 )
@@ -170,7 +169,6 @@ def _create(dist_options, pg_options):
     native = _native.load()
     _gpus.install()
     settings = _settings_of(pg_options, native)
-    _kernels.check(settings.as_dict())
     name = dist_options.group_id or "world"
     invited, reconfigures = _member.is_invited(), _torch_compat.reconfigures(dist_options)
     if invited and not dist.is_initialized():

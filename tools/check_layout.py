@@ -28,26 +28,27 @@ LANE_INTERFACES = {
     "engine/transport.hpp", "engine/control_plane.hpp", "engine/own_sockets.hpp",
     "engine/descriptor.hpp",
 }  # fmt: skip
-DEVICE_INTERFACE = {"engine/device_memory.hpp"}
 VALUES = {"fault/options.hpp", "fault/report.hpp"}
 MEMBERSHIP = {f"fault/membership/{name}.hpp" for name in ("admission", "rules", "stragglers")}
-MEMBERSHIP |= {"fault/host_vote.hpp"}
+MEMBERSHIP |= {"fault/host_vote.hpp", "fault/attempt_vote.hpp"}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},
     "trace": {"core", "trace", "fault"},
     "engine": {"core", "fault", "trace", "engine"},
     "tcp_transport": {"core", "tcp_transport"} | LANE_INTERFACES,
-    "ucx_transport": {"core", "tcp_transport", "ucx_transport"} | LANE_INTERFACES,
+    "ucx_transport": {"core", "tcp_transport", "ucx_transport", "slices/route.hpp"} | LANE_INTERFACES,
     "tls": {"core", "tls"},
     "control": {"core", "control", "tls"} | LANE_INTERFACES,
     "keys": {"keys", "tls", "control/control_plane.hpp", "engine/kernels/codec.hpp"},
     "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
-    | {"process_group", "cuda/cuda_memory.hpp", "keys/convert.hpp"}
+    | {"process_group", "slices", "cuda/compiler.hpp", "cuda/gpu.hpp", "keys/convert.hpp"}
     | VALUES
     | MEMBERSHIP,
-    "cuda": {"core", "cuda"} | DEVICE_INTERFACE,
+    "slices": {"core", "slices", "fault/attempt_vote.hpp", "tcp_transport/sockets.hpp"}
+    | {"engine/descriptor.hpp", "engine/kernels/kernels.hpp"},
+    "cuda": {"core", "cuda", "slices/device.hpp", "kernel_sources.hpp"},
 }
 # Libraries that belong to one room.
 OWNERS = {
@@ -130,7 +131,6 @@ ALLOWED = {
         "tests/unit/process_group/fake_device/streams.cpp",
         "sleep_for(",
     ): "disturbs the order of what is not ordered",
-    ("tests/cuda_stand_in/communicator.cpp", "sleep_for("): "polls, as NCCL's kernels do",
     ("tests/cuda_stand_in/nccl.cpp", "sleep_for("): "an abort takes time",
     ("tests/cuda_stand_in/launches.cpp", "sleep_for("): "the kernel of torch.cuda._sleep()",
 }

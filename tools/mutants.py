@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 BUILD = ROOT / "build/release"
 JOBS = "SlowRandom.All*WhoeverFails"
-SLOW = "*.HoldTheInvariants:*.OnSharedHostsToo:*.OnDevicesToo:SlowStrictDeath.*"
+SLOW = "*.HoldTheInvariants:*.OnSharedHostsToo:SlowStrictDeath.*"
 QUICK = f"-{JOBS}:{SLOW}"
 LAST = BUILD / "noticed_by.json"
 # Some rules are there so that something ends. In seconds of the processor, which no load changes.

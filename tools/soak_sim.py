@@ -16,7 +16,7 @@ import time
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 SEEDS_APART = 10_000_000  # of two processes: more than either uses
-TESTS = 3  # of a suite that play so many rounds: hosts of one's own, shared ones, devices
+TESTS = 2  # of a suite that play so many rounds: hosts of one's own, and shared ones
 DONE = re.compile(r"^(\d+) collectives in (\d+) jobs from seed (\d+): (\d+) returns")
 FAILED = re.compile(r"^FAILED seed (\d+): (.*)")
 

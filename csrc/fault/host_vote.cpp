@@ -4,18 +4,10 @@
 #include <cmath>
 #include <set>
 
+#include "core/hash.hpp"
 #include "fault/roster/relays.hpp"
 
 namespace papilio::fault {
-
-namespace {
-
-bool haveOwnGpus(std::span<const HostBallot> ballots, const ContributorSet& local) {
-  const auto refuses = [&](const HostBallot& one) { return local.contains(one.rank) && !one.gpu; };
-  return std::ranges::none_of(ballots, refuses) && !shareAGpu(ballots, local);
-}
-
-}  // namespace
 
 ContributorSet Hosts::with(Rank rank) const {
   ContributorSet out;
@@ -25,19 +17,40 @@ ContributorSet Hosts::with(Rank rank) const {
   return out - absent;
 }
 
-bool shareAGpu(std::span<const HostBallot> ballots, const ContributorSet& local) {
-  std::set<std::uint64_t> seen;
-  return std::ranges::any_of(ballots, [&](const HostBallot& one) {
-    return local.contains(one.rank) && one.gpu != 0 && !seen.insert(one.gpu).second;
+std::uint32_t digestOf(const ContributorSet& ranks) {
+  std::uint64_t hash = 0;
+  for (const std::uint64_t word : ranks.words()) hash = hashCombine(hash, word);
+  return static_cast<std::uint32_t>(hash) | 1;
+}
+
+ContributorSet votersOf(const Votes& votes) {
+  ContributorSet voters;
+  for (std::uint32_t rank = 0; rank < votes.size(); ++rank) {
+    if (votes[rank].voted != 0) voters.insert(Rank{rank});
+  }
+  return voters;
+}
+
+bool isComplete(const Votes& votes) {
+  const ContributorSet voters = votersOf(votes);
+  const std::uint32_t live = digestOf(voters);
+  return !voters.empty() && std::ranges::all_of(votes, [&](const HostBallot& ballot) {
+    return ballot.voted == 0 || (ballot.live == live && ballot.on_device != 0);
   });
 }
 
-bool isWorthVoting(std::span<const HostBallot> ballots, const Hosts& hosts) {
-  return std::ranges::all_of(ballots, &HostBallot::on_device) &&
-         std::ranges::any_of(ballots, [&](const HostBallot& one) {
-           const ContributorSet local = hosts.with(one.rank);
-           return local.count() > 1 && haveOwnGpus(ballots, local);
-         });
+bool shareAGpu(const Votes& votes, const ContributorSet& local) {
+  std::set<std::uint32_t> seen;
+  return std::ranges::any_of((local & votersOf(votes)).ranks(), [&](Rank rank) {
+    const std::uint32_t gpu = votes[rank.value].gpu;
+    return gpu != 0 && !seen.insert(gpu).second;
+  });
+}
+
+bool canUseNccl(const Votes& votes, const ContributorSet& local) {
+  const auto ranks = (local & votersOf(votes)).ranks();
+  const auto refuses = [&](Rank rank) { return votes[rank.value].gpu == 0; };
+  return ranks.size() > 1 && std::ranges::none_of(ranks, refuses) && !shareAGpu(votes, local);
 }
 
 void VoteSchedule::onVote(bool worth) {
@@ -46,28 +59,23 @@ void VoteSchedule::onVote(bool worth) {
   next_ = worth ? 0 : std::min(2 * next_ + 1, kMostSkips);
 }
 
-HostPlan planHostSum(std::span<const HostBallot> ballots, const ContributorSet& local) {
+HostPlan planHostSum(const Votes& votes, const ContributorSet& local) {
   HostPlan plan;
-  ContributorSet banned;
-  std::uint64_t communicator = 0;
-  for (const HostBallot& ballot : ballots) {
-    banned = banned | ballot.banned;
-    if (!local.contains(ballot.rank)) continue;
-    plan.ranks.insert(ballot.rank);
-    plan.weight += static_cast<double>(ballot.weight);
-    communicator = ballot.communicator;
-  }
-  if (plan.ranks.count() < 2 || !haveOwnGpus(ballots, local)) return plan;
-  bool connected = communicator != 0;
+  plan.ranks = local & votersOf(votes);
+  if (!canUseNccl(votes, local)) return plan;
+  const Instance communicator = votes[plan.ranks.ranks().front().value].communicator;
+  bool connected = communicator.members == digestOf(plan.ranks);
   bool may_start = true;
-  bool usable = (banned & plan.ranks).empty() && std::isfinite(plan.weight) && plan.weight > 0;
-  for (const HostBallot& ballot : ballots) {
-    if (!local.contains(ballot.rank)) continue;
-    connected = connected && ballot.communicator == communicator && ballot.connected == plan.ranks;
-    may_start = may_start && ballot.may_start != 0;
-    usable = usable && ballot.yes != 0;
-  }
+  bool usable = true;
+  plan.ranks.forEach([&](Rank rank) {
+    const HostBallot& ballot = votes[rank.value];
+    plan.weight += static_cast<double>(ballot.weight);
+    connected = connected && ballot.communicator == communicator;
+    may_start = may_start && ballot.may_start_nccl != 0;
+    usable = usable && ballot.has_nccl != 0 && ballot.ready != 0;
+  });
   if (connected) {
+    usable = usable && std::isfinite(plan.weight) && plan.weight > 0;
     plan.step = usable ? HostPlan::Step::sum : HostPlan::Step::keep;
   } else if (may_start) {
     plan.step = HostPlan::Step::start;
@@ -75,12 +83,10 @@ HostPlan planHostSum(std::span<const HostBallot> ballots, const ContributorSet& 
   return plan;
 }
 
-bool confirmsHostSum(std::span<const HostBallot> ballots, const HostPlan& plan) {
-  ContributorSet missing = plan.ranks;
-  for (const HostBallot& ballot : ballots) {
-    if (ballot.yes != 0) missing.erase(ballot.rank);
-  }
-  return plan.step == HostPlan::Step::sum && missing.empty();
+bool allConfirm(const Votes& votes, const ContributorSet& ranks) {
+  return std::ranges::all_of(ranks.ranks(), [&](Rank rank) {
+    return rank.value < votes.size() && votes[rank.value].confirms != 0;
+  });
 }
 
 HostShare sliceOfHostSum(const HostPlan& plan, Rank me, const Layout& layout, const Hosts& hosts) {

@@ -1,9 +1,10 @@
-// The rules by which the ranks of a host decide whether NCCL sums a tensor (docs/adr/0015). They
-// depend only on ballots that all survivors have seen, so all survivors decide alike.
+// The ballots of the votes around an average of GPU tensors, and the rules by which the ranks of a
+// host decide whether NCCL sums it (docs/adr/0015). The rules depend only on ballots that all
+// survivors have seen, so all survivors decide alike.
 #pragma once
 
+#include <array>
 #include <cstdint>
-#include <span>
 #include <vector>
 
 #include "core/contributor_set.hpp"
@@ -13,23 +14,48 @@
 
 namespace papilio::fault {
 
-// Ballots are sent as they are. Every bit pattern is valid, and there is no padding.
-struct HostBallot {
-  Rank rank{};
-  float weight = 1;
-  // The rank's communicator, named by the number of the vote that started it; 0 if it has none.
-  std::uint64_t communicator = 0;
-  ContributorSet connected{};  // the ranks of that communicator
-  ContributorSet banned{};
-  std::uint32_t may_start = 0;
-  // Before a sum, the communicator and the input are usable. After it, the rank has the sum.
-  std::uint32_t yes = 0;
-  // Identifies the GPU of the tensor. It is 0 if this rank must not use NCCL.
-  std::uint64_t gpu = 0;
-  std::uint32_t on_device = 0;
-  // After the round between the hosts: a part of this host's sum is missing from the result.
-  std::uint32_t lost = 0;
+inline constexpr std::size_t kMaxBatch = 4;
+inline constexpr std::size_t kGpuRoutes = 3;
+
+// Names a communicator or a set of connections. It is zero if the rank has none.
+struct Instance {
+  std::uint32_t vote = 0;     // that started it
+  std::uint32_t members = 0;  // a digest
+  bool operator==(const Instance&) const = default;
 };
+
+// Ballots are sent as they are. Every bit pattern is valid, and there is no padding. A rank that
+// has not voted has a ballot of zeros.
+struct HostBallot {
+  std::uint8_t voted = 0;
+  std::uint8_t on_device = 0;
+  std::uint8_t ready = 0;  // how many of the next calls this rank can begin now
+  std::uint8_t may_start_nccl = 0;
+  std::uint8_t has_nccl = 0;       // the communicator has started
+  std::uint8_t offers = 0;         // a bit for each route that this rank could connect now
+  std::uint8_t lacks_kernels = 0;  // for good
+  std::uint8_t confirms = 0;       // the rank has finished the step before this vote
+  std::uint8_t lost = 0;           // a round has lost a part of this host's sum
+  std::uint8_t nonfinite = 0;      // the result has NaN or Inf
+  // The durations of the routes' self-tests, in any common unit; 0 for a route that is unusable.
+  std::array<std::uint16_t, kGpuRoutes> route_times{};
+  float weight = 0;
+  std::uint32_t live = 0;  // a digest of the ranks that this rank regards as live
+  std::uint32_t gpu = 0;   // identifies the GPU of the tensor; 0 if this rank must not use NCCL
+  std::uint32_t unused = 0;
+  Instance communicator{};
+  Instance network{};
+  std::array<std::uint32_t, kMaxBatch> calls{};  // digests of the shapes of the ready calls
+  // What the kernels have found; see slices::Totals.
+  std::uint64_t balance = 0;
+  std::uint64_t result = 0;
+  double drift = 0;
+  double magnitude = 0;
+};
+static_assert(sizeof(HostBallot) * kMaxRanks <= Layout::kSmallBytes, "a vote is one chunk");
+
+// By rank. It is empty if the vote has failed.
+using Votes = std::vector<HostBallot>;
 
 // Where the ranks of a view run. Ranks with equal numbers share a host.
 struct Hosts {
@@ -38,11 +64,16 @@ struct Hosts {
   ContributorSet with(Rank rank) const;
 };
 
-// Whether some host could use NCCL for this call, now or once it has started. An in-place round
-// destroys the input of a CPU tensor, and so could not be repeated.
-bool isWorthVoting(std::span<const HostBallot> ballots, const Hosts& hosts);
+std::uint32_t digestOf(const ContributorSet& ranks);
+ContributorSet votersOf(const Votes& votes);
+// Whether all ranks have voted that any voter regards as live, and all have a device tensor. A live
+// rank that has not voted has timed out or is banned, and expects a staged all-reduce to follow.
+bool isComplete(const Votes& votes);
+
 // Whether two of the `local` ranks have the same GPU, which NCCL refuses.
-bool shareAGpu(std::span<const HostBallot> ballots, const ContributorSet& local);
+bool shareAGpu(const Votes& votes, const ContributorSet& local);
+// Whether the voters among the `local` ranks can use NCCL, now or once it has started.
+bool canUseNccl(const Votes& votes, const ContributorSet& local);
 
 // Decides which large averages begin with a vote. It counts them whatever their device, so ranks
 // with CPU and GPU tensors issue the same collectives. Votes that were not worth it become rarer.
@@ -65,14 +96,15 @@ struct HostPlan {
   double weight = 0;        // their total
 };
 
-HostPlan planHostSum(std::span<const HostBallot> ballots, const ContributorSet& local);
+// The vote must be complete.
+HostPlan planHostSum(const Votes& votes, const ContributorSet& local);
 
-// A rank that aborts its kernel can leave wrong data with peers that see no error. A sum therefore
+// A rank that aborts its kernel can leave wrong data with peers that see no error. A step therefore
 // counts only if every rank that took part confirms it.
-bool confirmsHostSum(std::span<const HostBallot> ballots, const HostPlan& plan);
+bool allConfirm(const Votes& votes, const ContributorSet& ranks);
 
-// Splits a host's sum among its ranks. Each gets the shards that it reduces or relays, so that no
-// data has to move between them.
+// Splits a host's sum among its ranks for an ordinary round. Each gets the shards that it reduces
+// or relays, so that no data has to move between them.
 HostShare sliceOfHostSum(const HostPlan& plan, Rank me, const Layout& layout, const Hosts& hosts);
 // Whether every element of the result contains the sum of the planned ranks.
 bool containsHostSum(const Report& report, const HostPlan& plan);

@@ -8,6 +8,7 @@
 
 #include "process_group/interpreter.hpp"
 #include "process_group/membership/handles.hpp"
+#include "slices/background.hpp"
 
 namespace papilio::pg {
 
@@ -71,9 +72,9 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
                                                            bool deferred, bool rejoin) try {
   const Settings& settings = spec.settings;
   auto process = Process::acquire(settings.transport, [&] {
-    return ProcessSettings{settings.interface, settings.listen,     settings.announce,
-                           hostOf(store),      JobSecret(store),    settings.log_level,
-                           settings.transport, settings.gpu_direct, settings.encryption};
+    return ProcessSettings{settings.interface, settings.listen,    settings.announce,
+                           hostOf(store),      JobSecret(store),   settings.log_level,
+                           settings.transport, settings.encryption};
   });
   auto backend = c10::make_intrusive<BackendPapilio>(std::move(process), rank, size, spec, timeout);
   if (!deferred) backend->members_.startAt(store, rejoin);
@@ -149,6 +150,7 @@ void BackendPapilio::shutdown() {
 void BackendPapilio::shutdownAll() {
   std::lock_guard lock(living_mutex);
   for (BackendPapilio* backend : living) backend->shutdown();
+  slices::finishBackground(10s);
 }
 
 std::vector<GroupMembership::Glance> BackendPapilio::openGroups() {

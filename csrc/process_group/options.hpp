@@ -23,7 +23,7 @@ struct Settings {
   std::string announce;  // where the others reach it, if elsewhere
   std::string transport = "auto";
   std::string encryption = "auto";
-  std::string gpu_direct = "off";
+  std::string gpu_direct = "auto";
   std::string log_level = "warn";
   std::string substitute = "warn";
   std::string hierarchy = "auto";

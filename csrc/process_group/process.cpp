@@ -11,7 +11,6 @@
 #include "control/control_plane.hpp"
 #include "core/wire.hpp"
 #include "engine/origin.hpp"
-#include "process_group/device/direct.hpp"
 #include "process_group/device/gpu_hooks.hpp"
 #include "process_group/lanes.hpp"
 #include "ucx_transport/ucx_transport.hpp"
@@ -76,10 +75,9 @@ Process::Process(const ProcessSettings& settings)
     log(engine::LogLevel::warn, "papilio: " + line);
   };
   auto ports = portsFor(settings.listen, settings.announce, warn);
-  const auto devices = directKind(settings.gpu_direct, log_line);
   const bool exposed = isExposed(settings, reach, ports);
   config.lanes =
-      lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(), devices,
+      lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(),
              encryption_ == "on", exposed, settings.identity,
              "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")",
              link_access_, gpuHooks().sees_gpu},

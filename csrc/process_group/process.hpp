@@ -27,7 +27,6 @@ struct ProcessSettings {
   JobSecret secret;
   std::string log_level = "warn";  // debug, info, warn, error, off
   std::string transport = "auto";  // auto, ucx, shm, tls
-  std::string gpu_direct = "off";  // off, auto, on
   std::string encryption = "auto";
   std::optional<tls::Identity> identity{};  // of an invitation
   bool exposed = false;                     // the invitation has a public address

@@ -45,6 +45,24 @@ bool isCapturing(const Guard& guard, const c10::Stream& stream) {
   }
 }
 
+template <class Backend>
+auto reduceScatterSingle(Backend& backend, at::Tensor& out, at::Tensor& in) {
+  if constexpr (requires { backend.reduce_scatter_single(out, in); }) {
+    return backend.reduce_scatter_single(out, in);
+  } else {
+    return backend._reduce_scatter_base(out, in);
+  }
+}
+
+template <class Backend>
+auto allGatherSingle(Backend& backend, at::Tensor& out, at::Tensor& in) {
+  if constexpr (requires { backend.all_gather_single(out, in); }) {
+    return backend.all_gather_single(out, in);
+  } else {
+    return backend._allgather_base(out, in);
+  }
+}
+
 // The following classes declare the virtual functions that only some versions have. Each overrides
 // torch's function where that exists, and is never called by torch otherwise.
 // NOLINTBEGIN(modernize-use-override)

@@ -11,7 +11,6 @@ extern "C" {
 namespace papilio::ucx {
 
 #define PAPILIO_UCP_FUNCTIONS(X)    \
-  X(ucp_am_recv_data_nbx)           \
   X(ucp_am_send_nbx)                \
   X(ucp_cleanup)                    \
   X(ucp_config_modify)              \
@@ -24,9 +23,11 @@ namespace papilio::ucx {
   X(ucp_get_version)                \
   X(ucp_init_version)               \
   X(ucp_mem_map)                    \
-  X(ucp_mem_unmap)                  \
+  X(ucp_request_cancel)             \
   X(ucp_request_check_status)       \
   X(ucp_request_free)               \
+  X(ucp_tag_recv_nbx)               \
+  X(ucp_tag_send_nbx)               \
   X(ucp_worker_arm)                 \
   X(ucp_worker_create)              \
   X(ucp_worker_destroy)             \

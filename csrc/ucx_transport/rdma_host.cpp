@@ -7,6 +7,7 @@
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
+#include <map>
 #include <set>
 #include <sstream>
 
@@ -24,6 +25,25 @@ std::set<std::string> namesIn(const std::string& folder) {
     out.insert(entry.path().filename());
   }
   return out;
+}
+
+std::string resolvedPlace(const std::string& link) {
+  std::error_code missing;
+  return std::filesystem::canonical(link, missing);
+}
+
+std::string numaNodeOf(const std::string& place) {
+  std::string node;
+  std::ifstream(place + "/numa_node") >> node;
+  return node;
+}
+
+// The folders of a device's place are the bridges above it. The NUMA node decides between devices
+// below different root complexes.
+std::pair<std::ptrdiff_t, bool> closeness(const std::filesystem::path& card,
+                                          const std::filesystem::path& gpu) {
+  const auto parting = std::mismatch(card.begin(), card.end(), gpu.begin(), gpu.end()).first;
+  return {std::distance(card.begin(), parting), numaNodeOf(card) == numaNodeOf(gpu)};
 }
 
 // The kernel applies the same limit and capability as for a card, but allocates no pages.
@@ -61,6 +81,17 @@ std::vector<std::string> RdmaHost::activePorts() const {
   return out;
 }
 
+std::vector<std::string> RdmaHost::portsNear(const std::string& address,
+                                             const std::string& root) const {
+  const std::string gpu = resolvedPlace(root + "/sys/bus/pci/devices/" + address);
+  if (gpu.empty()) return activePorts();
+  std::map<std::pair<std::ptrdiff_t, bool>, std::vector<std::string>> by_closeness;
+  for (const Port& port : ports) {
+    if (port.state == "ACTIVE") by_closeness[closeness(port.place, gpu)].push_back(port.name);
+  }
+  return by_closeness.empty() ? activePorts() : by_closeness.rbegin()->second;
+}
+
 std::string RdmaHost::obstacle() const {
   if (ports.empty()) {
     return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr
@@ -89,7 +120,7 @@ RdmaHost inspectRdmaHost(const std::string& root) {
       std::string code;
       std::string state = "unreadable";
       std::ifstream(cards + card + "/ports/" + port + "/state") >> code >> state;
-      out.ports.push_back({card + ":" + port, state});
+      out.ports.push_back({card + ":" + port, state, resolvedPlace(cards + card + "/device")});
     }
   }
   if (const char* list = std::getenv("PAPILIO_UCX_NET_DEVICES")) keepChosen(out, list);

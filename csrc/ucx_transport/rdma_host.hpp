@@ -8,8 +8,9 @@ namespace papilio::ucx {
 
 struct RdmaHost {
   struct Port {
-    std::string name;   // "mlx5_0:1"
-    std::string state;  // "ACTIVE"
+    std::string name;     // "mlx5_0:1"
+    std::string state;    // "ACTIVE"
+    std::string place{};  // the card's folder below /sys/devices
   };
   std::vector<Port> ports;  // those that PAPILIO_UCX_NET_DEVICES allows
   // PAPILIO_UCX_NET_DEVICES names nothing but cards, so it does not concern TCP.
@@ -18,6 +19,10 @@ struct RdmaHost {
   bool can_lock_memory = false;
 
   std::vector<std::string> activePorts() const;
+  // The active ports with the fewest PCIe bridges between them and the device at that PCI address.
+  // It reads /sys below `root`.
+  std::vector<std::string> portsNear(const std::string& address,
+                                     const std::string& root = "") const;
   // Returns what prevents RDMA and how to fix it, or an empty string.
   std::string obstacle() const;
 };

@@ -18,9 +18,9 @@ namespace {
 // Payloads are copied into UCX's own registered buffers. Staging blocks are not registered,
 // because the pool replaces their pages and a cached registration would refer to the old ones.
 // The rendezvous scheme is the one in which no peer writes into this process.
-std::vector<Setting> rdmaSettingsFor(const Config& config) {
+std::vector<Setting> rdmaSettingsFor(const std::vector<std::string>& chosen) {
   std::string ports;
-  for (const std::string& port : config.rdma.host.activePorts()) {
+  for (const std::string& port : chosen) {
     ports += (ports.empty() ? "" : ",") + port;
   }
   return {
@@ -114,13 +114,15 @@ void requireDescriptors(std::size_t rdma_ports = 0) {
       std::to_string(needed) + " more are needed");
 }
 
-ContextPtr contextWith(const std::vector<Setting>& chosen) {
+ContextPtr contextWith(const std::vector<Setting>& chosen, bool rendezvous = false) {
   const Opening opening;
   loadLibrary();
   const SettingsPtr settings = settingsWith(chosen);
   ucp_params_t params{};
-  params.field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_NAME;
-  params.features = UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
+  params.field_mask =
+      UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_NAME | UCP_PARAM_FIELD_MT_WORKERS_SHARED;
+  params.features = (rendezvous ? UCP_FEATURE_TAG : UCP_FEATURE_AM) | UCP_FEATURE_WAKEUP;
+  params.mt_workers_shared = rendezvous ? 1 : 0;
   params.name = "papilio";
   ucp_context_h context = nullptr;
   check(library.ucp_init_version(kUcxMajor, kOldestUcxMinor, &params, settings.get(), &context),
@@ -144,7 +146,7 @@ ContextPtr openContext(const Config& config, const engine::Route& route) {
   return contextWith(settingsFor(config, route));
 }
 
-ContextPtr openRdmaContext(const Config& config) {
+void requireRdma(const Config& config) {
   const RdmaHost& host = config.rdma.host;
   if (const std::string why = host.obstacle(); !why.empty()) throw std::runtime_error(why);
   requireDescriptors(host.activePorts().size());
@@ -155,14 +157,34 @@ ContextPtr openRdmaContext(const Config& config) {
                              ") has no verbs support; install conda-forge's ucx or your vendor's, "
                              "and set RAPIDS_LIBUCX_PREFER_SYSTEM_LIBRARY=true");
   }
+}
+
+ContextPtr openRdmaContext(const Config& config) {
+  requireRdma(config);
+  const RdmaHost& host = config.rdma.host;
   try {
-    return contextWith(rdmaSettingsFor(config));
+    return contextWith(rdmaSettingsFor(host.activePorts()));
   } catch (const std::runtime_error& error) {
     throw std::runtime_error("UCX cannot use " + host.activePorts().front() +
                              ", which must be an InfiniBand or RoCE port with its rdma-core "
                              "provider installed (" +
                              error.what() + ")");
   }
+}
+
+ContextPtr openRendezvousContext(const std::string& gpu, bool device_memory,
+                                 const std::optional<engine::Route>& over_tcp) {
+  Config config;
+  config.rdma = rdmaOfThisProcess();
+  over_tcp ? requireDescriptors() : requireRdma(config);
+  std::vector<Setting> settings =
+      over_tcp ? settingsFor(config, *over_tcp) : rdmaSettingsFor(config.rdma.host.portsNear(gpu));
+  for (Setting& setting : settings) {
+    if (setting.name == "TLS" && device_memory) setting.value += ",cuda_copy";
+    if (setting.name == "RNDV_THRESH") setting.value = "0";
+    if (setting.name == "ZCOPY_THRESH") setting.value = "auto";  // the slabs are registered
+  }
+  return contextWith(settings, true);
 }
 
 Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {

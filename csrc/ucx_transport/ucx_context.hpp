@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <stdexcept>
 #include <string>
 #include <vector>
@@ -36,8 +37,12 @@ inline constexpr unsigned kMessageId = 1;  // of all active messages
 // process had on this port.
 void awaitPort(std::uint16_t port);
 ContextPtr openContext(const Config& config, const engine::Route& route);
-// Throws std::runtime_error with the obstacle and its remedy.
+// These throw std::runtime_error with the obstacle and its remedy.
+void requireRdma(const Config& config);
 ContextPtr openRdmaContext(const Config& config);
+// For rendezvous_route.hpp, whose workers run on several threads. `gpu` is a PCI address.
+ContextPtr openRendezvousContext(const std::string& gpu, bool device_memory,
+                                 const std::optional<engine::Route>& over_tcp);
 struct Listening {
   WorkerPtr worker;
   std::vector<sockaddr_storage> sockets;

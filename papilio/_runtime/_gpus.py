@@ -16,13 +16,30 @@ import torch.distributed as dist
 from papilio import _native
 from papilio._group.group import Group
 from papilio._options import log
-from papilio._runtime import _nccl_groups
+from papilio._runtime import _gpu_trial, _kernels, _nccl_groups
 
 
 @functools.cache
 def install() -> None:
     """Call it before the first group. Counting the GPUs does not initialize CUDA."""
-    _native.load().set_gpu_hooks(torch.cuda.device_count() > 0, sys.modules[__name__])
+    sees_gpu = torch.cuda.device_count() > 0
+    _native.load().set_gpu_hooks(
+        sees_gpu,
+        sys.modules[__name__],
+        _kernels.nvrtc_libraries() if sees_gpu else [],
+        _kernels.cache_folder() if sees_gpu else "",
+        _gpu_trial.command(),
+        _forced_route(),
+    )
+
+
+def _forced_route() -> str:
+    route = os.environ.get("PAPILIO_GPU_ROUTE", "").strip().lower() or "auto"
+    if route not in ("auto", "tcp", "rdma", "direct"):
+        raise ValueError(
+            f"papilio: PAPILIO_GPU_ROUTE={route!r} is not allowed; use auto, tcp, rdma or direct"
+        )
+    return route
 
 
 def watch(group: Group, tensors: Iterable[torch.Tensor]) -> None:

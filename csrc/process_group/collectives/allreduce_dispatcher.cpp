@@ -2,11 +2,18 @@
 
 #include "core/hash.hpp"
 #include "process_group/collectives/tensors.hpp"
-#include "process_group/device/direct.hpp"
-#include "process_group/device/host_backend.hpp"
+#include "process_group/device/gpu_averager.hpp"
 #include "process_group/work/work_done.hpp"
 
 namespace papilio::pg {
+
+namespace {
+
+bool runsOnGpus(Algorithm algorithm) {
+  return algorithm == Algorithm::host_backend || algorithm == Algorithm::gpu_butterfly;
+}
+
+}  // namespace
 
 WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts,
                                  Codec codec, const std::shared_ptr<engine::Clipping>& clipping) {
@@ -39,9 +46,8 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
 
 // Other ranks may have this tensor on a GPU, so a CPU tensor takes part in their votes.
 bool AllreduceDispatcher::votes(const RoundShape& shape, const ActiveGroup& active) const {
-  return active.host_backend &&
-         selectAllreduce(shape, true, active.topology).algorithm == Algorithm::host_backend &&
-         !(submitter_.deviceIdle() && active.host_backend->skipsVote());
+  return active.averager && runsOnGpus(selectAllreduce(shape, true, active.topology).algorithm) &&
+         !(submitter_.deviceIdle() && active.averager->skipsVote());
 }
 
 // Building a Work that can complete on another thread takes as long as the fast path for 64 KiB.
@@ -83,29 +89,16 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
   if (shape.clipped) {
     request.places = std::make_shared<const engine::Places>(engine::Places{.clipping = clipping});
   }
-  if (algorithm == Algorithm::gpu_direct) {
-    const auto device = chooseDirectDevice(tensor.device());
-    request.data = issue.staged.inOutOn(device, tensor).data_ptr();
-    request.on_device = true;
-    directWork()->prepare(shape.dtype, tensor.nbytes() / active.ring.size);
-    // A rank can receive into its device only after it has chosen one.
-    issue.prelude = [chosen = active.devices_chosen](Ballots& ballots, auto&&...) {
-      if (!std::exchange(*chosen, true)) ballots.exchange({});
-      return std::nullopt;
-    };
-  } else if (tensor.is_cpu()) {
+  if (tensor.is_cpu()) {
     request.data = issue.staged.inOut(tensor).data_ptr();
   } else {
     issue.staged.inOutLater(tensor);
     request.original = tensor.const_data_ptr();
   }
-  if (algorithm == Algorithm::host_backend) {
+  if (runsOnGpus(algorithm)) {
     request.algorithm = selectAllreduce(shape, false, active.topology).algorithm;
-    issue.prelude = [backend = active.host_backend,
-                     gpu = active.host_backend->identify(tensor.device())](
-                        Ballots& ballots, DeviceOp* op, auto& next, bool recorded) {
-      return backend->run({ballots, op, next, gpu, recorded});
-    };
+    issue.gpu_call = std::make_shared<GpuCall>(
+        GpuCall{active.averager, shape, active.averager->identify(tensor.device())});
   }
   return submitter_.submit(std::move(issue), request);
 }

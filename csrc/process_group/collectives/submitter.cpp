@@ -1,7 +1,7 @@
 #include "process_group/collectives/submitter.hpp"
 
 #include "process_group/collectives/agreed_requests.hpp"
-#include "process_group/device/host_backend.hpp"
+#include "process_group/device/gpu_averager.hpp"
 #include "process_group/work/work.hpp"
 
 namespace papilio::pg {
@@ -32,10 +32,10 @@ engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
   };
 }
 
-std::optional<engine::Completion> runPrelude(const Prelude& prelude, Ballots& ballots, DeviceOp* op,
-                                             engine::AllreduceRequest& request, bool recorded) {
+std::optional<engine::Completion> averageOnGpus(const GpuAverager::Turn& turn) {
+  Ballots& ballots = turn.ballots;
   try {
-    auto ended = prelude(ballots, op, request, recorded);
+    auto ended = turn.call->averager->run(turn);
     return !ended && ballots.mismatched() ? ballots.last() : ended;
   } catch (const std::exception& error) {
     ballots.group().abort(error.what());  // this rank can no longer keep in step with its peers
@@ -61,21 +61,23 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
   const auto& callbacks = active->callbacks;
   auto queue = issue.tried != nullptr ? nullptr : deviceQueue(message);
   ErrorContext context = contextFor(issue.op, active->ring);
-  if (!queue && (issue.staged.device() || issue.prelude)) queue = openDeviceQueue(message);
+  if (!queue && (issue.staged.device() || issue.gpu_call)) queue = openDeviceQueue(message);
   std::shared_ptr<DeviceOp> on_device;
   if (const auto device = issue.staged.device()) {
     on_device = std::make_shared<DeviceOp>(std::exchange(issue.staged, {}),
                                            members_.process()->watchdog(), watch(*device));
-    if (active->host_backend) {
-      std::lock_guard lock(queue_mutex_);
-      host_backend_ = active->host_backend;
-    }
   }
   issue.staged.copyIn();
   const bool internal = modeOverride() == ModeOverride::internal;
   const auto first_entry = !message && !internal && first_results_->wanted()
                                ? first_results_->claim(issue.op, issue.outputs)
                                : std::nullopt;
+  if (issue.gpu_call) {
+    issue.gpu_call->op = on_device;
+    issue.gpu_call->recorded = first_entry.has_value();
+    std::lock_guard lock(queue_mutex_);
+    averager_ = issue.gpu_call->averager;
+  }
   auto watched = issue.substitutes ? std::optional(context) : std::nullopt;
   const bool recorded = at::hasCallbacks() && !coalescing_.inOneCall();
   const std::string title = recorded ? titleOf(issue.op, issue.type) : "";
@@ -84,7 +86,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
       message ? 0 : coalescing_.takeNumber(), std::move(issue.outputs), std::move(issue.inputs),
       ledger_, members_.effective(issue.call.timeout), timing_.load(), on_device,
       std::move(issue.staged));
-  const bool queued = on_device || issue.prelude || (queue && !queue->idle());
+  const bool queued = on_device || issue.gpu_call || (queue && !queue->idle());
   const bool may_return = !message && policy_.trainsAlone() && !issue.exact;
   const bool parts = !message && issue.type != c10d::OpType::BARRIER && policy_.ofParts();
   if (parts) noteOwnPart();
@@ -94,15 +96,15 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
                 returns = may_return ? members_.sharedStanding() : nullptr, callbacks, on_device,
                 make = std::move(make), first_entry, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
-                prelude = std::move(issue.prelude), ring = active->ring, queued,
-                writes = on_device && !message ? writes_ : nullptr,
+                gpu_call = issue.gpu_call, queue = queue.get(), ring = active->ring, queued,
+                writes = (on_device || issue.gpu_call) && !message ? writes_ : nullptr,
                 awaited = issue.call.awaited && !queued] {
     if (on_device) {
       const auto aborted = [&] { return group->aborted(); };
       TORCH_CHECK(
           on_device->awaitInputs(aborted) && (!writes || writes->follow(*on_device, aborted)),
           "the group was aborted or destroyed");
-      if (!prelude) on_device->copyIn();
+      if (!gpu_call) on_device->copyIn();
     }
     auto request = make();
     request.awaited = awaited;
@@ -111,10 +113,10 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     Duration timeout = queued ? work->timeLeft() : work->timeout();
     std::optional<engine::Completion> ended;
     if constexpr (std::is_same_v<decltype(request), engine::AllreduceRequest>) {
-      if (prelude) {
+      if (gpu_call) {
         Ballots ballots(*group, {Rank{ring.rank}, ring.size, request.shape, timeout, expendable,
                                  [&](Seq vote) { work->onIssued(group, vote, false); }});
-        ended = runPrelude(prelude, ballots, on_device.get(), request, first_entry.has_value());
+        ended = averageOnGpus({gpu_call, request, ballots, group, *queue, *writes});
         if (on_device && !ended) on_device->copyIn();
         timeout = ballots.remaining();
       }
@@ -131,17 +133,19 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     work->onIssued(group, seq, awaited);
   };
   if (queued) {
-    queue->add([start = std::move(start), work, callbacks] {
-      try {
-        start();
-      } catch (const std::exception& error) {  // there is no caller to throw to
-        const std::string why = error.what();
-        engine::Completion completion;
-        completion.error.kind = fault::ErrorKind::aborted;
-        completion.error.text = "it could not be submitted: " + why.substr(0, why.find('\n'));
-        work->completer(callbacks)(completion);
-      }
-    });
+    queue->add(
+        [start = std::move(start), work, callbacks] {
+          try {
+            start();
+          } catch (const std::exception& error) {  // there is no caller to throw to
+            const std::string why = error.what();
+            engine::Completion completion;
+            completion.error.kind = fault::ErrorKind::aborted;
+            completion.error.text = "it could not be submitted: " + why.substr(0, why.find('\n'));
+            work->completer(callbacks)(completion);
+          }
+        },
+        std::move(issue.gpu_call));
   } else {
     start();
   }
@@ -245,12 +249,12 @@ void Submitter::shutdown() {
   }
   std::unique_lock lock(queue_mutex_);
   const auto queues = std::exchange(device_queues_, {});
-  const auto host_backend = std::exchange(host_backend_, {}).lock();
+  const auto averager = std::exchange(averager_, {}).lock();
   lock.unlock();
   for (const auto& queue : queues) {
     if (queue) queue->stop();
   }
-  if (host_backend) host_backend->shutdown();
+  if (averager) averager->shutdown();
 }
 
 }  // namespace papilio::pg

@@ -7,7 +7,6 @@
 #include "process_group/collectives/coalescing.hpp"
 #include "process_group/collectives/fault_policy.hpp"
 #include "process_group/collectives/first_results.hpp"
-#include "process_group/device/ballots.hpp"
 #include "process_group/device/device_op.hpp"
 #include "process_group/device/device_queue.hpp"
 #include "process_group/device/pending_writes.hpp"
@@ -30,20 +29,15 @@ struct Tried {
   std::shared_ptr<const ActiveGroup> active;  // outlives its turn
   engine::Attempt sum;
 };
-// Runs on the device thread before an all-reduce is staged and submitted, and may change the
-// request. Returns the end of the all-reduce if it has completed that itself. `op` is null for a
-// CPU tensor, and a `recorded` result must pass through host memory.
-using Prelude = std::function<std::optional<engine::Completion>(
-    Ballots&, DeviceOp* op, engine::AllreduceRequest&, bool recorded)>;
 struct Issue {
   const char* op;
   c10d::OpType type;
   Call call;
   Tensors outputs;
-  Tensors inputs;  // also what a profiler shows
-  Staged staged;   // what the request points into, when it is neither
-  Prelude prelude{};
-  Tried* tried = nullptr;    // if that holds the turn
+  Tensors inputs;                       // also what a profiler shows
+  Staged staged;                        // what the request points into, when it is neither
+  std::shared_ptr<GpuCall> gpu_call{};  // of an all-reduce that begins with a vote
+  Tried* tried = nullptr;               // if that holds the turn
   bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
   bool substitutes = false;  // Substitutions::concerns() it
 };
@@ -99,9 +93,9 @@ class Submitter {
   std::atomic<bool> timing_{false};
   const std::shared_ptr<PendingWrites> writes_ = std::make_shared<PendingWrites>();
   mutable std::mutex queue_mutex_;
-  // For collectives and for messages. A prelude waits for peers, which may first need a message.
+  // For collectives and for messages. A vote waits for peers, which may first need a message.
   std::array<std::shared_ptr<DeviceQueue>, 2> device_queues_;
-  std::weak_ptr<HostBackend> host_backend_;  // the last one used, for shutdown()
+  std::weak_ptr<GpuAverager> averager_;  // the last one used, for shutdown()
 };
 
 }  // namespace papilio::pg

@@ -8,33 +8,30 @@
 
 namespace papilio::pg {
 
-Ballots::Cast Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) {
+fault::Votes Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) {
   if (mismatched()) return {};
-  mine.rank = terms_.me;
-  RoundShape shape{.kind = OpKind::allgather, .dtype = DType::uint8, .numel = sizeof(mine)};
+  fault::Votes votes(terms_.size);
+  mine.voted = 1;
+  votes[terms_.me.value] = mine;
+  // The next rank stands in for an absent one, which changes no bit of an OR.
+  RoundShape shape{
+      .op = ReduceOp::bor, .dtype = DType::uint8, .numel = votes.size() * sizeof(mine)};
   // The protocol thus detects a different tensor, and allows time to compile for each new shape.
-  // The fingerprint is even, like that of Papilio's other gathers.
+  // The fingerprint is even, like that of Papilio's gathers.
   shape.fingerprint = hashCombine(schemaOf(terms_.shape, {}, {}).value, ++votes_) << 2 | 4;
-  Cast slots(terms_.size);
-  Cast cast;
   const auto places = std::make_shared<engine::Places>();
-  places->own = reinterpret_cast<const std::byte*>(&mine);
-  for (auto& slot : slots) places->all.push_back(reinterpret_cast<std::byte*>(&slot));
-  places->relabel = [&](fault::Report& report) {
-    for (std::uint32_t r = 0; r < terms_.size; ++r) {
-      // The slot of an absent rank holds its substitute's ballot.
-      if (slots[r].rank == Rank{r}) cast.push_back(slots[r]);
-    }
+  places->relabel = [&](fault::Report& report, std::vector<fault::Report>& further) {
+    report.shape.kind = OpKind::allgather;  // readers of the history must not take it for a sum
     report.shape.fingerprint = kInternalFingerprint;
     report.elapsed = Clock::now() - began_;
-    if (relabel) relabel(cast, report);
+    if (relabel) relabel(votes, report, further);
   };
-  engine::AllreduceRequest request{nullptr, shape};
+  engine::AllreduceRequest request{votes.data(), shape};
   request.places = places;
-  if (!run(std::move(request)).error) return cast;
+  if (!run(std::move(request)).error) return votes;
   if (mismatched()) {
     last_.error.mine = describe(terms_.shape);
-    last_.error.text = "the ranks compared their calls in an all-gather before this rank's " +
+    last_.error.text = "the ranks compared their calls in a vote before this rank's " +
                        last_.error.mine + ": " + last_.error.text;
   }
   return {};
@@ -51,6 +48,14 @@ const engine::Completion& Ballots::run(engine::AllreduceRequest request) {
   // A lost slice of a host's sum is made up for by another round.
   failed_ = failed_ || (last_.error && last_.error.kind != fault::ErrorKind::peer_failed);
   return last_;
+}
+
+void Ballots::abortIfUnsure() const {
+  const auto error = last_.error.kind;
+  if (error != fault::ErrorKind::deadline_exceeded && error != fault::ErrorKind::aborted) return;
+  group_.abort(
+      "a call timed out or was aborted while the ranks confirmed a sum on their GPUs, so this rank "
+      "cannot know how the others continued");
 }
 
 bool Ballots::mismatched() const {

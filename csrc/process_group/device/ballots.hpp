@@ -1,6 +1,7 @@
-// Small all-gathers by which the ranks agree on how to run one all-reduce. They are ordinary
-// fault-tolerant collectives, so they wait for a late rank by the group's rules, and all survivors
-// see the same ballots. They block the device thread, which keeps later collectives behind them.
+// The votes by which the ranks agree on how to run one all-reduce. Each is a small all-reduce in
+// which every rank fills its own slot. It is an ordinary fault-tolerant collective, so it waits for
+// a late rank by the group's rules, and all survivors see the same ballots. Votes block the device
+// thread, which keeps later collectives behind them.
 #pragma once
 
 #include <chrono>
@@ -14,9 +15,9 @@ namespace papilio::pg {
 
 class Ballots {
  public:
-  using Cast = std::vector<fault::HostBallot>;
-  // Runs in the engine. It may present a successful vote as the all-reduce in the report history.
-  using Relabel = std::function<void(const Cast&, fault::Report&)>;
+  // Runs in the engine. It may present a successful vote as all-reduces in the report history.
+  using Relabel =
+      std::function<void(const fault::Votes&, fault::Report&, std::vector<fault::Report>& further)>;
   struct Terms {
     Rank me;
     std::uint32_t size;
@@ -28,11 +29,13 @@ class Ballots {
 
   Ballots(engine::Group& group, Terms terms) : group_(group), terms_(std::move(terms)) {}
 
-  // Returns the ballots of the ranks that took part, or none after an error.
-  Cast exchange(fault::HostBallot mine, const Relabel& relabel = {});
+  // Returns no ballots after an error.
+  fault::Votes exchange(fault::HostBallot mine, const Relabel& relabel = {});
 
   // Submits a collective between two votes and waits for it. Its end becomes last().
   const engine::Completion& run(engine::AllreduceRequest request);
+  // Call it after a vote that the others may have accepted.
+  void abortIfUnsure() const;
 
   engine::Group& group() const { return group_; }
   const engine::Completion& last() const { return last_; }
@@ -41,6 +44,7 @@ class Ballots {
   // After any other error the remaining collectives are still issued, because the peers count them,
   // but they get almost no time.
   Duration remaining() const;
+  bool isOverdue() const { return Clock::now() - began_ > terms_.timeout; }
 
  private:
   using Clock = std::chrono::steady_clock;

@@ -9,12 +9,26 @@
 #include <thread>
 
 #include "process_group/device/streams.hpp"
+#include "process_group/torch_compat.hpp"
+#include "slices/waiting.hpp"
 
 namespace papilio::pg {
 
 struct Communicator::State {
   static constexpr std::int64_t kLargestSelfTest = 8 << 20;  // elements; DDP's buckets have fewer
   static constexpr Duration kLongestCall = 500ms;  // a call that takes longer waits for a peer
+
+  using Tensors = std::vector<at::Tensor>;
+  using Collective = c10::intrusive_ptr<c10d::Work> (*)(c10d::Backend&, Tensors&);
+  static auto allReduce(c10d::Backend& backend, Tensors& tensors) {
+    return backend.allreduce(tensors);
+  }
+  static auto reduceScatter(c10d::Backend& backend, Tensors& tensors) {
+    return compat::reduceScatterSingle(backend, tensors[0], tensors[1]);
+  }
+  static auto allGather(c10d::Backend& backend, Tensors& tensors) {
+    return compat::allGatherSingle(backend, tensors[0], tensors[1]);
+  }
 
   explicit State(c10::Device place) : device(place) {}
 
@@ -29,25 +43,47 @@ struct Communicator::State {
     return future;
   }
 
-  void connect(const Make& make, std::int64_t numel, Duration limit) {
+  std::shared_future<void> post(Collective collective, Tensors tensors) {
+    return post(
+        [this, collective, tensors = std::move(tensors)] { await(*launch(collective, tensors)); });
+  }
+
+  void connect(const Make& make, const SelfTest& test) {
     auto made = make();
     {
       std::lock_guard lock(mutex);
       backend = std::move(made);
     }
     // NCCL connects each algorithm at its first use, which may take longer than a sum is allowed.
-    for (numel = std::min(numel, kLargestSelfTest); numel >= 1024; numel /= 8)
-      selfTest(numel, limit);
+    for (auto numel = std::min(test.numel, kLargestSelfTest); numel >= 1024; numel /= 8) {
+      selfTest(numel / backend->getSize(), test);
+    }
   }
 
   // Broken peer-to-peer access between GPUs hangs, or gives wrong values without an error.
-  void selfTest(std::int64_t numel, Duration limit) {
+  void selfTest(std::int64_t each, const SelfTest& test) {
     const int size = backend->getSize();
-    const at::Tensor pattern = at::arange(numel, at::TensorOptions(device).dtype(at::kInt))
-                                   .bitwise_and_(255)
+    const at::Tensor pattern = at::arange(each * size, at::TensorOptions(device).dtype(at::kInt))
+                                   .remainder_(251)
                                    .to(at::kFloat);
     const at::Tensor values = pattern + backend->getRank();
-    const auto work = launch(values);
+    const auto requireSum = [&, expected = pattern.mul(size).add_(size * (size - 1) / 2)] {
+      if (!values.equal(expected)) throw SelfTestFailed("its self-test gave a wrong sum");
+    };
+    runWithin(test.limit, &allReduce, {values});
+    requireSum();
+    if (!test.slices) return;
+    const at::Tensor own = values.narrow(0, backend->getRank() * each, each);
+    const at::Tensor sum = at::empty_like(own);
+    runWithin(test.limit, &reduceScatter, {sum, pattern.add_(backend->getRank())});
+    values.zero_();
+    own.copy_(sum);
+    runWithin(test.limit, &allGather, {values.view(at::kByte), own.view(at::kByte)});
+    requireSum();
+  }
+
+  void runWithin(Duration limit, Collective collective, const Tensors& tensors) {
+    const auto work = launch(collective, tensors);
     // A kernel that hangs can block the CUDA calls of this thread and of the program.
     std::promise<void> finished;
     auto hung = std::async(std::launch::async, [this, limit, end = finished.get_future()] {
@@ -67,8 +103,6 @@ struct Communicator::State {
           c10::str("a sum of its self-test did not end within ", toSeconds(limit), " s"));
     }
     if (error) std::rethrow_exception(error);
-    if (!values.equal(pattern.mul_(size).add_(size * (size - 1) / 2)))
-      throw SelfTestFailed("its self-test gave a wrong sum");
   }
 
   // NCCL frees a communicator in its abort, and forbids any other call from then on. That includes
@@ -80,16 +114,17 @@ struct Communicator::State {
     return call();
   }
 
-  c10::intrusive_ptr<c10d::Work> launch(const at::Tensor& values) {
+  c10::intrusive_ptr<c10d::Work> launch(Collective collective, const Tensors& tensors) {
     return whileOpen([&] {
-      in_use = {values};
-      return backend->allreduce(in_use);
+      in_use = tensors;
+      return collective(*backend, in_use);
     });
   }
 
   void await(c10d::Work& work) {
+    const auto began = slices::Clock::now();
     while (!whileOpen([&] { return work.isCompleted(); })) {
-      std::this_thread::sleep_for(std::chrono::microseconds(20));
+      std::this_thread::sleep_for(slices::pauseAfter(slices::Clock::now() - began));
     }
     whileOpen([&] { work.wait(); });  // throws its error, or orders the current stream after it
     in_use.clear();
@@ -144,12 +179,11 @@ struct Communicator::State {
   std::optional<c10::ThreadPool> worker;
 };
 
-Communicator::Communicator(Make make, c10::Device device, std::int64_t numel, Duration limit)
+Communicator::Communicator(Make make, c10::Device device, SelfTest test)
     : state_(std::make_unique<State>(device)), ended_(state_->ended.get_future()) {
   state_->worker.emplace(1, -1, [] { pthread_setname_np(pthread_self(), "papilio-nccl"); });
-  started_ = state_->post([state = state_.get(), make = std::move(make), numel, limit] {
-    state->connect(make, numel, limit);
-  });
+  started_ = state_->post(
+      [state = state_.get(), make = std::move(make), test] { state->connect(make, test); });
 }
 
 Communicator::~Communicator() {
@@ -160,8 +194,15 @@ Communicator::~Communicator() {
 c10::Device Communicator::device() const { return state_->device; }
 
 std::shared_future<void> Communicator::sum(at::Tensor values) {
-  return state_->post(
-      [state = state_.get(), values = std::move(values)] { state->await(*state->launch(values)); });
+  return state_->post(&State::allReduce, {std::move(values)});
+}
+
+std::shared_future<void> Communicator::reduceScatter(at::Tensor slice, at::Tensor values) {
+  return state_->post(&State::reduceScatter, {std::move(slice), std::move(values)});
+}
+
+std::shared_future<void> Communicator::allGather(at::Tensor whole, at::Tensor slice) {
+  return state_->post(&State::allGather, {std::move(whole), std::move(slice)});
 }
 
 }  // namespace papilio::pg

@@ -25,16 +25,24 @@ class Communicator {
   // Runs with the communicator's device as the current one. May take the GIL, block and throw.
   using Make = std::function<c10::intrusive_ptr<c10d::Backend>()>;
 
-  // Starts to connect, and to test sums of up to `numel` elements, each within `limit`.
-  Communicator(Make make, c10::Device device, std::int64_t numel, Duration limit);
+  struct SelfTest {
+    std::int64_t numel;  // of the largest call
+    bool slices;         // it includes reduce-scatters and all-gathers
+    Duration limit;      // for each call
+  };
+
+  // Starts to connect, and then to test.
+  Communicator(Make make, c10::Device device, SelfTest test);
   ~Communicator();  // aborts the backend
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;
 
   c10::Device device() const;
   const std::shared_future<void>& started() const { return started_; }
-  // Sums in place, after the work in the device's inbound stream.
+  // These run one after the other, and after the work in the device's inbound stream.
   std::shared_future<void> sum(at::Tensor values);
+  std::shared_future<void> reduceScatter(at::Tensor slice, at::Tensor values);
+  std::shared_future<void> allGather(at::Tensor whole, at::Tensor slice);
   // Becomes ready when the backend has ended, after this object's destruction.
   const std::shared_future<void>& ended() const { return ended_; }
 

@@ -40,21 +40,39 @@ bool DeviceOp::awaitInputs(const std::function<bool()>& give_up) {
   return ready;
 }
 
-void DeviceOp::run(const char* what, const std::function<void()>& enqueue) {
-  watchdog_->guard(device(), what, limit_, [&] {
-    const c10::StreamGuard guard(inboundStream(device()));
-    enqueue();
-    guard.current_stream().synchronize();
+void DeviceOp::guard(const char* what, const std::function<void()>& work) const {
+  watchdog_->guard(device(), what, limit_, work);
+}
+
+void DeviceOp::enqueue(const char* what, const std::function<void()>& work) const {
+  guard(what, [&] {
+    const c10::StreamGuard inbound(inboundStream(device()));
+    work();
   });
 }
 
-void DeviceOp::write(const std::function<void()>& enqueue) {
+void DeviceOp::awaitEnqueued(const char* what) const {
+  guard(what, [&] {
+    c10::Event end(device().type());
+    end.record(inboundStream(device()));
+    awaitEvent(end, [] { return false; });
+  });
+}
+
+void DeviceOp::run(const char* what, const std::function<void()>& work) const {
+  enqueue(what, [&] {
+    work();
+    inboundStream(device()).synchronize();
+  });
+}
+
+void DeviceOp::write(const std::function<void()>& copy) {
   const std::lock_guard lock(writing_);
   if (abandoned_) return;
   watchdog_->guard(device(), "the copy of a collective's result", limit_, [&] {
     adoptDevice(device());
     const c10::StreamGuard guard(outboundStream(device()));
-    enqueue();
+    copy();
     guard.current_stream().synchronize();
   });
 }
@@ -68,16 +86,17 @@ void DeviceOp::copyIn() {
   staged_out_ = true;
 }
 
-void DeviceOp::deliver(const at::Tensor& result) {
-  staged_out_ = false;
-  write([&] {
-    const c10::InferenceMode as_made(staged_.onDevice().is_inference());
-    staged_.onDevice().detach().copy_(result, /*non_blocking=*/true);
-  });
-}
-
 void DeviceOp::finish(bool succeeded) {
-  if (succeeded && staged_out_) write([&] { staged_.copyOut(); });
+  if (succeeded && result_) {
+    write([&] {
+      const at::Tensor result = result_();
+      const c10::InferenceMode as_made(staged_.onDevice().is_inference());
+      staged_.onDevice().detach().copy_(result, /*non_blocking=*/true);
+    });
+  } else if (succeeded && staged_out_) {
+    write([&] { staged_.copyOut(); });
+  }
+  result_ = nullptr;
   staged_ = {};
   finishing_.set_value();
 }

@@ -36,11 +36,19 @@ class DeviceOp {
 
   // The device thread calls these. Returns false if `give_up` has ended the wait.
   bool awaitInputs(const std::function<bool()>& give_up);
+  bool hasInputs() const { return issued_.query(); }  // before awaitInputs()
   void copyIn();
-  // Runs `enqueue` with Papilio's inbound stream as the current one, and waits for that stream.
-  void run(const char* what, const std::function<void()>& enqueue);
-  // Writes the output of an all-reduce from a tensor on the device, not from host memory.
-  void deliver(const at::Tensor& result);
+  // Runs `work`, which waits for the device. The process ends if it throws or takes too long.
+  void guard(const char* what, const std::function<void()>& work) const;
+  // The same, with Papilio's inbound stream as the current one.
+  void enqueue(const char* what, const std::function<void()>& work) const;
+  // Polls until that stream is idle.
+  void awaitEnqueued(const char* what) const;
+  // As enqueue(), and then waits for the stream.
+  void run(const char* what, const std::function<void()>& work) const;
+  // The output of an all-reduce comes from the device tensor that `result` returns, not from host
+  // memory. finish() calls it, so that the device thread can continue.
+  void deliver(std::function<at::Tensor()> result) { result_ = std::move(result); }
   // The host memory of an all-reduce holds the result, although copyIn() has not run.
   void markStaged() { staged_out_ = true; }
 
@@ -53,7 +61,7 @@ class DeviceOp {
   void abandon();
 
  private:
-  void write(const std::function<void()>& enqueue);
+  void write(const std::function<void()>& copy);
 
   const c10::Device device_;
   Staged staged_;
@@ -61,6 +69,7 @@ class DeviceOp {
   const Duration limit_;
   c10::Event issued_;
   bool staged_out_ = false;  // the outputs come from host memory
+  std::function<at::Tensor()> result_;
   std::promise<void> finishing_;
   const std::shared_future<void> finished_ = finishing_.get_future();
   std::mutex writing_;

@@ -8,14 +8,24 @@ namespace papilio::pg {
 
 DeviceQueue::DeviceQueue() : thread_([this] { main(); }) {}
 
-void DeviceQueue::add(Submit submit) {
+void DeviceQueue::add(Submit submit, std::shared_ptr<GpuCall> call) {
   std::unique_lock lock(mutex_);
   if (!stopping_) {
-    waiting_.push_back(std::move(submit));
+    waiting_.push_back({std::move(submit), std::move(call)});
     return changed_.notify_all();
   }
   lock.unlock();
   submit();  // its group has ended, so it fails
+}
+
+std::vector<std::shared_ptr<GpuCall>> DeviceQueue::following(std::size_t most) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<std::shared_ptr<GpuCall>> calls;
+  for (std::size_t index = 1; index <= most && index < waiting_.size() && waiting_[index].call;
+       ++index) {
+    calls.push_back(waiting_[index].call);
+  }
+  return calls;
 }
 
 bool DeviceQueue::idle() const {
@@ -34,10 +44,10 @@ void DeviceQueue::main() {
   while (true) {
     changed_.wait(lock, [&] { return stopping_ || !waiting_.empty(); });
     if (waiting_.empty()) return;
-    Submit submit = std::move(waiting_.front());
+    Entry entry = std::move(waiting_.front());
     lock.unlock();
-    submit();
-    submit = nullptr;  // what it holds may need the interpreter lock
+    entry.submit();
+    entry = {};  // what it holds may need the interpreter lock
     lock.lock();
     waiting_.pop_front();
     changed_.notify_all();

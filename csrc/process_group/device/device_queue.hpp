@@ -7,10 +7,14 @@
 #include <condition_variable>
 #include <deque>
 #include <functional>
+#include <memory>
 #include <mutex>
 #include <thread>
+#include <vector>
 
 namespace papilio::pg {
+
+struct GpuCall;
 
 class DeviceQueue {
  public:
@@ -19,7 +23,9 @@ class DeviceQueue {
   DeviceQueue();
 
   // After stop(), it calls `submit` at once.
-  void add(Submit submit);
+  void add(Submit submit, std::shared_ptr<GpuCall> call = nullptr);
+  // The calls right behind the one that is being submitted, up to the first entry without one.
+  std::vector<std::shared_ptr<GpuCall>> following(std::size_t most) const;
   // Nothing is waiting to be submitted.
   bool idle() const;
   // Waits until it is idle, and returns false if that takes longer than `limit`.
@@ -28,11 +34,16 @@ class DeviceQueue {
   void stop();
 
  private:
+  struct Entry {
+    Submit submit;
+    std::shared_ptr<GpuCall> call;
+  };
+
   void main();
 
   mutable std::mutex mutex_;
   std::condition_variable changed_;
-  std::deque<Submit> waiting_;  // the first stays until it has been submitted
+  std::deque<Entry> waiting_;  // the first stays until it has been submitted
   bool stopping_ = false;
   std::thread thread_;  // last: it uses the rest
 };

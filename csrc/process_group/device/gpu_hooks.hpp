@@ -7,6 +7,9 @@
 #include <cstdint>
 #include <functional>
 #include <string>
+#include <vector>
+
+#include "cuda/compiler.hpp"
 
 namespace papilio::pg {
 
@@ -17,6 +20,10 @@ struct GpuHooks {
   // The longest timeout of the program's own NCCL groups, in seconds. Streams may wait that long.
   std::function<double()> nccl_timeout;
   std::function<void()> before_exit;
+  cuda::CompilerSettings compiler;
+  // Calls tryGpuDirect() in a new process, with the GPU's index and "forced" or "auto" appended.
+  std::vector<std::string> trial_command;
+  std::string route;  // PAPILIO_GPU_ROUTE
 };
 
 inline GpuHooks& gpuHooks() {

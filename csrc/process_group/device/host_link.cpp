@@ -21,9 +21,9 @@ constexpr Duration kPeerCheckPeriod = 20ms;
 enum class SelfTest : std::uint8_t { open, passed, failed };
 std::atomic<SelfTest> self_test{SelfTest::open};
 
-Time now() { return Time{std::chrono::steady_clock::now().time_since_epoch()}; }
-
 }  // namespace
+
+Time steadyNow() { return Time{std::chrono::steady_clock::now().time_since_epoch()}; }
 
 ContributorSet liveRanks(engine::Group& group) {
   using enum fault::PeerState;
@@ -36,11 +36,13 @@ ContributorSet liveRanks(engine::Group& group) {
 }
 
 void HostLink::describe(fault::HostBallot& ballot, c10::Device device) {
-  ballot.yes = pollStarted() && communicator_->device() == device;
+  ballot.has_nccl = pollStarted() && communicator_->device() == device;
   if (config_.name == "auto" && self_test == SelfTest::failed) ballot.gpu = 0;
-  ballot.communicator = communicator_ ? started_by_.value : 0;
-  ballot.connected = connected_;
-  ballot.may_start = backoff_.allows(now());
+  if (communicator_) {
+    ballot.communicator = {static_cast<std::uint32_t>(started_by_.value),
+                           fault::digestOf(connected_)};
+  }
+  ballot.may_start_nccl = backoff_.allows(steadyNow());
 }
 
 bool HostLink::pollStarted() {
@@ -52,7 +54,8 @@ bool HostLink::pollStarted() {
       return true;
     }
     const Duration limit = std::max(kLeastStartLimit, config_.patience);
-    TORCH_CHECK(now() < started_at_ + limit, "it did not start within ", toSeconds(limit), " s");
+    TORCH_CHECK(steadyNow() < started_at_ + limit, "it did not start within ", toSeconds(limit),
+                " s");
   } catch (const SelfTestFailed& error) {
     failed_test_ = error.what();
   } catch (const std::exception& error) {
@@ -72,7 +75,7 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& l
   if (plan.step == fault::HostPlan::Step::close) communicator_.reset();
   if (plan.step != fault::HostPlan::Step::start) return;
   started_by_ = vote;
-  started_at_ = now();
+  started_at_ = steadyNow();
   connected_ = plan.ranks;
   const auto rank = (connected_ & ContributorSet::firstN(config_.me.value)).count();
   communicator_.emplace(
@@ -80,35 +83,43 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& l
        key = config_.key + "-" + std::to_string(vote.value), rank, size = connected_.count()] {
         return make(name, key, static_cast<int>(rank), static_cast<int>(size));
       },
-      like.device(), like.numel(), std::max(kLeastSelfTestLimit, config_.patience));
+      like.device(),
+      Communicator::SelfTest{like.numel(), config_.slices,
+                             std::max(kLeastSelfTestLimit, config_.patience)});
 }
 
-bool HostLink::sum(const at::Tensor& values, engine::Group& group) {
-  // The sum must end before ranks that wait in the next vote consider this one late.
+bool HostLink::check(HostCalls& calls, engine::Group& group) {
+  if (calls.isAbandoned()) return false;
+  // A call must end before ranks that wait in the next vote consider this one late.
   const Duration limit = config_.patience / 2;
-  const Time deadline = now() + limit;
   try {
-    TORCH_CHECK(communicator_, "this rank has no communicator");
-    const auto summed = communicator_->sum(values);
-    while (summed.wait_for(kPeerCheckPeriod) != std::future_status::ready) {
-      TORCH_CHECK(!group.aborted(), "the group has ended");
-      const auto lost = connected_ - liveRanks(group);
-      TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
-      TORCH_CHECK(now() < deadline, "a sum took more than half of patience (", toSeconds(limit),
-                  " s); raise patience if no rank was frozen");
-    }
-    summed.get();
-    last_warning_.clear();
+    const std::optional<Duration> pending = calls.pending();
+    if (!pending || *pending < kPeerCheckPeriod) return true;
+    TORCH_CHECK(!group.aborted(), "the group has ended");
+    const auto lost = connected_ - liveRanks(group);
+    TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
+    TORCH_CHECK(*pending < limit, "a sum took more than half of patience (", toSeconds(limit),
+                " s); raise patience if no rank was frozen");
     return true;
   } catch (const std::exception& error) {
+    calls.abandon();
     fail(error.what(), false);
     return false;
   }
 }
 
+bool HostLink::await(HostCalls& calls, engine::Group& group) {
+  for (bool ended = false; !ended;) {
+    ended = calls.await(kPeerCheckPeriod);
+    if (!check(calls, group)) return false;
+  }
+  last_warning_.clear();
+  return true;
+}
+
 void HostLink::fail(const std::string& why, bool for_good) {
   communicator_.reset();
-  backoff_.onFailure(now());
+  backoff_.onFailure(steadyNow());
   if (for_good) self_test = SelfTest::failed;
   const std::string warning =
       (config_.name == "auto" ? "NCCL" : config_.name) +

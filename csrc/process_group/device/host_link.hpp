@@ -7,12 +7,13 @@
 
 #include "engine/engine.hpp"
 #include "fault/host_vote.hpp"
-#include "process_group/device/communicator.hpp"
+#include "process_group/device/host_calls.hpp"
 
 namespace papilio::pg {
 
 // A banned rank still takes part in collectives, whereas a suspect one has been evicted.
 ContributorSet liveRanks(engine::Group& group);
+Time steadyNow();
 
 class HostLink {
  public:
@@ -23,6 +24,7 @@ class HostLink {
     std::string key;   // identifies this group, view and host
     Rank me;
     Duration patience;
+    bool slices;  // it will also reduce-scatter and all-gather
     Make make;
     std::function<void(const std::string&)> warn;
   };
@@ -32,14 +34,18 @@ class HostLink {
   void describe(fault::HostBallot& ballot, c10::Device device);
   // Starts or closes the communicator, as the plan says.
   void follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like);
-  // Sums in place. Returns false after a failure, and the values must then not be used again.
-  bool sum(const at::Tensor& values, engine::Group& group);
+  Communicator* communicator() { return communicator_ ? &*communicator_ : nullptr; }
+  // Ends the communicator if one of the calls has failed or cannot finish. Returns false after such
+  // a failure, and their tensors must then not be used again.
+  bool check(HostCalls& calls, engine::Group& group);
+  // The same, until all calls have ended.
+  bool await(HostCalls& calls, engine::Group& group);
+  void fail(const std::string& why, bool for_good);
   // Ends the communicator and waits briefly for that.
   void shutdown();
 
  private:
   bool pollStarted();
-  void fail(const std::string& why, bool for_good);
 
   const Config config_;
   std::optional<Communicator> communicator_;

@@ -1,5 +1,7 @@
 #include "process_group/device/host_sum.hpp"
 
+#include "process_group/device/gpu_buffers.hpp"
+
 namespace papilio::pg {
 
 namespace {
@@ -28,12 +30,7 @@ bool HostSum::prepare(float weight, bool scans) {
 }
 
 void HostSum::scale(double times, double over) {
-  if (times == over) return;
-  op_.run("the scaling of a sum", [&] {
-    if (times != 1.0) values_.mul_(times);
-    // With a scalar divisor, CUDA would multiply by the rounded reciprocal.
-    values_.div_(at::full({}, over, values_.options()));
-  });
+  op_.enqueue("the scaling of a sum", [&] { scaleSum(values_, times, over); });
 }
 
 void HostSum::stage(const Slices& slices) {

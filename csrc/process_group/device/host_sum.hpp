@@ -1,4 +1,4 @@
-// The device memory and the arithmetic of one sum by the host backend. The backend works on a copy,
+// The device memory and the arithmetic of one RelayedAverage. The host backend works on a copy,
 // so the input is still intact if it fails.
 #pragma once
 
@@ -21,9 +21,11 @@ class HostSum {
   bool prepare(float weight, bool scans);
   const at::Tensor& values() const { return values_; }  // weighted, in float32 or float64
   void scale(double times, double over);
-  void deliver() { op_.deliver(values_.view(input_.sizes())); }
+  void deliver() {
+    op_.deliver([result = values_.view(input_.sizes())] { return result; });
+  }
 
-  // Between hosts. Only these slices of the values go to host memory.
+  // Only these slices of the values go to host memory.
   void stage(const Slices& slices);
   // Replaces the values by the bytes of these slices of the result, and zeros elsewhere. A sum of
   // integers then gathers the result exactly; one of floats would lose the sign of a zero.

@@ -11,11 +11,16 @@
 
 namespace papilio::pg {
 
+// Whether the earlier call writes to a tensor of the later one.
+bool writesTo(DeviceOp& earlier, DeviceOp& later);
+
 class PendingWrites {
  public:
   // Call it in the order of issue. It waits until the earlier calls that write to the tensors of
   // `op` have finished, and returns false if `give_up` has ended the wait.
   bool follow(DeviceOp& op, const std::function<bool()>& give_up);
+  // Whether follow() would have to wait now.
+  bool affect(DeviceOp& op);
 
  private:
   struct Entry {

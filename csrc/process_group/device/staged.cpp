@@ -52,8 +52,7 @@ void requireApart(const at::Tensor& output) {
                     "clone()");
 }
 
-at::Tensor Staged::add(const at::Tensor& tensor, bool in, bool out,
-                       std::optional<c10::Device> place) {
+at::Tensor Staged::add(const at::Tensor& tensor, bool in, bool out) {
   if (out) requireApart(tensor);
   if (tensor.device().is_cpu()) {
     on_host_ = true;
@@ -66,8 +65,7 @@ at::Tensor Staged::add(const at::Tensor& tensor, bool in, bool out,
   }
   requireDevice(tensor.device());
   const c10::InferenceMode writable_by_other_threads(false);
-  auto host = place ? at::empty(tensor.sizes(), at::TensorOptions(*place).dtype(tensor.dtype()))
-                    : stagingMemoryFor(tensor);
+  auto host = stagingMemoryFor(tensor);
   pairs_.push_back({tensor, host, in, out});
   return host;
 }

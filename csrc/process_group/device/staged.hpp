@@ -23,10 +23,6 @@ class Staged {
   at::Tensor in(const at::Tensor& tensor) { return add(tensor, true, false); }
   at::Tensor out(const at::Tensor& tensor) { return add(tensor, false, true); }
   at::Tensor inOut(const at::Tensor& tensor) { return add(tensor, true, true); }
-  // As inOut(), in memory of that device instead of the host's.
-  at::Tensor inOutOn(c10::Device place, const at::Tensor& tensor) {
-    return add(tensor, true, true, place);
-  }
   // As inOut() for the only tensor of a collective, but it gets its memory from onHost(). The host
   // runs far ahead of a GPU, so most calls under way need none yet, and with NCCL they never do.
   void inOutLater(const at::Tensor& tensor);
@@ -66,8 +62,7 @@ class Staged {
     bool in;
     bool out;
   };
-  at::Tensor add(const at::Tensor& tensor, bool in, bool out,
-                 std::optional<c10::Device> place = std::nullopt);
+  at::Tensor add(const at::Tensor& tensor, bool in, bool out);
   void requireDevice(c10::Device device);
 
   std::vector<Pair> pairs_;

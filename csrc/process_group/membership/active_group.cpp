@@ -1,56 +1,66 @@
 #include "process_group/membership/active_group.hpp"
 
 #include <algorithm>
+#include <set>
 #include <string>
 
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
-#include "process_group/device/direct.hpp"
-#include "process_group/device/host_backend.hpp"
+#include "process_group/device/gpu_averager.hpp"
 
 namespace papilio::pg {
 
 namespace {
 
-// Returns null if no host can have two ranks with GPUs. On the internet the links take far longer
-// than staging, and each vote would cost a round trip.
-std::shared_ptr<HostBackend> hostBackendFor(const Process& process, const GroupSpec& spec,
-                                            const engine::GroupConfig& group) {
+// Without NCCL, the two votes cost more than the CPU's work on a smaller tensor.
+constexpr std::uint64_t kLeastKernelBytes = 1 << 20;
+
+// Decides how the group averages device tensors. On the internet the links take far longer than
+// staging, and each vote would cost a round trip.
+void chooseGpuPath(const Process& process, const GroupSpec& spec, const engine::GroupConfig& group,
+                   ActiveGroup& active) {
   const Settings& settings = spec.settings;
-  const bool automatic = settings.host_backend == "auto" && settings.gpu_direct == "off" &&
-                         settings.hierarchy != "off";
-  if (!(automatic || settings.namesHostBackend()) || group.places.empty()) return nullptr;
-  if (!group.options.miners.empty() || group.options.internet) return nullptr;
-  fault::Hosts hosts{group.places, group.absent};
-  const ContributorSet local = hosts.with(group.rank);
-  const bool only_host = local.count() > 1 && local.count() + group.absent.count() == group.size;
-  if (!only_host && !group.options.hierarchical) return nullptr;
+  if (group.places.empty() || !group.options.miners.empty() || group.options.internet) return;
+  fault::GpuRules rules{{group.places, group.absent}};
+  const ContributorSet present = ContributorSet::firstN(group.size) - group.absent;
+  const ContributorSet local = rules.hosts.with(group.rank);
   std::uint64_t hash = hashCombine(group.id.value, group.view.value);
-  for (const Rank rank : (ContributorSet::firstN(group.size) - group.absent).ranks()) {
-    if (!control::seesGpu(group.records[rank.value])) return nullptr;
+  std::set<std::uint32_t> hosts;
+  for (const Rank rank : present.ranks()) {
+    if (!control::seesGpu(group.records[rank.value])) return;
     if (local.contains(rank)) hash = hashCombine(hash, hashBytes(group.records[rank.value]));
+    hosts.insert(group.places[rank.value]);
   }
+  if (present.count() < 2) return;
+  const bool only_host = hosts.size() == 1;
+  const bool forced = settings.gpu_direct == "on";
+  const bool wants_nccl = (settings.host_backend == "auto" && settings.hierarchy != "off") ||
+                          settings.namesHostBackend();
+  const bool uses_nccl = wants_nccl && (only_host || group.options.hierarchical);
+  rules.flat = forced || (settings.hierarchy == "off" && !only_host);
+  rules.kernels = group.options.codec == Codec::raw && !control::linkUseOf(group.records).any &&
+                  (rules.flat || !only_host);
+  const bool without_nccl = rules.kernels && (rules.flat || hosts.size() == present.count());
+  if (!uses_nccl && !without_nccl) return;
+
   const std::string where = "papilio[rank " + std::to_string(group.rank.value) + "/" +
                             std::to_string(group.size) + " " + spec.name + "] ";
-  const auto warn = [log = process.log(), where](const std::string& line) {
-    log(engine::LogLevel::warn, where + line);
+  const auto logger = [&](engine::LogLevel level) {
+    return
+        [log = process.log(), level, where](const std::string& line) { log(level, where + line); };
   };
-  return std::make_shared<HostBackend>(
-      HostBackend::Config{{settings.host_backend, std::to_string(hash), group.rank,
-                           group.options.patience, spec.listeners.make_host_backend, warn},
-                          std::move(hosts),
+  const Duration patience = group.options.patience;
+  active.topology.host_backend = uses_nccl;
+  if (without_nccl) active.topology.min_kernel_bytes = forced ? 1 : kLeastKernelBytes;
+  active.averager = std::make_shared<GpuAverager>(
+      GpuAverager::Config{{settings.host_backend, std::to_string(hash), group.rank, patience,
+                           rules.kernels && !only_host, spec.listeners.make_host_backend,
+                           logger(engine::LogLevel::warn)},
+                          {group.rank, patience, routeChoiceOf(settings.gpu_direct),
+                           logger(engine::LogLevel::info), logger(engine::LogLevel::warn)},
+                          uses_nccl,
+                          rules,
                           group.options});
-}
-
-bool usesGpuDirect(const Settings& settings, const Meeting& met) {
-  const bool wanted = settings.gpu_direct != "off" && settings.hierarchy != "host" &&
-                      !settings.namesHostBackend() && settings.group.codec == Codec::raw &&
-                      met.view != ViewNumber{0} && !control::linkUseOf(met.records).any;
-  for (std::uint32_t r = 0; r < met.records.size() && wanted; ++r) {
-    if (met.absent.contains(Rank{r})) continue;
-    if (!control::reachesDevices(met.records[r])) return false;
-  }
-  return wanted;
 }
 
 engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Meeting& met,
@@ -118,16 +128,13 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
   ActiveGroup out;
   out.internet = config.options.internet;
   out.ring = {rank.value, config.size};
-  out.host_backend = hostBackendFor(process, spec, config);
   out.callbacks = process.sharedCallbacks();
   out.topology = {.ranks = config.size,
                   .shared_memory = config.options.near,
                   .hierarchical = config.options.hierarchical,
-                  .host_backend = out.host_backend != nullptr,
-                  .gpu_direct = usesGpuDirect(settings, met),
                   .codec = settings.group.codec,
                   .weight = settings.group.weight};
-  if (out.topology.gpu_direct) config.device = directWork;
+  chooseGpuPath(process, spec, config, out);
   out.group = process.engine().createGroup(std::move(config));
   return out;
 }

@@ -14,7 +14,7 @@ namespace papilio::pg {
 using Millis = std::chrono::milliseconds;
 
 class BackendPapilio;
-class HostBackend;
+class GpuAverager;
 // What a group tells its creator, and asks of it. All may be empty.
 struct Listeners {
   std::function<void(const std::string& group, const fault::Event&)> on_event;  // callback threads
@@ -37,10 +37,8 @@ struct GroupSpec {
 struct ActiveGroup {
   Ring ring;
   Topology topology;
-  bool internet = false;  // see fault::GroupOptions
-  // For gpu_direct: every member has chosen its device. Only the device thread uses it.
-  std::shared_ptr<bool> devices_chosen = std::make_shared<bool>(false);
-  std::shared_ptr<HostBackend> host_backend;  // null unless the topology has one
+  bool internet = false;                  // see fault::GroupOptions
+  std::shared_ptr<GpuAverager> averager;  // null if device tensors are always staged
   std::shared_ptr<CallbackThreads> callbacks;
   std::shared_ptr<engine::Group> group;
 };

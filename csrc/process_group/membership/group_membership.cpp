@@ -7,6 +7,7 @@
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
 #include "fault/membership/rules.hpp"
+#include "process_group/device/gpu_support.hpp"
 #include "process_group/membership/arrival.hpp"
 #include "process_group/membership/readiness.hpp"
 
@@ -28,7 +29,7 @@ std::string hierarchyFor(const Settings& settings) {
   if (settings.host_backend != "auto") {
     out += "' and host_backend='" + (settings.namesHostBackend() ? settings.host_backend : "off");
   }
-  if (settings.gpu_direct != "off") out += "' and gpu_direct='" + settings.gpu_direct;
+  if (settings.gpu_direct != "auto") out += "' and gpu_direct='" + settings.gpu_direct;
   if (settings.group.mode == fault::Mode::bounded) out += "' and mode='bounded";
   if (settings.group.mode == fault::Mode::strict) out += "' and mode='strict";
   return out;
@@ -329,11 +330,13 @@ std::optional<GroupMembership::Glance> GroupMembership::glance() const {
   if (forked()) return std::nullopt;
   std::lock_guard lock(state_mutex_);
   if (!process_) return std::nullopt;
+  engine::StatsMap stats = process_->engine().stats();
+  gpuCounters().addTo(stats);
   return Glance{spec_.name,
                 static_cast<int>(ring_.rank),
                 static_cast<int>(ring_.size),
                 active_ ? active_->group : nullptr,
-                process_->engine().stats(),
+                std::move(stats),
                 spec_.settings.group.mode};
 }
 

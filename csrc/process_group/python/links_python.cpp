@@ -62,7 +62,6 @@ std::unique_ptr<Network> openNetwork(const Settings& settings, Text owner, Text 
                            JobSecret(),
                            settings.log_level,
                            "tls",
-                           "off",
                            "on",
                            std::move(identity),
                            exposed};

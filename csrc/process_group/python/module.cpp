@@ -11,8 +11,6 @@
 #include "engine/diagnostics/deadlines.hpp"
 #include "engine/memory/cpu_limits.hpp"
 #include "process_group/backend.hpp"
-#include "process_group/device/device_registry.hpp"
-#include "process_group/device/direct.hpp"
 #include "process_group/network.hpp"
 #include "process_group/python/average_python.hpp"
 #include "process_group/python/links_python.hpp"
@@ -306,12 +304,6 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     const auto report = ours->report();
     return report ? py::object(toDict(*report, ours->mode())) : py::object(py::none());
   });
-  // For a device that papilio was not built for, by a module that knows it.
-  m.def("register_device_memory", [](const std::string& device, const py::capsule& memory) {
-    registerDeviceMemory(c10::Device(device).type(), memory.get_pointer<device::DeviceMemory>());
-  });
-  m.def("disable_cuda_kernels", [] { registerDeviceMemory(c10::kCUDA, nullptr); });
-  m.def("obstacle_to_gpu_direct", &obstacleToDirect, py::call_guard<py::gil_scoped_release>());
   m.def("probe_rdma", [] {
     const py::gil_scoped_release unlocked;
     ucx::Config config;

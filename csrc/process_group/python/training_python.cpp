@@ -6,6 +6,7 @@
 #include "core/checksum.hpp"
 #include "engine/kernels/weighted_sum.hpp"
 #include "process_group/device/gpu_hooks.hpp"
+#include "process_group/device/gpu_support.hpp"
 
 namespace papilio::pg {
 namespace {
@@ -43,7 +44,8 @@ std::vector<std::vector<at::Tensor>> bucketParameters(const c10d::Reducer& reduc
 }
 
 // The hooks live as long as the process, and so does their module.
-void setGpuHooks(bool sees_gpu, py::handle module) {
+void setGpuHooks(bool sees_gpu, py::handle module, std::vector<std::string> nvrtc,
+                 std::string cache, std::vector<std::string> trial_command, std::string route) {
   gpuHooks() = {
       sees_gpu,
       [module](const std::string& backend, c10::Device device) {
@@ -58,6 +60,9 @@ void setGpuHooks(bool sees_gpu, py::handle module) {
         const py::gil_scoped_acquire gil;
         module.attr("before_exit")();
       },
+      {std::move(nvrtc), std::move(cache)},
+      std::move(trial_command),
+      std::move(route),
   };
 }
 
@@ -71,6 +76,8 @@ void bindTraining(
   m.def("payload_checksum", &payloadChecksum, Unlocked());
   m.def("bucket_parameters", &bucketParameters, Unlocked());
   m.def("set_gpu_hooks", &setGpuHooks);
+  m.def("try_gpu_direct", &tryGpuDirect, Unlocked());
+  m.def("obstacle_to_gpu_direct", &obstacleToGpuDirect, Unlocked());
   m.def("exit_for_device", &exitForDevice, Unlocked());
   m.def("device_caught_up", [] { return toSeconds(deviceCaughtUp().load().time_since_epoch()); });
   backend.def("_watch_device", &BackendPapilio::watchDevice, Unlocked());

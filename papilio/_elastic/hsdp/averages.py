@@ -54,7 +54,7 @@ class Averages:
         found = {
             chunk.contributors for one in reports if one.op == "allreduce" for chunk in one.chunks
         }
-        if len(reports) < self._seen - seen:
+        if len({report.seq for report in reports}) < self._seen - seen:
             # The history has lost the first rounds. Contributors only drop out within a step, so
             # those rounds were complete if the later ones are.
             present = (i for i, rank in enumerate(self._ranks) if rank in self._members)

@@ -12,58 +12,69 @@ using Step = HostPlan::Step;
 // Ranks 0 to 2 share a host and a communicator. Rank 3 is elsewhere and has none.
 struct HostVote : testing::Test {
   HostVote() {
-    for (const Rank rank : local.ranks()) {
-      ballots.push_back({rank, 1, 7, local, {}, 1, 1, 100 + rank.value, 1});
+    for (std::uint32_t rank = 0; rank < 4; ++rank) {
+      votes.push_back({.voted = 1,
+                       .on_device = 1,
+                       .ready = 1,
+                       .may_start_nccl = 1,
+                       .has_nccl = 1,
+                       .confirms = 1,
+                       .weight = 1,
+                       .live = digestOf(ContributorSet::firstN(4)),
+                       .gpu = 100 + rank,
+                       .communicator = {7, digestOf(local)}});
     }
-    ballots.push_back({.rank = Rank{3}, .on_device = 1});
+    votes[3].communicator = {};
   }
-  HostPlan plan() const { return planHostSum(ballots, local); }
+  HostPlan plan() const { return planHostSum(votes, local); }
 
   const ContributorSet local = ContributorSet::firstN(3);
-  std::vector<HostBallot> ballots;
+  Votes votes;
 };
 
 TEST_F(HostVote, ASumNeedsEveryLocalRankTwice) {
-  const HostPlan agreed = plan();
-  EXPECT_TRUE(confirmsHostSum(ballots, agreed));
-  ballots[0].yes = 0;
+  EXPECT_EQ(plan().step, Step::sum);
+  EXPECT_TRUE(allConfirm(votes, local));
+  votes[0].ready = 0;
+  votes[0].confirms = 0;
   EXPECT_EQ(plan().step, Step::keep);
-  EXPECT_FALSE(confirmsHostSum(ballots, agreed));
-  ballots.erase(ballots.begin());
+  EXPECT_FALSE(allConfirm(votes, local));
+  votes[0] = {};
   EXPECT_EQ(plan().step, Step::start);
-  EXPECT_FALSE(confirmsHostSum(ballots, agreed));
+  EXPECT_FALSE(allConfirm(votes, local));
+  EXPECT_FALSE(allConfirm({}, local));
 }
 
-TEST_F(HostVote, ABanFromAnotherHostPreventsTheSum) {
-  ballots[0].banned.insert(Rank{3});
-  EXPECT_EQ(plan().step, Step::sum);
-  ballots[3].banned.insert(Rank{1});
-  EXPECT_EQ(plan().step, Step::keep);
+TEST_F(HostVote, AVoteIsCompleteWhenAllRegardTheMissingRankAsGone) {
+  EXPECT_TRUE(isComplete(votes));
+  votes[3] = {};
+  for (const Rank rank : local.ranks()) {
+    EXPECT_FALSE(isComplete(votes));
+    votes[rank.value].live = digestOf(local);
+  }
+  EXPECT_TRUE(isComplete(votes));
+  votes[1].on_device = 0;
+  EXPECT_FALSE(isComplete(votes));
+  EXPECT_FALSE(isComplete({}));
 }
 
 TEST_F(HostVote, AllRanksRestartTogether) {
-  ballots[1].communicator = 0;
+  votes[1].communicator = {};
   EXPECT_EQ(plan().step, Step::start);
-  ballots[1].may_start = 0;
+  votes[1].may_start_nccl = 0;
   EXPECT_EQ(plan().step, Step::close);
 }
 
 TEST_F(HostVote, RanksThatShareAGpuOrRefuseNcclStage) {
-  const Hosts hosts{{0, 0, 0, 1}};
-  EXPECT_TRUE(isWorthVoting(ballots, hosts));
-  ballots[3].gpu = ballots[0].gpu;
-  EXPECT_FALSE(shareAGpu(ballots, local));
-  for (const std::uint64_t gpu : {ballots[0].gpu, std::uint64_t{0}}) {
-    ballots[1].gpu = gpu;
-    EXPECT_EQ(shareAGpu(ballots, local), gpu != 0);
+  votes[3].gpu = votes[0].gpu;
+  EXPECT_FALSE(shareAGpu(votes, local));
+  EXPECT_TRUE(canUseNccl(votes, local));
+  for (const std::uint32_t gpu : {votes[0].gpu, 0U}) {
+    votes[1].gpu = gpu;
+    EXPECT_EQ(shareAGpu(votes, local), gpu != 0);
     EXPECT_EQ(plan().step, Step::close);
-    EXPECT_FALSE(isWorthVoting(ballots, hosts));
+    EXPECT_FALSE(canUseNccl(votes, local));
   }
-}
-
-TEST_F(HostVote, ACpuTensorOnAnyHostEndsTheVoting) {
-  ballots[3].on_device = 0;
-  EXPECT_FALSE(isWorthVoting(ballots, {{0, 0, 0, 1}}));
 }
 
 TEST_F(HostVote, TheSlicesOfAHostCoverEveryElementOnce) {

@@ -1,0 +1,27 @@
+// A large average in the device queue. An earlier call can take it into its batch.
+#pragma once
+
+#include <optional>
+
+#include "engine/engine.hpp"
+#include "process_group/device/device_op.hpp"
+#include "process_group/device/gpu_buffers.hpp"
+
+namespace papilio::pg {
+
+class GpuAverager;
+
+// The issuing thread fills it in, and only the device thread uses it afterwards.
+struct GpuCall {
+  std::shared_ptr<GpuAverager> averager;
+  RoundShape shape;
+  std::uint32_t gpu = 0;           // see fault::HostBallot
+  std::shared_ptr<DeviceOp> op{};  // null for a CPU tensor
+  bool recorded = false;           // the result must pass through host memory
+  std::optional<GpuBuffers> buffers{};
+  std::optional<engine::Completion> ended{};
+};
+
+using GpuCalls = std::vector<std::shared_ptr<GpuCall>>;
+
+}  // namespace papilio::pg

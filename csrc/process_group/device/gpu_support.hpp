@@ -1,0 +1,64 @@
+// What this process can do on a GPU: its kernels, and the routes that are worth testing. Finding
+// that out takes seconds, so it happens once and in the background.
+#pragma once
+
+#include <atomic>
+#include <future>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "engine/engine.hpp"
+#include "fault/attempt_vote.hpp"
+#include "slices/device.hpp"
+#include "slices/route.hpp"
+
+namespace papilio::pg {
+
+// What the user has said about the routes.
+struct RouteChoice {
+  bool allows_direct = true;
+  // This route wins if it is correct. It then also runs without an RDMA card, over UCX's TCP.
+  std::optional<fault::GpuRoute> forced{};
+  auto operator<=>(const RouteChoice&) const = default;
+};
+RouteChoice routeChoiceOf(const std::string& gpu_direct);
+
+struct GpuSupport {
+  slices::Device* device = nullptr;
+  std::uint8_t routes = 0;
+  std::array<std::string, fault::kGpuRoutes> obstacles{};  // of the other routes
+};
+
+// The future holds an exception if the kernels cannot be used. The next call then tries again.
+std::shared_future<GpuSupport> gpuSupport(int index, const RouteChoice& choice);
+
+// `socket` tells the network interface for a forced route without a card; -1 stands for loopback.
+std::unique_ptr<slices::AddressedRoute> openGpuRoute(slices::Device& device, fault::GpuRoute route,
+                                                     const RouteChoice& choice, Rank me,
+                                                     int socket);
+
+// Runs in the child process that tries GPU-direct first. Throws if it does not work.
+void tryGpuDirect(int index, bool forced);
+// Why GPU-direct cannot work on this host, or an empty string. It does not touch a GPU.
+std::string obstacleToGpuDirect();
+
+// The counters `gpu.*` of papilio.stats(), for the whole process.
+struct GpuCounters {
+  using Count = std::atomic<std::uint64_t>;
+  std::array<Count, fault::kGpuRoutes> calls{};
+  Count calls_within_host{0};
+  Count batches{0};
+  Count largest_batch{0};
+  Count repeated{0};
+  Count corrupt{0};
+  Count averages{0};
+  Count sent{0};
+  Count received{0};
+  std::atomic<std::uint8_t> demoted{0};  // a bit for each route that has corrupted data
+
+  void addTo(engine::StatsMap& stats) const;
+};
+GpuCounters& gpuCounters();
+
+}  // namespace papilio::pg

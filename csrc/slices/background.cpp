@@ -1,0 +1,56 @@
+#include "slices/background.hpp"
+
+#include <pthread.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <condition_variable>
+#include <mutex>
+#include <thread>
+
+namespace papilio::slices {
+
+namespace {
+
+struct Background {
+  std::mutex mutex;
+  std::condition_variable ended;
+  int threads = 0;
+  std::atomic<pid_t> owner{0};  // a forked child has none of the threads
+  std::atomic<bool> finishing{false};
+};
+
+Background& background() {
+  static auto* state = new Background;
+  return *state;
+}
+
+}  // namespace
+
+void runInBackground(const char* name, std::function<void()> work) {
+  Background& state = background();
+  const std::lock_guard lock(state.mutex);
+  if (state.owner.exchange(getpid()) != getpid()) state.threads = 0;
+  std::thread([&state, name, work = std::move(work)]() mutable {
+    pthread_setname_np(pthread_self(), name);
+    work();
+    work = nullptr;
+    const std::lock_guard ending(state.mutex);
+    --state.threads;
+    state.ended.notify_all();
+  }).detach();
+  ++state.threads;
+}
+
+void finishBackground(Duration limit) {
+  Background& state = background();
+  if (state.owner != getpid()) return;
+  std::unique_lock lock(state.mutex);
+  state.finishing = true;
+  state.ended.wait_for(lock, limit, [&] { return state.threads == 0; });
+  state.finishing = false;
+}
+
+bool isFinishing() { return background().finishing; }
+
+}  // namespace papilio::slices

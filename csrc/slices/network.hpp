@@ -1,0 +1,65 @@
+// One rank's connections to the other nodes, and the thread that uses them. The thread connects,
+// tests the routes and then runs attempts. CUDA calls can block it, so its owner keeps the time,
+// and no method blocks. After any failure the network is unusable, and the ranks start a new one.
+#pragma once
+
+#include <functional>
+#include <future>
+#include <memory>
+#include <string>
+
+#include "slices/attempt.hpp"
+#include "slices/mesh.hpp"
+
+namespace papilio::slices {
+
+class Network {
+ public:
+  struct Config {
+    Plan plan;
+    Device& device;
+    std::uint8_t routes;  // to test; see fault::bitOf()
+    Duration patience;
+    Mesh::OpenSocket open_socket;
+    // `socket` is connected to a peer. Throws if the route is not available.
+    std::function<std::unique_ptr<AddressedRoute>(fault::GpuRoute route, int socket)> open_route;
+  };
+  struct Tested {
+    bool passed = false;
+    Duration time{};
+    std::string problem;
+  };
+  using Tests = std::array<Tested, fault::kGpuRoutes>;
+  struct Batch {
+    fault::Nodes nodes;  // with the current weights
+    std::vector<BatchEntry> entries;
+    fault::GpuRoute route;
+    Lease slab;
+    NodeCollectives* collectives;
+  };
+  struct Outcome {
+    Totals totals;
+    Traffic traffic;
+  };
+
+  explicit Network(Config config);
+  ~Network();  // cancels
+  Network(const Network&) = delete;
+  Network& operator=(const Network&) = delete;
+
+  const Plan& plan() const;
+  const std::shared_future<Tests>& started() const { return started_; }
+  // The future holds a DeviceError if the GPU has failed. Once it is ready, no stream of the
+  // network uses the batch's memory any more.
+  std::future<Outcome> run(Batch batch);
+  // Changes as long as an attempt gets on.
+  std::uint64_t progress() const;
+  void cancel(const std::string& why);
+
+ private:
+  class Worker;
+  std::shared_ptr<Worker> worker_;
+  std::shared_future<Tests> started_;
+};
+
+}  // namespace papilio::slices
