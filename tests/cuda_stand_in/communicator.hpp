@@ -13,7 +13,7 @@ namespace stand_in {
 
 class Communicator {
  public:
-  static constexpr std::size_t kSlotBytes = 1 << 20;
+  static constexpr std::size_t kSlotBytes = 2 << 20;
 
   // The start lasts until all ranks have arrived, and at least for `start_time`.
   Communicator(std::string path, int rank, int size, int gpu,
@@ -22,15 +22,20 @@ class Communicator {
   int rank() const { return rank_; }
   int size() const { return size_; }
   bool hasStarted() const;
+  bool awaitStart() const;
   bool sharesGpu() const;
   void abort();
-  bool await(const std::function<bool()>& condition) const;
+  void awaitAbort() const;
+  // The kernels of a communicator run in the order of these calls, whatever their streams.
+  std::function<void()> inLaunchOrder(std::function<void()> kernel);
 
-  // Passes `bytes` of each rank through the slots, in pieces. `take(offset, bytes)` reads the slots
-  // of a piece. `from` may be null on a rank that gives nothing.
-  bool exchange(const std::byte* from, std::size_t bytes,
-                const std::function<void(std::size_t, std::size_t)>& take);
-  const std::byte* slot(int rank) const { return slots_ + rank * kSlotBytes; }
+  // Each rank fills outgoing() and calls publish(), which waits for all ranks. It may then read
+  // every slot() until it calls publish() again. Two sets of slots alternate, so that nobody has to
+  // wait for the readers.
+  std::byte* outgoing() const { return slotOf(rank_, round_ + 1); }
+  bool publish();
+  const std::byte* slot(int rank) const { return slotOf(rank, round_); }
+
   bool send(int to, const std::byte* data, std::size_t bytes);
   bool receive(int from, std::byte* data, std::size_t bytes);
 
@@ -38,15 +43,18 @@ class Communicator {
   const int device;
   // The real library would have freed the object. This one stays, so that a use can be counted.
   std::atomic<bool> freed{false};
-  std::atomic<std::int64_t> launched = 0;
-  std::atomic<std::int64_t> finished = 0;
 
  private:
+  using Futex = std::atomic<std::uint32_t>;
   struct Header;
   bool allArrived() const;
-  bool meet();
+  // Sleeps until the condition holds. Whoever makes it true changes `futex` and wakes its waiters.
+  bool await(const Futex& futex, const std::function<bool()>& condition) const;
+  std::byte* slotOf(int rank, std::int64_t round) const {
+    return slots_ + (round % 2 * size_ + rank) * kSlotBytes;
+  }
   std::byte* mailbox(int from, int to) const {
-    return slots_ + (size_ + from * size_ + to) * kSlotBytes;
+    return slots_ + ((2 + from) * size_ + to) * kSlotBytes;
   }
 
   const std::string path_;
@@ -55,7 +63,10 @@ class Communicator {
   const std::chrono::steady_clock::time_point earliest_start_;
   Header* header_;
   std::byte* slots_;
-  std::atomic<bool> aborted_{false};
+  std::int64_t round_ = 0;  // the number of calls of publish()
+  Futex aborted_{0};
+  std::atomic<std::uint32_t> launched_{0};
+  Futex finished_{0};
 };
 
 }  // namespace stand_in

@@ -1,4 +1,5 @@
 // What the tests (tests/support/stand_in.py) and operators.cpp call in the preloaded library.
+// faults.hpp and nccl_faults.hpp declare the functions that inject faults.
 #pragma once
 
 #include <cstddef>
@@ -12,11 +13,6 @@ void standInLoadOperators();
 void standInFail(int error);
 // JSON: the counters, and the cause of each context.
 const char* standInStats();
-// The next all-reduce of NCCL in this process reaches the peers, and then has this fault here:
-// "silent" (wrong values), "error", "hang", "kill" or "stop". With "die", the process is killed
-// before it reaches them, and with "start", the next communicator fails instead.
-// `skipped` all-reduces pass before that.
-void standInSpoilNccl(const char* fault, int skipped);
 // Each GPU has so much memory from now on, instead of 80 GiB.
 void standInSetMemory(std::size_t bytes);
 // Each later start of NCCL takes so long, instead of 0.1 s.

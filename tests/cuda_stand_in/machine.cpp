@@ -2,6 +2,8 @@
 
 #include <pthread.h>
 
+#include <algorithm>
+#include <cstdio>
 #include <cstdlib>
 #include <sstream>
 #include <thread>
@@ -18,9 +20,16 @@ std::vector<int> visibleDevices() {
   return out;
 }
 
-int& currentDevice() {
-  thread_local int device = 0;
-  return device;
+int pciBusOf(int device) { return visibleDevices().at(device) + 1; }
+
+Binding& binding() {
+  thread_local Binding own;
+  return own;
+}
+
+int missing(const char* name) {
+  std::fprintf(stderr, "stand-in: %.200s is not implemented\n", name);
+  return cudaErrorNotSupported;
 }
 
 Machine& Machine::instance() {
@@ -32,12 +41,17 @@ Machine::Machine() {
   for (int device = 0; device < kDevices; ++device) default_streams_[device].device = device;
 }
 
-void Machine::useContext(const char* call) {
+void Machine::createContext(int device, const char* call) {
   const std::lock_guard lock(mutex_);
-  if (contexts_.contains(currentDevice())) return;
+  if (contexts_.contains(device)) return;
   std::array<char, 16> thread{};
   pthread_getname_np(pthread_self(), thread.data(), thread.size());
-  contexts_[currentDevice()] = std::string(call) + " on thread " + thread.data();
+  contexts_[device] = std::string(call) + " on thread " + thread.data();
+}
+
+void Machine::useContext(const char* call) {
+  createContext(currentDevice(), call);
+  binding().has_context = true;
 }
 
 bool Machine::hasContext(int device) {
@@ -45,10 +59,14 @@ bool Machine::hasContext(int device) {
   return contexts_.contains(device);
 }
 
-cudaError_t Machine::enter(const char* call) {
-  useContext(call);
+cudaError_t Machine::admit() {
   const std::lock_guard not_stalled(context_lock_);
   return sticky_;
+}
+
+cudaError_t Machine::enter(const char* call) {
+  useContext(call);
+  return admit();
 }
 
 void Machine::stall() {
@@ -59,7 +77,7 @@ void Machine::stall() {
 void Machine::fail(cudaError_t error) {
   const std::lock_guard lock(mutex_);
   sticky_ = error;
-  changed_.notify_all();
+  for (CUstream_st* stream : used_streams_) stream->progress.notify_all();
 }
 
 CUstream_st& Machine::resolve(cudaStream_t stream, int device) {
@@ -68,15 +86,26 @@ CUstream_st& Machine::resolve(cudaStream_t stream, int device) {
   return is_default ? default_streams_[device] : *stream;
 }
 
-void Machine::push(CUstream_st& stream, Step step) {
-  constexpr std::size_t kQueueDepth = 1024;  // as on hardware, a full queue blocks the launch
+std::uint64_t Machine::push(CUstream_st& stream, Step step) {
+  constexpr std::uint64_t kQueueDepth = 1024;  // as on hardware, a full queue blocks the launch
   std::unique_lock lock(mutex_);
-  changed_.wait(lock, [&] { return sticky_ != cudaSuccess || stream.steps.size() < kQueueDepth; });
+  if (stream.destroyed) {
+    std::fprintf(stderr, "stand-in: a stream was used after its destruction\n");
+    std::abort();
+  }
+  if (stream.pushed > kQueueDepth) awaitPosition(lock, stream, stream.pushed - kQueueDepth);
   if (stream.pushed++ == 0) {
     used_streams_.push_back(&stream);
     std::thread([this, &stream] { serve(stream); }).detach();
   }
   stream.steps.push_back(std::move(step));
+  stream.more.notify_one();
+  return stream.pushed;
+}
+
+void Machine::destroy(CUstream_st& stream) {
+  const std::lock_guard lock(mutex_);
+  stream.destroyed = true;
   stream.more.notify_one();
 }
 
@@ -84,21 +113,28 @@ void Machine::serve(CUstream_st& stream) {
   pthread_setname_np(pthread_self(), "gpu-stream");
   std::unique_lock lock(mutex_);
   while (true) {
-    stream.more.wait(lock, [&] { return !stream.steps.empty(); });
+    stream.more.wait(lock, [&] { return !stream.steps.empty() || stream.destroyed; });
+    if (stream.steps.empty()) break;
     Step step = std::move(stream.steps.front());
     stream.steps.pop_front();
     lock.unlock();
     if (sticky_ == cudaSuccess) step();
     step = nullptr;
     lock.lock();
-    ++stream.done;
-    changed_.notify_all();
+    if (++stream.done >= stream.wake_at) {
+      stream.wake_at = UINT64_MAX;
+      stream.progress.notify_all();
+    }
   }
+  std::erase(used_streams_, &stream);
 }
 
-cudaError_t Machine::awaitCondition(const std::function<bool()>& condition) {
-  std::unique_lock lock(mutex_);
-  changed_.wait(lock, [&] { return sticky_ != cudaSuccess || condition(); });
+cudaError_t Machine::awaitPosition(std::unique_lock<std::mutex>& lock, CUstream_st& stream,
+                                   std::uint64_t position) {
+  while (sticky_ == cudaSuccess && stream.done < position) {
+    stream.wake_at = std::min(stream.wake_at, position);
+    stream.progress.wait(lock);
+  }
   return sticky_;
 }
 
@@ -109,9 +145,7 @@ bool Machine::isIdle(const CUstream_st& stream) {
 
 cudaError_t Machine::drain(CUstream_st& stream) {
   std::unique_lock lock(mutex_);
-  const std::uint64_t until = stream.pushed;
-  lock.unlock();
-  return awaitCondition([&] { return stream.done >= until; });
+  return awaitPosition(lock, stream, stream.pushed);
 }
 
 cudaError_t Machine::drainDevice() {
@@ -126,10 +160,8 @@ cudaError_t Machine::drainDevice() {
 
 void Machine::record(CUevent_st& event, CUstream_st& stream) {
   const auto mark = std::make_shared<Mark>();
-  push(stream, [this, mark] {
-    const std::lock_guard lock(mutex_);
-    *mark = {true, std::chrono::steady_clock::now()};
-  });
+  mark->stream = &stream;
+  mark->position = push(stream, [mark] { mark->at = std::chrono::steady_clock::now(); });
   const std::lock_guard lock(mutex_);
   event.last = mark;
 }
@@ -141,11 +173,13 @@ std::shared_ptr<const Mark> Machine::markOf(const CUevent_st& event) {
 
 bool Machine::isReached(const std::shared_ptr<const Mark>& mark) {
   const std::lock_guard lock(mutex_);
-  return !mark || mark->reached;
+  // After an error, a stream skips its steps.
+  return !mark || (mark->stream->done >= mark->position && sticky_ == cudaSuccess);
 }
 
 cudaError_t Machine::await(const std::shared_ptr<const Mark>& mark) {
-  return awaitCondition([&] { return !mark || mark->reached; });
+  std::unique_lock lock(mutex_);
+  return mark ? awaitPosition(lock, *mark->stream, mark->position) : sticky_.load();
 }
 
 void Machine::count(const std::string& what, std::int64_t by) {

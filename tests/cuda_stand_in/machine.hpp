@@ -22,7 +22,8 @@ using Step = std::function<void()>;
 
 // One record of an event.
 struct Mark {
-  bool reached = false;
+  CUstream_st* stream = nullptr;
+  std::uint64_t position = 0;  // it is reached when the stream has done so many steps
   std::chrono::steady_clock::time_point at;
 };
 
@@ -35,6 +36,10 @@ struct CUstream_st {
   std::uint64_t done = 0;
   std::deque<stand_in::Step> steps;
   std::condition_variable more;
+  // Waiters are woken only when the first of them can continue.
+  std::uint64_t wake_at = UINT64_MAX;
+  std::condition_variable progress;
+  bool destroyed = false;
 };
 
 struct CUevent_st {
@@ -47,16 +52,28 @@ inline constexpr int kDevices = 8;
 
 // The numbers of the machine's GPUs that CUDA_VISIBLE_DEVICES leaves.
 std::vector<int> visibleDevices();
-int& currentDevice();  // of the calling thread
+int pciBusOf(int device);
+
+// The runtime and the driver share this state of a thread.
+struct Binding {
+  int device = 0;
+  bool has_context = false;
+};
+Binding& binding();
+inline int currentDevice() { return binding().device; }
 
 class Machine {
  public:
   static Machine& instance();
 
-  // Creates the current device's context if it has none. `call` is remembered as its cause.
+  // Creates the device's context if it has none. `call` is remembered as its cause.
+  void createContext(int device, const char* call);
+  // Does so for the current device, and binds the calling thread to that context.
   void useContext(const char* call);
   bool hasContext(int device);
-  // What most calls begin with. It also waits while a kernel is being loaded.
+  // Waits while a kernel is being loaded, and returns the sticky error.
+  cudaError_t admit();
+  // What most calls of the runtime begin with: useContext() and admit().
   cudaError_t enter(const char* call);
   // Waits until the current device is idle, and blocks the calls of other threads meanwhile.
   void stall();
@@ -65,7 +82,10 @@ class Machine {
   void fail(cudaError_t error);
 
   CUstream_st& resolve(cudaStream_t stream, int device = currentDevice());
-  void push(CUstream_st& stream, Step step);
+  // Returns the position of the step in the stream.
+  std::uint64_t push(CUstream_st& stream, Step step);
+  // The stream's thread ends after its last step. The object stays, because marks refer to it.
+  void destroy(CUstream_st& stream);
   bool isIdle(const CUstream_st& stream);
   cudaError_t drain(CUstream_st& stream);
   cudaError_t drainDevice();
@@ -81,11 +101,11 @@ class Machine {
  private:
   Machine();
   void serve(CUstream_st& stream);
-  cudaError_t awaitCondition(const std::function<bool()>& condition);
+  cudaError_t awaitPosition(std::unique_lock<std::mutex>& lock, CUstream_st& stream,
+                            std::uint64_t position);
 
   std::mutex mutex_;
   std::mutex context_lock_;
-  std::condition_variable changed_;
   std::array<CUstream_st, kDevices> default_streams_;
   std::vector<CUstream_st*> used_streams_;
   std::map<int, std::string> contexts_;  // the call and the thread that created each
@@ -94,6 +114,9 @@ class Machine {
 };
 
 inline Machine& machine() { return Machine::instance(); }
+
+// Prints that the stand-in lacks this function or kernel, and returns cudaErrorNotSupported.
+int missing(const char* name);
 
 }  // namespace stand_in
 

@@ -1,8 +1,6 @@
-// NCCL's functions. Its header needs nvcc's, so the few types and values are declared here.
+// NCCL's functions.
 #include <unistd.h>
 
-#include <algorithm>
-#include <csignal>
 #include <cstdio>
 #include <cstring>
 #include <filesystem>
@@ -10,106 +8,24 @@
 #include <thread>
 #include <utility>
 
+#include "collectives.hpp"
 #include "communicator.hpp"
 #include "controls.hpp"
 #include "machine.hpp"
 #include "memory.hpp"
+#include "nccl_faults.hpp"
+#include "nccl_types.hpp"
 
 using stand_in::Communicator;
 using stand_in::machine;
+using stand_in::reachable;
+using namespace stand_in::nccl;
 
 namespace {
-
-enum Result : int {
-  kSuccess = 0,
-  kCudaError = 1,
-  kSystemError = 2,
-  kInvalidUsage = 5,
-  kInProgress = 7
-};
-enum class Type : int { int8, uint8, int32, uint32, int64, uint64, half, float32, float64, bfloat };
-enum class Op : int { sum, product, max, min, average };
 
 constexpr std::size_t kCommunicatorBytes = 128 << 20;
 constexpr std::chrono::milliseconds kAbortTime{20};
 std::atomic<double> start_seconds{0.1};
-
-struct UniqueId {
-  char path[128];
-};
-
-// The beginning of ncclConfig_t.
-struct Config {
-  std::size_t size;
-  unsigned magic;
-  unsigned version;
-  int blocking;
-};
-
-std::size_t widthOf(Type type) {
-  constexpr std::size_t kWidths[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};
-  return kWidths[static_cast<int>(type)];
-}
-
-class NextFault {
- public:
-  void set(const char* fault, int skipped) {
-    const std::lock_guard lock(mutex_);
-    fault_ = fault;
-    skipped_ = skipped;
-  }
-  std::string take(bool at_start) {
-    const std::lock_guard lock(mutex_);
-    if (fault_.empty() || at_start != (fault_ == "start") || skipped_-- > 0) return "";
-    machine().count("nccl_faults");
-    return std::exchange(fault_, "");
-  }
-
- private:
-  std::mutex mutex_;
-  std::string fault_;
-  int skipped_ = 0;
-} next_fault;
-
-void suffer(const std::string& fault, Communicator& communicator, void* result, std::size_t bytes) {
-  if (fault.empty()) return;
-  std::memset(result, 0x45, bytes);
-  if (fault == "kill") std::raise(SIGKILL);
-  if (fault == "stop") std::raise(SIGSTOP);
-  if (fault == "error") communicator.error = kSystemError;
-  if (fault == "error" || fault == "hang") communicator.await([] { return false; });
-}
-
-using Fold = void (*)(const Communicator&, Op, void* out, std::size_t bytes);
-
-template <class T>
-void fold(const Communicator& communicator, Op op, void* out, std::size_t bytes) {
-  T* result = static_cast<T*>(out);
-  const std::size_t count = bytes / sizeof(T);
-  std::memcpy(out, communicator.slot(0), bytes);
-  for (int rank = 1; rank < communicator.size(); ++rank) {
-    const T* theirs = reinterpret_cast<const T*>(communicator.slot(rank));
-    const auto combine = [&](auto how) {
-      std::transform(result, result + count, theirs, result, how);
-    };
-    if (op == Op::sum || op == Op::average) combine(std::plus<T>());
-    if (op == Op::product) combine(std::multiplies<T>());
-    if (op == Op::max) combine([](T a, T b) { return std::max(a, b); });
-    if (op == Op::min) combine([](T a, T b) { return std::min(a, b); });
-  }
-  for (std::size_t i = 0; op == Op::average && i < count; ++i) result[i] /= communicator.size();
-}
-
-Fold foldFor(Type type, Op op) {
-  switch (op <= Op::average ? type : Type::half) {
-    case Type::uint8: return &fold<std::uint8_t>;
-    case Type::int32: return &fold<std::int32_t>;
-    case Type::int64: return &fold<std::int64_t>;
-    case Type::float32: return &fold<float>;
-    case Type::float64: return &fold<double>;
-    default: return nullptr;
-  }
-}
 
 Result missingInNccl(const char* what) {
   std::fprintf(stderr, "stand-in: %s is not implemented\n", what);
@@ -122,18 +38,21 @@ Result usedAfterAbort(const char* call) {
   return kInvalidUsage;
 }
 
-// The kernels of a communicator run in the order of their launches, whatever their streams.
-Result launch(Communicator* communicator, cudaStream_t stream, stand_in::Step kernel) {
+// `call` is the name by which a fault selects it.
+Result launch(const char* call, const Output& output, Communicator* communicator,
+              cudaStream_t stream, stand_in::Step kernel) {
   if (communicator->freed) return usedAfterAbort("a collective");
   if (machine().enter("a kernel of NCCL") != cudaSuccess) return kSystemError;
   machine().count("nccl_calls");
-  machine().push(machine().resolve(stream),
-                 [communicator, kernel = std::move(kernel), turn = communicator->launched++] {
-                   communicator->await([&] { return communicator->finished == turn; });
-                   kernel();
-                   ++communicator->finished;
-                 });
+  stand_in::Step spoiled = withNextFault(call, output, *communicator, std::move(kernel));
+  machine().push(machine().resolve(stream), communicator->inLaunchOrder(std::move(spoiled)));
   return kSuccess;
+}
+
+// In one pass around a ring, each rank sends all parts of the tensor but one.
+void countRing(const Communicator& communicator, std::size_t tensor_bytes, int passes) {
+  const auto bytes = static_cast<std::int64_t>(tensor_bytes);
+  machine().count("nccl_bytes", passes * bytes * (communicator.size() - 1) / communicator.size());
 }
 
 // In a group, the sends go first.
@@ -141,8 +60,6 @@ thread_local int group_depth = 0;
 thread_local std::vector<std::function<void()>> deferred_receives;
 
 }  // namespace
-
-void standInSpoilNccl(const char* fault, int skipped) { next_fault.set(fault, skipped); }
 
 void standInSetNcclStart(double seconds) { start_seconds = seconds; }
 
@@ -167,7 +84,7 @@ Result ncclCommGetAsyncError(Communicator* communicator, int* out) {
 
 Result ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int rank, Config* config) {
   machine().useContext(__func__);
-  if (!next_fault.take(true).empty()) return kSystemError;
+  if (nextStartFails()) return kSystemError;
   if (!stand_in::reserveMemory(kCommunicatorBytes)) {
     machine().count("nccl_starts_without_memory");
     return kCudaError;
@@ -179,7 +96,7 @@ Result ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int ran
   const int gpu = stand_in::visibleDevices().at(stand_in::currentDevice());
   *out = new Communicator(id.path, rank, size, gpu, std::chrono::duration<double>(start_seconds));
   if (config != nullptr && config->blocking == 0) return kInProgress;
-  (*out)->await([&] { return (*out)->hasStarted(); });
+  (*out)->awaitStart();
   return (*out)->sharesGpu() ? kInvalidUsage : kSuccess;
 }
 
@@ -231,49 +148,41 @@ Result ncclCommRegister(Communicator* /*communicator*/, void* data, size_t /*byt
 
 Result ncclAllReduce(const std::byte* from, std::byte* to, size_t count, Type type, Op op,
                      Communicator* communicator, cudaStream_t stream) {
-  const Fold combine = foldFor(type, op);
-  if (combine == nullptr) return missingInNccl("this reduction");
-  return launch(communicator, stream,
-                [=, all = count * widthOf(type), fault = next_fault.take(false)] {
-                  if (fault == "die") std::raise(SIGKILL);
-                  communicator->exchange(from, all, [&](std::size_t offset, std::size_t bytes) {
-                    combine(*communicator, op, to + offset, bytes);
-                  });
-                  suffer(fault, *communicator, to, all);
-                });
+  const Reduction reduction(type, op);
+  if (!reduction.isImplemented()) return missingInNccl("this reduction");
+  const Output output{reachable(to), count * widthOf(type), type};
+  countRing(*communicator, output.bytes, 2);
+  return launch("all_reduce", output, communicator, stream, [=, input = reachable(from)] {
+    allReduce(*communicator, reduction, input, output.data, output.bytes);
+  });
 }
 
 Result ncclReduceScatter(const std::byte* from, std::byte* to, size_t count, Type type, Op op,
                          Communicator* communicator, cudaStream_t stream) {
-  const Fold combine = foldFor(type, op);
-  if (combine == nullptr) return missingInNccl("this reduction");
-  return launch(communicator, stream, [=, each = count * widthOf(type)] {
-    for (int rank = 0; rank < communicator->size(); ++rank) {
-      communicator->exchange(from + rank * each, each, [&](std::size_t offset, std::size_t bytes) {
-        if (rank == communicator->rank()) combine(*communicator, op, to + offset, bytes);
-      });
-    }
+  const Reduction reduction(type, op);
+  if (!reduction.isImplemented()) return missingInNccl("this reduction");
+  const Output output{reachable(to), count * widthOf(type), type};
+  countRing(*communicator, output.bytes * communicator->size(), 1);
+  return launch("reduce_scatter", output, communicator, stream, [=, input = reachable(from)] {
+    reduceScatter(*communicator, reduction, input, output.data, output.bytes);
   });
 }
 
 Result ncclAllGather(const std::byte* from, std::byte* to, size_t count, Type type,
                      Communicator* communicator, cudaStream_t stream) {
-  return launch(communicator, stream, [=, each = count * widthOf(type)] {
-    communicator->exchange(from, each, [&](std::size_t offset, std::size_t bytes) {
-      for (int rank = 0; rank < communicator->size(); ++rank) {
-        std::memcpy(to + rank * each + offset, communicator->slot(rank), bytes);
-      }
-    });
+  const std::size_t each = count * widthOf(type);
+  const Output output{reachable(to), each * communicator->size(), type};
+  countRing(*communicator, output.bytes, 1);
+  return launch("all_gather", output, communicator, stream, [=, input = reachable(from)] {
+    allGather(*communicator, input, output.data, each);
   });
 }
 
 Result ncclBroadcast(const std::byte* from, std::byte* to, size_t count, Type type, int root,
                      Communicator* communicator, cudaStream_t stream) {
-  return launch(communicator, stream, [=] {
-    communicator->exchange(communicator->rank() == root ? from : nullptr, count * widthOf(type),
-                           [&](std::size_t offset, std::size_t bytes) {
-                             std::memcpy(to + offset, communicator->slot(root), bytes);
-                           });
+  const Output output{reachable(to), count * widthOf(type), type};
+  return launch("broadcast", output, communicator, stream, [=, input = reachable(from)] {
+    broadcast(*communicator, root, input, output.data, output.bytes);
   });
 }
 
@@ -302,15 +211,18 @@ Result ncclGroupEnd() {
 
 Result ncclSend(const std::byte* data, size_t count, Type type, int peer,
                 Communicator* communicator, cudaStream_t stream) {
-  return launch(communicator, stream,
-                [=] { communicator->send(peer, data, count * widthOf(type)); });
+  return launch("send", {}, communicator, stream, [=, input = reachable(data)] {
+    communicator->send(peer, input, count * widthOf(type));
+  });
 }
 
 Result ncclRecv(std::byte* data, size_t count, Type type, int peer, Communicator* communicator,
                 cudaStream_t stream) {
+  const Output output{reachable(data), count * widthOf(type), type};
   ncclGroupStart();
   deferred_receives.emplace_back([=] {
-    launch(communicator, stream, [=] { communicator->receive(peer, data, count * widthOf(type)); });
+    launch("receive", output, communicator, stream,
+           [=] { communicator->receive(peer, output.data, output.bytes); });
   });
   return ncclGroupEnd();
 }

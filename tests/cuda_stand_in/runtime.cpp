@@ -34,7 +34,7 @@ cudaError_t cudaGetDevice(int* device) {
 cudaError_t cudaSetDevice(int device) {
   if (std::cmp_greater_equal(device, stand_in::visibleDevices().size()))
     return cudaErrorInvalidDevice;
-  currentDevice() = device;
+  stand_in::binding().device = device;
   machine().useContext(__func__);
   return cudaSuccess;
 }
@@ -56,7 +56,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* out, int device) {
   out->warpSize = 32;
   out->maxThreadsPerBlock = 1024;
   out->maxThreadsPerMultiProcessor = 2048;
-  out->pciBusID = stand_in::visibleDevices().at(device) + 1;
+  out->pciBusID = stand_in::pciBusOf(device);
   out->uuid.bytes[0] = static_cast<char>(out->pciBusID);
   return cudaSuccess;
 }
@@ -114,7 +114,11 @@ cudaError_t cudaStreamCreateWithFlags(cudaStream_t* out, unsigned flags) {
 }
 
 cudaError_t cudaStreamCreate(cudaStream_t* out) { return cudaStreamCreateWithPriority(out, 0, 0); }
-cudaError_t cudaStreamDestroy(cudaStream_t /*stream*/) { return cudaSuccess; }
+
+cudaError_t cudaStreamDestroy(cudaStream_t stream) {
+  machine().destroy(*stream);
+  return cudaSuccess;
+}
 
 cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* out) {
   *out = machine().resolve(stream).priority;

@@ -1,4 +1,7 @@
-"""Controls the stand-in for CUDA (tests/cuda_stand_in) in a process that has preloaded it."""
+"""Controls the stand-in for CUDA (tests/cuda_stand_in) in a process that has preloaded it.
+
+Its README.md describes the counters and the faults.
+"""
 
 import collections
 import ctypes
@@ -9,6 +12,9 @@ import torch  # noqa: F401 - its operators are replaced below
 _library = ctypes.CDLL("libcuda.so.1")
 _library.standInStats.restype = ctypes.c_char_p
 _library.standInLoadOperators()
+
+_NCCL_FAULTS = ("", "silent", "flip", "error", "fail", "hang", "kill", "stop", "die", "start")
+_STREAM_FAULTS = ("", "kill", "stop", "fail", "hang")
 
 
 def counts():
@@ -26,9 +32,25 @@ def fail():
     _library.standInFail(214)  # an uncorrectable ECC error
 
 
-def spoil_nccl(fault, skipped=0):
-    """controls.hpp lists the faults."""
-    _library.standInSpoilNccl(fault.encode(), skipped)
+def spoil_nccl(fault, skipped=0, only=None):
+    """Arms one fault in place of the last. ``skipped`` matching calls pass before it."""
+    assert fault in _NCCL_FAULTS, fault
+    assert only in (None, "all_reduce", "reduce_scatter", "all_gather"), only
+    _library.standInSpoilNccl(fault.encode(), skipped, (only or "").encode())
+
+
+def spoil_kernel(name, fault, skipped=0):
+    """Arms one fault for this kernel. ``skipped`` launches pass before it."""
+    assert name in ("average", "checksum", "checksum_result", "narrow", "project"), name
+    assert fault in _STREAM_FAULTS or (name == "average" and fault in ("flip", "wrong")), fault
+    _library.standInSpoil(name.encode(), fault.encode(), skipped)
+
+
+def spoil_copy(direction, fault, skipped=0):
+    """Arms one fault for the driver's copies of at least 16 KiB between a slab and a tensor."""
+    assert direction in ("to_slab", "from_slab"), direction
+    assert fault in (*_STREAM_FAULTS, "flip"), fault
+    _library.standInSpoil(direction.encode(), fault.encode(), skipped)
 
 
 def set_memory(mebibytes):
