@@ -6,6 +6,7 @@
 
 #include "cuda/bodies.hpp"
 #include "cuda/driver.hpp"
+#include "slices/waiting.hpp"
 
 namespace papilio::cuda {
 
@@ -37,6 +38,7 @@ class CudaStream final : public slices::Stream {
     require(driver().cuStreamCreateWithPriority(&stream_, kNonBlocking, greatest),
             "cuStreamCreate");
     clearCounters();
+    slices::drain(*this);  // the counters may go to another stream before this one is used
   }
 
   ~CudaStream() override {

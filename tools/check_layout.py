@@ -48,7 +48,7 @@ ARROWS = {
     | MEMBERSHIP,
     "slices": {"core", "slices", "fault/attempt_vote.hpp", "tcp_transport/sockets.hpp"}
     | {"engine/descriptor.hpp", "engine/kernels/kernels.hpp"},
-    "cuda": {"core", "cuda", "slices/device.hpp", "kernel_sources.hpp"},
+    "cuda": {"core", "cuda", "slices/device.hpp", "slices/waiting.hpp", "kernel_sources.hpp"},
 }
 # Libraries that belong to one room.
 OWNERS = {

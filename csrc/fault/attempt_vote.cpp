@@ -81,7 +81,7 @@ bool isPlausibleSum(const Votes& votes, const ContributorSet& ranks) {
     drift += votes[rank.value].drift;
     magnitude += votes[rank.value].magnitude;
   });
-  if (!(magnitude < static_cast<double>(Float::max()))) return true;  // NaN, Inf or an overflow
+  if (!(magnitude < static_cast<double>(Float::max()) / 2)) return true;  // NaN, Inf or an overflow
   const double bound = ranks.count() * static_cast<double>(Float::epsilon()) * magnitude;
   return std::abs(drift) <= bound + kFlushedSubnormals;
 }

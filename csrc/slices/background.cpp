@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <atomic>
+#include <cfenv>
 #include <condition_variable>
 #include <mutex>
 #include <thread>
@@ -33,6 +34,7 @@ void runInBackground(const char* name, std::function<void()> work) {
   if (state.owner.exchange(getpid()) != getpid()) state.threads = 0;
   std::thread([&state, name, work = std::move(work)]() mutable {
     pthread_setname_np(pthread_self(), name);
+    std::fesetenv(FE_DFL_ENV);  // the program may flush subnormals, which a GPU does not
     work();
     work = nullptr;
     const std::lock_guard ending(state.mutex);

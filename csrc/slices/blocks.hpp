@@ -25,7 +25,7 @@ using Lease = std::shared_ptr<const Block>;
 
 class Blocks {
  public:
-  static constexpr std::size_t kMostBytesPerPlace = 192 << 20;
+  static constexpr std::size_t kMostBytesPerPlace = 320 << 20;
   // Returns null if there is no memory.
   using Allocate = std::function<std::byte*(std::size_t bytes, Place place)>;
 

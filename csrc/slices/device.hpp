@@ -79,7 +79,7 @@ class Device {
  public:
   virtual ~Device() = default;
   virtual void attachThread() = 0;
-  virtual std::unique_ptr<Stream> newStream() = 0;
+  virtual std::unique_ptr<Stream> newStream() = 0;  // may wait for the device
   virtual Blocks& blocks() = 0;
   virtual std::string pciAddress() const = 0;  // "0000:3b:00.0"
 };

@@ -110,11 +110,9 @@ void Mesh::receive() {
   std::optional<Rank> closed;
   for (int index = 0; index < count; ++index) {
     const Rank rank{events[static_cast<std::size_t>(index)].data.u32};
-    if (const auto sibling = siblings_.find(rank); sibling != siblings_.end()) {
-      read(sibling->second);
-    } else {
-      closed = rank;
-    }
+    const auto sibling = siblings_.find(rank);
+    if (sibling != siblings_.end()) read(sibling->second);
+    if (sibling == siblings_.end() || sibling->second.has_quit) closed = rank;
   }
   if (closed && !has_quit_) throw closedBy(*closed);
 }
@@ -131,9 +129,8 @@ void Mesh::read(Sibling& sibling) {
 
 void Mesh::arrive() {
   ++arrivals_;
-  for (auto& [rank, sibling] : siblings_) {
-    if (::send(sibling.socket.get(), "", 1, MSG_NOSIGNAL) != 1) sibling.has_quit = true;
-  }
+  // If this fails, receive() finds the end of the connection behind the sibling's last arrivals.
+  for (const auto& [rank, sibling] : siblings_) ::send(sibling.socket.get(), "", 1, MSG_NOSIGNAL);
 }
 
 std::size_t Mesh::poll() {

@@ -36,7 +36,8 @@ class Mesh final : public NodeBarrier {
 
   // Becomes readable when a sibling has written, or a peer has closed a connection.
   int events() const { return events_.get(); }
-  // Takes note of those events. Throws if a peer has closed a connection.
+  // Takes note of those events. Throws if another rank has closed a connection, unless this
+  // one has quit.
   void receive();
 
   void arrive() override;

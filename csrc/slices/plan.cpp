@@ -1,6 +1,7 @@
 #include "slices/plan.hpp"
 
 #include <algorithm>
+#include <map>
 
 #include "slices/device.hpp"
 
@@ -62,7 +63,7 @@ ElementRange Plan::usedSlice(std::uint64_t numel) const {
 
 std::vector<Stripe> Plan::stripes(std::uint64_t numel, std::uint64_t most) const {
   const ElementRange own = usedSlice(numel);
-  std::vector<Stripe> stripes;
+  std::multimap<double, Stripe> by_progress;
   for (std::uint64_t start = own.start; start < own.stop;) {
     ElementRange common{start, own.stop};
     std::vector<Rank> holders;
@@ -74,10 +75,13 @@ std::vector<Stripe> Plan::stripes(std::uint64_t numel, std::uint64_t most) const
     const std::uint64_t count = (common.size() + most - 1) / most;
     for (std::uint64_t index = 0; index < count; ++index) {
       const ElementRange range = partWithin(common, count, index);
-      if (range.size() != 0) stripes.push_back({range, holders});
+      const double progress = static_cast<double>(index) / static_cast<double>(count);
+      if (range.size() != 0) by_progress.emplace(progress, Stripe{range, holders});
     }
     start = common.stop;
   }
+  std::vector<Stripe> stripes;
+  for (auto& [progress, stripe] : by_progress) stripes.push_back(std::move(stripe));
   return stripes;
 }
 

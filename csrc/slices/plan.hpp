@@ -39,8 +39,10 @@ class Plan {
   ElementRange slice(std::uint64_t numel) const;
   // The part of the slice that is averaged. It may be empty.
   ElementRange usedSlice(std::uint64_t numel) const;
-  // The stripes of this rank in ascending order, each with at most `most` elements, which must be
-  // a multiple of the alignment. All holders of a stripe compute the same one.
+  // The stripes of this rank, each with at most `most` elements, which must be a multiple of the
+  // alignment. All holders of two stripes put them in the same order. That order alternates between
+  // different sets of holders, so that the ranks of unequal nodes do not wait for each other in
+  // turn.
   std::vector<Stripe> stripes(std::uint64_t numel, std::uint64_t most) const;
 
  private:

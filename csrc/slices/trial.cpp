@@ -56,8 +56,12 @@ std::string runTrial(const std::vector<std::string>& command, Duration limit) {
   for (bool ended = false; !ended;) {
     if (Clock::now() > deadline || isFinishing()) {
       kill(child, SIGKILL);
-      waitpid(child, &status, WNOHANG);  // a driver that hangs can keep it alive
-      return "it did not end within " + milliseconds(limit);
+      // A driver that hangs can keep it alive.
+      for (int turn = 0; turn < 50 && waitpid(child, &status, WNOHANG) == 0; ++turn) {
+        awaitReadable({}, kLongestSleep);
+      }
+      return isFinishing() ? "the process is ending"
+                           : "it did not end within " + milliseconds(limit);
     }
     awaitReadable({}, kLongestSleep);
     ended = waitpid(child, &status, WNOHANG) != 0;

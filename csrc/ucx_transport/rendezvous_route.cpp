@@ -142,7 +142,8 @@ class RendezvousRoute final : public slices::AddressedRoute {
   explicit RendezvousRoute(const RendezvousConfig& config) : me_(config.me), place_(config.place) {
     loadLibrary();
     quarantine(nullptr);
-    const AddressChoice choice(config.over_tcp.value_or(engine::Route{}));
+    const engine::Route route = config.over_tcp.value_or(engine::Route{});
+    const AddressChoice choice(route);
     context_ = &SlabContext::of(config);
     requests_ = std::make_unique<Requests>(context_->get());
   }

@@ -107,6 +107,7 @@ GpuCalls GpuAverager::candidates(const Turn& turn) const {
 fault::HostBallot GpuAverager::describe(const GpuCall& call) {
   fault::HostBallot ballot{
       .weight = config_.options.weight, .live = fault::digestOf(live_), .gpu = call.gpu};
+  ballot.lacks_kernels = lacks_kernels_;
   if (!call.op) return ballot;
   ballot.on_device = 1;
   host_.describe(ballot, call.op->device());

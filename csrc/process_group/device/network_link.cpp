@@ -130,6 +130,9 @@ void NetworkLink::onChosen(fault::GpuRoute route) {
   start_has_failed_ = false;
   if (std::exchange(announced_, route) == route) return;
   std::string line = c10::str("GPU tensors cross the network by ", titleOfRoute(route));
+  if (route != fault::GpuRoute::tcp && !obstacleToGpuDirect().empty()) {
+    line += ", but over UCX's TCP, because there is no RDMA card";
+  }
   bool is_unexpected = config_.choice.forced.value_or(route) != route;
   for (const fault::GpuRoute other : kAllRoutes) {
     if (other == route) break;
