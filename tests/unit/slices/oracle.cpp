@@ -1,0 +1,2 @@
+// These tests share the reference arithmetic of the engine's tests.
+#include "engine/oracle.cpp"  // NOLINT(bugprone-suspicious-include)
