@@ -136,6 +136,38 @@ TEST_F(Rdma, AListOfCardsAppliesToTheProbeAndLeavesTcpAlone) {
   }
 }
 
+// Two root complexes belong to NUMA node 0 and one to node 1. Cards 0 and 1 share a PCIe switch.
+TEST_F(Rdma, AGpuGetsTheActivePortsWithTheFewestBridgesInBetween) {
+  const auto plug = [&](const std::string& link, const std::string& place, int numa_node) {
+    write("sys/devices/" + place + "/numa_node", std::to_string(numa_node));
+    std::filesystem::create_directories((root / link).parent_path());
+    std::filesystem::create_directory_symlink(root / "sys/devices" / place, root / link);
+  };
+  const auto portsNear = [&](const std::string& bridges, const std::string& gpu, int numa_node) {
+    plug("sys/bus/pci/devices/" + gpu, bridges + "/" + gpu, numa_node);
+    return inspectRdmaHost(root).portsNear(gpu, root);
+  };
+  const std::string pcie_switch = "pci0000:00/0000:00:01.0/0000:01:00.0";
+  write("sys/class/infiniband/card2/ports/1/state", "4: ACTIVE");
+  plug("sys/class/infiniband/card0/device", pcie_switch + "/0000:02:00.0/0000:03:00.0", 0);
+  plug("sys/class/infiniband/card1/device", pcie_switch + "/0000:02:01.0/0000:06:00.0", 0);
+  plug("sys/class/infiniband/card2/device", "pci0000:80/0000:80:01.0/0000:81:00.0", 1);
+
+  EXPECT_THAT(portsNear(pcie_switch + "/0000:02:00.0", "0000:04:00.0", 0), ElementsAre("card0:1"));
+  EXPECT_THAT(portsNear(pcie_switch + "/0000:02:02.0", "0000:08:00.0", 0),
+              ElementsAre("card0:1", "card1:1"));
+  EXPECT_THAT(portsNear("pci0000:80/0000:80:02.0", "0000:82:00.0", 1), ElementsAre("card2:1"));
+  EXPECT_THAT(portsNear("pci0000:40/0000:40:01.0", "0000:41:00.0", 0),
+              ElementsAre("card0:1", "card1:1"));
+  EXPECT_THAT(inspectRdmaHost(root).portsNear("0000:ff:00.0", root),
+              ElementsAre("card0:1", "card1:1", "card2:1"));
+
+  write("sys/class/infiniband/card0/ports/1/state", "1: DOWN");
+  EXPECT_THAT(inspectRdmaHost(root).portsNear("0000:04:00.0", root), ElementsAre("card1:1"));
+  setenv("PAPILIO_UCX_NET_DEVICES", "card2", 1);
+  EXPECT_THAT(inspectRdmaHost(root).portsNear("0000:04:00.0", root), ElementsAre("card2:1"));
+}
+
 TEST_F(Rdma, AHostWithoutCardsIsNotWarned) {
   std::filesystem::remove_all(root);
   expectSilentTcp();
