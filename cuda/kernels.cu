@@ -65,7 +65,7 @@ __device__ inline void project(const ProjectArguments& arguments) {
   X(project, float64, double, ProjectArguments)
 
 #define PAPILIO_ENTRY_POINT(function, suffix, Type, Arguments)                                   \
-  extern "C" __global__ void __launch_bounds__(papilio::cuda::kBlockThreads)                     \
+  extern "C" __global__ void __launch_bounds__(papilio::cuda::kBlockThreads, 4)                  \
       papilio_##function##_##suffix(const PAPILIO_IN_PLACE papilio::cuda::Arguments arguments) { \
     using namespace papilio::cuda;                                                               \
     function<Type>(arguments);                                                                   \

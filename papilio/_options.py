@@ -18,6 +18,7 @@ _OTHER_VARIABLES = {
     "PAPILIO_LOG",
     "PAPILIO_EVENTS_FILE",
     "PAPILIO_RDMA",
+    "PAPILIO_CUDA",  # it has no effect any more
     "PAPILIO_GPU_ROUTE",
     "PAPILIO_GPU_TRIAL",
     "PAPILIO_REJOIN",

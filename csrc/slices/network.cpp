@@ -66,9 +66,32 @@ class Network::Worker {
   using Job = std::pair<Batch, std::promise<Outcome>>;
 
   std::optional<Job> nextJob() {
+    const auto is_wanted = [&] { return job_ || cancelled_; };
+    const auto idle_since = Clock::now();
+    while (serveIdleRoutes()) {
+      std::unique_lock lock(mutex_);
+      if (changed_.wait_for(lock, pauseAfter(Clock::now() - idle_since + 2ms), is_wanted)) break;
+    }
     std::unique_lock lock(mutex_);
-    changed_.wait(lock, [&] { return job_ || cancelled_; });
+    changed_.wait(lock, is_wanted);
     return std::exchange(job_, std::nullopt);
+  }
+
+  // UCX can report a send as ended while its last bytes still wait for the next poll. Returns false
+  // if there is no such route.
+  bool serveIdleRoutes() {
+    bool any = false;
+    for (const GpuRoute kind : {GpuRoute::direct, GpuRoute::rdma}) {
+      if (!routes_[indexOf(kind)]) continue;
+      any = true;
+      try {
+        std::vector<std::uint32_t> none;
+        routes_[indexOf(kind)]->poll(none);
+      } catch (
+          const std::runtime_error&) {  // NOLINT(bugprone-empty-catch): its next use throws too
+      }
+    }
+    return any;
   }
 
   // UCX and CUDA are closed on the thread that has used them.
@@ -92,6 +115,7 @@ class Network::Worker {
   Interrupt within(Duration limit, const char* what) {
     return [this, limit, what, deadline = Clock::now() + limit] {
       requireUncancelled();
+      serveIdleRoutes();
       if (Clock::now() < deadline) return;
       throw std::runtime_error(std::string(what) + " did not end within " + milliseconds(limit));
     };

@@ -5,7 +5,7 @@
 // NOLINTBEGIN(bugprone-reserved-identifier)
 #define __device__
 #define __global__ inline
-#define __launch_bounds__(threads)
+#define __launch_bounds__(...)
 // NOLINTEND(bugprone-reserved-identifier)
 
 namespace {

@@ -1,2 +1,0 @@
-// These tests share the reference arithmetic of the engine's tests.
-#include "engine/oracle.cpp"  // NOLINT(bugprone-suspicious-include)
