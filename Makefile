@@ -9,7 +9,7 @@ Build
   build         Build the extension and the C++ tests
   extension     Build only the Python extension
   stand-in      Build the extension and the substitutes for a GPU
-  cuda          Compile and check the CUDA kernels
+  cuda          Compile the CUDA kernels for every GPU architecture and check the code
   docs          Build the manual in build/site; a broken link is an error
   wheel         Build a wheel that serves every supported torch; needs micromamba
   clean         Remove everything that was built
@@ -28,7 +28,7 @@ Check
   lint          Check format, style, types and layout, and run clang-tidy
   lint-new      The same, but check only the C++ lines that have changed
   format        Format the sources
-  gpu-check     Test and measure on a machine with GPUs
+  gpu-check     Test and measure this machine's GPUs, or with ARGS="--hosts A,B" two hosts
 
 Measure
   bench         Compare collectives with Gloo
@@ -66,7 +66,7 @@ stand-in: setup
 	@tools/build.sh release papilio_C papilio_fake_device papilio_stand_in
 
 cuda: setup
-	@tools/build_cuda.sh
+	@$(PY) tools/cuda_resources.py $(ARGS)
 
 docs:
 	@tools/docs.sh

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import timedelta
+from types import ModuleType
 from typing import Any, Literal
 
 import torch
@@ -106,4 +107,15 @@ class Backend(_Backend):
     def _watch_device(self, device: torch.device, /) -> None: ...
     def _withdraw(self) -> None: ...
 
+def obstacle_to_gpu_direct() -> str: ...
+def set_gpu_hooks(
+    sees_gpu: bool,
+    hooks: ModuleType,
+    nvrtc_libraries: list[str],
+    cache_folder: str,
+    trial_command: list[str],
+    route: str,
+    /,
+) -> None: ...
+def try_gpu_direct(index: int, forced: bool, /) -> None: ...
 def __getattr__(name: str) -> Any: ...

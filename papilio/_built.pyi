@@ -1,5 +1,3 @@
 """What CMake writes down in _built.py."""
 
 TORCH: str  # the minor versions, separated by spaces
-CUDA: str
-CUDA_ARCHITECTURES: str

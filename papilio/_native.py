@@ -13,6 +13,7 @@ from types import ModuleType
 # host memory only, nor take over signals, nor write to stdout.
 _UCX_AT_LOAD = {
     "UCX_MEM_MMAP_HOOK_MODE": "none",
+    "UCX_MEM_CUDA_HOOK_MODE": "none",  # UCX would patch the allocator of CUDA's driver
     "UCX_HANDLE_ERRORS": "none",
     "UCX_LOG_LEVEL": "fatal",
     "UCX_LOG_FILE": "stderr",  # as a path it would truncate a log that is redirected to a file
@@ -96,15 +97,6 @@ def keys() -> ModuleType:
             "a wheel"
         ) from error
     return _keys
-
-
-def cuda_kernels() -> str:
-    """The CUDA version that the kernels in this build were compiled with; empty: there are none."""
-    try:
-        from papilio import _built
-    except ImportError:
-        return ""
-    return _built.CUDA
 
 
 @functools.cache

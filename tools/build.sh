@@ -1,7 +1,6 @@
 #!/bin/bash
 # tools/build.sh <preset> [target ...]: configures and builds one preset, or the targets of it. It
-# shows its progress, and the compiler's output only if something is wrong. PAPILIO_CUDA=1: with the
-# CUDA kernels in the extension; 0: without, as at first.
+# shows its progress, and the compiler's output only if something is wrong.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 preset=$1
@@ -10,11 +9,6 @@ mkdir -p build
 exec 9>"build/$preset.lock"
 flock 9  # two makes at once take turns
 log=build/$preset.log
-cuda=()
-if [[ -n ${PAPILIO_CUDA:-} ]]; then
-  cuda=("-DPAPILIO_CUDA=$PAPILIO_CUDA")
-  export CUDACXX=${CUDACXX:-$(command -v nvcc || echo /usr/local/cuda/bin/nvcc)}
-fi
 
 # Reads ninja's output, and prints a line every 10 s, also while one large unit is compiled.
 show_progress() {
@@ -30,7 +24,7 @@ show_progress() {
 
 echo "build: $preset (log in $log)" >&2
 SECONDS=0
-if ! { cmake --preset "$preset" "${cuda[@]}" && NINJA_STATUS='[%f/%t] ' cmake --build \
+if ! { cmake --preset "$preset" && NINJA_STATUS='[%f/%t] ' cmake --build \
   --preset "$preset" -j "$(nproc)" ${1:+--target "$@"}; } 2>&1 | tee "$log" | show_progress; then
   grep -E "[Ee]rror|FAILED|warning:" -A 8 "$log" | head -80 >&2 || tail -40 "$log" >&2
   echo "build: $preset failed, see $log" >&2

@@ -111,7 +111,6 @@ def build(version: str) -> pathlib.Path:
             *(python, "-m", "build", "--wheel", "--no-isolation", "-o", scratch, ROOT),
             CXX=str(prefix / "bin" / f"{TRIPLET}-g++"),
             CMAKE_ARGS=shlex.join(f"-D{name}={value}" for name, value in settings.items()),
-            PAPILIO_CUDA="0",
             PAPILIO_TORCH_FOLDERS=os.pathsep.join(map(str, torches)),
         )
         (linked,) = pathlib.Path(scratch).glob("*.whl")

@@ -66,7 +66,7 @@ def tidy_findings(paths: list[str]) -> set[str]:
     flags: dict[pathlib.Path, list[str]] = {}
     for entry in run_tidy.configure():
         flags.setdefault(pathlib.Path(entry["file"]).resolve(), run_tidy.flags_of(entry))
-    # Sources that need the CUDA toolkit have no flags here, and are only checked for their format.
+    # cuda/kernels.cu has no flags, because NVRTC compiles it, so only its format is checked.
     jobs = {ROOT / path: flags[ROOT / path] for path in paths if ROOT / path in flags}
     texts = {source: source.read_text() for source in flags if source.exists()}
     for header in (ROOT / path for path in paths if path.endswith(".hpp")):

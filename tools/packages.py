@@ -42,7 +42,6 @@ INSTALLS = {
     "uv-git": "uv pip install git+{url}",
     "uv-folder": "cd {clone} && uv pip install .",
     "uv-elsewhere": "deactivate && uv pip install --python {environment} {clone}",
-    "unusable-nvcc": "CUDACXX=/bin/false pip install git+{url}",
     "wheel": "pip install {dist}/papilio-*-{python}-*manylinux*.whl",
 }
 # These run with every supported torch, and the others with the newest one.
@@ -152,7 +151,7 @@ def install(part: str, place: Place) -> str:
     if part != "unpinned":
         place.install_torch(place.torch)
     log = _works(place.type(INSTALLS[part]))
-    wanted = "without CUDA kernels" if part == "unusable-nvcc" else "papilio: compiling for torch"
+    wanted = "papilio: compiling for torch"
     if part != "wheel" and wanted not in log:
         raise Failed(f"the installer did not show {wanted!r}:\n{log[-3000:]}")
     line = run_program(place, "" if part == "unpinned" else place.torch)

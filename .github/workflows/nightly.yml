@@ -19,6 +19,7 @@ jobs:
         target:
           - test-nightly
           - lint
+          - cuda
           - demo-open
           - suite NAME=asan
           - suite NAME=tsan

@@ -1,5 +1,7 @@
 """What can be read off this machine, without starting a group. Nothing here changes anything."""
 
+import contextlib
+import ctypes
 import dataclasses
 import fcntl
 import ipaddress
@@ -67,8 +69,38 @@ def versions() -> list:
             "versions",
             f"{native.versions()} (built with), torch {torch.__version__} (here); {system}",
         ),
-        _ok("versions", f"CUDA kernels: {_native.cuda_kernels() or 'none in this build'}"),
+        _ok("versions", f"CUDA kernels: {_kernel_compiler()}"),
     ]
+
+
+def load_nvrtc() -> ctypes.CDLL | None:
+    """The NVRTC that the extension would use, or None."""
+    from papilio._runtime import _kernels
+
+    nvrtc = None
+    for name in _kernels.nvrtc_libraries():
+        with contextlib.suppress(OSError):
+            library = ctypes.CDLL(name)
+            if hasattr(library, "nvrtcVersion"):
+                nvrtc = library
+    return nvrtc
+
+
+def _kernel_compiler() -> str:
+    import torch
+
+    if torch.version.cuda is None:
+        return "not used, because this torch has no CUDA"
+    nvrtc = load_nvrtc()
+    if nvrtc is None:
+        return (
+            "NVRTC (libnvrtc) is missing, so the CPU averages GPU tensors between hosts, which is "
+            "slower; reinstall torch with its CUDA libraries"
+        )
+    major = ctypes.c_int()
+    minor = ctypes.c_int()
+    nvrtc.nvrtcVersion(ctypes.byref(major), ctypes.byref(minor))
+    return f"NVRTC {major.value}.{minor.value} compiles them when a job starts"
 
 
 def host() -> list:
@@ -266,10 +298,14 @@ def _lanes_of_gpus(cuda) -> list:
         )
     obstacle = _native.load().obstacle_to_gpu_direct()
     if obstacle:
-        out.append(f"to other hosts: pinned host memory, then UCX; not from GPU to GPU: {obstacle}")
+        out.append(
+            f"routes to other hosts: pinned TCP; not pinned RDMA or GPU-direct, which need an RDMA "
+            f"card ({obstacle})"
+        )
     else:
         out.append(
-            "to other hosts: pinned host memory, then UCX; with gpu_direct='auto' GPU to GPU"
+            "routes to other hosts: pinned TCP, pinned RDMA, and GPU-direct if the card can access "
+            "the GPU; each job tests them and uses the fastest correct one"
         )
     return out
 

@@ -1,4 +1,4 @@
-"""What a build does with other versions of torch and nvcc.
+"""What a build does with other versions of torch.
 
 `make suite NAME=packages` tests the installations themselves.
 """
@@ -6,21 +6,18 @@
 import os
 import re
 import sys
-import warnings
 
 import check_layout
 import pytest
 import torch
 from test_packaging import FIND, output
 
-from papilio import _built, _native
-from papilio._runtime import _kernels
+from papilio import _built, _native, _options
 
-# Stands in for CMake, and fails wherever the kernels are asked for.
+# Stands in for CMake.
 CMAKE = """
 case "$*" in
   --version) echo "cmake version 3.30";;
-  *PAPILIO_CUDA=ON*) echo "nvcc fatal"; exit 1;;
   --build*) mkdir -p $2/out; cd $2/out; touch _C.so _keys.so _built.py; echo "[7/9] Linking";;
 esac
 """
@@ -64,46 +61,17 @@ def test_only_an_older_torch_is_refused(tmp_path, version, status, text):
     assert text in output(sys.executable, "-c", ask, status=status, PYTHONPATH=str(tmp_path))
 
 
-def test_the_user_sees_progress_and_a_build_without_kernels(tmp_path):
+def test_the_user_sees_progress_and_needs_no_nvcc(tmp_path):
     program(tmp_path / "cmake", CMAKE)
     install = (sys.executable, "-c", INSTALLER, sys.executable, "-c", BUILD, tmp_path)
-    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "CUDACXX": "/old/nvcc"}
-    output(*install, status=1, PAPILIO_CUDA="1", **environment)
-    assert not (tmp_path / "papilio/_C.so").exists()
-    text = output(*install, **environment)
-    assert "/old/nvcc failed, so papilio is built without CUDA kernels" in text
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "CUDACXX": "/missing/nvcc"}
+    text = output(*install, PAPILIO_CUDA="1", **environment)
     assert "finished build step 7 of 9" in text and "torch 2.99.0 is newer" in text
     assert (tmp_path / "papilio/_C.so").exists()
 
 
-@pytest.mark.parametrize(
-    ("known", "chosen"),
-    [
-        ("50 70 75 80 86 90", "70-real;75-real;80-real;90"),
-        ("75 80 90 100 120", "75-real;80-real;90-real;100"),
-    ],
-)
-def test_architectures_are_those_that_nvcc_knows(tmp_path, known, chosen):
-    nvcc = program(tmp_path / "nvcc", f"printf 'compute_%s\\n' {known}")
-    text = output("cmake", "-P", "cmake/CudaArchitectures.cmake", CUDACXX=str(nvcc))
-    assert text == f"-- CUDA architectures: {chosen}\n"
-
-
-def test_a_gpu_without_code_is_named_at_the_start(monkeypatch):
-    monkeypatch.setattr(_built, "CUDA", "13.0")
-    monkeypatch.setattr(_built, "CUDA_ARCHITECTURES", "75-real;80-real;100")
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
-    gpus = [(7, 5), (8, 9), (12, 0)]
-    monkeypatch.setattr(torch.cuda, "get_device_capability", gpus.__getitem__)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        _kernels.check({"gpu_direct": "auto"})
-        for gpu in ((7, 0), (9, 0)):
-            gpus[1] = gpu
-            _kernels.check({"gpu_direct": "off"})
-            with pytest.warns(UserWarning, match=rf"GPU 1 \(sm_{gpu[0]}0\).*through host memory"):
-                _kernels.check({"gpu_direct": "auto"})
+def test_the_variable_of_the_nvcc_build_is_still_known():
+    assert _options.nearest_known("PAPILIO_CUDA") is None
 
 
 def test_the_stub_declares_exactly_the_private_members_of_the_backend():

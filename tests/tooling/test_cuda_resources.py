@@ -1,43 +1,52 @@
-"""tools/cuda_resources.py reads what ptxas prints, and a spill fails the build."""
+"""tools/cuda_resources.py finds each kind of bad code in kernels that NVRTC really compiles."""
 
-import pathlib
-import subprocess
-import sys
+import paths  # noqa: F401 - it finds the tools
 
+# isort: split
+import cuda_resources
 import pytest
 
-TOOL = pathlib.Path(__file__).resolve().parents[2] / "tools" / "cuda_resources.py"
-# As nvcc 13.0 prints it with -Xptxas=--verbose, between lines of the build.
-LOG = """[3/4] Building CUDA object CMakeFiles/papilio_cuda.dir/cuda/kernels.cu.o
-ptxas info    : 0 bytes gmem
-ptxas info    : Compiling entry function '{name}' for 'sm_90'
-ptxas info    : Function properties for {name}
-    8 bytes stack frame, {stores} bytes spill stores, {loads} bytes spill loads
-ptxas info    : Used 44 registers, used 1 barriers, 3456 bytes cmem[0]
-ptxas info    : Compile time = 11.817 ms
-[4/4] Linking CUDA static library libpapilio_cuda.a
+from papilio.doctor.facts import load_nvrtc
+
+OPTIONS = cuda_resources.literals_after("std::array options{")
+KERNEL = """
+#include <cstdint>
+extern "C" __global__ void sample(float* x, double* y, std::uint32_t n) { %s; }
 """
-NAME = "_ZN7papilio4cuda12_GLOBAL__N_110moveKernelIdEEvPKv"
+# More live values than 24 registers can hold.
+CROWDED = "".join(f"float v{i} = ((volatile float*)x)[{i}];" for i in range(64)) + "".join(
+    f"((volatile float*)x)[{i}] = v{63 - i};" for i in range(64)
+)
 
 
-def run(tmp_path, log):
-    path = tmp_path / "build.log"
-    path.write_text(log)
-    return subprocess.run([sys.executable, TOOL, path], capture_output=True, text=True)
+def problems(monkeypatch, body, options):
+    monkeypatch.setenv("CUDA_CACHE_DISABLE", "1")
+    log, ptx = cuda_resources.compile_source(load_nvrtc(), KERNEL % body, 90, options)
+    return cuda_resources.problems_in(log, ptx)
 
 
-def test_row_of_a_kernel(tmp_path):
-    done = run(tmp_path, LOG.format(name=NAME, stores=0, loads=0))
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[1].split() == ["moveKernel<double>", "sm_90", "44", "0", "8"]
+def test_the_options_of_a_job_keep_the_rounding_and_allow_a_division(monkeypatch):
+    assert problems(monkeypatch, "x[0] = x[1] * x[2] + x[3]; y[0] = y[1] / y[2]", OPTIONS) == []
 
 
-@pytest.mark.parametrize(("stores", "loads"), [(4, 0), (0, 4)])
-def test_spill_fails_and_is_named(tmp_path, stores, loads):
-    done = run(tmp_path, LOG.format(name=NAME, stores=stores, loads=loads))
-    assert done.returncode == 1
-    assert done.stderr == "spills: moveKernel<double> on sm_90\n"
+@pytest.mark.parametrize(
+    ("body", "options", "says"),
+    [
+        ("x[0] = x[1] * x[2] + x[3]", [], "fma.rn.f32 could round differently"),
+        ("y[0] = y[1] * y[2]", [], "mul.f64 could round differently"),
+        ("x[0] = x[1] + x[2]", [*OPTIONS, "--ftz=true"], "add.rn.ftz.f32 could round differently"),
+        ("float a[99] = {}; a[n] = 1; x[0] = a[n / 2]", OPTIONS, "sample uses local memory"),
+        (CROWDED, [*OPTIONS, "--maxrregcount=24"], "sample uses local memory"),
+        ("int unused = 1", OPTIONS, "warning"),
+        ("missing()", OPTIONS, "do not compile"),
+    ],
+    ids=["fused", "fusable", "flushed", "array", "spill", "warning", "error"],
+)
+def test_bad_code_is_named(monkeypatch, body, options, says):
+    (problem,) = problems(monkeypatch, body, options)
+    assert says in problem
 
 
-def test_log_without_kernels_fails(tmp_path):
-    assert run(tmp_path, "[1/1] ninja: no work to do.\n").returncode == 1
+def test_a_log_without_resources_is_a_problem():
+    (problem,) = cuda_resources.problems_in("", ".visible .entry sample()")
+    assert "did not report" in problem

@@ -15,22 +15,6 @@ from target_torch import Torch, untested
 _BESIDE_EXTENSION = ("_keys.so", "_built.py")
 
 
-def nvcc() -> str | None:
-    """The compiler for the CUDA kernels, or None for a wheel without them.
-
-    PAPILIO_CUDA=1 wants them, PAPILIO_CUDA=0 does not; otherwise they are in where nvcc can
-    build them.
-    """
-    wanted = os.environ.get("PAPILIO_CUDA", "")
-    if wanted == "0":
-        return None
-    usual = "/usr/local/cuda/bin/nvcc"
-    found = os.environ.get("CUDACXX") or shutil.which("nvcc") or shutil.which(usual)
-    if wanted and not found:
-        sys.exit("papilio: PAPILIO_CUDA is set, but there is no nvcc: name it in CUDACXX")
-    return found
-
-
 class CMakeBuild(build_ext):
     """Builds with the `release` settings, into the place that setuptools asks for."""
 
@@ -55,25 +39,15 @@ class CMakeBuild(build_ext):
         progress.say(f"compiling for torch {torch.version}; this takes a few minutes")
         if warning := untested(torch):
             progress.say(warning)
-        compiler = nvcc()
-        built = self._compile(torch, compiler)
-        if not built and compiler and not os.environ.get("PAPILIO_CUDA"):
-            progress.say(
-                f"warning: the build with {compiler} failed, so papilio is built without CUDA "
-                "kernels. CUDA tensors still work; only gpu_direct needs "
-                "the kernels. Name an nvcc of CUDA 12 or newer in CUDACXX to get them, or set "
-                "PAPILIO_CUDA=1 to see the error"
-            )
-            built = self._compile(torch, None)
-        if not built:
+        if not self._compile(torch):
             sys.exit(
                 f"papilio: the build failed; the first error above says why. {warning}".strip()
             )
 
-    def _compile(self, torch: Torch, compiler: str | None) -> bool:
-        """Configures and builds, with the CUDA kernels if there is a ``compiler`` for them."""
+    def _compile(self, torch: Torch) -> bool:
+        """Configures and builds."""
         tree, out = str(self.folder), self.folder / "out"
-        # An earlier build's cache would keep its nvcc and the architectures chosen for that.
+        # An earlier build's cache would keep the compiler and the libraries that it found.
         (self.folder / "CMakeCache.txt").unlink(missing_ok=True)
         settings = {
             "CMAKE_BUILD_TYPE": "Release",
@@ -82,7 +56,6 @@ class CMakeBuild(build_ext):
             "PAPILIO_BENCH": "OFF",
             "PAPILIO_WERROR": "OFF",  # users have compilers that warn of other things
             "PAPILIO_WHEEL": "ON",
-            "PAPILIO_CUDA": "ON" if compiler else "OFF",
             "PAPILIO_PREFIX": machine.prefix(),
             "PAPILIO_PYTHON_EXECUTABLE": sys.executable,
             "PAPILIO_PYTHON_OUTPUT": str(out),
@@ -90,8 +63,6 @@ class CMakeBuild(build_ext):
             "PAPILIO_TORCH_MINORS": " ".join(one.minor for one in self.torches),
             "PAPILIO_SITE_PACKAGES": "../.." if len(self.torches) > 1 else "..",
         }
-        if compiler:
-            settings["CMAKE_CUDA_COMPILER"] = compiler
         defines = [f"-D{name}={value}" for name, value in settings.items()]
         defines += shlex.split(os.environ.get("CMAKE_ARGS", ""))  # as conda's compilers set it
         configure = ["cmake", "-S", str(self.root), "-B", tree, "-G", "Ninja", *defines]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import resource
 import sys
 from types import SimpleNamespace
@@ -10,6 +11,8 @@ import pytest
 from cluster import Cluster
 
 from bench.bed import forked
+from papilio import _native
+from papilio._runtime import _kernels
 from papilio.doctor import facts
 
 DOCTOR = """
@@ -135,7 +138,27 @@ def test_gpus_and_the_way_of_their_tensors():
     within, near, far, between = texts[3:]
     assert "pinned host memory" in within and "NCCL" in within
     assert near.endswith("0-1") and "without peer access: 0-2, 1-2;" in far
-    assert "to other hosts: pinned host memory, then UCX" in between
+    assert between.startswith("routes to other hosts: pinned TCP")
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "says"),
+    [
+        ("", "pinned TCP, pinned RDMA, and GPU-direct if the card can access the GPU; each job"),
+        ("no port", "pinned TCP; not pinned RDMA or GPU-direct, which need an RDMA card (no port)"),
+    ],
+)
+def test_routes_to_other_hosts(obstacle, says, monkeypatch):
+    monkeypatch.setattr(_native.load(), "obstacle_to_gpu_direct", lambda: obstacle)
+    (line,) = facts._lanes_of_gpus(SimpleNamespace(device_count=lambda: 1))
+    assert says in line
+
+
+def test_it_says_whether_nvrtc_was_found(monkeypatch):
+    assert re.match(r"CUDA kernels: NVRTC 1\d\.\d+ compiles", facts.versions()[1].text)
+    monkeypatch.setattr(_kernels, "nvrtc_libraries", lambda: ["libmissing.so", "libc.so.6"])
+    line = facts.versions()[1]
+    assert "NVRTC (libnvrtc) is missing" in line.text and not line.problem
 
 
 @pytest.mark.parametrize(
