@@ -1,9 +1,11 @@
 """Everything that needs a GPU, on a machine that has one: builds, tests and measures.
 
     tools/gpu_check.py [--output build/gpu_check.json] [--megabytes 64] [--stand-in] [--only WORD]
+    tools/gpu_check.py --hosts node1,node2 [--launcher COMMAND]
 
-It builds and measures the kernels, runs the test programs of the stand-in for CUDA on the GPUs,
-and times Papilio beside NCCL. The results go into the JSON file. `make gpu-check` runs it.
+It checks and measures the kernels, runs the test programs of the stand-in for CUDA on the GPUs,
+and times Papilio beside NCCL. With --hosts, it only checks and times all-reduces between those
+hosts, and this machine needs no GPU. The results go into the JSON file. `make gpu-check` runs it.
 Exit status 0: all that could run passed; 1: something failed; 3: there is no GPU.
 """
 
@@ -12,7 +14,6 @@ import ctypes
 import json
 import os
 import pathlib
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,7 +21,10 @@ from typing import NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 STAND_IN = ROOT / "build/release/tests/stand_in/libcuda.so.1"
+KERNEL_CHECK = "papilio_kernel_check"
+KERNEL_MEBIBYTES = 160  # more than a GPU's cache, and within Papilio's limit on its buffers
 NO_GPU = 3
+NO_TESTS = 5  # pytest's exit status
 
 
 class Check(NamedTuple):
@@ -32,11 +36,13 @@ class Check(NamedTuple):
 PATHS, GPU = "tests/integration/devices/test_paths.py", "tests/integration/gpu"
 CHECKS = {
     "host staging": Check(f"{PATHS}::test_host_staging"),
-    "gpu_direct": Check(f"{PATHS}::test_gpu_direct"),
+    "the kernels on one GPU": Check(f"{GPU}/test_slices_on_one_gpu.py"),
     "NCCL on one host": Check(f"{GPU}/test_nccl.py::test_exact_sums_a_late_rank_ddp_and_a_kill", 2),
     "failing GPUs": Check(f"{GPU}/test_gpu_faults.py", 2),
     "NCCL's fallbacks": Check(f"{GPU}/test_nccl.py", 3),
     "NCCL on emulated hosts": Check(f"{GPU}/test_nccl_hosts.py", 4),
+    "routes between emulated hosts": Check(f"{GPU}/test_slices.py", 4),
+    "faults between emulated hosts": Check(f"{GPU}/test_slice_faults.py", 4),
     "DDP, HSDP, audits and checkpoints": Check(f"{GPU}/test_gpu_training.py", 4),
     "DiLoCo": Check(f"{GPU}/test_gpu_diloco.py", 4),
     "unequal members": Check(f"{GPU}/test_gpu_pools.py", 2),
@@ -48,6 +54,19 @@ CHECKS = {
     ),
 }
 TIMES = "times beside NCCL"
+BETWEEN_HOSTS = "times between hosts"
+# bench/gpu_times.py gets these flags, and has their defaults.
+TIMES_FLAGS = {
+    "hosts": ("A,B", "measure between these hosts, which have this checkout at the same path"),
+    "launcher": (
+        "COMMAND",
+        "starts a program on a host, whose name replaces {host} or else follows (default: ssh)",
+    ),
+    "master-addr": ("ADDRESS", "where the others reach the first host (default: its name)"),
+    "ranks": ("N", "the ranks on each host (default: one per GPU)"),
+    "megabytes": ("N", "the size of the largest all-reduce and of the model (default: 64)"),
+    "timeout": ("SECONDS", "the limit for measuring one backend or route (default: 300)"),
+}
 
 
 def gpus() -> tuple[int, str]:
@@ -64,17 +83,9 @@ def gpus() -> tuple[int, str]:
     return count.value, "the driver shows none"
 
 
-def run(command: list) -> tuple[int, str]:
-    """Exit status and output; what it says on stderr is shown at once."""
-    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
-    return done.returncode, done.stdout
-
-
 def gpu_obstacle(name: str, count: int) -> str | None:
     """Why the check cannot run on this machine's GPUs."""
     import torch
-
-    from papilio import _native
 
     needed = CHECKS[name].gpus if name in CHECKS else 1
     if not torch.cuda.is_available():
@@ -83,8 +94,6 @@ def gpu_obstacle(name: str, count: int) -> str | None:
         return f"it needs {needed} GPUs"
     if needed > 1 and not torch.distributed.is_nccl_available():
         return f"torch {torch.__version__} has no NCCL"
-    if name == "gpu_direct" and not _native.cuda_kernels():
-        return "papilio has no CUDA kernels; run PAPILIO_CUDA=1 make gpu-check"
     return None
 
 
@@ -108,82 +117,110 @@ def run_check(name: str, count: int) -> str:
     )
     if done.returncode == 0:
         return "passed"
+    if done.returncode == NO_TESTS:
+        return "NOT RUN (all its tests need the counters or the faults of the stand-in)"
     print(done.stdout)
     return "FAILED"
 
 
-def measure_times(report: dict, megabytes: int) -> str:
+def measure_times(report: dict, arguments: argparse.Namespace) -> str:
     """Prints the times, adds them to the report, and returns the verdict."""
     if why := report["gpus"] and gpu_obstacle(TIMES, report["gpus"]):
         return f"NOT RUN ({why})"
-    stand_in = {"LD_PRELOAD": str(STAND_IN), "CUDA_VISIBLE_DEVICES": "0,1"}
+    command = [sys.executable, "bench/gpu_times.py", *["--stand-in"] * arguments.stand_in]
+    for flag in TIMES_FLAGS:
+        if (value := getattr(arguments, flag.replace("-", "_"))) is not None:
+            command.append(f"--{flag}={value}")
     with tempfile.TemporaryDirectory() as folder:
-        flags = [f"--megabytes={megabytes}", f"--output-dir={folder}"]
-        environment = os.environ | ({} if report["gpus"] else stand_in)
-        command = [sys.executable, "bench/gpu_times.py", *flags]
-        if subprocess.run(command, cwd=ROOT, env=environment).returncode != 0:
+        subprocess.run([*command, f"--output-dir={folder}"], cwd=ROOT)
+        results = pathlib.Path(folder, "bench.json")
+        if not results.exists():
             return "FAILED (see above)"
-        times = report["times"] = json.loads(pathlib.Path(folder, "bench.json").read_text())[
-            "times"
-        ]
-    if "nccl" not in times:
-        return "NOT RUN (NCCL needs two GPUs; the table compares with Gloo)"
-    return "passed" if times["papilio"]["path"] == "host_backend" else "FAILED (NCCL was not used)"
+        found = json.loads(results.read_text())
+    report |= {key: found[key] for key in ("hosts", "times", "table", "notes", "problems")}
+    if found["problems"]:
+        return f"FAILED ({found['problems'][0]})"
+    if "nccl" not in found["times"]:
+        return "NOT RUN (NCCL needs a GPU for each of two ranks; the table has the others)"
+    return "passed"
 
 
 def check_kernels(report: dict) -> str:
     """Adds the measurements to the report, and returns the verdict."""
-    if not any(map(shutil.which, (os.environ.get("CUDACXX", "nvcc"), "/usr/local/cuda/bin/nvcc"))):
-        return "NOT RUN (nvcc was not found)"
-    status, _ = run(["tools/build_cuda.sh"])  # builds, and runs the tests
-    report["tests_passed"] = status == 0
-    if status != 0:
-        return "FAILED (see above and build/cuda.log)"
-    status, text = run(["build/cuda/cuda_kernel_bench"])
-    if status != 0:
-        return "FAILED (in build/cuda/cuda_kernel_bench)"
-    report["kernels"] = json.loads(text)
-    print(summary(report))
+    import torch
+
+    from papilio._runtime import _kernels
+
+    count = report["gpus"]
+    if why := count and gpu_obstacle("kernels", count):
+        return f"NOT RUN ({why})"
+    report["tests_passed"] = False
+    if subprocess.run(["tools/build.sh", "release", KERNEL_CHECK], cwd=ROOT).returncode != 0:
+        return "FAILED (see above)"
+    environment = os.environ | ({} if count else {"LD_PRELOAD": str(STAND_IN)})
+    size = KERNEL_MEBIBYTES if count else 1
+    report["kernels"] = {"devices": []}
+    for index in range(count or 1):
+        command = [str(ROOT / "build/release" / KERNEL_CHECK), str(index), str(size)]
+        command += _kernels.nvrtc_libraries()
+        try:
+            output = subprocess.check_output(command, env=environment, timeout=300)
+        except subprocess.TimeoutExpired:
+            return f"FAILED (GPU {index} did not finish)"
+        except subprocess.CalledProcessError:
+            return f"FAILED (on GPU {index}; see above)"
+        name = torch.cuda.get_device_name(index) if count else "stand-in"
+        device = {"device": index, "name": name} | json.loads(output)
+        report["kernels"]["devices"].append(device)
+        print(summary(device), flush=True)
+    report["tests_passed"] = True
     return "passed"
 
 
-def summary(report: dict) -> str:
-    lines = []
-    for device in report["kernels"]["devices"]:
+def summary(device: dict) -> str:
+    lines = [f"GPU {device['device']} ({device['name']}) computes the same bits as the CPU:"]
+    for row in device["kernels"]:
         lines.append(
-            f"{device['name']}: memory {device['memory_limit'] / 1e9:.0f} GB/s by clock and width, "
-            f"copy {device['copy'] / 1e9:.0f} GB/s"
+            f"  {row['kernel']:21} from {row['memory']} memory "
+            f"{row['bytes_per_second'] / 1e9:7.1f} GB/s, {row['of_copy']:4.0%} of a copy's"
         )
-        for row in device["kernels"]:
-            lines.append(
-                f"  {row['kernel']:38} {row['bytes_per_second'] / 1e9:7.0f} GB/s, "
-                f"{row['bytes_per_second'] / device['memory_limit']:4.0%} of the memory's, "
-                f"{row['of_copy']:4.0%} of the copy's"
-            )
     return "\n".join(lines)
+
+
+def check_this_machine(report: dict, arguments: argparse.Namespace) -> dict[str, str]:
+    """Returns the verdicts."""
+    verdicts = {}
+    if arguments.only in "kernels":
+        verdicts["kernels"] = check_kernels(report)
+    chosen = [name for name in CHECKS if arguments.only in name]
+    report["paths"] = {name: run_check(name, report["gpus"]) for name in chosen}
+    verdicts |= report["paths"]
+    if arguments.only in TIMES:
+        verdicts[TIMES] = measure_times(report, arguments)
+    verdicts[BETWEEN_HOSTS] = "NOT RUN (it needs --hosts)"
+    return verdicts
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--output", default=str(ROOT / "build" / "gpu_check.json"))
-    parser.add_argument("--megabytes", type=int, default=64)
     parser.add_argument("--stand-in", "--fake", action="store_true", help="run without hardware")
     parser.add_argument("--only", default="", metavar="WORD", help="the checks with it in the name")
+    for flag, (metavar, text) in TIMES_FLAGS.items():
+        parser.add_argument(f"--{flag}", metavar=metavar, help=text)
     arguments = parser.parse_args()
-    count, why = (0, "") if arguments.stand_in else gpus()
-    if count == 0 and not arguments.stand_in:
-        print(f"gpu-check: no GPU was found ({why}); nothing was built, tested or measured")
-        return NO_GPU
-    report: dict = {"gpus": count}
-    verdicts = {}
-    if arguments.only in "kernels":
-        verdicts["kernels"] = check_kernels(report) if count else "NOT RUN (--stand-in)"
-    report["paths"] = {name: run_check(name, count) for name in CHECKS if arguments.only in name}
-    verdicts |= report["paths"]
-    if arguments.only in TIMES:
-        verdicts[TIMES] = measure_times(report, arguments.megabytes)
-    verdicts["GPUDirect RDMA between hosts"] = "NOT RUN (this check uses one machine)"
-    print(f"On {count} GPU(s):" if count else "Without hardware, so the times mean nothing:")
+    report: dict = {"gpus": 0}  # of this machine
+    if not arguments.stand_in and not arguments.hosts:
+        report["gpus"], why = gpus()
+        if report["gpus"] == 0:
+            print(f"gpu-check: no GPU was found ({why}); nothing was built, tested or measured")
+            return NO_GPU
+    if arguments.hosts:
+        verdicts = {BETWEEN_HOSTS: measure_times(report, arguments)}
+    else:
+        verdicts = check_this_machine(report, arguments)
+    place = arguments.hosts or f"{report['gpus']} GPU(s)"
+    print("Without hardware, so the times mean nothing:" if arguments.stand_in else f"On {place}:")
     for name, verdict in verdicts.items():
         print(f"  {name}: {verdict}")
     passed = sum(verdict == "passed" for verdict in verdicts.values())

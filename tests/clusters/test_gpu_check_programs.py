@@ -1,4 +1,4 @@
-"""`make gpu-check` runs its checks for NCCL, and measures, on the stand-in for CUDA."""
+"""`make gpu-check` checks NCCL and the kernels, and measures, on the stand-in for CUDA."""
 
 import json
 import pathlib
@@ -18,4 +18,18 @@ def test_the_checks_pass_and_papilio_is_timed_on_nccl(tmp_path):
     report = json.loads(output.read_text())
     assert list(report["paths"].values()) == ["passed"] * 3
     assert report["times"]["papilio"]["path"] == "host_backend"
-    assert all(min(one["milliseconds"]) > 0 for one in report["times"].values())
+    assert list(report["times"]) == ["nccl", "gloo", "papilio", "papilio, staged"]
+    for times in report["times"].values():
+        assert all(row["correct"] and row["milliseconds"] > 0 for row in times["measurements"])
+
+
+@pytest.mark.timeout(600)
+def test_the_kernels_are_checked_and_measured(tmp_path):
+    output = tmp_path / "check.json"
+    flags = ["--stand-in", "--only=kernels", "--output", output]
+    subprocess.run([sys.executable, TOOL, *flags], check=True)
+    report = json.loads(output.read_text())
+    assert report["tests_passed"] and report["paths"] == {"the kernels on one GPU": "passed"}
+    (device,) = report["kernels"]["devices"]
+    measured = {(row["kernel"], row["memory"]) for row in device["kernels"] if row["of_copy"] > 0}
+    assert {("average of 8 float32", "pinned"), ("checksum of bfloat16", "device")} <= measured
