@@ -107,7 +107,7 @@ if(PAPILIO_TESTS)
     target_include_directories(steady_test PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
     target_include_directories(steady_cases PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endif()
-  papilio_tests(slices ROOMS slices cuda)
+  papilio_tests(slices ROOMS slices cuda SOURCES tests/unit/engine/oracle.cpp)
   include(Fuzz)
 endif()
 
@@ -120,4 +120,10 @@ if(PAPILIO_BENCH)
     target_link_libraries(papilio_micro PRIVATE papilio_engine papilio_fault papilio_core
                           benchmark::benchmark benchmark::benchmark_main)
   endif()
+endif()
+
+if(PAPILIO_TESTS)
+  # Not part of `all`: `make gpu-check` builds and runs it.
+  add_executable(papilio_kernel_check EXCLUDE_FROM_ALL tests/unit/cuda/device/kernel_check.cpp)
+  target_link_libraries(papilio_kernel_check PRIVATE papilio_cuda)
 endif()
