@@ -10,6 +10,7 @@
 
 #include "tcp_transport/sockets.hpp"
 #include "ucx_transport/address_choice.hpp"
+#include "ucx_transport/settings.hpp"
 #include "ucx_transport/ucx_context.hpp"
 
 namespace papilio::ucx {
@@ -275,6 +276,8 @@ class RendezvousRoute final : public slices::AddressedRoute {
 std::unique_ptr<slices::AddressedRoute> makeRendezvousRoute(const RendezvousConfig& config) {
   return std::make_unique<RendezvousRoute>(config);
 }
+
+bool userHasChosenInterfaces() { return userHasSetDevices(inspectRdmaHost()); }
 
 std::string obstacleToRendezvous() {
   try {

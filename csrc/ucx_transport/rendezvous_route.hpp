@@ -24,5 +24,7 @@ std::unique_ptr<slices::AddressedRoute> makeRendezvousRoute(const RendezvousConf
 
 // Why this process cannot use an RDMA card, or an empty string.
 std::string obstacleToRendezvous();
+// Whether PAPILIO_UCX_NET_DEVICES names network interfaces, which only UCX's TCP honours.
+bool userHasChosenInterfaces();
 
 }  // namespace papilio::ucx

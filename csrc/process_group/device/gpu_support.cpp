@@ -73,6 +73,10 @@ RouteChoice routeChoiceOf(const std::string& gpu_direct) {
   for (const GpuRoute route : {GpuRoute::tcp, GpuRoute::rdma, GpuRoute::direct}) {
     if (gpuHooks().route == name(route)) choice.forced = route;
   }
+  // The TCP route would take the network of the control connections instead.
+  if (!choice.forced && ucx::userHasChosenInterfaces() && !ucx::obstacleToRendezvous().empty()) {
+    choice.forced = GpuRoute::rdma;
+  }
   return choice;
 }
 
