@@ -120,7 +120,8 @@ def stats(group=None) -> dict:
     Process counters cover all groups. Some of them are absent until they are first incremented.
 
     - ``bytes.sent``, ``.received``: Payload bytes. ``bytes.shm.*`` counts those in shared memory,
-      ``bytes.tls.*`` those on links, and ``bytes.ucx.*`` all others.
+      ``bytes.tls.*`` those on links, ``bytes.gpu.*`` those on the routes between GPU hosts, and
+      ``bytes.ucx.*`` all others.
     - ``bytes.rdma.sent``: The part of ``bytes.ucx.sent`` that peers acknowledged over RDMA.
     - ``bytes.stream.sent``, ``.lent``: The part of ``bytes.ucx.sent`` that used plain TCP streams,
       and the part of that sent without copying.
@@ -131,7 +132,10 @@ def stats(group=None) -> dict:
     - ``lane_detours``: Switches from a stalled unencrypted data connection to another connection.
     - ``payloads_held``, ``payloads_held_too_long``: Payloads kept in the transport's buffer, and
       those copied out after 20 ms.
-    - ``payloads_from_device``: Payloads sent from GPU memory.
+    - ``gpu.calls.tcp``, ``.rdma``, ``.direct``, ``.within_host``: All-reduces that ran on the GPUs,
+      by route. ``gpu.batches`` and ``gpu.largest_batch`` tell how many of them overlapped.
+    - ``gpu.averages``: Launches of the averaging kernel.
+    - ``gpu.repeated``, ``.corrupt``: Batches that were given up, and those with a wrong checksum.
     - ``control.frames_by_lane``, ``.frames_by_connection``, ``.frames_dropped``: Control messages
       sent over the data transport, sent over the control connection, or dropped.
     - ``rejected.garbage``, ``.secret``, ``.handshake_timeout``, ``.duplicate_connection``:
