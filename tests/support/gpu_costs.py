@@ -1,14 +1,19 @@
 """Counts what a training costs a GPU, on the stand-in for CUDA and with default options.
 
-    python tests/support/gpu_costs.py   (make gpu-costs)
+    python tests/support/gpu_costs.py [--hosts 4 --gpus 8] [--baseline DIR]   (make gpu-costs)
 
 Prints each count beside its target. Exit status 1: a target was missed or could not be measured.
 """
 
+import argparse
+import functools
+import pathlib
 import sys
-from typing import NamedTuple
 
+import gpu_costs_rows as rows
 import paths  # noqa: F401
+from gpu_costs_buckets import Shape
+from gpu_costs_rows import Cost
 from gpu_ranks import HOST_COUNTS, Gpus, emulated, preload
 
 HEAD = """
@@ -78,12 +83,6 @@ for count, width in ((34, 1024), (9, 4096)):
 """
 
 
-class Cost(NamedTuple):
-    case: str
-    value: float  # on the worst rank
-    most: float
-
-
 def _run(source, ranks=2, net=None):
     preload("scripts")
     with Gpus(ranks, net) as gpus:
@@ -126,16 +125,46 @@ MEASUREMENTS = [one_host, *[two_hosts][: len(HOST_COUNTS) - 1], synchronizations
 MEASUREMENTS.append(pinned_memory)
 
 
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--hosts", type=int, default=4, help="hosts of the job with 25 MiB buckets")
+    parser.add_argument("--gpus", type=int, default=8, help="GPUs in each of these hosts")
+    parser.add_argument(
+        "--baseline",
+        type=lambda folder: pathlib.Path(folder).resolve(),
+        metavar="DIR",
+        help="a checkout after `make extension`; the targets for times refer to commit 661febc7",
+    )
+    parser.add_argument("--pairs", type=int, default=1, help="how often the two builds take turns")
+    arguments = parser.parse_args()
+    if arguments.hosts < 2 or not 2 <= arguments.gpus <= 8 or arguments.pairs < 1:
+        parser.error("it needs at least 2 hosts, 2 to 8 GPUs in each, and at least 1 pair")
+    if arguments.baseline and not (arguments.baseline / "papilio/_C.so").exists():
+        parser.error(f"{arguments.baseline} has no papilio/_C.so; run `make extension` there")
+    return arguments
+
+
 def main():
-    print(f"{'':72} {'measured':>8} {'at most':>8}")
-    good = two_hosts in MEASUREMENTS
-    for cost in (cost for measure in MEASUREMENTS for cost in measure()):
-        met = cost.value <= cost.most
-        good = good and met
-        verdict = "met" if met else "MISSED"
-        print(f"{cost.case:72} {cost.value:8.3g} {cost.most:8g}  {verdict}", flush=True)
-    if two_hosts not in MEASUREMENTS:
-        print("2 x 4 GPUs were not measured, because emulated hosts need root")
+    arguments = parse_arguments()
+    has_hosts = len(HOST_COUNTS) > 1
+    measurements = list(MEASUREMENTS)
+    if has_hosts:
+        shape = Shape(arguments.hosts, arguments.gpus)
+        measurements += [
+            functools.partial(rows.buckets, shape, arguments.baseline, arguments.pairs),
+            rows.gpu_direct,
+            functools.partial(rows.single_gpus, arguments.baseline, arguments.pairs),
+        ]
+    print(rows.HEADER)
+    good = has_hosts
+    for measure in measurements:
+        for cost in measure():
+            good = good and cost.is_met()
+            print(cost, flush=True)
+    if not has_hosts:
+        print("Jobs on several hosts were not measured, because emulated hosts need root.")
+    elif not arguments.baseline:
+        print("The targets for times are ratios to commit 661febc7, which need --baseline DIR.")
     return 0 if good else 1
 
 
