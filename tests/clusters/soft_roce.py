@@ -10,6 +10,7 @@ import threading
 
 import pytest
 from cluster import Cluster, Zygote, wait_until
+from timing import pause
 
 from bench.bed import fork_server
 
@@ -184,25 +185,33 @@ def test_each_rank_says_why_it_uses_tcp():
             assert why in line and lanes(rank) == [TCP, TCP]
 
 
-def test_device_payloads_are_read_over_verbs_and_repeated_over_tcp():
+def test_gpu_slices_cross_the_fabric_by_pinned_rdma():
     source = f"""
-x = oracle.tensor(rank, 1, {NUMEL}).to(dev.NAME)
-before = dev.averages()
+x = oracle.tensor(rank, 1, {NUMEL}).cuda()
 dist.all_reduce(x)
 assert torch.equal(x.cpu(), oracle.tensor(0, 1, {NUMEL}) + oracle.tensor(1, 1, {NUMEL}))
-assert dev.averages() > before
+result = papilio.last_report().algorithm
 """
-    load = "import fake_device as dev\n"
-    with hosts(2, init=False) as ranks:
-        options = f"papilio.Options(gpu_direct='on', patience={PATIENCE})"
-        ranks.run(
-            f"{load}dist.init_process_group('cpu:papilio,fake:papilio', pg_options={options})"
-        )
-        await_rdma(ranks)
-        require_verbs(lambda: ranks.run(load + source))
-        plug(False)
-        ranks.run(load + source)
-        assert lanes(ranks[0]) == [TCP]
+    # Soft-RoCE is slower than TCP, so the self-test would not choose it.
+    on_gpu = {"DEVICE_UNDER_TEST": "stand-in", "PAPILIO_GPU_ROUTE": "rdma", "PAPILIO_LOG": "info"}
+
+    def averages_on_gpus():
+        return ranks.run(source, timeout=120) == ["gpu_butterfly"] * 2
+
+    def has_started():
+        pause(5, why="leaves the emulated processor to the compiler")
+        return averages_on_gpus()
+
+    def average():
+        assert averages_on_gpus()
+
+    with hosts(2, on_gpu, on_gpu) as ranks:
+        wait_until(has_started, 300, "the kernels and the connections")
+        require_verbs(average)
+        for calls in ranks.run("result = papilio.stats()['gpu']['calls']"):
+            assert calls["rdma"] >= 2 and calls["tcp"] == 0, calls
+        (line,) = [line for line in ranks[0].errors if "cross the network" in line]
+        assert "by pinned RDMA" in line and "over UCX's TCP" not in line
 
 
 def test_a_rank_is_killed_during_an_all_reduce_and_replaced():

@@ -60,11 +60,6 @@ def synchronize() -> None:
     torch.cuda.synchronize()
 
 
-def averages() -> int:
-    """Of the device lane; not counted here."""
-    return 1
-
-
 def races() -> list:
     return []
 

@@ -6,7 +6,7 @@ import time
 from cluster import Cluster, Rank, wait_until
 from gpu_ranks import Gpus
 from patience import LONG_PATIENCE
-from timing import check_duration
+from timing import check_duration, pause
 
 LIMIT = 60  # seconds for one call
 # NCCL gets half of the patience for a sum, so only the tests about timeouts take this option.
@@ -47,6 +47,18 @@ def reduced(
         "wrong": oracle.count_wrong(out, report, n, rank, salt, op, dtype, weights),
         "seconds": seconds, "report": report.asdict(), "crc": hash(out.double().numpy().tobytes()),
     }
+def queued(calls):  # of (numel, dtype); all are issued before the first can begin
+    xs = [oracle.tensor(rank, salt, *call).to(dev.NAME) for salt, call in enumerate(calls)]
+    gate = dev.hold()
+    works = [dist.all_reduce(x, async_op=True) for x in xs]
+    gate.open()
+    answers = []
+    for salt, (x, work) in enumerate(zip(xs, works)):
+        work.wait()
+        out, report = x.cpu(), papilio.report(work)
+        assert oracle.count_wrong(out, report, n, rank, salt, "sum", calls[salt][1]) == 0, salt
+        answers.append({"report": report.asdict(), "crc": hash(out.double().numpy().tobytes())})
+    return answers
 """
 
 
@@ -69,21 +81,18 @@ class OnDevice:
             assert answer["wrong"] == 0, answer
         return answers
 
-    def reach(self, algorithm, ranks=None, on=None):
+    def reach(self, algorithm, ranks=None, on=None, numel=1 << 17, interval=0.05):
         """Reduces until the ranks ``on`` (by default all) use the algorithm."""
         ranks = ranks or range(self.n)
         self.run(USE_UP_FIRST_RESULTS, ranks)
 
         def used():
-            source = NAMES + "result = reduced(0)['report']['algorithm']"
+            pause(interval, why="leaves the processor to the starts in the background")
+            source = NAMES + f"result = reduced(0, {numel})['report']['algorithm']"
             names = dict(zip(ranks, self.run(source, ranks), strict=True))
             return all(path_of(names[rank]) == algorithm for rank in on or ranks)
 
         wait_until(used, LIMIT, f"the algorithm {algorithm}")
-
-    def averages(self) -> list:
-        """By rank, the number of averaging kernels launched."""
-        return self.run("import device_under_test as dev; result = dev.averages()")
 
     def require_order(self, ranks=None):
         for races in self.run("import device_under_test as dev; result = dev.races()", ranks):
@@ -113,6 +122,16 @@ class OnGpus(OnDevice, Gpus):
     def __init__(self, n, options="", **how):
         super().__init__(n, init=False, **how)
         self._begin = _begin_with(options)
+
+    def counts(self, name, ranks=None) -> list:
+        """Returns a counter of the stand-in for each rank."""
+        return self.run(f"import stand_in; result = stand_in.counts()[{name!r}]", ranks)
+
+    def gpu_stats(self, name, ranks=None) -> list:
+        """Returns a counter of ``papilio.stats()["gpu"]``, such as "calls.tcp", for each rank."""
+        path = "".join(f"[{key!r}]" for key in name.split("."))
+        source = f"gpu = papilio.stats().get('gpu'); result = gpu{path} if gpu else 0"
+        return self.run(source, ranks)
 
 
 # DDP on the device; what its replicas hold, and how the rounds ended.
@@ -181,3 +200,7 @@ def path_of(algorithm):
 
 def paths(answers):
     return {path_of(answer["report"]["algorithm"]) for answer in answers}
+
+
+def lines_with(rank, text) -> list:
+    return [line for line in rank.errors if text in line]

@@ -8,6 +8,7 @@ import signal
 import pytest
 import torch.distributed.checkpoint as dcp
 from cluster import Cluster, RankDied, Zygote, wait_until
+from device_ranks import lines_with
 from generated_program import (
     BATCH,
     DRIVEN,
@@ -88,7 +89,10 @@ def run(program, folder):
                 if first and program.fault != "none":
                     inject(program, folder, ranks, source)
                 if not (first and program.fault == "outage"):
-                    return collect(ranks)
+                    answers = collect(ranks)
+                    # Otherwise "host_backend" between hosts could mean that the CPU has averaged.
+                    assert not any(lines_with(rank, "kernels cannot be used") for rank in ranks)
+                    return answers
             finally:
                 print(*(line for rank in ranks for line in rank.errors), sep="")
 

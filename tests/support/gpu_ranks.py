@@ -4,13 +4,18 @@ import contextlib
 import os
 
 import torch
-from cluster import Cluster, Zygote
+from cluster import STAND_IN, Cluster, Zygote
 
 from papilio.bench import hosts
 
 DEVICE = "cuda" if os.environ.get("DEVICE_UNDER_TEST") == "cuda" else "stand-in"
 # For tests that run on one host and, with root, on two emulated ones.
 HOST_COUNTS = [1] if hosts.unavailable() else [1, 2]
+
+
+def if_emulated(count):
+    """Returns the parameters of a test that needs so many hosts: none without root."""
+    return [] if hosts.unavailable() else [count]
 
 
 def preload(module):
@@ -36,8 +41,11 @@ def visible_gpus():
 class Gpus(Cluster):
     """With a ``net``, the ranks fill its hosts in order, and each sees its host's GPUs."""
 
-    def __init__(self, n, net=None, environment=None, **options):
+    def __init__(self, n, net=None, environment=None, by_rank=None, **options):
+        """``by_rank`` maps ranks to environment variables that only they get."""
         environment = {"DEVICE_UNDER_TEST": DEVICE} | (environment or {})
+        if DEVICE == "stand-in":  # for the child process that tries GPU-direct
+            environment["LD_PRELOAD"] = STAND_IN
         places = [rank * len(net.names) // n if net else 0 for rank in range(n)]
         gpus, own = visible_gpus(), []
         for rank, host in enumerate(places):
@@ -50,5 +58,6 @@ class Gpus(Cluster):
                     "GROUP_RANK": str(host),
                     "CUDA_VISIBLE_DEVICES": ",".join(visible),
                 }
+                | (by_rank or {}).get(rank, {})
             )
         super().__init__(n, net=net, environment=environment, environments=own, **options)

@@ -3,7 +3,7 @@ those with the marker `stand_in`."""
 
 import pytest
 import tiers
-from gpu_ranks import HOST_COUNTS, emulated, preload
+from gpu_ranks import HOST_COUNTS, emulated, if_emulated, preload
 from healthy_ranks import long_patience_and_seed  # noqa: F401 - an automatic fixture
 
 
@@ -19,7 +19,7 @@ def net(request):
         yield made
 
 
-@pytest.fixture(params=HOST_COUNTS[1:], ids=["2_hosts"][: len(HOST_COUNTS) - 1])
+@pytest.fixture(params=if_emulated(2), ids="{}_hosts".format)
 def two_hosts(request):
     with emulated(request.param) as made:
         yield made

@@ -25,6 +25,8 @@ from device_ranks import (
 from timing import check_duration
 
 BACKENDS = {"auto": "host_backend", "off": "hierarchical"}
+# Encrypted slices cross the network in an ordinary round. test_slice_faults.py covers the others.
+RELAYED = "encryption='on'"
 
 
 def test_exact_sums_a_late_rank_ddp_and_a_kill(two_hosts):
@@ -41,9 +43,9 @@ dist.all_reduce(x := x.cuda())
 result = [hash(x.cpu().numpy().tobytes()), papilio.last_report().algorithm]
 """
     with OnGpus(3, net=two_hosts) as ranks:
-        ranks.reach("host_backend", on=[0, 1])
+        ranks.reach("host_backend")
         digests, used = zip(*ranks.run(NAMES + source), strict=True)
-    assert len(set(digests)) == 1 and used == ("host_backend", "host_backend", "hierarchical")
+    assert len(set(digests)) == 1 and set(used) == {"host_backend"}
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -103,8 +105,7 @@ def test_a_dead_or_frozen_rank_costs_itself_and_no_host(two_hosts, how):
             assert all(contributors(answer["report"]) == {(0, 2, 3)} for answer in answers)
         check_duration(time.monotonic() - begin, at_most=10.0)
         require_one_wait(ranks, [0, 2, 3], how)
-        used = [answer["report"]["algorithm"] for answer in answers]
-        assert used == ["hierarchical", "host_backend", "host_backend"]
+        ranks.reach("host_backend", [0, 2, 3])
 
 
 @pytest.mark.parametrize("victims", tiers.cases([[1], [1, 2], [1, 2, 3]], ci=[[1, 2]]))
@@ -118,7 +119,7 @@ if rank in {victims}: threading.Thread(target=die_in_the_round).start()
 result = reduced(2, 1 << 21), [one.outcome for one in papilio.reports(last=2)]
 """
     alive = tuple(rank for rank in range(4) if rank not in victims)
-    with OnGpus(4, net=two_hosts) as ranks:
+    with OnGpus(4, RELAYED, net=two_hosts) as ranks:
         ranks.reach("host_backend")
         for host in range(2):
             two_hosts.limit(host, "40mbit")
@@ -134,12 +135,12 @@ result = reduced(2, 1 << 21), [one.outcome for one in papilio.reports(last=2)]
 @pytest.mark.stand_in
 @pytest.mark.parametrize("fault", tiers.cases(["hang", "kill"], ci=["hang"]))
 def test_a_result_that_nccl_fails_to_gather_comes_from_the_host(two_hosts, fault):
-    with OnGpus(4, SHORT_LIMITS, net=two_hosts) as ranks:
+    with OnGpus(4, f"{SHORT_LIMITS}, {RELAYED}", net=two_hosts) as ranks:
         ranks.reach("host_backend")
         ranks.run(f"import stand_in; stand_in.spoil_nccl(['silent', '{fault}'][rank], 1)", [0, 1])
         if fault == "kill":
             ranks[1].send("collective", source=NAMES + "reduced(1)")
         answers = ranks.reduced("1", [0, 2, 3] if fault == "kill" else None)
-        assert ranks[0].run("import stand_in; result = stand_in.counts()['nccl_faults']") == 1
+        assert ranks.counts("nccl_faults", [0]) == [1]
     assert all(answer["report"]["outcome"] == "complete" for answer in answers)
     assert len({answer["crc"] for answer in answers}) == 1

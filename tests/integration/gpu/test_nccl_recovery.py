@@ -7,10 +7,6 @@ from scripts import await_line
 pytestmark = pytest.mark.stand_in
 
 
-def counts(ranks, name, on=None):
-    return ranks.run(f"import stand_in; result = stand_in.counts()[{name!r}]", on)
-
-
 @pytest.mark.quick
 def test_nccl_starts_beside_a_full_cache_and_without_multicast():
     fill_cache = """
@@ -22,8 +18,8 @@ assert torch.cuda.mem_get_info()[0] < 100 << 20
     with OnGpus(2) as ranks:
         ranks.run(fill_cache)
         ranks.reach("host_backend")
-        assert counts(ranks, "nccl_communicators") == [1, 1]
-        assert counts(ranks, "nccl_multicast") == [0, 0]
+        assert ranks.counts("nccl_communicators") == [1, 1]
+        assert ranks.counts("nccl_multicast") == [0, 0]
 
 
 def test_a_start_without_memory_is_repeated():
@@ -34,14 +30,14 @@ builtins.activations = torch.empty(440 << 20, dtype=torch.uint8, device="cuda")
 """
     with OnGpus(2) as ranks:
         ranks[1].run(fill_gpu)
-        while counts(ranks, "nccl_starts_without_memory")[1] < 3:
+        while ranks.counts("nccl_starts_without_memory")[1] < 3:
             require_whole(answers := ranks.reduced("1"))
             assert paths(answers) == {"staging"}
         await_line(ranks[1], "until it has restarted")
         ranks[1].run("import builtins; del builtins.activations")
         ranks.reach("host_backend")
         assert sum("this host failed" in line for line in ranks[1].errors) == 1
-        assert counts(ranks, "nccl_uses_after_abort") == [0, 0]
+        assert ranks.counts("nccl_uses_after_abort") == [0, 0]
 
 
 @pytest.mark.nightly
@@ -49,7 +45,7 @@ def test_a_start_may_take_far_longer_than_the_patience():
     with OnGpus(2, "patience=1.0") as ranks:
         ranks.run("import stand_in; stand_in.set_nccl_start(15)")
         ranks.reach("host_backend")
-        assert counts(ranks, "nccl_communicators") == [1, 1]
+        assert ranks.counts("nccl_communicators") == [1, 1]
 
 
 def test_a_self_test_that_a_dying_peer_spoils_does_not_disable_nccl():
@@ -61,7 +57,7 @@ def test_a_self_test_that_a_dying_peer_spoils_does_not_disable_nccl():
         ranks.reduced("1", [0, 1])
         ranks[2].wait(60)
         ranks.reach("host_backend", [0, 1])
-        assert counts(ranks, "nccl_faults", [0]) == [1]
+        assert ranks.counts("nccl_faults", [0]) == [1]
 
 
 def test_survivors_abort_a_communicator_once_and_never_use_it_again():
@@ -75,5 +71,5 @@ def test_survivors_abort_a_communicator_once_and_never_use_it_again():
                 assert contributors(answer["report"]) == {tuple(alive)}
         ranks.reach("host_backend", alive)
         ranks.run("dist.destroy_process_group()", alive)
-        assert min(counts(ranks, "nccl_aborts", alive)) >= 3
-        assert counts(ranks, "nccl_uses_after_abort", alive) == [0, 0]
+        assert min(ranks.counts("nccl_aborts", alive)) >= 3
+        assert ranks.counts("nccl_uses_after_abort", alive) == [0, 0]

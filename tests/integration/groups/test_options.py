@@ -45,7 +45,7 @@ def test_defaults_are_those_of_the_documentation():
     assert (options.slow_strikes, options.blacklist_seconds) == (3, 30.0)
     assert (options.min_peers, options.weight, options.report_history) == (1, 1.0, 256)
     assert (options.nonfinite, options.codec, options.integrity) == ("propagate", "raw", "payload")
-    assert (options.quorum, options.transport, options.gpu_direct) == ("live", "auto", "off")
+    assert (options.quorum, options.transport, options.gpu_direct) == ("live", "auto", "auto")
     assert (options.fingerprint, options.interface) == ("", "")
 
 
@@ -67,7 +67,7 @@ def test_every_field_has_its_variable(field, monkeypatch):
     default = _options._DEFAULTS[field]
     other = {"mode": "strict", "fallback": "zero", "nonfinite": "drop"}
     other |= {"integrity": "header", "transport": "ucx", "quorum": "live", "codec": "int8"}
-    other |= {"hierarchy": "host", "gpu_direct": "auto", "substitute": "raise", "encryption": "on"}
+    other |= {"hierarchy": "host", "gpu_direct": "off", "substitute": "raise", "encryption": "on"}
     if field == "host_backend":  # means nothing without
         monkeypatch.setenv("PAPILIO_HIERARCHY", "host")
     value = other.get(field, "text" if isinstance(default, str) else 2)
@@ -196,9 +196,9 @@ def test_prometheus_text_keeps_all_digits_and_names_each_family_once():
 
 
 def test_a_group_reports_every_option():
-    with Cluster(1, gpu_direct="auto") as ranks:
+    with Cluster(1, gpu_direct="off") as ranks:
         options = ranks[0].run("result = vars(papilio.options())")
-    assert options["gpu_direct"] == "auto" and None not in options.values(), options
+    assert options["gpu_direct"] == "off" and None not in options.values(), options
 
 
 @pytest.mark.parametrize(
