@@ -33,8 +33,11 @@ void require(int result, const char* what) {
   if (result == 0) return;
   const char* text = nullptr;
   driver().cuGetErrorString(result, &text);
-  throw slices::DeviceError(std::string(what) + ": " +
-                            (text != nullptr ? text : "CUDA error " + std::to_string(result)));
+  const std::string message =
+      std::string(what) + ": " + (text != nullptr ? text : "CUDA error " + std::to_string(result));
+  constexpr int kOutOfMemory = 2;
+  if (result == kOutOfMemory) throw slices::OutOfMemory(message);
+  throw slices::DeviceError(message);
 }
 
 }  // namespace papilio::cuda

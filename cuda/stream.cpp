@@ -30,7 +30,7 @@ class CudaStream final : public slices::Stream {
       : kernels_(kernels),
         counters_(blocks.lease(sizeof(Counters), slices::Place::device)),
         fetched_(blocks.lease(sizeof(Counters), slices::Place::pinned)) {
-    if (!counters_ || !fetched_) throw std::runtime_error("there is no memory for its counters");
+    if (!counters_ || !fetched_) throw slices::OutOfMemory("there is no memory for its counters");
     int least = 0;
     int greatest = 0;
     require(driver().cuCtxGetStreamPriorityRange(&least, &greatest), "the stream priorities");

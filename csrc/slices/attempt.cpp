@@ -83,9 +83,12 @@ bool Attempt::conclude() {
   return true;
 }
 
+bool Attempt::waitsForStreams() const {
+  return exchange_.waitsForDevice() || checked_ == batch_.size();
+}
+
 bool Attempt::waitsForDevice() const {
-  return exchange_.released() < batch_.size() || exchange_.waitsForDevice() ||
-         checked_ < gathering_ || checked_ == batch_.size();
+  return waitsForStreams() || exchange_.released() < batch_.size() || checked_ < gathering_;
 }
 
 bool Attempt::windDown() {

@@ -48,7 +48,8 @@ class Attempt {
 
   // Does what can be done now, and returns false if that was nothing. Throws if it cannot finish.
   bool advance();
-  bool waitsForDevice() const;
+  bool waitsForStreams() const;
+  bool waitsForDevice() const;  // for the streams, or for a collective
   // Set when all results are in place.
   const std::optional<Totals>& totals() const { return totals_; }
   const Traffic& traffic() const { return exchange_.traffic(); }

@@ -19,6 +19,11 @@ struct DeviceError : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
+// It may pass, and says nothing about the hardware.
+struct OutOfMemory : DeviceError {
+  using DeviceError::DeviceError;
+};
+
 // Ranges begin and end at multiples of so many elements.
 inline constexpr std::uint64_t kAlignment = 64;
 

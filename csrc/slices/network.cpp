@@ -12,6 +12,7 @@
 #include "slices/self_test.hpp"
 #include "slices/tcp_route.hpp"
 #include "slices/waiting.hpp"
+#include "slices/wakeup.hpp"
 
 namespace papilio::slices {
 
@@ -23,6 +24,7 @@ class Network::Worker {
 
   const Plan& plan() const { return config_.plan; }
   std::uint64_t progress() const { return progress_; }
+  std::shared_ptr<const Wakeup> wakeup() const { return wakeup_; }
   std::future<Tests> started() { return started_.get_future(); }
 
   std::future<Outcome> post(Batch batch) {
@@ -38,6 +40,7 @@ class Network::Worker {
     const std::lock_guard lock(mutex_);
     if (!cancelled_.exchange(true)) why_cancelled_ = why;
     changed_.notify_one();
+    wakeup_->signal();
   }
 
   void main() {
@@ -199,9 +202,12 @@ class Network::Worker {
       if (const std::uint64_t now = route.progress(); std::exchange(bytes, now) != now) ++progress_;
       const int events = route.arm();
       if (events < 0) continue;
-      const Duration pause =
-          attempt.waitsForDevice() ? pauseAfter(Clock::now() - moved) : kLongestSleep;
-      if ((awaitReadable({mesh_->events(), events}, pause) & 1) != 0) mesh_->receive();
+      const Duration pause = attempt.waitsForStreams() ? pauseAfter(Clock::now() - moved)
+                                                       : progressPeriod(config_.patience);
+      const unsigned readable =
+          awaitReadable({mesh_->events(), wakeup_->descriptor(), events}, pause);
+      if ((readable & 1) != 0) mesh_->receive();
+      if ((readable & 2) != 0) wakeup_->clear();
     }
   }
 
@@ -219,6 +225,7 @@ class Network::Worker {
   static std::size_t indexOf(GpuRoute route) { return static_cast<std::size_t>(route); }
 
   const Config config_;
+  const std::shared_ptr<const Wakeup> wakeup_ = std::make_shared<Wakeup>();
   std::promise<Tests> started_;
   std::atomic<std::uint64_t> progress_{0};
   // Only the thread uses these.
@@ -244,6 +251,9 @@ Network::~Network() { cancel("the connections were closed"); }
 
 const Plan& Network::plan() const { return worker_->plan(); }
 std::future<Network::Outcome> Network::run(Batch batch) { return worker_->post(std::move(batch)); }
+std::function<void()> Network::waker() const {
+  return [wakeup = worker_->wakeup()] { wakeup->signal(); };
+}
 std::uint64_t Network::progress() const { return worker_->progress(); }
 void Network::cancel(const std::string& why) { worker_->cancel(why); }
 

@@ -52,6 +52,8 @@ class Network {
   // The future holds a DeviceError if the GPU has failed. Once it is ready, no stream of the
   // network uses the batch's memory any more.
   std::future<Outcome> run(Batch batch);
+  // Any thread must call the returned function when one of the batch's collectives has ended.
+  std::function<void()> waker() const;
   // Changes as long as an attempt gets on.
   std::uint64_t progress() const;
   void cancel(const std::string& why);

@@ -34,9 +34,8 @@ class Workbench {
   static Lease leaseOf(Device& gpu, std::size_t bytes, Place place) {
     Lease lease = gpu.blocks().lease(bytes, place);
     if (!lease) {
-      throw std::runtime_error(place == Place::device
-                                   ? "there is no GPU memory for its buffers"
-                                   : "there is no pinned memory for its buffers");
+      throw OutOfMemory(place == Place::device ? "there is no GPU memory for its buffers"
+                                               : "there is no pinned memory for its buffers");
     }
     return lease;
   }

@@ -1,6 +1,7 @@
 // How the thread of a network waits for its GPU and its connections.
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 #include <initializer_list>
 
@@ -13,6 +14,11 @@ using Clock = std::chrono::steady_clock;
 
 // The longest sleep of a thread that must notice a request to stop.
 inline constexpr Duration kLongestSleep = 20ms;
+
+// How often an attempt that only waits reports its progress, and is checked for it.
+inline Duration progressPeriod(Duration patience) {
+  return std::clamp<Duration>(patience / 20, 5ms, 250ms);
+}
 
 // A GPU has no descriptor to wait on. Pauses that grow with the wait add little to its duration,
 // and need few wakeups.

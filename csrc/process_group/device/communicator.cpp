@@ -32,20 +32,24 @@ struct Communicator::State {
 
   explicit State(c10::Device place) : device(place) {}
 
-  std::shared_future<void> post(std::function<void()> job) {
+  std::shared_future<void> post(std::function<void()> job, OnEnd on_end = {}) {
     const auto task = std::make_shared<std::packaged_task<void()>>([this, job = std::move(job)] {
       adoptDevice(device);
       const c10::StreamGuard guard(inboundStream(device));
       job();
     });
     auto future = task->get_future().share();
-    worker->run([task] { (*task)(); });
+    worker->run([task, on_end = std::move(on_end)] {
+      (*task)();
+      if (on_end) on_end();
+    });
     return future;
   }
 
-  std::shared_future<void> post(Collective collective, Tensors tensors) {
+  std::shared_future<void> post(Collective collective, Tensors tensors, OnEnd on_end = {}) {
     return post(
-        [this, collective, tensors = std::move(tensors)] { await(*launch(collective, tensors)); });
+        [this, collective, tensors = std::move(tensors)] { await(*launch(collective, tensors)); },
+        std::move(on_end));
   }
 
   void connect(const Make& make, const SelfTest& test) {
@@ -197,12 +201,14 @@ std::shared_future<void> Communicator::sum(at::Tensor values) {
   return state_->post(&State::allReduce, {std::move(values)});
 }
 
-std::shared_future<void> Communicator::reduceScatter(at::Tensor slice, at::Tensor values) {
-  return state_->post(&State::reduceScatter, {std::move(slice), std::move(values)});
+std::shared_future<void> Communicator::reduceScatter(at::Tensor slice, at::Tensor values,
+                                                     OnEnd on_end) {
+  return state_->post(&State::reduceScatter, {std::move(slice), std::move(values)},
+                      std::move(on_end));
 }
 
-std::shared_future<void> Communicator::allGather(at::Tensor whole, at::Tensor slice) {
-  return state_->post(&State::allGather, {std::move(whole), std::move(slice)});
+std::shared_future<void> Communicator::allGather(at::Tensor whole, at::Tensor slice, OnEnd on_end) {
+  return state_->post(&State::allGather, {std::move(whole), std::move(slice)}, std::move(on_end));
 }
 
 }  // namespace papilio::pg

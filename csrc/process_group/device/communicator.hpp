@@ -39,10 +39,12 @@ class Communicator {
 
   c10::Device device() const;
   const std::shared_future<void>& started() const { return started_; }
-  // These run one after the other, and after the work in the device's inbound stream.
+  // These run one after the other, and after the work in the device's inbound stream. `on_end` runs
+  // when the future is ready.
+  using OnEnd = std::function<void()>;
   std::shared_future<void> sum(at::Tensor values);
-  std::shared_future<void> reduceScatter(at::Tensor slice, at::Tensor values);
-  std::shared_future<void> allGather(at::Tensor whole, at::Tensor slice);
+  std::shared_future<void> reduceScatter(at::Tensor slice, at::Tensor values, OnEnd on_end);
+  std::shared_future<void> allGather(at::Tensor whole, at::Tensor slice, OnEnd on_end);
   // Becomes ready when the backend has ended, after this object's destruction.
   const std::shared_future<void>& ended() const { return ended_; }
 

@@ -2,6 +2,7 @@
 
 #include "core/hash.hpp"
 #include "core/kinds.hpp"
+#include "slices/waiting.hpp"
 
 namespace papilio::pg {
 
@@ -40,7 +41,7 @@ bool GpuBatch::averageBetweenNodes(fault::HostBallot& ballot) {
   const slices::Plan& plan = network.plan();
   const bool alone = plan.nodeSize() == 1;
   if (alone) op().awaitEnqueued("the copy of a collective's input");
-  HostCalls collectives(alone ? nullptr : host_.communicator());
+  HostCalls collectives(alone ? nullptr : host_.communicator(), network.waker());
   slices::Network::Batch batch{
       terms_.plan.nodes, {}, terms_.plan.route, std::move(terms_.slab), &collectives};
   for (const auto& call : calls_) {
@@ -99,9 +100,13 @@ std::string GpuBatch::supervise(const std::future<slices::Network::Outcome>& out
   std::uint64_t progress = network.progress();
   Duration stalled{};
   std::string why;
-  while (why.empty() && outcome.wait_for(kSupervisionPeriod) != std::future_status::ready) {
+  // Short periods at first notice a lost rank quickly, and longer ones cost a long attempt little.
+  const Duration longest = slices::progressPeriod(terms_.options.patience);
+  for (Duration period = std::min(kSupervisionPeriod, longest);
+       why.empty() && outcome.wait_for(period) != std::future_status::ready;
+       period = std::min(2 * period, longest)) {
     const std::uint64_t before = std::exchange(progress, network.progress());
-    stalled = progress == before ? stalled + kSupervisionPeriod : Duration{};
+    stalled = progress == before ? stalled + period : Duration{};
     if (!host_.check(calls, ballots_.group())) why = "NCCL has failed";
     if (stalled > limit)
       why = "nothing has moved for half of patience (" + papilio::milliseconds(limit) + ")";

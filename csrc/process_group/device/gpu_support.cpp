@@ -1,5 +1,6 @@
 #include "process_group/device/gpu_support.hpp"
 
+#include <ATen/DeviceAccelerator.h>
 #include <sys/socket.h>
 
 #include <map>
@@ -8,6 +9,7 @@
 #include "control/addresses.hpp"
 #include "cuda/gpu.hpp"
 #include "process_group/device/gpu_hooks.hpp"
+#include "process_group/device/streams.hpp"
 #include "slices/background.hpp"
 #include "slices/self_test.hpp"
 #include "slices/trial.hpp"
@@ -54,9 +56,19 @@ std::string obstacleTo(GpuRoute route, int index, const RouteChoice& choice) {
   return obstacle.empty() ? "" : "its trial in a child process has failed: " + obstacle;
 }
 
+slices::Device& testedDeviceAt(int index) {
+  try {
+    slices::testKernels(deviceAt(index));
+  } catch (const slices::OutOfMemory&) {  // torch's cache may hold the whole GPU
+    adoptDevice({c10::kCUDA, static_cast<c10::DeviceIndex>(index)});
+    at::accelerator::emptyCache();
+    slices::testKernels(deviceAt(index));
+  }
+  return deviceAt(index);
+}
+
 GpuSupport findSupport(int index, const RouteChoice& choice) {
-  GpuSupport support{&deviceAt(index)};
-  slices::testKernels(*support.device);
+  GpuSupport support{&testedDeviceAt(index)};
   for (const GpuRoute route : {GpuRoute::tcp, GpuRoute::rdma, GpuRoute::direct}) {
     std::string& obstacle = support.obstacles[static_cast<std::size_t>(route)];
     obstacle = obstacleTo(route, index, choice);

@@ -11,7 +11,7 @@ void HostCalls::scatter(const at::Tensor& values, const at::Tensor& sum, at::Ten
                         at::Tensor own) {
   const std::lock_guard lock(mutex_);
   gathers_.emplace_back(std::move(whole), std::move(own));
-  if (!alone_) add(communicator_->reduceScatter(sum, values));
+  if (!alone_) add(communicator_->reduceScatter(sum, values, on_end_));
 }
 
 std::size_t HostCalls::scattered() {
@@ -22,7 +22,7 @@ std::size_t HostCalls::scattered() {
 void HostCalls::gatherNext() {
   const std::lock_guard lock(mutex_);
   const auto& [whole, own] = gathers_.at(gathering_++);
-  if (communicator_ != nullptr) add(communicator_->allGather(whole, own));
+  if (communicator_ != nullptr) add(communicator_->allGather(whole, own, on_end_));
 }
 
 std::size_t HostCalls::gathered() {

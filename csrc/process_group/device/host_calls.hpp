@@ -14,8 +14,8 @@ namespace papilio::pg {
 class HostCalls final : public slices::NodeCollectives {
  public:
   // A node of one rank has no communicator, and all its collectives end at once.
-  explicit HostCalls(Communicator* communicator)
-      : communicator_(communicator), alone_(!communicator) {}
+  explicit HostCalls(Communicator* communicator, Communicator::OnEnd on_end = {})
+      : communicator_(communicator), alone_(!communicator), on_end_(std::move(on_end)) {}
 
   void sum(const at::Tensor& values);
   // Launches a reduce-scatter, and prepares the all-gather of `own` into `whole` for gatherNext().
@@ -43,6 +43,7 @@ class HostCalls final : public slices::NodeCollectives {
   std::mutex mutex_;
   Communicator* communicator_;
   const bool alone_;
+  const Communicator::OnEnd on_end_;
   std::vector<std::shared_future<void>> calls_;
   std::size_t finished_ = 0;
   Clock::time_point first_since_;

@@ -48,6 +48,7 @@ const GpuSupport* NetworkLink::pollSupport(c10::Device device) {
   lacks_kernels_ = lacks_kernels_ || !device.is_cuda();
   if (lacks_kernels_) return nullptr;
   if (device_ != device) {
+    if (!backoff_.allows(steadyNow())) return nullptr;
     close();
     device_ = device;
     support_ = gpuSupport(device.index(), config_.choice);
@@ -55,6 +56,10 @@ const GpuSupport* NetworkLink::pollSupport(c10::Device device) {
   if (support_.wait_for(0s) != std::future_status::ready) return nullptr;
   try {
     return &support_.get();
+  } catch (const slices::OutOfMemory& error) {
+    device_.reset();
+    fail(error.what(), true);
+    return nullptr;
   } catch (const std::exception& error) {
     lacks_kernels_ = true;
     static std::atomic<bool> said{false};

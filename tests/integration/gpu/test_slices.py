@@ -200,6 +200,25 @@ result = [x.cpu().unique().item(), papilio.last_report().algorithm]
     assert paths(four.reduced("1")) == {"host_backend"}
 
 
+@pytest.mark.stand_in
+def test_the_kernels_start_once_a_full_gpu_has_room_in_its_cache(two_hosts):
+    fill_gpu = """
+import builtins, stand_in
+stand_in.set_memory(128)
+builtins.activations = torch.empty(102 << 20, dtype=torch.uint8, device="cuda")
+"""
+    with OnGpus(2, net=two_hosts) as ranks:
+        ranks[1].run(fill_gpu)
+
+        def has_complained():
+            require_whole(ranks.reduced(f"1, {2 * MIB}"))
+            return any("no GPU memory" in line for line in ranks[1].errors)
+
+        wait_until(has_complained, LIMIT)
+        ranks[1].run("import builtins; del builtins.activations")
+        ranks.reach("gpu_butterfly", numel=MIB)
+
+
 @pytest.mark.parametrize("hosts", if_emulated(3))
 def test_one_gpu_per_host_gives_the_bits_of_the_cpu(hosts):
     source = """
