@@ -21,7 +21,7 @@ void Machine::sayWhoStandsIn(const Report& report) {
     notify(EventKind::view, rank, reason, report.seq,
            "rank " + std::to_string(next.value) + " stands in for rank " +
                std::to_string(rank.value) +
-               " in counts and gathers, and the lowest live rank replaces it as broadcast root. If "
+               " in gathers, and the lowest live rank replaces it as broadcast root. If "
                "the ranks hold sharded state, use dist.new_group(group_desc=\"parts\")");
   }
 }

@@ -49,6 +49,39 @@ void verifyInputs(Reduction& job) {
   }
 }
 
+// SUM is the mean times `size`, rounded to the nearest integer. AVG is the mean, rounded towards
+// zero like that of all ranks. Only the result wraps around, because a sum that has wrapped would
+// give a wrong mean.
+template <class T>
+void scaleIntegers(const Reduction& job, std::uint32_t size, std::byte* out) {
+  __extension__ using Wide = __int128;
+  const auto contributors = static_cast<Wide>(job.inputs.size());
+  for (std::uint64_t i = 0; i < job.numel; ++i) {
+    Wide sum = 0;
+    for (const CodedInput& input : job.inputs) sum += reinterpret_cast<const T*>(input.data)[i];
+    if (job.shape.op == ReduceOp::sum)
+      sum = sum * size + (sum < 0 ? -contributors : contributors) / 2;
+    reinterpret_cast<T*>(out)[i] = static_cast<T>(sum / contributors);
+  }
+}
+
+// Returns false for any reduction other than an integer SUM or AVG that lacks a rank.
+bool scaleIncompleteSum(const Reduction& job, std::uint32_t size, std::byte* out) {
+  const bool linear = job.shape.op == ReduceOp::sum || job.shape.op == ReduceOp::avg;
+  if (!linear || job.inputs.size() == size) return false;
+  switch (job.shape.dtype) {
+    case DType::int8: scaleIntegers<std::int8_t>(job, size, out); return true;
+    case DType::uint8: scaleIntegers<std::uint8_t>(job, size, out); return true;
+    case DType::int16: scaleIntegers<std::int16_t>(job, size, out); return true;
+    case DType::uint16: scaleIntegers<std::uint16_t>(job, size, out); return true;
+    case DType::int32: scaleIntegers<std::int32_t>(job, size, out); return true;
+    case DType::uint32: scaleIntegers<std::uint32_t>(job, size, out); return true;
+    case DType::int64: scaleIntegers<std::int64_t>(job, size, out); return true;
+    case DType::uint64: scaleIntegers<std::uint64_t>(job, size, out); return true;
+    default: return false;
+  }
+}
+
 }  // namespace
 
 KeptChunk HostChunks::stage(Call& call, ChunkIndex chunk) {
@@ -218,15 +251,17 @@ void HostChunks::reduceExactly(Reduction& job) {
     job.result.checksum = copier_.copyForOthers(out, {job.inputs[0].data, bytes});
     return;
   }
-  // A slot without data counts what the next one has given: then a sum of ones is the size of the
-  // group, and the quotient of two sums a share.
-  std::array<const std::byte*, kMaxRanks> slots;
+  // Counts scale like floating-point sums, so a loss that is divided by a count keeps its scale. In
+  // other reductions, the next rank substitutes for an absent one.
   const std::uint32_t size = group_.config.size;
-  for (std::uint32_t slot = 0, next = 0; slot < size; ++slot) {
-    while (next < job.ranks.size() && job.ranks[next].value < slot) ++next;
-    slots[slot] = job.inputs[next % job.inputs.size()].data;
+  if (!scaleIncompleteSum(job, size, out)) {
+    std::array<const std::byte*, kMaxRanks> slots;
+    for (std::uint32_t slot = 0, next = 0; slot < size; ++slot) {
+      while (next < job.ranks.size() && job.ranks[next].value < slot) ++next;
+      slots[slot] = job.inputs[next % job.inputs.size()].data;
+    }
+    reduceStrict(shape.dtype, shape.op, {slots.data(), size}, job.numel, shape.premul, out);
   }
-  reduceStrict(shape.dtype, shape.op, {slots.data(), size}, job.numel, shape.premul, out);
   if (group_.checksums()) job.result.checksum = checksum({out, bytes});
 }
 

@@ -82,6 +82,34 @@ TEST(Dead, AllOthers) {
   EXPECT_EQ(round.tensors[0], round.inputs[0]) << "AVG of oneself";
 }
 
+// Returns what the first three of five ranks get, after the other two have died.
+template <class T>
+std::vector<T> reduceWithoutTwo(DType dtype, ReduceOp op, std::vector<std::vector<T>> tensors) {
+  Cluster cluster(5);
+  cluster.network.kill(3);
+  cluster.network.kill(4);
+  std::vector<Pending> pending;
+  for (std::size_t rank = 0; rank < tensors.size(); ++rank) {
+    const auto shape = tolerant(tensors[rank].size(), dtype, op);
+    pending.push_back(allreduce(*cluster.groups[rank], tensors[rank], shape));
+  }
+  for (auto& each : pending) EXPECT_EQ(get(each).report.outcome, fault::Outcome::degraded);
+  for (const auto& tensor : tensors) EXPECT_EQ(tensor, tensors[0]);
+  return tensors[0];
+}
+
+TEST(Dead, IntegerSumsScaleLikeFloatingPointSums) {
+  using Longs = std::vector<std::int64_t>;
+  constexpr std::int64_t kLarge = (std::int64_t{1} << 60) + 1;  // a double would round it
+  const std::vector<Longs> longs{
+      {1, 0, 0, 8, 0, kLarge}, {1, 1, -1, 56, 0, kLarge}, {1, 0, 0, 34, 0, kLarge}};
+  EXPECT_EQ(reduceWithoutTwo(DType::int64, ReduceOp::sum, longs),
+            (Longs{5, 2, -2, 163, 0, 5 * kLarge}));
+  EXPECT_EQ(reduceWithoutTwo(DType::int64, ReduceOp::avg, longs), (Longs{1, 0, 0, 32, 0, kLarge}));
+  EXPECT_EQ(reduceWithoutTwo<std::uint8_t>(DType::uint8, ReduceOp::sum, {{200}, {100}, {0}}),
+            std::vector<std::uint8_t>{500 % 256});
+}
+
 TEST(Dead, AStrictCollectiveNamesTheCulprit) {
   std::vector<Bytes> mine(3, Bytes(500'000, std::byte{1}));
   std::vector<std::vector<Bytes>> theirs(3);
