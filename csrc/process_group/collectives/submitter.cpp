@@ -78,7 +78,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     std::lock_guard lock(queue_mutex_);
     averager_ = issue.gpu_call->averager;
   }
-  auto watched = issue.substitutes ? std::optional(context) : std::nullopt;
+  auto watched = issue.watch ? std::optional(context) : std::nullopt;
   const bool recorded = at::hasCallbacks() && !coalescing_.inOneCall();
   const std::string title = recorded ? titleOf(issue.op, issue.type) : "";
   auto work = c10::make_intrusive<WorkPapilio>(
@@ -92,7 +92,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
   if (parts) noteOwnPart();
   const bool expendable = policy_.expendable();
   auto start = [work, group = active->group, parts, expendable, watched = std::move(watched),
-                substitutions = substitutions_,
+                substitutions = substitutions_, watch = std::move(issue.watch),
                 returns = may_return ? members_.sharedStanding() : nullptr, callbacks, on_device,
                 make = std::move(make), first_entry, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
@@ -126,7 +126,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     if (parts) done = requiringAll(std::move(done));
     if (first_entry) done = first_results->around(*first_entry, work->hosts(), std::move(done));
     if (returns) done = orAlone(request, std::move(done), returns);
-    if (watched) done = substitutions->around(*watched, std::move(done));
+    if (watch && watched) done = substitutions->around(*watch, *watched, std::move(done));
     if (ended) return done(*ended);
     work->onIssuing(awaited);
     const Seq seq = group->submit(std::move(request), timeout, std::move(done));
@@ -171,7 +171,11 @@ WorkPtr Submitter::submit(Issue issue, const RoundShape& shape, MakeAgreed agree
   issue.exact = policy_.scattered().note(internal ? OpKind::barrier : shape.kind);
   if (parts || issue.exact || !policy_.agrees(shape))
     return submit(std::move(issue), std::move(make));
-  issue.substitutes = !internal && Substitutions::concerns(shape, Rank{made_for.rank});
+  if (!internal) {
+    const bool accepts = modeOverride() == ModeOverride::tolerant;
+    issue.watch = Substitutions::watch(shape, issue.inputs,
+                                       {Rank{made_for.rank}, policy_.trainsAlone(), accepts});
+  }
   return submitAny(
       std::move(issue), false, [=] { return agreed(made_for); },
       [=](std::uint32_t size) { return made_for.size == size; });

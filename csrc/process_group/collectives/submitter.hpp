@@ -38,8 +38,8 @@ struct Issue {
   Staged staged;                        // what the request points into, when it is neither
   std::shared_ptr<GpuCall> gpu_call{};  // of an all-reduce that begins with a vote
   Tried* tried = nullptr;               // if that holds the turn
-  bool exact = false;        // it fails on an evicted rank too, instead of being answered alone
-  bool substitutes = false;  // Substitutions::concerns() it
+  bool exact = false;  // it fails on an evicted rank too, instead of being answered alone
+  std::optional<Substitutions::Watch> watch{};
 };
 
 class Submitter {

@@ -13,24 +13,60 @@ namespace {
 constexpr std::uint64_t kFewScalars = 4;
 constexpr const char* kGatherRemedy =
     "gather in the group that papilio.live_group() returns, which has no absent ranks";
+constexpr const char* kUpdateFailure =
+    "optimizer.step() would put another rank's data in its place, so the job stops, and this "
+    "rank's parameters are invalid. An optimizer that divides its work needs all ranks; start the "
+    "job again from its checkpoint. If any rank's data will do, call it inside papilio.tolerant()";
+
+thread_local bool is_updating = false;
+std::atomic<std::uint64_t> failed_updates{0};
+std::atomic<std::uint64_t> substitutes_in_losses{0};
 
 ContributorSet substituted(const fault::Report& report, std::uint32_t size) {
   ContributorSet out = ContributorSet::firstN(size);
+  if (report.shape.kind == OpKind::broadcast) {
+    out = {};
+    if (report.outcome != fault::Outcome::complete) out.insert(Rank{report.shape.root});
+    return out;
+  }
   for (const auto& chunk : report.chunks) out = out - chunk.contributors;
   for (const auto& [rank, reason] : report.blamed) out.insert(rank);
   return out | report.late;
 }
 
+// A gather has no gradient of its own. If its input gets one, the result is part of the same loss.
+std::shared_ptr<std::atomic<bool>> hookBackwardPass(const at::Tensor& input) {
+  auto flag = std::make_shared<std::atomic<bool>>(false);
+  input.register_hook([flag](const at::Tensor& /*gradient*/) {
+    if (*flag) ++substitutes_in_losses;
+  });
+  return flag;
+}
+
 }  // namespace
+
+void setUpdating(bool updating) { is_updating = updating; }
+std::uint64_t failedUpdates() { return failed_updates; }
+std::uint64_t substitutesInLosses() { return substitutes_in_losses; }
 
 Substitutions::Substitutions(const Settings& settings)
     : raises_(settings.substitute == "raise"),
       warns_(settings.log_level != "error" && settings.log_level != "off") {}
 
-bool Substitutions::concerns(const RoundShape& shape, Rank me) {
-  const bool receives =
-      shape.kind == OpKind::allgather || (shape.kind == OpKind::gather && shape.root == me.value);
-  return receives && shape.numel > kFewScalars;
+std::optional<Substitutions::Watch> Substitutions::watch(const RoundShape& shape,
+                                                         std::span<const at::Tensor> inputs,
+                                                         Caller caller) {
+  const bool gathers = shape.kind == OpKind::allgather ||
+                       (shape.kind == OpKind::gather && shape.root == caller.rank.value);
+  if (is_updating && !caller.accepts && (gathers || shape.kind == OpKind::broadcast)) {
+    return Watch{.updates = true, .substituted = nullptr};
+  }
+  if (!gathers || shape.numel <= kFewScalars) return std::nullopt;
+  const at::Tensor& input = inputs.front();
+  // A hook on a leaf would outlive the step.
+  const bool may_enter_loss = caller.has_job && input.requires_grad() && !input.is_leaf();
+  if (!may_enter_loss || caller.accepts) return Watch{};
+  return Watch{.updates = false, .substituted = hookBackwardPass(input)};
 }
 
 bool Substitutions::isFirst(const RoundShape& shape) {
@@ -38,11 +74,18 @@ bool Substitutions::isFirst(const RoundShape& shape) {
   return warned_.emplace(shape.dtype, shape.numel).second;
 }
 
-engine::DoneFn Substitutions::around(ErrorContext context, engine::DoneFn done) {
-  return [self = shared_from_this(), context = std::move(context),
+engine::DoneFn Substitutions::around(Watch watch, ErrorContext context, engine::DoneFn done) {
+  return [self = shared_from_this(), watch = std::move(watch), context = std::move(context),
           done = std::move(done)](const engine::Completion& completion) {
     const ContributorSet absent = substituted(completion.report, context.size);
     if (completion.error || absent.empty()) return done(completion);
+    if (watch.updates) {
+      ++failed_updates;
+      engine::Completion failed = completion;
+      failed.error = {fault::ErrorKind::peer_failed, absent, Reason::dead, kUpdateFailure};
+      return done(failed);
+    }
+    if (watch.substituted) *watch.substituted = true;
     if (self->raises_) {
       engine::Completion failed = completion;
       failed.error = {fault::ErrorKind::peer_failed, absent, Reason::dead,

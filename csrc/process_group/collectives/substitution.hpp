@@ -1,10 +1,14 @@
 // Keeps the substitute for an absent rank from passing as that rank's own data.
 #pragma once
 
+#include <ATen/core/Tensor.h>
+
 #include <atomic>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <set>
+#include <span>
 #include <utility>
 
 #include "engine/engine.hpp"
@@ -13,13 +17,33 @@
 
 namespace papilio::pg {
 
+// This thread updates the parameters of a job. Its gathers and broadcasts then fail rather than
+// substitute.
+void setUpdating(bool updating);
+// How many collectives of this process have failed for that reason.
+std::uint64_t failedUpdates();
+// How often a backward pass has reached the input of a gather that had substituted.
+std::uint64_t substitutesInLosses();
+
 // Warns once per shape when a gather substitutes more than a few scalars, or fails the gather.
 class Substitutions : public std::enable_shared_from_this<Substitutions> {
  public:
+  struct Watch {
+    bool updates = false;                            // the call is part of an optimizer's step
+    std::shared_ptr<std::atomic<bool>> substituted;  // read by a hook on the input, if it has one
+  };
+  struct Caller {
+    Rank rank;
+    bool has_job = false;  // the group belongs to attach() or DiLoCo
+    bool accepts = false;  // the call is within papilio.tolerant()
+  };
+
   explicit Substitutions(const Settings& settings);
 
-  static bool concerns(const RoundShape& shape, Rank me);
-  engine::DoneFn around(ErrorContext context, engine::DoneFn done);
+  // Runs on the caller's thread. Returns nothing if a substitute in this call needs no attention.
+  static std::optional<Watch> watch(const RoundShape& shape, std::span<const at::Tensor> inputs,
+                                    Caller caller);
+  engine::DoneFn around(Watch watch, ErrorContext context, engine::DoneFn done);
 
  private:
   bool isFirst(const RoundShape& shape);

@@ -5,6 +5,7 @@
 
 #include "core/checksum.hpp"
 #include "engine/kernels/weighted_sum.hpp"
+#include "process_group/collectives/substitution.hpp"
 #include "process_group/device/gpu_hooks.hpp"
 #include "process_group/device/gpu_support.hpp"
 
@@ -75,6 +76,9 @@ void bindTraining(
   m.def("weighted_sum", &weightedSumOf, Unlocked());
   m.def("payload_checksum", &payloadChecksum, Unlocked());
   m.def("bucket_parameters", &bucketParameters, Unlocked());
+  m.def("set_updating", &setUpdating);
+  m.def("failed_updates", &failedUpdates);
+  m.def("substitutes_in_losses", &substitutesInLosses);
   m.def("set_gpu_hooks", &setGpuHooks);
   m.def("try_gpu_direct", &tryGpuDirect, Unlocked());
   m.def("obstacle_to_gpu_direct", &obstacleToGpuDirect, Unlocked());
