@@ -202,7 +202,9 @@ class Network::Worker {
       if (const std::uint64_t now = route.progress(); std::exchange(bytes, now) != now) ++progress_;
       const int events = route.arm();
       if (events < 0) continue;
-      const Duration pause = attempt.waitsForStreams() ? pauseAfter(Clock::now() - moved)
+      // Other stripes keep the network busy meanwhile, so these pauses may grow three times as
+      // fast.
+      const Duration pause = attempt.waitsForStreams() ? pauseAfter(3 * (Clock::now() - moved))
                                                        : progressPeriod(config_.patience);
       const unsigned readable =
           awaitReadable({mesh_->events(), wakeup_->descriptor(), events}, pause);

@@ -34,7 +34,8 @@ class Route {
   virtual void receive(const Lease& slab, const Transfer& transfer) = 0;
   // Starts the transfers that were posted, and appends the tokens of those that have ended.
   virtual void poll(std::vector<std::uint32_t>& ended) = 0;
-  // Returns a descriptor that becomes readable when poll() has work, or -1 if it has work now.
+  // Returns -1 if poll() has work now. Otherwise it returns a descriptor that becomes readable at
+  // the latest when all transfers with one token have ended.
   virtual int arm() = 0;
   // Changes whenever bytes move, even within a piece.
   virtual std::uint64_t progress() const = 0;

@@ -19,11 +19,24 @@ namespace {
 // What the threads have to tell the route's user.
 class Outcomes {
  public:
-  void onEnded(std::uint32_t token) {
-    update([&] { tokens_.push_back(token); });
+  void expect(std::uint32_t token) {
+    const std::lock_guard lock(mutex_);
+    ++unfinished_[token];
   }
+
+  // The user has nothing to do before all transfers with that token have ended.
+  void onEnded(std::uint32_t token) {
+    const std::lock_guard lock(mutex_);
+    tokens_.push_back(token);
+    if (--unfinished_[token] != 0) return;
+    unfinished_.erase(token);
+    signal();
+  }
+
   void onFailed(Rank peer) {
-    update([&] { failed_ = peer; });
+    const std::lock_guard lock(mutex_);
+    failed_ = peer;
+    signal();
   }
 
   void take(std::vector<std::uint32_t>& tokens) {
@@ -41,10 +54,7 @@ class Outcomes {
   std::atomic<std::uint64_t> bytes{0};
 
  private:
-  template <class Change>
-  void update(Change change) {
-    const std::lock_guard lock(mutex_);
-    change();
+  void signal() {
     if (!std::exchange(signalled_, true)) wakeup_.signal();
   }
 
@@ -52,6 +62,7 @@ class Outcomes {
   const Wakeup wakeup_;
   bool signalled_ = false;
   std::vector<std::uint32_t> tokens_;
+  std::map<std::uint32_t, std::uint32_t> unfinished_;  // by token
   std::optional<Rank> failed_;
 };
 
@@ -209,6 +220,7 @@ class TcpRoute final : public Route {
  private:
   void post(const Lease& slab, const Transfer& transfer, bool sends) {
     if (open_++ == 0) slab_ = slab;
+    outcomes_.expect(transfer.token);
     const std::size_t per_direction = threads_.size() / 2;
     const auto channel = static_cast<std::size_t>(transfer.channel);
     threads_[(sends ? per_direction : 0) + channel % per_direction].post(transfer);

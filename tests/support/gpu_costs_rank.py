@@ -93,7 +93,7 @@ def counters():
 
 def await_route(route):
     """NCCL, the kernels and the routes start in the background, while calls are staged."""
-    tensor = torch.zeros(1 << 17, device="cuda")
+    tensor = torch.zeros(1 << 18, device="cuda")  # hosts with one GPU stage smaller ones
     deadline = time.monotonic() + START_LIMIT
     while True:
         dist.all_reduce(tensor)
