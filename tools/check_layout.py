@@ -37,7 +37,8 @@ ARROWS = {
     "trace": {"core", "trace", "fault"},
     "engine": {"core", "fault", "trace", "engine"},
     "tcp_transport": {"core", "tcp_transport"} | LANE_INTERFACES,
-    "ucx_transport": {"core", "tcp_transport", "ucx_transport", "slices/route.hpp"} | LANE_INTERFACES,
+    "ucx_transport": {"core", "tcp_transport", "ucx_transport", "slices/route.hpp"}
+    | LANE_INTERFACES,
     "tls": {"core", "tls"},
     "control": {"core", "control", "tls"} | LANE_INTERFACES,
     "keys": {"keys", "tls", "control/control_plane.hpp", "engine/kernels/codec.hpp"},

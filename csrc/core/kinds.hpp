@@ -7,7 +7,7 @@
 namespace papilio {
 
 // Is it a mean, or one times the number of ranks, of floats? Then it can be weighted, and does
-// without a rank. In all others the next rank stands in for one that is gone.
+// without a rank. Integer sums are scaled too; otherwise the next rank stands in for a lost one.
 inline bool averages(const RoundShape& shape) {
   const bool linear =
       shape.op == ReduceOp::sum || shape.op == ReduceOp::avg || shape.op == ReduceOp::premul_sum;
