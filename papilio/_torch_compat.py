@@ -54,6 +54,11 @@ def backend_creator(name: str) -> BackendCreator | None:
     return create
 
 
+def groups_like(mesh: Any) -> list[list[int]]:
+    """The global ranks of all slices of the root mesh that have the dimensions of this one."""
+    return mesh._layout.remap_to_tensor(mesh._rank_map).flatten(1).tolist()
+
+
 def fsdp_parameter_groups(module: Any) -> list:
     """Older versions have at most one in each FSDPModule."""
     state = module._get_fsdp_state()

@@ -8,7 +8,9 @@ from typing import Any
 from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.loops import SyncLoops
 from papilio._elastic.training import SyncTraining
+from papilio._group.grid import Grid
 from papilio._group.group import Group
+from papilio._group.layout import Layout
 from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
@@ -94,7 +96,11 @@ def attach(
     mesh = fsdp.mesh_of(model, optimizers, group)
     if handle.is_alone:
         fsdp.clear_uninitialized(model)
-    replica = Replica(model, optimizers, others, settings.local, handle.say, mesh)
+    grid: Any = None
+    if mesh is not None:
+        grid = Grid(Layout(mesh.mesh.tolist()), mesh.get_group(1))
+        grid.mesh = mesh
+    replica = Replica(model, optimizers, others, settings.local, handle.say, grid)
     kind: Any = Membership if mesh is None else functools.partial(ReplicaMembership, mesh=mesh)
     membership = open_membership(replica, group, settings, kind)
     training = SyncTraining(Job(membership, replica, settings))

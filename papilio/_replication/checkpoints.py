@@ -127,7 +127,7 @@ class Checkpoints:
     def _require_common_state(self) -> None:
         """Of a plain tensor, only the first rank's copy is saved, so it must not be a shard."""
         replica = self._replica
-        if replica.mesh is None:
+        if replica.grid is None:
             return
         parts = replica.parts(runtime=False).items()
         state = replica.snapshot({n: one for n, one in parts if not isinstance(one, Module)})
@@ -136,7 +136,7 @@ class Checkpoints:
             for tensor, paths in zip(state.tensors, state.paths, strict=True)
             if tensor.dim() and not dtensors.is_sharded(tensor)
         }
-        for theirs in checkpoint_files.on_all_shards(replica.mesh, lambda: mine):
+        for theirs in checkpoint_files.on_all_shards(replica.grid, lambda: mine):
             if different := mine.items() ^ theirs.items():
                 raise ValueError(
                     f"{min(different)[0]} differs between the ranks of a replica; keep shards as "

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from papilio._group.grid import Grid
 from papilio._state import checkpoint_folder, dtensors
 from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
@@ -38,16 +39,16 @@ def _dcp() -> Iterator[Any]:
         raise cause from None
 
 
-def on_all_shards(mesh: Any, action: Callable[[], Any]) -> list:
+def on_all_shards(grid: Grid | None, action: Callable[[], Any]) -> list:
     """Returns the results of all ranks of the replica, or raises the first error on all of them."""
-    if mesh is None:
+    if grid is None:
         return [action()]
     try:
         outcome = action(), ""
     except Exception as error:
         outcome = None, f"rank {dist.get_rank()}: {type(error).__name__}: {error}"
-    outcomes: list = [None] * mesh.size(1)
-    dist.all_gather_object(outcomes, outcome, mesh.get_group(1))
+    outcomes: list = [None] * len(grid.replica)
+    dist.all_gather_object(outcomes, outcome, grid.inside)
     for _, why in outcomes:
         if why:
             raise RuntimeError(why)
@@ -92,7 +93,7 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
         for name in names
         if first or dtensors.is_sharded(tensor)
     }
-    group = None if state.mesh is None else state.mesh.get_group(1)
+    group = None if state.grid is None else state.grid.inside
     with _dcp() as dcp:
         writer = _portable_writer(dcp, partial)
         dcp.save(named, storage_writer=writer, process_group=group, no_dist=group is None)
@@ -104,14 +105,14 @@ def _write_tensors(partial: pathlib.Path, state: Snapshot, first: bool) -> None:
             entries = dcp.FileSystemReader(partial).read_metadata().storage_data.values()
             return all((partial / name).exists() for name in {e.relative_path for e in entries})
 
-    if group is not None and not all(on_all_shards(state.mesh, sees_all_files)):
+    if group is not None and not all(on_all_shards(state.grid, sees_all_files)):
         raise OSError("the ranks of a replica must share the checkpoint folder")
 
 
 def write(path: pathlib.Path, state: Snapshot, facts: dict[str, Any]) -> None:
     folder, description = path.parent, state.description()
-    first = state.mesh is None or state.mesh.get_coordinate()[1] == 0
-    names = on_all_shards(state.mesh, lambda: checkpoint_folder.begin(path) if first else "")
+    first = state.grid is None or state.grid.position == 0
+    names = on_all_shards(state.grid, lambda: checkpoint_folder.begin(path) if first else "")
     partial = folder / max(names)
     try:
         checksum = _checksum(description, state.tensors)
@@ -149,7 +150,7 @@ def _load(path: pathlib.Path, own: Snapshot) -> tuple[Received, bytes, int]:
 def read(path: pathlib.Path, own: Snapshot) -> Received:
     """Reads into the tensors of ``own`` where they fit."""
     loaded: list = []
-    on_all_shards(own.mesh, lambda: loaded.extend(_load(path, own)))
+    on_all_shards(own.grid, lambda: loaded.extend(_load(path, own)))
     received, description, expected = loaded
     if _checksum(description, received.tensors) != expected:
         raise ValueError("its contents do not match its checksum")

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
+from papilio._group.grid import Grid
 from papilio._state import companions, ddp, dtensors, fsdp, modules, rng, tree, trial
 from papilio._state.checksum import checksum
 from papilio._state.parts import GeneratorPart, OptimizerPart, parameters_of
@@ -29,9 +30,9 @@ class Replica:
         others: Sequence,
         local: Sequence,
         say: Callable[[str], None],
-        mesh: Any = None,
+        grid: Grid | None = None,
     ) -> None:
-        self.mesh = mesh  # of a sharded model
+        self.grid = grid  # None if each rank is a replica with plain tensors
         self.model = companions.unwrapped(model)
         self.model_part: Any = modules.ModulePart(self.model)  # reads and loads the model's state
         self.optimizers = optimizers
@@ -84,7 +85,7 @@ class Replica:
         return any(one._join_config.enable for one in self.wrappers)
 
     def reshard(self) -> None:
-        if self.mesh is not None:
+        if self.grid is not None:
             fsdp.reshard([self.model, *self.things.values()])
 
     def saving(self, writes: bool) -> contextlib.AbstractContextManager:
@@ -95,12 +96,12 @@ class Replica:
         """Adds the state that nobody passed to attach(), and returns its names."""
         first = not self._initial
         self.reshard()
-        if self.mesh is not None:  # refuses sharded per-rank state
+        if self.grid is not None:  # refuses sharded per-rank state
             Snapshot({name: one.state_dict() for name, one in self._named(self.per_rank).items()})
         covered = self._addresses()
         among = companions.candidates(self.model)
         if (
-            self.mesh is not None
+            self.grid is not None
             or len(companions.all_wrappers(among)) > 1
             or companions.copies_of(self.model, covered, among)
         ):
@@ -111,7 +112,7 @@ class Replica:
         for wrapper in self.wrappers if first else ():
             ddp.share_scales(wrapper)
         copies = companions.copies_of(self.model, covered, among)
-        if self.mesh is None and any(map(fsdp.has_units, copies)):
+        if self.grid is None and any(map(fsdp.has_units, copies)):
             self.say_once(
                 "this process holds a sharded copy of the model, which the members do NOT share "
                 "or save; that is harmless for a frozen reference model, but not for an EMA"
@@ -136,7 +137,7 @@ class Replica:
             )
         names = [self._add(thing) for thing in found]
         self._add_ddp_parts(among)
-        if self.mesh is not None:
+        if self.grid is not None:
             self.runtime["unattached"] = Unattached(among, self._addresses())
         hidden = modules.HiddenScales(self._modules().items())
         self._scales = {"scales": hidden} if hidden.state_dict() else {}
@@ -169,7 +170,7 @@ class Replica:
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
         snapshot = Snapshot(
-            {name: part.state_dict() for name, part in parts.items()} | more, self.mesh
+            {name: part.state_dict() for name, part in parts.items()} | more, self.grid
         )
         for what in snapshot.skipped:
             self.say_once(

@@ -56,8 +56,9 @@ def _read(tensors: list[torch.Tensor], offsets: list[int], start: int, stop: int
 class Snapshot:
     """This rank's state. It is valid until the tensors change."""
 
-    def __init__(self, state: Any, mesh: Any = None) -> None:
-        self.mesh = mesh
+    def __init__(self, state: Any, grid: Any = None) -> None:
+        self.grid = grid
+        self.mesh = grid and grid.mesh
         self._shards: dict[str, int | None] = {}  # the sharded dimension of each DTensor, by path
         self.tensors: list[torch.Tensor] = []
         self.paths: list[list[str]] = []  # of each tensor; tied weights have several

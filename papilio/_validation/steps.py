@@ -36,7 +36,7 @@ class _Seed(Record):
 
 
 def _obstacle(membership: Membership, replica: Replica, settings: Terms) -> str | None:
-    if len(replica.wrappers) != 1 or replica.mesh is not None:
+    if len(replica.wrappers) != 1 or replica.grid is not None:
         return "the model is not in exactly one DistributedDataParallel"
     if Group.of(replica.wrappers[0].process_group) != membership.group:
         return "DDP uses another group than attach()"
