@@ -1,5 +1,6 @@
 """The order of an epoch's data, which all members derive alike and compare."""
 
+import functools
 import zlib
 from typing import Any
 
@@ -48,24 +49,36 @@ class Order:
     def close(self) -> None:
         self.opened = ()
         self.source.close()
-        if self._reader is not None:
-            self._reader.close()
+        if self.reader is not None:
+            self.reader.close()
 
     def say_once(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)
             self._membership.say(text)
 
-    def _deals_shards(self) -> bool:
-        if self._reader is None or self._repeatable:
-            return False
+    def _reader_of_epoch(self) -> Reader | None:
+        """None unless the job's epoch is dealt by shard."""
+        if self._repeatable:
+            return None
         if self._position.order is not None:
-            return self._position.shards > 0
-        return self._reader.shards.count >= max(2, len(self._membership.members))
+            return self._continuing_reader if self._position.shards else None
+        needed = max(2, len(self._membership.members))
+        has_enough = self._reader is not None and self._reader.shards.count >= needed
+        return self._reader if has_enough else None
+
+    @functools.cached_property
+    def _continuing_reader(self) -> Reader | None:
+        """Earlier versions have dealt more kinds of streams by shard. The position in their
+        checkpoints means nothing in the whole stream, so that epoch must end as it has begun."""
+        if self._reader is not None:
+            return self._reader
+        shards = shards_of(splitting.inner_loader(self.loader), exact=False)
+        return Reader(shards, self._membership.group.size) if shards else None
 
     def _open(self) -> None:
         wanted = (self._position.epoch, self._position.seed)
-        reader = self._reader if self._deals_shards() else None
+        reader = self._reader_of_epoch()
         if wanted == self.opened and reader is self.reader:
             return
         self.close()

@@ -105,8 +105,9 @@ class Shards:
             yield Read(batch, count, Place(done, False, mark))
 
 
-def shards_of(loader: Any) -> Shards | None:
-    """None unless the loader's dataset is a stream that can be split."""
+def shards_of(loader: Any, exact: bool = True) -> Shards | None:
+    """None unless the loader's dataset is a stream that can be split. With ``exact``, its shards
+    together must have the samples of the stream."""
     if not isinstance(loader, data.DataLoader):
         return None
     if not isinstance(loader.dataset, data.IterableDataset):
@@ -116,7 +117,7 @@ def shards_of(loader: Any) -> Shards | None:
     if not method.__module__.startswith(("torch.", "torchdata.")):
         return None
     split = splitting.split(loader.dataset)
-    return Shards(loader, split) if split else None
+    return Shards(loader, split) if split and (split.is_exact or not exact) else None
 
 
 class _Lane(NamedTuple):

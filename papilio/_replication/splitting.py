@@ -11,6 +11,7 @@ from papilio._replication.data import set_epoch
 
 # Hugging Face applies these to each shard separately, which would select other samples.
 _OF_WHOLE_STREAM = ("Skip", "Take", "Step", "Repeat", "Horizontally")
+_READS_EACH_ONCE = "all_exhausted_without_replacement"  # a strategy of interleave_datasets()
 _SPLITTERS = ("single_node_only", "split_by_node", "split_by_worker", "check_empty")
 
 
@@ -20,6 +21,7 @@ class Split(NamedTuple):
     shuffles: bool  # the order of the shards should change with each epoch
     has_exact_state: bool  # state_dict() continues a shard without losing samples
     names: int = 0  # a checksum of the shards' names
+    is_exact: bool = True  # the shards together have the samples of the dataset
 
 
 def _of_library(thing: Any, module: str, name: str) -> bool:
@@ -27,12 +29,20 @@ def _of_library(thing: Any, module: str, name: str) -> bool:
     return any(one.__name__ == name and one.__module__.startswith(module) for one in kinds)
 
 
-def _stages(iterable: Any) -> Iterator[str]:
-    """The names of the steps of a dataset of Hugging Face."""
-    yield type(iterable).__name__
+def _stages(iterable: Any) -> Iterator[Any]:
+    """The steps of a dataset of Hugging Face."""
+    yield iterable
     for inner in getattr(iterable, "ex_iterables", [getattr(iterable, "ex_iterable", None)]):
         if inner is not None:
             yield from _stages(inner)
+
+
+def _depends_on_shards(stage: Any) -> bool:
+    """Each shard would stop at its own shortest source, drop its own last batch, or count its
+    indices from 0."""
+    strategy = getattr(stage, "stopping_strategy", _READS_EACH_ONCE)
+    options = (getattr(stage, name, False) for name in ("drop_last_batch", "with_indices"))
+    return strategy != _READS_EACH_ONCE or any(options)
 
 
 def _by_method(dataset: Any, index: int, epoch: int, seed: int) -> Any:
@@ -43,12 +53,15 @@ def _by_method(dataset: Any, index: int, epoch: int, seed: int) -> Any:
 
 def _split_by_method(dataset: Any) -> Split | None:
     stages = list(_stages(getattr(dataset, "_ex_iterable", None)))
-    if any(name.startswith(_OF_WHOLE_STREAM) for name in stages):
+    names = [type(stage).__name__ for stage in stages]
+    if any(name.startswith(_OF_WHOLE_STREAM) for name in names):
         return None
     if getattr(dataset, "_distributed", None):
         return None
-    shuffles = any("Shuffle" in name for name in stages)  # its state omits the shuffle buffer
-    return Split(dataset.num_shards, functools.partial(_by_method, dataset), shuffles, not shuffles)
+    shuffles = any("Shuffle" in name for name in names)  # its state omits the shuffle buffer
+    shard = functools.partial(_by_method, dataset)
+    is_exact = not any(map(_depends_on_shards, stages))
+    return Split(dataset.num_shards, shard, shuffles, not shuffles, is_exact=is_exact)
 
 
 def _is_shuffle(stage: Any) -> bool:
@@ -92,7 +105,7 @@ def inner_loader(loader: Any) -> Any:
 
 
 def split(dataset: Any) -> Split | None:
-    """None if the samples of the shards together would not be those of the dataset."""
+    """None if the dataset has no shards that can be read separately."""
     if _of_library(dataset, "webdataset", "DataPipeline"):
         return _split_pipeline(dataset)
     count = getattr(dataset, "num_shards", None)

@@ -1,10 +1,15 @@
 """Pools train on the streams of the real datasets, WebDataset and torchdata."""
 
+import collections
+
 import pool_libraries
 import pytest
 from pools import Pool
+from torch.utils.data import DataLoader
 
 from bench.bed.processes import server_with
+from papilio._replication.shard_rules import Place
+from papilio._replication.shards import shards_of
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
@@ -47,3 +52,42 @@ def test_each_sample_counts_once(tmp_path, monkeypatch, data, diloco, workers, b
         assert "from the start of the stream" not in pool.transcript() or "skip" in data
         if by_shard:  # the shards have only 100 samples, so what is compared and resumed shows
             assert max(owner.overhead(), anna.overhead()) < 1.5
+
+
+def rows(files):
+    yield from ({"id": f"{name}-{index}"} for name, count in files for index in range(count))
+
+
+def streams():
+    """Yields each kind of stream with its name, and whether its shards have its samples."""
+    import datasets
+
+    web, code = (
+        datasets.IterableDataset.from_generator(
+            rows, gen_kwargs={"files": [(f"{name}{i}", count) for i, count in enumerate(counts)]}
+        )
+        for name, counts in (("web", [10, 30] * 2), ("code", [30, 10] * 2))
+    )
+    for strategy in ("first_exhausted", "all_exhausted", "all_exhausted_without_replacement"):
+        for probabilities in (None, [0.7, 0.3]):
+            mixed = datasets.interleave_datasets(
+                [web, code], probabilities, seed=0, stopping_strategy=strategy
+            )
+            yield f"{strategy} {probabilities}", mixed, "without" in strategy
+    yield "concatenate", datasets.concatenate_datasets([web, code]), True
+    yield "shuffle", web.shuffle(0, buffer_size=8), True
+    yield "map", web.map(dict, batched=True, batch_size=16), True
+    yield "drop", web.map(dict, batched=True, batch_size=16, drop_last_batch=True), False
+    yield "filter", web.filter(lambda row: row["id"].endswith("1")), True
+    yield "indices", web.filter(lambda _, index: index % 7 > 0, with_indices=True), False
+
+
+def test_a_stream_is_dealt_by_shard_only_if_that_gives_its_samples():
+    for name, stream, adds_up in streams():
+        loader = DataLoader(stream, 10)
+        shards = shards_of(loader, exact=False)
+        shards.open(0, 0)
+        reads = (read for shard in range(shards.count) for read in shards.read(shard, Place(0)))
+        dealt = collections.Counter(sample for read in reads for sample in read.batch["id"])
+        assert (dealt == collections.Counter(row["id"] for row in stream)) == adds_up, name
+        assert (shards_of(loader) is not None) == adds_up, name
