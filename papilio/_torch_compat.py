@@ -54,6 +54,10 @@ def backend_creator(name: str) -> BackendCreator | None:
     return create
 
 
+def root_mesh(mesh: Any) -> Any:
+    return mesh._get_root_mesh()
+
+
 def groups_like(mesh: Any) -> list[list[int]]:
     """The global ranks of all slices of the root mesh that have the dimensions of this one."""
     return mesh._layout.remap_to_tensor(mesh._rank_map).flatten(1).tolist()

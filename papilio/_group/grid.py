@@ -41,6 +41,17 @@ def partition(declaration: Any) -> list[list[int]]:
     return groups
 
 
+def _place_in(mesh: Any, replica: list[int]) -> str:
+    """This rank's indices in the named dimensions that lie within its replica."""
+    coordinate = list(mesh.get_coordinate())
+    indices = []
+    for dim, name in enumerate(mesh.mesh_dim_names or ()):
+        ranks = mesh.mesh[(*coordinate[:dim], slice(None), *coordinate[dim + 1 :])].tolist()
+        if len(ranks) > 1 and set(ranks) <= set(replica):
+            indices.append(f"{name} {coordinate[dim] + 1}/{len(ranks)}")
+    return ", ".join(sorted(indices))
+
+
 class Grid:
     def __init__(
         self, layout: Layout, inside: dist.ProcessGroup, is_declared: bool = False
@@ -52,6 +63,7 @@ class Grid:
         self.replica = layout.replica_of[dist.get_rank()]
         self.position = self.replica.index(dist.get_rank())
         self.counterparts = layout.counterparts[self.position]
+        self.place = ""  # names the position by the dimensions of a declared mesh, for checkpoints
         device_types = [device.type for device in inside._device_types]
         self.device_type = "cpu" if "cpu" in device_types else device_types[0]  # for `inside`
 
@@ -74,4 +86,7 @@ class Grid:
         inside, _ = dist.new_subgroups_by_enumeration(
             layout.replicas, pg_options=Group.of().backend.options, group_desc=_INSIDE
         )
-        return Grid(layout, inside, is_declared=True)
+        grid = Grid(layout, inside, is_declared=True)
+        if _is_mesh(replicas):
+            grid.place = _place_in(_torch_compat.root_mesh(replicas), grid.replica)
+        return grid
