@@ -104,6 +104,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
     "_validation.outcomes", "_validation.trail", "_open.limits",
     "_replication.definition_rules", "_replication.lineage", "_replication.shard_rules",
+    "_replication.readers",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",

@@ -172,7 +172,9 @@ class DiLoCoLoops:
                 self._settle()
             self._finish(name)
 
-    def batches(self, loader: Any, accumulate: int) -> Iterator[Any]:
+    def batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Iterator[Any]:
+        if any(len(ranks) > 1 for ranks in same or ()):
+            raise ValueError("papilio: DiLoCo gives each rank its own batches; use job.steps()")
         with self._run("batches"):
             outermost = len(self._loop.running) == 1
             yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)

@@ -54,6 +54,7 @@ class Dealer:
         self._job = job
         self._membership = job.membership
         self._position = job.position
+        self._taker = order.readers.of[job.membership.rank]  # this rank loads that rank's batches
         self._progress = progress
         self._lists_tasks = lists_tasks
         self._sizes: dict[int, Size] = {}
@@ -62,6 +63,16 @@ class Dealer:
 
     def next(self, excluded: Collection[int]) -> Dealt | None:
         """Returns None at the end of the epoch. It is sometimes a collective."""
+        if not self._order.readers.share_batches:
+            return self._next(excluded)
+        # The global generators are seeded for each batch, which must not reach the model's dropout.
+        outside = rng.global_state()
+        try:
+            return self._next(excluded)
+        finally:
+            rng.restore_global(outside)
+
+    def _next(self, excluded: Collection[int]) -> Dealt | None:
         order, membership, position = self._order, self._membership, self._position
         order.follow(membership.joined)
         self.tasks = {}
@@ -73,7 +84,8 @@ class Dealer:
         index = position.rounds % order.accumulate
         if index == 0 and order.exhausted():
             return None
-        takers = {rank: self._sizes[rank] for rank in turns.workers(membership.members, excluded)}
+        workers = turns.workers(membership.members, excluded)
+        takers = {rank: self._sizes[rank] for rank in order.readers.among(workers)}
         last, position.rounds = index + 1 == order.accumulate, (index + 1) % order.accumulate
         if order.reader is not None:
             batch, weight = self._from_shards(order.reader, takers, index)
@@ -94,24 +106,38 @@ class Dealer:
         if self._lists_tasks:  # the definition has compared them
             self._sizes = dict.fromkeys(table.everyone, own)
             return
+        if order.readers.share_batches:
+            self._require_equal_loaders(own)
         self._sizes = turns.limit_sizes(table)
         if (allowed := self._sizes[membership.rank]) != own:
             found = Difference(Section.BATCHES, "the size of a step", own.step, allowed.step)
             order.definition.refuse([found], f"A miner may have {turns.MINER_LEAD} times that")
 
+    def _require_equal_loaders(self, own: Size) -> None:
+        """A collective. The workers of a stream determine its order and its random numbers."""
+        order, membership = self._order, self._membership
+        workers = 0 if order.reader is None else order.reader.shards.workers
+        loaders = membership.gather([*own, workers]).everyone
+        if ranks := order.readers.dissenters(loaders):
+            raise ValueError(
+                f"papilio: rank {ranks[0]} shares its batches with rank "
+                f"{order.readers.of[ranks[0]]}, so both need the same batch_size, drop_last, "
+                "num_workers and accumulate"
+            )
+
     def _in_turn(self, takers: list[int]) -> tuple[Any, float]:
         membership, source, first = self._membership, self._order.source, self._position.cursor
         items = turns.deal(self._position, takers, membership.group.miners(), source.unit)
         # An excluded rank needs changing data to show that it has recovered.
-        own, strides = items.get(membership.rank, first), (len(takers) * source.unit,)
+        own, strides = items.get(self._taker, first), (len(takers) * source.unit,)
         if self._lists_tasks:
             batch = self._list_tasks(items, own, strides)
         else:
             batch = source.load(own, strides)
-        return batch, membership.rank in items and source.has(own)
+        return batch, self._taker in items and source.has(own)
 
     def _by_step(self, takers: dict[int, Size], index: int, last: bool) -> tuple[Any, float]:
-        source, rank, first = self._order.source, self._membership.rank, self._position.cursor
+        source, rank, first = self._order.source, self._taker, self._position.cursor
         starts, size = turns.deal_step(self._position, takers, last), self._sizes[rank]
         item = starts.get(rank, first) + index * size.batch
         jump = sum(one.step for one in takers.values()) - size.step + size.batch
@@ -123,7 +149,7 @@ class Dealer:
     def _from_shards(
         self, reader: Reader, takers: dict[int, Size], index: int
     ) -> tuple[Any, float]:
-        position, rank, places = self._position, self._membership.rank, self._progress.places
+        position, rank, places = self._position, self._taker, self._progress.places
         if self._joins != self._job.joins:  # others may have continued its shards
             self._joins = self._job.joins
             reader.close()

@@ -11,7 +11,9 @@ from papilio._elastic.training import SyncTraining
 from papilio._job.job import WARM_UP_STEP
 from papilio._membership.membership import end
 from papilio._replication.order import Order
+from papilio._replication.readers import UNDECLARED, Readers
 from papilio._replication.shard_rules import Places
+from papilio._state import averaging
 from papilio._state.records import DataPosition
 
 
@@ -138,11 +140,33 @@ class SyncLoops:
             yield from self._loop.epochs(total, name)
             self._loop.finish(name)
 
-    def batches(self, loader: Any, accumulate: int) -> Iterator[Any]:
+    def _readers(self, same: list[list[int]] | None) -> Readers:
+        replica, layout = self._job.replica, self._membership.layout
+        readers = Readers(layout, same or [])
+        if not (layout.sharded and replica.grid and replica.grid.is_declared):
+            return readers
+        if same is None:
+            raise ValueError(UNDECLARED)
+        # A placeholder is cancelled in the gradients of the rank that holds it. That fails if its
+        # activations reach another rank's parameters, as they do in expert parallelism.
+        if len(readers.among(replica.grid.replica)) > 1:
+            for name, ranks in averaging.averaged_over(replica):
+                if not readers.covered_by(ranks, replica.grid.replica):
+                    raise ValueError(
+                        f"papilio: rank {self._membership.rank} cannot use job.batches(), because "
+                        "the ranks of its replica would get different batches, but neither DDP nor "
+                        f"FSDP averages {name} over them. Add the dimensions of pipeline and "
+                        "tensor parallelism to same=. With expert parallelism or your own "
+                        "averages, loop with job.steps() and pass the loader in `local`"
+                    )
+        return readers
+
+    def batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Iterator[Any]:
+        readers = self._readers(same)
         loop, repeatable = self._loop, bool(self._training.validation)
         with self._run("batches"):
             outermost = len(loop.running) == 1
-            yield from loop.batches(loader, accumulate, self._deal, repeatable)
+            yield from loop.batches(loader, accumulate, self._deal, repeatable, readers)
             if outermost:
                 loop.finish(loop.place)
 

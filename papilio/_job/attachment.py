@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
 
+from papilio._group.grid import partition
 from papilio._group.group import Group
 from papilio._job.job import Job
 from papilio._job.loop import Loop
@@ -31,7 +32,9 @@ class Loops(Protocol):
     def save(self) -> pathlib.Path | None: ...
     def steps(self, total: int) -> Iterator[int]: ...
     def epochs(self, total: int) -> Iterator[int]: ...
-    def batches(self, loader: Any, accumulate: int) -> Iterator[Any]: ...
+    def batches(
+        self, loader: Any, accumulate: int, same: list[list[int]] | None
+    ) -> Iterator[Any]: ...
 
 
 class Attachment:
@@ -109,15 +112,21 @@ class Attachment:
         """Yields the job's epoch numbers, from ``epoch`` to ``total - 1``."""
         return self._loops.epochs(checked_integer("total", total, 0))
 
-    def batches(self, loader: Iterable, accumulate: int = 1) -> Iterator[Any]:
+    def batches(self, loader: Iterable, accumulate: int = 1, *, same: Any = None) -> Iterator[Any]:
         """Yields this rank's share of the rest of the epoch.
 
         Args:
             loader: a DataLoader over the whole dataset, the same on all ranks.
             accumulate: the number of batches per optimizer step. Placeholders fill the last step
                 of the epoch, so that no gradient is left over.
+            same: the groups of ranks within a replica that need the same batch, as a mesh slice
+                such as ``mesh["pp", "tp"]`` or as a list of lists of ranks. With ``[]``, each rank
+                gets its own batches. It is required if ``replicas=`` has declared replicas of
+                several ranks.
         """
-        return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1))
+        if same is not None:
+            same = [] if isinstance(same, list | tuple) and not same else partition(same)
+        return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1), same)
 
     def every(self, steps: int) -> bool:
         """Replaces ``job.step % steps == 0``, which may never hold on a slow member under DiLoCo.

@@ -17,6 +17,7 @@ from papilio._job.saver import Saver
 from papilio._replication.gradients import Gradients
 from papilio._replication.held_schedule import HeldSchedule
 from papilio._replication.order import Order
+from papilio._replication.readers import Readers
 from papilio._state.records import DataPosition
 
 
@@ -171,17 +172,28 @@ class Loop:
                 self.refuse()
 
     def batches(
-        self, loader: Any, accumulate: int, deal: Callable[[Order], Iterator[Any]], repeatable: bool
+        self,
+        loader: Any,
+        accumulate: int,
+        deal: Callable[[Order], Iterator[Any]],
+        repeatable: bool,
+        readers: Readers | None = None,
     ) -> Iterator[Any]:
+        """Without ``readers``, each rank gets its own batches."""
         outer = self.running[0]
+        readers = readers or Readers(self._membership.layout, [])
         if outer == "epochs" and self.epoch_dealt:
             raise RuntimeError(
                 "papilio: job.batches() has dealt this epoch's data already; evaluate with "
                 "a plain loader, and combine training data with ConcatDataset"
             )
-        if self._order is None or self._order.loader is not loader:
+        if (
+            self._order is None
+            or self._order.loader is not loader
+            or self._order.readers.digest != readers.digest
+        ):
             self._order = Order(
-                loader, self._membership, self._position, self._job.definition, repeatable
+                loader, self._membership, self._position, self._job.definition, repeatable, readers
             )
         self._order.accumulate, self._job.order = accumulate, self._order
         if outer == "batches":

@@ -11,6 +11,7 @@ from papilio._replication import samples, shard_rules, splitting
 from papilio._replication.data import Indexed
 from papilio._replication.definition import Definition
 from papilio._replication.definition_rules import Difference, Fields, Section, Sections
+from papilio._replication.readers import Readers
 from papilio._replication.shards import Reader, shards_of
 from papilio._replication.streams import Streamed, source_of
 from papilio._state.records import Position
@@ -29,14 +30,16 @@ class Order:
         position: Position,
         definition: Definition,
         repeatable: bool,
+        readers: Readers,
     ) -> None:
         """With ``repeatable``, every member needs to know the others' batches."""
         self.loader = loader
         self.accumulate = 1
         self.definition = definition
-        self.source = source_of(splitting.inner_loader(loader), repeatable)
+        self.readers = readers
+        self.source = source_of(splitting.inner_loader(loader), repeatable or readers.share_batches)
         shards = shards_of(splitting.inner_loader(loader))
-        self._reader = Reader(shards, membership.group.size) if shards else None
+        self._reader = Reader(shards, readers.count) if shards else None
         self.reader: Reader | None = None
         self.opened: tuple = ()  # the epoch and the seed
         self._membership = membership
@@ -63,7 +66,7 @@ class Order:
             return None
         if self._position.order is not None:
             return self._continuing_reader if self._position.shards else None
-        needed = max(2, len(self._membership.members))
+        needed = max(2, len(self.readers.among(self._membership.members)))
         has_enough = self._reader is not None and self._reader.shards.count >= needed
         return self._reader if has_enough else None
 
@@ -74,7 +77,7 @@ class Order:
         if self._reader is not None:
             return self._reader
         shards = shards_of(splitting.inner_loader(self.loader), exact=False)
-        return Reader(shards, self._membership.group.size) if shards else None
+        return Reader(shards, self.readers.count) if shards else None
 
     def _open(self) -> None:
         wanted = (self._position.epoch, self._position.seed)
@@ -171,9 +174,11 @@ class Order:
             order |= self.source.describe()
         sizes = {"the batch size": self.source.unit, "accumulate": self.accumulate}
         batches = {f"{name} of a job with scores": size for name, size in sizes.items()}
+        groups = {"the checksum of the groups in same=": self.readers.digest}
         return {
             Section.ORDER: order,
-            Section.BATCHES: batches if self._repeatable else {},
+            Section.BATCHES: (batches if self._repeatable else {})
+            | (groups if self._membership.layout.sharded else {}),
             Section.SAMPLES: content,
         }
 
@@ -184,6 +189,12 @@ class Order:
                 f"the dataset returns another {', '.join(varying[:3])} each time, so the members "
                 f"compare {'only the rest of' if fields else 'NONE of'} their samples; draw random "
                 "augmentation from the global generators"
+            )
+        if varying and self.readers.share_batches:
+            self.say_once(
+                f"the dataset returns another {', '.join(varying[:3])} each time, so the ranks in "
+                "same= may get DIFFERENT batches; draw random augmentation from the global "
+                "generators"
             )
         return fields
 
