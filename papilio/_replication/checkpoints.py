@@ -1,17 +1,17 @@
 """Which validators write a checkpoint. Hosts need no shared file system."""
 
 import dataclasses
+import functools
 import pathlib
 
-from torch.nn import Module
-
 from papilio._errors import CheckpointError
+from papilio._group.grid import Grid
 from papilio._membership.membership import Membership
 from papilio._replication.definition import Definition
 from papilio._replication.lineage import Saved
 from papilio._replication.shelf import Shelf
-from papilio._state import checkpoint_files, dtensors
-from papilio._state.checksum import checksum
+from papilio._state import checkpoint_files, checkpoint_positions
+from papilio._state.checkpoint_positions import Plan
 from papilio._state.records import Position
 from papilio._state.replica import Replica
 
@@ -113,32 +113,23 @@ class Checkpoints:
         facts = saved._asdict() | {"epoch": position.epoch, "ranks": self._membership.group.size}
         del facts["number"]
         try:
+            plan = self._plan(checkpoint_files.of_several_ranks(self._replica.grid))
             state = self._replica.snapshot(
                 self._replica.parts(runtime=False) | {"position": position}
             )
-            self._require_common_state()
-            checkpoint_files.write(path, state, facts)
+            checkpoint_files.write(path, state, facts, plan)
         except Exception as error:
             return f"{type(error).__name__}: {error}"
         if self._first == self._membership.rank:
             self._shelf.prune(saved, self._keep)
         return ""
 
-    def _require_common_state(self) -> None:
-        """Of a plain tensor, only the first rank's copy is saved, so it must not be a shard."""
-        replica = self._replica
-        if replica.grid is None:
-            return
-        parts = replica.parts(runtime=False).items()
-        state = replica.snapshot({n: one for n, one in parts if not isinstance(one, Module)})
-        mine = {
-            paths[0]: checksum([tensor])
-            for tensor, paths in zip(state.tensors, state.paths, strict=True)
-            if tensor.dim() and not dtensors.is_sharded(tensor)
-        }
-        for theirs in checkpoint_files.on_all_shards(replica.grid, lambda: mine):
-            if different := mine.items() ^ theirs.items():
-                raise ValueError(
-                    f"{min(different)[0]} differs between the ranks of a replica; keep shards as "
-                    "DTensors, and pass per-rank state to attach() in `local`"
-                )
+    def _plan(self, grid: Grid | None) -> Plan:
+        """A collective of the replica."""
+        if grid is None:
+            return Plan()
+        summarize = functools.partial(
+            checkpoint_positions.summarize, self._replica, grid.is_declared
+        )
+        summaries = checkpoint_files.on_all_shards(grid, summarize)
+        return checkpoint_positions.plan(summaries, grid.is_declared)

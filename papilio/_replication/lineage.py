@@ -69,3 +69,16 @@ def left_behind(
     """The heads of this job that the running job does not continue."""
     ours = (one for one in found if one.job in ("", job))
     return [one for one in heads(ours) if one.run != run and not one.precedes(lineage)]
+
+
+def successors(saved: Sequence[Sequence[int]], replicas: Sequence[Sequence[int]]) -> dict[int, int]:
+    """Maps the ranks of a checkpoint's replicas to those at the same places of this job's.
+
+    It is empty if the replicas have another size. Surplus ranks get numbers beyond the job's.
+    """
+    width = len(replicas[0])
+    if any(len(ranks) != width for ranks in saved):
+        return {}
+    old = [rank for ranks in saved for rank in ranks]
+    new = [rank for ranks in replicas for rank in ranks]
+    return dict(zip(old, [*new, *range(len(new), len(old))], strict=False))

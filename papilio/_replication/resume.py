@@ -94,9 +94,12 @@ class Resume:
         replica, position = self._replica, self._position
         before, saved = dataclasses.replace(position), dict(self._shelf.contents()).get(path)
         try:
-            received = checkpoint_files.read(path, replica.snapshot(replica.parts(runtime=False)))
-            self._note_per_rank(received.get("position")["own_states"])
+            own = replica.snapshot(replica.parts(runtime=False))
+            received = checkpoint_files.read(path, own, replica.say_once)
+            own_states = self._renumber(received.get("position")["own_states"], path)
+            self._note_per_rank(own_states)
             replica.load(received, replica.parts(runtime=False), "the checkpoint")
+            position.own_states = own_states
         except Exception as error:
             return (
                 f"cannot resume from {path} ({type(error).__name__}: {error}). If it is damaged, "
@@ -112,8 +115,17 @@ class Resume:
         replica.say_once(f"resumes at step {position.step} from {path}{foreign}")
         return ""
 
+    def _renumber(self, own_states: dict[int, bytes], path: pathlib.Path) -> dict[int, bytes]:
+        """With another number of replicas, a rank's number may stand for another position."""
+        saved = checkpoint_files.manifest_of(path).get("replicas", [])
+        ranks = lineage.successors(saved, self._membership.layout.replicas)
+        return {ranks.get(rank, rank): packed for rank, packed in own_states.items()}
+
     def _note_per_rank(self, own_states: dict[int, bytes]) -> None:
-        for packed in list(own_states.values())[:1]:
+        """Pipeline stages may have different objects, so a counterpart's state is preferred."""
+        grid = self._replica.grid
+        similar = [own_states[r] for r in own_states if grid is None or r in grid.counterparts]
+        for packed in (similar or list(own_states.values()))[:1]:
             self._replica.per_rank |= self._replica.things.keys() & unpack(packed).keys()
 
     def _restore_own_states(self) -> None:

@@ -33,6 +33,11 @@ def _flush(path: pathlib.Path) -> None:
         os.close(descriptor)
 
 
+def flush_contents(folder: pathlib.Path) -> None:
+    for path in (*folder.iterdir(), folder):
+        _flush(path)
+
+
 def _temporary(folder: pathlib.Path) -> pathlib.Path:
     return folder / f"{_PARTIAL}{uuid.uuid4().hex}"
 
@@ -101,8 +106,7 @@ def begin(path: pathlib.Path) -> str:
 
 def complete(written: pathlib.Path, path: pathlib.Path) -> None:
     """Makes the files in the folder that ``begin()`` has named the checkpoint ``path``."""
-    for one in (*written.iterdir(), written):
-        _flush(one)
+    flush_contents(written)
     if written == path:
         _marker(path).unlink()
     else:

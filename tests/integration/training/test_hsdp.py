@@ -87,10 +87,10 @@ assert not os.listdir(f"{folder}/{rank}")
 job.close()
 
 class LocalShards:
-    state_dict = load_state_dict = lambda *_: {"shard": torch.full([3], rank / 2)}
+    state_dict = load_state_dict = lambda *_: {"shard": torch.full([3], rank % 2 / 2)}
 
-with pytest.raises(papilio.CheckpointError, match="LocalShards_0.shard differs"):
-    attach(sharded(), LocalShards(), checkpoint=folder).save()
+saved = attach(sharded(), LocalShards(), checkpoint=folder).save()
+assert (saved / "position-1").exists() and not (saved / ".metadata").exists()
 """
 
 
