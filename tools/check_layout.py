@@ -84,7 +84,8 @@ IMPURE_WORDS = re.compile(
 # Each part of the Python package may import only those before it; see docs/architecture.md.
 LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_reports", "_palette", "_native",
-    "_options", "_torch_compat", "_group", "_runtime", "_monitoring", "_invitations", "_state",
+    "_options", "_torch_compat", "_fsdp_compat", "_group", "_runtime", "_monitoring",
+    "_invitations", "_state",
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
     "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_status", "_diloco.interface",
     "_internet", "admission", "_open", "_launch", "_api", "__init__",
