@@ -201,7 +201,7 @@ def _create(dist_options, pg_options):
         _link_discovery.on_group(group)
     if group.is_alone:
         _start.recall(group)
-        _restart.isolate_mesh_groups()
+        _restart.isolate_other_backends()
     if group.is_alone or invited:
         _nccl_groups.postpone_connections(invited)
     if recorder is not None:

@@ -4,10 +4,11 @@ import functools
 import importlib.abc
 import importlib.machinery
 import inspect
+import re
 import sys
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -133,35 +134,80 @@ def register_group(
         group._register_backend(device, dist.ProcessGroup.BackendType.CUSTOM, backend)
     group._set_group_name(name)
     group._set_group_desc(description)
-    _register_process_group(name, group)
-    _world.pg_map[group] = (kind, store)
-    _world.pg_names[group] = name
-    _world.pg_backend_config[group] = _world.pg_backend_config[parent]
+    _register(group, name, kind, store, _world.pg_backend_config[parent])
     _world.pg_group_ranks[group] = {dist.get_global_rank(parent, r): i for i, r in enumerate(ranks)}
-    _world.pg_to_tag[group] = f"user:{name}"
-    _world.tags_to_pg[f"user:{name}"] = [group]
     return group
 
 
-def _edit_new_groups(edit: Callable[[dict[str, Any]], None]) -> None:
-    """``edit`` may change the arguments with which torch creates each group."""
+def _register(group: Any, name: Any, kind: str, store: dist.Store, configuration: str) -> None:
+    _register_process_group(name, group)
+    _world.pg_map[group] = (kind, store)
+    _world.pg_names[group] = name
+    _world.pg_backend_config[group] = configuration
+    _world.pg_to_tag[group] = f"user:{name}"
+    _world.tags_to_pg[f"user:{name}"] = [group]
+
+
+class _Placeholder(dist.ProcessGroup):
+    """A group without a backend, whose collectives raise an error with the given message."""
+
+    def __init__(self, given: dict[str, Any], message: str) -> None:
+        super().__init__(given["group_rank"], given["group_size"])  # type: ignore[call-arg]
+        self._name = given["group_name"]
+        self._description = given.get("group_desc") or "undefined"
+        self._message = message
+
+    @property
+    def group_name(self) -> Any:
+        return self._name
+
+    @property
+    def group_desc(self) -> str:
+        return self._description
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise dist.DistBackendError(self._message)
+
+
+_OPERATION = re.compile(
+    r"_?(all_?(gather|reduce|to_?all)|reduce|broadcast|gather|scatter|send|recv)"
+)
+for _name in (*filter(_OPERATION.match, dir(dist.ProcessGroup)), "barrier", "monitored_barrier"):
+    setattr(_Placeholder, _name, _Placeholder._refuse)
+
+
+def _edit_new_groups(edit: Callable[[dict[str, Any]], Any]) -> None:
+    """``edit`` may change the arguments with which torch creates each group, or return a group."""
     create = dist.distributed_c10d._new_process_group_helper
 
     @functools.wraps(create)
     def helper(*arguments: Any, **named: Any) -> Any:
         call = inspect.signature(create).bind(*arguments, **named)
-        edit(call.arguments)
+        if (group := edit(call.arguments)) is not None:
+            return group, call.arguments["store"]
         return create(*call.args, **call.kwargs)
 
     vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
 
 
-def choose_group_stores(choose: Callable[[dist.Store, str, list[int], str], dist.Store]) -> None:
-    """Each new group then meets at ``choose(store, backend, global ranks, description)``."""
+def choose_group_stores(
+    choose: Callable[[dist.Store, str, list[int], str], dist.Store | str],
+) -> None:
+    """Each new group then meets at ``choose(store, backend, global ranks, description)``.
 
-    def edit(given: dict[str, Any]) -> None:
+    If that is a message instead of a store, the group raises it whenever it is used.
+    """
+
+    def edit(given: dict[str, Any]) -> _Placeholder | None:
         ranks, description = list(given["global_ranks_in_group"]), given.get("group_desc") or ""
-        given["store"] = choose(given["store"], str(given["backend"]), ranks, description)
+        store = choose(given["store"], str(given["backend"]), ranks, description)
+        if not isinstance(store, str):
+            given["store"] = store
+            return None
+        group, backend = _Placeholder(given, store), given["backend"]
+        configuration = str(dist.distributed_c10d.BackendConfig(backend))
+        _register(group, group.group_name, backend, given["store"], configuration)
+        return group
 
     _edit_new_groups(edit)
 

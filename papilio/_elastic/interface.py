@@ -5,18 +5,20 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from papilio._elastic.hsdp import restart
+from papilio._elastic.hsdp.overlap import overlap_averages
 from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.loops import SyncLoops
 from papilio._elastic.training import SyncTraining
 from papilio._group.grid import Grid
 from papilio._group.group import Group
-from papilio._group.layout import Layout
 from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings
+from papilio._membership.followers import Followers
 from papilio._membership.membership import Membership
-from papilio._state import fsdp
+from papilio._state import fsdp, parallelism
 from papilio._state.replica import Replica
 
 
@@ -38,6 +40,7 @@ def attach(
     samples: int = 1,
     ledger: str | os.PathLike | None = None,
     compare: Mapping[str, Any] | None = None,
+    replicas: Any = None,
 ) -> Attachment:
     """Lets ranks of this training leave and return, and keeps their replicas equal.
 
@@ -46,8 +49,8 @@ def attach(
     count, and then takes over the others' state and position.
 
     Args:
-        model: the module: plain, wrapped in DDP, or sharded with ``fully_shard()`` on a 2-D mesh
-            (replicate, shard).
+        model: this rank's module: plain, wrapped in DDP, or sharded. A rank with several pipeline
+            stages passes them in a ``ModuleList``.
         optimizer: an optimizer, or a list of them; the last one's step ends a training step.
         others: generators, and objects with ``state_dict()`` and ``load_state_dict()``.
         group: the process group (None: the default one).
@@ -58,7 +61,8 @@ def attach(
         save_every: the number of steps between checkpoints in a job-driven loop.
         keep: the number of checkpoints to keep.
         check: whether to compare weights, hyperparameters and gradient norms at each step. By
-            default, DDP models, sharded models and job-driven loops are checked.
+            default, DDP models, sharded models, declared replicas and job-driven
+            loops are checked.
         norm_limit: a rank is excluded if its gradient norm exceeds the largest one so far by this
             factor. With None, the check only warns.
         busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
@@ -69,9 +73,12 @@ def attach(
         ledger: a file for the signed record of each member's work.
         compare: further values that must be equal on all members, by name. A ``pathlib.Path``
             stands for the content of that file or folder.
+        replicas: which ranks hold one model together: the slice of a mesh whose groups hold equal
+            tensors, such as ``mesh["replicate"]``, or a list with the ranks of each replica. With
+            None, each rank is a replica, or each row of a 2-D mesh of ``fully_shard()``.
 
-    Raises ValueError for any other sharding and for a group that is attached already, and
-    CheckpointError if the newest checkpoint cannot be loaded.
+    Raises ValueError for parallelism that does not fit ``replicas`` and for a group that is
+    attached already, and CheckpointError if the newest checkpoint cannot be loaded.
     """
     if not (audit is None or callable(audit)):
         raise TypeError(f"papilio: audit={audit!r} must be a function that returns the loss")
@@ -93,18 +100,45 @@ def attach(
     require_attachable(group)
     handle, settings = Group.of(group), settings.checked()
     setup.check_launch(handle.rank, settings, is_diloco=False)
-    mesh = fsdp.mesh_of(model, optimizers, group)
+    grid = _grid_of(model, optimizers, handle, replicas)
     if handle.is_alone:
         fsdp.clear_uninitialized(model)
-    grid: Any = None
-    if mesh is not None:
-        grid = Grid(Layout(mesh.mesh.tolist()), mesh.get_group(1))
-        grid.mesh = mesh
     replica = Replica(model, optimizers, others, settings.local, handle.say, grid)
-    kind: Any = Membership if mesh is None else functools.partial(ReplicaMembership, mesh=mesh)
-    membership = open_membership(replica, group, settings, kind)
+    membership = open_membership(replica, group, settings, functools.partial(_membership, replica))
+    if handle == Group.if_papilio():
+        restart.announce(handle, membership.layout)
     training = SyncTraining(Job(membership, replica, settings))
     fsdp.on_unshard(model, training.gradients.watch_gathered)
+    overlap_averages(model)
     attachment = Attachment(training, SyncLoops(training))
     attachment._start(hook)
     return attachment
+
+
+def _grid_of(model: Any, optimizers: list, group: Group, replicas: Any) -> Grid | None:
+    fsdp.refuse_wrappers(model, "attach()")
+    fsdp.reshard([model])
+    if replicas is None and not (grid := parallelism.inferred_grid(model, optimizers)):
+        return None
+    if group != Group.if_papilio():
+        raise ValueError("papilio: with replicas= or FSDP, `group` must be the default group")
+    if replicas is None:
+        return grid
+    if group.credentials is not None:
+        raise ValueError(
+            "papilio: attach() cannot take replicas= in a job with invitations, because any slot "
+            "may be empty; use DDP or DiLoCo, or start a fixed set of nodes with --nnodes"
+        )
+    restart.require_same_layout(group, Grid.layout_of(replicas))
+    grid = Grid.declared(replicas)
+    parallelism.require_within_replica(model, grid)
+    return grid
+
+
+def _membership(replica: Replica, group: Group, followers: Followers, wait: float) -> Membership:
+    """A replica of one rank depends on no other process, so it can rejoin without a restart."""
+    grid = replica.grid
+    parallelism.require_averaged(replica.model, replica.wrappers, grid, group)
+    if grid is not None and grid.layout.sharded:
+        return ReplicaMembership(group, followers, wait, grid)
+    return Membership(group, followers, wait, grid.layout if grid else None)

@@ -2,6 +2,7 @@
 
 from typing import Any, NamedTuple
 
+from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
 from papilio._elastic.hsdp.averages import Contributors
 from papilio._elastic.hsdp.replicas import ReplicaMembership
@@ -16,7 +17,7 @@ from papilio._replication.definition_rules import Section
 from papilio._replication.early import Prefetch
 from papilio._replication.gradients import Gradients
 from papilio._replication.judge import Row
-from papilio._state import companions
+from papilio._state import companions, dtensors
 from papilio._validation.steps import Steps, Terms
 
 
@@ -35,7 +36,8 @@ class SyncTraining:
         self.job = job
         self._membership = membership = job.membership
         self._replica = replica = job.replica
-        self._hsdp = membership if isinstance(membership, ReplicaMembership) else None
+        self._replicas = membership if isinstance(membership, ReplicaMembership) else None
+        self._counterparts = Counterparts(job)
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self._equalize)
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
@@ -45,8 +47,9 @@ class SyncTraining:
         self._updates = 0  # calls of the last optimizer that have begun
         self._skips = False
         job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
-        # The ranks of a sharded replica must ask together, which downloads would prevent.
-        if membership.links and not self._hsdp:
+        job.allows_transfer = self._counterparts.allows_transfer
+        # The ranks of a replica must ask together, which downloads would prevent.
+        if membership.links and replica.grid is None:
             job.prefetch = Prefetch(
                 membership.links, replica, job.settings.wait, lambda: self._updates
             )
@@ -62,8 +65,14 @@ class SyncTraining:
             terms = Terms(settings.audit, settings.samples, settings.check)
             self.validation = Steps(job.membership, job.replica, self.check, job.accounts, terms)
         self.update_hooks()
+        if declared := bool(self._replica.grid and self._replica.grid.is_declared):
+            job.definition.setup[Section.RULES] |= {  # stages might differ in these
+                "the number of optimizers": len(self._replica.optimizers),
+                "the continuous check": "on" if self.gradients.measures else "off",
+            }
+        self._counterparts.require_saveable()
         # A plain attach() in a cluster is no collective, and programs may rely on that.
-        shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare)
+        shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare, declared)
         job.begin(waits=any(shared))
         if self.validation and job.membership.was_member:
             self.validation.begin()
@@ -78,18 +87,21 @@ class SyncTraining:
     def prepare(self, before_step: bool = False) -> None:
         if not self.job.prepared:
             self.job.prepare(before_step)
+            self._counterparts.prepare()
             self.update_hooks()
 
     def update_hooks(self) -> None:
         replica, checks, driven = self._replica, self.job.settings.check, self.loop.driven
         if checks is None:
-            checks = bool(replica.wrappers or self._hsdp) or driven
+            checks = bool(replica.wrappers or replica.grid) or driven
             if checks and (why := why_replicas_may_differ(replica)):
                 replica.say_once(f"the continuous check is off, because {why}")
                 checks = False
         self.gradients.measures = checks
-        if checks or driven or self._hsdp:
+        if checks or driven or replica.grid:
             self.gradients.watch(replica.parameters())
+            # Autograd reaches these only if FSDP does not manage them, as with tensor parallelism.
+            self.gradients.watch_gathered(filter(dtensors.is_sharded, replica.parameters()))
             self._hooks.add_scalers(companions.scalers_in(replica.things.values()))
 
     @property
@@ -104,10 +116,11 @@ class SyncTraining:
         self.loop.work += 1
         if self.validation and self.loop.driven:
             self.validation.on_backward()
-        if self._hsdp:  # prepare() would free the parameters that the backward pass is using
-            self._hsdp.guard.armed = self._membership.joined
+        if self._replicas:
+            self._replicas.guard.armed = self._membership.joined
         elif not self.job.group.is_shut_down:
-            self.prepare()
+            if self._replica.grid is None:  # it would free the parameters that FSDP is using
+                self.prepare()
             self.stragglers.begin_step()
 
     def _before_update(self, optimizer: Any, scaler: Any) -> bool:
@@ -129,8 +142,10 @@ class SyncTraining:
             self._replica.say_once(
                 "the continuous check is off, because ranks in join() skip steps"
             )
-        elif membership.joined and (self.gradients.measures or loop.driven or self._hsdp):
+        elif membership.joined and (self.gradients.measures or loop.driven or self._replicas):
             self._skips |= self._compare(norm, scaler, last and loop.driven)
+        if membership.joined and not (self._skips or self._replica.in_ddp_join):
+            self._counterparts.compare_gradients(self.gradients.measures)
         if self.validation:
             self.validation.end_step()
         skips, self._skips = self._skips, self._skips and not last
@@ -141,7 +156,7 @@ class SyncTraining:
         membership, stragglers = self._membership, self.stragglers
         own = _StepRow(
             stragglers.take_busy_time() if timed else 0,
-            self._hsdp.averages.row() if self._hsdp else None,
+            self._replicas.averages.row() if self._replicas else None,
             self.check.row(norm, scaler) if self.gradients.measures else None,
             self.validation.draw() if self.validation else 0,
             self.progress.row(),
@@ -156,9 +171,9 @@ class SyncTraining:
         if own.shards and membership.joined:
             self.progress.commit(table.map(lambda one: one.shards))
         skips = False
-        if self._hsdp:
+        if self._replicas:
             contributors = table.map(lambda one: one.contributors)
-            skips = self._hsdp.averages.decide(contributors, self.job.position.step)
+            skips = self._replicas.averages.decide(contributors, self.job.position.step)
         if own.check:
             skips |= self.check.decide(table.map(lambda one: one.check), scaler)
         self._apply_exclusions()
@@ -169,8 +184,8 @@ class SyncTraining:
         return skips
 
     def _apply_exclusions(self) -> None:
-        if self._hsdp:
-            self._hsdp.averages.exclude(self.excluded)
+        if self._replicas:
+            self._replicas.averages.exclude(self.excluded)
 
     # Between two steps.
 
@@ -181,7 +196,9 @@ class SyncTraining:
         self.loop.attempted = False
         job.on_local_step()
         if job.local_steps == 1 and replica.undecided:
-            replica.classify(job.membership.gather(replica.fingerprints()).validators.values())
+            replica.classify(job.membership.gather(replica.fingerprints()).validators)
+        if job.local_steps == 1:
+            self._counterparts.compare_buffers()
         job.membership.followers.discover(late=job.warmed_up)
         if not job.warmed_up and job.local_steps >= self._warm_up_steps():
             job.end_warm_up()
@@ -208,6 +225,7 @@ class SyncTraining:
     def _equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""
         self._membership.be_patient()
+        self._counterparts.require_saveable()
         self._repair()
         if self.gradients.measures and self._membership.joined:
             self.job.synchronize()

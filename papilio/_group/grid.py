@@ -61,7 +61,7 @@ class Grid:
         self.inside = inside
         self.is_declared = is_declared
         self.replica = layout.replica_of[dist.get_rank()]
-        self.position = self.replica.index(dist.get_rank())
+        self.position = layout.position_of(dist.get_rank())
         self.counterparts = layout.counterparts[self.position]
         self.place = ""  # names the position by the dimensions of a declared mesh, for checkpoints
         device_types = [device.type for device in inside._device_types]

@@ -8,11 +8,18 @@ _Row = TypeVar("_Row")
 
 class Layout:
     def __init__(self, replicas: list[list[int]]) -> None:
-        """Each replica lists its ranks in the order of their shards."""
+        """Each replica lists its ranks in the order of their positions."""
         self.replicas = replicas
-        self.counterparts = [list(ranks) for ranks in zip(*replicas, strict=True)]  # by shard
+        self.counterparts = [list(ranks) for ranks in zip(*replicas, strict=True)]  # by position
         self.sharded = len(self.counterparts) > 1
         self.replica_of = {rank: replica for replica in replicas for rank in replica}
+
+    def position_of(self, rank: int) -> int:
+        return self.replica_of[rank].index(rank)
+
+    def counterparts_of(self, rank: int) -> list[int]:
+        """The ranks at the position of this one, including itself."""
+        return self.counterparts[self.position_of(rank)]
 
     def complete(self, ranks: Iterable[int]) -> list[int]:
         """Those of the ranks whose whole replica is among them."""

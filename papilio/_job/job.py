@@ -50,6 +50,7 @@ def open_membership(
     bounded = group.option("mode") == "bounded"
     busy_limit = group.option("patience") if bounded else settings.busy_timeout
     followers = Followers(process_group, busy_limit, lambda one: one.find(Membership))
+    followers.hold_replicas = replica.grid is not None
     membership = kind(group, followers, settings.wait)
     followers.discover()
     return membership
@@ -91,6 +92,7 @@ class Job:
         self.enter: Callable[[str], bool] = self.join  # what a rank outside does at a boundary
         self.current_epoch: Callable[[], int] = membership.current_epoch  # for a rank outside
         self.awaited_miners: Callable[[], int] = lambda: 0  # at the end of a loop
+        self.allows_transfer: Callable[[bool], bool] = lambda lacks: True  # a collective
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
         self._planner = Planner(membership)
@@ -193,7 +195,8 @@ class Job:
             self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
 
     def synchronize(self, lacks: bool = False) -> None:
-        self.states_received += synchronize(self.membership, self.replica, lacks)
+        if self.allows_transfer(lacks):
+            self.states_received += synchronize(self.membership, self.replica, lacks)
 
     # Between two steps.
 
@@ -241,7 +244,7 @@ class Job:
         error = PeerFailed(f"papilio: rank {self.membership.rank} was evicted each time it joined")
         if not self.joins:
             self.definition.verify_in_advance()
-        # A view may begin between the requests of a unit's ranks.
+        # Each rank of a unit may be evicted.
         for tries_left in reversed(range(_TRIES * max(1, len(self.unit.ranks)))):
             self.membership.withdraw()
             if self.prefetch and not self._catching_up:
@@ -268,7 +271,8 @@ class Job:
                     self.membership.withdraw()
                 else:
                     self.membership.say(f"has rejoined at step {self.position.step}")
-                return self.membership.joined
+                # If this rank has been evicted since, its whole unit leaves at the next boundary.
+                return not self._catching_up
         raise error
 
     def attend(self, place: str, is_awaited: Callable[[], bool]) -> bool:
@@ -326,7 +330,8 @@ class Job:
             if time.monotonic() >= deadline:
                 late, miners = [], 0
             counts = membership.gather(len(late) + miners).validators
-            if membership.joined and not any(counts.values()):
+            ends = membership.joined and not any(counts.values())
+            if all(self.unit.gather("the last boundary of a loop", ends)):
                 break
             for rank in late:
                 self.replica.say_once(

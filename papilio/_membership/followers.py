@@ -41,6 +41,9 @@ class Followers:
         self._process_group = process_group or dist.group.WORLD
         self.busy_limit = busy_limit
         self.live = LiveGroups.of(self._group)
+        self.hold_replicas = False  # a grid says that the ranks of different replicas are copies
+        # Takes a new group and whether it is late, and returns whether it has another owner.
+        self.claim: Callable[[Any, bool], bool] = lambda group, late: False
         self._is_attached = is_attached
         self._seen = {self._process_group}
         self._groups: dict[Group, list[int]] = {}  # with their ranks in the attached group
@@ -60,36 +63,40 @@ class Followers:
                 continue
             self._seen.add(found)
             theirs = _world.pg_group_ranks[found]
-            if len(theirs) == 1 or not theirs.keys() <= ours.keys():
+            if self.claim(found, late) or len(theirs) == 1 or not theirs.keys() <= ours.keys():
+                continue
+            if _world.pg_map[found][0] == "fake":  # a mesh dimension that never communicates
                 continue
             group = Group.if_papilio(found)
-            if late or group is None or group.holds_shards or group.store is None:
+            of_shards = group is not None and group.holds_shards and not self.hold_replicas
+            if late or group is None or of_shards or group.store is None:
                 self._group.say(
                     f"a restarted rank does NOT return to process group {found.group_name}; only "
                     "Papilio groups of replicas that new_group() made before the first step follow "
                     "the job. Use papilio.live_group() instead"
                 )
                 continue
-            group.train_alone(replicas=False)
+            group.train_alone(replicas=self.hold_replicas)
             group.set_busy_limit(self.busy_limit)
             self._groups[group] = [ours[rank] for rank in sorted(theirs, key=theirs.get)]
 
-    def _open(self) -> list[Group]:
+    def open(self) -> list[Group]:
+        """The groups that follow the job now."""
         return [g for g in list(self._groups) if not (g.is_shut_down or self._is_attached(g))]
 
     @property
     def evicted(self) -> bool:
         if not (self._groups or self.live.made):  # each step asks several times
             return False
-        return any(one.is_evicted for one in (*self._open(), *map(Group.of, self.live.made[-1:])))
+        return any(one.is_evicted for one in (*self.open(), *map(Group.of, self.live.made[-1:])))
 
     def withdraw(self) -> None:
-        for group in self._open():
+        for group in self.open():
             if not group.is_alone:
                 group.withdraw()
 
     def install(self, view: View, members: list[int]) -> None:
-        for group in self._open():
+        for group in self.open():
             if set(ranks := self._groups[group]) & set(view.fresh):
                 banned = bans.current(group)
                 identity = zlib.crc32(f"{group.name} {ranks}".encode(), view.id)

@@ -64,7 +64,8 @@ class Membership:
         meet = max(wait, meet) if self.links else meet  # links come back after an outage
         self._applicant = _native.load().Applicant(group.settings, wait, meet)
         self._view = 0  # the newest one that this process has installed
-        group.train_alone(replicas=True)
+        # A job of one replica may shard its model over this group.
+        group.train_alone(replicas=len(self.layout.replicas) > 1 or not self.layout.sharded)
         group.keep(Membership, self)
         self.watch.start()
 

@@ -14,6 +14,7 @@ from papilio._replication.definition_rules import DATA, SETUP, Claim, Difference
 from papilio._runtime import _notes
 from papilio._state.records import Position
 
+_AT_POSITION = "position "  # begins the name of a section that differs from the first position's
 _LISTED = 3  # differences in a message
 _LONGEST_REASON = 300  # bytes
 _LARGEST = 64 << 20  # bytes
@@ -78,13 +79,20 @@ class Definition:
         return section.value in self._position.definition
 
     def _of_job(self, sections: Iterable[Section]) -> dict[str, str]:
-        texts = self._position.definition
+        texts = self._at_own_position(self._position.definition)
         return {one.value: texts[one.value] for one in sections if one.value in texts}
+
+    def _at_own_position(self, texts: dict[str, str]) -> dict[str, str]:
+        position = self._membership.layout.position_of(self._membership.rank)
+        plain = (name for name in texts if not name.startswith(_AT_POSITION))
+        return {name: texts.get(f"{_AT_POSITION}{position} {name}", texts[name]) for name in plain}
 
     @property
     def digest(self) -> int:
         """Of the job's model and hyperparameters."""
-        return zlib.crc32(self._position.definition.get(Section.SETTINGS.value, "").encode())
+        texts = sorted(self._position.definition.items())
+        settings = (text for name, text in texts if name.endswith(Section.SETTINGS.value))
+        return zlib.crc32("".join(settings).encode())
 
     # At the start of the job, of a loop and of an epoch.
 
@@ -96,15 +104,35 @@ class Definition:
             table = membership.gather(claim)
             if len({one.digest for one in table.everyone.values()}) == 1:
                 break
-            rank = definition_rules.reference(table.validators, self.invited)
-            data = _pack(texts) if rank == membership.rank else b""
-            if data := membership.group.gather_bytes(data, limit=0).validators.get(rank, b""):
-                texts = _unpack(data)
-                self._compare(own, _decode(texts), list(table.everyone))
+            if agreed := self._fetch(texts, table.validators):
+                texts = agreed
+                self._compare(own, _decode(self._at_own_position(texts)), list(table.everyone))
                 break
         if membership.joined:
             self._position.definition = self._position.definition | texts
             self._proven.update(own)
+
+    def _fetch(self, own: dict[str, str], claims: dict[int, Claim]) -> dict[str, str]:
+        """A collective that returns the job's sections, or nothing if their sender has failed.
+
+        The stages of a pipeline have different parameters, so each position has its own settings.
+        """
+        membership, settings = self._membership, Section.SETTINGS.value
+        positions = membership.layout.counterparts if settings in own else [list(claims)]
+        senders = {
+            position: definition_rules.reference(present, self.invited)
+            for position, ranks in enumerate(positions)
+            if (present := {rank: claims[rank] for rank in ranks if rank in claims})
+        }
+        data = _pack(own) if membership.rank in senders.values() else b""
+        table = membership.group.gather_bytes(data, limit=0).validators
+        if not senders or not all(table.get(rank) for rank in senders.values()):
+            return {}
+        texts = _unpack(table[senders.pop(min(senders))])
+        for position, rank in senders.items():
+            if (theirs := _unpack(table[rank])[settings]) != texts[settings]:
+                texts[f"{_AT_POSITION}{position} {settings}"] = theirs
+        return texts
 
     def _compare(self, own: Sections, job: Sections, present: list[int]) -> None:
         membership = self._membership

@@ -15,6 +15,7 @@ _after_backward = torch.autograd.Variable._execution_engine.queue_callback
 
 def _norm_of(gradient: torch.Tensor) -> torch.Tensor | float:
     """Stays a tensor on a GPU, where reading it would stall the backward pass."""
+    gradient = dtensors.local(gradient)  # the norm of a DTensor would be a collective
     values = gradient._values() if gradient.is_sparse else gradient.detach()
     if values.is_cpu and values.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
         flat = values.reshape(-1)

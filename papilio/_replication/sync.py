@@ -45,8 +45,8 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
             who = "validator" if table.miners else "member"
             raise PeerFailed(f"papilio: no {who} holds a state; start the whole job again")
         behind = {rank for one in transfers for rank in one.receivers}
-        current = (one for rank, one in table.validators.items() if rank not in behind)
-        replica.classify(one.fingerprints for one in current if one.original)
+        current = {rank: one for rank, one in table.validators.items() if rank not in behind}
+        replica.classify({rank: one.fingerprints for rank, one in current.items() if one.original})
         if not behind:
             return received
         common, donors, receivers = transfers[shard]

@@ -102,6 +102,7 @@ def wrappers_of(parameters: Iterable[torch.Tensor], among: list) -> list[Distrib
 def copies_of(model: torch.nn.Module, covered: set[int], among: list) -> list[torch.nn.Module]:
     """Other modules with the model's shapes, such as an EMA, whose memory is not ``covered``."""
     shapes = [parameter.shape for parameter in model.parameters()]
+    has_shards = any(map(dtensors.is_sharded, model.parameters()))
     found: dict[frozenset, torch.nn.Module] = {}
     sharded = fsdp.classes() if isinstance(model, fsdp.classes()) else ()
     for module in (
@@ -112,7 +113,7 @@ def copies_of(model: torch.nn.Module, covered: set[int], among: list) -> list[to
         if not (key := frozenset(_identities(module))):
             continue
         parameters = list(module.parameters())
-        plain = (p for p in parameters if not (sharded and dtensors.is_sharded(p)))
+        plain = (p for p in parameters if not ((sharded or has_shards) and dtensors.is_sharded(p)))
         if any(type(p) is not torch.nn.Parameter for p in plain) or any(
             p.is_meta for p in parameters
         ):

@@ -33,36 +33,74 @@ def full(tensor: Any) -> torch.Tensor:
     return tensor.to(tensor.device_mesh.device_type).full_tensor()
 
 
+def _chunk(indices: torch.Tensor, count: int, index: int) -> torch.Tensor:
+    size = -(-len(indices) // count)
+    return indices[size * index : size * (index + 1)]
+
+
+def _indices(tensor: Any, dim: int) -> torch.Tensor:
+    """Applies the placements from left to right, as DTensor defines them."""
+    mesh = tensor.device_mesh
+    indices = torch.arange(tensor.shape[dim], device="cpu")
+    for axis, placement in enumerate(tensor.placements):
+        if not placement.is_replicate() and placement.dim % tensor.ndim == dim:
+            count = getattr(placement, "split_factor", 1)
+            pieces = (_chunk(indices, count, piece) for piece in range(count))
+            own = mesh.get_local_rank(axis)
+            indices = torch.cat([_chunk(piece, mesh.size(axis), own) for piece in pieces])
+    return indices
+
+
 def held(tensor: Any) -> list[slice]:
-    """For each dimension, which of its indices this rank holds. A scalar has one dimension."""
+    """For each dimension, which of its indices this rank holds. A scalar has one dimension.
+
+    Raises ValueError if this rank's part is not a single box.
+    """
     spans = [slice(0, length) for length in tensor.shape or (1,)]
-    for axis, placement in enumerate(tensor.placements if is_sharded(tensor) else ()):
-        if placement.is_shard():
-            mesh, length = tensor.device_mesh, tensor.shape[placement.dim]
-            start = min(-(-length // mesh.size(axis)) * mesh.get_local_rank(axis), length)
-            spans[placement.dim] = slice(start, start + local(tensor).shape[placement.dim])
+    if not is_sharded(tensor):
+        return spans
+    error = ValueError(f"papilio: with {describe(tensor)}, a rank holds no single box of a tensor")
+    if any(placement.is_partial() for placement in tensor.placements):
+        raise error
+    for dim, length in enumerate(local(tensor).shape):
+        indices = _indices(tensor, dim)
+        start = int(indices[0]) if len(indices) else tensor.shape[dim]
+        if not torch.equal(indices, torch.arange(start, start + length, device="cpu")):
+            raise error
+        spans[dim] = slice(start, start + length)
     return spans
 
 
-def shard_dim(tensor: Any, mesh: Any, name: str) -> int | None:
-    """Returns None if each rank holds all of it. Refuses a tensor that has no replicas."""
-    if mesh is not None and tensor.device_mesh == mesh:
-        across, within = tensor.placements
-        if across.is_replicate() and (within.is_shard() or within.is_replicate()):
-            return within.dim if within.is_shard() else None
-    raise ValueError(
-        f"papilio: the state holds sharded tensors that a restarted rank cannot get from another "
-        f"replica: {name} has the placements {tensor.placements} on a mesh of shape "
-        f"{tuple(tensor.device_mesh.shape)}. Shard all state with fully_shard() on one 2-D mesh "
-        "(replicate, shard) of at least 2 x 2 ranks, and pass none of it in `local`. With plain "
-        "FSDP or tensor parallelism, restart the job from a checkpoint instead of using attach()"
+def describe(tensor: Any) -> str:
+    return (
+        f"the placements {tensor.placements} on a mesh of shape {tuple(tensor.device_mesh.shape)}"
     )
 
 
-def empty(shape: tuple, dtype: torch.dtype, mesh: Any, dim: int | None) -> torch.Tensor:
-    module = sys.modules[_MODULE]
-    placements = [module.Replicate(), module.Replicate() if dim is None else module.Shard(dim)]
-    return module.empty(shape, dtype=dtype, device_mesh=mesh, placements=placements)
+def _ranks_along(mesh: Any, axis: int) -> list[int]:
+    index = list(mesh.get_coordinate())
+    index[axis] = slice(None)
+    return mesh.mesh[tuple(index)].tolist()
+
+
+def require_replicas(tensor: Any, replica: list[int] | None, name: str) -> None:
+    """Raises ValueError unless all shards of a DTensor are on these ranks of one replica."""
+    divided = [axis for axis, p in enumerate(tensor.placements) if not p.is_replicate()]
+    if replica is None:
+        remedy = (
+            "Pass none of it in `local`, and name the ranks that hold equal shards with "
+            'replicas=mesh["replicate"]'
+        )
+    elif any(placement.is_partial() for placement in tensor.placements):
+        remedy = "Redistribute it to Shard or Replicate"
+    elif any(set(_ranks_along(tensor.device_mesh, axis)) - set(replica) for axis in divided):
+        remedy = f"Shard it only within the replica (ranks {replica}), or correct replicas="
+    else:
+        return
+    raise ValueError(
+        "papilio: the state holds sharded tensors that a restarted rank cannot get from another "
+        f"replica: {name} has {describe(tensor)}. {remedy}"
+    )
 
 
 def shard_like(value: Any, parameter: Any) -> Any:

@@ -5,12 +5,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from papilio import _torch_compat
-from papilio._group.group import Group
 from papilio._state import dtensors
-from papilio._state.parts import parameters_of
 
 _LARGEST_WEIGHT = 1e3
 
@@ -62,39 +59,19 @@ def refuse_wrappers(model: Any, job: str) -> None:
         raise ValueError(f"papilio: {job} needs fully_shard(), not FullyShardedDataParallel")
 
 
-def mesh_of(model: Any, optimizers: list, group: Any) -> Any:
-    """Returns the mesh of an HSDP model, or None without sharding. Refuses all other sharding."""
-    refuse_wrappers(model, "attach()")
-    reshard([model])
-    sharded = {name: p for name, p in model.named_parameters() if dtensors.is_sharded(p)}
-    if not sharded:
-        return None
-    # DTensor's caches may give a parameter an equal mesh with other process groups than FSDP uses.
-    groups = (one for unit in _units([model]) for one in _torch_compat.fsdp_parameter_groups(unit))
-    meshes = {tuple(one.mesh_info.mesh.get_all_groups()): one.mesh_info.mesh for one in groups}
-    mesh: Any = next(iter(meshes.values()), None)
-    hybrid = len(meshes) == 1 and mesh.ndim == 2 and min(mesh.shape) > 1
-    for name, parameter in sharded.items():
-        dtensors.shard_dim(parameter, mesh if hybrid else None, name)
-    if why := _obstacle(mesh, optimizers, group):
-        raise ValueError(f"papilio: rank {dist.get_rank()} cannot attach this sharded model: {why}")
-    return mesh
+def _mesh_infos(model: Any) -> list:
+    """DTensor's caches may give a parameter an equal mesh with other groups than FSDP uses."""
+    units = _units([model])
+    return [group.mesh_info for u in units for group in _torch_compat.fsdp_parameter_groups(u)]
 
 
-def _obstacle(mesh: Any, optimizers: list, group: Any) -> str | None:
-    if group not in (None, dist.group.WORLD) or mesh.size() != dist.get_world_size():
-        return "its mesh must hold all ranks, and `group` must be the default group"
-    across, within = (Group.if_papilio(mesh.get_group(dim)) for dim in range(2))
-    if across is None:
-        return "the first mesh dimension must use Papilio; override only the second one's backend"
-    if across.store is None:
-        return "its groups were split from the default one; remove init_process_group's device_id"
-    if any(one and one.option("mode") != "consistent" for one in (across, within)):
-        return 'its groups need the default mode="consistent"'
-    updated = (p for optimizer in optimizers for p in parameters_of(optimizer))
-    if any(p.requires_grad and not dtensors.is_sharded(p) for p in updated):
-        return (
-            "the optimizer has parameters whose gradients FSDP does not average; call "
-            "fully_shard() on the root module, without ignored_params, before creating it"
-        )
-    return None
+def meshes(model: Any) -> list:
+    """The different meshes that ``fully_shard()`` was given for parts of this model."""
+    found = {tuple(info.mesh.get_all_groups()): info.mesh for info in _mesh_infos(model)}
+    return list(found.values())
+
+
+def replicate_groups(model: Any) -> list:
+    """The process groups in which FSDP all-reduces the gradients of shards."""
+    infos = _mesh_infos(model)
+    return [info.replicate_process_group for info in infos if info.replicate_mesh_dim is not None]

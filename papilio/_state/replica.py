@@ -4,7 +4,7 @@ import contextlib
 import gc
 import itertools
 import numbers
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -139,18 +139,18 @@ class Replica:
         self._add_ddp_parts(among)
         if self.grid is not None:
             self.runtime["unattached"] = Unattached(among, self._addresses())
-        hidden = modules.HiddenScales(self._modules().items())
+        hidden = modules.HiddenScales(self.shared_modules().items())
         self._scales = {"scales": hidden} if hidden.state_dict() else {}
         new = Replica.parts(self, runtime=False) if first else self._named(names)
         self._initial |= {*new, *self.snapshot(new).objects}
         return names
 
-    def _modules(self) -> dict[str, torch.nn.Module]:
+    def shared_modules(self) -> dict[str, torch.nn.Module]:
         shared = self._named(self.things.keys() - self.per_rank).items()
         return {"model": self.model} | {n: m for n, m in shared if isinstance(m, torch.nn.Module)}
 
     def _add_ddp_parts(self, among: list) -> None:
-        others = (p for module in self._modules().values() for p in module.parameters())
+        others = (p for module in self.shared_modules().values() for p in module.parameters())
         known = companions.wrappers_of([*self.parameters(), *others], among)
         rest = (one for one in companions.all_wrappers(among) if one not in known)
         self.runtime |= {f"ddp_{i}": ddp.DdpPart(one) for i, one in enumerate(known)}
@@ -169,15 +169,23 @@ class Replica:
         return saved | self.runtime if runtime else saved
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
-        snapshot = Snapshot(
-            {name: part.state_dict() for name, part in parts.items()} | more, self.grid
-        )
+        state = {name: part.state_dict() for name, part in parts.items()} | more
+        snapshot = Snapshot(state, self.grid, self._owners() if self.grid else None)
         for what in snapshot.skipped:
             self.say_once(
                 f"{what} cannot be transferred or saved, so a restarted rank keeps its own; let "
                 "state_dict() return tensors, arrays and plain values"
             )
         return snapshot
+
+    def _owners(self) -> dict[int, torch.Tensor]:
+        states = (item for optimizer in self.optimizers for item in optimizer.state.items())
+        return {
+            id(value): parameter
+            for parameter, values in states
+            if dtensors.is_sharded(parameter) and isinstance(values, dict)
+            for value in values.values()
+        }
 
     def try_out(self) -> None:
         """Call it after the first optimizer step. It names the state that cannot travel."""
@@ -236,9 +244,12 @@ class Replica:
     def fingerprints(self) -> list[int]:
         return [self.snapshot(self._named([name])).digest_of_integers() for name in self.undecided]
 
-    def classify(self, fingerprints: Iterable[Sequence[float]]) -> None:
-        """Takes the members' ``fingerprints()``."""
-        for name, *values in zip(self.undecided, *fingerprints, strict=True):
+    def classify(self, fingerprints: Mapping[int, Sequence[float]]) -> None:
+        """Takes the members' ``fingerprints()`` by rank."""
+        if (grid := self.grid) and grid.is_declared and len(grid.counterparts) > 1:
+            # The objects of different stages differ, and a counterpart can still replace them.
+            fingerprints = {r: fingerprints[r] for r in grid.counterparts if r in fingerprints}
+        for name, *values in zip(self.undecided, *fingerprints.values(), strict=True):
             if len(set(values)) > 1 and name not in self.per_rank:
                 self.per_rank.add(name)
                 self._say(

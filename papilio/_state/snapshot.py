@@ -2,7 +2,7 @@
 
 The order of the tensors depends only on the keys, so several donors can serve pieces of one state.
 Tensors are referenced and never copied as a whole, and a receiver writes into its own tensors.
-A DTensor is described with its full shape, but only this rank's shard is read or written.
+A DTensor is described with its full shape and its layout, but only its shard is read or written.
 """
 
 import bisect
@@ -10,13 +10,14 @@ import itertools
 import json
 import math
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 
 from papilio import _native
-from papilio._state import dtensors, tree
+from papilio._group.grid import Grid
+from papilio._state import dtensors, layouts, tree
 from papilio._state.checksum import bytes_of, checksum
 
 
@@ -56,10 +57,14 @@ def _read(tensors: list[torch.Tensor], offsets: list[int], start: int, stop: int
 class Snapshot:
     """This rank's state. It is valid until the tensors change."""
 
-    def __init__(self, state: Any, grid: Any = None) -> None:
+    def __init__(
+        self, state: Any, grid: Grid | None = None, owners: Mapping[int, Any] | None = None
+    ) -> None:
+        """``owners`` has the parameter of each tensor of an optimizer's state, by its ``id()``."""
         self.grid = grid
-        self.mesh = grid and grid.mesh
-        self._shards: dict[str, int | None] = {}  # the sharded dimension of each DTensor, by path
+        self._owners = owners or {}
+        self._sharded: list[layouts.Entry] = []
+        self._admitted: set[tuple] = set()  # meshes with placements
         self.tensors: list[torch.Tensor] = []
         self.paths: list[list[str]] = []  # of each tensor; tied weights have several
         self._numbers: dict[tuple, int] = {}
@@ -75,7 +80,7 @@ class Snapshot:
             path += "'"
         self._taken.add(path)
         if dtensors.is_sharded(tensor):
-            self._shards[path] = dtensors.shard_dim(tensor, self.mesh, path)
+            self._admit(tensor, path)
         memory = (
             tensor.device,
             dtensors.address(tensor) or path,
@@ -87,13 +92,21 @@ class Snapshot:
         if number == len(self.tensors):
             self.tensors.append(tensor.detach())
             self.paths.append([])
+            if dtensors.is_sharded(tensor):
+                owner = self._owners.get(id(tensor))
+                self._sharded.append(layouts.Entry(self.paths[-1], self.tensors[-1], owner))
         self.paths[number].append(path)
         return number
 
+    def _admit(self, tensor: Any, path: str) -> None:
+        if (layout := (tensor.device_mesh, tuple(tensor.placements))) not in self._admitted:
+            dtensors.require_replicas(tensor, self.grid.replica if self.grid else None, path)
+            self._admitted.add(layout)
+
     def description(self) -> bytes:
         slots = [[str(t.dtype), t.shape, p] for t, p in zip(self.tensors, self.paths, strict=True)]
-        shards = {"shards": self._shards} if self._shards else {}
-        return json.dumps({"nodes": self.nodes, "tensors": slots, **shards}).encode()
+        sharded = {"layouts": layouts.describe(self._sharded)} if self._sharded else {}
+        return json.dumps({"nodes": self.nodes, "tensors": slots, **sharded}).encode()
 
     def read(self, start: int, stop: int) -> torch.Tensor:
         return _read(self.tensors, self._offsets, start, stop)
@@ -138,32 +151,37 @@ class Received:
             self._nodes = loaded["nodes"]
             slots = [(tree.dtype_named(d), tuple(s), tuple(p)) for d, s, p in loaded["tensors"]]
             new = [slot for slot in slots if slot not in mine]
-            shards = {} if own.mesh is None else loaded.get("shards", {})
-            dims = {slot: shards[slot[2][0]] for slot in new if shards and slot[2][0] in shards}
+            if not all(type(size) is int and size >= 0 for _, shape, _ in new for size in shape):
+                raise ValueError("its description has an invalid shape")
+            by_path = {p: t for t, paths in zip(own.tensors, own.paths, strict=True) for p in paths}
+            described = loaded.get("layouts", {})
+            self._local_shapes = {path: tuple(entry["local"]) for path, entry in described.items()}
+            described = described or layouts.from_dimensions(loaded.get("shards", {}), by_path)
+            plans = {
+                slot: layouts.Plan(
+                    *slot[:2], described.get(slot[2][0]) if slot[2] else None, by_path
+                )
+                for slot in new
+            }
         except (LookupError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"its description is malformed ({error!r})") from error
-        if not all(type(size) is int and size >= 0 for _, shape, _ in new for size in shape):
-            raise ValueError("its description has an invalid shape")
-        if not all(dim in (None, *range(len(slot[1]))) for slot, dim in dims.items()):
-            raise ValueError("its description shards a dimension that does not exist")
-        needed = sum(
-            math.prod(slot[1])
-            * slot[0].itemsize
-            // (1 if dims.get(slot) is None else own.mesh.size(1))
-            for slot in new
-        )
+        needed = sum(plan.nbytes for plan in plans.values())
         if needed > most_bytes:
             raise ValueError(
                 f"it needs {needed} bytes, but this host has {most_bytes} bytes available"
             )
-        mine |= {slot: dtensors.empty(slot[1], slot[0], own.mesh, d) for slot, d in dims.items()}
+        mine |= {slot: plan.create() for slot, plan in plans.items()}
         self.paths = [paths for _, _, paths in slots]
-        self.tensors = [
-            mine[slot] if slot in mine else torch.empty(slot[1], dtype=slot[0], device="cpu")
-            for slot in slots
-        ]
+        self.tensors = [mine[slot] for slot in slots]
         self._offsets = _offsets(self.tensors)
         self.nbytes = self._offsets[-1]
+
+    def require_same_shards(self) -> None:
+        """Raises ValueError unless this rank's part of each tensor is as large as the sender's."""
+        for tensor, paths in zip(self.tensors, self.paths, strict=True):
+            own = tuple(dtensors.local(tensor).shape)
+            if paths and (theirs := self._local_shapes.get(paths[0], tuple(tensor.shape))) != own:
+                raise ValueError(f"its part of {paths[0]} has the shape {theirs} instead of {own}")
 
     def read(self, start: int, stop: int) -> torch.Tensor:
         return _read(self.tensors, self._offsets, start, stop)

@@ -203,7 +203,10 @@ def _offers(group: Group, donors: list[int], own: Snapshot) -> tuple[Received, l
     for donor, answer in _ask_all(donors, lambda donor: _skeleton_of(group, donor)).items():
         try:
             skeleton = answer.result()
-            received = received or Received(skeleton, own, available_memory())
+            if received is None:
+                offered = Received(skeleton, own, available_memory())
+                offered.require_same_shards()
+                received = offered
             skeletons[donor] = skeleton
         except PeerFailed as failure:
             error = failure

@@ -7,7 +7,7 @@ from papilio._store import keys
 from papilio._store.client import Client
 
 # Join requests, their answers and counters are left out: they start afresh in a new store.
-_DURABLE = re.compile(r"/(view|progress|(own|start|over|command)/\d+)$")
+_DURABLE = re.compile(r"/(view|progress|layout|(own|start|over|command)/\d+)$")
 
 
 class Link:

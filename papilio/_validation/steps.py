@@ -36,7 +36,9 @@ class _Seed(Record):
 
 
 def _obstacle(membership: Membership, replica: Replica, settings: Terms) -> str | None:
-    if len(replica.wrappers) != 1 or replica.grid is not None:
+    if membership.layout.sharded:
+        return "a replica has several ranks, and an auditor must compute a whole loss alone"
+    if len(replica.wrappers) != 1:
         return "the model is not in exactly one DistributedDataParallel"
     if Group.of(replica.wrappers[0].process_group) != membership.group:
         return "DDP uses another group than attach()"

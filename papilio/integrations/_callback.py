@@ -13,7 +13,7 @@ from papilio._group.group import Group
 from papilio._internet.member import is_invited
 from papilio._job.attachment import Attachment
 from papilio._membership.membership import Membership
-from papilio._state import fsdp
+from papilio._state import dtensors, fsdp
 from papilio.integrations._course import Course
 from papilio.integrations._diloco_course import DiLoCoCourse
 from papilio.integrations._pace import Pace, Plan
@@ -112,7 +112,7 @@ class AttachingCallback(_Callback):
         options: dict[str, Any],
     ) -> None:
         """``progress`` holds the framework's counters, which a returning rank takes over."""
-        if fsdp.mesh_of(model, [], None) is not None:
+        if fsdp.has_units(model) or any(map(dtensors.is_sharded, model.parameters())):
             raise ValueError(
                 "papilio: PapilioCallback does not support sharded models, because the framework "
                 "needs all ranks to save and evaluate them; use papilio.attach() in your own loop"

@@ -1,1 +1,1 @@
-"""What `attach()` needs in addition when each replica is sharded over several ranks."""
+"""What `attach()` needs in addition when a replica has several ranks."""

@@ -8,6 +8,7 @@ import contextlib
 import os
 import sys
 import threading
+from collections.abc import Callable
 from typing import NoReturn
 
 from papilio._discovery.discovery import connect
@@ -24,7 +25,7 @@ def drop_out_message(rank: int, replica: list[int], why: str) -> str:
     return (
         f"papilio: rank {rank} drops out with its replica (ranks {replica}), because {why}. "
         "Restart all of these ranks, as `papilio run --restarts K` does; they then get their "
-        "shards from another replica"
+        "state from another replica"
     )
 
 
@@ -35,13 +36,14 @@ def exit_now(message: str) -> NoReturn:
 
 
 class Guard(threading.Thread):
-    def __init__(self, membership: Membership, replicate: Group) -> None:
-        """``replicate`` is this rank's replicate group."""
+    def __init__(self, membership: Membership, spanning: Callable[[], list[Group]]) -> None:
+        """``spanning`` returns the other groups in which other replicas may wait for this rank."""
         super().__init__(name="papilio-replica", daemon=True)
         self.armed = membership.was_member
         self._membership = membership
         self._replica = membership.layout.replica_of[membership.rank]
-        self._replicate = replicate
+        self._spanning = spanning
+        self.has_released = False  # the replica is then broken, even if the silent rank resumes
         self._discovery = connect(membership.group)
         self._patience = membership.group.option("patience")
         self._looks = 0  # in a row that found the replica broken
@@ -91,9 +93,11 @@ class Guard(threading.Thread):
     def _release_others(self, silent: int) -> None:
         """The others can then end their backward pass and evict the silent rank. This process
         stays until they have, because they may need its vote for a majority."""
-        if not self._replicate.is_shut_down:
+        if not self.has_released:
+            self.has_released = True
             self._say(f"rank {silent} does not respond")
-            self._replicate.shut_down()
+            for group in self._spanning():
+                group.shut_down()
 
     def _has_failed(self, rank: int) -> bool:
         """A rank leaves the group both after an exception and at the end of its script."""

@@ -7,14 +7,13 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _world
 
 from papilio._elastic.hsdp import restart
 from papilio._elastic.hsdp.averages import Averages
 from papilio._elastic.hsdp.guard import Guard, drop_out_message
 from papilio._errors import Evicted
+from papilio._group.grid import Grid
 from papilio._group.group import Group
-from papilio._group.layout import Layout
 from papilio._group.table import Row, Table
 from papilio._group.view import View
 from papilio._membership.followers import Followers
@@ -29,34 +28,34 @@ class _Assembly(NamedTuple):
 
 
 class ReplicaMembership(Membership):
-    """A rank whose replica is broken raises Evicted, because its shard group cannot be repaired.
+    """A rank whose replica is broken raises Evicted, because the groups in it cannot be rebuilt.
 
     A replica that leaves by agreement, for example because it is slow, keeps its processes.
     """
 
-    def __init__(self, group: Group, followers: Followers, wait: float, mesh: Any) -> None:
-        layout = Layout(mesh.mesh.tolist())
-        self._mesh = mesh
-        self._replica = layout.replica_of[group.rank]
+    def __init__(self, group: Group, followers: Followers, wait: float, grid: Grid) -> None:
+        self._grid = grid
+        self._replica = grid.replica
         self._inside = not group.is_alone  # as far as the other ranks of the replica know
-        inner = [
-            one
-            for one, ranks in _world.pg_group_ranks.items()
-            if one in _world.pg_map
-            and ranks.keys() <= set(self._replica)
-            and one.group_desc != followers.live.DESCRIPTION
-        ]
-        ours = [one for one in inner if Group.if_papilio(one)]
-        for one in ours:  # no rank may substitute for another one there
-            if not Group.of(one).holds_shards:
-                one._set_group_desc(f"{one.group_desc}_shard")
-        if group.is_alone:  # before the first heartbeat, which makes the job's end wait
-            restart.rebuild(group, self._replica, ours, wait)
-        followers.ignore([*inner, mesh.get_group(0)])
-        super().__init__(group, followers, wait, layout)
-        self.averages = Averages(self, mesh, followers.busy_limit)
-        self.guard = Guard(self, self.averages.group)
+        # This comes before the first heartbeat, which makes the job's end wait.
+        restart.connect_replica(group, grid, wait)
+        super().__init__(group, followers, wait, grid.layout)
+        self.averages = Averages(self, followers.busy_limit)
+        followers.claim = self._claim
+        self.guard = Guard(self, lambda: [*self.averages.groups, *followers.open()])
         self.guard.start()
+
+    def _claim(self, process_group: Any, late: bool) -> bool:
+        """Sorts a group by its ranks. Those that remain unclaimed follow the job."""
+        ranks = set(dist.get_process_group_ranks(process_group))
+        if ranks <= set(self._replica):
+            restart.connect_replica(self.group, self._grid, self._wait)
+            return True
+        group = Group.if_papilio(process_group)
+        if late or ranks != set(self._grid.counterparts) or group is None or group.store is None:
+            return False
+        self.averages.add(process_group)
+        return True
 
     def _drop_out(self, lost: Sequence[int] = ()) -> NoReturn:
         self.withdraw()
@@ -66,6 +65,8 @@ class ReplicaMembership(Membership):
         raise error
 
     def gather(self, row: Row, stays: bool = True) -> Table[Row]:
+        if self.guard.has_released:
+            self._drop_out()
         table = super().gather(row, stays)
         if not self._inside:
             return table
@@ -102,8 +103,7 @@ class ReplicaMembership(Membership):
     def withdraw(self) -> None:
         self.guard.armed = False
         self._inside &= self.rank in self.members
-        if not (self.averages.group.is_alone or self.averages.group.is_shut_down):
-            self.averages.group.withdraw()
+        self.averages.withdraw()
         super().withdraw()
 
     def on_evicted(self, step: int) -> None:
@@ -116,8 +116,8 @@ class ReplicaMembership(Membership):
 
     def current_epoch(self) -> int:
         """The ranks of a replica must run the same epoch, although they ask at different times."""
-        epoch = torch.tensor(super().current_epoch(), device=self._mesh.device_type)
-        dist.all_reduce(epoch, dist.ReduceOp.MAX, self._mesh.get_group(1))
+        epoch = torch.tensor(super().current_epoch(), device=self._grid.device_type)
+        dist.all_reduce(epoch, dist.ReduceOp.MAX, self._grid.inside)
         return int(epoch)
 
     def on_finished(self) -> None:

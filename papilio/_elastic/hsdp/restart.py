@@ -2,6 +2,9 @@
 
 Each attempt has a number. A process registers under ``replica/RANKS/NUMBER/RANK`` in the first
 attempt that no predecessor has used, which ends all earlier attempts.
+
+A restarted script creates its groups before it declares its replicas, so the members leave their
+layout in the store.
 """
 
 import contextlib
@@ -11,14 +14,19 @@ import time
 import zlib
 
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import _world
 
 from papilio import _native, _torch_compat
 from papilio._discovery.discovery import Discovery, connect, own_connection
 from papilio._elastic.hsdp import guard
 from papilio._errors import DeadlineExceeded, QuorumLost
 from papilio._group import signed
+from papilio._group.grid import Grid
 from papilio._group.group import Group
+from papilio._group.layout import Layout
 from papilio._membership import membership
+from papilio._membership.followers import LiveGroups
+from papilio._store import keeper
 
 _REPORT = 10.0  # seconds between log lines
 _meetings: dict[tuple, "_Meeting"] = {}
@@ -93,31 +101,114 @@ def _meet(world: Group, ranks: list[int], wait: float) -> _Meeting:
     return _meetings[key]
 
 
-def rebuild(world: Group, replica: list[int], groups: list, wait: float) -> None:
-    """Connects these Papilio groups, in which a restarted rank is alone, within its replica."""
-    meeting = _meet(world, replica, wait)
-    for one in groups:
-        group, ranks = Group.of(one), dist.get_process_group_ranks(one)
+def connect_replica(world: Group, grid: Grid, wait: float) -> list[dist.ProcessGroup]:
+    """Returns the groups within this rank's replica, in which no rank may substitute for another.
+
+    A restarted rank waits for the rest of its replica, and then is no longer alone in them.
+    """
+    inner = [
+        process_group
+        for process_group, ranks in list(_world.pg_group_ranks.items())
+        if process_group in _world.pg_map
+        and process_group is not dist.group.WORLD
+        and ranks.keys() <= set(grid.replica)
+        and process_group.group_desc != LiveGroups.DESCRIPTION
+    ]
+    if world.is_alone and not world.generation:
+        _meet(world, grid.replica, wait)
+    for process_group in inner:
+        if (group := Group.if_papilio(process_group)) is None:
+            continue
+        if not group.holds_shards:
+            process_group._set_group_desc(f"{process_group.group_desc}_shard")
         if group.is_alone:
-            group.end_first_results()
-            identity = zlib.crc32(f"{one.group_name} {ranks}".encode(), meeting.identity)
-            records = tuple(meeting.records[rank] for rank in ranks)
-            group.install(group.view().replace(id=identity, number=1, records=records, absent=()))
+            _rebuild(process_group, _meet(world, grid.replica, wait))
+    return inner
 
 
-def _store_for(store: dist.Store, backend: str, ranks: list[int], description: str) -> dist.Store:
-    if "papilio" in backend or not description.startswith("mesh_") or dist.get_rank() not in ranks:
+def _rebuild(process_group: dist.ProcessGroup, meeting: _Meeting) -> None:
+    group, ranks = Group.of(process_group), dist.get_process_group_ranks(process_group)
+    group.end_first_results()
+    identity = zlib.crc32(f"{process_group.group_name} {ranks}".encode(), meeting.identity)
+    records = tuple(meeting.records[rank] for rank in ranks)
+    group.install(group.view().replace(id=identity, number=1, records=records, absent=()))
+
+
+def require_same_layout(world: Group, layout: Layout) -> None:
+    """A collective of the job's first members. A restarted rank compares with their record."""
+    if world.is_alone:
+        announced = _announced(world)
+        others = "the running job" if announced and announced.replicas != layout.replicas else ""
+    else:
+        own = zlib.crc32(repr(layout.replicas).encode())
+        different = [rank for rank, theirs in world.gather(own).everyone.items() if theirs != own]
+        others = f"ranks {different}" if different else ""
+    if others:
+        raise ValueError(
+            f"papilio: rank {world.rank} declares the replicas {layout.replicas}, unlike {others}; "
+            "pass the same replicas= on all ranks"
+        )
+
+
+def _layout_key(world: Group) -> str:
+    return f"{world.view().place}/layout"
+
+
+def announce(world: Group, layout: Layout) -> None:
+    """Tells the ranks that will be restarted which of their groups lie within a replica."""
+    if not world.is_alone and world.credentials is None:
+        with contextlib.suppress(RuntimeError):  # the job reports a store that is gone
+            signed.write(world, keeper.shared(world.store), _layout_key(world), layout.replicas)
+
+
+def _announced(world: Group) -> Layout | None:
+    if world.credentials is not None:  # such a job has no shared store
+        return None
+    replicas = signed.read(world, keeper.shared(world.store), _layout_key(world))
+    return None if replicas is None else Layout(replicas)
+
+
+def _restarts_with(world: Group, backend: str, ranks: list[int], kind: str) -> list[int] | None:
+    """The ranks whose restart a new group needs. It is empty if the group can be created as usual,
+    and None if the group cannot exist."""
+    layout = _announced(world)
+    replica = layout.replica_of[world.rank] if layout else [world.rank]
+    if set(ranks) <= set(replica):
+        return replica
+    if not world.is_alone:  # the members create this group together with this rank
+        return []
+    if len(replica) == 1 and kind.startswith("mesh_") and len(ranks) < world.size:
+        return ranks  # the script uses its mesh without a grid, and all of these ranks may restart
+    if layout is None and (backend == "nccl" or len(ranks) < world.size):
+        return []  # DiLoCo takes over such a group
+    return None
+
+
+def _store_for(store: dist.Store, backend: str, ranks: list[int], kind: str) -> dist.Store | str:
+    if "papilio" in backend or backend == "fake" or len(ranks) < 2 or not dist.is_initialized():
         return store
-    if not (world := Group.if_papilio()) or not world.is_alone or len(ranks) == world.size:
+    if isinstance(store, dist.FileStore):  # host_mesh() brings its own
         return store
-    meeting = _meet(world, ranks, dist.constants.default_pg_timeout.total_seconds())
+    if dist.get_rank() not in ranks or not (world := Group.if_papilio()):
+        return store
+    together = _restarts_with(world, backend, ranks, kind)
+    if together is None:
+        return (
+            f"papilio: rank {world.rank} was restarted, and cannot return to the {backend} group "
+            f"of ranks {ranks}, which spans several replicas. Create that group with the backend "
+            '"papilio", or use papilio.live_group()'
+        )
+    if not together:
+        return store
+    meeting = _meet(world, together, dist.constants.default_pg_timeout.total_seconds())
     return dist.PrefixStore(f"papilio-restart-{meeting.identity}", store)
 
 
 @functools.cache
-def isolate_mesh_groups() -> None:
-    """Gives the NCCL and Gloo groups of a restarted rank's meshes new store keys.
+def isolate_other_backends() -> None:
+    """Keeps the NCCL and Gloo groups of a restarted rank from reading its predecessor's addresses.
 
-    These backends would otherwise read the addresses of the previous processes.
+    A group within the replica gets new store keys. Any other one would wait for ranks that do not
+    create it again, so it becomes a placeholder that raises when it is used.
     """
     _torch_compat.choose_group_stores(_store_for)

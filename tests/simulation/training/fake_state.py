@@ -154,8 +154,9 @@ class FakeReplica:
         state_dict=dict, **dict.fromkeys(("modules", "parameters"), _EMPTY), named_buffers=_EMPTY
     )
     model.named_parameters = _EMPTY
-    mesh, in_ddp_join, settled, has_statistics = None, False, True, False
+    grid, in_ddp_join, settled, has_statistics = None, False, True, False
     in_lockstep, step, samples = False, 0, 0
+    tensors = None
 
     def __init__(self, say):
         self.say_once = say
@@ -190,6 +191,12 @@ class FakeReplica:
     def saving(self, writes):
         return contextlib.nullcontext()
 
+    def buffers(self, skipped):
+        return {}
+
+    def shared_modules(self):
+        return {}
+
     def followers(self):
         return {}
 
@@ -206,7 +213,7 @@ class FakeReplica:
         return {"job.step": str(self.position.step)}
 
     open = reshard = restore_random = classify = clear_damage = try_out = _NOTHING
-    between_steps = release_whole_state = _NOTHING
+    between_steps = release_whole_state = gather_buffers = _NOTHING
     discover = parameters = trained = fingerprints = _EMPTY
 
 
