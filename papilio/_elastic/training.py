@@ -47,7 +47,6 @@ class SyncTraining:
         self._updates = 0  # calls of the last optimizer that have begun
         self._skips = False
         job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
-        job.allows_transfer = self._counterparts.allows_transfer
         # The ranks of a replica must ask together, which downloads would prevent.
         if membership.links and replica.grid is None:
             job.prefetch = Prefetch(
@@ -70,7 +69,6 @@ class SyncTraining:
                 "the number of optimizers": len(self._replica.optimizers),
                 "the continuous check": "on" if self.gradients.measures else "off",
             }
-        self._counterparts.require_saveable()
         # A plain attach() in a cluster is no collective, and programs may rely on that.
         shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare, declared)
         job.begin(waits=any(shared))
@@ -144,8 +142,8 @@ class SyncTraining:
             )
         elif membership.joined and (self.gradients.measures or loop.driven or self._replicas):
             self._skips |= self._compare(norm, scaler, last and loop.driven)
-        if membership.joined and not (self._skips or self._replica.in_ddp_join):
-            self._counterparts.compare_gradients(self.gradients.measures)
+            if membership.joined and self.gradients.measures and not self._skips:
+                self._counterparts.compare_gradients()
         if self.validation:
             self.validation.end_step()
         skips, self._skips = self._skips, self._skips and not last
@@ -225,7 +223,6 @@ class SyncTraining:
     def _equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""
         self._membership.be_patient()
-        self._counterparts.require_saveable()
         self._repair()
         if self.gradients.measures and self._membership.joined:
             self.job.synchronize()

@@ -92,7 +92,6 @@ class Job:
         self.enter: Callable[[str], bool] = self.join  # what a rank outside does at a boundary
         self.current_epoch: Callable[[], int] = membership.current_epoch  # for a rank outside
         self.awaited_miners: Callable[[], int] = lambda: 0  # at the end of a loop
-        self.allows_transfer: Callable[[bool], bool] = lambda lacks: True  # a collective
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
         self._planner = Planner(membership)
@@ -195,8 +194,7 @@ class Job:
             self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
 
     def synchronize(self, lacks: bool = False) -> None:
-        if self.allows_transfer(lacks):
-            self.states_received += synchronize(self.membership, self.replica, lacks)
+        self.states_received += synchronize(self.membership, self.replica, lacks)
 
     # Between two steps.
 

@@ -33,17 +33,6 @@ def share_scales(ddp: Any) -> None:
             dist.broadcast(tensor.detach(), group=ddp.process_group, group_src=0)
 
 
-def ignored_parameters(wrappers: Iterable) -> list[torch.Tensor]:
-    """The parameters that these DDP modules neither broadcast nor average."""
-    return [
-        parameter
-        for ddp in wrappers
-        for name, parameter in ddp.module.named_parameters()
-        if name in ddp.parameters_to_ignore
-        and not any(parameter is delayed for delayed in ddp._delay_all_reduce_params)
-    ]
-
-
 class DdpPart:
     def __init__(self, ddp: Any) -> None:
         self._reference = weakref.ref(ddp)  # the script may delete a teacher to free its memory
