@@ -123,7 +123,7 @@ def _add_gradient(parameter: Any, padded: torch.Tensor) -> None:
 
 @functools.cache
 def intercept_reductions(reduce: Callable[[Reduction], tuple]) -> None:
-    """Passes all reductions of this process to ``reduce``, unless torch's are of an unknown kind."""
+    """Passes all reductions of this process to ``reduce``, unless their signature is unknown."""
     module = sys.modules.get(f"{_PACKAGE}._fsdp_param_group")
     function = getattr(module, "foreach_reduce", None)
     collectives = sys.modules.get(f"{_PACKAGE}._fsdp_collectives")

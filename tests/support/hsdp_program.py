@@ -130,6 +130,8 @@ class Rank(Training):
             if (rank, place) != (self.rank, here) or self.job.step < step or fired.exists():
                 continue
             fired.touch()
+            if place == "backward" and self.syncs:  # between two averages, which are asynchronous
+                wait_until(lambda: self.newest_average() > self.seen, 60, "the first average")
             assert kind != "raise", "an injected error"
             if kind == "flip":
                 self.model[0].weight.detach().to_local().add_(1)
@@ -142,13 +144,18 @@ class Rank(Training):
             else:
                 self.factor = float(kind)
 
+    def newest_average(self):
+        return max((report.seq for report in papilio.reports(self.mesh.get_group(0))), default=0)
+
     def train(self, ids, last):
         step, joined, self.factor = self.job.step, self.job.joined, 1
         self.fault("between")
         compute(0.6 * (self.rank == self.program.slow))
         if self.job.counts:
             self.log("batch", step, ids=ids, epoch=self.job.epoch)
-        self.model.set_requires_gradient_sync(last or step % 2 == 0)
+        self.syncs = last or step % 2 == 0
+        self.seen = self.newest_average()
+        self.model.set_requires_gradient_sync(self.syncs)
         loss = loss_of(self.model, ids)
         assert joined or loss.isfinite()
         (loss * self.factor).backward()
