@@ -1,0 +1,113 @@
+"""A replica saves by position unless one state with full tensors describes all of its ranks."""
+
+import json
+import shutil
+
+import pytest
+from grid_program import cluster, run
+from paths import TESTS
+
+pytestmark = pytest.mark.timeout(180)
+
+SAMPLE = TESTS / "released/checkpoints/format-4"
+STAGES = {"pp": 2, "replicate": 2}  # the ranks 0 and 2 are a replica
+ONE_PIPELINE = {"pp": 2, "replicate": 1}
+
+
+@pytest.fixture(scope="module")
+def four():
+    with cluster(4) as ranks:
+        yield ranks
+
+
+@pytest.fixture(scope="module")
+def two():
+    with cluster(2) as ranks:
+        yield ranks
+
+
+def call(ranks, folder, layout, sizes, function="save_or_resume", **options):
+    results, failures = run(ranks, f"{function}({str(folder)!r}, {layout!r}, {sizes}, **{options})")
+    assert not failures
+    return [results[rank] for rank in sorted(results)]
+
+
+def manifest(folder):
+    return json.loads((max(folder.glob("*-step-*")) / "papilio.json").read_text())
+
+
+@pytest.mark.parametrize(
+    "layout", [pytest.param("equal names", marks=pytest.mark.quick), "other names"]
+)
+def test_stages_resume_with_another_number_of_replicas(layout, four, two, tmp_path):
+    saved = call(four, tmp_path, layout, STAGES, steps=2)
+    assert saved[0]["values"] != saved[2]["values"]
+    assert manifest(tmp_path)["format"] == 4 and len(manifest(tmp_path)["positions"]) == 2
+    assert call(four, tmp_path, layout, STAGES) == saved
+    assert call(two, tmp_path, layout, ONE_PIPELINE) == [saved[0], saved[2]]
+
+
+@pytest.mark.nightly
+def test_sharded_stages_with_equal_names_resume_only_at_their_positions(four, tmp_path):
+    sizes = {"replicate": 1, "pp": 2, "shard": 2}
+    saved = call(four, tmp_path, "equal names", sizes, steps=2)
+    assert "checksum" not in manifest(tmp_path)
+    assert call(four, tmp_path, "equal names", sizes) == saved
+    for other, why in [
+        ({"replicate": 1, "shard": 2, "pp": 2}, "at position 1, the part of model.0."),
+        ({"replicate": 1, "pp": 4}, "at position 0, the part of model.0."),
+        ({"replicate": 2, "shard": 2}, "had 4 ranks, whereas this job's have 2"),
+    ]:
+        for text in call(four, tmp_path, "equal names", other, "refusal"):
+            assert why in text and "the same parallelism" in text
+
+
+def test_plain_shards_resume_only_at_their_place_in_the_mesh(four, tmp_path):
+    call(four, tmp_path, "equal names", {"replicate": 1, "pp": 2, "ep": 2}, steps=1)
+    for text in call(four, tmp_path, "equal names", {"replicate": 1, "ep": 2, "pp": 2}, "refusal"):
+        assert "the place in the mesh was (ep 2/2, pp 1/2) and is now (ep 1/2, pp 2/2)" in text
+
+
+def test_dtensors_on_any_mesh_resume_with_another_sharding(four, two, tmp_path):
+    sizes = {"replicate": 1, "shard": 2, "tp": 2}
+    saved = call(four, tmp_path, "", sizes, steps=2, whole=True)[0]["values"]
+    assert manifest(tmp_path)["format"] == 3
+    for ranks, other in [(four, sizes), (two, {"replicate": 1, "tp": 2}), (two, {"replicate": 2})]:
+        assert all(one["values"] == saved for one in call(ranks, tmp_path, "", other, whole=True))
+
+
+def test_running_statistics_are_kept_and_allow_another_sharding(four, two, tmp_path):
+    options = {"whole": True, "declares": False}
+    sizes = {"replicate": 2, "shard": 2}
+    saved = call(four, tmp_path, "statistics", sizes, steps=2, **options)
+    assert saved[0]["values"] != saved[1]["values"]
+    assert call(four, tmp_path, "statistics", sizes, **options) == saved
+    for resumed in call(two, tmp_path, "statistics", {"replicate": 2}, **options):
+        assert resumed["values"] == saved[0]["values"]
+
+
+def test_the_next_replica_writes_if_the_first_one_breaks(two, tmp_path):
+    folder = tmp_path / "saved"
+    with cluster(4) as ranks:
+        source = f"save_or_resume({str(folder)!r}, 'other names', {STAGES}, steps=2, victim=2)"
+        results, failures = run(ranks, source)
+    assert (tmp_path / "fired").exists() and 2 in failures
+    assert [path.name for path in folder.iterdir()] == ["000002-step-2"]
+    resumed = call(two, folder, "other names", ONE_PIPELINE)
+    assert [one["values"] for one in resumed] == [results[rank]["values"] for rank in (1, 3)]
+
+
+@pytest.mark.quick
+def test_a_checkpoint_of_format_4_resumes(two, tmp_path):
+    shutil.copytree(SAMPLE, tmp_path, dirs_exist_ok=True)
+    expected = json.loads((SAMPLE / "resumed.json").read_text())
+    assert call(two, tmp_path, "other names", ONE_PIPELINE) == expected
+
+
+def test_each_position_has_a_checksum(two, tmp_path):
+    shutil.copytree(SAMPLE, tmp_path, dirs_exist_ok=True)
+    (file,) = tmp_path.glob("*/position-1/structure.json")
+    assert '"lr", 0.1' in file.read_text()
+    file.write_text(file.read_text().replace('"lr", 0.1', '"lr", 0.2'))
+    for text in call(two, tmp_path, "other names", ONE_PIPELINE, "refusal"):
+        assert "the contents of position-1 do not match their checksum" in text
