@@ -165,7 +165,7 @@ class Received:
             }
         except (LookupError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"its description is malformed ({error!r})") from error
-        needed = sum(plan.nbytes for plan in plans.values())
+        needed = sum(plans[slot].nbytes for slot in new)
         if needed > most_bytes:
             raise ValueError(
                 f"it needs {needed} bytes, but this host has {most_bytes} bytes available"
