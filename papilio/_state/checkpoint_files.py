@@ -239,7 +239,8 @@ class _Reading:
     def _open_position(self, own: Snapshot) -> str:
         """Returns how this rank's position differs from the saved one, or an empty string."""
         grid, saved = own.grid, len(self.manifest["positions"])
-        if saved != (width := 1 if grid is None else len(grid.replica)):
+        width = 1 if grid is None else len(grid.replica)
+        if grid is None or saved != width:
             return f"its replicas had {saved} ranks, whereas this job's have {width}"
         self._position = grid.position
         self._folder = _subfolder(self._path, grid.position)
