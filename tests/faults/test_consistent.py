@@ -107,15 +107,16 @@ result = [step(100_000 if number % 4 == 0 else 3) for number in range({steps})]
 
 
 def expected(there: list) -> list:
-    """The same for ranks 0 to 3; in the place of one that is gone the next one counts."""
+    """The same for ranks 0 to 3. Sums are scaled, and in gathers the next rank substitutes."""
     who = [next(r % 4 for r in range(slot, slot + 4) if r % 4 in there) for slot in range(4)]
-    return [sum(10**rank for rank in who), max(there), sum(1 << rank for rank in there), *who]
+    total = round(4 * sum(10**rank for rank in there) / len(there))
+    return [total, max(there), sum(1 << rank for rank in there), *who]
 
 
 @pytest.mark.parametrize("victim", [0, 2])
 def test_every_kind_of_collective_goes_on(victim):
     """Counts, flags, gathers and broadcasts, while a rank dies in the middle of one: exact, equal
-    everywhere, and what the next rank gives stands in the place of the dead one."""
+    everywhere, and the dead rank's slot of a gather holds the next rank's input."""
     others = [rank for rank in range(4) if rank != victim]
     whole, without = expected([0, 1, 2, 3]), expected(others)
     with Cluster(4, **WITHOUT_TIMEOUT) as ranks:
