@@ -61,6 +61,7 @@ from papilio._runtime import (
     _gpus,
     _host_backend,
     _interrupts,
+    _job_size,
     _nccl_groups,
     _notes,
 )
@@ -163,6 +164,11 @@ def _create(dist_options, pg_options):
     """Called by torch for every new group (its extended creator interface)."""
     if dist_options.store is None:
         raise ValueError("papilio: the process group needs a store for its rendezvous")
+    if dist_options.group_size > _job_size.MAX_RANKS:
+        raise ValueError(
+            f"papilio: rank {dist_options.group_rank} cannot create a group of "
+            f"{dist_options.group_size} ranks. {_job_size.WHY_LIMITED}"
+        )
     warn_unknown_variables()
     _environment.hand_over()
     recorder = _record.recorder(dist_options.group_rank)

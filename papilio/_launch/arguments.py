@@ -9,7 +9,8 @@ from typing import Any
 from torch.distributed.run import determine_local_world_size
 
 from papilio._launch import invited_flags, open_flags
-from papilio._launch.placement import MAX_RANKS, Placement, place
+from papilio._launch.placement import Placement, place
+from papilio._runtime._job_size import MAX_RANKS, WHY_LIMITED
 from papilio._runtime._status import (
     EXIT_ALL_FAILED,
     EXIT_CANNOT_START,
@@ -75,8 +76,12 @@ def _process_count(value: str) -> int:
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{error} (expected a number, gpu, cpu or auto)") from None
     if not 1 <= count <= MAX_RANKS:
-        raise argparse.ArgumentTypeError(f"{count} ranks: must be between 1 and {MAX_RANKS}")
+        raise argparse.ArgumentTypeError(f"{count} ranks: {_allowed_ranks(count)}")
     return count
+
+
+def _allowed_ranks(count: int) -> str:
+    return f"must be between 1 and {MAX_RANKS}" + (f". {WHY_LIMITED}" if count > MAX_RANKS else "")
 
 
 def _join_timeout(value: str) -> float:
@@ -179,7 +184,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
     if len(counts) > 1:
         parser.error("-n contradicts --nproc-per-node; pass one")
     if options.nproc is not None and not 1 <= options.nproc <= MAX_RANKS:
-        parser.error(f"-n {options.nproc}: must be between 1 and 256")
+        parser.error(f"-n {options.nproc}: {_allowed_ranks(options.nproc)}")
     if options.restarts < 0:
         parser.error(f"--restarts {options.restarts}: must not be negative")
     if not 0 <= options.spares <= MAX_RANKS:

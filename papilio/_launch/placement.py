@@ -7,10 +7,10 @@ from collections.abc import Mapping
 
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
+from papilio._runtime._job_size import MAX_RANKS, WHY_LIMITED
 from papilio._runtime._local_job import LOOPBACK
 from papilio._store.node import digest
 
-MAX_RANKS = 256
 _PORTS = {"static": 29500, "c10d": 29400}  # torchrun's defaults
 
 
@@ -89,7 +89,9 @@ def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placem
     nproc = options.nproc or options.nproc_per_node or 1
     nodes = _nodes(options, environment)
     if nodes * nproc > MAX_RANKS:
-        raise ValueError(f"{nodes} nodes with {nproc} ranks each exceed {MAX_RANKS} ranks")
+        raise ValueError(
+            f"{nodes} nodes with {nproc} ranks each exceed {MAX_RANKS} ranks. {WHY_LIMITED}"
+        )
     rank = _node_rank(options, nodes, environment)
     if rank is not None and not 0 <= rank < nodes:
         raise ValueError(f"node rank {rank}: must be between 0 and {nodes - 1}; check --nnodes")

@@ -14,8 +14,9 @@ from collections.abc import Callable
 import torch.distributed as dist
 
 from papilio._launch.output import say
-from papilio._launch.placement import MAX_RANKS, Placement
+from papilio._launch.placement import Placement
 from papilio._runtime import _local_job
+from papilio._runtime._job_size import MAX_RANKS
 from papilio._runtime._status import CannotStart
 from papilio._store import keys
 from papilio._store.client import Client, Unreachable

@@ -297,7 +297,7 @@ def test_what_a_rank_leaves_running_is_killed(launch, tmp_path):
     ("arguments", "says"),
     [
         (["-n", "0", "x.py"], "-n 0: must be between 1 and 256"),
-        (["-n", "257", "x.py"], "-n 257"),
+        (["-n", "257", "x.py"], "-n 257: must be between 1 and 256. Papilio connects every pair"),
         (["-n", "two", "x.py"], "invalid int value: 'two'"),
         (["-n", "2", "--restarts", "-1", "x.py"], "--restarts -1"),
         (["-n", "2", "--port", "70000", "x.py"], "--port 70000"),

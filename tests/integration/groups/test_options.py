@@ -3,6 +3,7 @@
 import dataclasses
 
 import pytest
+import torch.distributed as dist
 from cluster import Cluster
 
 import papilio
@@ -55,6 +56,13 @@ def test_bad_value_names_field_value_and_range(field, value, allowed):
         papilio.Options(**{field: value}).validate()
     text = str(caught.value)
     assert f"Options.{field}" in text and repr(value) in text and allowed in text
+
+
+def test_a_group_of_more_than_256_ranks_is_refused_before_it_meets():
+    store = dist.HashStore()
+    with pytest.raises(ValueError, match="group of 257 ranks.*connects every pair"):
+        dist.init_process_group("papilio", store=store, rank=1, world_size=257)
+    assert store.num_keys() == 0
 
 
 def test_unknown_option_is_a_type_error():
