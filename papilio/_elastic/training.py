@@ -6,7 +6,9 @@ from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
 from papilio._elastic.hsdp.averages import Contributors
 from papilio._elastic.hsdp.replicas import ReplicaMembership
+from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
+from papilio._elastic.substitutes import Substitutes
 from papilio._group.table import Table
 from papilio._job.job import Job
 from papilio._job.loop import Loop
@@ -17,7 +19,8 @@ from papilio._replication.definition_rules import Section
 from papilio._replication.early import Prefetch
 from papilio._replication.gradients import Gradients
 from papilio._replication.judge import Row
-from papilio._state import companions, dtensors
+from papilio._replication.per_rank import PerRankState
+from papilio._state import companions
 from papilio._validation.steps import Steps, Terms
 
 
@@ -29,6 +32,7 @@ class _StepRow(NamedTuple):
     check: Row | None
     draw: float  # decides whether the step is audited
     shards: list[float] | None
+    has_substitute: bool  # in its loss
 
 
 class SyncTraining:
@@ -42,6 +46,11 @@ class SyncTraining:
         self.loop = Loop(job, self.gradients, self._equalize)
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
         self.check = Check(membership, replica, job.settings.norm_limit)
+        self._per_rank = PerRankState(membership, replica, job.settings.local, job.settings.check)
+        self._substitutes = Substitutes(membership)
+        self._skipped_steps = SkippedSteps(job.group, replica)
+        self.gradients.hooks_tensors = self._replicas is not None
+        self.gradients.on_backward_end = self._on_backward_end
         self.validation: Steps | None = None
         self.progress = Progress(job.position)
         self._updates = 0  # calls of the last optimizer that have begun
@@ -78,6 +87,7 @@ class SyncTraining:
     def close(self, well: bool) -> None:
         if self.validation:
             self.validation.end_step()
+        self._per_rank.close()
         self._hooks.close()
         self.gradients.close()
         self.job.close(well)
@@ -98,8 +108,6 @@ class SyncTraining:
         self.gradients.measures = checks
         if checks or driven or replica.grid:
             self.gradients.watch(replica.parameters())
-            # Autograd reaches these only if FSDP does not manage them, as with tensor parallelism.
-            self.gradients.watch_gathered(filter(dtensors.is_sharded, replica.parameters()))
             self._hooks.add_scalers(companions.scalers_in(replica.things.values()))
 
     @property
@@ -120,6 +128,22 @@ class SyncTraining:
             if self._replica.grid is None:  # it would free the parameters that FSDP is using
                 self.prepare()
             self.stragglers.begin_step()
+            if self._watches_skips and self._skipped_steps.begin_backward():
+                self.gradients.take_norm()
+                self._skips = False
+
+    @property
+    def _watches_skips(self) -> bool:
+        replica = self._replica
+        if self._replicas or self.validation or not (replica.wrappers and self.gradients.measures):
+            return False
+        return not (replica.in_ddp_join or self.job.group.is_shut_down) and self._membership.joined
+
+    def _on_backward_end(self) -> None:
+        if self._watches_skips and self._skipped_steps.end_backward():
+            scaler = next(iter(self._hooks.scalers), None)
+            rows = self._membership.gather(self.check.row(self.gradients.take_norm(), scaler))
+            self._skips |= self.check.decide(rows, scaler)
 
     def _before_update(self, optimizer: Any, scaler: Any) -> bool:
         """Returns True if the update must be skipped."""
@@ -136,6 +160,10 @@ class SyncTraining:
         loop.work += 1
         self._updates += last
         norm = self.gradients.take_norm()
+        self._skipped_steps.reset()
+        self._substitutes.require_valid_model()
+        self._per_rank.on_update(optimizer)
+        self._per_rank.require_everyone()
         if self._replica.in_ddp_join:
             self._replica.say_once(
                 "the continuous check is off, because ranks in join() skip steps"
@@ -144,6 +172,9 @@ class SyncTraining:
             self._skips |= self._compare(norm, scaler, last and loop.driven)
             if membership.joined and self.gradients.measures and not self._skips:
                 self._counterparts.compare_gradients()
+        elif self._substitutes.take_entered_loss() and membership.joined:
+            self._substitutes.discard(self.job.position.step)
+            self._skips = True
         if self.validation:
             self.validation.end_step()
         skips, self._skips = self._skips, self._skips and not last
@@ -158,8 +189,10 @@ class SyncTraining:
             self.check.row(norm, scaler) if self.gradients.measures else None,
             self.validation.draw() if self.validation else 0,
             self.progress.row(),
+            self._substitutes.take_entered_loss(),
         )
-        table: Table = membership.gather(own, stays=not (timed and stragglers.too_slow))
+        leaves = timed and stragglers.too_slow and not self._per_rank.needs_everyone
+        table: Table = membership.gather(own, stays=not leaves)
         membership.be_patient()
         if timed and membership.joined:
             busy = {rank: one.busy for rank, one in table.validators.items()}
@@ -172,6 +205,9 @@ class SyncTraining:
         if self._replicas:
             contributors = table.map(lambda one: one.contributors)
             skips = self._replicas.averages.decide(contributors, self.job.position.step)
+        if membership.joined and any(one.has_substitute for one in table.validators.values()):
+            self._substitutes.discard(self.job.position.step)
+            skips = True
         if own.check:
             skips |= self.check.decide(table.map(lambda one: one.check), scaler)
         self._apply_exclusions()
@@ -193,6 +229,11 @@ class SyncTraining:
         self.prepare()
         self.loop.attempted = False
         job.on_local_step()
+        self._substitutes.end_step()
+        if self.loop.driven or self.gradients.measures or replica.wrappers:
+            self._per_rank.on_step()
+        if self._per_rank.needs_everyone:  # evicting a busy rank would end the job
+            self.stragglers.follow(None)
         if job.local_steps == 1 and replica.undecided:
             replica.classify(job.membership.gather(replica.fingerprints()).validators)
         if job.local_steps == 1:
@@ -216,6 +257,8 @@ class SyncTraining:
         self.job.states_received += self.check.repair()
 
     def _on_view(self) -> None:
+        self._per_rank.on_view()
+        self._skipped_steps.reset()
         self._apply_exclusions()
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
@@ -223,8 +266,12 @@ class SyncTraining:
     def _equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""
         self._membership.be_patient()
+        self._substitutes.require_valid_model()
+        self._per_rank.require_everyone()
         self._repair()
         if self.gradients.measures and self._membership.joined:
             self.job.synchronize()
+        elif self.job.checkpoints and self._membership.joined:
+            self._per_rank.compare(holds_state=True)
         if self.job.definition.invited and self._membership.joined:
             sharing.share(self._membership, self._replica, {}, self.excluded)

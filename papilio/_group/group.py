@@ -160,6 +160,11 @@ class Group:
         return self.backend._generation
 
     @property
+    def calls(self) -> int:
+        """Grows with each asynchronous collective."""
+        return self.backend._get_sequence_number_for_group()
+
+    @property
     def is_alone(self) -> bool:
         """This process was restarted or has withdrawn, and runs its collectives alone."""
         return self.backend._alone

@@ -5,6 +5,8 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
 
+import torch
+
 from papilio._group.grid import partition
 from papilio._group.group import Group
 from papilio._job.job import Job
@@ -56,7 +58,8 @@ class Attachment:
             raise
         job.group.keep(Attachment, self)
         if hook:
-            job.replica.optimizers[-1].register_step_post_hook(lambda *_: self.step_boundary())
+            on_step = torch.compiler.disable(lambda *_: self.step_boundary())
+            job.replica.optimizers[-1].register_step_post_hook(on_step)
 
     @property
     def step(self) -> int:
@@ -186,6 +189,13 @@ def checked_optimizers(model: Any, optimizer: Any) -> list:
         raise TypeError(
             "papilio: expected a module and then an optimizer, or a list of them, but got "
             f"{type(model).__name__} and {type(optimizer).__name__}"
+        )
+    zero = sys.modules.get("torch.distributed.optim.zero_redundancy_optimizer")
+    if zero and any(isinstance(one, zero.ZeroRedundancyOptimizer) for one in optimizers):
+        raise ValueError(
+            "papilio: a job cannot transfer or save the state of a ZeroRedundancyOptimizer, of "
+            "which each rank holds a part. Use the plain optimizer, and shard the model with "
+            "fully_shard() within each replica to save memory"
         )
     return optimizers
 

@@ -68,9 +68,11 @@ class _Steps:
     @contextlib.contextmanager
     def hooked(self, training: DiLoCoTraining) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
+            before = torch.compiler.disable(self._set_rates)
+            after = torch.compiler.disable(self._restore_rates)
             for optimizer in self._optimizers:
-                stack.callback(optimizer.register_step_pre_hook(self._set_rates).remove)
-                stack.callback(optimizer.register_step_post_hook(self._restore_rates).remove)
+                stack.callback(optimizer.register_step_pre_hook(before).remove)
+                stack.callback(optimizer.register_step_post_hook(after).remove)
             stack.callback(self._restore_rates)
             stack.callback(setattr, training, "skips", training.skips)
             training.skips = self.skips

@@ -34,7 +34,7 @@ def _total(norms: list) -> torch.Tensor | float:
 
 
 def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
-    gradients = (dtensors.local(p.grad) for p in parameters if p.grad is not None)
+    gradients = (p.grad for p in parameters if p.grad is not None)
     return float(_total(list(map(_norm_of, gradients))))
 
 
@@ -43,6 +43,10 @@ class Gradients:
         self.measures = False
         self.weight = 1.0  # of what backward passes contribute
         self.waited = 0.0  # seconds that backward passes have waited for DDP's averages
+        # Pipeline schedules may call autograd.grad(), which runs only the hooks of tensors. Other
+        # scripts use it for inner gradients, which must not be weighted.
+        self.hooks_tensors = False
+        self.on_backward_end: Callable[[], None] = lambda: None
         self._on_backward = on_backward
         self._hooks: dict[int, tuple] = {}  # also keeps the autograd nodes alive
         self._norms: list = []
@@ -51,8 +55,10 @@ class Gradients:
 
     def watch(self, parameters: Iterable[torch.Tensor]) -> None:
         for parameter in parameters:
-            of_fsdp = dtensors.is_sharded(parameter) or id(parameter) in self._hooks
-            if of_fsdp or not parameter.requires_grad:
+            if id(parameter) in self._hooks or not parameter.requires_grad:
+                continue
+            if self.hooks_tensors or dtensors.is_sharded(parameter):
+                self.watch_gathered([parameter])  # on FSDP's own shards, the hook never runs
                 continue
             node = get_gradient_edge(parameter).node  # a change of dtype or device replaces it
             if id(node) not in self._hooks:
@@ -89,6 +95,7 @@ class Gradients:
             own_end = max(self._latest, _native.load().device_caught_up())
             self.waited += time.monotonic() - own_end
         self._latest = None
+        self.on_backward_end()
 
     def take_norm(self) -> torch.Tensor | float:
         """The norm of all gradients since the last call: inf if not finite, -1 without any."""

@@ -3,13 +3,14 @@
 import collections
 import time
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import torch
 
 from papilio._errors import Diverged, Evicted, PeerFailed
 from papilio._membership.membership import Membership
 from papilio._replication.donors import LACKS, plan
+from papilio._replication.per_rank import Likeness, PerRankState
 from papilio._state.replica import Replica
 from papilio._state.transfer import Donor, receive
 
@@ -20,6 +21,7 @@ class _Holding(NamedTuple):
     digest: int
     original: bool  # this rank has not taken over the state
     fingerprints: list
+    likeness: int
 
 
 def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -> bool:
@@ -35,8 +37,12 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
     failures, received = 0, False
     serving: dict[int, Donor] = {}
     attempts: collections.Counter[int] = collections.Counter()
+    per_rank = membership.group.find(PerRankState)
+    has_compared = False
     while True:
-        table = membership.gather(_Holding(digest, not (lacks or received), replica.fingerprints()))
+        likeness = per_rank.likeness if per_rank else Likeness.EQUAL
+        own = _Holding(digest, not (lacks or received), replica.fingerprints(), int(likeness))
+        table = membership.gather(own)
         if not membership.joined:
             return False
         _end_serving(membership, serving, table.miners)
@@ -45,6 +51,23 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
             who = "validator" if table.miners else "member"
             raise PeerFailed(f"papilio: no {who} holds a state; start the whole job again")
         behind = {rank for one in transfers for rank in one.receivers}
+        lacking = {rank for rank, one in table.everyone.items() if one.digest == LACKS}
+        if per_rank and not has_compared and behind - lacking - table.miners:
+            has_compared = True
+            per_rank.compare(holds_state=digest != LACKS)
+            digest = LACKS if digest == LACKS else replica.digest()
+            continue
+        likeness = Likeness(max(one.likeness for one in table.validators.values()))
+        if likeness != Likeness.EQUAL:
+            behind &= lacking
+            transfers = [
+                one._replace(receivers=[rank for rank in one.receivers if rank in lacking])
+                for one in transfers
+            ]
+        if likeness == Likeness.DISTINCT and behind:
+            if membership.rank in behind:
+                _refuse_copy(membership)
+            continue  # these ranks leave instead of coming to the next gather
         current = {rank: one for rank, one in table.validators.items() if rank not in behind}
         replica.classify({rank: one.fingerprints for rank, one in current.items() if one.original})
         if not behind:
@@ -67,6 +90,14 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
                 if failures == _TRIES or not isinstance(error, PeerFailed | Evicted):
                     membership.withdraw()
                     raise
+
+
+def _refuse_copy(membership: Membership) -> NoReturn:
+    membership.withdraw()
+    raise Diverged(
+        f"papilio: rank {membership.rank} cannot take over the job's state, because each rank has "
+        "its own values of the parameters that DDP ignores; start the whole job again"
+    )
 
 
 def _end_serving(

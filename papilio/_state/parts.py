@@ -1,5 +1,6 @@
 """Adapters that give each kind of training state ``state_dict()`` and ``load_state_dict()``."""
 
+import numbers
 from typing import Any
 
 import torch
@@ -17,6 +18,9 @@ class OptimizerPart:
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
         self._optimizer = optimizer
         self._model = model
+
+    def parameters(self) -> list[torch.Tensor]:
+        return parameters_of(self._optimizer)
 
     def state_dict(self) -> dict[str, Any]:
         names = {id(parameter): name for name, parameter in self._model.named_parameters()}
@@ -57,6 +61,30 @@ class OptimizerPart:
                     and loaded.dtype != value.dtype
                 ):
                     optimizer.state[parameter][key] = value.to(loaded.device)
+
+
+class SharedOptimizerPart(OptimizerPart):
+    """What the ranks share of an optimizer whose state is per-rank: its hyperparameters, and the
+    tensors that it updates outside of the model."""
+
+    def state_dict(self) -> dict[str, Any]:
+        groups = [
+            {key: value for key, value in group.items() if isinstance(value, numbers.Real | tuple)}
+            for group in self._optimizer.param_groups
+        ]
+        return {"hyperparameters": groups, "outside": super().state_dict()["outside"]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        # A checkpoint may stem from a run in which the whole optimizer was shared.
+        if "hyperparameters" not in state:
+            return super().load_state_dict(state)
+        for group, values in zip(
+            self._optimizer.param_groups, state["hyperparameters"], strict=True
+        ):
+            group.update(values)
+        parameters = self.parameters()
+        for index, tensor in state["outside"].items():
+            parameters[index].data.copy_(tensor)
 
 
 class GeneratorPart:

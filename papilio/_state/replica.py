@@ -70,6 +70,12 @@ class Replica:
         self.things[name] = thing
         return name
 
+    def share_only(self, index: int, part: OptimizerPart | None) -> None:
+        """Limits what the ranks share of the optimizer with that index."""
+        del self._optimizer_parts[f"optimizer_{index}"]
+        if part is not None:
+            self._optimizer_parts[f"optimizer_{index}"] = part
+
     def say_once(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)
