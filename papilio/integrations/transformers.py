@@ -9,7 +9,7 @@ from typing import Any
 from unittest import mock
 
 import torch.distributed as dist
-from accelerate import DistributedType, PartialState
+from accelerate import Accelerator, DistributedType, PartialState
 from accelerate.data_loader import DataLoaderShard, IterableDatasetShard
 from torch.nn.parallel import DistributedDataParallel
 from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerState, TrainingArguments
@@ -19,7 +19,7 @@ import papilio
 from papilio._group.group import Group
 from papilio._internet.member import is_invited
 from papilio._state import companions, fsdp
-from papilio.integrations import _callback
+from papilio.integrations import _callback, _grouped_data
 from papilio.integrations._callback import AttachingCallback, AveragingCallback, wrap
 from papilio.integrations._course import Course
 from papilio.integrations._diloco_course import DiLoCoCourse
@@ -156,6 +156,7 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
             )
         trainer = _trainer_of(state)
         loader, accumulate = _loader_of(trainer), args.gradient_accumulation_steps
+        _grouped_data.require_single_samples(trainer, loader)
         self._attach(
             trainer.model,
             [trainer.optimizer],
@@ -236,6 +237,8 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
         for shared in STATES:
             shared.update(distributed_type=DistributedType.NO, num_processes=1)
             shared.update(process_index=_callback.output_rank())
+        # The state's index decides who logs. Trainers slice their gathers by the Accelerator's.
+        Accelerator.process_index = property(lambda _: 0)
         trainer.accelerator.dataloader_config.dispatch_batches = False
         state.is_world_process_zero = trainer.is_world_process_zero()
         args.save_only_model = True  # the job's checkpoints have the rest
@@ -306,12 +309,15 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
                 "papilio: pass DiLoCoCallback in Trainer(callbacks=[...]), not to add_callback()"
             )
         loader = _loader_of(trainer)
+        options = self._begin(loader, args.gradient_accumulation_steps)
+        if (group := _grouped_data.size_of_groups(trainer, loader)) > 1:
+            options["compare"]["samples per prompt"] = group
         self._course = self._open_course(
             trainer.model,
             [trainer.optimizer],
             _companions_of(trainer),
             plan_of(trainer, loader),
-            self._begin(loader, args.gradient_accumulation_steps),
+            options,
             folder=None if args.save_strategy == "no" else args.output_dir,
             save_every=state.save_steps if args.save_strategy == "steps" else None,
         )
