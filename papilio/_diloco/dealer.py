@@ -1,10 +1,12 @@
 """Loads the batches of this member's shares."""
 
 import bisect
+import functools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
+from papilio._diloco.batch_group import BatchGroup
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.meeting_rules import Waits
 from papilio._diloco.training import DiLoCoTraining
@@ -13,12 +15,16 @@ from papilio._replication.data import Indexed
 from papilio._replication.order import Order
 from papilio._replication.shards import Reader
 from papilio._replication.streams import Streamed
+from papilio._state import rng
 
 
 class UnitDealer:
     """If a step has another size than a unit, it takes as many units as fill whole steps."""
 
-    def __init__(self, order: Order, training: DiLoCoTraining, handoff: Handoff) -> None:
+    def __init__(
+        self, order: Order, training: DiLoCoTraining, handoff: Handoff, same: BatchGroup | None
+    ) -> None:
+        self._same = same
         self._order = order
         self._source = order.source
         self._accumulate = order.accumulate
@@ -85,15 +91,24 @@ class UnitDealer:
     def batches(self) -> Iterator[tuple[Any, int]]:
         """Yields the units' batches with their numbers of samples, which is 0 for placeholders."""
         source, size = self._source, self._shares.size
-        items = [item for unit in self._units for item in range(unit * size, (unit + 1) * size)]
+        units = self._same.of_reader(self._units) if self._same else self._units
+        items = [item for unit in units for item in range(unit * size, (unit + 1) * size)]
         for index, start in enumerate(range(0, self._wanted * size, source.unit)):
             some = items[start : start + source.unit]
             if some and source.has(some[0]):
-                yield self._load(some)
+                yield self._alike(functools.partial(self._load, some), some[0])
             elif index % self._accumulate or not index or self._replica.in_lockstep:
-                yield source.placeholder(), 0
+                yield self._alike(source.placeholder, 0), 0
             else:  # only the ranks that share their gradients need equally many steps
                 return
+
+    def _alike(self, load: Callable[[], Any], item: int) -> Any:
+        """Gives the ranks that share a batch the same random augmentation."""
+        if self._same is None:
+            return load()
+        epoch, seed = self._order.opened
+        with rng.Sandbox(rng.derive(epoch, seed, item)).active():
+            return load()
 
     def _load(self, items: list[int]) -> tuple[Any, int]:
         source, first = self._source, items[0]
@@ -108,8 +123,14 @@ class ShardDealer:
     """A unit is a shard, which stays in the queue until all of its samples have counted."""
 
     def __init__(
-        self, order: Order, reader: Reader, training: DiLoCoTraining, handoff: Handoff
+        self,
+        order: Order,
+        reader: Reader,
+        training: DiLoCoTraining,
+        handoff: Handoff,
+        same: BatchGroup | None,
     ) -> None:
+        self._same = same
         self._order = order
         self._reader = reader
         self._position = training.job.position
@@ -118,14 +139,20 @@ class ShardDealer:
         self._handoff = handoff
         self._resets = -1
         self._before: shard_rules.Places = {}
+        self._has_closed = False  # since the last batch
+        self._opened: list[tuple[int, int]] = []  # the shards since then, with their first samples
         handoff.end = reader.shards.count
 
     def take(self) -> bool:
         """Opens further shards of the queue. Returns whether there is a batch."""
         handoff, reader = self._handoff, self._reader
+        if handoff.follows:
+            return False
         if self._resets != handoff.resets or handoff.yields:
             self._resets = handoff.resets
             reader.close()
+            self._has_closed = True
+            self._opened = []
         while len(reader) < reader.most_lanes:
             with handoff.changed:
                 if handoff.yields or not handoff.has_unit:
@@ -134,13 +161,14 @@ class ShardDealer:
                 start = handoff.places[shard] = shard_rules.place_in(self._position, shard)
                 handoff.used += 1
             reader.add(shard, start, handoff.places)
+            self._opened.append((shard, start.done))
         if len(reader):
             handoff.waits = Waits.NO
         return self.has_batches
 
     @property
     def has_batches(self) -> bool:
-        return bool(len(self._reader))
+        return bool(len(self._reader)) and not self._handoff.follows
 
     def put_back(self) -> None:
         self._handoff.places = self._before
@@ -150,11 +178,27 @@ class ShardDealer:
             if index:
                 self.take()
             self._before = dict(self._handoff.places)
-            yield self._reader.next(self._handoff.places)
+            self._follow_reader()
+            yield self._reader.next({} if self._handoff.follows else self._handoff.places)
+
+    def _follow_reader(self) -> None:
+        """The ranks that share batches open and close the same shards as their reader."""
+        own = (self._has_closed, self._opened)
+        self._has_closed = False
+        self._opened = []
+        has_closed, opened = self._same.of_reader(own) if self._same else own
+        if not self._handoff.follows:
+            return
+        if has_closed:
+            self._reader.close()
+        for shard, done in opened:
+            with self._handoff.changed:
+                known = shard_rules.place_in(self._position, shard)
+            self._reader.add(shard, known if known.done == done else shard_rules.Place(done), {})
 
 
 def open_dealer(
-    order: Order, training: DiLoCoTraining, handoff: Handoff, ahead: int
+    order: Order, training: DiLoCoTraining, handoff: Handoff, ahead: int, same: BatchGroup | None
 ) -> UnitDealer | ShardDealer:
     """A collective if the epoch has not begun. ``ahead`` units will be dealt at first."""
     position, shares = training.job.position, training.replica.shares
@@ -168,8 +212,11 @@ def open_dealer(
     elif size != shares.size and not position.shards:
         shares.resize(size)
     handoff.deals, handoff.by_shard = True, order.reader is not None
+    if same:
+        same.require_equal_loaders(order)
+        handoff.follows = not same.is_reader
     if order.reader is not None:
-        return ShardDealer(order, order.reader, training, handoff)
-    dealer = UnitDealer(order, training, handoff)
+        return ShardDealer(order, order.reader, training, handoff, same)
+    dealer = UnitDealer(order, training, handoff, same)
     dealer.look_ahead(ahead)
     return dealer

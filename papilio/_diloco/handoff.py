@@ -40,6 +40,7 @@ class Handoff:
         self.saves = self.regroups = self.closed = False
         self.seen = time.monotonic()  # between two steps
         self.deals = False  # job.batches() runs
+        self.follows = False  # it loads the batches of another rank, and takes no units
         self.used = 0  # units at the front of this member's queue
         self.end = ENDLESS  # of the epoch, in units
         self.by_shard = False
@@ -76,7 +77,7 @@ class Handoff:
 
     @property
     def has_unit(self) -> bool:
-        return self.used < self.usable
+        return self.used < self.usable and not self.follows
 
     def call(self) -> None:
         with self.changed:
@@ -104,11 +105,12 @@ class Handoff:
         if self.by_shard and self.waits == Waits.FOR_DATA and not unsent:
             self.used = 0  # it has closed its shards
         kept = self.used
-        if self.waits != Waits.FOR_END and not (excluded or self.by_shard or self.replays):
+        takes_none = excluded or self.follows or self.replays
+        if self.waits != Waits.FOR_END and not (takes_none or self.by_shard):
             kept += (self.usable - self.used + 1) // 2
         self.usable = kept
         due = bool(self.offer and self.offer.due)
-        flags = (self.stops, self.saves, self.regroups, self.deals)
+        flags = (self.stops, self.saves, self.regroups, self.deals and not self.follows)
         return Status(due, self.waits, *flags, self.used, kept, self.end, self.quits, self.replays)
 
     def begin_round(self) -> tuple[Offer, bool]:

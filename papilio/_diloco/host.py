@@ -1,4 +1,4 @@
-"""DDP or FSDP within a host. Each rank is a member, and they take all decisions together."""
+"""The ranks that train one model together, with DDP or divided. They take decisions together."""
 
 import contextlib
 import zlib
@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from papilio._diloco.host_link import HostLink
 from papilio._diloco.host_mesh import host_ranks
+from papilio._diloco.member_link import MemberLink
 from papilio._diloco.training import DiLoCoTraining
 from papilio._errors import PapilioError
 from papilio._group.group import Group
@@ -50,9 +50,9 @@ def host_group() -> dist.ProcessGroup:
 
 
 class ShardedHost:
-    """The ranks that share a sharded model. Unlike those of DDP, they are never apart."""
+    """The ranks that divide one model. Unlike those of DDP, they are never apart."""
 
-    def __init__(self, training: DiLoCoTraining, link: HostLink) -> None:
+    def __init__(self, training: DiLoCoTraining, link: MemberLink) -> None:
         self.first = link.ranks[0]
         self._membership = training.membership
         self._link = link

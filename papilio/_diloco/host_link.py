@@ -1,8 +1,4 @@
-"""Connects the processes that share one sharded model, whether they are in the job or not.
-
-None of them can train without the others, so a process exits when one of the others has died.
-Their launcher then restarts them, and they meet again.
-"""
+"""The link of a member that is one host. It uses Unix sockets, and needs no store."""
 
 import atexit
 import contextlib
@@ -13,18 +9,15 @@ import secrets
 import selectors
 import socket
 import struct
-import sys
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
-from papilio._elastic.hsdp.guard import exit_now
+from papilio._diloco.member_link import MemberLink, has_script_failed
 from papilio._errors import DeadlineExceeded, PeerFailed
 
 _OF_THE_JOB = ("MASTER_ADDR", "MASTER_PORT", "PAPILIO_INVITATION")
 _RETRY = 0.05  # seconds
-_GRACE = 3.0  # seconds in which this process can end by itself, with a better message
 _LARGEST = 1 << 16  # bytes of a message
 _GOODBYE = b"goodbye"
 
@@ -39,15 +32,12 @@ def _is_ours(link: socket.socket) -> bool:
     return struct.unpack("3i", credentials)[1] == os.getuid()
 
 
-class HostLink:
+class HostLink(MemberLink):
     """The first rank has two sockets to each other one: for messages, and to see it end."""
 
     def __init__(self, rank: int, ranks: list[int], wait: float) -> None:
         """Blocks until all of these ranks have called it."""
-        self.ranks = ranks
-        self.limit = wait  # seconds that gather() waits
-        self.is_finished: Callable[[], bool] = lambda: False  # it may be saving the model
-        self._rank = rank
+        super().__init__(rank, ranks, wait)
         self._links: dict[int, socket.socket] = {}
         self._lifelines: dict[int, socket.socket] = {}
         job = repr((os.getuid(), ranks, *map(os.environ.get, _OF_THE_JOB)))
@@ -92,18 +82,11 @@ class HostLink:
             time.sleep(_RETRY)
         raise TimeoutError
 
-    def _explain(self, why: str) -> str:
-        return (
-            f"papilio: rank {self._rank} cannot continue, because {why}. Ranks {self.ranks} share "
-            "a sharded model and must restart together, as with `papilio run --restarts K`"
-        )
-
-    def gather(self, what: str, value: Any, limit: float | None = None) -> list:
-        """A collective for JSON values. ``what`` names the place in the program."""
+    def _exchange(self, what: str, value: Any, limit: float) -> list:
         rows, other = [[what, value]], self.ranks[0]
         try:
             for other, link in sorted(self._links.items()):
-                link.settimeout(limit or self.limit)
+                link.settimeout(limit)
                 if other < self._rank:
                     link.send(json.dumps(rows).encode())
                     rows = []
@@ -114,13 +97,9 @@ class HostLink:
             raise PeerFailed(self._explain(f"rank {other} has not reached {what}")) from None
         except (OSError, ValueError):
             raise PeerFailed(self._explain(f"rank {other} has ended")) from None
-        for rank, (theirs, _) in zip(self.ranks, rows, strict=True):
-            if theirs != what:
-                raise PeerFailed(self._explain(f"it is at {what}, but rank {rank} is at {theirs}"))
-        return [value for _, value in rows]
+        return rows
 
     def _watch(self) -> None:
-        """A collective of NCCL would wait for a dead rank."""
         with selectors.DefaultSelector() as selector:
             for rank, lifeline in self._lifelines.items():
                 selector.register(lifeline, selectors.EVENT_READ, rank)
@@ -128,13 +107,10 @@ class HostLink:
                 for key, _ in selector.select():
                     selector.unregister(key.fileobj)
                     if self._lifelines[key.data].recv(_LARGEST) != _GOODBYE:
-                        time.sleep(_GRACE)
-                        while self.is_finished():
-                            time.sleep(_GRACE)
-                        exit_now(self._explain(f"rank {key.data} has ended"))
+                        self._exit_without(key.data)
 
     def _say_goodbye(self) -> None:
-        if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt | None):
+        if not has_script_failed():
             for lifeline in self._lifelines.values():
                 with contextlib.suppress(OSError):
                     lifeline.send(_GOODBYE)

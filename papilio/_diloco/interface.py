@@ -4,30 +4,34 @@ import copy
 import dataclasses
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, cast
 
 import torch
+from torch.distributed.device_mesh import DeviceMesh
 
+from papilio._diloco import division
+from papilio._diloco.admission import DiLoCoMembership, MemberUnit
 from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
-from papilio._diloco.host_link import HostLink
-from papilio._diloco.host_mesh import link_of
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
 from papilio._diloco.outer_rules import SHORTEST
 from papilio._diloco.records import Round, Rule
 from papilio._diloco.replica import OuterReplica
 from papilio._diloco.sharded import ShardedReplica
+from papilio._diloco.staged import StagedReplica
 from papilio._diloco.training import DiLoCoTraining
 from papilio._group.group import Group
 from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
+from papilio._membership.followers import Followers
 from papilio._miners.home import Home
 from papilio._miners.miner import Miner
 from papilio._monitoring import _glance
 from papilio._options import Options
+from papilio._replication.definition_rules import Section
 from papilio._state import fsdp
 from papilio._status.observer import open_page
 from papilio._status.publisher import Publisher
@@ -66,12 +70,29 @@ def _require_plain(model: Any) -> None:
         raise ValueError("papilio: DiLoCo found no parameter that requires a gradient")
 
 
-def _begin_together(link: HostLink, group: Group) -> None:
-    """The job may have begun with only some of the ranks, which then join later with the rest."""
-    if group != Group.of():
-        raise ValueError("papilio: with a sharded model, call DiLoCo() without `group`")
-    if not all(link.gather("the creation of DiLoCo", group.is_member)) and not group.is_alone:
-        group.withdraw()
+def _open_job(
+    replica: OuterReplica, divided: division.Division | None, group: Any, settings: Settings
+) -> Job:
+    def membership(of_job: Group, followers: Followers, wait: float) -> DiLoCoMembership:
+        followers.ignore(divided.inner if divided else [])
+        return DiLoCoMembership(of_job, followers, wait, divided.link if divided else None)
+
+    job = Job(open_membership(replica, group, settings, membership), replica, settings)
+    if divided:
+        job.unit = MemberUnit(divided.link, cast(DiLoCoMembership, job.membership))
+    return job
+
+
+def _describe_parameters(job: Job, replica: OuterReplica) -> None:
+    """The members average flat arrays, so equal names must be in the same order."""
+    sections = job.definition.setup
+    model = replica.outer_model
+    name = f"the order of the parameters whose names have the checksum {model.names_checksum:08x}"
+    sections[Section.RULES][name] = f"{model.order_checksum:08x}"
+    if isinstance(replica, StagedReplica):  # each stage has described only its own parameters
+        fields = sections[Section.SETTINGS]
+        for key in [key for key in fields if "parameter" in key]:
+            del fields[key]
 
 
 def _open_member(
@@ -96,7 +117,8 @@ class DiLoCo(Attachment):
 
     Args:
         model: a plain module, one in DDP over ``host_group()`` or an NCCL group of this host, or
-            one that ``fully_shard()`` has sharded over ``host_mesh()``.
+            this rank's part of a model that is divided over ``host_mesh()`` or within one of the
+            ``replicas``. A rank with several pipeline stages passes them in a ``ModuleList``.
         every: the number of optimizer steps after which the fastest member starts a round.
             With "auto", the job chooses the shortest round that its links carry.
         samples: this member's samples per optimizer step, by which its progress is weighted.
@@ -117,6 +139,8 @@ class DiLoCo(Attachment):
             The validators' own updates are clipped and compared only in rounds without a miner's
             update.
         audit_every: a validator replays one of so many updates of each miner.
+        replicas: which ranks form a member, as for ``attach()``: the dimension of a mesh that
+            runs across the members, or a list with the ranks of each member.
     """
 
     _training: DiLoCoTraining
@@ -148,6 +172,7 @@ class DiLoCo(Attachment):
         ledger: str | os.PathLike | None = None,
         compare: Mapping[str, Any] | None = None,
         audit_every: int = 80,
+        replicas: Any = None,
     ) -> None:
         if not isinstance(audit, bool):
             raise TypeError("papilio: DiLoCo audits with the script's own loop; pass audit=True")
@@ -180,20 +205,23 @@ class DiLoCo(Attachment):
             raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
         _require_plain(model)
         require_attachable(group)
-        adopt_nccl_groups(model)
         settings = settings.checked()
         setup.check_launch(Group.of(group).rank, settings, is_diloco=True)
         state = (model, optimizers, others, settings.local, Group.of(group).say)
-        if link := link_of(model, optimizers):
-            _begin_together(link, Group.of(group))
-            replica: OuterReplica = ShardedReplica(*state, link.ranks[0] == Group.of().rank)
-        else:
+        divided = division.find(model, optimizers, replicas, group, settings.wait)
+        if divided is None:
+            adopt_nccl_groups(model)
             replica = OuterReplica(*state)
-        job = Job(open_membership(replica, group, settings), replica, settings)
+        else:
+            kind = StagedReplica if divided.tensors.is_staged else ShardedReplica
+            replica = kind(*state, divided)
+        link = divided.link if divided else None
+        job = _open_job(replica, divided, group, settings)
         training = DiLoCoTraining(job, replica, rule)
+        _describe_parameters(job, replica)
         try:
             if link:
-                job.unit, link.limit = link, training.busy_limit
+                link.limit = training.busy_limit
                 fsdp.on_unshard(model, training.gradients.watch_gathered)
             host = ShardedHost(training, link) if link else Host(training, group)
             self._member = _open_member(training, host, overlap, on_round, audit_every)
@@ -228,6 +256,13 @@ class DiLoCo(Attachment):
         """The samples of all members that have counted so far, without those of failed audits."""
         return self._training.replica.samples
 
+    def batches(self, loader: Iterable, accumulate: int = 1, *, same: Any = None) -> Iterator[Any]:
+        """Like ``Attachment.batches()``, but ``same`` may also be a slice of ``host_mesh()``."""
+        if not isinstance(same, DeviceMesh):
+            return super().batches(loader, accumulate, same=same)
+        own = same.mesh.flatten().tolist()  # other members may be divided differently
+        return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1), [own])
+
     def report_loss(self, loss: torch.Tensor | float) -> None:
         """Gives the status page a loss. It plots the median of each round's values.
 
@@ -250,8 +285,8 @@ class DiLoCo(Attachment):
         """Copies the model's state dict with the newest outer weights, on the model's devices.
 
         Inside a loop, the model's own parameters differ between the members and look ahead, so
-        evaluate and save these weights instead. For a sharded model, the tensors are whole and
-        those of parameters are on the CPU. It is never a collective.
+        evaluate and save these weights instead. For a divided model, it has the whole tensors of
+        all stages, and those of parameters are on the CPU. It is never a collective.
         """
         replica = self._training.replica
         own = (replica.outer_model if replica.is_sharded else replica.model).state_dict()

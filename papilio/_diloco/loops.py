@@ -5,6 +5,7 @@ import pathlib
 from collections.abc import Generator, Iterator
 from typing import Any, cast
 
+from papilio._diloco.batch_group import BatchGroup, open_batch_group
 from papilio._diloco.dealer import ShardDealer, UnitDealer, open_dealer
 from papilio._diloco.meeting_rules import Outcome, Waits
 from papilio._diloco.member import Member
@@ -24,6 +25,7 @@ class DiLoCoLoops:
         self._samples = samples  # per step
         self._dealt = 0  # samples, in the step under way
         self._dealer: UnitDealer | ShardDealer | None = None
+        self._same: BatchGroup | None = None  # of the latest job.batches()
         self._finished = False  # since the last step
         training.before_update = self._begin_own_loop
 
@@ -61,7 +63,9 @@ class DiLoCoLoops:
         if self._loop.in_place:
             if order := self._job.order:
                 ahead = AHEAD * self._training.every * len(self._membership.members)
-                self._dealer = open_dealer(order, self._training, self._member.handoff, ahead)
+                self._dealer = open_dealer(
+                    order, self._training, self._member.handoff, ahead, self._same
+                )
             self._member.start(self._loop.place)
 
     def rejoin(self) -> None:
@@ -173,8 +177,7 @@ class DiLoCoLoops:
             self._finish(name)
 
     def batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Iterator[Any]:
-        if any(len(ranks) > 1 for ranks in same or ()):
-            raise ValueError("papilio: DiLoCo gives each rank its own batches; use job.steps()")
+        self._same = open_batch_group(self._training, same)
         with self._run("batches"):
             outermost = len(self._loop.running) == 1
             yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
@@ -189,7 +192,7 @@ class DiLoCoLoops:
                 if self._member.host.any(dealer.take()) or self._await_data(dealer):
                     counts = not self._member.handoff.holds
                     for batch, samples in dealer.batches():
-                        self._dealt += samples
+                        self._dealt += 0 if self._member.handoff.follows else samples
                         yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts)
                     if self._loop.attempted:
                         self._end_step()

@@ -173,6 +173,7 @@ class Member:
         anybody = _Readiness._make(map(any, zip(*rows, strict=True)))
         rounds, handoff.rounds, handoff.rejected = handoff.rounds, [], False
         replica.between_steps()
+        replica.gather_buffers()
         if anybody.rejected:
             replica.weights.reset(trains=True)
             replica.clear_damage()

@@ -5,10 +5,12 @@ Averaging removes noise from the weak directions, so they can take a longer step
 """
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import torch
 
-from papilio._diloco.weights import OuterWeights
+if TYPE_CHECKING:
+    from papilio._diloco.weights import OuterWeights
 
 # An odd polynomial that, applied five times, maps singular values in (0.002, 1] to about 1.
 _LINEAR, _CUBIC, _QUINTIC, _ITERATIONS = 3.4445, -4.775, 2.0315, 5
@@ -48,7 +50,7 @@ def orthogonalize(progress: torch.Tensor, device: torch.device) -> None:
     matrix.copy_(x if x.shape == matrix.shape else x.T)
 
 
-def orthogonalize_progress(weights: OuterWeights, indices: Sequence[int]) -> None:
+def orthogonalize_progress(weights: "OuterWeights", indices: Sequence[int]) -> None:
     """Changes these parameters' progress in the buffer."""
     views = weights.views(weights.buffer) if indices else []
     for index in indices:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from papilio._diloco.member_tensors import MemberTensors
 from papilio._state import dtensors, subclasses
 
 # Both bound the temporary memory, in elements. The second is for copies to and from a GPU.
@@ -40,18 +41,45 @@ def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
 
 
 class OwnParameters:
-    def __init__(self, parameters: list[torch.Tensor], optimizers: Sequence) -> None:
+    def __init__(
+        self,
+        parameters: list[torch.Tensor],
+        optimizers: Sequence,
+        member: MemberTensors | None = None,
+    ) -> None:
+        """``member`` is None if this rank holds the whole model."""
+        self._member = member
         self._parameters = parameters
         self._optimizers = optimizers
         self.master_keys: set = set()  # under which their states hold copies of the parameters
 
-    def parts(self, gathers: bool = False) -> Iterator[Part]:
-        """With ``gathers``, it is a collective of the ranks that share sharded parameters, and
-        each part has all of its values."""
-        start = 0
+    def _gather(self, compares: bool) -> Iterator[torch.Tensor]:
+        member = self._member
+        different: list[str] = []
         for parameter in self._parameters:
-            whole = dtensors.full(parameter.detach()) if gathers else parameter.detach()
+            yield member.gather(parameter, different) if member else parameter.detach()
+        if member and compares and member.grid.is_declared:
+            member.require_no_differences(different)
+
+    def held(self) -> list[torch.Tensor]:
+        """The parameters without the placeholders for those of other stages."""
+        return [parameter for parameter in self._parameters if not self._is_absent(parameter)]
+
+    def _is_absent(self, parameter: torch.Tensor) -> bool:
+        return self._member is not None and self._member.is_absent(parameter)
+
+    def parts(self, gathers: bool = False, compares: bool = False) -> Iterator[Part]:
+        """With ``gathers``, it is a collective of the member, and each part has all of its values.
+
+        If it also ``compares``, it raises ValueError at the end unless all copies are equal.
+        """
+        start = 0
+        wholes = self._gather(compares) if gathers else (p.detach() for p in self._parameters)
+        for whole, parameter in zip(wholes, self._parameters, strict=True):
             own, (rows, *others) = torch.atleast_1d(dtensors.local(whole)), dtensors.held(whole)
+            if not gathers and self._is_absent(parameter):
+                own = own.new_empty(0, *own.shape[1:])
+                rows = slice(0, 0)
             length, *rest = whole.shape or (1,)
             count = max(1, (_PART if own.is_cuda else _SLICE) * length // max(1, whole.numel()))
             for first in range(0, length, count):

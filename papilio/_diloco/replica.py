@@ -1,12 +1,17 @@
 """The state of a DiLoCo job, as the state transfer and the checkpoints see it."""
 
+import zlib
+from collections.abc import Collection
 from typing import Any
 
 import torch
 
+from papilio._diloco import division, orthogonal
+from papilio._diloco.member_tensors import MemberTensors
 from papilio._diloco.records import Momentum, Totals
 from papilio._diloco.shares import Shares
 from papilio._diloco.weights import OuterWeights
+from papilio._replication import sharing
 from papilio._state import companions, dtensors
 from papilio._state.replica import Replica
 from papilio._state.snapshot import Received, unpack
@@ -19,8 +24,12 @@ class _OuterModel:
         self._replica = replica
         weights = replica.weights
         outer = {id(p): one for p, one in zip(weights.parameters, weights.outer, strict=True)}
-        state = replica.model.state_dict(keep_vars=True)
+        state = replica.variables()
         self.outer = {name: outer[id(one)] for name, one in state.items() if id(one) in outer}
+        names = [name.replace("_orig_mod.", "") for name in self.outer]
+        # Members with interleaved stages may have the same names in another order.
+        self.names_checksum = zlib.crc32(" ".join(sorted(names)).encode())
+        self.order_checksum = zlib.crc32(" ".join(names).encode())
 
     def state_dict(self) -> dict[str, Any]:
         state = self._replica.model_part.state_dict()
@@ -42,29 +51,33 @@ class _OuterRest:
         self._outside = [one for one in weights.outer if id(one) not in named]
         self._momentum = {} if weights.momentum is None else {weights.kind.value: weights.momentum}
         self._master_keys = weights.master_keys
+        self._order = model.order_checksum
 
     def state_dict(self) -> dict[str, Any]:
         state = {"outside": self._outside, "momentum": None, "masters": self._master_keys}
-        return state | self._momentum
+        return state | {"order": self._order} | self._momentum
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """A checkpoint of another outer step has no momentum of this kind, so it starts at 0."""
+        """The momentum starts at 0 after another outer step, or another order of parameters."""
         self._master_keys |= state["masters"]
         for own, theirs in zip(self._outside, state["outside"], strict=True):
             own.copy_(theirs)
         for key, own in self._momentum.items():
-            if state.get(key) is not None:
+            if state.get("order", self._order) != self._order:
+                own.zero_()
+            elif state.get(key) is not None:
                 own.copy_(state[key])
 
 
 class OuterReplica(Replica):
     """Members share the outer state. Their parameters and optimizers differ while they train."""
 
-    is_sharded = False
+    is_sharded = False  # the member's ranks divide the model
+    tensors: MemberTensors | None = None
 
     def open(self, momentum: Momentum) -> None:
         shared = self.is_sharded or any(ddp.process_group.size() > 1 for ddp in self.wrappers)
-        self.weights = OuterWeights(self.trained(), momentum, self.optimizers, shared)
+        self.weights = OuterWeights(self.trained(), momentum, self.optimizers, shared, self.tensors)
         self.totals = Totals()
         self.shares = Shares()
         self.step = self.samples = 0  # as the script sees them
@@ -73,8 +86,8 @@ class OuterReplica(Replica):
         self.compares_frozen = False
         averages = set(filter(self._is_average, self.undecided))
         self.per_rank |= set(self.undecided) - self._schedulers().keys() - averages
-        norms = [one for one in self.model.modules() if getattr(one, "track_running_stats", False)]
-        self._norms, self.has_statistics = norms, bool(norms)
+        self._norms = [m for m in self.model.modules() if getattr(m, "track_running_stats", False)]
+        self.has_statistics = bool(self._statistics())
         self.undecided = []
         self._lazy = [optimizer for optimizer in self.optimizers if not optimizer.state]
         self.outer_model = _OuterModel(self)
@@ -88,15 +101,39 @@ class OuterReplica(Replica):
     def between_steps(self) -> None:
         """All ranks of the host call it together, before they use the parameters."""
 
+    def discover(self) -> list[str]:
+        self._check_division()
+        return super().discover()
+
+    def _check_division(self) -> None:
+        division.require_whole(self.model)
+
+    def variables(self) -> dict[str, Any]:
+        """The whole model's state dict, with the parameters themselves."""
+        return self.model.state_dict(keep_vars=True)
+
+    def buffers(self, skipped: Collection[str]) -> dict[str, sharing.Buffer]:
+        return sharing.buffers_of(self, skipped)
+
+    def gather_buffers(self) -> None:
+        """All ranks of the member call it together, before they offer or share their buffers."""
+
+    def matrices(self) -> list[int]:
+        """The indices of the weight matrices among the trained parameters."""
+        return orthogonal.matrices(self.model, self.weights.parameters)
+
     def capture_changes(self) -> None:
         self.weights.capture(only_changes=True)
 
     def release_whole_state(self) -> None:
         """The job has saved or resumed."""
 
+    def _all_parameters(self) -> list[torch.Tensor]:
+        return self.parameters()
+
     def _frozen(self) -> list[torch.Tensor]:
         trained = set(map(id, self.weights.parameters))
-        return [parameter for parameter in self.parameters() if id(parameter) not in trained]
+        return [parameter for parameter in self._all_parameters() if id(parameter) not in trained]
 
     def _is_average(self, name: str) -> bool:
         """Whether that object holds tensors like the trained parameters, as an EMA does."""
@@ -119,7 +156,7 @@ class OuterReplica(Replica):
 
     def statistics(self) -> bytes:
         """The running statistics of the norm layers."""
-        return self.snapshot({}, values=self._statistics()).pack() if self._norms else b""
+        return self.snapshot({}, values=self._statistics()).pack() if self.has_statistics else b""
 
     def load_statistics(self, packed: bytes) -> None:
         for own, theirs in zip(self._statistics(), unpack(packed).get("values"), strict=True):

@@ -11,7 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
+from papilio._diloco.division import Division
+from papilio._diloco.member_tensors import MemberTensors
 from papilio._diloco.own_parameters import OwnParameters
 from papilio._diloco.parameter_array import ParameterArray
 from papilio._diloco.replica import OuterReplica
@@ -23,10 +26,12 @@ from papilio._state.parts import OptimizerPart
 class ShardedModel(ModulePart):
     """The state has None for the trained parameters, whose whole values are the outer weights."""
 
-    def __init__(self, module: torch.nn.Module) -> None:
+    def __init__(self, module: torch.nn.Module, tensors: MemberTensors) -> None:
         super().__init__(module)
-        frozen = [p for p in module.parameters() if dtensors.is_sharded(p) and not p.requires_grad]
-        self._frozen, self._array = OwnParameters(frozen, ()), ParameterArray(frozen, shared=True)
+        self._tensors = tensors
+        frozen = [p for p in tensors.parameters if tensors.is_divided(p) and not p.requires_grad]
+        self._frozen = OwnParameters(frozen, (), tensors)
+        self._array = ParameterArray(frozen, shared=True)
         ends = itertools.accumulate(parameter.numel() for parameter in frozen)
         self.copies = {  # of the frozen parameters, by their ids
             id(p): self._array.at(slice(end - p.numel(), end), p).view(p.shape)
@@ -38,7 +43,7 @@ class ShardedModel(ModulePart):
     def reshard(self) -> None:
         """All ranks of the member must call it, between two steps."""
         fsdp.reshard([self.module])
-        self._state = self.module.state_dict(keep_vars=True)
+        self._state = self._tensors.state()
 
     def gather(self) -> None:
         """A collective of the member, which updates the copies."""
@@ -51,7 +56,7 @@ class ShardedModel(ModulePart):
     def state_dict(self, *_: Any, **__: Any) -> Any:
         state = copy.copy(self._state)  # keeps the _metadata
         for key, value in self._state.items():
-            if dtensors.is_sharded(value):
+            if self._tensors.is_divided(value):
                 state[key] = self.copies.get(id(value))
             elif torch.is_tensor(value):
                 state[key] = value.detach()
@@ -62,12 +67,12 @@ class ShardedModel(ModulePart):
             raise ValueError(f"the two models differ in {min(different)}")
         rest = copy.copy(state)
         for key, own in self._state.items():
-            if dtensors.is_sharded(own):
+            if self._tensors.is_divided(own):
                 if (theirs := rest.pop(key)).shape != own.shape:
                     raise ValueError(f"{key} has the shape {list(theirs.shape)} in that state")
                 if id(own) in self.copies:
                     self.copies[id(own)].copy_(theirs)
-        self.module.load_state_dict(rest, strict=False)
+        self._tensors.load(rest)
         for part in self._frozen.parts():
             part.values.copy_(part.select(self._array.at(part.place, part.parameter)))
             self._array.share(part.place, part.parameter)
@@ -104,6 +109,7 @@ class ShardedOptimizer(OptimizerPart):
 
 class ShardedReplica(OuterReplica):
     is_sharded = True
+    tensors: MemberTensors
 
     def __init__(
         self,
@@ -112,20 +118,33 @@ class ShardedReplica(OuterReplica):
         others: Sequence,
         local: Sequence,
         say: Callable[[str], None],
-        is_first: bool,
+        division: Division,
     ) -> None:
-        """Only the host's first rank writes checkpoints."""
+        """Only the member's first rank writes checkpoints."""
         for thing in (*others, *local):
-            if isinstance(thing, torch.nn.Module) and fsdp.has_units(thing):
+            parameters = thing.parameters() if isinstance(thing, torch.nn.Module) else ()
+            if any(map(dtensors.is_sharded, parameters)) or fsdp.has_units(thing):
                 raise ValueError(
                     f"papilio: DiLoCo supports only one sharded module, so do not pass the other "
                     f"{type(thing).__name__}, or do not shard it"
                 )
         super().__init__(model, optimizers, others, local, say)
-        self._is_first, self._saves = is_first, False
-        self.model_part = ShardedModel(self.model)
-        self._sharded = [ShardedOptimizer(optimizer, self.model) for optimizer in optimizers]
+        self.division = division
+        self.tensors = division.tensors
+        self._is_first = division.link.ranks[0] == dist.get_rank()
+        self._saves = False
+        self.model_part = ShardedModel(self.model, self.tensors)
+        self._sharded = [self._optimizer_part(optimizer) for optimizer in optimizers]
         self._optimizer_parts = dict(zip(self._optimizer_parts, self._sharded, strict=True))
+
+    def _optimizer_part(self, optimizer: torch.optim.Optimizer) -> ShardedOptimizer:
+        return ShardedOptimizer(optimizer, self.model)
+
+    def _check_division(self) -> None:
+        self.division.require_within_member()
+
+    def variables(self) -> dict[str, Any]:
+        return self.tensors.state()
 
     def between_steps(self) -> None:
         self.model_part.reshard()

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from papilio._diloco import orthogonal, outer_rules
+from papilio._diloco import outer_rules
 from papilio._diloco.catch_up import CatchUp
 from papilio._diloco.miners import OTHERS
 from papilio._diloco.records import Rule
@@ -103,8 +103,7 @@ class DiLoCoTraining:
 
     def matrices(self) -> list[int]:
         """The indices of the parameters whose progress is orthogonalized."""
-        model, parameters = self.replica.model, self.replica.weights.parameters
-        return orthogonal.matrices(model, parameters) if self.rule.orthogonalize else []
+        return self.replica.matrices() if self.rule.orthogonalize else []
 
     @property
     def excluded(self) -> set[int]:
@@ -143,7 +142,9 @@ class DiLoCoTraining:
         """Gives all members the buffers and the averaged models of the busiest validator."""
         replica, totals = self.replica, self.replica.totals
         work, totals.work = totals.work, {}
-        donor = sharing.share(self.membership, replica, replica.followers(), self.excluded, work)
+        followers = replica.followers()
+        buffers = replica.buffers(skipped=followers)
+        donor = sharing.share(self.membership, replica, followers, self.excluded, work, buffers)
         if donor is not None and work.get(OTHERS, 0) > _MINER_LEAD * work.get(donor, 0):
             replica.say_once(
                 f"the buffers and averaged models come from rank {donor}, although miners have "

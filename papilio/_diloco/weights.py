@@ -10,6 +10,7 @@ import torch
 
 from papilio import _native
 from papilio._diloco.host_memory import HostArray, transfer_buffer
+from papilio._diloco.member_tensors import MemberTensors
 from papilio._diloco.own_parameters import OwnParameters, Part
 from papilio._diloco.parameter_array import ParameterArray
 from papilio._diloco.records import Momentum, Step
@@ -54,10 +55,11 @@ class OuterWeights:
         kind: Momentum,
         optimizers: Sequence = (),
         shared: bool = False,
+        member: MemberTensors | None = None,
     ) -> None:
         """With ``shared``, other ranks of this host hold the same weights."""
         self._kernels = _native.load()
-        self.own = OwnParameters(parameters, optimizers)
+        self.own = OwnParameters(parameters, optimizers, member)
         self.master_keys = self.own.master_keys
         self.parameters = parameters
         self.kind = kind
@@ -163,7 +165,7 @@ class OuterWeights:
     def stage(self) -> None:
         """Starts to copy the parameters into the buffer. Call ``merge()`` first."""
         waits = bool(self._gpus)  # FSDP gathers on a GPU, also if it keeps the parameters here
-        for part in self.own.parts(gathers=True):
+        for part in self.own.parts(gathers=True, compares=True):
             own = part.values
             values = own.to(self.buffer.dtype) if own.is_cuda else own
             part.select(self.buffer[part.place]).copy_(values, non_blocking=own.is_cuda and waits)

@@ -249,13 +249,15 @@ class Job:
                 self.prefetch.before_admission()
             self.unit.gather("the request to join", None, self.settings.wait)
             self.membership.join()
-            ready, failed = False, not {*self.unit.ranks} <= {*self.membership.members}
+            ready, failed = False, not self._has_whole_unit()
             try:
                 ready = not failed and self._enter_view(place, True, insists=not tries_left)
             except PeerFailed as failure:
                 error, failed = failure, True
                 self.membership.say(f"this rank was admitted but got no state ({error}); retrying")
-            if not (stays := ready and self.membership.joined):
+            # An evicted rank may wait for its donors until they change their view, so the rest of
+            # its unit must not hold them up.
+            if not (stays := ready and self.membership.joined and self._has_whole_unit()):
                 self.membership.withdraw()
             stays = all(self.unit.gather("the admission", stays, self.settings.wait))
             if not (ready or failed) and self.order:
@@ -272,6 +274,9 @@ class Job:
                 # If this rank has been evicted since, its whole unit leaves at the next boundary.
                 return not self._catching_up
         raise error
+
+    def _has_whole_unit(self) -> bool:
+        return {*self.unit.ranks} <= {*self.membership.members}
 
     def attend(self, place: str, is_awaited: Callable[[], bool]) -> bool:
         """Enters the group at that place, if the members still wait there for this rank."""

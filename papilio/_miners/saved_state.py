@@ -60,7 +60,7 @@ class SavedState:
         replica.between_steps()
         self._replica = replica
         buffers = sharing.buffers_of(replica, skipped=replica.followers()).values()
-        self._tensors = [*replica.weights.parameters, *(one.tensor for one in buffers)]
+        self._tensors = [*replica.weights.own.held(), *(one.tensor for one in buffers)]
         self._values = [dtensors.local(one).detach().to("cpu", copy=True) for one in self._tensors]
         self._states = [
             {key: _park(one) for key, one in o.state.items()} for o in replica.optimizers

@@ -54,9 +54,11 @@ def share(
     things: dict[str, Any],
     excluded: Collection[int],
     work: Mapping[int, float] | None = None,
+    buffers: dict[str, Buffer] | None = None,
 ) -> int | None:
     """A collective for the buffers and these objects. Returns the donor, if there was one."""
-    buffers = buffers_of(replica, skipped=things)
+    if buffers is None:
+        buffers = buffers_of(replica, skipped=things)
     sums = read([pending_checksum([one.tensor]) for one in buffers.values()])
     own = dict(zip(buffers, sums, strict=True))
     own |= {name: replica.snapshot({name: thing}).digest() for name, thing in things.items()}

@@ -30,17 +30,25 @@ def _ranks(group: Any) -> list[int]:
     return sorted(dist.get_process_group_ranks(group))
 
 
-def _pipelines(model: Any) -> Iterator[list[int]]:
-    """Yields the ranks of each pipeline that has a stage in this model."""
+def stages_of(model: Any) -> list:
+    """The ``PipelineStage`` objects of this model whose pipeline has several ranks."""
     if (module := sys.modules.get("torch.distributed.pipelining.stage")) is None:
-        return
+        return []
     own = set(map(id, model.parameters()))
+    stages = []
     for stage in companions.instances(module._PipelineStageBase):
         if not hasattr(stage, "group_size") or stage.group_size == 1:
             continue
         alive = stage.group is None or stage.group in _world.pg_map
         if alive and not own.isdisjoint(map(id, stage.submod.parameters())):
-            yield _ranks(stage.group or dist.group.WORLD)
+            stages.append(stage)
+    return stages
+
+
+def _pipelines(model: Any) -> Iterator[list[int]]:
+    """Yields the ranks of each pipeline that has a stage in this model."""
+    for stage in stages_of(model):
+        yield _ranks(stage.group or dist.group.WORLD)
 
 
 def refuse_stages(model: Any, job: str) -> None:

@@ -118,6 +118,43 @@ def test_the_ranks_of_a_member_rejoin_together_if_one_is_evicted():
         check_return(ranks.run(HEAD + "due = [4]" + RETURNS.format(fault=fault), timeout=120))
 
 
+EVICTED_AGAIN = """
+import pathlib
+admitted, evicted, due = pathlib.Path({folder!r}, "in"), pathlib.Path({folder!r}, "out"), [4]
+def await_eviction(*_):
+    admitted.touch()
+    wait_until(evicted.exists, 60, "the second eviction")
+def evict():
+    if rank == 4:
+        job._job.{hook} = await_eviction
+    if rank == 0 and len(rounds) >= 2 and due:
+        job._job.membership.expel([due.pop()])
+    if rank == 0 and admitted.exists() and not evicted.exists():
+        job._job.membership.expel([4])
+        evicted.touch()
+"""
+
+
+@pytest.mark.parametrize("hook", ["replica.classify", "replica.restore_random"])
+def test_a_member_returns_if_a_rank_is_evicted_again_at_its_admission(tmp_path, hook):
+    """The first hook runs before the state transfer, and the second one once the member is back.
+    With the long patience, the test also fails if the others wait for a rank that has left."""
+    setup = EVICTED_AGAIN.format(folder=str(tmp_path), hook=hook)
+    with hosts(1, 1, 1, 2) as ranks:
+        check_return(ranks.run(HEAD + setup + RETURNS.format(fault="evict()")))
+        assert "".join(ranks[0].errors).count("peer 4 lost") == 2
+
+
+def test_a_member_with_more_ranks_than_a_view_admits_rejoins():
+    fault = "if rank == 0 and len(rounds) >= 2 and due: job._job.membership.expel([due.pop()])"
+    with hosts(1, 4) as ranks:
+        results = ranks.run(HEAD + "due = [4]" + RETURNS.format(fault=fault))
+    weights, samples, _ = results[0]
+    assert [one[0] for one in results] == [weights] * 5
+    assert [one[2] for one in results] == [0, 1, 1, 1, 1]
+    assert weights[:1] == expected_by_default(samples, [1] * 5, 4, hosts=[0, 1, 1, 1, 1], size=1)
+
+
 def test_other_ways_to_shard_are_refused():
     source = """
 from torch.distributed.fsdp import fully_shard

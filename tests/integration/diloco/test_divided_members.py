@@ -1,0 +1,119 @@
+"""Members with tensor or pipeline parallelism, declared by ``replicas=`` or ``host_mesh()``."""
+
+import signal
+
+import pytest
+import torch
+from diloco_scripts import expected_by_default
+from divided_members import (
+    SAMPLES,
+    hosts,
+    listed,
+    mean_of_trainings,
+    script,
+    sgd,
+    train_alone,
+    two_blocks,
+)
+from scripts import results_of
+
+pytestmark = pytest.mark.timeout(180)
+
+
+def require_close(found, expected):
+    for name, values in expected.items():
+        torch.testing.assert_close(torch.tensor(found[name]), values, rtol=1e-4, atol=1e-5)
+
+
+def of_stage(state, index):
+    prefix = f"stage{index}."
+    return {name.removeprefix(prefix): state[name] for name in state if name.startswith(prefix)}
+
+
+@pytest.mark.quick
+def test_declared_pipelines_match_the_mean_of_single_process_trainings():
+    with hosts(1, 1, 1, 1) as ranks:  # each member spans two hosts
+        results = ranks.run(script("declared_pipeline()"))
+    outer = results[0][0]
+    require_close(outer, mean_of_trainings([1, 1]))
+    assert outer["stage0.norm.running_mean"] != outer["stage1.norm.running_mean"]
+    for rank, (theirs, own) in enumerate(results):
+        assert theirs == outer and own == of_stage(outer, rank % 2)
+
+
+def test_members_of_one_job_divide_the_model_differently():
+    with hosts(4, 2, 1) as ranks:
+        results = ranks.run(script("one_of_three_kinds()"), timeout=120)
+    outer = results[0][0]
+    require_close(outer, mean_of_trainings([4, 2, 1]))
+    assert [theirs for theirs, _ in results] == [outer] * 7
+    stages = [of_stage(outer, index) for index in range(2)]
+    assert [own for _, own in results] == [outer] * 4 + stages + [outer]
+
+
+def test_checkpoints_pass_between_staged_and_plain_members(tmp_path):
+    for total, size in [(2, 2), (4, 1), (6, 2)]:
+        with hosts(size) as ranks:
+            results = ranks.run(script(f"resumed({str(tmp_path)!r}, {total})"))
+    model = two_blocks()
+    train_alone(model, sgd(model), 0, range(6))
+    for state in results:
+        assert state.keys() == listed(model.state_dict()).keys()
+        require_close(state, model.state_dict())
+
+
+def test_a_pipeline_that_loses_a_rank_restarts_and_returns():
+    source = script("pipeline_that_loses_a_rank()")
+    with hosts(1, 1, 1, 1) as ranks:
+        for rank in ranks:
+            rank.send("collective", source=source)
+        assert ranks[3].wait(90) == -signal.SIGKILL and ranks[2].wait(30) == 1
+        for rank in (2, 3):
+            ranks.restart(rank)
+            ranks[rank].send("collective", source=source)
+        results = results_of([rank.receive(120) for rank in ranks])
+    (first, samples), (second, _) = results[:2]
+    assert [counts for counts, _ in results] == [first, second] * 2
+    assert first[7] > 1 and second == pytest.approx([2 * count for count in first])
+    assert first[:2] == expected_by_default(samples, [1] * 4, 4, hosts=[0, 0, 1, 1], size=2)
+
+
+@pytest.mark.parametrize("kind", ["Indexed", pytest.param("Shards", marks=pytest.mark.nightly)])
+def test_the_ranks_in_same_get_equal_batches_and_each_sample_counts_once(kind):
+    with hosts(4, 2) as ranks:
+        results = ranks.run(script(f"shared_batches({kind})"), timeout=120)
+    assert results[0::2] == results[1::2]
+    indices = [index for seen, _ in results[0::2] for index, _ in seen]
+    assert sorted(indices) == list(range(SAMPLES))
+    assert {samples for _, samples in results} == {SAMPLES}
+
+
+def test_models_that_would_be_mixed_up_are_refused():
+    source = """
+import pytest
+from divided_members import *
+rank = dist.get_rank()
+def refused(match, model, optimizer=None, **options):
+    before = listed(model.state_dict())
+    with pytest.raises(ValueError, match=match):
+        papilio.DiLoCo(model, optimizer or sgd(model), **options)
+    assert listed(model.state_dict()) == before
+model = two_blocks()[rank]
+refused("up.weight differs between the ranks 0 and 1.*ModuleDict", model, replicas=[[0, 1]])
+run = pipeline(model, members_of_two_stages()["pp"])
+refused("stage of a pipeline.*replicas=", model)
+refused("stage of a pipeline of the ranks", model, replicas=[[0], [1]])
+refused("schedule", model, torch.optim.SGD(model.parameters(), 1 + rank), replicas=[[0, 1]])
+
+model = Shift(1 + rank)  # the values are equal at first
+optimizer = sgd(model)
+job = papilio.DiLoCo(model, optimizer, replicas=[[0, 1]])
+with pytest.raises(ValueError, match="same="):
+    next(job.batches(data.DataLoader(Indexed())))
+with pytest.raises(ValueError, match="counts differs between the ranks 0 and 1"):
+    for step in job.steps(2):
+        model(0).sum().backward()
+        optimizer.step()
+"""
+    with hosts(2) as ranks:
+        ranks.run(source)
