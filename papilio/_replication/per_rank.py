@@ -118,8 +118,17 @@ class PerRankState:
         return is_sharded or self._has_undeclared_optimizer
 
     def on_update(self, optimizer: Any) -> None:
-        if optimizer in self._declared:
-            self._is_step_tolerant = _is_inside_tolerant()
+        if optimizer not in self._declared:
+            return
+        self._is_step_tolerant = _is_inside_tolerant()
+        things = (self._replica.things[name] for name in self._replica.from_other_ranks)
+        if not self._is_step_tolerant and optimizer in map(companions.innermost, things):
+            raise ValueError(
+                "papilio: this job cannot continue from its checkpoint, because each rank's "
+                "optimizer has its own state, and a job with other ranks has saved that. Resume "
+                "with the same number of ranks, or load only the model and choose another "
+                "checkpoint folder"
+            )
 
     def require_everyone(self) -> None:
         """A collective if ``needs_everyone``. Raises PeerFailed on all members."""
@@ -170,7 +179,7 @@ class PerRankState:
     def _describe(self) -> dict[str, Any]:
         replica = self._replica
         replica.reshard()
-        parts = {} if self._uses_local_sgd else replica.parts(runtime=False)
+        parts = {} if self._uses_local_sgd else replica.parts()
         summaries = {
             name: self._summarize(part)
             for name, part in parts.items()
