@@ -103,11 +103,16 @@ def require_replicas(tensor: Any, replica: list[int] | None, name: str) -> None:
     )
 
 
+def is_whole_for(value: Any, parameter: Any) -> bool:
+    """Whether ``value`` is a plain tensor with the full shape of a sharded parameter."""
+    if not is_sharded(parameter) or is_sharded(value) or not torch.is_tensor(value):
+        return False
+    return bool(value.shape == parameter.shape)
+
+
 def shard_like(value: Any, parameter: Any) -> Any:
     """Shards optimizer state that a job without sharding has saved."""
-    if not is_sharded(parameter) or is_sharded(value) or not torch.is_tensor(value):
-        return value
-    if value.shape != parameter.shape:
+    if not is_whole_for(value, parameter):
         return value
     return sys.modules[_MODULE].distribute_tensor(
         value, parameter.device_mesh, parameter.placements, src_data_rank=None

@@ -25,7 +25,7 @@ class OptimizerPart:
     def state_dict(self) -> dict[str, Any]:
         names = {id(parameter): name for name, parameter in self._model.named_parameters()}
         parameters = parameters_of(self._optimizer)
-        return {
+        state = {
             "optimizer": self._optimizer.state_dict(),
             "groups": [
                 [names.get(id(p)) for p in g["params"]] for g in self._optimizer.param_groups
@@ -33,6 +33,15 @@ class OptimizerPart:
             "outside": {i: p for i, p in enumerate(parameters) if id(p) not in names},
             "trained": [parameter.requires_grad for parameter in parameters],
         }
+        unsharded = [
+            [index, key]
+            for index, parameter in enumerate(parameters)
+            if dtensors.is_sharded(parameter)
+            for key, value in self._optimizer.state.get(parameter, {}).items()
+            if dtensors.is_whole_for(value, parameter)
+        ]
+        # Such state, as Muon's may be, must not be sharded like that of a job without sharding.
+        return state | {"unsharded": unsharded} if unsharded else state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         optimizer, named = self._optimizer, dict(self._model.named_parameters())
@@ -46,7 +55,9 @@ class OptimizerPart:
             optimizer.add_param_group({"params": [named[name] for name in names]})
         for index, parameter in enumerate(parameters_of(optimizer)):
             values = state["optimizer"].get("state", {}).get(index, {})
-            values.update({k: dtensors.shard_like(v, parameter) for k, v in values.items()})
+            for key, value in values.items():
+                if [index, key] not in state.get("unsharded", ()):
+                    values[key] = dtensors.shard_like(value, parameter)
         optimizer.load_state_dict(state["optimizer"])
         for index, parameter in enumerate(parameters_of(optimizer)):
             parameter.requires_grad_(state["trained"][index])
