@@ -88,7 +88,7 @@ def _hybrid_grid(model: Any, optimizers: list) -> Grid | None:
     meshes = fsdp.meshes(model)
     if len(meshes) != 1 or (mesh := meshes[0]).ndim != 2:
         return None
-    if mesh.size(0) == 1 or mesh.size() != dist.get_world_size():
+    if mesh.size() != dist.get_world_size():
         return None
     if any(dtensors.is_sharded(p) and p.device_mesh != mesh for p in model.parameters()):
         return None
