@@ -139,6 +139,8 @@ class Resume:
             for rank in ranks - set(membership.members):
                 membership.links.backups.hold(rank, own_states[rank])
         if replica.per_rank and own_states.keys() != ranks:
+            for packed in list(own_states.values())[:1]:
+                replica.from_other_ranks = replica.per_rank & set(unpack(packed).keys())
             membership.say(
                 f"the checkpoint has {', '.join(sorted(replica.per_rank))} for the ranks "
                 f"{list(own_states)}, which are not this job's ranks, so data may be repeated or "

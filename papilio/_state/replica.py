@@ -41,6 +41,7 @@ class Replica:
         self.things: dict[str, Any] = {}  # the user's other objects
         self.runtime: dict[str, Any] = {}  # shared with ranks that join, but not saved
         self.per_rank: set[str] = set()  # names of things
+        self.from_other_ranks: set[str] = set()  # those that a job with other ranks has saved
         self.early: dict[bytes, bytes] = {}  # pieces of the members' state, until it is loaded
         # With either of these, state that cannot travel is an error and not only logged.
         self.has_checkpoints = self.expects_joins = False
