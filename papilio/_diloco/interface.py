@@ -32,7 +32,7 @@ from papilio._miners.miner import Miner
 from papilio._monitoring import _glance
 from papilio._options import Options
 from papilio._replication.definition_rules import Section
-from papilio._state import fsdp
+from papilio._state import fsdp, parallelism
 from papilio._status.observer import open_page
 from papilio._status.publisher import Publisher
 
@@ -222,6 +222,7 @@ class DiLoCo(Attachment):
         try:
             if link:
                 link.limit = training.busy_limit
+                training.gradients.hooks_tensors = bool(parallelism.stages_of(model))
                 fsdp.on_unshard(model, training.gradients.watch_gathered)
             host = ShardedHost(training, link) if link else Host(training, group)
             self._member = _open_member(training, host, overlap, on_round, audit_every)
