@@ -27,6 +27,7 @@ jobs:
           - suite NAME=bounds
           - suite NAME=trainings
           - suite NAME=programs
+          - suite NAME=replicas
           - suite NAME=pools
           - suite NAME=soak-sim
           - suite NAME=mutants
