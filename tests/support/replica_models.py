@@ -37,7 +37,8 @@ class Probe(nn.Module):
 
 def _all_to_all(tokens, group):
     received = torch.empty_like(tokens)
-    dist.all_to_all_single(received, tokens.contiguous(), group=group)
+    counts = [1] * group.size()
+    dist.all_to_all_single(received, tokens.contiguous(), counts, counts, group=group)
     return received
 
 

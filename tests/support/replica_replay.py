@@ -57,10 +57,12 @@ def replay(plan, counted, discarded):
             entries = counted[step, index].values()
             assert entries, f"no rank has run pass {index} of step {step}"
             for entry in entries:
-                is_discarded = (entry["job"], step) == (0, discarded)
-                if entry["ids"] and not is_discarded:  # a placeholder counts only in the divisor
-                    inputs, targets = batch_of(entry["ids"])
-                    (loss_of(model(inputs), targets) / len(entries)).backward()
+                if (entry["job"], step) == (0, discarded):
+                    continue
+                # A placeholder has no ids. It counts in the divisor, and gives a gradient of zero.
+                weight = bool(entry["ids"]) / len(entries)
+                inputs, targets = batch_of(entry["ids"] or [0] * BATCH)
+                (weight * loss_of(model(inputs), targets)).backward()
         for optimizer in optimizers:
             optimizer.step()
         model.zero_grad()
