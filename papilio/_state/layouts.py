@@ -94,7 +94,10 @@ class Plan:
         self._parameter: Any = None  # of a DTensor
         self._placements: list | None = None  # unless they are the parameter's
         self.nbytes = math.prod(shape) * dtype.itemsize
-        if described is None or not dtensors.is_sharded(parameter := own.get(described["like"])):
+        if described is None:
+            return
+        parameter: Any = own.get(described["like"])
+        if not dtensors.is_sharded(parameter):
             return
         if "placements" in described:
             self._parameter = parameter
