@@ -5,6 +5,9 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
 
+import torch
+
+from papilio._group.grid import partition
 from papilio._group.group import Group
 from papilio._job.job import Job
 from papilio._job.loop import Loop
@@ -31,7 +34,9 @@ class Loops(Protocol):
     def save(self) -> pathlib.Path | None: ...
     def steps(self, total: int) -> Iterator[int]: ...
     def epochs(self, total: int) -> Iterator[int]: ...
-    def batches(self, loader: Any, accumulate: int) -> Iterator[Any]: ...
+    def batches(
+        self, loader: Any, accumulate: int, same: list[list[int]] | None
+    ) -> Iterator[Any]: ...
 
 
 class Attachment:
@@ -53,7 +58,8 @@ class Attachment:
             raise
         job.group.keep(Attachment, self)
         if hook:
-            job.replica.optimizers[-1].register_step_post_hook(lambda *_: self.step_boundary())
+            on_step = torch.compiler.disable(lambda *_: self.step_boundary())
+            job.replica.optimizers[-1].register_step_post_hook(on_step)
 
     @property
     def step(self) -> int:
@@ -109,15 +115,21 @@ class Attachment:
         """Yields the job's epoch numbers, from ``epoch`` to ``total - 1``."""
         return self._loops.epochs(checked_integer("total", total, 0))
 
-    def batches(self, loader: Iterable, accumulate: int = 1) -> Iterator[Any]:
+    def batches(self, loader: Iterable, accumulate: int = 1, *, same: Any = None) -> Iterator[Any]:
         """Yields this rank's share of the rest of the epoch.
 
         Args:
             loader: a DataLoader over the whole dataset, the same on all ranks.
             accumulate: the number of batches per optimizer step. Placeholders fill the last step
                 of the epoch, so that no gradient is left over.
+            same: the groups of ranks within a replica that need the same batch, as a mesh slice
+                such as ``mesh["pp", "tp"]`` or as a list of lists of ranks. With ``[]``, each rank
+                gets its own batches. It is required if ``replicas=`` has declared replicas of
+                several ranks.
         """
-        return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1))
+        if same is not None:
+            same = [] if isinstance(same, list | tuple) and not same else partition(same)
+        return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1), same)
 
     def every(self, steps: int) -> bool:
         """Replaces ``job.step % steps == 0``, which may never hold on a slow member under DiLoCo.
@@ -177,6 +189,13 @@ def checked_optimizers(model: Any, optimizer: Any) -> list:
         raise TypeError(
             "papilio: expected a module and then an optimizer, or a list of them, but got "
             f"{type(model).__name__} and {type(optimizer).__name__}"
+        )
+    zero = sys.modules.get("torch.distributed.optim.zero_redundancy_optimizer")
+    if zero and any(isinstance(one, zero.ZeroRedundancyOptimizer) for one in optimizers):
+        raise ValueError(
+            "papilio: a job cannot transfer or save the state of a ZeroRedundancyOptimizer, of "
+            "which each rank holds a part. Use the plain optimizer, and shard the model with "
+            "fully_shard() within each replica to save memory"
         )
     return optimizers
 

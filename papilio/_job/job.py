@@ -50,6 +50,7 @@ def open_membership(
     bounded = group.option("mode") == "bounded"
     busy_limit = group.option("patience") if bounded else settings.busy_timeout
     followers = Followers(process_group, busy_limit, lambda one: one.find(Membership))
+    followers.hold_replicas = replica.grid is not None
     membership = kind(group, followers, settings.wait)
     followers.discover()
     return membership
@@ -241,20 +242,22 @@ class Job:
         error = PeerFailed(f"papilio: rank {self.membership.rank} was evicted each time it joined")
         if not self.joins:
             self.definition.verify_in_advance()
-        # A view may begin between the requests of a unit's ranks.
+        # Each rank of a unit may be evicted.
         for tries_left in reversed(range(_TRIES * max(1, len(self.unit.ranks)))):
             self.membership.withdraw()
             if self.prefetch and not self._catching_up:
                 self.prefetch.before_admission()
             self.unit.gather("the request to join", None, self.settings.wait)
             self.membership.join()
-            ready, failed = False, not {*self.unit.ranks} <= {*self.membership.members}
+            ready, failed = False, not self._has_whole_unit()
             try:
                 ready = not failed and self._enter_view(place, True, insists=not tries_left)
             except PeerFailed as failure:
                 error, failed = failure, True
                 self.membership.say(f"this rank was admitted but got no state ({error}); retrying")
-            if not (stays := ready and self.membership.joined):
+            # An evicted rank may wait for its donors until they change their view, so the rest of
+            # its unit must not hold them up.
+            if not (stays := ready and self.membership.joined and self._has_whole_unit()):
                 self.membership.withdraw()
             stays = all(self.unit.gather("the admission", stays, self.settings.wait))
             if not (ready or failed) and self.order:
@@ -268,8 +271,12 @@ class Job:
                     self.membership.withdraw()
                 else:
                     self.membership.say(f"has rejoined at step {self.position.step}")
-                return self.membership.joined
+                # If this rank has been evicted since, its whole unit leaves at the next boundary.
+                return not self._catching_up
         raise error
+
+    def _has_whole_unit(self) -> bool:
+        return {*self.unit.ranks} <= {*self.membership.members}
 
     def attend(self, place: str, is_awaited: Callable[[], bool]) -> bool:
         """Enters the group at that place, if the members still wait there for this rank."""
@@ -326,7 +333,8 @@ class Job:
             if time.monotonic() >= deadline:
                 late, miners = [], 0
             counts = membership.gather(len(late) + miners).validators
-            if membership.joined and not any(counts.values()):
+            ends = membership.joined and not any(counts.values())
+            if all(self.unit.gather("the last boundary of a loop", ends)):
                 break
             for rank in late:
                 self.replica.say_once(

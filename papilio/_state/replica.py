@@ -4,13 +4,14 @@ import contextlib
 import gc
 import itertools
 import numbers
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
+from papilio._group.grid import Grid
 from papilio._state import companions, ddp, dtensors, fsdp, modules, rng, tree, trial
 from papilio._state.checksum import checksum
 from papilio._state.parts import GeneratorPart, OptimizerPart, parameters_of
@@ -29,9 +30,9 @@ class Replica:
         others: Sequence,
         local: Sequence,
         say: Callable[[str], None],
-        mesh: Any = None,
+        grid: Grid | None = None,
     ) -> None:
-        self.mesh = mesh  # of a sharded model
+        self.grid = grid  # None if each rank is a replica with plain tensors
         self.model = companions.unwrapped(model)
         self.model_part: Any = modules.ModulePart(self.model)  # reads and loads the model's state
         self.optimizers = optimizers
@@ -40,6 +41,7 @@ class Replica:
         self.things: dict[str, Any] = {}  # the user's other objects
         self.runtime: dict[str, Any] = {}  # shared with ranks that join, but not saved
         self.per_rank: set[str] = set()  # names of things
+        self.from_other_ranks: set[str] = set()  # those that a job with other ranks has saved
         self.early: dict[bytes, bytes] = {}  # pieces of the members' state, until it is loaded
         # With either of these, state that cannot travel is an error and not only logged.
         self.has_checkpoints = self.expects_joins = False
@@ -69,6 +71,12 @@ class Replica:
         self.things[name] = thing
         return name
 
+    def share_only(self, index: int, part: OptimizerPart | None) -> None:
+        """Limits what the ranks share of the optimizer with that index."""
+        del self._optimizer_parts[f"optimizer_{index}"]
+        if part is not None:
+            self._optimizer_parts[f"optimizer_{index}"] = part
+
     def say_once(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)
@@ -84,7 +92,7 @@ class Replica:
         return any(one._join_config.enable for one in self.wrappers)
 
     def reshard(self) -> None:
-        if self.mesh is not None:
+        if self.grid is not None:
             fsdp.reshard([self.model, *self.things.values()])
 
     def saving(self, writes: bool) -> contextlib.AbstractContextManager:
@@ -95,12 +103,12 @@ class Replica:
         """Adds the state that nobody passed to attach(), and returns its names."""
         first = not self._initial
         self.reshard()
-        if self.mesh is not None:  # refuses sharded per-rank state
+        if self.grid is not None:  # refuses sharded per-rank state
             Snapshot({name: one.state_dict() for name, one in self._named(self.per_rank).items()})
         covered = self._addresses()
         among = companions.candidates(self.model)
         if (
-            self.mesh is not None
+            self.grid is not None
             or len(companions.all_wrappers(among)) > 1
             or companions.copies_of(self.model, covered, among)
         ):
@@ -111,7 +119,7 @@ class Replica:
         for wrapper in self.wrappers if first else ():
             ddp.share_scales(wrapper)
         copies = companions.copies_of(self.model, covered, among)
-        if self.mesh is None and any(map(fsdp.has_units, copies)):
+        if self.grid is None and any(map(fsdp.has_units, copies)):
             self.say_once(
                 "this process holds a sharded copy of the model, which the members do NOT share "
                 "or save; that is harmless for a frozen reference model, but not for an EMA"
@@ -136,20 +144,20 @@ class Replica:
             )
         names = [self._add(thing) for thing in found]
         self._add_ddp_parts(among)
-        if self.mesh is not None:
+        if self.grid is not None:
             self.runtime["unattached"] = Unattached(among, self._addresses())
-        hidden = modules.HiddenScales(self._modules().items())
+        hidden = modules.HiddenScales(self.shared_modules().items())
         self._scales = {"scales": hidden} if hidden.state_dict() else {}
         new = Replica.parts(self, runtime=False) if first else self._named(names)
         self._initial |= {*new, *self.snapshot(new).objects}
         return names
 
-    def _modules(self) -> dict[str, torch.nn.Module]:
+    def shared_modules(self) -> dict[str, torch.nn.Module]:
         shared = self._named(self.things.keys() - self.per_rank).items()
         return {"model": self.model} | {n: m for n, m in shared if isinstance(m, torch.nn.Module)}
 
     def _add_ddp_parts(self, among: list) -> None:
-        others = (p for module in self._modules().values() for p in module.parameters())
+        others = (p for module in self.shared_modules().values() for p in module.parameters())
         known = companions.wrappers_of([*self.parameters(), *others], among)
         rest = (one for one in companions.all_wrappers(among) if one not in known)
         self.runtime |= {f"ddp_{i}": ddp.DdpPart(one) for i, one in enumerate(known)}
@@ -168,15 +176,23 @@ class Replica:
         return saved | self.runtime if runtime else saved
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
-        snapshot = Snapshot(
-            {name: part.state_dict() for name, part in parts.items()} | more, self.mesh
-        )
+        state = {name: part.state_dict() for name, part in parts.items()} | more
+        snapshot = Snapshot(state, self.grid, self._owners() if self.grid else None)
         for what in snapshot.skipped:
             self.say_once(
                 f"{what} cannot be transferred or saved, so a restarted rank keeps its own; let "
                 "state_dict() return tensors, arrays and plain values"
             )
         return snapshot
+
+    def _owners(self) -> dict[int, torch.Tensor]:
+        states = (item for optimizer in self.optimizers for item in optimizer.state.items())
+        return {
+            id(value): parameter
+            for parameter, values in states
+            if dtensors.is_sharded(parameter) and isinstance(values, dict)
+            for value in values.values()
+        }
 
     def try_out(self) -> None:
         """Call it after the first optimizer step. It names the state that cannot travel."""
@@ -235,9 +251,12 @@ class Replica:
     def fingerprints(self) -> list[int]:
         return [self.snapshot(self._named([name])).digest_of_integers() for name in self.undecided]
 
-    def classify(self, fingerprints: Iterable[Sequence[float]]) -> None:
-        """Takes the members' ``fingerprints()``."""
-        for name, *values in zip(self.undecided, *fingerprints, strict=True):
+    def classify(self, fingerprints: Mapping[int, Sequence[float]]) -> None:
+        """Takes the members' ``fingerprints()`` by rank."""
+        if (grid := self.grid) and grid.is_declared and len(grid.counterparts) > 1:
+            # The objects of different stages differ, and a counterpart can still replace them.
+            fingerprints = {r: fingerprints[r] for r in grid.counterparts if r in fingerprints}
+        for name, *values in zip(self.undecided, *fingerprints.values(), strict=True):
             if len(set(values)) > 1 and name not in self.per_rank:
                 self.per_rank.add(name)
                 self._say(

@@ -71,7 +71,7 @@ parallel.weight = torch.nn.Parameter(
     distribute_tensor(parallel.weight.data, mesh, [Replicate(), Shard(0)])
 )
 for model, options, why in [
-    (sharded((1, 4)), {}, "at least 2 x 2"),
+    (sharded((4,), names=("shard",)), {}, "replicas="),
     (parallel, {}, "tensor parallelism"),
     (sharded(backend_override={0: "gloo"}), {}, "first mesh dimension"),
     (partly, {}, "root module"),
@@ -87,10 +87,10 @@ assert not os.listdir(f"{folder}/{rank}")
 job.close()
 
 class LocalShards:
-    state_dict = load_state_dict = lambda *_: {"shard": torch.full([3], rank / 2)}
+    state_dict = load_state_dict = lambda *_: {"shard": torch.full([3], rank % 2 / 2)}
 
-with pytest.raises(papilio.CheckpointError, match="LocalShards_0.shard differs"):
-    attach(sharded(), LocalShards(), checkpoint=folder).save()
+saved = attach(sharded(), LocalShards(), checkpoint=folder).save()
+assert (saved / "position-1").exists() and not (saved / ".metadata").exists()
 """
 
 

@@ -1,0 +1,89 @@
+"""Finds out whether counterparts hold equal tensors, before the job relies on that."""
+
+import itertools
+import json
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import torch
+
+from papilio._job.job import Job
+from papilio._state import dtensors, parallelism
+from papilio._state.buffers import HiddenBuffers
+
+_SUMS = 13  # in the sketch of a gradient
+_TOLERANCE = 0.005  # of its norm, because devices may round a clipped gradient differently
+
+
+class _Sketch(NamedTuple):
+    norm: float
+    sums: list[float]  # their distance estimates the distance of two gradients
+
+
+def _sketch(parameters: Iterable[torch.Tensor]) -> _Sketch:
+    norm = 0.0
+    sums = torch.zeros(_SUMS, dtype=torch.float64, device="cpu")
+    for gradient in (dtensors.local(p.grad) for p in parameters if p.grad is not None):
+        values = gradient.coalesce().values() if gradient.is_sparse else gradient.detach()
+        values = (torch.view_as_real(values) if values.is_complex() else values).flatten().float()
+        norm = math.hypot(norm, values.norm().item())
+        rows = torch.nn.functional.pad(values, (0, -len(values) % _SUMS)).view(-1, _SUMS)
+        sums += rows.sum(0).cpu()
+    return _Sketch(norm, sums.tolist())
+
+
+def _differ(sketches: list[_Sketch]) -> bool:
+    """False if a gradient is not finite."""
+    pairs = itertools.pairwise(sketches)
+    return any(math.dist(a.sums, b.sums) > _TOLERANCE * (a.norm + b.norm) for a, b in pairs)
+
+
+class Counterparts:
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._membership = job.membership
+        self._group = job.group
+        self._replica = job.replica
+        self._is_declared = bool(job.replica.grid and job.replica.grid.is_declared)
+        self._buffers: HiddenBuffers | None = None
+        self._gradients_compared = False
+
+    def prepare(self) -> None:
+        """The script may have wrapped its model since ``attach()``."""
+        replica = self._replica
+        parallelism.require_averaged(replica.model, replica.wrappers, replica.grid, self._group)
+        buffers = HiddenBuffers(replica.shared_modules())
+        if buffers.exist() or self._is_declared:  # all stages must agree on compare_buffers()
+            self._buffers = replica.runtime["buffers"] = buffers
+
+    def compare_buffers(self) -> None:
+        """A collective after the first step. A buffer that differs then is never overwritten."""
+        if self._buffers is None or self._replica.in_ddp_join:
+            return
+        own = self._buffers.checksums()
+        texts = self._group.gather_bytes(json.dumps(own).encode(), limit=0).validators
+        for rank in self._membership.layout.counterparts_of(self._group.rank):
+            if texts.get(rank):
+                different = own.items() ^ json.loads(texts[rank]).items()
+                self._buffers.keep_own({path for path, _ in different})
+
+    def compare_gradients(self) -> None:
+        """A collective before each update. It examines the first one with finite gradients.
+
+        The continuous check would only repair replicas that nobody averages, which hides the cause.
+        """
+        if self._gradients_compared or not self._is_declared:
+            return
+        if self._job.views:  # a rank that has joined cannot know whether this is still due
+            return
+        table = self._group.gather(_sketch(self._replica.parameters())).everyone
+        self._gradients_compared = all(math.isfinite(sketch.norm) for sketch in table.values())
+        for counterparts in self._membership.layout.counterparts:
+            if _differ([table[rank] for rank in counterparts if rank in table]):
+                raise ValueError(
+                    f"papilio: replicas= declares that ranks {counterparts} hold equal tensors, "
+                    "but their gradients differ, so nothing averages them. Wrap the model in DDP "
+                    "over these ranks, or include their dimension in the mesh of fully_shard(). "
+                    "If the optimizer averages them itself, pass check=False to attach()"
+                )
