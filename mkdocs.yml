@@ -45,7 +45,7 @@ nav:
       - Save and resume: checkpoints.md
       - Check replicas: check.md
       - Use a framework: frameworks.md
-      - Shard a model: hsdp.md
+      - Use any parallelism: hsdp.md
       - Train on GPUs: gpu.md
       - Run on several nodes: clusters.md
       - Use RDMA: rdma.md

@@ -42,7 +42,7 @@ CHECKS = {
     "NCCL's fallbacks": Check(f"{GPU}/test_nccl.py", 3),
     "NCCL on emulated hosts": Check(f"{GPU}/test_nccl_hosts.py", 4),
     "routes between emulated hosts": Check(f"{GPU}/test_slices.py", 4),
-    "faults between emulated hosts": Check(f"{GPU}/test_slice_faults.py", 4),
+    "overlapped averages on emulated hosts": Check(f"{GPU}/test_gpu_overlap.py", 4),
     "DDP, HSDP, audits and checkpoints": Check(f"{GPU}/test_gpu_training.py", 4),
     "DiLoCo": Check(f"{GPU}/test_gpu_diloco.py", 4),
     "unequal members": Check(f"{GPU}/test_gpu_pools.py", 2),

@@ -38,7 +38,11 @@ def test_it_runs_every_program_of_the_stand_in_but_the_counts():
     listed = {ROOT / check.tests.partition("::")[0] for check in checks}
     assert all(path.exists() for path in listed)
     left = set((ROOT / "tests/integration/gpu").glob("test_*.py")) - listed
-    assert {path.name for path in left} == {"test_gpu_costs.py", "test_nccl_recovery.py"}
+    assert {path.name for path in left} == {
+        "test_gpu_costs.py",
+        "test_slice_faults.py",
+        "test_nccl_recovery.py",
+    }
 
 
 def test_gpu_tests_are_said_not_to_run():
