@@ -15,6 +15,11 @@ torch=requirements-torch2.16.lock
 "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python -c $torch \
   tests/compatibility/frameworks/requirements.in | grep -vxFf $torch >tests/compatibility/frameworks/requirements.lock
 echo "lock: wrote tests/compatibility/frameworks/requirements.lock" >&2
+# The datasets that torchtitan accepts needs an older fsspec, which hides the one in .venv.
+titan=tests/compatibility/frameworks/titan/requirements
+"$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python \
+  -c <(grep -v '^fsspec=' $torch) $titan.in | grep -vxFf $torch >$titan.lock
+echo "lock: wrote $titan.lock" >&2
 "$uv" pip compile -q --no-header --no-annotate --python .venv/bin/python \
   tools/docs-requirements.in -o tools/docs-requirements.lock
 echo "lock: wrote tools/docs-requirements.lock" >&2

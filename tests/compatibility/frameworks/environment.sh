@@ -4,17 +4,22 @@
 #
 #   environment.sh              all frameworks
 #   environment.sh callbacks    only those that test_callback_faults.py needs
+#   environment.sh torchtitan   build/torchtitan instead, because torchtitan needs an older datasets
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
 scope=${1:-all}
-if [[ $scope != all && $scope != callbacks ]]; then
-  echo "usage: $0 [callbacks]" >&2
+if [[ $scope != all && $scope != callbacks && $scope != torchtitan ]]; then
+  echo "usage: $0 [callbacks | torchtitan]" >&2
   exit 2
 fi
 folder=build/frameworks
 base=requirements-torch$(cat .venv/.papilio-torch).lock
 pins=tests/compatibility/frameworks/requirements.lock
+if [[ $scope == torchtitan ]]; then
+  folder=build/torchtitan
+  pins=tests/compatibility/frameworks/titan/requirements.lock
+fi
 stamp=$(sha256sum "$base" $pins tests/compatibility/frameworks/environment.sh && .venv/bin/python -VV)
 is_installed() { [[ "$(cat "$folder/.stamp-$1" 2>/dev/null)" == "$stamp" ]]; }
 if is_installed all || is_installed "$scope"; then exit 0; fi
@@ -28,7 +33,7 @@ create() {
 }
 
 wanted() {
-  if [[ $scope == all ]]; then
+  if [[ $scope != callbacks ]]; then
     cat $pins
   else
     printf '%s\n' accelerate lightning transformers |
@@ -47,7 +52,7 @@ install() {
 }
 
 echo "frameworks: installing into $folder ($scope)" >&2
-log=build/frameworks.log
+log=$folder.log
 if ! { create && install; } >$log 2>&1; then
   tail -20 $log >&2
   echo "frameworks: could not install the packages (offline?), see $log" >&2
