@@ -6,11 +6,14 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import torch.distributed as dist
+
 from papilio._discovery import start
 from papilio._errors import Evicted, PeerFailed
 from papilio._group.group import Group
 from papilio._group.view import is_miner
 from papilio._job import setup
+from papilio._job.joint_backups import JointBackups
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
 from papilio._job.unit import SingleRank, Unit
@@ -98,6 +101,7 @@ class Job:
         self._schedule_watch = ScheduleWatch(membership, replica)
         self._catching_up = False  # it has the state, and runs to the place of the members
         self._next_backup = 0.0
+        self._joint_backups: JointBackups | None = None  # if a replica has several ranks
 
     @property
     def joined(self) -> bool:
@@ -114,11 +118,18 @@ class Job:
         Unless it ``waits``, it is no collective, and the first loop compares the definitions.
         """
         self.membership.be_patient()
+        if self.membership.layout.sharded or len(self.unit.ranks) > 1:
+            self._joint_backups = JointBackups(
+                self._gather_in_replica, self.membership.say, self.is_miner
+            )
         if not self.membership.was_member:
             self.position.step = WARM_UP_STEP
             if self._resume:
                 self._resume.check_folder()
-            if backup := self.membership.discovery.backup():
+            backup = self.membership.discovery.backup()
+            if self._joint_backups:
+                backup = self._joint_backups.choose(backup)
+            if backup:
                 self.replica.load_own_state(backup)
             return
         self._publish_start()
@@ -136,6 +147,13 @@ class Job:
                 f"members that join take over this rank's {', '.join(unknown)}. If each rank needs "
                 "its own, as for a position in its data, pass the object in `local`"
             )
+
+    def _gather_in_replica(self, value: list) -> list:
+        if (grid := self.replica.grid) is None:
+            return self.unit.gather("the choice of a backup", value, self.settings.wait)
+        values: list = [None] * len(grid.replica)
+        dist.all_gather_object(values, value, grid.inside)
+        return values
 
     def close(self, well: bool) -> None:
         if self.accounts:
@@ -183,14 +201,17 @@ class Job:
         if began < self._next_backup or not self.joined:
             return
         cpu = time.thread_time()
-        if len(state := self.replica.own_state()) <= backups.LARGEST:
-            self.membership.watch.backups[:] = [state]
+        state = self.replica.own_state()
+        joint = self._joint_backups
+        if fits := len(state) <= backups.LARGEST:
+            backup = joint.add(self.local_steps, state) if joint else state
+            self.membership.watch.backups[:] = [backup]
         else:
             names = ", ".join(sorted(self.replica.per_rank))
             self.replica.say_once(f"a restarted rank starts {names} anew, because it exceeds 4 MiB")
-        if self.replica.per_rank and len(state) <= backups.LARGEST:
+        if self.replica.per_rank and fits:
             self.membership.watch.wake()  # an older data position would repeat samples
-        else:
+        elif not (joint and fits):  # by their own clocks, the ranks would back up different steps
             self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
 
     def synchronize(self, lacks: bool = False) -> None:

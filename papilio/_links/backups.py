@@ -11,6 +11,7 @@ from papilio._group.untrusted import number, parse
 from papilio._links.contacts import Contacts
 
 LARGEST = 4 << 20  # bytes; the store of a group without links refuses values of 8 MiB
+LARGEST_OF_MINER = 512 << 10  # bytes, if it trains outside the group
 _KINDS = ("own", "start")  # per-rank state, and first results
 _PART = 64 << 10  # bytes, which delay the tensors behind them by 50 ms at 10 Mbit/s
 _SHARE = 0.02  # of the time, in which a rank sends backups

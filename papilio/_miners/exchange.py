@@ -13,6 +13,7 @@ from papilio._diloco.meeting_rules import Outcome
 from papilio._diloco.miners import OTHERS
 from papilio._diloco.records import Round
 from papilio._diloco.training import DiLoCoTraining
+from papilio._links.backups import LARGEST_OF_MINER
 from papilio._miners.download import Download, Result
 from papilio._miners.link import Link
 from papilio._miners.messages import FIRST_KEY, Claim
@@ -21,7 +22,6 @@ from papilio._miners.pieces import Coding, upload_codec
 from papilio._miners.wire import Missing
 
 _LOOK = 0.05  # seconds
-_LARGEST_BACKUP = 512 << 10  # bytes
 
 
 class Sender:
@@ -50,7 +50,7 @@ class Sender:
         self._previous = pieces if replays else []
         links = self._training.membership.links
         state = links.backups.own("own") if links and self._link.key < FIRST_KEY else b""
-        if 0 < len(state) <= _LARGEST_BACKUP:
+        if 0 < len(state) <= LARGEST_OF_MINER:
             self._link.soon(self._link.client.tell, "backup", None, state)
 
     def _encode(self, is_finite: bool) -> Iterator[bytes]:

@@ -21,6 +21,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import papilio
+from papilio._discovery.discovery import connect
 
 WIDTH, BATCH, FAULTY_STEP = 6, 4, 2
 
@@ -204,6 +205,47 @@ def train(kind, folder, victim):
         for name, p in layer.named_parameters(recurse=False)
     }
     return {"weights": weights, "received": job.states_received}
+
+
+class Cursor:
+    position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+def restore(api, folder, written):
+    """Kills rank 3 after 40 steps. The restarted ranks return the position of their cursor."""
+    rank, folder = dist.get_rank(), pathlib.Path(folder)
+    mesh = mesh_of(replicate=2, tp=2)
+    model, cursor = network("tensor"), Cursor()
+    split_blocks(model, mesh["tp"])
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0, foreach=False)
+    job = getattr(papilio, api)(model, optimizer, replicas=mesh["replicate"], local=[cursor])
+    if not job.joined:
+        (folder / f"restored{rank}").touch()
+        return cursor.position
+    membership = job._job.membership
+    for _ in job.steps(10_000):
+        if cursor.position == {2: 40, 3: written}.get(rank):
+            stored = f'"position", {cursor.position}'.encode()
+            if cursor.position:
+                discovery = connect(membership.group)
+                wait_until(lambda: stored in (discovery.backup() or b""), 30, "the backup")  # noqa: B023
+            membership.watch._discovery.back_up = lambda state: None
+            (folder / f"stored{rank}").touch()
+        if cursor.position == 40 and rank == 3:
+            wait_until((folder / "stored2").exists, 30, "the backup of rank 2")
+            fire(folder)
+        if cursor.position == 42 and rank < 2:
+            wait_until(lambda: len(list(folder.glob("restored*"))) == 2, 60, "the restart")
+            return None
+        backward(model, 0, 0)
+        cursor.position += 1
+        optimizer.step()
 
 
 def replay(kind, folder):
