@@ -14,11 +14,17 @@ from papilio._state.buffers import HiddenBuffers
 
 _SUMS = 13  # in the sketch of a gradient
 _TOLERANCE = 0.005  # of its norm, because devices may round a clipped gradient differently
+_MOST_UPDATES = 32  # that are examined; replicas may read the same data for good
 
 
 class _Sketch(NamedTuple):
     norm: float
     sums: list[float]  # their distance estimates the distance of two gradients
+
+
+class _Row(NamedTuple):
+    own_norm: float  # before any average; negative without a gradient
+    sketch: _Sketch
 
 
 def _sketch(parameters: Iterable[torch.Tensor]) -> _Sketch:
@@ -39,6 +45,15 @@ def _differ(sketches: list[_Sketch]) -> bool:
     return any(math.dist(a.sums, b.sums) > _TOLERANCE * (a.norm + b.norm) for a, b in pairs)
 
 
+def _prove_average(rows: list[_Row]) -> bool:
+    """Equal gradients show an average only if the ranks have computed different ones."""
+    norms = [row.own_norm for row in rows]
+    if max(norms, default=-1) < 0:  # a stage may be frozen
+        return True
+    is_usable = all(0 < row.sketch.norm < math.inf for row in rows)
+    return is_usable and max(norms) - min(norms) > _TOLERANCE * max(norms)
+
+
 class Counterparts:
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -47,7 +62,7 @@ class Counterparts:
         self._replica = job.replica
         self._is_declared = bool(job.replica.grid and job.replica.grid.is_declared)
         self._buffers: HiddenBuffers | None = None
-        self._gradients_compared = False
+        self._updates_to_examine = _MOST_UPDATES
 
     def prepare(self) -> None:
         """The script may have wrapped its model since ``attach()``."""
@@ -68,22 +83,26 @@ class Counterparts:
                 different = own.items() ^ json.loads(texts[rank]).items()
                 self._buffers.keep_own({path for path, _ in different})
 
-    def compare_gradients(self) -> None:
-        """A collective before each update. It examines the first one with finite gradients.
+    def compare_gradients(self, own_norm: float | torch.Tensor) -> None:
+        """A collective before each update. It examines the first ones, until one shows an average.
 
         The continuous check would only repair replicas that nobody averages, which hides the cause.
         """
-        if self._gradients_compared or not self._is_declared:
+        if not (self._updates_to_examine and self._is_declared):
             return
         if self._job.views:  # a rank that has joined cannot know whether this is still due
             return
-        table = self._group.gather(_sketch(self._replica.parameters())).everyone
-        self._gradients_compared = all(math.isfinite(sketch.norm) for sketch in table.values())
+        own = _Row(float(own_norm), _sketch(self._replica.parameters()))
+        table = self._group.gather(own).everyone
+        is_proven = any(row.own_norm >= 0 for row in table.values())
         for counterparts in self._membership.layout.counterparts:
-            if _differ([table[rank] for rank in counterparts if rank in table]):
+            rows = [table[rank] for rank in counterparts if rank in table]
+            is_proven &= len(rows) < 2 or _prove_average(rows)
+            if _differ([row.sketch for row in rows]):
                 raise ValueError(
                     f"papilio: replicas= declares that ranks {counterparts} hold equal tensors, "
                     "but their gradients differ, so nothing averages them. Wrap the model in DDP "
                     "over these ranks, or include their dimension in the mesh of fully_shard(). "
                     "If the optimizer averages them itself, pass check=False to attach()"
                 )
+        self._updates_to_examine = 0 if is_proven else self._updates_to_examine - 1

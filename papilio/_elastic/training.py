@@ -171,7 +171,7 @@ class SyncTraining:
         elif membership.joined and (self.gradients.measures or loop.driven or self._replicas):
             self._skips |= self._compare(norm, scaler, last and loop.driven)
             if membership.joined and self.gradients.measures and not self._skips:
-                self._counterparts.compare_gradients()
+                self._counterparts.compare_gradients(norm)
         elif self._substitutes.take_entered_loss() and membership.joined:
             self._substitutes.discard(self.job.position.step)
             self._skips = True

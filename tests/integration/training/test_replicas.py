@@ -40,6 +40,26 @@ def test_a_replica_returns_after_a_kill(kind, size, replica, tmp_path):
     assert {name for result in results.values() for name in result["weights"]} == expected.keys()
 
 
+@pytest.mark.parametrize(
+    ("api", "written", "restored"),
+    [
+        pytest.param("attach", 39, 39),
+        pytest.param("attach", 35, 32, marks=pytest.mark.nightly),
+        pytest.param("attach", 0, 0),
+        pytest.param("DiLoCo", 39, 39),
+    ],
+)
+def test_restarted_ranks_restore_their_state_of_the_same_step(api, written, restored, tmp_path):
+    """Rank 2 has backed up 40 steps when rank 3 dies, whose backup has only ``written`` steps."""
+    call = f"__import__('replica_program').restore({api!r}, {str(tmp_path)!r}, {written})"
+    with cluster(4) as ranks:
+        results, failures = grid_program.run(ranks, call, restarts=True)
+        logs = ["".join(ranks[rank].errors) for rank in (2, 3)]
+    assert failures == [2, 3]
+    assert results[2] == results[3] == restored
+    assert ["no backups of the same step" in log for log in logs] == [not restored] * 2
+
+
 REFUSALS = """
 from replica_program import *
 from papilio._state import dtensors
@@ -72,6 +92,17 @@ refused("equal sizes", Block(4), replicas=[[0], [1, 2, 3]])
 refused("pass the same replicas=", Block(4), replicas=pairs if rank else [[0, 2], [1, 3]])
 
 job = papilio.attach(split, optimizer := sgd(split), replicas=pairs)
+backward(split, 0, rank // 2)
+with pytest.raises(ValueError, match="nothing averages them"):
+    optimizer.step()
+job.close()
+
+# Neither zero gradients nor those of equal batches show whether anything averages them.
+job = papilio.attach(split, optimizer := sgd(split), replicas=pairs)
+for reader, weight in (rank // 2, 0), (0, 1):
+    optimizer.zero_grad()
+    backward(split, 0, reader, weight)
+    optimizer.step()
 backward(split, 0, rank // 2)
 with pytest.raises(ValueError, match="nothing averages them"):
     optimizer.step()
