@@ -67,8 +67,7 @@ class Engine(TrainingEngine):
 class Reader:
     """Ties the position in the data to the step.
 
-    The ranks of a restarted replica may restore their loaders from backups of different ages, but
-    those of a pipeline or a tensor-parallel group need the same batches.
+    A restarted replica restores its loaders from a backup, and then reads on to the job's step.
     """
 
     def __init__(self, loader: Any, batches_per_step: int) -> None:
