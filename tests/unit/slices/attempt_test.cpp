@@ -14,8 +14,10 @@ namespace {
 using State = Simulation::State;
 using Outcomes = std::vector<Simulation::Outcome>;
 
-const std::vector<NodeSizes> kSmallClusters{{1, 1}, {2, 2}, {2, 1, 1}, {1, 8}, {3, 2, 3}};
-const std::vector<NodeSizes> kLargeClusters{{8, 7}, {3, 5, 7}, {8, 8, 8, 8}, NodeSizes(40, 1)};
+std::vector<NodeSizes> smallClusters() { return {{1, 1}, {2, 2}, {2, 1, 1}, {1, 8}, {3, 2, 3}}; }
+std::vector<NodeSizes> largeClusters() {
+  return {{8, 7}, {3, 5, 7}, {8, 8, 8, 8}, NodeSizes(40, 1)};
+}
 
 // Some sizes leave slices and pieces empty, and others reuse each slot many times.
 std::vector<Call> randomCalls(std::mt19937_64& random, std::uint64_t least = 1) {
@@ -126,13 +128,13 @@ void averageIntegers(const NodeSizes& sizes, std::uint64_t seed) {
 }
 
 TEST(Attempt, AllRanksGetTheExactAverage) {
-  forEachSeed(kSmallClusters, 12, averageIntegers);
-  forEachSeed(kLargeClusters, 2, averageIntegers);
+  forEachSeed(smallClusters(), 12, averageIntegers);
+  forEachSeed(largeClusters(), 2, averageIntegers);
 }
 
 TEST(SlowAttempt, AllRanksGetTheExactAverage) {
-  forEachSeed(kSmallClusters, 100, averageIntegers);
-  forEachSeed(kLargeClusters, 12, averageIntegers);
+  forEachSeed(smallClusters(), 100, averageIntegers);
+  forEachSeed(largeClusters(), 12, averageIntegers);
 }
 
 TEST(Attempt, NodesOfOneRankGetTheBitsOfTheCpu) {
@@ -185,7 +187,7 @@ using Spoil = std::function<void(Scenario&, Piece piece, const Bytes& before, co
 
 // Spoils one piece in each channel in turn. `other` is the piece that has arrived before it.
 void expectRouteIsBlamed(const Spoil& spoil) {
-  forEachSeed(kSmallClusters, 6, [&](const NodeSizes& sizes, std::uint64_t seed) {
+  forEachSeed(smallClusters(), 6, [&](const NodeSizes& sizes, std::uint64_t seed) {
     Scenario scenario(sizes, seed);
     const Channel spoiled = seed % 2 == 0 ? Channel::contributions : Channel::results;
     std::uint64_t spared = scenario.random() % 8;

@@ -77,7 +77,7 @@ void checkAverage(DType dtype, std::uint64_t numel, unsigned count, unsigned gri
   Bench bench(grid);
   std::vector<Source> sources;
   std::vector<engine::ReduceInput> inputs;
-  Elements last{};
+  Elements last{dtype, {}, nullptr};
   for (unsigned source = 0; source < count; ++source) {
     const auto seed = static_cast<unsigned>(random());
     last = bench.upload(dtype, randomFloating(dtype, numel, seed, has_specials), kAlignment);
@@ -99,7 +99,7 @@ void checkAverage(DType dtype, std::uint64_t numel, unsigned count, unsigned gri
 }
 
 TEST(Kernels, AnAverageHasTheBitsOfTheCpu) {
-  std::mt19937_64 random(7);
+  std::mt19937_64 random(7);  // NOLINT(bugprone-random-generator-seed)
   for (const DType dtype : kFloatingTypes) {
     for (const unsigned grid : kGrids) {
       for (unsigned count = 1; count <= 9; ++count) {

@@ -101,8 +101,9 @@ struct Job {
   std::vector<std::unique_ptr<Network>> networks;
 };
 
-const std::vector<Call> kBatch{
-    {DType::float32, 100'003}, {DType::bfloat16, 65, ReduceOp::sum}, {DType::float64, 9001}};
+std::vector<Call> mixedBatch() {
+  return {{DType::float32, 100'003}, {DType::bfloat16, 65, ReduceOp::sum}, {DType::float64, 9001}};
+}
 
 // Nodes of up to two ranks have a pair of socket threads for each channel.
 TEST(Network, StartsAndAveragesOverTcp) {
@@ -113,7 +114,7 @@ TEST(Network, StartsAndAveragesOverTcp) {
       EXPECT_FALSE(resultOf(tests, GpuRoute::rdma).passed);
     }
     const std::uint64_t progress = job.networks.front()->progress();
-    job.expectAverage(kBatch);
+    job.expectAverage(mixedBatch());
     job.expectAverage({{DType::float16, 1}});
     EXPECT_NE(job.networks.front()->progress(), progress);
   }
@@ -157,7 +158,7 @@ TEST(Network, ARankThatHasLeftBetweenTwoAttemptsFailsTheNext) {
   Job job({1, 1});
   job.start();
   job.networks.back().reset();
-  job.prepare(kBatch);
+  job.prepare(mixedBatch());
   auto outcome = job.run(Rank{0});
   EXPECT_THAT(errorOf(outcome), HasSubstr("rank 1"));
 }
@@ -191,7 +192,7 @@ TEST(Network, ARouteThatCorruptsDataFailsOnlyItsOwnSelfTest) {
   }
   EXPECT_THAT(problems, ::testing::UnorderedElementsAre("its self-test gave a wrong average",
                                                         "a peer has closed its route"));
-  job.expectAverage(kBatch);
+  job.expectAverage(mixedBatch());
 }
 
 TEST(SlowNetwork, ARouteThatOneRankCannotOpenIsTestedByNone) {
@@ -200,7 +201,7 @@ TEST(SlowNetwork, ARouteThatOneRankCannotOpenIsTestedByNone) {
   const auto tests = job.start(kOnlyTcp | bitOf(GpuRoute::rdma));
   EXPECT_EQ(resultOf(tests[0], GpuRoute::rdma).problem, "rank 1 could not open it");
   EXPECT_EQ(resultOf(tests[1], GpuRoute::rdma).problem, "no card");
-  job.expectAverage(kBatch);
+  job.expectAverage(mixedBatch());
 }
 
 TEST(SlowNetwork, ARouteThatHasPassedCarriesTheAttemptsThatAskForIt) {
@@ -210,7 +211,7 @@ TEST(SlowNetwork, ARouteThatHasPassedCarriesTheAttemptsThatAskForIt) {
   }
   for (const GpuRoute route : {GpuRoute::rdma, GpuRoute::tcp, GpuRoute::rdma}) {
     const std::uint64_t before = job.fabric.bytesSentBy(Rank{0});
-    job.expectAverage(kBatch, route);
+    job.expectAverage(mixedBatch(), route);
     EXPECT_EQ(job.fabric.bytesSentBy(Rank{0}) > before, route == GpuRoute::rdma);
   }
 }
