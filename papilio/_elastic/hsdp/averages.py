@@ -46,7 +46,7 @@ class _ReplicateGroup:
     def take_contributors(self) -> set[frozenset[int]]:
         """The sets of global ranks that have contributed to the all-reduces since the last call."""
         seen = self._seen
-        count = self._newest_round() - seen
+        count = max(0, self._newest_round() - seen)
         # Rounds can finish out of order, so the last report need not be the newest round's.
         while len(reports := self.group.reports(count + 1)) > count and reports[0].seq > seen:
             count = 2 * count + 1
