@@ -102,7 +102,7 @@ def require_fault(plan, job):
         assert (plan.victim, -signal.SIGKILL) in job.failures
     elif plan.failing_ranks:
         (error,) = (entry for entry in job.entries("error") if entry["rank"] == plan.victim)
-        assert INJECTED in error["text"], error
+        assert INJECTED in (error["text"], error["cause"]), error  # a pipeline wraps it
     if plan.returns:
         returned = {entry["rank"] for entry in job.entries("batch") if entry["restarted"]}
         assert sorted(returned) == plan.failing_ranks, "the lost replica has not trained again"

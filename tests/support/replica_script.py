@@ -238,7 +238,7 @@ def main(plan, folder, job_index, replicas):
     try:
         Script(plan, replicas, harness).run()
     except Exception as error:
-        harness.log("error", type=type(error).__name__, text=str(error))
+        harness.log("error", type=type(error).__name__, text=str(error), cause=str(error.__cause__))
         traceback.print_exc()
         sys.last_value = error
         raise SystemExit(1) from None
