@@ -124,7 +124,8 @@ class Script:
             self.optimizers[0].register_step_pre_hook(inside_step)
         self.updates = [optimizer.step for optimizer in self.optimizers]
         if plan.compiles == "step":
-            self.updates[0] = torch.compile(self.updates[0], backend=plan.compiler)
+            # torch cannot trace distribute_tensor() with dynamic shapes.
+            self.updates[0] = torch.compile(self.updates[0], backend=plan.compiler, dynamic=False)
 
     def parallelized(self):
         plan, mesh, stage = self.plan, self.mesh, self.stage
