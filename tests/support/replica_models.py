@@ -99,8 +99,8 @@ class Muon(torch.optim.Optimizer):
         self.group = group
         self.on_phase = torch.compiler.disable(on_phase)
 
-    def _update_of(self, matrix, gradient):
-        state = self.state[matrix]
+    @staticmethod
+    def _update_of(state, gradient):
         if "momentum" not in state:
             state["momentum"] = torch.zeros_like(gradient)
         state["momentum"].lerp_(gradient, 0.3)
@@ -118,7 +118,7 @@ class Muon(torch.optim.Optimizer):
                 continue
             gradient = whole(matrix.grad)
             if index % size == rank:
-                update = self._update_of(matrix, gradient)
+                update = self._update_of(self.state[matrix], gradient)
             else:
                 update = torch.zeros_like(gradient)
             if self.group is not None:

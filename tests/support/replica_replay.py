@@ -15,8 +15,9 @@ from replica_plans import BATCH, EPOCHS
 # One wrong batch moves a weight by about 1e-3. A compiled AdamW counts its steps in float32.
 TOLERANCE = 1e-6
 
-# How many passes of the fault's step include the lost replica, and which step is discarded.
-Outcome = collections.namedtuple("Outcome", "passes discarded")
+# How many passes of the fault's step include the lost replica, and which step is discarded. The
+# last block's gradients come first, so they may include that replica in more passes.
+Outcome = collections.namedtuple("Outcome", "passes discarded last_block_passes", defaults=[None])
 UNDISTURBED = Outcome(math.inf, None)
 
 
@@ -27,10 +28,14 @@ def allowed_outcomes(plan):
         passes = plan.accumulate
     else:
         passes = plan.fault_pass if plan.averages_each_pass else 0
-    discarded = [None]
+    outcomes = [Outcome(passes, None)]
     if plan.layout != "ddp" or plan.declares:
-        discarded.append(plan.fault_step + (plan.phase == "step"))
-    return [Outcome(passes, step) for step in discarded]
+        outcomes.append(Outcome(passes, plan.fault_step + (plan.phase == "step")))
+    # Replicas of one rank behave as with DDP, where an average that has finished stays valid.
+    averages = plan.averages_each_pass or plan.fault_pass + 1 == plan.accumulate
+    if (plan.layout, plan.phase) == ("fsdp_column", "backward") and averages:
+        outcomes.append(Outcome(passes, None, plan.fault_pass + 1))
+    return outcomes
 
 
 def counted_batches(plan, batches, outcome):
@@ -47,22 +52,33 @@ def counted_batches(plan, batches, outcome):
     return counted
 
 
-def replay(plan, counted, discarded):
+def backward(plan, model, parameters, counted, step, discarded):
+    for index in range(plan.accumulate):
+        entries = counted[step, index].values()
+        assert entries, f"no rank has run pass {index} of step {step}"
+        for entry in entries:
+            if (entry["job"], step) == (0, discarded):
+                continue
+            # A placeholder has no ids. It counts in the divisor, and gives a gradient of zero.
+            weight = bool(entry["ids"]) / len(entries)
+            inputs, targets = batch_of(entry["ids"] or [0] * BATCH)
+            (weight * loss_of(model(inputs), targets)).backward(inputs=parameters)
+
+
+def replay(plan, batches, outcome):
     model = network(plan)
     kind = "adamw_foreach" if plan.optimizer == "adamw_fused" else plan.optimizer
     optimizers = optimizers_of(kind, list(model.parameters()))
     scheduler = scheduler_of(plan, optimizers[0])
+    counted = counted_batches(plan, batches, outcome)
+    parts = [(list(model.parameters()), counted)]
+    if outcome.last_block_passes:
+        first_block, _, last_block = model[0]
+        more = counted_batches(plan, batches, outcome._replace(passes=outcome.last_block_passes))
+        parts = [(list(first_block.parameters()), counted), (list(last_block.parameters()), more)]
     for step in range(max(counted)[0] + 1):
-        for index in range(plan.accumulate):
-            entries = counted[step, index].values()
-            assert entries, f"no rank has run pass {index} of step {step}"
-            for entry in entries:
-                if (entry["job"], step) == (0, discarded):
-                    continue
-                # A placeholder has no ids. It counts in the divisor, and gives a gradient of zero.
-                weight = bool(entry["ids"]) / len(entries)
-                inputs, targets = batch_of(entry["ids"] or [0] * BATCH)
-                (weight * loss_of(model(inputs), targets)).backward()
+        for parameters, entries in parts:
+            backward(plan, model, parameters, entries, step, outcome.discarded)
         for optimizer in optimizers:
             optimizer.step()
         model.zero_grad()
@@ -98,7 +114,7 @@ def require_match(plan, batches, ends):
     for outcome in allowed_outcomes(plan):
         counted = counted_batches(plan, batches, outcome)
         assert {end["step"] for end in ends} == {max(counted)[0] + 1}
-        distances[outcome] = distance(replay(plan, counted, outcome.discarded), ends)
+        distances[outcome] = distance(replay(plan, batches, outcome), ends)
         if distances[outcome] < TOLERANCE:
             if plan.loop == "batches":
                 require_each_sample_once(plan, counted)
