@@ -191,6 +191,8 @@ def _store_for(store: dist.Store, backend: str, ranks: list[int], kind: str) -> 
         return store
     if dist.get_rank() not in ranks or not (world := Group.if_papilio()):
         return store
+    if world.credentials is not None:  # a job with invitations refuses the group on every member
+        return store
     together = _restarts_with(world, backend, ranks, kind)
     if together is None:
         return (
