@@ -45,10 +45,22 @@ class MinerEntry(NamedTuple):
     link: Sequence[float] = ()  # bytes per second and the round trip; 0 if unknown
     audits: Sequence[Sequence] = ()
     convicted: str | None = None
+    failed: int = 0  # samples of this window or of earlier ones that will not be paid
+    trials: Sequence[Sequence] = ()
 
     @property
     def id(self) -> str:
         return f"invitation {self.serial}"
+
+
+class Balance(NamedTuple):
+    """The samples that a ledger has for a miner that trains outside the group."""
+
+    name: str
+    rank: int
+    pending: int
+    verified: int
+    failed: int
 
 
 def _whole(value: float) -> int:
@@ -72,9 +84,11 @@ def _describe(miner: MinerEntry, audits: Sequence[Audit]) -> dict:
         "name": miner.name[: lines.LONGEST_TEXT],
         "samples": _whole(miner.samples),
         "verified": _whole(miner.verified),
+        "failed": _whole(miner.failed),
         "rtt_us": _whole(1e6 * round_trip) or None,
         "bytes_per_second": _whole(rate) or None,
         "audits": _audits_of(miner.rank, [*miner.audits, *audits]),
+        "trials": _audits_of(miner.rank, miner.trials),
         "convicted": miner.convicted and miner.convicted[: lines.LONGEST_TEXT],
     }
 
@@ -139,6 +153,16 @@ class Ledger:
     def convicted(self) -> dict[str, str]:
         """The reasons by the members' ids, including those of earlier runs."""
         return self._agreement.chain.tally.convicted()
+
+    def balances(self) -> dict[int, Balance]:
+        """The keys are the serial numbers of the invitations."""
+        balances = {}
+        for member, account in self._agreement.chain.tally.accounts.items():
+            serial = member.removeprefix("invitation ")
+            if account.has_home and serial.isdecimal():
+                samples = (account.pending, account.verified, account.failed)
+                balances[int(serial)] = Balance(account.name, min(account.ranks), *samples)
+        return balances
 
     def pardons(self, awaited: bool = False) -> dict[str, str]:
         """The times by the members' ids. With ``awaited``, also those that are in no line yet."""

@@ -16,7 +16,7 @@ from typing import Any
 from papilio import _native
 from papilio._invitations import decisions
 
-FORMAT = 3  # format 2 has added `unverified` and `decisions`, and format 3 `miners`
+FORMAT = 4
 NO_LINE = "0" * 64  # what the first line names as its predecessor
 LONGEST_LINE = 32 << 20  # bytes
 LONGEST_UNICODE = 1 << 20  # characters, if an editor has replaced the escapes in names
@@ -56,6 +56,9 @@ _REPORTS = {
     2: _REPORT | {"members": [_MEMBER | {"unverified": int}], "decisions": [_DECISION]},
 }
 _REPORTS[3] = _REPORTS[2] | {"miners": [_MEMBER | {"verified": int}]}
+_REPORTS[4] = _REPORTS[2] | {
+    "miners": [_MEMBER | {"verified": int, "failed": int, "trials": _MEMBER["audits"]}]
+}
 _LINE = {
     "format": int,
     "owner": KEY,

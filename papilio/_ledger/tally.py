@@ -16,7 +16,8 @@ from papilio._ledger.lines import Line, Report
 
 _LOCAL_RTT = 1e-3  # seconds; differences below this come from the scheduler, not from the network
 # Scores sum to 1, so the few steps before all audits began to fail would earn the whole reward.
-_LEAST_VERIFIED = 0.1  # of a member's samples
+_LEAST_VERIFIED = 0.1  # of a member's verified and failed samples
+_FULL_CREDIT = 0.97  # the agreement from which an audit of format 3 paid all samples
 _RATES = 15  # the latest ones that count of a miner, for each observer
 
 
@@ -45,9 +46,12 @@ class Score:
         failed_audits: how many of these audits it failed.
         convicted_at: the step of its conviction, or None if it has none or was pardoned since.
         reason: why it was convicted.
-        unverified: how many of its samples are not paid, because audits could not confirm them.
+        unverified: how many of its samples are not paid: the pending and the failed ones.
         pardoned: the time of the owner's latest pardon, or None.
         revoked: the time at which the owner revoked its invitation, or None.
+        pending: how many of its samples await an audit.
+        trials: how often its work was recomputed in a trial, which never changes the model.
+        failed_trials: how many of these trials it failed.
     """
 
     id: str
@@ -64,6 +68,19 @@ class Score:
     unverified: int = 0
     pardoned: str | None = None
     revoked: str | None = None
+    pending: int = 0
+    trials: int = 0
+    failed_trials: int = 0
+
+    @property
+    def verified(self) -> int:
+        """How many of its samples are paid."""
+        return self.samples - self.unverified
+
+    @property
+    def failed(self) -> int:
+        """How many of its samples will not be paid, because audits could not confirm them."""
+        return self.unverified - self.pending
 
 
 @dataclasses.dataclass
@@ -78,9 +95,17 @@ class Account:
     failed_audits: int = 0
     convicted_at: int | None = None
     reason: str = ""
-    unverified: int = 0
+    pending: int = 0
+    failed: int = 0
+    trials: int = 0
+    failed_trials: int = 0
     pardoned: str | None = None
     revoked: str | None = None
+    has_home: bool = False  # it is a miner of DiLoCo
+
+    @property
+    def verified(self) -> int:
+        return self.samples - self.pending - self.failed
 
     @property
     def forfeits(self) -> bool:
@@ -88,8 +113,8 @@ class Account:
 
     @property
     def earned(self) -> int:
-        verified = self.samples - self.unverified
-        return 0 if self.forfeits or verified < _LEAST_VERIFIED * self.samples else verified
+        mostly_failed = self.verified < _LEAST_VERIFIED * (self.verified + self.failed)
+        return 0 if self.forfeits or mostly_failed else self.verified
 
     @property
     def bandwidth(self) -> float | None:
@@ -113,6 +138,27 @@ def _weighted_median(pairs: Iterable[tuple[float | None, int]]) -> float:
     return known[bisect.bisect_left(sums, sums[-1] / 2)][0] if known else 0
 
 
+def _settle(account: Account, entry: dict) -> None:
+    """No sample is decided twice, even if a restarted job repeats an audit."""
+    account.pending -= min(entry["verified"], account.pending)
+    failed = min(entry["failed"], account.pending)
+    account.pending -= failed
+    account.failed += failed
+
+
+def _settle_format_3(account: Account, entry: dict) -> None:
+    """That format has no failed samples, but they follow from the audits by its rules of pay."""
+    unverified = max(0, account.pending + account.failed - entry["verified"])
+    if not all(audit["passed"] for audit in entry["audits"]):
+        account.failed = unverified
+    elif entry["audits"]:
+        agreement = 1 - min(audit["error_ppm"] for audit in entry["audits"]) / 1e6
+        if 0 < agreement < _FULL_CREDIT:
+            account.failed += round(entry["verified"] * ((_FULL_CREDIT / agreement) ** 2 - 1))
+    account.failed = min(account.failed, unverified)
+    account.pending = unverified - account.failed
+
+
 class Tally:
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
@@ -130,8 +176,8 @@ class Tally:
         for member, account in recent.accounts.items():
             # Not its `earned`, with which a pardon would make old work count as new.
             old = earlier.accounts.get(member, Account())
-            account.samples = max(0, account.earned - (old.samples - old.unverified))
-            account.unverified = 0
+            account.samples = max(0, account.earned - old.verified)
+            account.pending = account.failed = 0
         return recent
 
     def add(self, line: Line) -> None:
@@ -153,19 +199,32 @@ class Tally:
             account.ranks.add(rank)
             self._add_work(account, some, sum(report["id"] != member for report in reports))
             self._add_link(account, some)
-        for report in reports:
-            for seen in report.get("miners", ()):
-                if seen["id"] != report["id"]:
-                    self._add_miner(report, seen)
+        # Since format 4, every signer has checked the entries of all reports.
+        vouched = line["reports"] if reports and line["format"] >= 4 else reports
+        entries = [
+            (report, seen)
+            for report in vouched
+            for seen in report.get("miners", ())
+            if seen["id"] != report["id"]
+        ]
+        for report, seen in entries:
+            self._add_miner(report, seen)
+        # The audit of one rank also decides the new samples of the invitation's other ranks.
+        for _, seen in entries:
+            settle = _settle if line["format"] >= 4 else _settle_format_3
+            settle(self.accounts[seen["id"]], seen)
         self._honour_decisions()  # also for the new accounts
 
     def _add_miner(self, report: Report, seen: dict) -> None:
         """All validators have computed that entry, and one of them reports it."""
         account, self._has_miners = self.accounts.setdefault(seen["id"], Account()), True
-        account.name = seen["name"]
+        account.has_home = True
+        account.name = seen["name"] or account.name
         account.ranks.add(seen["rank"])
         account.samples += seen["samples"]
-        account.unverified = max(0, account.unverified + seen["samples"] - seen["verified"])
+        account.pending += seen["samples"]
+        account.trials += len(seen.get("trials", ()))
+        account.failed_trials += sum(not trial["passed"] for trial in seen.get("trials", ()))
         account.audits += len(seen["audits"])
         account.failed_audits += sum(not audit["passed"] for audit in seen["audits"])
         if account.convicted_at is None and seen["convicted"] is not None:
@@ -195,7 +254,7 @@ class Tally:
             for field in ("samples", "unverified")
         )
         account.samples += samples
-        account.unverified = min(account.unverified + unverified, account.samples)
+        account.failed += min(unverified, account.verified)
         audits = [audit for _, seen in observations for audit in seen["audits"]]
         account.audits += len(audits)
         account.failed_audits += sum(not audit["passed"] for audit in audits)
@@ -246,9 +305,12 @@ class Tally:
                 failed_audits=one.failed_audits,
                 convicted_at=one.convicted_at,
                 reason=one.reason,
-                unverified=one.unverified,
+                unverified=one.pending + one.failed,
                 pardoned=one.pardoned,
                 revoked=one.revoked,
+                pending=one.pending,
+                trials=one.trials,
+                failed_trials=one.failed_trials,
             )
             for member, one in self.accounts.items()
         ]

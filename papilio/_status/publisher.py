@@ -58,6 +58,7 @@ class Publisher:
         self._waiting: collections.deque[tuple[Observation, float, list]]
         self._waiting = collections.deque(maxlen=_MOST_WAITING)
         self._wake, self._closed = threading.Event(), False
+        self._finished = False
         _require_own(folder)
         self._write()
         self._thread = threading.Thread(target=self._run, name="papilio-status", daemon=True)
@@ -70,7 +71,9 @@ class Publisher:
         self._waiting.append((seen, round(time.time(), 3), losses))
         self._wake.set()
 
-    def close(self) -> None:
+    def close(self, finished: bool = False) -> None:
+        """``finished`` says that the script has ended well after its loop."""
+        self._finished = finished
         self._closed = True
         self._wake.set()
         self._thread.join(_EXIT)

@@ -7,7 +7,7 @@ from typing import Any
 
 from papilio._group import roles
 from papilio._ledger import bans
-from papilio._ledger.ledger import Audit, Ledger, MinerEntry
+from papilio._ledger.ledger import Audit, Balance, Ledger, MinerEntry
 from papilio._membership.membership import Membership
 from papilio._state.records import Record
 from papilio._state.replica import Replica
@@ -66,6 +66,11 @@ class Accounts:
         self.ledger.on_view()
         self._enforce(*convictions)
 
+    def balances(self) -> dict[int, Balance]:
+        """A collective. Returns what the job's ledger has for DiLoCo's miners, by invitation."""
+        self.ledger.catch_up()
+        return self.ledger.balances()
+
     def on_view(self) -> None:
         self.ledger.on_view()
         self._enforce()
@@ -104,11 +109,14 @@ class Accounts:
         window = self._window
         if known := window.miners.get(entry[:2]):
             entry = entry._replace(
-                home=entry.home if entry.link else known.home,
+                name=entry.name or known.name,
+                home=entry.home if entry.link or known.home < 0 else known.home,
                 samples=known.samples + entry.samples,
                 verified=known.verified + entry.verified,
+                failed=known.failed + entry.failed,
                 link=entry.link or known.link,
                 audits=(*known.audits, *entry.audits),
+                trials=(*known.trials, *entry.trials),
                 convicted=entry.convicted or known.convicted,
             )
         window.miners[entry[:2]] = entry
