@@ -18,7 +18,6 @@ from papilio._reports import Chunk
 from papilio._validation.accounts import WINDOW
 from papilio._validation.directions import Directions
 
-_HISTORY = 8  # rounds for papilio top
 _IDLE_ROUNDS = 3
 
 
@@ -33,8 +32,15 @@ class _Average(NamedTuple):
 
 
 class Averaging:
-    def __init__(self, training: DiLoCoTraining, miners: Miners, host: int, overlap: bool) -> None:
-        self.history: collections.deque[Round] = collections.deque(maxlen=_HISTORY)
+    def __init__(
+        self,
+        training: DiLoCoTraining,
+        miners: Miners,
+        host: int,
+        overlap: bool,
+        history: collections.deque[Round],
+    ) -> None:
+        self.history = history
         self._training = training
         self._job = training.job
         self._miners = miners

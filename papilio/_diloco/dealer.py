@@ -33,8 +33,7 @@ class UnitDealer:
         self._rank = training.membership.rank
         self._handoff = handoff
         self._units: list[int] = []  # those that were taken
-        step = order.source.unit * order.accumulate
-        self._wanted = handoff.stride = math.lcm(step, self._shares.size) // self._shares.size
+        self._wanted = handoff.data.stride
         self._retained_in = -1  # the round
 
     def look_ahead(self, unit: int) -> None:
@@ -45,19 +44,21 @@ class UnitDealer:
         def lacks(unit: int) -> bool:
             return not self._source.has(unit * self._shares.size)
 
-        if unit < self._handoff.end and lacks(unit):
-            self._handoff.end = bisect.bisect(range(unit), False, key=lacks)
+        if unit < self._handoff.data.end and lacks(unit):
+            self._handoff.data.end_at(bisect.bisect(range(unit), False, key=lacks))
             self._handoff.call()
-        return unit < self._handoff.end
+        return unit < self._handoff.data.end
 
     def _next(self) -> int | None:
         with (handoff := self._handoff).changed:
-            return self._shares.unit(self._rank, handoff.used) if handoff.has_unit else None
+            return (
+                self._shares.unit(self._rank, handoff.data.used) if handoff.data.has_unit else None
+            )
 
     def _retain(self, stream: Streamed) -> None:
         """This member may be dealt any unit that has not counted yet, also one behind it."""
         with self._handoff.changed:
-            spans, size = self._shares.remaining() + self._handoff.audited, self._shares.size
+            spans, size = self._shares.remaining() + self._handoff.data.audited, self._shares.size
         self._retained_in = self._replica.totals.rounds
         self._order.exchange_marks()
         stream.retain(lambda item: any(start <= item // size < stop for start, stop in spans))
@@ -65,8 +66,8 @@ class UnitDealer:
     def take(self) -> bool:
         """Takes the next units of the queue, if there are any."""
         self._units = []
-        if self._handoff.horizon:
-            self.look_ahead(self._handoff.horizon)
+        if self._handoff.data.horizon:
+            self.look_ahead(self._handoff.data.horizon)
         if isinstance(self._source, Streamed) and self._retained_in != self._replica.totals.rounds:
             self._retain(self._source)
         while len(self._units) < self._wanted:
@@ -76,7 +77,8 @@ class UnitDealer:
             with (handoff := self._handoff).changed:
                 if self._next() != unit:
                     break
-                handoff.used, handoff.waits = handoff.used + 1, Waits.NO
+                handoff.data.use(1)
+                handoff.wait(Waits.NO)
             self._units.append(unit)
         return self.has_batches
 
@@ -85,8 +87,7 @@ class UnitDealer:
         return bool(self._units)
 
     def put_back(self) -> None:
-        with self._handoff.changed:
-            self._handoff.used -= len(self._units)
+        self._handoff.data.use(-len(self._units))
 
     def batches(self) -> Iterator[tuple[Any, int]]:
         """Yields the units' batches with their numbers of samples, which is 0 for placeholders."""
@@ -141,45 +142,45 @@ class ShardDealer:
         self._before: shard_rules.Places = {}
         self._has_closed = False  # since the last batch
         self._opened: list[tuple[int, int]] = []  # the shards since then, with their first samples
-        handoff.end = reader.shards.count
+        handoff.data.end_at(reader.shards.count)
 
     def take(self) -> bool:
         """Opens further shards of the queue. Returns whether there is a batch."""
         handoff, reader = self._handoff, self._reader
-        if handoff.follows:
+        if handoff.data.follows:
             return False
-        if self._resets != handoff.resets or handoff.yields:
-            self._resets = handoff.resets
+        if self._resets != handoff.data.resets or handoff.data.yields:
+            self._resets = handoff.data.resets
             reader.close()
             self._has_closed = True
             self._opened = []
         while len(reader) < reader.most_lanes:
             with handoff.changed:
-                if handoff.yields or not handoff.has_unit:
+                if handoff.data.yields or not handoff.data.has_unit:
                     break
-                shard = self._shares.unit(self._rank, handoff.used)
-                start = handoff.places[shard] = shard_rules.place_in(self._position, shard)
-                handoff.used += 1
-            reader.add(shard, start, handoff.places)
+                shard = self._shares.unit(self._rank, handoff.data.used)
+                start = handoff.data.places[shard] = shard_rules.place_in(self._position, shard)
+                handoff.data.use(1)
+            reader.add(shard, start, handoff.data.places)
             self._opened.append((shard, start.done))
         if len(reader):
-            handoff.waits = Waits.NO
+            handoff.wait(Waits.NO)
         return self.has_batches
 
     @property
     def has_batches(self) -> bool:
-        return bool(len(self._reader)) and not self._handoff.follows
+        return bool(len(self._reader)) and not self._handoff.data.follows
 
     def put_back(self) -> None:
-        self._handoff.places = self._before
+        self._handoff.data.replace_places(self._before)
 
     def batches(self) -> Iterator[tuple[Any, int]]:
         for index in range(self._order.accumulate):
             if index:
                 self.take()
-            self._before = dict(self._handoff.places)
+            self._before = dict(self._handoff.data.places)
             self._follow_reader()
-            yield self._reader.next({} if self._handoff.follows else self._handoff.places)
+            yield self._reader.next({} if self._handoff.data.follows else self._handoff.data.places)
 
     def _follow_reader(self) -> None:
         """The ranks that share batches open and close the same shards as their reader."""
@@ -187,7 +188,7 @@ class ShardDealer:
         self._has_closed = False
         self._opened = []
         has_closed, opened = self._same.of_reader(own) if self._same else own
-        if not self._handoff.follows:
+        if not self._handoff.data.follows:
             return
         if has_closed:
             self._reader.close()
@@ -211,10 +212,12 @@ def open_dealer(
             shares.begin(position.epoch, size, position.cursor)
     elif size != shares.size and not position.shards:
         shares.resize(size)
-    handoff.deals, handoff.by_shard = True, order.reader is not None
+    by_shard = order.reader is not None
+    step = 1 if by_shard else order.source.unit * order.accumulate
+    stride = math.lcm(step, shares.size) // shares.size
+    handoff.data.open(by_shard, bool(same and not same.is_reader), stride)
     if same:
         same.require_equal_loaders(order)
-        handoff.follows = not same.is_reader
     if order.reader is not None:
         return ShardDealer(order, order.reader, training, handoff, same)
     dealer = UnitDealer(order, training, handoff, same)

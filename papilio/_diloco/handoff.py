@@ -7,8 +7,7 @@ import time
 from papilio._diloco.meeting_rules import Outcome, Status, Waits
 from papilio._diloco.records import Round
 from papilio._diloco.round_rules import Result
-from papilio._diloco.shares import ENDLESS
-from papilio._diloco.spans import Spans
+from papilio._diloco.shared_state import DataState, MinerState, locked
 from papilio._replication.shard_rules import Places
 
 
@@ -28,100 +27,166 @@ class Offer:
 
 
 class Handoff:
-    """``changed`` guards the fields and the shares. Hold it for the transitions below."""
+    """The state of the rounds. Both threads read it and its two parts, but only methods change
+    them. ``changed`` guards all three and the shares; hold it to combine several calls."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
+        self.data = DataState(self.changed)
+        self.miner = MinerState(self.changed)
         # From the training thread.
         self.steps = self.samples = 0  # of the unsent progress
         self.offer: Offer | None = None
         self.waits = Waits.NO
-        self.calls = False  # the members should meet
         self.saves = self.regroups = self.closed = False
         self.seen = time.monotonic()  # between two steps
-        self.deals = False  # job.batches() runs
-        self.follows = False  # it loads the batches of another rank, and takes no units
-        self.used = 0  # units at the front of this member's queue
-        self.end = ENDLESS  # of the epoch, in units
-        self.by_shard = False
-        self.places: Places = {}  # in the shards, of the unsent progress
-        self.resets = 0  # how often the progress was discarded
         self.quits = -1  # the step at which the script has left job.steps()
-        self.stride = 1  # the units that fill whole steps
         self.replays = False  # the parameters are those of an audit
-        # From the rounds' thread.
-        self.usable = 0  # units at the front of the queue
-        self.yields = False  # this member leaves its shards to others
-        self.statistics = b""  # of a member that does much more work
-        self.is_told = False  # who has ended job.steps()
+        # From the background thread.
         self.asked = False  # for an offer
         self.in_flight = False  # a round uses the buffer and changes the outer state
         self.rounds: list[Round] = []  # that the training thread has not merged
         self.rejected = False  # the parameters must return to the outer weights
         self.outcome = Outcome.RUNNING
         self.error: BaseException | None = None
-        self.audited: Spans = []  # the units that an audit may need
-        # From the same thread of a miner.
-        self.blocked = False  # it cannot take an offer
-        self.awaits = False  # the result of its last offer
-        self.trial = False  # begins with the next reset
-        self.horizon = 0  # the unit up to which the end of the epoch matters
+        self._statistics = b""  # of a member that does much more work
         # From both.
-        self.holds = False  # a trial is under way, which takes no results
-        self.stops = False  # a member has ended job.steps()
+        self.calls = False  # the members should meet
+        self.stops = False  # a member has ended its loop
 
     @property
     def free(self) -> bool:
         """Whether the training thread may use the buffer and read the outer state."""
         return self.offer is None and not self.in_flight
 
-    @property
-    def has_unit(self) -> bool:
-        return self.used < self.usable and not self.follows
-
+    @locked
     def call(self) -> None:
-        with self.changed:
-            self.calls = True
-            self.changed.notify_all()
+        self.calls = True
+        self.changed.notify_all()
 
-    # The transitions of the training thread.
+    @locked
+    def stop(self, at_step: int = -1) -> None:
+        """Ends the loop. ``at_step`` is given if this member is the first to leave job.steps()."""
+        self.quits = self.quits if self.stops else at_step
+        self.stops = True
 
+    @locked
+    def want_save(self, saves: bool) -> None:
+        self.saves = saves
+
+    @locked
+    def reject(self) -> None:
+        self.rejected = True
+        self.offer = None
+
+    # The training thread calls these.
+
+    @locked
+    def resume(self) -> None:
+        self.outcome = Outcome.RUNNING
+        self.seen = time.monotonic()
+
+    @locked
+    def close(self) -> None:
+        self.closed = True
+        self.call()
+
+    @locked
+    def count_step(self, samples: int) -> None:
+        self.steps += 1
+        self.samples += samples
+
+    @locked
+    def between_steps(self, regroups: bool) -> None:
+        self.seen = time.monotonic()
+        self.regroups = regroups
+
+    @locked
+    def wait(self, why: Waits) -> None:
+        self.waits = why
+        if why:
+            self.call()
+
+    @locked
+    def set_replaying(self, replays: bool) -> None:
+        self.replays = replays
+
+    @locked
+    def take_results(self) -> tuple[list[Round], bytes]:
+        """Returns the new rounds, and any statistics of norm layers that came with them."""
+        results = (self.rounds, self._statistics)
+        self.rounds = []
+        self._statistics = b""
+        self.rejected = False
+        return results
+
+    @locked
     def make_offer(self, step: int, schedule: bytes, due: bool, statistics: bytes) -> None:
-        counts = (self.steps, self.samples, self.used)
-        self.offer = Offer(*counts, step, schedule, due, statistics, self.places)
-        self.steps, self.samples, self.places = 0, 0, {}
+        counts = (self.steps, self.samples, self.data.used)
+        self.offer = Offer(*counts, step, schedule, due, statistics, self.data.replace_places({}))
+        self.steps = self.samples = 0
         self.calls |= due
+        self.changed.notify_all()
 
+    @locked
     def forget_progress(self) -> None:
-        self.steps = self.samples = self.used = 0
-        self.places, self.resets = {}, self.resets + 1
+        self.steps = self.samples = 0
+        self.data.reset()
 
-    # The transitions of the rounds' thread.
+    # The background thread calls these.
 
+    @locked
     def begin_meeting(self, excluded: bool) -> Status:
         """The training thread may use half of its unused units until the deal is over."""
+        data = self.data
         self.calls = False
-        unsent = self.steps or self.places or self.offer
-        if self.by_shard and self.waits == Waits.FOR_DATA and not unsent:
-            self.used = 0  # it has closed its shards
-        kept = self.used
-        takes_none = excluded or self.follows or self.replays
-        if self.waits != Waits.FOR_END and not (takes_none or self.by_shard):
-            kept += (self.usable - self.used + 1) // 2
-        self.usable = kept
+        unsent = self.steps or data.places or self.offer
+        if data.by_shard and self.waits == Waits.FOR_DATA and not unsent:
+            data.use(-data.used)  # it has closed its shards
+        kept = data.used
+        takes_none = excluded or data.follows or self.replays
+        if self.waits != Waits.FOR_END and not (takes_none or data.by_shard):
+            kept += (data.usable - data.used + 1) // 2
+        data.allow(kept, data.yields)
         due = bool(self.offer and self.offer.due)
-        flags = (self.stops, self.saves, self.regroups, self.deals and not self.follows)
-        return Status(due, self.waits, *flags, self.used, kept, self.end, self.quits, self.replays)
+        flags = (self.stops, self.saves, self.regroups, data.deals and not data.follows)
+        return Status(due, self.waits, *flags, data.used, kept, data.end, self.quits, self.replays)
 
+    @locked
+    def ask(self, asked: bool) -> None:
+        self.asked = asked
+
+    @locked
+    def take_buffer(self) -> Offer | None:
+        """Reserves the buffer until ``release()``, and returns the offer that it holds."""
+        offer = self.offer
+        self.offer = None
+        self.in_flight = True
+        return offer
+
+    @locked
     def begin_round(self) -> tuple[Offer, bool]:
         """Returns the offer, and whether it has all progress that this member will make."""
-        offer, self.offer, self.in_flight = self.offer, None, True
+        offer = self.take_buffer()
         self.asked = offer is None  # a late member offers in advance of the next round
         return offer or Offer(replays=self.replays), bool(offer and self.waits and not self.steps)
 
+    @locked
     def end_round(self, result: Result, rank: int) -> None:
-        self.used -= result.units.get(rank, 0)
-        self.usable -= result.units.get(rank, 0)
-        self.rounds += [result.round] if result.round else []
+        self.data.commit(result.units.get(rank, 0))
+        self.add_round(result.round)
         self.rejected |= result.rejected
-        self.statistics = result.statistics or self.statistics
+        self._statistics = result.statistics or self._statistics
+
+    @locked
+    def add_round(self, finished: Round | None) -> None:
+        self.rounds += [finished] if finished else []
+
+    @locked
+    def release(
+        self, outcome: Outcome = Outcome.RUNNING, error: BaseException | None = None
+    ) -> None:
+        self.error = error
+        self.outcome = outcome
+        self.in_flight = False
+        self.changed.notify_all()

@@ -11,6 +11,7 @@ from papilio._diloco.meeting_rules import Outcome, Waits
 from papilio._diloco.member import Member
 from papilio._diloco.rounds import AHEAD
 from papilio._diloco.training import DiLoCoTraining
+from papilio._job.place import Place
 from papilio._replication.order import Order
 
 
@@ -89,11 +90,12 @@ class DiLoCoLoops:
 
     def _settle(self, stops: bool = False) -> None:
         while not self._replica.settled:
-            self._member.handoff.stops |= stops
+            if stops:
+                self._member.handoff.stop()
             self._handle(self._member.wait(Waits.FOR_END))
 
     def _finish(self, loop: str) -> None:
-        self._member.finish(loop)
+        self._member.role.finish(loop)
         self._finished = self._loop.in_place = True
 
     def finish(self) -> None:
@@ -105,15 +107,15 @@ class DiLoCoLoops:
             self._training.prepare(before_step=True)
             if not self._loop.place:  # other members may have made steps
                 self._begin_own_loop()
-            if self._loop.place.startswith("job.steps") and not self._member.handoff.stops:
-                self._member.handoff.quits = -1 if self._replica.settled else self._replica.step
+            if Place.parse(self._loop.place).counts_steps and not self._replica.settled:
+                self._member.handoff.stop(at_step=self._replica.step)
             self._settle(stops=True)
             self._finish(self._loop.place or "the script's own loop")
 
     def save(self) -> pathlib.Path | None:
         if self._replica.settled or self._job.settings.checkpoint is None:
             return self._loop.save()
-        self._member.handoff.saves = True
+        self._member.handoff.want_save(True)
         has_left = self._loop.place and not self._loop.running  # it may exit next
         if has_left and not (self._job.is_miner or self._replica.in_lockstep):
             self._member.await_save()
@@ -164,7 +166,7 @@ class DiLoCoLoops:
                         break
                     self._end_step()
             self._settle(stops=True)
-            if replica.step < total and not self._job.position.place.endswith(self._loop.place):
+            if replica.step < total and not self._loop.is_shared:
                 self._loop.refuse()
             self._finish(self._loop.place)
 
@@ -190,9 +192,9 @@ class DiLoCoLoops:
             self._begin_loop()
             while not self._replica.settled and (dealer := self._dealer):
                 if self._member.host.any(dealer.take()) or self._await_data(dealer):
-                    counts = not self._member.handoff.holds
+                    counts = not self._member.handoff.miner.in_trial
                     for batch, samples in dealer.batches():
-                        self._dealt += 0 if self._member.handoff.follows else samples
+                        self._dealt += 0 if self._member.handoff.data.follows else samples
                         yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts)
                     if self._loop.attempted:
                         self._end_step()
@@ -206,16 +208,16 @@ class DiLoCoLoops:
         member = self._member
 
         def is_ready() -> bool:
-            return dealer.take() or (member.miners.has_audit() and not self._dealt)
+            return dealer.take() or (member.role.miners.has_audit() and not self._dealt)
 
         if outcome := member.wait(Waits.FOR_DATA, is_ready):
             self._handle(outcome)
             return False
-        return not member.miners.replays or member.host.any(dealer.has_batches)
+        return not member.role.miners.replays or member.host.any(dealer.has_batches)
 
     def _has_audit(self) -> bool:
         """A replay must not begin while the script accumulates gradients."""
-        miners = self._member.miners
+        miners = self._member.role.miners
         if not miners.replays or self._replica.settled:
             return False
         return self._member.host.any(miners.has_audit() and not self._dealt)
@@ -225,7 +227,9 @@ class DiLoCoLoops:
             self._handle(self._member.after_step())
             return dealer is self._dealer and not self._replica.settled
 
-        with contextlib.closing(cast(Generator, self._member.miners.replay(resume))) as batches:
+        with contextlib.closing(
+            cast(Generator, self._member.role.miners.replay(resume))
+        ) as batches:
             for batch, weight in batches:
                 yield from self._loop.lend(batch, weight, lambda: None, counts=False)
         if not self._replica.settled:

@@ -1,17 +1,14 @@
 """The training thread's part: between two steps, it merges results and offers its progress."""
 
 import threading
-import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from papilio._diloco.averaging import Averaging
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
 from papilio._diloco.meeting_rules import Outcome, Waits
-from papilio._diloco.miners import Miners
 from papilio._diloco.records import Round
-from papilio._diloco.rounds import Rounds
+from papilio._diloco.roles import MemberRole
 from papilio._diloco.training import DiLoCoTraining
 
 _POLL = 0.02  # seconds; the ranks of a DDP group wait for each other's threads too
@@ -39,11 +36,11 @@ class Member:
         host: Host | ShardedHost,
         overlap: bool,
         on_round: Callable[[Round], object] | None,
-        miners: Miners | None = None,
+        role: MemberRole,
     ) -> None:
         self.handoff = Handoff()
-        self.miners = miners or Miners()
-        self.averaging = Averaging(training, self.miners, host.first, overlap)
+        self.role = role
+        training.job.role = role
         self.host = host
         self._training = training
         self._job = training.job
@@ -56,28 +53,17 @@ class Member:
 
     def start(self, place: str) -> None:
         """All members call it, with equal parameters."""
-        self.miners.begin(self.handoff)
-        self._begin(place)
-        self._lend_group()
-
-    def _begin(self, place: str) -> None:
+        self.role.begin(self.handoff)
         self._replica.totals.schedule = self._replica.schedule()
         self._replica.settled = False
         self._replica.weights.look_ahead()
         self._place = self._job.position.place = place
-        self.averaging.restart_clock()
-
-    def finish(self, loop: str) -> None:
-        self.miners.before_finish()
-        self._training.loop.finish(loop)
-
-    def _new_thread(self) -> threading.Thread:
-        return Rounds(self._training, self.handoff, self.averaging, self.miners, self._place)
+        self._lend_group()
 
     def _lend_group(self) -> None:
         with self.handoff.changed:  # the thread begins with this lock
-            self.handoff.outcome, self.handoff.seen = Outcome.RUNNING, time.monotonic()
-            self._thread = self._new_thread()
+            self.handoff.resume()
+            self._thread = self.role.new_thread(self.handoff, self._place)
             self._thread.start()
             self._job.group.reserve_for(self._thread.ident)
 
@@ -89,19 +75,19 @@ class Member:
 
     def close(self) -> None:
         self._stop()
-        self.miners.close()
+        self.role.close()
 
     def _stop(self) -> None:
         if self._thread:
-            self.handoff.closed = True
-            self.handoff.call()
+            self.handoff.close()
             if not self._job.group.is_shut_down:
                 self._job.membership.withdraw()
             self._reclaim_group()
 
     def count(self, samples: int) -> None:
-        self.handoff.steps += 1
-        self.handoff.samples += samples
+        with self.handoff.changed:
+            self.handoff.count_step(samples)
+            self.role.on_step()
 
     def after_step(self) -> Outcome:
         """Returns RUNNING or OUTSIDE."""
@@ -113,15 +99,14 @@ class Member:
 
     def _expects_result(self) -> bool:
         with (handoff := self.handoff).changed:
-            return not handoff.free or bool(handoff.rounds) or handoff.awaits
+            return not handoff.free or bool(handoff.rounds) or handoff.miner.awaits
 
     def wait(self, why: Waits, ready: Callable[[], bool] = lambda: False) -> Outcome:
         """Returns RUNNING once ``ready()`` holds, or else SETTLED or OUTSIDE."""
-        self.handoff.waits = why
-        self.handoff.call()
+        self.handoff.wait(why)
         while not (outcome := self._exchange()) and not self.host.any(ready()):
             self._sleep()
-        self.handoff.waits = Waits.NO
+        self.handoff.wait(Waits.NO)
         return outcome
 
     def await_save(self) -> Outcome:
@@ -138,8 +123,7 @@ class Member:
 
     def _exchange(self) -> Outcome:
         handoff = self.handoff
-        handoff.seen = time.monotonic()
-        handoff.regroups = not handoff.waits and self.host.should_regroup()
+        handoff.between_steps(regroups=not handoff.waits and self.host.should_regroup())
         if self.host.must_leave(handoff.outcome == Outcome.OUTSIDE):
             return self._leave()
         news = handoff.rounds or handoff.asked or handoff.outcome or handoff.rejected
@@ -157,7 +141,7 @@ class Member:
         return Outcome.SETTLED if outcome == Outcome.SETTLED else Outcome.RUNNING
 
     def _is_due(self) -> bool:
-        enough = self._hurries or self.handoff.steps >= self._training.every
+        enough = self._hurries or self.role.is_due(self.handoff)
         return enough and not self.handoff.waits
 
     def _merge_and_offer(self) -> tuple[list[Round], Outcome]:
@@ -166,37 +150,33 @@ class Member:
         state = (usable, replica.totals.rounds, handoff.outcome)
         answers = handoff.asked and bool(handoff.steps or handoff.waits)
         wishes = (handoff.rejected, answers, self._is_due(), bool(handoff.steps))
-        own = _Readiness(*state, *wishes, handoff.blocked, handoff.trial)
+        own = _Readiness(*state, *wishes, handoff.miner.blocked, handoff.miner.trial_is_next)
         rows = self.host.gather(own)
         if {(one.free, one.rounds, one.outcome) for one in rows} != {state} or not usable:
             return [], Outcome.RUNNING
         anybody = _Readiness._make(map(any, zip(*rows, strict=True)))
-        rounds, handoff.rounds, handoff.rejected = handoff.rounds, [], False
+        rounds, statistics = handoff.take_results()
         replica.between_steps()
         replica.gather_buffers()
         if anybody.rejected:
             replica.weights.reset(trains=True)
             replica.clear_damage()
             handoff.forget_progress()
-            handoff.holds = anybody.trial
+            handoff.miner.on_reset(begins_trial=anybody.trial)
         elif rounds and not (self._overlap or anybody.trained):
             replica.weights.reset(trains=True)  # a correction would leave rounding errors
         else:
             replica.weights.merge()
+        if statistics:
+            replica.load_statistics(statistics)
         self._follow()
-        self._on_merged(bool(rounds), anybody.rejected)
+        self.role.on_merged(bool(rounds), anybody.rejected)
         if not (handoff.outcome or anybody.blocked) and (anybody.asked or anybody.due):
             self._offer(due=anybody.due or not self._overlap)
         return rounds, handoff.outcome
 
-    def _on_merged(self, has_results: bool, was_reset: bool) -> None:
-        """The parameters have just changed."""
-
     def _follow(self) -> None:
         handoff, replica, membership = self.handoff, self._replica, self._job.membership
-        if handoff.statistics:
-            replica.load_statistics(handoff.statistics)
-            handoff.statistics = b""
         before = replica.step
         replica.follow(always=handoff.outcome == Outcome.SETTLED)
         skips = replica.step > before + 1 and not (self._job.counts_steps or handoff.waits)
@@ -215,13 +195,11 @@ class Member:
                 "missing when DiLoCo was created, so it would not be averaged. Create DiLoCo "
                 "first, and then freeze the parameters that you will unfreeze later"
             )
-        replica.weights.stage()
-        handoff.make_offer(replica.step, replica.schedule(), due, replica.statistics())
-        handoff.changed.notify_all()
+        self.role.offer(handoff, due)
 
     def _pause(self, outcome: Outcome) -> None:
         if outcome == Outcome.SAVE:
-            self.handoff.saves = False
+            self.handoff.want_save(False)
             self._training.loop.saver.save_or_log()
         if self.host.regroup(trains=not self.handoff.waits):
             self.handoff.forget_progress()
@@ -230,20 +208,20 @@ class Member:
     def _settle(self) -> None:
         saves, self.handoff, self._replica.settled = self.handoff.saves, Handoff(), True
         self._replica.weights.reset()
-        self._training.share()
-        if saves:
-            self._training.loop.saver.save_or_log()
-        self.miners.settle(self._place)
+        self.role.settle(self._place, saves)
 
     def _leave(self) -> Outcome:
-        if self.handoff.outcome != Outcome.OUTSIDE and (thread := self._thread):
+        error = None
+        if self.handoff.outcome == Outcome.OUTSIDE:
+            error = self.handoff.error
+        elif thread := self._thread:
             self._stop()  # another rank of this host is outside
             thread.join()
-            self.handoff.error = None
         self._reclaim_group()
-        error, self.handoff, self._replica.settled = self.handoff.error, Handoff(), True
+        self.handoff = Handoff()
+        self._replica.settled = True
         self.host.leave()
-        self.miners.leave()
+        self.role.leave()
         if error:
             self._job.membership.withdraw()
             raise error

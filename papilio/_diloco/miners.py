@@ -47,6 +47,10 @@ class Miners:
     def before_finish(self) -> None:
         """A loop has ended."""
 
+    def count_unfinished(self) -> int:
+        """At the end of a loop, counts the connected miners that lack the final state."""
+        return 0
+
     def leave(self) -> None:
         """This rank has been evicted."""
 

@@ -43,18 +43,13 @@ class Rounds(threading.Thread):
         self._place = place
 
     def run(self) -> None:
-        handoff, outcome = self._handoff, Outcome.RUNNING
+        outcome = Outcome.RUNNING
         try:
             while not outcome:
                 outcome = self._meet() if self._await_call() else Outcome.OUTSIDE
         except BaseException as error:
-            handoff.error, outcome = error, Outcome.OUTSIDE
-        self._release(outcome)
-
-    def _release(self, outcome: Outcome = Outcome.RUNNING) -> None:
-        with self._handoff.changed:
-            self._handoff.outcome, self._handoff.in_flight = outcome, False
-            self._handoff.changed.notify_all()
+            return self._handoff.release(Outcome.OUTSIDE, error)
+        self._handoff.release(outcome)
 
     def _await_call(self) -> bool:
         handoff, began = self._handoff, time.monotonic()
@@ -72,8 +67,7 @@ class Rounds(threading.Thread):
 
     def _meet(self) -> Outcome:
         handoff, training = self._handoff, self._training
-        with handoff.changed:
-            status = handoff.begin_meeting(self._membership.rank in training.excluded)
+        status = handoff.begin_meeting(self._membership.rank in training.excluded)
         table = self._membership.gather(self._miners.complete(status))
         meeting = Meeting(table.validators, self._shares)
         self._membership.expel(table.miners & table.everyone.keys())  # they were admitted too late
@@ -82,14 +76,12 @@ class Rounds(threading.Thread):
         if not self._membership.joined or (meeting.anybody.waits and self._hangs()):
             return Outcome.OUTSIDE
         for rank, step in list(meeting.quitters.items())[:1]:
-            if not handoff.is_told:
-                handoff.is_told = True
-                self._membership.say(
-                    f"rank {rank} has left {self._place} at step {step} and called job.finish(), "
-                    "which ends the loop for all members; to leave alone, exit without that call"
-                )
+            training.replica.say_once(
+                f"rank {rank} has left {self._place} at step {step} and called job.finish(), "
+                "which ends the loop for all members; to leave alone, exit without that call"
+            )
         if meeting.anybody.stops:
-            handoff.stops = True
+            handoff.stop()
         if meeting.anybody.deals:
             self._deal(meeting)
         self._miners.conclude(meeting)
@@ -98,10 +90,10 @@ class Rounds(threading.Thread):
                 return Outcome.OUTSIDE
             outcome = meeting.after_round(result.last, training.loop.saver.due)
             if outcome == Outcome.SETTLED:
-                handoff.saves = meeting.anybody.saves
+                handoff.want_save(meeting.anybody.saves)
             if outcome:
                 return outcome
-            self._release()
+            handoff.release()
             if meeting.repeats:
                 handoff.call()
         stays = self._job.admit(self._place) and self._membership.joined
@@ -126,10 +118,11 @@ class Rounds(threading.Thread):
                 ahead = _SHARDS_AHEAD + meeting.most_used
                 meeting.deal({*training.excluded, *self._shares.outpaced}, ahead, miners)
                 meeting.relieve(training.replica.totals.work)
-                handoff.yields = not (self._membership.rank in meeting.takers or handoff.replays)
+                yields = not (self._membership.rank in meeting.takers or handoff.replays)
             else:
                 meeting.deal(training.excluded, ahead, miners, most)
-            handoff.usable = self._shares.count(self._membership.rank)
+                yields = False
+            handoff.data.allow(self._shares.count(self._membership.rank), yields)
             handoff.changed.notify_all()
 
     def _grace(self) -> float:
@@ -142,7 +135,7 @@ class Rounds(threading.Thread):
         handoff, rank = self._handoff, self._membership.rank
         self._miners.open_round()
         with handoff.changed:
-            handoff.asked = True
+            handoff.ask(True)
             handoff.changed.notify_all()
             handoff.changed.wait_for(
                 lambda: handoff.offer or handoff.closed or handoff.replays, self._grace()
@@ -158,7 +151,7 @@ class Rounds(threading.Thread):
             else:
                 for member, count in result.units.items():
                     shares.commit(member, count)
-                if handoff.deals and (lowest := shares.lowest()) is not None:
+                if handoff.data.deals and (lowest := shares.lowest()) is not None:
                     position.cursor = lowest * shares.size  # where attach() would resume
             handoff.end_round(result, rank)
         self._miners.end_round()

@@ -58,7 +58,7 @@ class SyncLoops:
         self._loop.place, joins = place, self._job.joins
         if not self._loop.attempted:
             return False
-        if not self._training.end_step(place) and not self._position.place.endswith(place):
+        if not self._training.end_step(place) and not self._loop.is_shared:
             self._loop.refuse()
         return self._job.joins != joins
 

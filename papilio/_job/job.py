@@ -14,6 +14,7 @@ from papilio._group.group import Group
 from papilio._group.view import is_miner
 from papilio._job import setup
 from papilio._job.joint_backups import JointBackups
+from papilio._job.place import Place, Stretch
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
 from papilio._job.unit import SingleRank, Unit
@@ -59,6 +60,25 @@ def open_membership(
     return membership
 
 
+class Role:
+    """How a rank takes part in the job. This base class is a member of the process group."""
+
+    def __init__(self, job: "Job") -> None:
+        self._job = job
+
+    def enter(self, place: str) -> bool:
+        """Joins at a boundary. Returns False if the members are elsewhere in the script."""
+        return self._job.join(place)
+
+    def current_epoch(self) -> int:
+        """Returns the job's epoch to a rank that is outside."""
+        return self._job.membership.current_epoch()
+
+    def awaited_miners(self) -> int:
+        """Counts the miners that lack the final state at the end of a loop."""
+        return 0
+
+
 class Job:
     """It knows nothing about optimizer steps. The training that holds it calls the boundaries."""
 
@@ -92,9 +112,7 @@ class Job:
         self.warmed_up = False  # this rank may join
         self.is_miner = self.group.credentials is not None and is_miner(self.group.record)
         self.follows = False  # it takes part as a miner that is no member of the group
-        self.enter: Callable[[str], bool] = self.join  # what a rank outside does at a boundary
-        self.current_epoch: Callable[[], int] = membership.current_epoch  # for a rank outside
-        self.awaited_miners: Callable[[], int] = lambda: 0  # at the end of a loop
+        self.role = Role(self)
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
         self._planner = Planner(membership)
@@ -235,7 +253,7 @@ class Job:
             self.prefetch.on_boundary()
         if not self.admit(place):
             membership.on_evicted(self.local_steps)
-        return self.keep_together() or not self.warmed_up or self.enter(place)
+        return self.keep_together() or not self.warmed_up or self.role.enter(place)
 
     def keep_together(self) -> bool:
         """Leaves the job if another rank of the unit is outside. Returns whether all are inside."""
@@ -340,7 +358,8 @@ class Job:
 
     def finish(self, loop: str, equalize: Callable[[], None]) -> None:
         """At the end of a loop, the members wait for live ranks that need the final state."""
-        membership, place = self.membership, f"the end of {loop}"
+        membership = self.membership
+        place = str(Place(loop, stretch=Stretch.END))
         membership.publish_progress(self.position.epoch, finishing=True)
         deadline = time.monotonic() + membership.followers.busy_limit
         membership.assemble()
@@ -350,7 +369,7 @@ class Job:
         while self.boundary(place) and self.warmed_up:
             if self.accounts:  # for the ranks that have joined since the last line
                 self.accounts.ledger.catch_up()
-            late, miners = membership.latecomers(), self.awaited_miners()
+            late, miners = membership.latecomers(), self.role.awaited_miners()
             if time.monotonic() >= deadline:
                 late, miners = [], 0
             counts = membership.gather(len(late) + miners).validators

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from papilio._errors import Diverged
 from papilio._job.job import Job
+from papilio._job.place import Place
 from papilio._job.saver import Saver
 from papilio._replication.gradients import Gradients
 from papilio._replication.held_schedule import HeldSchedule
@@ -45,6 +46,11 @@ class Loop:
     @property
     def driven(self) -> bool:
         return bool(self.running)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the members are in this rank's loop, though maybe in another part of it."""
+        return Place.parse(self._position.place).loop == Place.parse(self.place).loop
 
     def refuse(self) -> NoReturn:
         raise Diverged(
@@ -153,14 +159,14 @@ class Loop:
         position, membership = self._position, self._membership
         while True:
             if self._job.group.is_alone:  # skips to the epoch in which it can join
-                own = max(position.epoch, self._job.current_epoch())
+                own = max(position.epoch, self._job.role.current_epoch())
                 position.epoch = max(self._job.unit.gather("the start of an epoch", own))
                 if not membership.was_member:
                     position.epoch = min(position.epoch, max(total - 1, 0))
             if (epoch := position.epoch) >= total:
                 break
             membership.publish_progress(epoch)
-            self.place = f"epoch {epoch} of {loop}"
+            self.place = str(Place(loop, epoch))
             self.in_place, self.epoch_dealt = True, False
             self._schedule.hold(position.order is not None)
             yield epoch
@@ -168,7 +174,7 @@ class Loop:
                 position.begin_epoch(epoch + 1)
                 self.saver.amend()
                 self.save_if_due()
-            elif position.epoch < total and not position.place.endswith(loop):
+            elif position.epoch < total and not self.is_shared:
                 self.refuse()
 
     def batches(
@@ -211,5 +217,5 @@ class Loop:
             self._membership.publish_progress(self._position.epoch + 1)
         elif self.in_place:
             self._position.begin_epoch(self._position.epoch + 1)
-        elif not self._position.place.endswith(self.place):
+        elif not self.is_shared:
             self.refuse()

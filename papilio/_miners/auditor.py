@@ -1,30 +1,22 @@
 """Carries out a validator's audits of its own miners, and records all validators' verdicts."""
 
-import contextlib
 import itertools
-import json
 import random
-import time
 from collections.abc import Callable
-
-import numpy as np
-import torch
 
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
 from papilio._diloco.training import DiLoCoTraining
 from papilio._ledger.ledger import Audit, MinerEntry
-from papilio._miners import admission, messages, replay_data, similarity, verification
-from papilio._miners.audits import MARK, Audits, Segment
+from papilio._miners import admission, replay_data
+from papilio._miners.audits import MARK, Audits
 from papilio._miners.pieces import Coding
 from papilio._miners.registry import STRIKES, Registry
-from papilio._miners.replay import Batches, Interrupted, Replay, Task
-from papilio._miners.replay_data import Layout
-from papilio._miners.saved_state import SavedState
+from papilio._miners.replay import Batches
+from papilio._miners.replayer import Replayer
 from papilio._miners.seats import Outcome, Verdict
 from papilio._miners.server import Server
-from papilio._miners.spool import Spool, Stored
-from papilio._miners.verification import Directions, Run
+from papilio._miners.spool import Spool
 
 _KEPT = (8, 256)  # the least and most rounds whose outer weights a validator keeps
 _ROOM = 256 << 20  # bytes for more than the least
@@ -45,6 +37,7 @@ class Auditor:
     ) -> None:
         self._training, self._job, self._host, self._server = training, training.job, host, server
         self._codings = (Coding(coding.size, coding.dtype, "fp16"), coding)
+        self._replayer = Replayer(training, host, self._codings)
         self._spool: Spool | None = None
         self._every = every
         self._handoff = Handoff()
@@ -129,7 +122,7 @@ class Auditor:
                 self.audits.advance(self._training.replica.totals.rounds, suspects, drains)
                 claims = [one.evidence[0].claim for one in self.audits.segments()]
             units = [span for claim in claims for part in claim.parts for span in part.spans]
-            self._handoff.audited = units + replay_data.spare_units(self._training.every)
+            self._handoff.data.retain(units + replay_data.spare_units(self._training.every))
             self._handoff.changed.notify_all()
 
     def record(self, auditor: int, verdict: Verdict, convicts: bool) -> None:
@@ -170,85 +163,18 @@ class Auditor:
         """
         with self._server.changed:
             audits, segment = self.audits, self.audits.begin()
-        index, rows = self._host.share(json.dumps(segment and _task_of(segment)))
-        if not (tasks := [(at, one) for at, one in enumerate(map(json.loads, rows)) if one]):
-            return
-        order, (owner, task) = self._job.order, tasks[0]
-        assert order is not None
-        layout = Layout(index, len(rows), order.accumulate, self._training.every)
-        handoff = self._handoff
-
-        def on_step() -> None:
-            handoff.seen = time.monotonic()
-            called = self._host.gather(bool(handoff.outcome))
-            if len(called) != layout.ranks:
-                raise Interrupted
-            if any(called) and (own := replay.own):
-                paused, replay.own = SavedState(self._training.replica), None
-                own.restore()
-                if not resume():
-                    raise Interrupted
-                replay.own = SavedState(self._training.replica)
-                paused.restore()
-
-        replay = Replay(self._training, messages.read(Task, task), layout, self._codings, on_step)
-        handoff.replays = True
-        try:
-            with contextlib.suppress(Interrupted):
-                found = yield from self._verify(replay, segment if owner == index else None)
-                samples = sum(self._host.gather(replay.samples))
-                if segment and owner == index:
-                    with self._server.changed:
-                        audits.conclude(segment, found, samples / (segment.evidence[2] or 1))
-                    self._wake()
-        finally:
-            handoff.replays = False
-            if replay.own:
-                replay.own.restore()
-
-    def _verify(self, replay: Replay, segment: Segment | None) -> Batches:
-        """Only the rank that has the ``segment`` decides."""
-        found, runs, kind = None, None, 0
+        task = stored = None
         if segment:
-            sent = _directions_of(segment.evidence[0].content.stored, self._codings[1], replay)
-            runs = verification.quotient(sent, replay.data.steps, segment.trial)
-            kind = next(runs)
-
-        def decide(directions: Directions) -> int:
-            nonlocal found
-            try:
-                kind = runs.send(directions) if runs else 0
-            except StopIteration as end:
-                found, kind = end.value, 0
-            return max(self._host.gather(int(kind)))
-
-        kind = max(self._host.gather(int(kind)))
-        while kind:
-            kind = yield from replay.run(Run(kind), decide)
-        return found
-
-
-def _task_of(segment: Segment) -> Task:
-    upload, shards, _ = segment.evidence
-    claim, content, ranges = upload.claim, upload.content, iter(shards)
-    return Task(
-        secret.getrandbits(48),
-        segment.trial,
-        claim.steps,
-        [part.spans for part in claim.parts],
-        [list(itertools.islice(ranges, len(part.places))) for part in claim.parts],
-        claim.recipe,
-        [one.address for one in content.starts],
-        [content.previous.address] if content.previous else [],
-    )
-
-
-def _directions_of(stored: Stored, coding: Coding, replay: Replay) -> list[torch.Tensor]:
-    values, step = [], coding.places[0].stop
-    for block in replay.blocks:
-        first, stop = block.start // step, -(-block.place.stop // step)
-        around = np.concatenate([stored.read(index) for index in range(first, stop)])
-        values.append(
-            torch.from_numpy(around[block.start - first * step :][: block.rows * block.columns])
-        )
-    return similarity.directions(replay.blocks, values)
+            upload, shards, samples = segment.evidence
+            stored = upload.content.stored
+            previous = upload.content.previous
+            task = self._replayer.task_of(upload.claim, shards)._replace(
+                seed=secret.getrandbits(48),
+                starts=[start.address for start in upload.content.starts],
+                previous=[previous.address] if previous else [],
+            )
+        finding = yield from self._replayer.run(self._handoff, task, stored, resume)
+        if segment and finding:
+            with self._server.changed:
+                audits.conclude(segment, finding.quotient, finding.samples / (samples or 1))
+            self._wake()

@@ -89,6 +89,7 @@ class Exchange(threading.Thread):
 
     def run(self) -> None:
         handoff, outcome = self._handoff, Outcome.RUNNING
+        failure = None
         self._link.on_change = self._wake
         try:
             while not outcome:
@@ -96,12 +97,13 @@ class Exchange(threading.Thread):
         except ConnectionError:
             outcome = Outcome.OUTSIDE
         except BaseException as error:
-            handoff.error, outcome = error, Outcome.OUTSIDE
+            failure = error
+            outcome = Outcome.OUTSIDE
         if self._next:
             self._next.cancel()
         with handoff.changed:
-            handoff.outcome, handoff.in_flight, handoff.offer = outcome, False, None
-            handoff.changed.notify_all()
+            handoff.take_buffer()  # discards an offer
+            handoff.release(outcome, failure)
 
     def _wake(self) -> None:
         """The client's thread must not wait for a merge."""
@@ -113,7 +115,7 @@ class Exchange(threading.Thread):
         handoff, outbox, client = self._handoff, self._outbox, self._link.client
         self._check()
         with handoff.changed:
-            news, before = client.news, (handoff.usable, handoff.asked, handoff.rejected)
+            news, before = client.news, (handoff.data.usable, handoff.asked, handoff.rejected)
             outbox.on_news(news, client.lease)
             if self._uploads and outbox.follower.pending is None:
                 self._uploads = False
@@ -127,28 +129,28 @@ class Exchange(threading.Thread):
                 return Outcome.SETTLED
             if self._next is None and self._totals.rounds < newest:
                 self._next = self._link.submit(self._download.fetch_result(self._totals.rounds + 1))
-            offer, claim, handoff.offer, outbox.unsent = handoff.offer, outbox.unsent, None, None
-            applies = self._next and self._next.done() and (is_over or not handoff.holds)
-            handoff.in_flight = bool(offer or applies)
-            if before != (handoff.usable, handoff.asked, handoff.rejected):
+            applies = self._next and self._next.done() and (is_over or not handoff.miner.in_trial)
+            if before != (handoff.data.usable, handoff.asked, handoff.rejected):
                 handoff.changed.notify_all()
-            if not handoff.in_flight:
+            if not (handoff.offer or applies):
                 handoff.changed.wait(_LOOK)
                 return self._explain()
-        rounds = []
+            offer = handoff.take_buffer()
+            claim = outbox.unsent
+            outbox.unsent = None
+        finished = None
         if offer:
             self._sender.send(claim, news.replays)
             self._uploads |= claim is not None
         else:
-            rounds = self._apply()
+            finished = self._apply()
         with handoff.changed:
-            handoff.rounds += rounds
-            handoff.in_flight = False
+            handoff.add_round(finished)
+            handoff.release()
             outbox.update()
-            handoff.changed.notify_all()
         return Outcome.RUNNING
 
-    def _apply(self) -> list[Round]:
+    def _apply(self) -> Round | None:
         future, self._next = self._next, None
         assert future is not None
         try:
@@ -161,10 +163,10 @@ class Exchange(threading.Thread):
             raise
         except ConnectionError:  # the next home has it too
             time.sleep(_LOOK)
-            return []
+            return None
         self._download.apply(result)
         self._on_round(self._with_own_samples(result.round))
-        return [result.round]
+        return result.round
 
     def _with_own_samples(self, one: Round) -> Round:
         key, lease = self._link.key, self._outbox.follower.lease

@@ -68,7 +68,6 @@ class Home(Miners):
         self._expires = False  # the wait for miners, with this round
         self._seconds: list[float] = []  # of the latest rounds
         self.on_void: Callable[[int], None] = lambda serial: None  # the ledger omits such audits
-        job.awaited_miners = self._count_unfinished
         mail.spawn(self._server.run, lambda: mail.closed)
 
     def close(self) -> None:
@@ -86,14 +85,16 @@ class Home(Miners):
         self._publish()
 
     def begin(self, handoff: Handoff) -> None:
-        if setup.manifest() and not handoff.deals:
+        if setup.manifest() and not handoff.data.deals:
             raise RuntimeError(
                 f"papilio: rank {self._job.group.rank} runs an open job, which must deal and audit "
                 "its volunteers' data; loop over job.batches(loader)"
             )
         registry, self._handoff, self._gate.wake = self._registry, handoff, handoff.call
         if registry.stage.phase != Phase.TRAINS:  # or else this rank joins the rounds
-            registry.advance(Phase.TRAINS, replays=bool(self._job.settings.audit) and handoff.deals)
+            registry.advance(
+                Phase.TRAINS, replays=bool(self._job.settings.audit) and handoff.data.deals
+            )
             _, miners = slots.dismiss(self._job, registry.stage.number)
             registry.expect(miners, self._totals.rounds)
         self._membership.watch.admits_miners = False
@@ -132,8 +133,7 @@ class Home(Miners):
     def before_finish(self) -> None:
         self._ends += 1
 
-    def _count_unfinished(self) -> int:
-        """At the end of a loop, the connected miners that lack the final state."""
+    def count_unfinished(self) -> int:
         registry, members = self._registry, self._membership.members
         if registry.stage.ends < self._ends:
             registry.advance(Phase.ENDED, ends=self._ends)
@@ -254,7 +254,8 @@ class Home(Miners):
                     registry, self._terms(), meeting.starves
                 )
                 lowest = registry.shares.lowest()
-                handoff.calls |= meeting.holds_too_much
+                if meeting.holds_too_much:
+                    handoff.call()
                 self._auditor.advance(registry, drains=lowest is None)
             self._news = self._news._replace(cursor=lowest or 0)
             meeting.awaits_miners = bool(registry.busy())
@@ -285,7 +286,7 @@ class Home(Miners):
             return []
         rows = self._intake.exchange(own)
         with self._handoff.changed:
-            return self._intake.admit(rows, length, self._handoff.deals)
+            return self._intake.admit(rows, length, self._handoff.data.deals)
 
     def add(self, factor: float) -> None:
         self._intake.add(factor)

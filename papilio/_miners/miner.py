@@ -11,12 +11,13 @@ from typing import NoReturn
 
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
-from papilio._diloco.meeting_rules import Outcome
-from papilio._diloco.member import Member
+from papilio._diloco.miners import Miners
 from papilio._diloco.records import Round
+from papilio._diloco.roles import MemberRole
 from papilio._diloco.training import DiLoCoTraining
 from papilio._errors import DeadlineExceeded, Diverged, QuorumLost
 from papilio._job import setup
+from papilio._job.place import Place
 from papilio._ledger import lines
 from papilio._membership.membership import end
 from papilio._miners import slots
@@ -34,15 +35,12 @@ _PASSES = 8  # over the results that it has missed, before it trains in any case
 _DESERTED = 1.0  # seconds without a connection, before it asks whether the validators have ended
 
 
-class Miner(Member):
-    def __init__(
-        self,
-        training: DiLoCoTraining,
-        host: Host | ShardedHost,
-        overlap: bool,
-        on_round: Callable[[Round], object] | None,
-    ) -> None:
-        super().__init__(training, host, overlap, on_round)
+class Miner(MemberRole):
+    def __init__(self, training: DiLoCoTraining, host: Host | ShardedHost, overlap: bool) -> None:
+        super().__init__(training, Miners())
+        self._replica = training.replica
+        self._host = host
+        self._overlap = overlap
         job, self._membership = training.job, training.membership
         assert job.group.credentials is not None
         self._link = Link(job.group.rank, job.group.credentials.seed, job.group.say)
@@ -55,10 +53,8 @@ class Miner(Member):
         self._is_checked = False
         self._counted = (time.monotonic(), 0)  # the time and the bytes of the last round
         self._receipts = threading.Lock()
-        job.enter = self._enter
         self._set_quiet(True)
         if not self._has_slot:
-            job.current_epoch = self._first_epoch
             job.group.say(
                 f"is a miner without a slot, which the job knows as {self._link.key}. The script's "
                 "own collectives return only this rank's values"
@@ -70,7 +66,6 @@ class Miner(Member):
             links.is_quiet = quiet
 
     def close(self) -> None:
-        super().close()
         self._link.close()
         self._save_receipts()
         self._set_quiet(False)
@@ -128,18 +123,20 @@ class Miner(Member):
 
     # Getting the state.
 
-    def _first_epoch(self) -> int:
+    def current_epoch(self) -> int:
         """Once it has had the state, its own position follows the job."""
+        if self._has_slot:
+            return super().current_epoch()
         with contextlib.suppress(ConnectionError):
             if not self._membership.was_member:
                 self._await(lambda _: bool(self._client.home))
                 return int(self._download.wait(self._client.fetch("epoch"))[0])
         return 0
 
-    def _enter(self, place: str) -> bool:
+    def enter(self, place: str) -> bool:
         """Takes the place of a join. Returns False if the job is elsewhere in the script."""
         job = self._job
-        if place.startswith("the end of"):
+        if Place.parse(place).is_end:
             return self._while_audible(lambda: job.join(place))
         continues, job.follows = job.follows, False
         self._take_state(
@@ -171,7 +168,7 @@ class Miner(Member):
             yield
         except Diverged as error:
             if not self._has_slot:  # or else it has told them over its links
-                why = str(error).partition("the job's: ")[2] or str(error)
+                why = self._job.definition.refusal or str(error)
                 self._link.soon(self._client.tell, "refusal", None, why.encode())
             if setup.manifest():  # a volunteer has not written the script that a traceback shows
                 print(error, file=sys.stderr)
@@ -220,9 +217,9 @@ class Miner(Member):
 
     # A stage.
 
-    def start(self, place: str) -> None:
+    def begin(self, handoff: Handoff) -> None:
         job = self._job
-        if not (self._has_slot or self.handoff.deals):
+        if not (self._has_slot or handoff.data.deals):
             raise RuntimeError(
                 "papilio: a miner without a slot has no rank of its own by which it could choose "
                 "its data; loop over job.batches(loader), or ask for an invitation with a slot"
@@ -234,58 +231,51 @@ class Miner(Member):
             job.follows = True
         if job.order and job.order.reader is not None and job.settings.audit:
             job.order.reader.most_lanes = 1  # a replay could not tell the order of the batches
-        self._begin(place)
         self._outbox = Outbox(
-            self._training, self.handoff, self._link.key, self._stage, self._client.news
+            self._training, handoff, self._link.key, self._stage, self._client.news
         )
         # The ranks of a host may have taken the state of different rounds.
-        self.handoff.rejected = self._replica.is_sharded and not self._is_equal_in_host()
+        if self._replica.is_sharded and not self._is_equal_in_host():
+            handoff.reject()
         self._link.begin_stage(Report(self._stage))
-        self._lend_group()
 
     def _is_equal_in_host(self) -> bool:
-        return len(set(self.host.gather(self._replica.totals.rounds))) == 1
+        return len(set(self._host.gather(self._replica.totals.rounds))) == 1
 
-    def _new_thread(self) -> threading.Thread:
+    def new_thread(self, handoff: Handoff, place: str) -> threading.Thread:
         assert self._outbox is not None
         parts, hooks = (self._link, self._sender, self._download), (self._check, self._record)
-        return Exchange(self._training, self.handoff, self._outbox, parts, self._overlap, hooks)
+        return Exchange(self._training, handoff, self._outbox, parts, self._overlap, hooks)
 
     def _record(self, one: Round) -> None:
         (began, sent), self._counted = self._counted, (time.monotonic(), self._client.sent)
         one.seconds, one.bytes_sent = self._counted[0] - began, self._counted[1] - sent
-        self.averaging.history.append(one)
+        self.history.append(one)
 
-    def count(self, samples: int) -> None:
-        with self.handoff.changed:
-            super().count(samples)
-            if self._outbox:
-                self._outbox.on_step()
-                self._outbox.update()
-            self.handoff.changed.notify_all()
+    def on_step(self) -> None:
+        if self._outbox:
+            self._outbox.on_step()
 
-    def _is_due(self) -> bool:
+    def is_due(self, handoff: Handoff) -> bool:
         return bool(self._outbox and self._outbox.is_due)
 
-    def _on_merged(self, has_results: bool, was_reset: bool) -> None:
+    def on_merged(self, has_results: bool, was_reset: bool) -> None:
         if self._outbox:
             self._outbox.on_merged(has_results, was_reset)
-        self.handoff.changed.notify_all()
 
-    def _offer(self, due: bool) -> None:
+    def offer(self, handoff: Handoff, due: bool) -> None:
         assert self._outbox is not None
-        self._outbox.offer(self.host)
-        super()._offer(due)
+        self._outbox.offer(self._host)
+        super().offer(handoff, due)
         self._outbox.update()
 
-    def _leave(self) -> Outcome:
-        self._outbox, self._job.follows = None, False
-        return super()._leave()
+    def leave(self) -> None:
+        self._outbox = None
+        self._job.follows = False
 
-    def _settle(self) -> None:
+    def settle(self, place: str, saves: bool) -> None:
         job, stage, client = self._job, self._stage + 1, self._client
-        self.handoff, self._replica.settled, self._outbox = Handoff(), True, None
-        self._replica.weights.reset()
+        self._outbox = None
         with contextlib.suppress(ConnectionError):  # only the buffers may differ then
             self._download.take_state(f"settled/{stage}", stage)
         self._done = stage
@@ -294,7 +284,7 @@ class Miner(Member):
             def is_awaited() -> bool:
                 return client.news.stage == stage and client.news.admits and not client.refusal
 
-            self._while_audible(lambda: slots.enter(job, self._place, is_awaited))
+            self._while_audible(lambda: slots.enter(job, place, is_awaited))
         self._link.begin_stage(Report(stage))
 
     def finish(self, loop: str) -> None:
@@ -305,7 +295,7 @@ class Miner(Member):
             is_there = self._has_slot and news.phase == Phase.ENDED and news.ends == ends + 1
             enters = all(job.unit.gather("the end of a loop", is_there, job.settings.wait))
         if enters:
-            super().finish(loop)
+            self._training.loop.finish(loop)
         else:
             self._take_state(lambda one: one.phase != Phase.SETTLED)
         news, self._ends = self._client.news, ends + 1

@@ -30,7 +30,7 @@ class Outbox:
         self._steps = 0  # since the last round began
         self._has_merged(self._replica.totals.rounds)
         self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
-        handoff.blocked = True
+        handoff.miner.block(True, awaits=False)
 
     def _rates(self) -> list[float]:
         groups = (group for one in self._replica.optimizers for group in one.param_groups)
@@ -44,10 +44,10 @@ class Outbox:
     def _is_long(self) -> bool:
         """Whether the progress may be sent although the miner could train on."""
         is_short = self._news.replays and self._handoff.steps < LEAST_STEPS
-        return not (self._handoff.holds or is_short)
+        return not (self._handoff.miner.in_trial or is_short)
 
     def _taken(self) -> spans.Spans:
-        return spans.split(self._shares.held.get(self._rank, []), self._handoff.used)[0]
+        return spans.split(self._shares.held.get(self._rank, []), self._handoff.data.used)[0]
 
     # On the thread that talks to the home.
 
@@ -55,12 +55,16 @@ class Outbox:
         handoff, follower = self._handoff, self.follower
         if news.stage != self.stage:
             return
-        self._news, handoff.stops = news, handoff.stops or news.stops
+        self._news = news
+        if news.stops:
+            handoff.stop()
         if follower.on_news(news):
             self._steps = 0
         if lease and follower.on_lease(lease):
-            handoff.rejected, handoff.offer, self.unsent = True, None, None
-            handoff.trial, handoff.holds, self._own_places = lease.trial, False, {}
+            handoff.reject()
+            handoff.miner.end_trial(another_follows=lease.trial)
+            self.unsent = None
+            self._own_places = {}
         self._shares.free = [(news.cursor, ENDLESS)]  # a stream keeps what may still be dealt
         if not self._position.shards:
             self._position.cursor = news.cursor * self._shares.size
@@ -69,22 +73,25 @@ class Outbox:
     def update(self) -> None:
         """Lets the training thread see the lease."""
         handoff, follower, lease = self._handoff, self.follower, self.follower.lease
-        rounds, has_progress = self._replica.totals.rounds, bool(handoff.steps or handoff.places)
-        handoff.blocked = handoff.rejected or not follower.may_send(rounds)
-        handoff.awaits = follower.awaits(rounds)
+        rounds, has_progress = (
+            self._replica.totals.rounds,
+            bool(handoff.steps or handoff.data.places),
+        )
+        blocked = handoff.rejected or not follower.may_send(rounds)
+        handoff.miner.block(blocked, follower.awaits(rounds))
         is_done = handoff.waits == Waits.FOR_END or (
             handoff.waits and lease and (lease.dry or lease.trial)
         )
         answers = follower.asked and self._is_long
-        handoff.asked = has_progress and not handoff.blocked and bool(answers or is_done)
+        handoff.ask(has_progress and not blocked and bool(answers or is_done))
         taken = self._taken()
-        unused = [] if handoff.rejected else follower.unused(taken, handoff.end)
-        handoff.yields = handoff.rejected or follower.has_tried
+        unused = [] if handoff.rejected else follower.unused(taken, handoff.data.end)
+        yields = handoff.rejected or follower.has_tried
         self._shares.held[self._rank] = taken + unused
-        handoff.usable = handoff.used + spans.length(unused)
+        handoff.data.allow(handoff.data.used + spans.length(unused), yields)
         if unused:
-            handoff.horizon = 2 * unused[-1][1] + _HORIZON * self._news.every
-        if lease and handoff.by_shard:
+            handoff.data.look_ahead_to(2 * unused[-1][1] + _HORIZON * self._news.every)
+        if lease and handoff.data.by_shard:
             fresh = set(spans.units(unused))
             self._position.begun |= {
                 shard: max(done, self._own_places.get(shard, 0))
@@ -94,34 +101,38 @@ class Outbox:
 
     def report(self, overlap: bool) -> Report:
         handoff, follower, news = self._handoff, self.follower, self._news
-        unused = handoff.usable - handoff.used
+        unused = handoff.data.usable - handoff.data.used
         waits = handoff.waits if handoff.waits == Waits.FOR_END or not unused else Waits.NO
-        unsent = bool(handoff.steps or handoff.places or handoff.offer or follower.has_unresolved)
+        unsent = bool(
+            handoff.steps or handoff.data.places or handoff.offer or follower.has_unresolved
+        )
         hungry = (
-            follower.hunger(unused, handoff.stride)
-            if handoff.deals and not handoff.rejected
+            follower.hunger(unused, handoff.data.stride)
+            if handoff.data.deals and not handoff.rejected
             else -1
         )
         # Without overlap, a miner that was late for a round cannot train until the next one.
         stuck = not (overlap or news.collects) and follower.pending is not None
-        is_sent = follower.pending is not None and not handoff.holds
+        is_sent = follower.pending is not None and not handoff.miner.in_trial
         due = (self._steps >= news.every and (self._is_long or is_sent)) or stuck
         return Report(
             *(self.stage, Waits.NO if handoff.rejected else waits, unsent, hungry),
-            *(news.openings if due else -1, handoff.stride, handoff.end),
+            *(news.openings if due else -1, handoff.data.stride, handoff.data.end),
         )
 
     # On the training thread.
 
     def on_step(self) -> None:
         self._steps += 1
+        self.update()
+        self._handoff.changed.notify_all()
 
     @property
     def is_due(self) -> bool:
         handoff = self._handoff
         enough = self._steps >= self._news.every and self._is_long
-        enough = handoff.steps >= TRIAL_STEPS if handoff.holds else enough
-        return enough and bool(handoff.steps) and not (handoff.blocked or handoff.waits)
+        enough = handoff.steps >= TRIAL_STEPS if handoff.miner.in_trial else enough
+        return enough and bool(handoff.steps) and not (handoff.miner.blocked or handoff.waits)
 
     def on_merged(self, has_results: bool, was_reset: bool) -> None:
         steps, round = self._handoff.steps, self._replica.totals.rounds
@@ -131,22 +142,24 @@ class Outbox:
             self._merges.append((steps, round))
         self._steps = 0 if was_reset else self._steps
         self.update()
+        self._handoff.changed.notify_all()
 
     def offer(self, host: Host | ShardedHost) -> None:
         """A collective of the host. Call it before the handoff's ``make_offer()``."""
         handoff, follower = self._handoff, self.follower
-        places = [(shard, one.done, one.ended) for shard, one in handoff.places.items()]
+        places = [(shard, one.done, one.ended) for shard, one in handoff.data.places.items()]
         used, kept = self._taken(), []
-        if handoff.by_shard:
+        if handoff.data.by_shard:
             used = [(shard, shard + 1) for shard, _, ended in places if ended]
             kept = spans.without(self._taken(), used)
             self._own_places |= {shard: done for shard, done, _ in places}
         index, rows = host.share(json.dumps(follower.part(handoff.samples, used, places)))
-        self._shares.held[self._rank], handoff.used = kept, spans.length(kept)
+        self._shares.held[self._rank] = kept
+        handoff.data.use(spans.length(kept) - handoff.data.used)
         rates = list(zip(self._first_rates, self._rates(), strict=False))
         recipe = Recipe(self._merges, self._carries, rates, self._replica.model.training)
         if index == 0:
             parts = [messages.read(Part, json.loads(row)) for row in rows]
-            self.unsent = follower.claim(handoff.steps, handoff.holds, parts, recipe)
+            self.unsent = follower.claim(handoff.steps, handoff.miner.in_trial, parts, recipe)
         self._has_merged(self._merges[-1][1], carries=handoff.steps > 0)
-        handoff.holds = handoff.trial = False
+        handoff.miner.end_trial(another_follows=False)

@@ -32,8 +32,8 @@ class Task(NamedTuple):
     units: list[list[tuple[int, int]]]  # of each rank of the miner
     shards: list[list[tuple[int, int, int, bool]]]
     recipe: Recipe
-    starts: list[tuple[str, int]]
-    previous: list[tuple[str, int]]  # at most one
+    starts: list[spool.Address]
+    previous: list[spool.Address]  # at most one
 
 
 class Interrupted(Exception):

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 
 from papilio._job.job import Job
+from papilio._job.place import Place, Stretch
 from papilio._membership.membership import POLL
 
 
@@ -26,7 +27,7 @@ def dismiss(job: Job, stage: int) -> tuple[int, list[int]]:
 
 
 def _name(place: str) -> str:
-    return f"the pause after {place}"
+    return str(Place.parse(place)._replace(stretch=Stretch.PAUSE))
 
 
 def _await_miners(job: Job, place: str, awaited: Callable[[], int]) -> None:

@@ -13,6 +13,7 @@ from papilio._miners import messages
 
 _PREFIX = struct.Struct("<IB")  # a frame's length and kind; see csrc/control/connection.hpp
 _REFUSAL, _CLIENT = 2, 20
+_FINAL = b"[final] "  # marks a refusal; see csrc/control/clients/clients.cpp
 _LARGEST = 1 << 20  # bytes of a frame
 _UNSENT = 64 << 10  # bytes that wait in the kernel, so that a report overtakes most of an upload
 _IN_FLIGHT = 8  # requests
@@ -87,8 +88,8 @@ class Connection(asyncio.Protocol):
 
     def _on_frame(self, frame: int, body: bytes) -> None:
         if frame == _REFUSAL:
-            why = body.decode(errors="replace")
-            return self._on_message(self, "refusal", {"why": why, "final": "revoked" in why})
+            why = body.removeprefix(_FINAL).decode(errors="replace")
+            return self._on_message(self, "refusal", {"why": why, "final": body.startswith(_FINAL)})
         kind, value, data = messages.unpack(body)
         if kind == "ping":
             self.send("pong", value)

@@ -71,6 +71,7 @@ class Definition:
         self._proven: set[Section] = set()
         self._refused: set[int] = set()
         self._said: set[str] = set()
+        self.refusal = ""  # the differences for which this rank was refused
         if membership.links:
             membership.links.contacts.serve("definition", self._on_wanted)
             membership.links.contacts.serve("refusal", self._on_refusal)
@@ -226,6 +227,7 @@ class Definition:
             remedy = _NEW_MANIFEST
         listed = "; ".join(one.describe() for one in found[:_LISTED])
         more = f", and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
+        self.refusal = listed + more
         error = Diverged(
             f"papilio: rank {membership.rank} cannot take part, because its "
             f"{'data' if of_data else 'script'} differs from the job's: {listed}{more}. "

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from papilio._elastic.loops import SyncLoops
 from papilio._job.attachment import Attachment
+from papilio._job.place import Place
 from papilio._replication.order import Order
 from papilio.integrations._pace import Pace, Plan
 
@@ -69,7 +70,7 @@ class Course:
                 self.is_complete = False
                 yield epoch
                 if not self.in_place:
-                    if self._position.place.startswith("the end of"):
+                    if Place.parse(self._position.place).is_end:
                         self._position.epoch = total  # it joins there, and gets the job's epoch
                 elif self._ends_training():
                     break

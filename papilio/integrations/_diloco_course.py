@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from papilio._diloco.interface import DiLoCo
 from papilio._diloco.records import Round
+from papilio._diloco_api import DiLoCo
 from papilio._errors import CheckpointError
 from papilio._state import dtensors, fsdp
 from papilio.integrations._course import Batch, Course

@@ -36,7 +36,8 @@ Clients::~Clients() { site_.config.access->clients = nullptr; }
 const char* Clients::whyRefused(Connection& connection) const {
   const tls::Member& member = connection.session().peer();
   if (site_.isRevoked(member)) {
-    return "the job's owner has revoked this invitation; ask for a new one";
+    // A miner reads the code in brackets, and stops calling.
+    return "[final] the job's owner has revoked this invitation; ask for a new one";
   }
   if (!open_) return "it does not train with DiLoCo yet";
   if (!member.ticket.miner || connection.nested())

@@ -105,7 +105,7 @@ job = papilio.DiLoCo(model, optimizer, every=4, on_round=rounds.append)
 for step in range(6):
     add(model, optimizer, rank)
     if (rank, step) == (1, 0):
-        while not any(1 in one.skipped for one in job._member.averaging.history.copy()):
+        while not any(1 in one.skipped for one in job._member.role.history.copy()):
             compute(0.01)
 while rank == 0 and not any(1 in one.skipped for one in rounds):
     compute(0.01)

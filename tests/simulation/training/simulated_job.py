@@ -28,7 +28,9 @@ from papilio._diloco import handoff, rounds
 from papilio._diloco.host import Host
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
+from papilio._diloco.miners import Miners
 from papilio._diloco.records import Rule
+from papilio._diloco.roles import Validator
 from papilio._diloco.training import DiLoCoTraining
 from papilio._discovery import start
 from papilio._elastic.loops import SyncLoops
@@ -228,7 +230,10 @@ class Process(virtual_time.Host):
         job = Job(_Membership(group, no_followers(_BUSY_TIMEOUT), 60.0), replica, settings)
         if plan.diloco:
             training = DiLoCoTraining(job, replica, Rule(plan.batch + 1, "raw", 1.0, 0.0))
-            member = Member(training, Host(training, None), draw.random() < 0.7, self._on_round)
+            host = Host(training, None)
+            overlap = draw.random() < 0.7
+            role = Validator(training, Miners(), host.first, overlap)
+            member = Member(training, host, overlap, self._on_round, role)
             attachment = Attachment(training, DiLoCoLoops(training, member, 1))
         else:
             training = SyncTraining(job)

@@ -15,9 +15,11 @@ from papilio._diloco.admission import DiLoCoMembership, MemberUnit
 from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
+from papilio._diloco.miners import Miners
 from papilio._diloco.outer_rules import SHORTEST
 from papilio._diloco.records import Round, Rule
 from papilio._diloco.replica import OuterReplica
+from papilio._diloco.roles import MemberRole, Validator
 from papilio._diloco.sharded import ShardedReplica
 from papilio._diloco.staged import StagedReplica
 from papilio._diloco.training import DiLoCoTraining
@@ -95,17 +97,13 @@ def _describe_parameters(job: Job, replica: OuterReplica) -> None:
             del fields[key]
 
 
-def _open_member(
-    training: DiLoCoTraining,
-    host: Host | ShardedHost,
-    overlap: bool,
-    on_round: Callable[[Round], object] | None,
-    audit_every: int,
-) -> Member:
+def _open_role(
+    training: DiLoCoTraining, host: Host | ShardedHost, overlap: bool, audit_every: int
+) -> MemberRole:
     if training.job.is_miner:
-        return Miner(training, host, overlap, on_round)
-    home = Home(training, host, audit_every) if training.job.definition.invited else None
-    return Member(training, host, overlap, on_round, home)
+        return Miner(training, host, overlap)
+    miners = Home(training, host, audit_every) if training.job.definition.invited else Miners()
+    return Validator(training, miners, host.first, overlap)
 
 
 class DiLoCo(Attachment):
@@ -225,7 +223,8 @@ class DiLoCo(Attachment):
                 training.gradients.hooks_tensors = bool(parallelism.stages_of(model))
                 fsdp.on_unshard(model, training.gradients.watch_gathered)
             host = ShardedHost(training, link) if link else Host(training, group)
-            self._member = _open_member(training, host, overlap, on_round, audit_every)
+            role = _open_role(training, host, overlap, audit_every)
+            self._member = Member(training, host, overlap, on_round, role)
         except ValueError:
             training.close(well=False)
             raise
@@ -237,10 +236,10 @@ class DiLoCo(Attachment):
         except BaseException:
             self._member.close()
             raise
-        self._member.miners.open()
-        history = self._member.averaging.history
+        role.miners.open()
+        history = role.history
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
-        if isinstance(home := self._member.miners, Home):
+        if isinstance(home := role.miners, Home):
             self._page = open_page(training, home, history)
 
     @property
