@@ -21,8 +21,7 @@ from papilio._state.checkpoint_positions import Plan
 from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
 
-FORMAT = 4
-_FORMAT_WITHOUT_POSITIONS = 3
+FORMAT = 5
 _UNSHARED = "the ranks of a replica must share the checkpoint folder"
 
 
@@ -168,7 +167,7 @@ def write(path: pathlib.Path, state: Snapshot, facts: dict[str, Any], plan: Plan
     first = grid is None or grid.position == 0
     names = on_all_shards(grid, lambda: checkpoint_folder.begin(path) if first else "")
     partial = path.parent / max(names)
-    manifest = {"format": FORMAT if plan.by_position else _FORMAT_WITHOUT_POSITIONS, **facts}
+    manifest = {"format": FORMAT, **facts}
     try:
         if plan.whole:
             description = state.description()

@@ -16,7 +16,7 @@ from papilio._diloco.weights import OuterWeights
 from papilio._reports import Chunk
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
-SAMPLE = pathlib.Path(__file__).parents[2] / "released" / "checkpoints" / "format-3"
+SAMPLES = pathlib.Path(__file__).parents[2] / "released" / "checkpoints"
 LOOPS = """
 model, optimizer = tally()
 job = papilio.DiLoCo(model, optimizer, every=2, samples=2 + rank, on_round=rounds.append,
@@ -49,9 +49,10 @@ def test_loops_and_checkpoints_have_no_look_ahead_but_keep_the_momentum(overlap,
     assert torch.load(tmp_path / "model.pt")["model.counts"].tolist() == after
 
 
-def test_the_stored_sample_resumes_with_its_momentum(tmp_path):
-
-    before, (after, _) = run_loops(shutil.copytree(SAMPLE, tmp_path / "saved"), [26], size=1)
+@pytest.mark.parametrize("sample", ["format-3", "format-5"])
+def test_the_stored_sample_resumes_with_its_momentum(sample, tmp_path):
+    folder = shutil.copytree(SAMPLES / sample, tmp_path / "saved")
+    before, (after, _) = run_loops(folder, [26], size=1)
     assert before[1] > 0 and after[0] > before[0] + 2
     assert after[1] > before[1] and after[3:] == [0] * 5
 

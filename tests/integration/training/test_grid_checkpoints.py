@@ -42,7 +42,7 @@ def manifest(folder):
 def test_stages_resume_with_another_number_of_replicas(layout, four, two, tmp_path):
     saved = call(four, tmp_path, layout, STAGES, steps=2)
     assert saved[0]["values"] != saved[2]["values"]
-    assert manifest(tmp_path)["format"] == 4 and len(manifest(tmp_path)["positions"]) == 2
+    assert len(manifest(tmp_path)["positions"]) == 2
     assert call(four, tmp_path, layout, STAGES) == saved
     assert call(two, tmp_path, layout, ONE_PIPELINE) == [saved[0], saved[2]]
 
@@ -71,7 +71,7 @@ def test_plain_shards_resume_only_at_their_place_in_the_mesh(four, tmp_path):
 def test_dtensors_on_any_mesh_resume_with_another_sharding(four, two, tmp_path):
     sizes = {"replicate": 1, "shard": 2, "tp": 2}
     saved = call(four, tmp_path, "", sizes, steps=2, whole=True)[0]["values"]
-    assert manifest(tmp_path)["format"] == 3
+    assert "positions" not in manifest(tmp_path)
     for ranks, other in [(four, sizes), (two, {"replicate": 1, "tp": 2}), (two, {"replicate": 2})]:
         assert all(one["values"] == saved for one in call(ranks, tmp_path, "", other, whole=True))
 
