@@ -17,6 +17,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleLoopedBFS
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
+from torch.distributed.tensor.experimental._context_parallel import _attention as ring
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
@@ -57,9 +58,47 @@ class Experts(nn.Module):
         return x + total.redistribute(None, [Shard(0)]).to_local()
 
 
+class RingAttention(torch.autograd.Function):
+    """torch's context parallelism, which it connects only to the attention kernels of GPUs."""
+
+    @staticmethod
+    def forward(ctx, group, *inputs):
+        kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
+        ring._cp_options.enable_load_balance = False  # it needs causal attention
+        ring._cp_options.convert_to_f32 = False
+        outputs = ring._templated_ring_attention(group, 2, kernel, *inputs)
+        ctx.group = group
+        ctx.save_for_backward(*inputs, *outputs)
+        return outputs[0]
+
+    @staticmethod
+    def backward(ctx, gradient):
+        kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
+        arguments = (ctx.group, 2, kernel, gradient, "grad_out", *ctx.saved_tensors)
+        return None, *ring._templated_ring_attention_backward(*arguments, False, dropout_p=0.0)
+
+
+class Attention(nn.Module):
+    """Treats the batch as one sequence. With a group, each rank has a part of that sequence."""
+
+    group = None
+
+    def __init__(self):
+        super().__init__()
+        self.project = nn.Linear(WIDTH, 3 * WIDTH)
+
+    def forward(self, x):
+        inputs = [part.contiguous() for part in self.project(x)[None, None].chunk(3, -1)]
+        if self.group is None:
+            return x + nn.functional.scaled_dot_product_attention(*inputs)[0, 0]
+        return x + RingAttention.apply(self.group, *inputs)[0, 0]
+
+
 def network(kind):
     torch.manual_seed(0)
     blocks = [Block(4 * (index + 1)) for index in range(4 if kind == "pipeline" else 2)]
+    if kind == "context":
+        blocks.insert(1, Attention())
     return nn.Sequential(*blocks, *[Experts()] * (kind == "experts")).double()
 
 
@@ -147,6 +186,20 @@ def sharded_tensor(model):
     for module in (*model, model):
         fully_shard(module, mesh=mesh["replicate", "shard"])
     return model, mesh["replicate"], dist.get_rank() // 2, None
+
+
+def context(model):
+    mesh = mesh_of(replicate=2, cp=2)
+    model[1].group = mesh.get_group("cp")
+    for module in (*model, model):
+        fully_shard(module, mesh=mesh)
+    reader, position = mesh.get_coordinate()
+
+    def run(step):
+        inputs, targets = (whole.chunk(2)[position] for whole in batch(step, reader))
+        nn.functional.mse_loss(model(inputs), targets).backward()
+
+    return model, mesh["replicate"], reader, run
 
 
 def experts(model):

@@ -5,6 +5,7 @@ import pytest
 import replica_program
 import torch
 from cluster import Cluster, Zygote
+from scripts import await_line
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -21,6 +22,7 @@ def cluster(size):
         pytest.param("tensor", 4, [0, 2]),
         pytest.param("single", 3, [2]),
         pytest.param("sharded_tensor", 8, [4, 5, 6, 7], marks=pytest.mark.nightly),
+        pytest.param("context", 4, [2, 3], marks=pytest.mark.nightly),
         pytest.param("experts", 4, [2, 3], marks=pytest.mark.nightly),
     ],
 )
@@ -125,5 +127,6 @@ for part, full in zip(both.parameters(), whole.parameters()):
 def test_what_does_not_fit_the_declaration_is_refused():
     with cluster(4) as ranks:
         ranks.run(REFUSALS)
+        await_line(ranks[3], "differs")  # another thread reads the log
         differing = [rank.rank for rank in ranks if any("differs" in line for line in rank.errors)]
     assert differing == [3]
