@@ -20,7 +20,7 @@ from papilio._miners.pieces import Coding
 
 SIZE = 8192  # elements of float64, which are 64 KiB
 MARK = "round record: "
-_RECIPE = Recipe([], False, [], True)
+_RECIPE = Recipe()
 _PLACES = np.arange(1, SIZE + 1)
 
 

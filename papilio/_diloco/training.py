@@ -34,6 +34,7 @@ class DiLoCoTraining:
         self.loop = Loop(job, self.gradients, self.equalize)
         self.before_update: Callable[[], None] = lambda: None
         self.skips: Callable[[Any], bool] = lambda optimizer: False
+        self.last_step: int | None = None  # at which a framework will leave the loop
         self.patience: float = job.group.option("patience")
         # A slow member delays nobody's steps, so only the longest limit applies.
         self.busy_limit = job.membership.patient_limit = (

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from papilio._diloco.shares import ENDLESS
 from papilio._diloco.spans import Spans
 from papilio._group.untrusted import parse
+from papilio._miners.recipe import Recipe
 
 PROTOCOL = 1
 FIRST_KEY = 1000  # without a slot; each invitation has so many keys
@@ -88,15 +89,6 @@ class Part(NamedTuple):
     samples: int
     spans: Spans  # in the order of their use
     places: list[tuple[int, int, bool]]  # a shard, its samples so far, and whether it has ended
-
-
-class Recipe(NamedTuple):
-    """What a replay needs besides the data."""
-
-    merges: list[tuple[int, int]]  # before which step it took the outer weights of which round
-    carries: bool  # its first weights contained its previous update
-    rates: list[tuple[float, float]]  # of each parameter group, at the first and the last step
-    training: bool  # the model's mode
 
 
 class Claim(NamedTuple):

@@ -19,8 +19,8 @@ GARBAGE = [
     ("report", [2**60, 0, False, 0, 0, 1, 1, False], b""),
     ("get", [0, {}, 0], b""),
     ("piece", None, b"no claim precedes it"),
-    ("claim", [[1, 1, False, [], [[], False, [], True]], False], b""),
-    ("claim", [[1, 1, False, [[0, 1, 1, [], []]], [[], False, [], True]], False], b""),
+    ("claim", [[1, 1, False, [], Recipe()], False], b""),
+    ("claim", [[1, 1, False, [[0, 1, 1, [], []]], Recipe()], False], b""),
 ]
 
 
@@ -54,7 +54,7 @@ class Liar:
         lease, self._number = client.lease, self._number + 1
         first = lease.spans[0][0] + shift
         parts = [Part(self._key, lease.number, 1, [(first, first + 1)], [])]
-        claim = Claim(self._number, 1, False, parts, Recipe([], False, [], True))
+        claim = Claim(self._number, 1, False, parts, Recipe())
         client.upload(claim, [np.full(2 * TOTAL, value).tobytes()])
         await self.wait(lambda: client.lease.number != lease.number)
         client.end_upload()
