@@ -129,11 +129,10 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
     tally, scores = chain.tally, chain.tally.scores(weights)
     if not any(one.score for one in scores):
         _say("no member has earned anything, so all scores are 0")
-    if (unverified := sum(one.unverified for one in scores)) and not options.json:
-        _say(
-            f"{unverified} samples are unverified and not paid. They may still await an audit; if "
-            "an audit could not verify them, the validators' logs say why"
-        )
+    if (pending := sum(score.pending for score in scores)) and not options.json:
+        _say(f"{pending} samples are pending; they are paid when an audit has verified them")
+    if (failed := sum(score.failed for score in scores)) and not options.json:
+        _say(f"{failed} samples have failed and are not paid; the validators' logs say why")
     title = f"job {jobs[-1]}, verified up to window {len(chain)} (step {tally.step})"
     if options.json:
         content = {
@@ -146,7 +145,10 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
             "signed": tally.signed,
             "decisions": [one._asdict() for one in tally.decisions],
             "weights": weights._asdict(),
-            "members": [dataclasses.asdict(one) for one in scores],
+            "members": [
+                dataclasses.asdict(score) | {"verified": score.verified, "failed": score.failed}
+                for score in scores
+            ],
         }
         print(json.dumps(content, indent=2))
     else:
@@ -154,6 +156,11 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
         rows = [title, f"last hash: {chain.head}", f"lines signed: {signed}"]
         rows += [f"{one.kind} of {one.member} by the owner: {one.time}" for one in tally.decisions]
         rows += [f"{one.id} is convicted: it {one.reason}" for one in scores if one.reason]
+        rows += [
+            f"{score.id} has failed {score.failed_trials} of {score.trials} trials"
+            for score in scores
+            if score.failed_trials
+        ]
         text = "\n".join([*map(display.plain, rows), "", *display.table(scores)])
         encoding = sys.stdout.encoding or "utf-8"
         print(text.encode(encoding, "backslashreplace").decode(encoding))

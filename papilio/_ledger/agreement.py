@@ -4,8 +4,10 @@ A gather gives all survivors the same table, and every loop here ends by such a 
 that has been evicted meanwhile gets only its own row, and must not add a line from it.
 """
 
+import collections
 import contextlib
 import io
+import itertools
 import zlib
 from typing import NamedTuple
 
@@ -17,7 +19,8 @@ from papilio._group.group import Group
 from papilio._group.table import Table
 from papilio._ledger import lines
 from papilio._ledger.chain import Chain
-from papilio._ledger.rules import CatchUp, Head
+from papilio._ledger.review import Expected
+from papilio._ledger.rules import CatchUp, Head, next_authors
 
 _BATCH = 1 << 20  # bytes of earlier lines in one broadcast, before compression
 
@@ -26,6 +29,21 @@ class _PackedHead(NamedTuple):
     running: bool
     windows: int
     digest: list[float]
+    current: bool
+
+
+class _Vote(NamedTuple):
+    signature: list[float]
+    approvals: list[float]  # 1 or 0 for each report
+
+
+class Attempt(NamedTuple):
+    """The line that these authors have to add to a ledger with that length and last hash."""
+
+    windows: int
+    digest: str
+    authors: list[int]
+    expected: Expected
 
 
 def _natural(value: float, most: int) -> int:
@@ -48,10 +66,18 @@ class Agreement:
         self.confirmed = False  # the chain is the job's, or the beginning of it
         self._group, self._owner, self._any_owner = group, owner, any_owner
         self._running = False
+        self._current_in: int | None = None  # the view up to which this rank has missed no line
+        self._objections: collections.Counter[int] = collections.Counter()  # by the author's rank
+
+    def on_view(self) -> None:
+        view = self._group.view()
+        if self._current_in is not None and self._current_in != view.number:
+            was_away = self._group.rank in view.fresh or view.number != self._current_in + 1
+            self._current_in = None if was_away else view.number
 
     def catch_up(self) -> tuple[Head, list[int]] | None:
         """Returns the end of the job's ledger and the members, or None without a validator."""
-        rule = CatchUp()
+        rule = CatchUp(lambda rank: roles.identity(self._group, rank).id)
         while True:
             heads = self._gather_heads()
             if not (choice := rule.on_heads(heads)) or not self._group.is_member:
@@ -66,11 +92,15 @@ class Agreement:
 
     def _forget(self) -> None:
         self.chain, self.confirmed, self._running = Chain(), False, False
+        self._current_in = None
 
     def _gather_heads(self) -> Table[Head]:
-        own = _PackedHead(self._running, len(self.chain), _words(bytes.fromhex(self.chain.head)))
+        digest = _words(bytes.fromhex(self.chain.head))
+        own = _PackedHead(self._running, len(self.chain), digest, self._current_in is not None)
         return self._group.gather(own).map(
-            lambda one: Head(one.running, _natural(one.windows, 2**32), _bytes(one.digest).hex())
+            lambda row: Head(
+                row.running, _natural(row.windows, 2**32), _bytes(row.digest).hex(), row.current
+            )
         )
 
     def _broadcast(self, source: int, first: int) -> bytes:
@@ -106,27 +136,49 @@ class Agreement:
         except ValueError as error:
             self._group.say(f"a validator sent an invalid line of the ledger: {error}")
 
-    def add_line(self, head: Head, own: lines.Report | None) -> list[lines.Report]:
-        """Omits the report of any validator that fails before it has signed. Returns the rest."""
+    def add_line(self, attempt: Attempt, own: lines.Report | None) -> list[int]:
+        """Returns all authors if they have signed the line, or else those that may try again."""
         group = self._group
-        reports = self._gather_reports(own)
-        while reports:
-            line = lines.draft(self._owner, head.windows + 1, head.digest, list(reports.values()))
-            message = lines.statement(line)
-            agrees = own is not None and reports.get(group.rank) == own
-            signature = roles.sign(group, message) if agrees else bytes(64)
-            rows = group.gather(_words(signature)).validators
-            if not group.is_member:
-                return []
-            signatures = {rank: _bytes(rows[rank]) for rank in reports if rank in rows}
-            signers = [r for r in signatures if lines.is_signed(reports[r], message, signatures[r])]
-            if len(signers) == len(reports):
-                if (len(self.chain), self.chain.head) == (head.windows, head.digest):
-                    self.chain.append(line | {"signatures": [s.hex() for s in signatures.values()]})
-                    self.confirmed = self._running = True
-                break
-            reports = {rank: reports[rank] for rank in signers}
-        return list(reports.values())
+        received = self._gather_reports(own)
+        reports = {rank: received[rank] for rank in attempt.authors if rank in received}
+        if not group.is_member:
+            return []
+        if len(reports) < len(attempt.authors):
+            return list(reports)
+        line = lines.draft(self._owner, attempt.windows + 1, attempt.digest, [*reports.values()])
+        message = lines.statement(line)
+        verdicts = [float(self._approves(report, own, attempt)) for report in reports.values()]
+        signature = roles.sign(group, message) if all(verdicts) else bytes(64)
+        rows = group.gather(_Vote(_words(signature), verdicts)).validators
+        if not group.is_member:
+            return []
+        signatures = {rank: _bytes(rows[rank].signature) for rank in reports if rank in rows}
+        signers = [r for r in signatures if lines.is_signed(reports[r], message, signatures[r])]
+        if len(signers) < len(reports):
+            ids = {rank: report["id"] for rank, report in reports.items()}
+            approvals = {r: set(itertools.compress(reports, rows[r].approvals)) for r in signatures}
+            return next_authors(ids, approvals, signers)
+        if (len(self.chain), self.chain.head) == (attempt.windows, attempt.digest):
+            self.chain.append(line | {"signatures": [s.hex() for s in signatures.values()]})
+            self.confirmed = self._running = True
+            self._current_in = group.view().number
+        return signers
+
+    def _approves(self, report: lines.Report, own: lines.Report | None, attempt: Attempt) -> bool:
+        author = report["rank"]
+        if own is None or author == self._group.rank:
+            return report == own
+        objection = attempt.expected.objection(report)
+        if objection is None:
+            return True
+        self._objections[author] += 1
+        if self._objections[author].bit_count() == 1:
+            self._group.say(
+                f"does not sign the report of rank {author} for line {attempt.windows + 1} of the "
+                f"ledger ({self._objections[author]} so far), because {objection}. If that "
+                f"continues, check both ranks' installations, or revoke {report['id']}"
+            )
+        return False
 
     def _gather_reports(self, own: lines.Report | None) -> dict[int, lines.Report]:
         reports = {}

@@ -11,8 +11,8 @@ from papilio._monitoring import _metrics
 from papilio._palette import COLOURS
 
 _HEAD = (
-    "member", "ranks", "score", "samples", "Mbit/s", "rtt ms", "audits", "failed", "convicted",
-    "unverified",
+    "member", "ranks", "score", "samples", "verified", "pending", "failed", "Mbit/s", "rtt ms",
+    "audits passed", "convicted",
 )  # fmt: skip
 _MBIT = 8e-6  # per byte
 
@@ -41,13 +41,11 @@ def table(scores: Sequence[Score]) -> list[str]:
             plain(one.id),
             ",".join(map(str, one.ranks)),
             f"{one.score:.4f}",
-            str(one.samples),
+            *map(str, (one.samples, one.verified, one.pending, one.failed)),
             _number(one.bandwidth, _MBIT, ".1f"),
             _number(one.rtt, 1e3, ".1f"),
-            str(one.audits),
-            str(one.failed_audits),
+            f"{one.audits - one.failed_audits} of {one.audits}",
             _standing(one),
-            str(one.unverified),
         )
         for one in scores
     ]
@@ -65,10 +63,15 @@ def metrics(scores: Sequence[Score], group: str) -> str:
         ("score", "share of the reward", [s.score for s in scores]),
         ("samples", "samples that counted", [s.samples for s in scores]),
         ("unverified_samples", "samples that are not paid", [s.unverified for s in scores]),
+        ("verified_samples", "samples that are paid", [s.verified for s in scores]),
+        ("pending_samples", "samples that await an audit", [s.pending for s in scores]),
+        ("failed_samples", "samples that will not be paid", [s.failed for s in scores]),
         ("bytes_per_second", "upload rate", [s.bandwidth for s in scores]),
         ("rtt_seconds", "round-trip time", [s.rtt for s in scores]),
         ("audits", "audits of its work", [s.audits for s in scores]),
         ("failed_audits", "audits that it failed", [s.failed_audits for s in scores]),
+        ("trials", "trials that it took", [s.trials for s in scores]),
+        ("failed_trials", "trials that it failed", [s.failed_trials for s in scores]),
         ("convicted", "1 after a conviction", [s.convicted_at is not None for s in scores]),
     ]
     return "".join(

@@ -14,11 +14,12 @@ from papilio._invitations import decisions
 from papilio._invitations.decisions import Decision
 from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import job_id
-from papilio._ledger import inbox, lines, live, receipts
-from papilio._ledger.agreement import Agreement
+from papilio._ledger import inbox, lines, live, receipts, rules
+from papilio._ledger.agreement import Agreement, Attempt
 from papilio._ledger.bandwidth import Meter
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.file import LedgerFile
+from papilio._ledger.review import Expected
 from papilio._ledger.tally import Score
 from papilio._links.link_discovery import LinkDiscovery
 
@@ -39,7 +40,7 @@ class MinerEntry(NamedTuple):
     serial: int
     rank: int
     name: str
-    home: int  # the validator that reports it, unless that has left
+    home: int  # the validator that reports it, unless the line lacks its report
     samples: int = 0
     verified: int = 0  # samples of this window or of earlier ones
     link: Sequence[float] = ()  # bytes per second and the round trip; 0 if unknown
@@ -91,6 +92,14 @@ def _describe(miner: MinerEntry, audits: Sequence[Audit]) -> dict:
         "trials": _audits_of(miner.rank, miner.trials),
         "convicted": miner.convicted and miner.convicted[: lines.LONGEST_TEXT],
     }
+
+
+def _assign(entries: Sequence[MinerEntry], authors: list[int]) -> dict[int, list[MinerEntry]]:
+    """The first author also reports the miners of homes that have no report in the line."""
+    assigned: dict[int, list[MinerEntry]] = {rank: [] for rank in authors}
+    for entry in sorted(entries, key=lambda entry: entry[:2]) if authors else ():
+        assigned[entry.home if entry.home in assigned else authors[0]].append(entry)
+    return assigned
 
 
 def _load(path: pathlib.Path, owner: bytes | None) -> Chain:
@@ -147,6 +156,10 @@ class Ledger:
         self._identities: dict[int, roles.Identity] = {}  # of each rank's latest holder
         self._publish()
 
+    @property
+    def chain(self) -> Chain:
+        return self._agreement.chain
+
     def scores(self) -> list[Score]:
         return list(self._scores)
 
@@ -171,6 +184,7 @@ class Ledger:
 
     def on_view(self) -> None:
         """Notes who holds each rank, so that a member that leaves keeps its last samples."""
+        self._agreement.on_view()
         absent = self._group.view().absent
         for rank in set(range(self._group.size)) - set(absent):
             if (identity := roles.identity(self._group, rank)).key:
@@ -188,7 +202,7 @@ class Ledger:
         """A collective that adds a line. It sometimes pauses to measure links.
 
         ``unverified`` may include samples of earlier windows. All validators pass the same
-        ``entries``, and get those back whose reporter has failed.
+        arguments except ``audits``, and get the ``entries`` back if no line was added.
         """
         group, agreement = self._group, self._agreement
         if not (found := agreement.catch_up()):
@@ -202,28 +216,27 @@ class Ledger:
             measured = present if self._measures_miners else validators
             ids = {r: roles.identity(group, r).id for r in measured if r not in convicted}
             rates = self._meter.measure(ids, validators, agreement.chain.tally.accounts)
-        report = None
-
-        def reporter(one: MinerEntry) -> int | None:
-            return one.home if one.home in validators else next(iter(validators), None)
-
-        if group.rank in validators:
-            mine = [one for one in entries if reporter(one) == group.rank]
-            of_miners = {one.rank for one in mine}
-            others = [one for one in audits if one.rank not in of_miners]
-            seen = self._observations(present, samples, unverified or {}, others, convicted, rates)
-            own = self._signer()
-            report = own | {
-                "step": _whole(step),
-                "members": [member for member in seen if member["id"] != own["id"]],
-                "miners": [_describe(one, audits) for one in mine],
-                "decisions": [one._asdict() for one in self._new_decisions()[:_MOST_DECISIONS]],
-            }
-        signers = {one["rank"] for one in agreement.add_line(head, report)}
+        unverified = unverified or {}
+        if self._measures_miners:
+            samples = self._common_estimate(samples)
+            unverified = self._common_estimate(unverified)
+        members = self._shared_fields(present, samples, unverified, convicted)
+        authors = [rank for rank in present if rank not in miners]
+        while authors:
+            assigned = _assign(entries, [rank for rank in authors if rank in validators])
+            described = {r: [_describe(entry, ()) for entry in assigned[r]] for r in assigned}
+            expected = Expected(_whole(step), members, present, described)
+            report = None
+            if group.rank in assigned:
+                report = self._report(expected, assigned[group.rank], audits, rates)
+            attempt = Attempt(head.windows, head.digest, authors, expected)
+            authors = agreement.add_line(attempt, report)
+            if authors == attempt.authors:
+                break
         self._save()
         self._publish()
         self.on_line(len(agreement.chain), agreement.chain.head)
-        return [one for one in entries if reporter(one) not in signers]
+        return [] if authors else list(entries)
 
     def _signer(self) -> dict:
         own = roles.identity(self._group, self._group.rank)
@@ -252,32 +265,68 @@ class Ledger:
         known = {one._replace(signature="") for one in self._agreement.chain.tally.decisions}
         return [one for one in self._inbox() if one._replace(signature="") not in known]
 
-    def _observations(
+    def _common_estimate(self, samples: Mapping[int, int]) -> dict[int, int]:
+        """A collective for ``attach()``, under which honest validators can count differently.
+
+        If a dataset's items are whole batches, each rank takes the length of its own for all.
+        """
+        group = self._group
+        own = [float(samples.get(rank, 0)) for rank in range(group.size)]
+        rows: dict[object, list[float]] = {}
+        for rank, row in group.gather(own).validators.items():
+            identity = self._identities.get(rank)
+            rows.setdefault(identity.id if identity else rank, row)
+        columns = zip(*rows.values(), strict=True)
+        estimates = (rules.middle([*map(_whole, column)]) for column in columns)
+        return {rank: count for rank, count in enumerate(estimates) if count or rank in samples}
+
+    def _shared_fields(
         self,
         present: list[int],
         samples: Mapping[int, int],
         unverified: Mapping[int, int],
-        audits: Sequence[Audit],
         convicted: Mapping[int, str],
-        rates: Mapping[int, float],
-    ) -> list[dict]:
-        rtt = {p.rank: p.rtt for p in self._group.peers() if p.rank in present}
-        ranks = {*present, *samples, *unverified, *convicted, *(audit.rank for audit in audits)}
-        return [
-            {
-                "id": identity.id,
+    ) -> dict[int, dict]:
+        """Returns what all validators know of each rank of the group."""
+        members: dict[int, dict] = {}
+        for rank in sorted({*present, *samples, *unverified, *convicted}):
+            members[rank] = {
                 "rank": rank,
-                "name": "" if identity.name == identity.id else identity.name[: lines.LONGEST_TEXT],
                 "samples": _whole(samples.get(rank, 0)),
                 "unverified": _whole(unverified.get(rank, 0)),
-                "rtt_us": _whole(1e6 * rtt.get(rank, 0)) or None,
-                "bytes_per_second": _whole(rates[rank]) if rank in rates else None,
-                "audits": _audits_of(rank, audits),
                 "convicted": convicted[rank][: lines.LONGEST_TEXT] if rank in convicted else None,
             }
-            for rank, identity in sorted(self._identities.items())
-            if rank in ranks
+            if identity := self._identities.get(rank):
+                name = "" if identity.name == identity.id else identity.name[: lines.LONGEST_TEXT]
+                members[rank] |= {"id": identity.id, "name": name}
+        return members
+
+    def _report(
+        self,
+        expected: Expected,
+        entries: Sequence[MinerEntry],
+        audits: Sequence[Audit],
+        rates: Mapping[int, float],
+    ) -> lines.Report:
+        own = self._signer()
+        rtt = {peer.rank: peer.rtt for peer in self._group.peers() if peer.rank in expected.present}
+        miners = {entry.rank for entry in entries}
+        members = [
+            {
+                **fields,
+                "rtt_us": _whole(1e6 * rtt.get(rank, 0)) or None,
+                "bytes_per_second": _whole(rates[rank]) if rank in rates else None,
+                "audits": [] if rank in miners else _audits_of(rank, audits),
+            }
+            for rank, fields in expected.members.items()
+            if fields.get("id") not in (None, own["id"])
         ]
+        return own | {
+            "step": expected.step,
+            "members": members,
+            "miners": [_describe(entry, audits) for entry in entries],
+            "decisions": [one._asdict() for one in self._new_decisions()[:_MOST_DECISIONS]],
+        }
 
     def _save(self) -> bool:
         if self._file is None or not self._agreement.confirmed:

@@ -102,6 +102,22 @@ class Account:
     pardoned: str | None = None
     revoked: str | None = None
     has_home: bool = False  # it is a miner of DiLoCo
+    always_measured: bool = False  # since format 4, a home measures the link with every upload
+    first_window: int = 0  # with samples
+    # Each window that still has pending samples, with the account's samples up to its end.
+    waiting: collections.deque[tuple[int, int]] = dataclasses.field(
+        default_factory=collections.deque
+    )
+
+    @property
+    def pending_windows(self) -> int:
+        """The length of the period in which it has done the work that awaits an audit."""
+        return self.waiting[-1][0] - self.waiting[0][0] + 1 if self.waiting else 0
+
+    def add_samples(self, samples: int, window: int) -> None:
+        self.samples += samples
+        if samples and not self.first_window:
+            self.first_window = window
 
     @property
     def verified(self) -> int:
@@ -164,6 +180,7 @@ class Tally:
         self.accounts: dict[str, Account] = {}
         self.signed: collections.Counter[str] = collections.Counter()  # lines, by the author's id
         self.step = 0
+        self.windows = 0
         self.decisions: tuple[Decision, ...] = ()  # the owner's
         self._has_miners = False  # of format 3
 
@@ -181,6 +198,8 @@ class Tally:
         return recent
 
     def add(self, line: Line) -> None:
+        self.windows += 1
+        is_reviewed = line["format"] >= 4  # every signer has checked all reports
         self.signed.update({report["id"] for report in line["reports"]})
         self.step = statistics.median_low(report["step"] for report in line["reports"])
         new = {Decision(**one) for report in line["reports"] for one in report.get("decisions", ())}
@@ -197,10 +216,11 @@ class Tally:
         for (member, rank), some in observations.items():
             account = self.accounts.setdefault(member, Account())
             account.ranks.add(rank)
-            self._add_work(account, some, sum(report["id"] != member for report in reports))
+            # A reviewed report omits only a member that left before its author joined.
+            voters = len(some) if is_reviewed else sum(report["id"] != member for report in reports)
+            self._add_work(account, some, voters)
             self._add_link(account, some)
-        # Since format 4, every signer has checked the entries of all reports.
-        vouched = line["reports"] if reports and line["format"] >= 4 else reports
+        vouched = line["reports"] if reports and is_reviewed else reports
         entries = [
             (report, seen)
             for report in vouched
@@ -211,8 +231,14 @@ class Tally:
             self._add_miner(report, seen)
         # The audit of one rank also decides the new samples of the invitation's other ranks.
         for _, seen in entries:
-            settle = _settle if line["format"] >= 4 else _settle_format_3
-            settle(self.accounts[seen["id"]], seen)
+            account = self.accounts[seen["id"]]
+            if is_reviewed:
+                account.always_measured |= seen["samples"] > 0
+                _settle(account, seen)
+            else:
+                _settle_format_3(account, seen)
+            while account.waiting and account.waiting[0][1] <= account.samples - account.pending:
+                account.waiting.popleft()
         self._honour_decisions()  # also for the new accounts
 
     def _add_miner(self, report: Report, seen: dict) -> None:
@@ -221,7 +247,9 @@ class Tally:
         account.has_home = True
         account.name = seen["name"] or account.name
         account.ranks.add(seen["rank"])
-        account.samples += seen["samples"]
+        account.add_samples(seen["samples"], self.windows)
+        if seen["samples"]:
+            account.waiting.append((self.windows, account.samples))
         account.pending += seen["samples"]
         account.trials += len(seen.get("trials", ()))
         account.failed_trials += sum(not trial["passed"] for trial in seen.get("trials", ()))
@@ -253,7 +281,7 @@ class Tally:
             statistics.median_low([seen.get(field, 0) for _, seen in observations] + omitted)
             for field in ("samples", "unverified")
         )
-        account.samples += samples
+        account.add_samples(samples, self.windows)
         account.failed += min(unverified, account.verified)
         audits = [audit for _, seen in observations for audit in seen["audits"]]
         account.audits += len(audits)
@@ -280,13 +308,20 @@ class Tally:
             pairs = zip(values, earned, strict=True)
             return _weighted_median(pairs) if self._has_miners else _median(values)
 
-        usual_rate = usual(one.bandwidth for one in earners)
-        usual_rtt = max(usual(one.rtt for one in earners), _LOCAL_RTT)
+        # The rate of a short upload is only a lower bound, and cannot compete with test data.
+        upload_rate = usual(one.bandwidth if one.always_measured else None for one in earners)
+        test_rate = usual(None if one.always_measured else one.bandwidth for one in earners)
+        usual_rtt = usual(one.rtt for one in earners)
 
         def points(one: Account) -> float:
+            usual_rate = upload_rate if one.always_measured else test_rate
+            unmeasured = 0.0 if one.always_measured else 1.0
             rate, rtt = one.bandwidth, one.rtt
-            fast = 1 if rate is None or rate >= usual_rate else rate / usual_rate
-            near = 1 if rtt is None or rtt <= usual_rtt else usual_rtt / rtt
+            fast = near = 1.0
+            if usual_rate:
+                fast = unmeasured if rate is None else min(1, rate / usual_rate)
+            if usual_rtt:
+                near = unmeasured if rtt is None else min(1, max(usual_rtt, _LOCAL_RTT) / rtt)
             return one.earned * (
                 weights.compute + weights.bandwidth * fast + weights.latency * near
             )

@@ -26,6 +26,21 @@ def seen(rank, samples=100, **fields):
     return member | nothing | {"audits": []} | fields
 
 
+def mined(serial, samples=100, **fields):
+    """An entry of format 4 for a miner of DiLoCo."""
+    return seen(serial, samples, verified=0, failed=0, trials=[]) | fields
+
+
+def home_report(*miners, author=0, members=(), decisions=()):
+    return report(author, *members, miners=miners, decisions=decisions)
+
+
+def _format_of(reports):
+    if any("miners" in report for report in reports):
+        return 3 + all("failed" in entry for report in reports for entry in report["miners"])
+    return 1 + any("decisions" in report for report in reports)
+
+
 def report(author, *members, owner=OWNER, miner=False, **fields):
     native, seed = _native.load(), _seed(author)
     key = native.public_key(seed)
@@ -51,11 +66,11 @@ def decision(kind, rank, second, owner=OWNER):
 
 
 def signed(*windows, owner=OWNER):
-    """Takes the reports of each window, and returns the lines. Only format 2 has decisions."""
+    """Takes the reports of each window, and returns the lines. Their fields select the format."""
     native, previous, texts = _native.load(), bytes(32), []
     seeds = {native.public_key(_seed(rank)).hex(): _seed(rank) for rank in range(8)}
     for window, reports in enumerate(windows, 1):
-        version = 1 + any("decisions" in one for one in reports)
+        version = _format_of(reports)
         line = {"format": version, "owner": native.public_key(owner).hex(), "window": window}
         line |= {"previous": previous.hex(), "reports": reports}
         previous = hashlib.sha256(canonical(line).encode()).digest()

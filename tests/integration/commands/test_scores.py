@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 from cluster import REPOSITORY
-from ledgers import canonical, decision, job_of, report, seen, signed
+from ledgers import canonical, decision, home_report, job_of, mined, report, seen, signed
 
 from papilio import scores
 from papilio._ledger import chain, display
@@ -98,7 +98,7 @@ def test_other_changes_are_refused(run):
         (canonical(fewer | {"reports": [], "signatures": []}), "was removed"),
         (three_lines(101)[1], "two ledgers were mixed"),
         (second.replace('"samples"', '"samples":9,"samples"'), "occurs twice"),
-        (second.replace('"format":1', '"format":4'), "it has format 4"),
+        (second.replace('"format":1', '"format":5'), "it has format 5"),
         (second.replace(":300", ":NaN"), "'samples' has an invalid value"),
         ("[" * 100_000, "JSON"),
         ("my notes", "JSON"),
@@ -167,8 +167,67 @@ def test_unverified_samples_of_earlier_windows_are_not_paid(run):
     outcome = run(lines, "--json")
     assert column(outcome, "unverified") == [0, 150, 190]
     assert column(outcome, "score") == pytest.approx([0.8, 0.2, 0])
-    assert "340 samples are unverified" in run(lines)[2]
-    assert re.search(r"unverified  name\n(.*\n){2}.* 190\n", run(lines)[1])
+    assert "340 samples have failed" in run(lines)[2]
+    assert re.search(r"verified  pending  failed .*\n(.*\n){2}.* 10 +0 +190 ", run(lines)[1])
+
+
+def audit(passed=True, error_ppm=0):
+    return {"step": 1, "error_ppm": error_ppm, "passed": passed}
+
+
+def balances(outcome):
+    fields = ("verified", "pending", "failed")
+    return list(zip(*(column(outcome, field) for field in fields), strict=True))
+
+
+@pytest.mark.quick
+def test_only_failed_samples_lower_a_score(run):
+    first = home_report(*(mined(serial, verified=100, name="kept") for serial in (1, 2, 3)))
+    second = home_report(mined(1, 5000), mined(2, 5000, failed=4000), mined(3, 0, trials=[audit()]))
+    outcome = run(signed([first], [second]), "--json")
+    assert column(outcome, "score") == [0.5, 0, 0.5]
+    assert balances(outcome) == [(100, 5000, 0), (100, 1000, 4000), (100, 0, 0)]
+    assert column(outcome, "unverified") == [5000, 5000, 0]
+    assert (column(outcome, "audits"), column(outcome, "trials")) == ([0, 0, 0], [0, 0, 1])
+    assert column(outcome, "name") == ["kept"] * 3
+
+
+def test_a_sample_is_decided_once_whichever_rank_has_trained_on_it(run):
+    both_ranks = home_report(mined(1, verified=150, failed=50), mined(1) | {"rank": 2})
+    repeated = home_report(mined(1, 0, verified=150, failed=50))
+    assert balances(run(signed([both_ranks]), "--json")) == [(150, 0, 50)]
+    assert balances(run(signed([both_ranks], [repeated]), "--json")) == [(150, 0, 50)]
+
+
+def test_the_audits_of_format_3_tell_failed_from_pending_samples(run):
+    work = home_report(*(seen(serial, verified=0) for serial in (1, 2, 3)))
+    verdicts = home_report(
+        seen(1, 0, verified=80, audits=[audit()]),
+        seen(2, 0, verified=81, audits=[audit(error_ppm=127_000)]),  # earned 0.9 squared
+        seen(3, 0, verified=0, audits=[audit(passed=False)]),
+    )
+    outcome = run(signed([work], [verdicts], [work]), "--json")
+    assert balances(outcome) == [(80, 120, 0), (81, 100, 19), (0, 100, 100)]
+
+
+def test_a_miner_gains_nothing_by_avoiding_a_measurement(run):
+    link = {"verified": 100, "rtt_us": 20_000, "bytes_per_second": 1000}
+    old = home_report(seen(1, verified=100))
+    new = home_report(
+        mined(2, **link),
+        mined(3, **link | {"rtt_us": None}),
+        mined(4, **link | {"bytes_per_second": None}),
+        members=[seen(5, 625, unverified=0, bytes_per_second=10**9)],
+    )
+    expected = [0.1, 0.1, 0.09, 0.085, 0.625]
+    assert column(run(signed([old], [new]), "--json"), "score") == pytest.approx(expected)
+
+
+def test_work_counts_although_one_signer_is_revoked_or_has_not_met_the_member(run):
+    revoked = home_report(mined(4, verified=100), decisions=[decision("revocation", 0, 1)])
+    witness = home_report(author=1, members=[seen(3, unverified=0)])
+    lines = signed([revoked, witness, home_report(author=2)], [revoked])
+    assert column(run(lines, "--json"), "verified") == [100, 100]
 
 
 def test_the_owners_decisions_are_shown_and_honoured(run):
@@ -181,7 +240,7 @@ def test_the_owners_decisions_are_shown_and_honoured(run):
     assert column(run(signed(*windows), "--json"), "score") == [0.75, 0.25, 0]
     out = run(signed(*windows))[1]
     assert "pardon of invitation 2 by the owner: 2030-01-01T00:00:01Z" in out
-    assert re.search(r" pardoned .*\n.* revoked ", out)
+    assert re.search(r" pardoned\n.* revoked\n", out)
     windows.append(decided(decision("pardon", 3, 3)))
     assert column(run(signed(*windows), "--json"), "score") == pytest.approx([4 / 7, 1 / 7, 2 / 7])
     for forged in (decision("pardon", 2, 1, STRANGER), decision("pardon", 3, 1) | {"member": "x"}):

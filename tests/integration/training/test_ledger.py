@@ -10,7 +10,7 @@ from cluster import Cluster, wait_until
 from ledgers import report, seen, signed
 
 from papilio import scores, top
-from papilio._ledger import bandwidth
+from papilio._ledger import bandwidth, rules
 from papilio._ledger.tally import Account
 
 OPEN = """
@@ -28,6 +28,47 @@ result = [score.samples for score in papilio.test_ledger.scores()]
 DIE_IN = """
 from papilio._ledger import agreement
 agreement.%s = lambda *_, os=os: os.kill(os.getpid(), 9)
+"""
+MINED = """
+from papilio._ledger.ledger import MinerEntry
+entries = [MinerEntry(7 + home, 1000 + home, "anna", home, 10, 5, failed=2) for home in range(n)]
+assert not papilio.test_ledger.close_window(50, dict.fromkeys(range(n), 10), [], {}, {}, entries)
+balances = [[serial, *balance[2:]] for serial, balance in papilio.test_ledger.balances().items()]
+result = sorted(balances), [[score.samples, score.reason] for score in papilio.test_ledger.scores()]
+"""
+LIE = """
+agreement = papilio.test_ledger._agreement
+def add_line(attempt, report, agreement=agreement):
+    if report:
+        members, miners = report["members"], report["miners"]
+        %s
+    return type(agreement).add_line(agreement, attempt, report)
+agreement.add_line = add_line
+"""
+LIES = [
+    "miners.append(miners[0] | {'id': 'invitation 99'})",
+    "miners.clear()",
+    "miners[0]['verified'] += 1",
+    "miners[0]['convicted'] = 'spite'",
+    "miners[0]['rtt_us'] = 1",
+    "members.append(members[0] | {'id': 'invitation 99', 'rank': 99})",
+    "members[0]['id'] = 'invitation 99'",
+    "members[0]['samples'] = 0",
+    "members.clear()",
+    "report['step'] = 7",
+    "report = None",
+    "attempt = attempt._replace(expected=attempt.expected._replace(step=7))",  # rejects the others
+]
+SIGN_ALONE = """
+import json
+from papilio._group import roles
+from papilio._ledger import lines
+chain = papilio.test_ledger.chain
+last = json.loads(chain.text(-1))
+line = lines.draft(last["owner"], len(chain) + 1, chain.head, last["reports"][:1])
+line["signatures"] = [roles.sign(papilio._Group.of(), lines.statement(line)).hex()]
+chain.append(lines.parse(lines.encode(line)))
+result = len(chain)
 """
 LIMIT_FILES = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (%d, -1))"
 
@@ -84,6 +125,42 @@ def test_a_validator_dies_while_another_catches_up(ranks, tmp_path, place):
     window(ranks, 3, [1, 2])
     assert ranks[0].wait() == -signal.SIGKILL
     assert authors(tmp_path, "late", 2) == [[0, 1, 2], [0, 1, 2], [1, 2]]
+
+
+@pytest.mark.parametrize(("size", "liar"), [(3, 0), (2, 1)])
+def test_a_false_report_is_dropped_and_its_miners_are_paid_in_the_same_line(tmp_path, size, liar):
+    honest = [rank for rank in range(size) if rank != liar]
+    with Cluster(size) as cluster:
+        cluster.run(OPEN % (tmp_path / "{rank}"))
+        for count, lie in enumerate(LIES, 1):
+            cluster[liar].run(LIE % lie)
+            expected = [[7 + home, 3 * count, 5 * count, 2 * count] for home in range(size)]
+            observed = size if len(honest) > 1 else 1
+            for balances, accounts in cluster.run(MINED):
+                assert balances == expected, lie
+                assert accounts == [[10 * count, ""]] * (size + observed), lie
+        warning = f"does not sign the report of rank {liar}"
+        wait_until(lambda: warning in "".join(cluster[honest[0]].errors))
+    assert authors(tmp_path, *range(size)) == [honest] * len(LIES)
+
+
+def test_validators_that_count_differently_sign_the_median(ranks, tmp_path):
+    source = WINDOW.replace("10 * (r + 1)", "10 * (r + 1) + [900, 0, -3][rank]")
+    assert ranks.run(source % {}) == [[30, 60, 90]] * 3
+    assert authors(tmp_path, 0, 1, 2) == [[0, 1, 2]] * 3
+
+
+def test_a_line_that_one_validator_has_signed_in_secret_is_not_adopted(ranks, tmp_path):
+    assert ranks[0].run(SIGN_ALONE) == 3
+    window(ranks, 3)
+    assert authors(tmp_path, 0, 1, 2) == [[0, 1, 2]] * 3
+
+
+def test_an_invitation_has_one_vote_and_a_line_is_written_without_a_majority():
+    approvals = dict.fromkeys([0, 1, 2], {0, 1, 2}) | dict.fromkeys([3, 4], {3, 4})
+    assert rules.next_authors(dict(enumerate("aaabc")), approvals, []) == [3, 4]
+    assert rules.next_authors(dict(enumerate("abc")), {0: {0}, 1: {1}, 2: {2}}, []) == [0]
+    assert rules.next_authors({0: "a"}, {0: {0}}, []) == []
 
 
 def test_a_latecomers_other_ledger_is_kept_but_not_used(ranks, tmp_path):
