@@ -2,7 +2,7 @@
 
 import os
 import pathlib
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 
 from papilio import _environment
 from papilio._diloco.records import Round
@@ -10,8 +10,16 @@ from papilio._diloco.training import DiLoCoTraining
 from papilio._group import roles
 from papilio._invitations.invitation import FOUNDER, MINER, VALIDATOR
 from papilio._miners.home import Home
+from papilio._replication.order import Order
+from papilio._status.progress import progress_of
 from papilio._status.publisher import Observation, Publisher
 from papilio._status.standings import Holder
+
+
+def _dataset_size(order: Order | None) -> int | None:
+    if order is None or order.reader is not None or not order.items_are_samples:
+        return None
+    return len(order.loader.dataset) if isinstance(order.loader.dataset, Sized) else None
 
 
 def open_page(training: DiLoCoTraining, home: Home, rounds: Sequence[Round]) -> Publisher | None:
@@ -46,7 +54,9 @@ def open_page(training: DiLoCoTraining, home: Home, rounds: Sequence[Round]) -> 
             known = ((rank, holder_of(rank)) for rank in rounds[-1].members)
             holders = {rank: one for rank, one in known if one.invitation >= 0}
             samples = training.replica.totals.samples
-            page.publish(Observation(rounds[-1], holders, samples, ledger.scores(), lines, digest))
+            progress = progress_of(job.position, training.replica.shares, _dataset_size(job.order))
+            seen = Observation(rounds[-1], holders, samples, ledger.scores(), lines, digest)
+            page.publish(seen._replace(progress=progress, chain=ledger.chain))
 
     ledger.on_line, home.on_void = on_line, page.voids.append
     return page

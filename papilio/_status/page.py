@@ -12,6 +12,7 @@ from papilio._status.plots import Series
 from papilio._status.snapshot import Event, Member, Snapshot
 
 FILE = "index.html"
+LEDGER = "published.ledger"
 MARK = (
     '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="generator" content="papilio">'
 )
@@ -21,7 +22,7 @@ _HEAD = (
     '<meta http-equiv="Content-Security-Policy" '
     "content=\"default-src 'none'; style-src 'unsafe-inline'\">"
 )
-_COLUMNS = ("Score", "Samples", "Paid samples", "Audits passed", "Upload", "Round trip")
+_COLUMNS = ("Score", "Paid samples", "Pending", "Failed", "Audits passed", "Upload", "Round trip")
 _VERBS = {
     "started": "started this page",
     "restarted": "was restarted",
@@ -51,10 +52,12 @@ def _row(one: Member) -> str:
     rate, rtt = one.bytes_per_second, one.rtt_seconds
     audits = one.audits + one.void_audits
     void = f" <small>{one.void_audits:,} void</small>" if one.void_audits else ""
+    trials = f" <small>{one.failed_trials:,} of {one.trials:,} trials failed</small>"
     figures = (
         f"{one.score:.2%}",
-        f"{one.samples:,}",
         f"{one.paid_samples:,}",
+        f"{one.pending_samples:,}",
+        f"{one.failed_samples:,}",
         f"{one.audits - one.failed_audits:,} of {audits:,}{void}" if audits else "–",
         "–" if rate is None else f"{rate * 8e-6:,.1f} Mbit/s",
         "–" if rtt is None else f"{rtt * 1e3:,.{int(rtt < 0.01)}f} ms",
@@ -64,7 +67,7 @@ def _row(one: Member) -> str:
         f"<tr><td><bdi>{_text(one.name)}</bdi> "
         f"<small>{_text(one.role)}, invitation {one.invitation:d}</small></td>{''.join(cells)}"
         f'<td><b class="{_text(one.state)}">{_text(one.state)}</b> '
-        f"<small>{_text(one.reason)}</small></td></tr>"
+        f"<small>{_text(one.reason)}</small>{trials if one.failed_trials else ''}</td></tr>"
     )
 
 
@@ -73,13 +76,28 @@ def _event(one: Event) -> str:
     return f"<li><time>{when}</time> <bdi>{_text(one.name)}</bdi> {_text(verb)}.</li>"
 
 
+def _state(now: Snapshot) -> str:
+    if now.running:
+        return '<b class="counted">Running.</b> This page changes after every round.'
+    if now.finished:
+        return "<b>Finished.</b> The training has reached its end."
+    return "<b>Paused.</b> This page's validator has stopped before the end of the training."
+
+
 def _figures(now: Snapshot) -> Iterator[tuple[str, str]]:
+    step, steps, epoch, epochs, data_used = now.progress
+    if epoch is not None:
+        yield "Epoch", f"{epoch:,} of {epochs:,}" if epochs else f"{epoch:,}"
+    if data_used is not None and not now.finished:
+        yield "Data used in this epoch", f"{int(100 * data_used)}%"
+    if step is not None:
+        yield "Step", f"{step:,} of {steps:,}" if steps else f"{step:,}"
     yield "Round", f"{now.round:,}"
     yield "Samples", f"{now.samples:,}"
     if losses := [one.loss for one in now.history if one.loss is not None]:
         yield "Loss", f"{losses[-1]:.4g}"
     yield "Members", f"{sum(one.is_present for one in now.members):,}"
-    if now.places:
+    if now.places and now.running:
         yield "Places in use", f"{len(now.working_miners()):,} of {now.places:,}"
 
 
@@ -100,8 +118,7 @@ def _parts(now: Snapshot) -> Iterator[str]:
     yield f'{MARK}{_HEAD}<meta http-equiv="refresh" content="60">'
     yield f"<title>{title}</title><style>{_style()}</style><h1>{title}</h1>"
     yield f"<p><small>Updated {_date(now.time)}. All times are UTC.</small></p>"
-    if not now.running:
-        yield "<p><b>The job has ended or is paused, or this page's validator has left it.</b></p>"
+    yield f"<p>{_state(now)}</p>"
     yield f"<dl>{''.join(f'<div><dt>{a}</dt><dd>{b}</dd></div>' for a, b in _figures(now))}</dl>"
     if now.code and now.running:
         yield "<p>To take part, install Papilio and run:</p>"
@@ -111,8 +128,8 @@ def _parts(now: Snapshot) -> Iterator[str]:
         return
     yield f'<div class="plots">{_plots(now)}</div>'
     yield f"<h2>Events</h2><ul>{''.join(map(_event, reversed(now.events)))}</ul>"
-    yield "<h2>Standings</h2><p><small>Samples are paid after an audit has confirmed them."
-    yield "A void audit has no verdict and pays nothing. Only other validators record a validator."
+    yield "<h2>Standings</h2><p><small>Samples are pending until an audit decides whether they are"
+    yield "paid. A void audit has no verdict. Only other validators record a validator."
     if len(now.members) > MOST_ROWS:
         yield f"The table has the first {MOST_ROWS:,} of {len(now.members):,} members."
     head = "".join(f"<th>{one}</th>" for one in ("Member", *_COLUMNS, "Latest round"))
@@ -120,7 +137,8 @@ def _parts(now: Snapshot) -> Iterator[str]:
     yield from map(_row, now.members[:MOST_ROWS])
     yield "</tbody></table>"
     yield f'<footer>All figures are in <a href="{snapshot.FILE}">{snapshot.FILE}</a>.'
-    yield f"The ledger has {now.ledger_lines:,} lines, and its last hash is"
+    yield f'The <a href="{LEDGER}">signed ledger</a> has {now.ledger_lines:,} lines, and its last'
+    yield "hash is"
     yield f"<code>{_text(now.ledger_hash)}</code>.</footer>"
 
 

@@ -11,9 +11,11 @@ from typing import Any, NamedTuple
 from papilio._diloco.records import Round
 from papilio._invitations import files
 from papilio._invitations.invitation import job_id
+from papilio._ledger.chain import Chain
+from papilio._ledger.file import LedgerFile
 from papilio._ledger.tally import Score
 from papilio._status import page, snapshot, standings
-from papilio._status.snapshot import COUNTED, Event, Point, Snapshot
+from papilio._status.snapshot import COUNTED, Event, Point, Progress, Snapshot
 from papilio._status.standings import Holder
 
 _MOST_LOSSES = 256  # of one round
@@ -29,6 +31,8 @@ class Observation(NamedTuple):
     scores: Sequence[Score]
     ledger_lines: int
     ledger_hash: str
+    progress: Progress = Progress()
+    chain: Chain | None = None  # it only grows, so another thread may read it
 
 
 def _require_own(folder: pathlib.Path) -> None:
@@ -53,7 +57,11 @@ class Publisher:
         self.voids: collections.deque[int] = collections.deque()  # invitations with a void audit
         self._folder, self._name, self._say = folder, name, say
         earlier = snapshot.read(folder, owner) or Snapshot(job_id(owner))
-        self._now = earlier._replace(code=code, places=places, running=True, time=time.time())
+        self._now = earlier._replace(
+            code=code, places=places, running=True, finished=False, time=time.time()
+        )
+        self._chain: Chain | None = None
+        self._ledger = LedgerFile(folder / page.LEDGER, say)
         self._round: Round | None = None
         self._waiting: collections.deque[tuple[Observation, float, list]]
         self._waiting = collections.deque(maxlen=_MOST_WAITING)
@@ -83,13 +91,15 @@ class Publisher:
         while self._now.running:
             self._wake.wait()
             self._wake.clear()
-            self._now = self._now._replace(running=not self._closed)
+            if self._closed:
+                self._now = self._now._replace(running=False, finished=self._finished)
             while self._waiting:
                 seen, when, losses = self._waiting.popleft()
                 self._advance(seen, when, is_first=latest is None)
                 if seen.round is not latest:
                     self._add_point(losses)
                 latest = seen.round
+                self._chain = seen.chain
             self._count_voids()
             try:
                 self._write()
@@ -110,6 +120,7 @@ class Publisher:
             samples=seen.samples,
             ledger_lines=seen.ledger_lines,
             ledger_hash=seen.ledger_hash,
+            progress=seen.progress,
             members=standings.members_of(before, seen.round, seen.holders, seen.scores),
         )
         events += standings.changes(before, after)
@@ -133,3 +144,6 @@ class Publisher:
         self._folder.mkdir(parents=True, exist_ok=True)
         files.replace(self._folder / page.FILE, page.render(self._now), mode=0o644)
         files.replace(self._folder / snapshot.FILE, self._now.encode(), mode=0o644)
+        if self._chain:
+            self._ledger.save(self._chain)
+            (self._folder / page.LEDGER).chmod(0o644)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from papilio._invitations.invitation import MINER, job_id
 
-FILE, FORMAT = "status.json", 1
+FILE, FORMAT = "status.json", 1  # new fields have defaults, and do not change the number
 COUNTED, SKIPPED, ABSENT = "counted", "skipped", "absent"
 CONVICTED, REVOKED = "convicted", "revoked"
 _IDLE_ROUNDS = 10  # after which a connected miner loses its place
@@ -28,6 +28,10 @@ class Member(NamedTuple):
     failed_audits: int = 0
     bytes_per_second: float | None = None
     rtt_seconds: float | None = None
+    pending_samples: int = 0
+    failed_samples: int = 0
+    trials: int = 0
+    failed_trials: int = 0
 
     @property
     def is_present(self) -> bool:
@@ -49,6 +53,16 @@ class Event(NamedTuple):
     name: str
 
 
+class Progress(NamedTuple):
+    """A value is None if the script's loop or its data does not tell it."""
+
+    step: int | None = None
+    steps: int | None = None  # after which the loop ends
+    epoch: int | None = None  # counts from 1
+    epochs: int | None = None
+    data_used: float | None = None  # the fraction of the dataset that has counted in this epoch
+
+
 class Snapshot(NamedTuple):
     job: str
     code: str | None = None
@@ -62,6 +76,8 @@ class Snapshot(NamedTuple):
     members: tuple[Member, ...] = ()
     history: tuple[Point, ...] = ()
     events: tuple[Event, ...] = ()
+    finished: bool = False
+    progress: Progress = Progress()
 
     def working_miners(self) -> list[int]:
         return [
@@ -73,7 +89,8 @@ class Snapshot(NamedTuple):
 
     def encode(self) -> str:
         tables = {name: [one._asdict() for one in getattr(self, name)] for name in _TABLES}
-        return json.dumps({"format": FORMAT} | self._asdict() | tables, allow_nan=False) + "\n"
+        fields = self._asdict() | tables | {"progress": self.progress._asdict()}
+        return json.dumps({"format": FORMAT} | fields, allow_nan=False) + "\n"
 
 
 _TABLES = {"members": Member, "history": Point, "events": Event}
@@ -85,5 +102,6 @@ def read(folder: pathlib.Path, owner: bytes) -> Snapshot | None:
         fields = dict(json.loads((folder / FILE).read_bytes()))
         if (fields.pop("format"), fields["job"]) == (FORMAT, job_id(owner)):
             tables = {k: tuple(kind(**one) for one in fields[k]) for k, kind in _TABLES.items()}
+            fields["progress"] = Progress(**fields.get("progress", {}))
             return Snapshot(**fields | tables)
     return None

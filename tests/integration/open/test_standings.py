@@ -2,17 +2,23 @@ import contextlib
 import json
 import math
 import shutil
+import sys
 
+import ledgers
 import pytest
 import torch
 from cluster import wait_until
 from open_jobs import observation, score
 
 from papilio._diloco.round_rules import AUDITS
+from papilio._diloco.shares import Shares
+from papilio._ledger import chain
 from papilio._miners.seats import LATE
+from papilio._state.records import Position
 from papilio._status import page, standings
+from papilio._status.progress import progress_of
 from papilio._status.publisher import Publisher
-from papilio._status.snapshot import Event, Point, Snapshot
+from papilio._status.snapshot import Event, Point, Progress, Snapshot
 
 pytestmark = pytest.mark.quick
 
@@ -46,12 +52,45 @@ def test_the_page_follows_the_rounds_over_a_restart(tmp_path):
     ]
     assert [tuple(one.values())[1:] for one in found["history"]] == [(1, 3, 3, 3), (2, None, 2, 0)]
     text = (tmp_path / "index.html").read_text()
-    assert "6 of 9 <small>2 void" in text and "The job has ended" in text
+    assert "6 of 9 <small>2 void" in text and "Paused." in text
     events = [(one["name"], one["kind"]) for one in found["events"]]
     assert events[-3:] == [("founder", "restarted"), ("ben", "left"), ("cleo", "convicted")]
     assert {one.stat().st_mode & 0o777 for one in tmp_path.iterdir()} == {0o644}
     with opened(tmp_path, owner=b"\1" * 32):
         assert not read(tmp_path)["history"]
+
+
+def test_the_page_shows_the_state_the_progress_and_the_ledger(tmp_path):
+    entry = ledgers.mined(1, 600, verified=300, failed=100)
+    entry["trials"] = [{"step": 1, "error_ppm": 0, "passed": passed} for passed in (False, True)]
+    (line,) = ledgers.signed([ledgers.home_report(entry)])
+    (tmp_path / "ledger").write_text(line)
+    ledger, _ = chain.read(tmp_path / "ledger")
+    seen = observation(1, ledger.tally.scores(), counted=[1])
+    with opened(tmp_path) as publisher:
+        publisher.publish(seen._replace(progress=Progress(70, None, 2, 5, 0.259), chain=ledger))
+    assert (tmp_path / "published.ledger").read_text() == line
+    for _ in range(2):
+        publisher = Publisher(tmp_path, bytes(32), "founder", print)
+        assert not read(tmp_path)["finished"]
+        text = (tmp_path / "index.html").read_text()
+        publisher.close(finished=True)
+        for part in ("Running.", "2 of 5", "25%", 'Pending">200<', 'Failed">100<', 'passed">–<'):
+            assert part in text
+        assert "1 of 2 trials failed" in text
+        assert "Finished." in (tmp_path / "index.html").read_text() and read(tmp_path)["finished"]
+
+
+def test_the_progress_follows_the_loop_and_counts_only_finished_work():
+    shares = Shares()
+    assert progress_of(Position(7), shares, None) == Progress(7)
+    assert progress_of(Position(7, loops=["job.steps(9)"]), shares, None) == Progress(7, 9)
+    shares.begin(epoch=1, size=10, cursor=200)
+    shares.lend(1000, 30)
+    position = Position(7, loops=["job.epochs(3)"])
+    assert progress_of(position, shares, 795) == Progress(7, None, 2, 3, 0.25)
+    endless = Position(7, loops=[f"job.epochs({sys.maxsize})"])
+    assert progress_of(endless, shares, None) == Progress(7, epoch=2)
 
 
 def test_it_keeps_a_foreign_page_and_outlasts_a_faulty_disk(tmp_path):
