@@ -1,6 +1,6 @@
 """A Bittensor chain in memory, which replaces only the transport of the real SDK.
 
-It encodes no transactions, and has no stake, permits, reveals or emissions.
+It encodes no transactions, has no stake or emissions, and cannot decrypt committed weights.
 """
 
 import contextlib
@@ -37,7 +37,11 @@ class MemoryChain:
             "RevealPeriodEpochs": 1,
             "LastEpochBlock": 900,
             "LastUpdate": [],
+            "ValidatorPermit": [True],
+            "ImmunityPeriod": 5000,
         }
+        self.owner = ""  # the hotkey of the subnet's owner
+        self.weights: dict[int, list[tuple[int, int]]] = {}  # by the validator's UID
         self.connections: list[tuple[str, ...]] = []  # the endpoints that each one might use
         self.submitted: list[Any] = []
 
@@ -76,6 +80,8 @@ class MemoryChain:
     async def query(self, module: str, item: str, params: list, **_: Any) -> Any:
         if item == "Uids":
             return self.hotkeys.index(params[1]) if params[1] in self.hotkeys else None
+        if item == "Weights":
+            return self.weights.get(params[1], [])
         return self.storage.get(item)
 
     async def query_map(self, *_: Any, **__: Any) -> list:
@@ -87,7 +93,7 @@ class MemoryChain:
             return None
         unused = ["last_step", "blocks_since_last_step", "network_registered_at"]
         graph = {"hotkeys": self.hotkeys, "block": self.block, "tempo": self.storage["Tempo"]}
-        return graph | dict.fromkeys(unused, 0) | {"owner_hotkey": "", "owner_coldkey": ""}
+        return graph | dict.fromkeys(unused, 0) | {"owner_hotkey": self.owner, "owner_coldkey": ""}
 
     async def compose(self, call: Any) -> Any:
         return call
@@ -96,6 +102,9 @@ class MemoryChain:
         return bittensor.Balance.from_rao(0)
 
     async def submit(self, call: Any, keypair: Any, **_: Any) -> Any:
-        self.storage["LastUpdate"][self.hotkeys.index(keypair.ss58_address)] = self.block
+        uid = self.hotkeys.index(keypair.ss58_address)
+        self.storage["LastUpdate"][uid] = self.block
+        if "dests" in call.params:
+            self.weights[uid] = list(zip(call.params["dests"], call.params["weights"], strict=True))
         self.submitted.append(call)
         return bittensor.ExtrinsicResult(True)

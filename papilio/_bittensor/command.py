@@ -10,6 +10,7 @@ from typing import Any
 from papilio import _native, scores
 from papilio._bittensor import proof, sdk, shares
 from papilio._bittensor.shares import Share
+from papilio._bittensor.submissions import Submission, take_decided
 from papilio._bittensor.subnet import ChainFailure, State, Subnet
 from papilio._invitations import join_code
 from papilio._invitations.folder import JobFolder
@@ -19,6 +20,8 @@ from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit
 _EXIT_INTERRUPTED = 130
 _WINDOWS = 600  # a miner's work is verified in lumps, by default of 80 rounds
 _RETRY_SECONDS = 300
+_NEWCOMER_HOURS = 6  # for a download, a trial and 60 rounds of five minutes
+_NOT_STORED = "they pay nobody; check the hotkey's stake and permit, and --version-key"
 _STATUSES: dict[int | str, str] = {
     0: "the proof or the shares were printed, and any weights were submitted",
     1: "the ledger or another input is refused, or the call to the chain failed",
@@ -58,6 +61,8 @@ def build_parser() -> Parser:
     add("--repeat", action="store_true", help="repeat once per tempo, and retry after failures")
     text = "count the work that the last N windows have verified (default: %(default)s)"
     add("--windows", type=int, default=_WINDOWS, metavar="N", help=text)
+    text = "the version key of the weights, which a subnet may require (default: %(default)s)"
+    add("--version-key", type=int, default=0, metavar="N", help=text)
     for add in (prove.add_argument, weights.add_argument):
         add("--wallet", default="default", metavar="NAME", help="the wallet (default: %(default)s)")
         add("--hotkey", default="default", metavar="NAME", help="its hotkey (default: %(default)s)")
@@ -126,28 +131,75 @@ def _check_limits(points: list[float], state: State) -> None:
         _say(f"the subnet limits a share to {state.largest_share:.3f}, so the SDK flattens these")
 
 
-def _set_weights(options: argparse.Namespace, subnet: Subnet, hotkey: Any) -> float:
-    """Returns the seconds of a tempo."""
+def _check_validator(address: str, version_key: int, state: State) -> None:
+    """Under commit-reveal, the chain would accept the weights, and discard them later."""
+    if version_key < state.version_key:
+        raise ValueError(
+            f"the subnet discards weights with a version key below {state.version_key}. Check "
+            f"that you score as its owner requires, and pass --version-key {state.version_key}"
+        )
+    if address in state.uids and address not in state.permitted:
+        raise ValueError(
+            f"the hotkey {address} has no validator permit, so the subnet discards its weights. "
+            "Add stake and wait for the next tempo, or pass another --wallet or --hotkey"
+        )
+
+
+def _check_immunity(state: State) -> None:
+    delay = state.tempo + state.reveal_blocks
+    needed = delay + round(_NEWCOMER_HOURS * 3600 / state.block_seconds)
+    if state.immunity < needed:
+        _say(
+            f"a new hotkey is immune for only {state.immunity} blocks, and its first weight may "
+            f"arrive {delay} blocks after its first audit, so a full subnet may deregister it "
+            f"unpaid. Ask the subnet's owner for an immunity period of at least {needed} blocks"
+        )
+
+
+def _report_reveals(commits: list[Submission], state: State) -> None:
+    if commit := take_decided(commits, state):
+        what = f"the weights that were committed at block {commit.before.block}"
+        if commit.is_stored(state):
+            _print(f"the chain holds {what}")
+        else:
+            _say(f"the chain has NOT stored {what}, so {_NOT_STORED}")
+
+
+def _set_weights(
+    options: argparse.Namespace, subnet: Subnet, hotkey: Any, commits: list[Submission]
+) -> float:
+    """Returns the seconds of a tempo. ``commits`` keeps the weights that await their reveal."""
     accounts = _read_shares(options)
-    state = subnet.read()  # after the slow verification, because the chain reuses UIDs
+    address = hotkey.ss58_address if hotkey else ""
+    state = subnet.read(address)  # after the slow verification, because the chain reuses UIDs
+    _report_reveals(commits, state)
     accounts = [_payable(one, state) for one in accounts]
     _print_shares(accounts, state.uids)
     # To meet a subnet's maximum weight, the SDK may raise a zero to an equal share.
     weights = {state.uids[one.name]: one.points for one in accounts if one.points}
     _check_limits(list(weights.values()), state)
+    _check_immunity(state)
+    _check_validator(address, options.version_key, state)
+    submission = Submission(subnet.as_stored(weights, state), state)
     if options.dry_run:
         _print("dry run: nothing was submitted")
-    elif subnet.set_weights(weights, hotkey):
+    elif subnet.set_weights(weights, hotkey, options.version_key):
+        commits.append(submission)
         _print(f"committed the weights to subnet {subnet.netuid}; the chain reveals them later")
-    else:
+        if not options.repeat:
+            _say("the chain may still discard them at the reveal, which only --repeat checks")
+    elif submission.is_stored(subnet.read(address)):
         _print(f"set the weights of subnet {subnet.netuid}")
-    return state.tempo_seconds
+    else:
+        raise ChainFailure(f"the chain has accepted but NOT stored the weights, so {_NOT_STORED}")
+    return state.tempo * state.block_seconds
 
 
 def _repeat(options: argparse.Namespace, subnet: Subnet, hotkey: Any) -> None:
+    commits: list[Submission] = []
     while True:
         try:
-            seconds = _set_weights(options, subnet, hotkey) or _RETRY_SECONDS
+            seconds = _set_weights(options, subnet, hotkey, commits) or _RETRY_SECONDS
         except BrokenPipeError:
             raise
         except (ChainFailure, OSError, ValueError) as error:
@@ -159,6 +211,8 @@ def _repeat(options: argparse.Namespace, subnet: Subnet, hotkey: Any) -> None:
 def _weights(parser: Parser, options: argparse.Namespace) -> None:
     if options.windows < 1:
         parser.error("--windows must be at least 1")
+    if not 0 <= options.version_key < 2**64:
+        parser.error("--version-key must be an unsigned integer of 64 bits")
     if options.endpoint is None:
         if options.repeat or not options.dry_run:
             parser.error("pass --endpoint URL; only a single --dry-run works without a node")
@@ -171,8 +225,11 @@ def _weights(parser: Parser, options: argparse.Namespace) -> None:
         subnet = Subnet(options.endpoint, options.netuid)
     except ValueError as error:
         parser.error(str(error))
-    run = _repeat if options.repeat else _set_weights
-    run(options, subnet, None if options.dry_run else _hotkey(options))
+    hotkey = None if options.dry_run else _hotkey(options)
+    if options.repeat:
+        _repeat(options, subnet, hotkey)
+    else:
+        _set_weights(options, subnet, hotkey, [])
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

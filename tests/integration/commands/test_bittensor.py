@@ -222,6 +222,61 @@ def test_commit_reveal(chain, run, ledger):
     assert chain.submitted[0].params["commit"]
 
 
+@pytest.mark.parametrize("age", [35, 59, 139])
+def test_a_newcomer_has_a_veterans_weight_and_pending_claims_add_nothing(chain, run, ledger, age):
+    _, veteran, newcomer, leaver = chain.hotkeys
+    early_audits = {4: 400, 12: 800, 28: 1600, 60: 3200}
+    last_audit = max(rounds for rounds in early_audits if rounds <= age)
+    windows = []
+    for number in range(1, 301):
+        entries = [ledgers.mined(1, name=veteran, verified=0 if number % 80 else 8000)]
+        if (rounds := number - 300 + age) > 0:
+            samples = 100 if rounds <= last_audit else 10_000
+            verified = early_audits.get(rounds, 0)
+            entries.append(ledgers.mined(2, samples, name=newcomer, verified=verified))
+        if number <= 140:
+            entries.append(ledgers.mined(3, name=leaver, verified=100))
+        windows.append([ledgers.home_report(*entries)])
+    run(*ledger(*windows), *NODE, "--windows=200")
+    assert submitted(chain) == [{1: 65535, 2: 65535, 3: 65535 // 5}]
+
+
+def test_weights_that_the_chain_would_discard_are_not_submitted(chain, run, ledger):
+    weights = *ledger(window(work(1, chain.hotkeys[1]))), *NODE
+    chain.storage |= {"WeightsVersionKey": 5, "ValidatorPermit": [False, True]}
+    assert "pass --version-key 5" in run(*weights, "--version-key=4", status=1)
+    assert "no validator permit" in run(*weights, "--version-key=5", status=1)
+    assert not chain.submitted
+    chain.owner = chain.hotkeys[0]
+    assert "immune" not in run(*weights, "--version-key=6")
+    assert chain.submitted[0].params["version_key"] == 6
+
+
+def test_a_short_immunity_and_lost_weights_are_reported(chain, run, ledger):
+    chain.storage["ImmunityPeriod"] = 500
+    chain.submit = mock.AsyncMock(return_value=bittensor.ExtrinsicResult(True))
+    text = run(*ledger(window(work(1, chain.hotkeys[1]))), *NODE, status=1)
+    assert "immune for only 500 blocks" in text and "NOT stored" in text
+
+
+@pytest.mark.parametrize(("stored", "is_ours"), [(21845, True), (30000, False)])
+def test_repeating_reads_committed_weights_back(chain, run, ledger, monkeypatch, stored, is_ours):
+    chain.storage["CommitRevealWeightsEnabled"] = True
+    _, anna, ben, _ = chain.hotkeys
+
+    def wait(seconds):
+        chain.block += int(seconds / 12)
+        chain.storage["LastEpochBlock"] = chain.block - 100
+        if len(chain.submitted) == 2:
+            chain.weights[0] = [(1, 65535), (2, stored)]
+        if len(chain.submitted) == 4:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(command, "sleep", wait)
+    text = run(*ledger(window(work(1, anna, 300), work(2, ben))), *NODE, "--repeat", status=130)
+    assert ("the chain holds" in text, "NOT stored" in text) == (is_ours, not is_ours)
+
+
 def test_a_foreign_or_edited_ledger_is_refused(chain, run, ledger):
     action, path, trust = ledger(window(work(1, chain.hotkeys[1])))
     assert "has not run on this host" in run(action, path, *NODE, status=1)
