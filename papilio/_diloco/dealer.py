@@ -10,12 +10,18 @@ from papilio._diloco.batch_group import BatchGroup
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.meeting_rules import Waits
 from papilio._diloco.training import DiLoCoTraining
-from papilio._replication import shard_rules
+from papilio._replication import shard_rules, splitting
 from papilio._replication.data import Indexed
 from papilio._replication.order import Order
 from papilio._replication.shards import Reader
 from papilio._replication.streams import Streamed
 from papilio._state import rng
+
+
+def batch_size_of(order: Order) -> int:
+    """It is 1 if the batches do not consist of single items of the data."""
+    loader = splitting.inner_loader(order.loader)
+    return getattr(loader, "batch_size", None) or order.source.unit
 
 
 class UnitDealer:

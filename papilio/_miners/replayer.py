@@ -38,6 +38,9 @@ class Replayer:
         self._host = host
         self._codings = codings
 
+    def on_round(self) -> None:
+        """Records the rates of the updates that begin at the current outer weights."""
+
     def task_of(self, claim: Claim, shards: list[tuple[int, int, int, bool]]) -> Task:
         """Describes an update that has just arrived. The auditor adds the seed and the files."""
         ranges = iter(shards)
