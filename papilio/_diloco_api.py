@@ -2,18 +2,22 @@
 
 import copy
 import dataclasses
+import functools
 import math
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, cast
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 
+from papilio import _torch_compat
 from papilio._diloco import division
 from papilio._diloco.admission import DiLoCoMembership, MemberUnit
 from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
 from papilio._diloco.loops import DiLoCoLoops
+from papilio._diloco.meeting_rules import Outcome
 from papilio._diloco.member import Member
 from papilio._diloco.miners import Miners
 from papilio._diloco.outer_rules import SHORTEST
@@ -23,6 +27,7 @@ from papilio._diloco.roles import MemberRole, Validator
 from papilio._diloco.sharded import ShardedReplica
 from papilio._diloco.staged import StagedReplica
 from papilio._diloco.training import DiLoCoTraining
+from papilio._errors import CheckpointError
 from papilio._group.group import Group
 from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
@@ -106,6 +111,16 @@ def _open_role(
     return Validator(training, miners, host.first, overlap)
 
 
+@functools.cache
+def _watch_shutdown() -> None:
+    def on_shutdown() -> None:
+        for job in Group.find_all(Attachment):
+            if isinstance(job, DiLoCo):
+                job._exit()
+
+    _torch_compat.before_shutdown(on_shutdown)
+
+
 class DiLoCo(Attachment):
     """A job whose members train alone, and average their progress in the background.
 
@@ -136,7 +151,8 @@ class DiLoCo(Attachment):
             ``batches()``. A miner then counts only after a trial, and failed audits convict it.
             The validators' own updates are clipped and compared only in rounds without a miner's
             update.
-        audit_every: a validator replays one of so many updates of each miner.
+        audit_every: a validator replays one of so many updates of each miner, as far as its
+            budget of steps allows. Newcomers are audited earlier.
         replicas: which ranks form a member, as for ``attach()``: the dimension of a mesh that
             runs across the members, or a list with the ranks of each member.
     """
@@ -144,6 +160,7 @@ class DiLoCo(Attachment):
     _training: DiLoCoTraining
     _loops: DiLoCoLoops
     _page: Publisher | None = None
+    _is_home = False  # until its script has ended
 
     def __init__(
         self,
@@ -241,6 +258,8 @@ class DiLoCo(Attachment):
         _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
         if isinstance(home := role.miners, Home):
             self._page = open_page(training, home, history)
+            self._is_home = True
+            _watch_shutdown()
 
     @property
     def step(self) -> int:
@@ -298,6 +317,20 @@ class DiLoCo(Attachment):
                 for key, value in replica.outer_model.state_dict().items()
             }
 
+    def _exit(self) -> None:
+        error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+        was_home = self._is_home
+        self._is_home = False
+        try:
+            if was_home and isinstance(error, KeyboardInterrupt):
+                self._member.exit(Outcome.INTERRUPTED)
+            elif was_home and not isinstance(error, Exception):
+                self._member.exit(Outcome.ENDED)
+        except KeyboardInterrupt:
+            pass
+        except (CheckpointError, RuntimeError) as failure:
+            self._job.membership.say(str(failure).removeprefix("papilio: "))
+
     def close(self, well: bool = False) -> None:
         """Detaches. A member that is still training leaves the job."""
         if well and not (self._closed or self._training.replica.settled):
@@ -305,8 +338,9 @@ class DiLoCo(Attachment):
                 "this rank leaves without job.finish(), so its model is NOT the job's, and its "
                 "last steps do not count"
             )
+        self._exit()
         _glance.sections.pop("rounds", None)
         self._member.close()
         if self._page:
-            self._page.close()
+            self._page.close(finished=well and self._loops.is_finished())
         super().close(well and self._training.replica.settled)

@@ -312,3 +312,17 @@ def _after_import(name: str, patch: Callable[[Any], None]) -> None:
             return spec
 
     sys.meta_path.insert(0, Finder())
+
+
+def before_shutdown(callback: Callable[[], None]) -> None:
+    """Calls it when ``destroy_process_group()`` is about to end all groups. torch has no hook."""
+    shutdown = dist.ProcessGroup.shutdown
+
+    def call_first(group: Any) -> None:
+        try:
+            if group is dist.group.WORLD:
+                callback()
+        finally:
+            shutdown(group)
+
+    dist.ProcessGroup.shutdown = call_first

@@ -78,13 +78,14 @@ class Averaging:
         if not membership.joined:
             return None
         if self._job.settings.audit:
-            entries = round_rules.note_sizes(entries, self._totals)
+            entries = round_rules.without_weights(entries)
         length = round_rules.usual_steps(entries, self._training.every)
         for one in round_rules.judge_progress(entries, self._judge, length):
             membership.say(one.describe(update="weight update", period="round"))
         skipped = round_rules.skipped_members(entries, membership.banned, self._judge.excluded)
         self._share_schedule(offer, entries, skipped)
-        mined = self._miners.admit(None if membership.rank in skipped else own, length)
+        is_sound = own.steps and skipped.get(membership.rank, IDLE) == IDLE
+        mined = self._miners.admit(own if is_sound else None, length)
         steps = {rank: 0 if rank in skipped else one.steps for rank, one in entries.items()}
         of_miners = {OTHERS: max((one.steps for one in mined), default=0)}
         round_rules.add_work(self._totals, steps | (of_miners if self._miners.present else {}))

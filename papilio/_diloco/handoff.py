@@ -42,6 +42,7 @@ class Handoff:
         self.seen = time.monotonic()  # between two steps
         self.quits = -1  # the step at which the script has left job.steps()
         self.replays = False  # the parameters are those of an audit
+        self.exits = Outcome.RUNNING  # how the script has ended
         # From the background thread.
         self.asked = False  # for an offer
         self.in_flight = False  # a round uses the buffer and changes the outer state
@@ -85,6 +86,11 @@ class Handoff:
     def resume(self) -> None:
         self.outcome = Outcome.RUNNING
         self.seen = time.monotonic()
+
+    @locked
+    def exit(self, outcome: Outcome) -> None:
+        self.exits = outcome
+        self.call()
 
     @locked
     def close(self) -> None:
@@ -150,7 +156,8 @@ class Handoff:
         data.allow(kept, data.yields)
         due = bool(self.offer and self.offer.due)
         flags = (self.stops, self.saves, self.regroups, data.deals and not data.follows)
-        return Status(due, self.waits, *flags, data.used, kept, data.end, self.quits, self.replays)
+        queue = (data.used, kept, data.end)
+        return Status(due, self.waits, *flags, *queue, self.quits, self.replays, exits=self.exits)
 
     @locked
     def ask(self, asked: bool) -> None:

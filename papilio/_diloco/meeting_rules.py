@@ -25,6 +25,8 @@ class Outcome(enum.IntEnum):
     REGROUP = 2  # a rank returns to the DDP group of its host
     SETTLED = 3  # the outer weights contain all progress
     OUTSIDE = 4  # this rank is no member
+    INTERRUPTED = 5  # all validators are exiting, at least one of them after Ctrl-C
+    ENDED = 6  # their scripts have ended without job.finish()
 
 
 class Status(NamedTuple):
@@ -44,6 +46,7 @@ class Status(NamedTuple):
     miners: bool = False  # it has some, or the job knows of some
     audits: bool = False  # are outstanding
     expires: bool = False  # it has waited long enough for the miners' last updates
+    exits: int = 0  # the Outcome with which its script has ended
 
 
 class Meeting:
@@ -58,6 +61,8 @@ class Meeting:
         self.awaits_miners = self.miners_are_due = False
         self._ends = False
         self.anybody = Status._make(map(any, zip(*statuses.values(), strict=True)))
+        self.end = min(status.end for status in statuses.values())
+        self.exit = Outcome(min(status.exits for status in statuses.values()))
         self.quitters = {r: one.quits for r, one in statuses.items() if one.quits >= 0}
 
     def deal(
@@ -80,7 +85,7 @@ class Meeting:
             rank: Claim(one.used, one.kept, rank in self.takers, most.get(rank, ENDLESS))
             for rank, one in waiting_first
         }
-        shares.end_at(min(one.end for one in statuses.values()))
+        shares.end_at(self.end)
         shares.deal(claims, ahead, miners)
         unused = {rank: shares.count(rank) - claims[rank].used for rank in self.takers}
         self.holds_too_much = any(count > claims[rank].most for rank, count in unused.items())

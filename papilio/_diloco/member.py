@@ -73,6 +73,33 @@ class Member:
         self._thread = None
         self._job.group.reserve_for(None)
 
+    def exit(self, outcome: Outcome) -> None:
+        """Lets the job's last validators save after Ctrl-C, and pay if the job will not resume."""
+        job = self._job
+        if job.group.is_shut_down or not (job.membership.joined and job.local_steps):
+            return
+        if thread := self._thread:
+            self.handoff.exit(outcome)
+            thread.join(self._training.busy_limit)
+            if self.handoff.outcome in (Outcome.RUNNING, Outcome.OUTSIDE):
+                return
+        if self.handoff.outcome in (Outcome.INTERRUPTED, Outcome.ENDED):
+            outcome = self.handoff.outcome
+        elif len(job.membership.members) > 1:  # the others may be in any collective
+            return
+        job.group.reserve_for(None)
+        resumes = outcome == Outcome.INTERRUPTED and job.checkpoints is not None
+        if not resumes:
+            self.role.miners.pay_rest()
+        if job.accounts:
+            job.accounts.close_window(last=True)
+        if resumes and job.checkpoints and job.checkpoints.outdated:
+            # Ctrl-C may have left the ranks of a divided model in different collectives.
+            if any(job.group.gather(self._replica.is_sharded).validators.values()):
+                return
+            job.membership.say("saves a checkpoint; press Ctrl-C again to skip that")
+            self._training.loop.saver.write(job.position)
+
     def close(self) -> None:
         self._stop()
         self.role.close()

@@ -44,6 +44,9 @@ class Miners:
     def settle(self, place: str) -> None:
         """A collective. They have ended."""
 
+    def pay_rest(self) -> None:
+        """Pays for the work that will have no audit. All validators call it alike."""
+
     def before_finish(self) -> None:
         """A loop has ended."""
 
@@ -92,7 +95,7 @@ class Miners:
         return 0.0
 
     def admit(self, own: Entry | None, length: int) -> list[Contribution]:
-        """A collective. ``own`` describes this rank's progress in the buffer, if that counts."""
+        """A collective. ``own`` describes this rank's progress in the buffer, if it is sound."""
         return []
 
     def add(self, factor: float) -> None:

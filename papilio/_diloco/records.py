@@ -54,8 +54,6 @@ class Totals(Record):
     rounds: int = 0
     samples: int = 0
     longest: int = 0  # the most steps that a member had in the last round
-    most_samples: int = 1  # that a validator has had in any round
-    most_steps: int = 1  # the same
     unit: int = 1  # the items of one step, of the lowest validator when the loop began
     work: dict[int, float] = dataclasses.field(default_factory=dict)  # recent steps, by rank
     full_round: int = 0  # the steps of a round that was not cut short

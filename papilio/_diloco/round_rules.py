@@ -57,11 +57,8 @@ class Result(NamedTuple):
     places: dict[int, bytes] | None = None  # in the shards
 
 
-def note_sizes(entries: dict[int, Entry], totals: Totals) -> dict[int, Entry]:
-    """With audits, the validators' work bounds that of miners, and weights do not apply."""
-    for one in entries.values():
-        totals.most_steps = max(totals.most_steps, one.steps)
-        totals.most_samples = max(totals.most_samples, one.samples)
+def without_weights(entries: dict[int, Entry]) -> dict[int, Entry]:
+    """With audits, the group's option ``weight`` only says whether a member counts."""
     return {rank: one._replace(weight=one.weight > 0) for rank, one in entries.items()}
 
 

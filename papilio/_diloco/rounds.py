@@ -4,6 +4,7 @@ Any member can call a meeting, by beginning a gather. A meeting deals data, runs
 due, and ends with a step boundary of the job, at which members leave and join.
 """
 
+import contextlib
 import threading
 import time
 
@@ -14,6 +15,7 @@ from papilio._diloco.meeting_rules import Meeting, Outcome
 from papilio._diloco.miners import Miners
 from papilio._diloco.round_rules import Result
 from papilio._diloco.training import DiLoCoTraining
+from papilio._errors import Evicted
 
 AHEAD = 4  # rounds for which a member holds data
 _SHARDS_AHEAD = 1  # that a member holds unopened, besides as many as any member has begun
@@ -41,6 +43,7 @@ class Rounds(threading.Thread):
         self._averaging = averaging
         self._miners = miners
         self._place = place
+        self._exits_at: float | None = None
 
     def run(self) -> None:
         outcome = Outcome.RUNNING
@@ -59,7 +62,7 @@ class Rounds(threading.Thread):
             self._miners.on_wait()
             with handoff.changed:
                 waited = time.monotonic() - began
-                reminds = handoff.waits and waited > _REMINDER
+                reminds = (handoff.waits or handoff.exits) and waited > _REMINDER
                 if handoff.closed or handoff.calls or reminds or self._job.group.is_awaited():
                     break
                 handoff.changed.wait(min(max(waited / 8, _LOOKS[0]), _LOOKS[1]))
@@ -75,6 +78,12 @@ class Rounds(threading.Thread):
             self._miners.attend(meeting)
         if not self._membership.joined or (meeting.anybody.waits and self._hangs()):
             return Outcome.OUTSIDE
+        if meeting.exit:
+            return meeting.exit
+        if status.exits:  # the others may be about to exit too
+            self._exits_at = self._exits_at or time.monotonic() + _REMINDER
+            if time.monotonic() > self._exits_at:
+                return Outcome.OUTSIDE
         for rank, step in list(meeting.quitters.items())[:1]:
             training.replica.say_once(
                 f"rank {rank} has left {self._place} at step {step} and called job.finish(), "
@@ -91,6 +100,9 @@ class Rounds(threading.Thread):
             outcome = meeting.after_round(result.last, training.loop.saver.due)
             if outcome == Outcome.SETTLED:
                 handoff.want_save(meeting.anybody.saves)
+            if outcome and self._miners.present and self._job.accounts:
+                with contextlib.suppress(Evicted):  # the ledger must have all work that is saved
+                    self._job.accounts.close_window()
             if outcome:
                 return outcome
             handoff.release()
@@ -138,7 +150,8 @@ class Rounds(threading.Thread):
             handoff.ask(True)
             handoff.changed.notify_all()
             handoff.changed.wait_for(
-                lambda: handoff.offer or handoff.closed or handoff.replays, self._grace()
+                lambda: handoff.offer or handoff.closed or handoff.replays or handoff.exits,
+                self._grace(),
             )
             offer, last = handoff.begin_round()
         if (result := self._averaging.run(offer, last, self._miners.collect())) is None:

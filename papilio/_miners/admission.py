@@ -1,18 +1,27 @@
 """Which of the miners' updates count in a round, and with how many samples. The rules are pure."""
 
+import collections
 import math
+import statistics
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from papilio._diloco import spans
 from papilio._diloco.round_rules import BANNED, EXCLUDED, NOT_FINITE
 from papilio._miners import seats
-from papilio._miners.messages import Part
+from papilio._miners.lending import AHEAD, LONGEST_STRIDE
+from papilio._miners.messages import LEAST_STEPS, Part
 from papilio._miners.registry import Registry
 from papilio._miners.seats import Delivery, Update
+from papilio._miners.standings import ShardRanges, Standing
 from papilio._replication import shard_rules
 
 _FADING = 0.9  # of the best pace, with each round
+_LEAD = 4  # times the samples of a validator's round, where no deal limits them
+_WEIGHT = 2  # times the samples of a validator's round, or of the miner's last audited one
+_SHORT_SHARE = 0.1  # of a miner's work, which may be too short for an audit
+_CLEAR_COSINE = 0.2  # near convergence, honest updates disagree too
+_BLAMELESS = (seats.STALE, seats.SHORT, seats.UNREADABLE, seats.OUTPACED, BANNED)
 UNLIMITED = 1 << 40
 
 
@@ -21,10 +30,14 @@ class Limits(NamedTuple):
 
     norm: float = math.inf  # of an update with up to `steps` steps
     steps: int = 1
+    full_steps: int = 1  # of a round
+    samples: int = UNLIMITED  # of a validator in a full round, if the job has audits
     exact: bool = False  # an item of the data is one sample
-    samples: int = UNLIMITED  # of one rank, where no deal limits them
+    item_size: float = 1.0  # or else its mean samples
+    end: int = UNLIMITED  # of the epoch, in units
     deals: bool = False
     banned: Collection[int] = ()
+    round: int = 0
 
 
 def is_open(registry: Registry, parts: list[Part], number: int) -> bool:
@@ -48,36 +61,82 @@ def is_valid(registry: Registry, parts: list[Part]) -> bool:
     return len({part.key for part in parts}) == len(parts)
 
 
-def shards_of(registry: Registry, parts: list[Part]) -> list[tuple[int, int, int, bool]]:
+def shards_of(registry: Registry, parts: list[Part]) -> ShardRanges:
     begun = registry.position.begun
     places = (place for part in parts for place in part.places)
     return [(shard, begun.get(shard, 0), done, ended) for shard, done, ended in places]
 
 
-def _bounded(registry: Registry, part: Part, limits: Limits, steps: int) -> Part:
-    most = UNLIMITED if registry.stage.replays else limits.samples  # a replay counts them
-    if limits.exact:
-        read = sum(done - start for _, start, done, _ in shards_of(registry, [part]))
-        most = min(read + spans.length(part.spans) * registry.shares.size, UNLIMITED)
-    elif limits.deals and not (part.spans or part.places):
-        most = 0
-    return part._replace(samples=max(0, min(part.samples, most)) if steps > 0 else 0)
+def _samples_of(registry: Registry, part: Part, limits: Limits) -> int:
+    size = registry.shares.size
+    read = sum(done - start for _, start, done, _ in shards_of(registry, [part]))
+    items = min(read + spans.length(part.spans) * size, UNLIMITED)
+    if not registry.stage.replays:
+        lacks_data = limits.deals and not (part.spans or part.places)
+        most = items if limits.exact or lacks_data else min(_LEAD * limits.samples, UNLIMITED)
+        return max(0, min(part.samples, most))
+    if not limits.exact:
+        return round(items * limits.item_size)
+    if any(stop >= limits.end for _, stop in part.spans):  # the last batch may be incomplete
+        return min(max(part.samples, items - LONGEST_STRIDE * size, 1), items)
+    return items
 
 
-def _flaw(registry: Registry, one: Delivery, limits: Limits) -> str:
-    if not is_valid(registry, one.parts):
+def _most_weight(standing: Standing | None, limits: Limits) -> int:
+    return _WEIGHT * max(limits.samples, standing.proven if standing else 0)
+
+
+def _bounded(registry: Registry, delivery: Delivery, limits: Limits) -> Delivery:
+    parts = [
+        part._replace(samples=_samples_of(registry, part, limits) if delivery.steps > 0 else 0)
+        for part in delivery.parts
+    ]
+    steps = min(delivery.steps, sum(part.samples for part in parts))
+    return delivery._replace(parts=parts, steps=max(0, steps))
+
+
+def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: float) -> str:
+    seat = registry.seats[delivery.parts[0].key]
+    if not is_valid(registry, delivery.parts):
         return seats.INVALID
-    if not registry.counts(registry.seats[one.parts[0].key]):
+    if not registry.counts(seat):
         return seats.NEWCOMER
-    if any(part.key in limits.banned for part in one.parts):
+    if any(part.key in limits.banned for part in delivery.parts):
         return BANNED
-    if one.norm < 0:
+    if delivery.norm < 0:
         return NOT_FINITE
-    if one.norm > limits.norm * max(1, one.steps / limits.steps):
+    if delivery.norm > limits.norm * max(1, min(delivery.steps, limits.full_steps) / limits.steps):
         return EXCLUDED
-    if registry.stage.replays and not one.norm and (one.steps or one.parts[0].spans):
+    if delivery.flaw or not registry.stage.replays:
+        return delivery.flaw
+    if delivery.steps and not delivery.norm:
         return seats.ZERO
-    return one.flaw
+    if usual_cosine > _CLEAR_COSINE and delivery.cosine < -usual_cosine / 2:
+        return seats.OPPOSED
+    standing = registry.standings[seat.serial]
+    samples = sum(part.samples for part in delivery.parts)
+    if registry.position.shards and samples > AHEAD * LONGEST_STRIDE * limits.samples:
+        return seats.INVALID  # nobody knows the size of a shard before it has been read
+    if delivery.steps < LEAST_STEPS:  # honest ones are short when the data runs out
+        work = 0 if standing.failures else standing.pending + standing.verified
+        allowed = min(_SHORT_SHARE * work, _most_weight(standing, limits))
+        if not 0 < samples <= allowed - standing.short:
+            return seats.SHORT
+        standing.short += samples
+    return ""
+
+
+def _capped(registry: Registry, updates: list[Update], limits: Limits) -> list[Update]:
+    """Limits the weight that all ranks of an invitation have together."""
+    totals: collections.Counter[int] = collections.Counter()
+    for update in updates:
+        totals[update.serial] += update.samples
+    capped = []
+    for update in updates:
+        most = _most_weight(registry.standings.get(update.serial), limits)
+        weight = -(-update.samples * most // max(totals[update.serial], most))
+        capped.append(update._replace(weight=weight))
+    return capped
 
 
 def admit(
@@ -87,33 +146,32 @@ def admit(
     updates: list[Update] = []
     refused: dict[int, str] = {}
     taken: set[int] = set()
+    cosines = [sent.cosine for row in rows.values() for sent in row if sent.cosine]
+    usual_cosine = statistics.median_high(cosines or [0.0])
     for home, one in ((home, one) for home, some in rows.items() for one in some):
         keys = [part.key for part in one.parts]
         if not is_open(registry, one.parts, one.number) or not taken.isdisjoint(keys):
             continue
         serial = registry.seats[keys[0]].serial
-        if why := _flaw(registry, one, limits):
+        one = _bounded(registry, one, limits)
+        if why := _flaw(registry, one, limits, usual_cosine):
             # Data that has spoiled one member's weights could spoil the next one's. With audits,
             # only a validator may find that.
             if why in (NOT_FINITE, EXCLUDED) and not registry.stage.replays:
                 _consume(registry, one.parts)
-            if why not in (seats.STALE, BANNED) and serial in registry.standings:
-                registry.standings[serial].admitted = False
+            if why not in (*_BLAMELESS, seats.NEWCOMER) and serial in registry.standings:
+                registry.standings[serial].set_back(home, limits.round + 1)
             for key in dict.fromkeys(keys):
                 if key in registry.seats and registry.seats[key].serial == serial:
                     registry.void(key, why)
+                    registry.seats[key].benched |= why in (seats.SHORT, seats.OUTPACED)
                     refused[key] = why
         else:
-            parts = [_bounded(registry, part, limits, one.steps) for part in one.parts]
-            most = UNLIMITED if limits.exact and not registry.position.shards else limits.samples
-            weight = sum(min(part.samples, most) for part in parts)
-            steps = max(0, min(one.steps, weight))
-            bounded = one._replace(parts=parts, steps=steps)
-            updates.append(Update(home, serial, bounded, weight, shards_of(registry, parts)))
+            updates.append(Update(home, serial, one, 0, shards_of(registry, one.parts)))
             taken.update(keys)
     # A later delivery of the same invitation may have made an earlier one void.
     valid = [one for one in updates if refused.keys().isdisjoint(p.key for p in one.delivery.parts)]
-    return valid, refused
+    return _capped(registry, valid, limits), refused
 
 
 def _consume(registry: Registry, parts: list[Part]) -> None:
@@ -130,6 +188,9 @@ def commit(registry: Registry, updates: Iterable[Update], round: int, best: int)
     for update in updates:
         _consume(registry, update.delivery.parts)
         registry.seats[update.key].resolved = update.delivery.number
+        if registry.stage.replays:
+            registry.standings[update.serial].pending += update.samples
+            registry.standings[update.serial].calls = 0
         for part in update.delivery.parts:
             seat = registry.seats[part.key]
             seat.round, seat.samples, seat.why, seat.dry = round, part.samples, "", False

@@ -6,27 +6,207 @@ Each update is therefore worth what its own audit would find, in expectation, ho
 times its work. An honest miner's pay does not depend on the draw at all.
 """
 
-import collections
 import dataclasses
 import math
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from papilio._diloco import spans
-from papilio._miners.messages import LEAST_STEPS
-from papilio._miners.seats import Outcome, Update, Verdict
+from papilio._miners.seats import Update
+from papilio._miners.standings import Outcome, ShardRanges, Standing, Verdict
 
 MARK = 0.85  # the quotient below which an audit fails
 _FULL_CREDIT = 0.97
+_FIRST = 4  # updates before a newcomer's first audit
+_OVERDUE = 4  # times `every` rounds, after which a segment is audited whatever that costs
+# Audits and trials get these steps for each of the validator's own, with up to ten miners and the
+# default `every`. The budgets grow with further miners and with a smaller `every`.
+_AUDIT_RATE = 0.1
+_TRIAL_RATE = 0.025
+_USUAL_MINERS = 10
+_USUAL_EVERY = 80
+_MOST_GROWTH = 20
+_TRIAL_RESERVE = 128  # steps
+_FIRST_PASS = 0.1  # of its steps are charged, so that many honest newcomers get in quickly
+# The rounds' worth of steps by which these audits may overdraw the budget.
+_FOR_NEWCOMERS = 6
+_FOR_DEPARTURES = 16
+
+
+def credit(quotient: float) -> float:
+    """The square makes skipped work a loss."""
+    return min(1, quotient / _FULL_CREDIT) ** 2 if quotient >= MARK else 0.0
+
+
+@dataclasses.dataclass(eq=False)
+class Segment:
+    serial: int
+    name: str
+    keys: list[int]  # of the evidence
+    evidence: Any
+    opened: int = 0  # a round, like the next two
+    latest: int = 0
+    drawn: int = 0
+    trial: bool = False
+    repeated: bool = False  # the trial
+    updates: int = 0
+    samples: int = 0
+    latest_size: int = 0  # the samples in those rounds
+    drawn_size: int = 0
+    undoable: int = 0  # the samples of the following data
+    units: spans.Spans = dataclasses.field(default_factory=list)
+    shards: ShardRanges = dataclasses.field(default_factory=list)
+
+
+class Audits:
+    """The work of one validator in one stage."""
+
+    def __init__(self, every: int, secret: random.Random) -> None:
+        self.verdicts: list[Verdict] = []
+        self.running: Segment | None = None
+        self.open: dict[int, Segment] = {}  # by serial number, like the next two
+        self._due: dict[int, float] = {}  # the steps by which the audit may overdraw the budget
+        self._trials: dict[int, Segment] = {}
+        self._every = every
+        self._secret = secret
+        self._audit_budget = 0.0  # steps
+        self._trial_budget = float(_TRIAL_RESERVE)
+
+    def segments(self) -> list[Segment]:
+        running = [self.running] if self.running else []
+        return [*self.open.values(), *self._trials.values(), *running]
+
+    def on_trial(self) -> set[int]:
+        return {segment.serial for segment in self.segments() if segment.trial}
+
+    def held(self) -> list[tuple[int, int]]:
+        samples = {serial: segment.samples for serial, segment in self.open.items()}
+        if running := self.running:
+            samples[running.serial] = samples.get(running.serial, 0) + running.samples
+        return list(samples.items())
+
+    def add_trial(self, trial: Segment) -> None:
+        if trial.serial not in self.on_trial():
+            self._trials[trial.serial] = trial
+
+    def add(self, update: Update, evidence: Any, round: int) -> None:
+        serial = update.serial
+        parts = update.delivery.parts
+        segment = self.open.setdefault(
+            serial, Segment(serial, update.delivery.name, [], None, round)
+        )
+        segment.updates += 1
+        segment.samples += update.samples
+        segment.undoable += update.samples
+        segment.units += [span for part in parts for span in part.spans]
+        segment.shards += update.shards
+        segment.latest_size = update.samples + segment.latest_size * (segment.latest == round)
+        segment.latest = round
+        if self._secret.random() * segment.samples < update.samples:
+            segment.keys = [part.key for part in parts]
+            segment.evidence = evidence
+            segment.drawn = round
+        if segment.drawn == round:
+            segment.drawn_size = segment.latest_size
+
+    def on_own_steps(self, steps: int) -> None:
+        miners = max(1, len(self.open) / _USUAL_MINERS)
+        growth = min(_MOST_GROWTH, miners * max(1, _USUAL_EVERY / self._every))
+        self._audit_budget = min(self._audit_budget, 0) + _AUDIT_RATE * growth * steps
+        self._trial_budget = min(self._trial_budget + _TRIAL_RATE * growth * steps, _TRIAL_RESERVE)
+
+    def advance(
+        self,
+        round: int,
+        steps: int,
+        standings: Mapping[int, Standing],
+        present: Collection[int],
+        drains: float = -1,
+    ) -> None:
+        """Decides which audits are due. A round has that many ``steps``. Before the end of a
+        loop, the validator ``drains`` all segments that were opened up to that round."""
+        self._due = {}
+        for serial, segment in list(self.open.items()):
+            standing = standings.get(serial)
+            if not (standing and standing.pending):  # it was convicted, or paid at its record
+                self.drop(serial)
+            elif segment.opened <= drains or round - segment.opened >= _OVERDUE * self._every:
+                self._due[serial] = math.inf
+            elif serial not in present:
+                self._due[serial] = _FOR_DEPARTURES * steps
+            elif segment.updates >= min(self._every, _FIRST << min(standing.streak, 32)):
+                self._due[serial] = 0 if standing.streak else _FOR_NEWCOMERS * steps
+
+    def next(self) -> Segment | None:
+        """Returns the most urgent audit that the budgets allow."""
+        if self.running:
+            return self.running
+        if self._trials and self._trial_budget >= 0:
+            return min(self._trials.values(), key=lambda trial: trial.repeated)
+        serial = max(self._due, key=self._due.__getitem__, default=None)
+        if serial is not None and self._audit_budget + self._due[serial] >= 0:
+            return self.open[serial]
+        return None
+
+    def begin(self) -> Segment | None:
+        if not self.running and (segment := self.next()):
+            self.running = (
+                self._trials.pop(segment.serial) if segment.trial else self.drop(segment.serial)
+            )
+        return self.running
+
+    def conclude(self, found: float | None, steps: int, share: float = 1.0) -> None:
+        """Ends the running audit. ``share`` is how many of the counted samples the data has had."""
+        segment = self.running
+        assert segment is not None
+        self.running = None
+        decided = [segment]
+        if share < 0.5:
+            found = 0.0
+        if found is None or not math.isfinite(found):
+            outcome = Outcome.VOID
+            found = 0.0
+        else:
+            outcome = Outcome.PASSED if found >= MARK else Outcome.FAILED
+        if segment.trial:
+            is_first_pass = outcome == Outcome.PASSED and not segment.repeated
+            self._trial_budget -= steps * (_FIRST_PASS if is_first_pass else 1)
+        else:
+            self._audit_budget -= steps
+            if outcome == Outcome.FAILED and (later := self.drop(segment.serial)):
+                decided.append(later)
+        failed = decided if outcome == Outcome.FAILED else []
+        self.verdicts.append(
+            Verdict(
+                *(segment.serial, segment.keys[0], segment.name, segment.trial, outcome, found),
+                samples=sum(work.samples for work in decided),
+                credit=float(credit(found) * min(share, 1) ** 2),
+                size=segment.drawn_size,
+                undone=sum(work.undoable for work in failed),
+                spans=spans.merged([span for work in failed for span in work.units]),
+                shards=_joined([shard for work in failed for shard in work.shards]),
+            )
+        )
+
+    def drop(self, serial: int) -> Segment | None:
+        self._due.pop(serial, None)
+        return self.open.pop(serial, None)
+
+
+def _joined(shards: ShardRanges) -> ShardRanges:
+    """The last unbroken range of each shard."""
+    last: dict[int, tuple[int, int, int, bool]] = {}
+    for shard, start, stop, ended in sorted(shards):
+        continues = shard in last and last[shard][2] == start
+        last[shard] = (shard, last[shard][1] if continues else start, stop, ended)
+    return list(last.values())
+
+
 _LEAST_CONTROL = 0.04  # the agreement of two honest runs, below which an audit is void
 _LEAST_SIGNAL = 1.5  # the same, in times the doubt; below it, noise could pass
 _WEAK_CONTROL = 0.1  # the agreement below which an audit can pass, but cannot fail
 _CHANCE, _MOMENTUM = 5.0, 4.0  # measured; see tests/integration/diloco/test_replay_outcomes.py
-_IDLE = 4  # times `every` rounds, after which a segment is audited however short it is
-_WITNESSES = 8  # admitted miners whose latest audits can excuse a failure
-_LEAST_FAILURES = 3
-_SHORT_FAILURES = 2  # that are forgiven; honest updates are short only when the data runs out
 
 
 def agreement(with_replay: float, with_others: float) -> float:
@@ -47,138 +227,3 @@ def quotient(of_miner: float, of_control: float, dimensions: float, steps: float
     if of_control < _WEAK_CONTROL:  # here, the doubt would hide half of the work
         return of_miner / of_control if of_miner >= MARK * of_control else None
     return (of_miner + doubt) / of_control
-
-
-def credit(quotient: float) -> float:
-    """The square makes skipped work a loss."""
-    return min(1, quotient / _FULL_CREDIT) ** 2 if quotient >= MARK else 0.0
-
-
-@dataclasses.dataclass(eq=False)
-class Segment:
-    serial: int
-    name: str
-    keys: list[int]  # of the evidence
-    evidence: Any
-    opened: int = 0  # a round
-    trial: bool = False
-    short: bool = False  # the evidence
-    updates: int = 0
-    samples: int = 0
-    units: spans.Spans = dataclasses.field(default_factory=list)
-    shards: list[tuple[int, int, int, bool]] = dataclasses.field(default_factory=list)
-
-
-class Audits:
-    """The work of one validator in one stage."""
-
-    def __init__(self, every: int, secret: random.Random) -> None:
-        self.verdicts: list[Verdict] = []
-        self.running: Segment | None = None
-        self._every, self._secret = every, secret
-        self._open: dict[int, Segment] = {}  # by serial number, like the next two
-        self._due: dict[int, None] = {}  # oldest first; they stay open until their audit begins
-        self._doubtful: dict[int, Segment] = {}
-        self._trials: collections.deque[Segment] = collections.deque()
-        self._passed: dict[int, bool] = {}  # the latest results
-        self._forgiven: collections.Counter[int] = collections.Counter()
-        self._turn = 0
-
-    def segments(self) -> list[Segment]:
-        running = [self.running] if self.running else []
-        return [*self._open.values(), *self._doubtful.values(), *self._trials, *running]
-
-    def on_trial(self) -> set[int]:
-        return {key for one in self.segments() if one.trial for key in one.keys}
-
-    @property
-    def is_due(self) -> bool:
-        return bool(self.running or self._trials or self._doubtful or self._due)
-
-    def add_trial(self, serial: int, name: str, keys: list[int], evidence: Any) -> None:
-        self._trials.append(Segment(serial, name, keys, evidence, trial=True))
-
-    def add(self, update: Update, evidence: Any, round: int, doubtful: bool = False) -> None:
-        """A ``doubtful`` or short update gets an audit of its own."""
-        serial, parts = update.serial, update.delivery.parts
-        short = update.delivery.steps < LEAST_STEPS
-        is_apart = (doubtful or short) and serial not in self._doubtful
-        table = self._doubtful if is_apart else self._open
-        segment = table.setdefault(serial, Segment(serial, update.delivery.name, [], None, round))
-        segment.updates += 1
-        segment.samples += update.samples
-        segment.units += [span for part in parts for span in part.spans]
-        segment.shards += update.shards
-        if self._secret.random() * segment.samples < update.samples:
-            segment.keys, segment.evidence = [part.key for part in parts], evidence
-            segment.short = short
-
-    def advance(self, round: int, suspects: Collection[int], drains: bool) -> None:
-        """With ``drains``, the epoch's data has been used up, and all segments are due."""
-        for serial, one in self._open.items():
-            full = one.updates >= self._every or round - one.opened >= _IDLE * self._every
-            if full or drains or serial in suspects:
-                self._due.setdefault(serial)
-
-    def begin(self) -> Segment | None:
-        """The kinds take turns, so that a flood of newcomers cannot delay the other audits."""
-        for _ in range(3):
-            if self.running:
-                break
-            self._turn = (self._turn + 1) % 3
-            if self._turn == 1 and self._trials:
-                self.running = self._trials.popleft()
-            elif self._turn == 2 and self._doubtful:
-                self.running = self._doubtful.pop(next(iter(self._doubtful)))
-            elif self._turn == 0 and self._due:
-                del self._due[serial := next(iter(self._due))]
-                self.running = self._open.pop(serial)
-        return self.running
-
-    def conclude(self, segment: Segment, found: float | None, share: float = 1.0) -> Verdict | None:
-        """``share`` is how many of the claimed samples the data has had."""
-        if segment is not self.running:
-            return None
-        self.running, failed = None, []
-        is_void, serial = found is None or math.isnan(found), segment.serial
-        found = 0.0 if found is None or is_void else found
-        if found < MARK and segment.short and self._forgiven[serial] < _SHORT_FAILURES:
-            outcome = Outcome.SHORT
-            self._forgiven[serial] += 1
-        elif is_void:
-            outcome = Outcome.VOID
-        else:
-            outcome = Outcome.PASSED if found >= MARK else Outcome.FAILED
-            if not segment.trial:
-                self._passed.pop(segment.serial, None)
-                self._passed[segment.serial] = found >= MARK
-                self._passed = dict([*self._passed.items()][-_WITNESSES:])
-        if outcome == Outcome.FAILED:
-            failures = [*self._passed.values()].count(False)
-            if failures >= _LEAST_FAILURES and 3 * failures > 2 * len(self._passed):
-                outcome = Outcome.EXCUSED
-            failed = [segment, *self.drop(segment.serial)]
-        verified = round(segment.samples * credit(found) * min(share, 1) ** 2)
-        self.verdicts.append(
-            Verdict(
-                *(segment.serial, segment.keys[0], segment.name, segment.trial),
-                *(outcome, found, verified),
-                spans.merged([span for one in failed for span in one.units]),
-                _joined([shard for one in failed for shard in one.shards]),
-                sum(one.samples for one in failed),
-            )
-        )
-        return self.verdicts[-1]
-
-    def drop(self, serial: int) -> list[Segment]:
-        self._due.pop(serial, None)
-        return [table.pop(serial) for table in (self._doubtful, self._open) if serial in table]
-
-
-def _joined(shards: list[tuple[int, int, int, bool]]) -> list[tuple[int, int, int, bool]]:
-    """The last unbroken range of each shard."""
-    last: dict[int, tuple[int, int, int, bool]] = {}
-    for shard, start, stop, ended in sorted(shards):
-        continues = shard in last and last[shard][2] == start
-        last[shard] = (shard, last[shard][1] if continues else start, stop, ended)
-    return list(last.values())

@@ -54,6 +54,7 @@ class Client:
         self.refusal: Refusal | None = None
         self.failures: dict[str, str] = {}  # the latest reason, by address
         self.addresses: dict[int, list[str]] = {}  # of the validators
+        self.setups: dict[int, dict[str, str]] = {}  # the same
         self.connections: set[Connection] = set()
         self._receipted = 0  # a round
         self._sent = 0  # bytes, on connections that have ended
@@ -124,7 +125,8 @@ class Client:
         up = self._up()
         best = [up[rank] for rank in self._ranking if rank in up][:2]
         if best and not (self.home and (self._upload or self._former)):
-            self._move(best[follower.turn(self.news, self.lease) % len(best)])
+            ranks = [connection.rank for connection in best]
+            self._move(up[follower.choose_home(ranks, self.news, self.lease)])
         for connection in set(up.values()) - {*best, self.home, self._former}:
             connection.close("another validator takes its place", flush=True)
         ranks = self._ranking if up else [-1]
@@ -195,6 +197,7 @@ class Client:
         if connection.rank < 0 and rank in self._up():
             return connection.close("it is connected already")
         self.run, connection.rank = value["run"], rank
+        self.setups[rank] = dict(value["setup"])
         connection.answered.set()
         # A private address of the validators' network would lead elsewhere in this one.
         scope, weights = addresses.scope(connection.address), {}

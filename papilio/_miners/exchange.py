@@ -13,10 +13,11 @@ from papilio._diloco.meeting_rules import Outcome
 from papilio._diloco.miners import OTHERS
 from papilio._diloco.records import Round
 from papilio._diloco.training import DiLoCoTraining
+from papilio._job import machine
 from papilio._links.backups import LARGEST_OF_MINER
 from papilio._miners.download import Download, Result
 from papilio._miners.link import Link
-from papilio._miners.messages import FIRST_KEY, Claim
+from papilio._miners.messages import FIRST_KEY, Claim, Lease
 from papilio._miners.outbox import Outbox
 from papilio._miners.pieces import Coding, upload_codec
 from papilio._miners.wire import Missing
@@ -84,6 +85,8 @@ class Exchange(threading.Thread):
         self._check, self._on_round = hooks
         self._next: concurrent.futures.Future[Result] | None = None
         self._uploads = False
+        self._job = training.job
+        self._lease: Lease | None = None  # whose standing the log has
         self._told = 0  # the lease whose reason the log has
         self._tried_after: int | None = None  # the lease's round when a trial began
 
@@ -193,4 +196,23 @@ class Exchange(threading.Thread):
         if lease and lease.samples and self._tried_after not in (None, lease.round):
             self._membership.say("has passed its trial; its work counts, and is paid after audits")
             self._tried_after = None
+        if lease and lease is not self._lease:
+            self._explain_standing(lease, self._lease)
+            self._lease = lease
         return Outcome.RUNNING
+
+    def _explain_standing(self, lease: Lease, before: Lease | None) -> None:
+        say = self._membership.say
+        verified, failed, pending = lease.balance
+        if (verified, failed) != (before.balance[:2] if before else (0, 0)):
+            say(f"has {verified} verified, {pending} pending and {failed} failed samples")
+        known = before.next_trial if before else self._totals.rounds
+        if lease.setbacks and lease.next_trial > known:
+            home = lease.setbacks[-1]
+            theirs = self._link.client.setups.get(home, {})
+            found = machine.differences(machine.describe(self._job), theirs)
+            hint = f"It differs from that rank in {found}" if found else "Compare their data"
+            say(
+                f"waits until round {lease.next_trial} for its next trial, because rank {home} "
+                f"has not accepted its work. {hint}"
+            )

@@ -2,7 +2,7 @@
 
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from papilio._diloco import spans
 from papilio._diloco.spans import Spans
@@ -24,11 +24,12 @@ def ranking(serial: int, weights: Mapping[int, float]) -> list[int]:
     return sorted(weights, key=distance)
 
 
-def turn(news: News, lease: Lease | None) -> int:
-    """Which of its two validators is the home. After an audit, the other one takes over, so a
-    single faulty validator cannot convict an honest miner."""
+def choose_home(ranks: Sequence[int], news: News, lease: Lease | None) -> int:
+    """Changes the home after each audit, and prefers one at which the miner has failed less. A
+    faulty validator then costs an honest miner little, and a cheater fails at both."""
     changes = (lease.audits if lease else 0) if news.replays else news.round // _ROTATION
-    return changes % 2
+    in_turn = ranks[::-1] if changes % 2 else ranks
+    return min(in_turn, key=lease.setbacks.count) if lease else in_turn[0]
 
 
 class Follower:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from papilio._diloco.training import DiLoCoTraining
 from papilio._invitations.folder import JobFolder
+from papilio._job import machine
 from papilio._miners.registry import Registry
 from papilio._miners.sessions import Session
 
@@ -19,8 +20,8 @@ class Gate:
     def __init__(self, training: DiLoCoTraining, registry: Registry) -> None:
         self.wake: Callable[[], None] = lambda: None
         self.is_full = False
+        self.setup = machine.describe(training.job)
         self._job, self._membership, self._registry = training.job, training.membership, registry
-        self._replica = training.replica
         self._noticed: set[int] = set()
         self._revoked = ""
         self._described: tuple = ()
@@ -42,11 +43,6 @@ class Gate:
         links = self._membership.links
         if kind == "backup" and links and session.key < self._job.group.size:
             links.backups.replace(session.key, data)
-        elif kind == "disk":
-            self._replica.say_once(
-                f"this rank cannot store the updates of its miners ({data.decode()}); free some "
-                "space, or set TMPDIR to a larger disk"
-            )
         elif kind == "refusal" and len(self._noticed | {session.key}) <= _MOST_NOTICES:
             if session.key not in self._noticed:  # so that miners cannot flood the log
                 why = ascii(data[:_LONGEST_REASON].decode(errors="replace"))
@@ -80,4 +76,5 @@ class Gate:
                 4 ** round(math.log(rate, 4)) if all(r for r, _ in plan.values()) and rate else 1
             )
             listed.append([rank, weight, addresses])
-        return {"run": view.place, "rank": group.rank, "revoked": self._revoked, "all": listed}
+        own = {"run": view.place, "rank": group.rank, "setup": self.setup}
+        return own | {"revoked": self._revoked, "all": listed}

@@ -3,6 +3,7 @@
 import base64
 import dataclasses
 import json
+import pathlib
 import statistics
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -16,7 +17,9 @@ from papilio._diloco.miners import OTHERS, Contribution, Miners
 from papilio._diloco.records import Round
 from papilio._diloco.round_rules import Entry
 from papilio._diloco.training import DiLoCoTraining
-from papilio._job import setup
+from papilio._invitations.folder import JobFolder
+from papilio._job import machine, setup
+from papilio._job.job import Job
 from papilio._ledger.ledger import MinerEntry
 from papilio._miners import admission, lending, messages, sessions, slots
 from papilio._miners.auditor import Auditor
@@ -25,18 +28,22 @@ from papilio._miners.gate import Gate
 from papilio._miners.intake import Intake
 from papilio._miners.library import Library, parts_of
 from papilio._miners.messages import FIRST_KEY, Lease, News, Phase
+from papilio._miners.payroll import Payroll
 from papilio._miners.pieces import Coding, upload_codec
 from papilio._miners.registry import Registry
-from papilio._miners.seats import Attendance, Outcome
+from papilio._miners.seats import Attendance
 from papilio._miners.server import Server
 from papilio._miners.sessions import Session
 from papilio._miners.spool import Spool
 
 _KEPT = 4  # times the size of the outer weights, for results
+_HORIZON = 256  # rounds of data beyond the dealt units, in which a validator looks for their end
 
 
 class Home(Miners):
     """Only the thread that has the group calls it, except for the audits."""
+
+    _meeting: Meeting  # the latest one
 
     def __init__(
         self, training: DiLoCoTraining, host: Host | ShardedHost, audit_every: int
@@ -58,9 +65,10 @@ class Home(Miners):
         self._copies = Copies(replica, self._library, mail.spawn)
         self._gate = Gate(training, self._registry)
         port = job.group.network().serve_clients()
-        self._server = Server(port, Spool(coding), self._library, self._gate)
-        self._intake = Intake(training, self._registry, self._server, coding)
-        self._auditor = Auditor(training, host, self._server, coding, audit_every)
+        self._server = Server(port, Spool(coding, _folder_of(job)), self._library, self._gate)
+        self._auditor = Auditor(training, host, self._server, audit_every)
+        self._intake = Intake(training, self._registry, self._server, self._auditor)
+        self._payroll = Payroll(training, self._registry)
         self._handoff = Handoff()
         self._news = News()
         self._ends = 0  # the loops that this rank's script has ended
@@ -72,6 +80,7 @@ class Home(Miners):
 
     def close(self) -> None:
         self._server.close()
+        self._auditor.close()
 
     def serial_of(self, key: int) -> int | None:
         """Of a miner's invitation, or None if that rank is no client."""
@@ -97,14 +106,19 @@ class Home(Miners):
             )
             _, miners = slots.dismiss(self._job, registry.stage.number)
             registry.expect(miners, self._totals.rounds)
+            if registry.stage.replays and not (registry.standings or registry.validators):
+                self._payroll.open()
         self._membership.watch.admits_miners = False
-        self._auditor.begin(handoff, self._gate.wake)
+        self._auditor.begin(handoff)
+        self._intake.begin()
+        self._gate.setup = machine.describe(self._job)
         self.replays = registry.stage.replays
         self._publish(stops=False, collects=False)
 
     def settle(self, place: str) -> None:
         registry, trained = self._registry, self._registry.stage.number
         self._end_stage()
+        self.pay_rest()
         registry.advance(Phase.SETTLED)
         self._copies.on_settled(registry.stage.number, self.listens)
         self._publish(settled=(registry.stage.number, self._totals.rounds), admits=True)
@@ -119,6 +133,10 @@ class Home(Miners):
         slots.admit(self._job, place, missing)
         self._publish(admits=False)
 
+    def pay_rest(self) -> None:
+        self._payroll.pay_rest()
+        self._auditor.clear()
+
     def leave(self) -> None:
         self._end_stage()
         self._server.set_validators(None)
@@ -126,7 +144,6 @@ class Home(Miners):
 
     def _end_stage(self) -> None:
         self._gate.wake, self._waits_since = lambda: None, None
-        self._auditor.end()
         with self._server.changed:
             self._server.sessions.discard(lambda _: False)
 
@@ -194,11 +211,13 @@ class Home(Miners):
         window = max(self._training.patience, 2 * statistics.median(self._seconds or [0]))
         window = min(window, self._job.settings.busy_timeout)
         expires = self._waits_since is not None and time.monotonic() - self._waits_since > window
-        present = homes or audits or bool(self._registry.seats)
+        owes = any(standing.pending for standing in self._registry.standings.values())
+        present = homes or audits or owes or bool(self._registry.seats)
         return status._replace(miners=present, audits=audits, expires=expires)
 
     def attend(self, meeting: Meeting) -> None:
         registry, server, self.present = self._registry, self._server, meeting.anybody.miners
+        self._meeting = meeting
         if not self.present:
             return
         self._auditor.keep_weights()
@@ -208,8 +227,12 @@ class Home(Miners):
             own = server.sessions.attendance(
                 registry.stage.number, tried, self._auditor.take_verdicts()
             )
+            held = self._auditor.audits.held()
+        assert self._job.group.credentials is not None
         own = own._replace(
-            present=[p for p in own.present if not self._gate.refusal(p.key, p.serial, False)]
+            held=held,
+            validator=self._job.group.credentials.serial,
+            present=[p for p in own.present if not self._gate.refusal(p.key, p.serial, False)],
         )
         texts = self._job.group.gather_bytes(json.dumps(own).encode(), limit=0).validators
         if not self._membership.joined:
@@ -219,12 +242,9 @@ class Home(Miners):
         }
         with self._handoff.changed:
             registry.attend(rows, self._totals.rounds)
-            for rank, row in rows.items():
-                for verdict in row.verdicts:
-                    self._totals.samples -= verdict.failed  # or else a schedule would end early
-                    self._auditor.record(rank, verdict, convicts=registry.judge(verdict))
-                    if verdict.outcome == Outcome.VOID:
-                        self.on_void(verdict.serial)
+            self._payroll.on_meeting(rows, self.on_void)
+        if own.verdicts:
+            self._auditor.save()
 
     def _discard_resolved(self) -> None:
         registry = self._registry
@@ -247,12 +267,14 @@ class Home(Miners):
         return self._registry.seats.keys(), most
 
     def conclude(self, meeting: Meeting) -> None:
-        registry, handoff, blocked = self._registry, self._handoff, False
+        registry, handoff = self._registry, self._handoff
+        blocked: list[int] = []
         if self.present:
             with handoff.changed:
-                blocked = meeting.anybody.deals and lending.lend(
-                    registry, self._terms(), meeting.starves
-                )
+                if meeting.anybody.deals:
+                    blocked = lending.lend(registry, self._terms(), meeting.starves)
+                    dealt = max(registry.shares.free, default=(0, 0))[0]
+                    handoff.data.look_ahead_to(2 * dealt + _HORIZON * self._training.every)
                 lowest = registry.shares.lowest()
                 if meeting.holds_too_much:
                     handoff.call()
@@ -264,7 +286,7 @@ class Home(Miners):
         registry.set_waits(meeting.awaits_miners and meeting.all_wait)
         self._waits_since = (self._waits_since or time.monotonic()) if registry.waits else None
         self._expires = registry.waits and meeting.anybody.expires
-        meeting.miners_are_due = self.present and (blocked or self._expires or registry.is_due())
+        meeting.miners_are_due = self.present and (self._expires or registry.grant_round(blocked))
         self._publish(stops=handoff.stops)
 
     # A round.
@@ -286,7 +308,7 @@ class Home(Miners):
             return []
         rows = self._intake.exchange(own)
         with self._handoff.changed:
-            return self._intake.admit(rows, length, self._handoff.data.deals)
+            return self._intake.admit(rows, length, self._meeting)
 
     def add(self, factor: float) -> None:
         self._intake.add(factor)
@@ -295,7 +317,7 @@ class Home(Miners):
         if not self.present:
             return {}
         with self._handoff.changed:
-            reasons = self._intake.commit(lost, round, best, self._auditor.audits)
+            reasons = self._intake.commit(lost, round, best)
             self._auditor.advance(self._registry, drains=False)
             if self._expires:
                 self._registry.expire()
@@ -319,6 +341,7 @@ class Home(Miners):
             self._auditor.keep_weights()
             with self._server.changed:
                 self._discard_resolved()
+            self._auditor.save()
         self._publish(collects=False)
 
     # On the training thread.
@@ -328,6 +351,14 @@ class Home(Miners):
 
     def replay(self, resume: Callable[[], bool]) -> Iterator[tuple[Any, float]]:
         return self._auditor.replay(resume)
+
+
+def _folder_of(job: Job) -> pathlib.Path:
+    """Evidence belongs to the checkpoints. TMPDIR is often in memory, and does not last."""
+    assert job.group.credentials is not None
+    checkpoints = job.settings.checkpoint if job.settings.audit else None
+    parent = pathlib.Path(checkpoints or JobFolder(job.group.credentials.owner).path)
+    return parent.expanduser().absolute() / f".miners-{job.group.rank}"
 
 
 def _for_miners(one: Round) -> Round:

@@ -5,41 +5,53 @@ import math
 import time
 from collections.abc import Callable, Collection
 
+from papilio._diloco.meeting_rules import Meeting
 from papilio._diloco.miners import Contribution
 from papilio._diloco.round_rules import LOST, Entry
 from papilio._diloco.training import DiLoCoTraining
 from papilio._ledger.ledger import Audit, MinerEntry
-from papilio._miners import admission, messages
+from papilio._miners import admission, messages, seats, summation
 from papilio._miners.admission import UNLIMITED, Limits
-from papilio._miners.audits import Audits
-from papilio._miners.pieces import Coding
+from papilio._miners.auditor import Auditor
 from papilio._miners.registry import Registry
 from papilio._miners.seats import Delivery, Update
 from papilio._miners.server import Server
 from papilio._miners.sessions import Collector, Upload
-from papilio._miners.summation import Summation, Term
-from papilio._validation import auditor
+from papilio._miners.summation import Reference, Summation, Term
+from papilio._validation import auditor as gradient_auditor
 
 _LEAST_WAIT = 1.0  # seconds that an update may take in any case
-_LEAD = 4  # times the samples of a round at a validator's batch size, where no deal limits them
+_Row = tuple[list[Reference], list[Delivery]]
+_DEVIATIONS = 4.0  # of the cosine of a random direction
 
 
 class Intake:
     """The rounds' thread calls the methods in their order. The caller guards the shares."""
 
     def __init__(
-        self, training: DiLoCoTraining, registry: Registry, server: Server, coding: Coding
+        self, training: DiLoCoTraining, registry: Registry, server: Server, auditor: Auditor
     ) -> None:
         self.seconds = 0.0  # of the last collection
         self._training, self._job = training, training.job
         self._registry, self._server = registry, server
-        self._summation = Summation(coding, clips=bool(self._job.settings.audit))
+        self._auditor = auditor
+        self._weights = training.replica.weights
+        sizes = [parameter.numel() for parameter in self._weights.parameters]
+        self._summation = Summation(server.spool.coding, sizes)
+        self._reference: Reference | None = None
+        self.begin()
         self._opened = self._ended = time.monotonic()  # of the last round
         self._collector: Collector | None = None
         self._own: dict[int, Upload] = {}
         self._updates: list[Update] = []
         self._refused: dict[int, str] = {}
-        self._cosines: dict[int, float] = {}
+
+    def begin(self) -> None:
+        """The rounds go on after ``break``, when the job no longer has the loader."""
+        order = self._job.order
+        self._is_exact = bool(order and order.items_are_samples)
+        self._accumulate = order.accumulate if order else 1
+        self._own_steps = self._own_samples = 0
 
     def open(self) -> None:
         now, most = time.monotonic(), self._job.settings.busy_timeout
@@ -70,37 +82,67 @@ class Intake:
                     break
         self.seconds = time.monotonic() - self._opened
 
-    def exchange(self, own: Entry | None) -> dict[int, list]:
-        """A collective. ``own`` describes the progress in the buffer, if that counts."""
-        totals = self._training.replica.totals
-        if own:
-            values = self._training.replica.weights.buffer.numpy()
-            self._summation.on_own_progress(values, own.steps, own.samples, totals.rounds)
-        steps = min(totals.most_steps, self._training.every)  # the peak covers at most these
-        samples = totals.most_samples * steps // totals.most_steps
-        self._summation.on_peak(self._training.judge.peak, steps, samples)
+    def _measure(self, own: Entry) -> Reference | None:
+        trained = [parameter.requires_grad for parameter in self._weights.parameters]
+        norm, largest = self._summation.measure(self._weights.buffer.numpy(), trained)
+        self._own_steps += own.steps
+        self._own_samples += own.samples
+        size = self._own_samples / self._own_steps
+        round = self._training.replica.totals.rounds
+        found = Reference(round, own.steps, norm, largest, size, size / self._accumulate)
+        return found if size and 0 < norm < math.inf else None
+
+    def _delivery_of(self, upload: Upload, fresh: Reference | None) -> Delivery:
+        delivery = upload.delivery()
+        try:
+            product = self._summation.product(self._weights.buffer.numpy(), upload.content)
+        except OSError:
+            return delivery._replace(flaw=seats.UNREADABLE)
+        if fresh and upload.norm > 0 and math.isfinite(product):
+            return delivery._replace(cosine=product / fresh.norm / upload.norm)
+        return delivery
+
+    def exchange(self, own: Entry | None) -> dict[int, list[Delivery]]:
+        """A collective. ``own`` describes the progress in the buffer, if that is sound."""
+        fresh = self._measure(own) if own and self._job.settings.audit else None
         with self._server.changed:
             self._own = dict(self._server.sessions.ready)
-        if not own and self._summation.lacks_reference:
-            # No validator has finished a step yet. The updates stay open, as late ones do.
-            self._own = {key: u for key, u in self._own.items() if not u.content.stored}
-        order = self._job.order
-        row = [bool(order and order.items_are_samples), [u.delivery() for u in self._own.values()]]
-        texts = self._job.group.gather_bytes(json.dumps(row).encode(), limit=0).validators
-        return {rank: json.loads(text) for rank, text in texts.items() if text}
+            self._auditor.audits.on_own_steps(own.steps if own else 0)
+        deliveries = [self._delivery_of(upload, fresh) for upload in self._own.values()]
+        row = json.dumps([list(filter(None, [fresh, self._reference])), deliveries])
+        texts = self._job.group.gather_bytes(row.encode(), limit=0).validators
+        rows = {rank: messages.read(_Row, json.loads(text)) for rank, text in texts.items() if text}
+        references = (reference for known, _ in rows.values() for reference in known)
+        self._reference = summation.choose(references, self._training.every)
+        return {rank: deliveries for rank, (_, deliveries) in rows.items()}
 
-    def admit(self, rows: dict[int, list], length: int, deals: bool) -> list[Contribution]:
+    def admit(
+        self, deliveries: dict[int, list[Delivery]], length: int, meeting: Meeting
+    ) -> list[Contribution]:
         """``length`` has the steps to which the check has scaled the validators' norms."""
-        training, totals = self._training, self._training.replica.totals
-        most = UNLIMITED
-        if self._job.settings.audit:
-            rounds = max(training.every, totals.most_steps) / totals.most_steps
-            most = math.ceil(_LEAD * totals.most_samples * rounds)
-        exact = any(exact for exact, _ in rows.values())
+        training = self._training
         limits = Limits(
-            training.judge.limit, length, exact, most, deals, training.membership.banned
+            norm=training.judge.limit,
+            steps=length,
+            full_steps=UNLIMITED,
+            exact=self._is_exact,
+            end=meeting.end,
+            deals=meeting.anybody.deals,
+            banned=training.membership.banned,
+            round=training.replica.totals.rounds,
         )
-        deliveries = {r: messages.read(list[Delivery], some) for r, (_, some) in rows.items()}
+        if reference := self._reference:
+            steps = max(training.every, reference.steps)
+            samples = math.ceil(steps * reference.step_size)
+            limits = limits._replace(
+                full_steps=steps, samples=samples, item_size=reference.batch_size
+            )
+        elif self._job.settings.audit:
+            # The updates wait for a validator's first progress, unless it needs their data for it.
+            deliveries = {
+                home: [sent._replace(flaw=seats.OUTPACED) for sent in row if meeting.all_wait]
+                for home, row in deliveries.items()
+            }
         self._updates, self._refused = admission.admit(self._registry, deliveries, limits)
         return [
             Contribution(
@@ -111,36 +153,36 @@ class Intake:
         ]
 
     def add(self, factor: float) -> None:
-        mine = [one for one in self._updates if one.home == self._job.group.rank]
-        terms = [Term(self._own[one.key].content, one.weight, one.delivery.steps) for one in mine]
-        values = self._training.replica.weights.buffer.numpy()
-        cosines = self._summation.add(values, terms, factor) if terms else None
-        self._cosines = {one.key: c for one, c in zip(mine, cosines or (), strict=False)}
+        values = self._weights.buffer.numpy()
+        for update in self._updates:
+            if update.home == self._job.group.rank:
+                content = self._own[update.key].content
+                term = Term(content, factor * update.weight, update.delivery.steps)
+                try:
+                    self._summation.add(values, term, self._reference, self._training.every)
+                except OSError as error:
+                    self._job.membership.say(f"has lost the update of rank {update.key}: {error}")
 
-    def commit(
-        self, lost: Collection[int], round: int, best: int, audits: Audits
-    ) -> dict[int, str]:
+    def commit(self, lost: Collection[int], round: int, best: int) -> dict[int, str]:
         """The updates of ``lost`` homes stay open. Returns why miners did not count."""
         registry, accounts = self._registry, self._job.accounts
         counted = [one for one in self._updates if one.home not in lost]
         admission.commit(registry, counted, round, best)
         for update in counted if accounts else ():
             self._credit(update)
-        doubtful = self._summation.doubtful([*self._cosines.values()])
-        doubts = dict(zip(self._cosines, doubtful, strict=True))
+        mine = [update for update in counted if update.home == self._job.group.rank]
         with self._server.changed:
-            for update in (one for one in counted if one.home == self._job.group.rank):
+            for update in mine:
                 upload = self._own[update.key]
                 upload.content.counted = True
-                if registry.stage.replays and update.samples:
-                    evidence = (upload, update.shards, update.samples)
-                    audits.add(update, evidence, round, doubts.get(update.key, False))
-        if accounts and self._cosines and not registry.stage.replays:
-            self._report_direction()
+                if registry.stage.replays:
+                    self._auditor.add(update, upload, self._is_exact, round)
+        if not registry.stage.replays:
+            self._report_direction([update for update in mine if update.delivery.cosine])
         keys = {part.key for one in counted for part in one.delivery.parts if part.samples}
         reasons = registry.reasons(keys) | self._refused
         reasons |= {one.key: LOST for one in self._updates if one.home in lost}
-        self._own, self._updates, self._refused, self._cosines = {}, [], {}, {}
+        self._own, self._updates, self._refused = {}, [], {}
         self._ended = time.monotonic()
         return reasons
 
@@ -153,9 +195,11 @@ class Intake:
             entry = MinerEntry(update.serial, part.key, delivery.name, update.home)
             accounts.credit(entry._replace(samples=part.samples, verified=verified, link=link))
 
-    def _report_direction(self) -> None:
+    def _report_direction(self, updates: list[Update]) -> None:
         """Without a deal, nothing can be replayed."""
-        key = auditor.secret.choice(sorted(self._cosines))
-        cosine, chance, accounts = self._cosines[key], self._summation.chance, self._job.accounts
-        if accounts and chance < 1:
-            accounts.audits.append(Audit(key, self._job.position.step, 1 - cosine, cosine > chance))
+        chance = _DEVIATIONS / math.sqrt(self._server.spool.coding.size)
+        if (accounts := self._job.accounts) and updates and chance < 1:
+            update = gradient_auditor.secret.choice(updates)
+            cosine = update.delivery.cosine
+            step = self._job.position.step
+            accounts.audits.append(Audit(update.key, step, 1 - cosine, cosine > chance))

@@ -11,14 +11,14 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from papilio._diloco.meeting_rules import Waits
-from papilio._diloco.shares import Shares
-from papilio._miners.messages import Report
+from papilio._diloco.shares import ENDLESS, Shares
+from papilio._miners.messages import LEAST_STEPS, Report
 from papilio._miners.registry import Registry
 from papilio._miners.seats import Seat
 
 TRIAL_STEPS = 8
-_AHEAD = 4  # rounds for which a miner may hold data
-_LONGEST_STRIDE = 64  # units
+AHEAD = 4  # rounds for which a miner may hold data
+LONGEST_STRIDE = 64  # units
 
 
 class Terms(NamedTuple):
@@ -46,7 +46,7 @@ class _Supply:
 
 
 def _stride(registry: Registry, report: Report) -> int:
-    return 1 if registry.position.shards else max(1, min(report.stride, _LONGEST_STRIDE))
+    return 1 if registry.position.shards else max(1, min(report.stride, LONGEST_STRIDE))
 
 
 def _hungry(registry: Registry, terms: Terms) -> list[tuple[int, Seat, Report]]:
@@ -56,6 +56,7 @@ def _hungry(registry: Registry, terms: Terms) -> list[tuple[int, Seat, Report]]:
         for key, report in registry.reports.items()
         if report.hungry == (seat := registry.seats[key]).dealt and report.waits != Waits.FOR_END
         if not (seat.benched or seat.trial or key in registry.on_trial or key in terms.banned)
+        if registry.counts(seat) or registry.may_try(seat.serial, terms.round)
     ]
     return sorted(found, key=lambda one: not one[2].waits)
 
@@ -73,23 +74,27 @@ def _wish(registry: Registry, terms: Terms, seat: Seat, report: Report) -> int:
 def is_scarce(registry: Registry, terms: Terms) -> bool:
     """Whether the free data is too little for the miners, so that validators should hold less."""
     hungry = _hungry(registry, terms)
-    end = min((report.end for _, _, report in hungry), default=0)
     wanted = sum(_wish(registry, terms, seat, report) for _, seat, report in hungry)
-    return _Supply(registry.shares).below(end) < wanted
+    return _Supply(registry.shares).below(ENDLESS) < wanted
 
 
-def lend(registry: Registry, terms: Terms, starves: bool) -> bool:
-    """``starves`` says that a validator has no data. Returns True if a miner can only continue
-    after a round, because it holds too many units that have not counted yet."""
-    shares, hungry, blocked = registry.shares, _hungry(registry, terms), False
+def lend(registry: Registry, terms: Terms, starves: bool) -> list[int]:
+    """``starves`` says that a validator has no data. Returns the miners that can only continue
+    after a round, because they hold too many units that have not counted yet.
+
+    The end that a miner reports limits only what that miner gets.
+    """
+    shares = registry.shares
+    hungry = _hungry(registry, terms)
+    blocked: list[int] = []
     if not hungry and not starves:
-        return False
+        return blocked
     supply, demand = _Supply(shares), sum(seat.grant for seat in registry.seats.values())
     typical = statistics.median_low([one.pace for one in registry.seats.values()] or [0])
     for key, seat, report in (one for one in hungry if registry.counts(one[1])):
         stride, free = _stride(registry, report), supply.below(report.end)
-        usual = 2 if registry.position.shards else terms.steps * stride
-        most = _AHEAD * max(usual, 2 * typical)
+        usual = 2 if registry.position.shards else max(terms.steps, LEAST_STEPS) * stride
+        most = AHEAD * max(usual, 2 * typical)
         wish = min(_wish(registry, terms, seat, report), most)
         count = min(wish, most - shares.count(key))
         if free < 2 * (everybody := demand + wish):
@@ -99,11 +104,13 @@ def lend(registry: Registry, terms: Terms, starves: bool) -> bool:
             _grant(registry, supply, key, count)
             seat.grant, seat.granted_in = wish, terms.round
         elif report.waits:
-            starves, blocked = starves or not free, blocked or (bool(free) and report.unsent)
+            starves |= not supply.below(ENDLESS)
+            if free and report.unsent and key in registry.ready:
+                blocked.append(key)
             if not seat.dry:
                 seat.dry, seat.version = True, registry.tick()
     _arrange_trials(registry, terms, hungry, starves)
-    return blocked and not registry.ready.isdisjoint(key for key, _, one in hungry if one.waits)
+    return blocked
 
 
 def _arrange_trials(

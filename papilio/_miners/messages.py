@@ -17,7 +17,7 @@ from papilio._diloco.spans import Spans
 from papilio._group.untrusted import parse
 from papilio._miners.recipe import Recipe
 
-PROTOCOL = 1
+PROTOCOL = 2
 FIRST_KEY = 1000  # without a slot; each invitation has so many keys
 LEAST_STEPS = 8  # of an audited update; a shorter one is mostly the momentum of earlier steps
 MOST_RANKS = 16  # of a miner without a slot
@@ -61,7 +61,11 @@ class Lease(NamedTuple):
     round: int  # in which that has counted
     samples: int  # with which it has counted
     why: str  # its last work was discarded
-    audits: int  # so far
+    # These describe its invitation; see Standing.
+    audits: int = 0
+    setbacks: list[int] = []
+    next_trial: int = 0
+    balance: tuple[int, int, int] = (0, 0, 0)  # verified, failed and pending samples
 
 
 class News(NamedTuple):

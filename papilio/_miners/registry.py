@@ -1,6 +1,7 @@
 """The miners of a job, their data and their standing. The rules are pure, and all validators
 apply them to the same rows, so a miner can change its home at any time and loses nothing."""
 
+import collections
 import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -11,10 +12,11 @@ from papilio._diloco.round_rules import IDLE
 from papilio._diloco.shares import Shares
 from papilio._miners import seats
 from papilio._miners.messages import FIRST_KEY, MOST_RANKS, Lease, Phase, Report
-from papilio._miners.seats import Attendance, Outcome, Presence, Seat, Standing, Verdict
+from papilio._miners.seats import Attendance, Presence, Seat
+from papilio._miners.standings import Outcome, Payment, Standing, Verdict
 from papilio._state.records import Position
 
-STRIKES = 4  # that convict
+_CALLS = (2, 8)  # for rounds without an update that counts: before and after an upload has arrived
 _MOST_SLOTS = 256
 _ABSENCE = 2  # rounds for which a seat is kept without a connection
 _SPARED = 4  # a miner keeps its data at the end if it has this fraction of the best pace, at least
@@ -33,6 +35,7 @@ class Registry:
         self.stage = Stage()
         self.seats: dict[int, Seat] = {}  # by key
         self.standings: dict[int, Standing] = {}  # by serial number
+        self.validators: list[int] = []  # the invitations of all that this run has had
         self.openings = self.clock = 0
         self.best = 0.0  # the most samples that a member has had in a recent round
         self.expired = False  # a miner has lost its data in this stage for being slow
@@ -48,10 +51,10 @@ class Registry:
             for table in (self.seats, self.standings)
         ]
         numbers = [self.openings, self.clock, self.best, self.expired, self.waits]
-        return json.dumps([self.stage, *tables, *numbers])
+        return json.dumps([self.stage, self.validators, *tables, *numbers])
 
     def load_state_dict(self, state: Any) -> None:
-        stage, seated, standings, *numbers = json.loads(state)
+        stage, self.validators, seated, standings, *numbers = json.loads(state)
         self.stage, self.reports = Stage(*stage), {}
         self.seats = {key: Seat(*fields) for key, *fields in seated}
         self.standings = {serial: Standing(*fields) for serial, *fields in standings}
@@ -60,6 +63,8 @@ class Registry:
     def advance(self, phase: Phase, **changes: Any) -> None:
         for key in list(self.seats):
             self._remove(key)
+        for standing in self.standings.values():
+            standing.short = 0
         self.stage = self.stage._replace(number=self.stage.number + 1, phase=phase, **changes)
         self.reports, self.expired, self.waits = {}, False, False
 
@@ -96,12 +101,17 @@ class Registry:
         standing = self.standings.get(seat.serial)
         return not self.stage.replays or (standing is not None and standing.admitted)
 
+    def may_try(self, serial: int, round: int) -> bool:
+        """Whether that invitation needs a trial, and its pause is over."""
+        standing = self.standings.get(serial) or Standing()
+        return self.stage.replays and not standing.admitted and round >= standing.next_trial
+
     def lease_of(self, key: int, process: int) -> Lease | None:
         if (seat := self.seats.get(key)) is None or seat.process != process:
             return None
         held, begun = self.shares.held.get(key, []), self.position.begun
         shards = spans.units(held) if self.position.shards else ()
-        standing = self.standings.get(seat.serial)
+        standing = self.standings.get(seat.serial) or Standing()
         return Lease(
             number=seat.lease,
             version=seat.version,
@@ -114,7 +124,10 @@ class Registry:
             round=seat.round,
             samples=seat.samples,
             why=seat.why,
-            audits=standing.audits if standing else 0,
+            audits=standing.audits,
+            setbacks=standing.setbacks[:],
+            next_trial=standing.next_trial,
+            balance=(standing.verified, standing.failed, standing.pending),
         )
 
     # A meeting.
@@ -129,6 +142,7 @@ class Registry:
         self.reports = {key: one.report for key, one in present.items()}
         self.ready = {key for row in rows.values() for key in row.ready}
         self.on_trial = {key for row in rows.values() for key in row.on_trial}
+        self.validators = sorted({*self.validators, *(row.validator for row in rows.values())})
         left = {key for row in rows.values() for key in row.left}
         for key in sorted(self.seats.keys() - present.keys()):
             if key in left or round - self.seats[key].seen > _ABSENCE:
@@ -154,40 +168,48 @@ class Registry:
             if seat.trial:
                 self.void(key, "")
 
-    def judge(self, verdict: Verdict) -> bool:
-        """Returns whether it convicts the miner."""
-        standing = self.standings.setdefault(verdict.serial, Standing())
-        standing.audits += 1
-        first = FIRST_KEY * verdict.serial
-        keys = [*range(_MOST_SLOTS), *range(first, first + MOST_RANKS)]
-        keys = [
-            key for key in keys if key in self.seats and self.seats[key].serial == verdict.serial
-        ]
+    def _renew_leases(self, serial: int) -> list[int]:
+        """Makes the invitation's ranks see its standing, and returns their keys."""
+        first = FIRST_KEY * serial
+        possible = [*range(_MOST_SLOTS), *range(first, first + MOST_RANKS)]
+        keys = [key for key in possible if key in self.seats and self.seats[key].serial == serial]
         for key in keys:
             self.seats[key].version = self.tick()
-        if verdict.outcome == Outcome.PASSED:
-            standing.admitted |= verdict.trial
-            standing.strikes -= standing.strikes > 0 and not verdict.trial
-        elif verdict.outcome in (Outcome.FAILED, Outcome.EXCUSED):
-            standing.admitted = False
-            standing.strikes += verdict.outcome == Outcome.FAILED
+        return keys
+
+    def judge(
+        self, verdict: Verdict, home: int, validator: int, round: int
+    ) -> tuple[Payment, bool]:
+        """Also returns whether the verdict convicts the miner."""
+        standing = self.standings.setdefault(verdict.serial, Standing(verdict.name, verdict.key))
+        payment = standing.judge(verdict, home, validator, round)
+        keys = self._renew_leases(verdict.serial)
+        if verdict.outcome != Outcome.PASSED:
             for key in keys:
-                self.void(key, seats.FAILED)
+                self.void(key, seats.VOID if verdict.outcome == Outcome.VOID else seats.FAILED)
             self._deal_again(verdict)
-        elif verdict.outcome == Outcome.VOID:
-            standing.admitted = False
-            for key in keys:
-                self.void(key, seats.VOID)
-        if standing.strikes < STRIKES:
-            return False
+        if not standing.is_guilty(len(self.validators)):
+            return payment, False
         del self.standings[verdict.serial]  # after a pardon, it begins anew
         for key in keys:
             self._remove(key)
-        return True
+        return Payment(0, payment.failed + standing.pending), True
+
+    def pay_lost(self, rows: Iterable[Attendance], round: int) -> dict[int, Payment]:
+        """Pays for the work that no home can audit. Call it after the verdicts."""
+        held: collections.Counter[int] = collections.Counter()
+        for row in rows:
+            held.update(dict(row.held))
+        payments = {}
+        for serial, standing in self.standings.items():
+            if any(payment := standing.on_evidence(held[serial], round)):
+                payments[serial] = payment
+                self._renew_leases(serial)
+        return payments
 
     def _deal_again(self, verdict: Verdict) -> None:
         """A shard can only go back if nobody else has continued it."""
-        self.shares.deal_again(verdict.spans)
+        self.shares.deal_again(spans.without(verdict.spans, self.shares.remaining()))
         position, held = self.position, self.shares.held.values()
         for shard, start, stop, ended in verdict.shards:
             is_free = not any(low <= shard < high for some in held for low, high in some)
@@ -209,10 +231,20 @@ class Registry:
             return True
         return (report.unsent and key not in self.ready) or not self._is_spent(seat, report)
 
-    def is_due(self) -> bool:
-        """Whether a miner has made enough steps since the last round began."""
-        due = (self.seats[key] for key, one in self.reports.items() if one.due == self.openings)
-        return any(self.counts(seat) and not seat.benched for seat in due)
+    def grant_round(self, blocked: Iterable[int]) -> bool:
+        """Whether a miner gets a round, because it has made enough steps or is ``blocked``."""
+        due = (key for key, report in self.reports.items() if report.due == self.openings)
+        for key in (*blocked, *due):
+            seat = self.seats[key]
+            standing = self.standings.get(seat.serial) or Standing()
+            if (
+                self.counts(seat)
+                and not seat.benched
+                and standing.calls < _CALLS[key in self.ready]
+            ):
+                standing.calls += self.stage.replays
+                return True
+        return False
 
     def set_waits(self, waits: bool) -> None:
         if waits and not self.waits:

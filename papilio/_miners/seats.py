@@ -1,11 +1,10 @@
 """What the validators know about each miner, and what they tell each other about their own."""
 
 import dataclasses
-import enum
 from typing import NamedTuple
 
-from papilio._diloco.spans import Spans
 from papilio._miners.messages import Part, Report
+from papilio._miners.standings import ShardRanges, Verdict
 
 LATE = "its update has not arrived in time"
 NEWCOMER = "it has not passed its trial yet"
@@ -14,16 +13,11 @@ INVALID = "it has claimed data that it was not dealt"
 STALE = "it has trained on weights that are too old for an audit"
 ZERO = "its update is zero"
 OUTPACED = "the others have run out of data, and have taken over its share"
-FAILED = "it has failed an audit"
-VOID = "its audit is void and pays nothing; the job's training is too random for a verdict"
-
-
-class Outcome(enum.IntEnum):
-    PASSED = 0
-    FAILED = 1
-    EXCUSED = 2  # it has failed, but so have most miners with this validator
-    VOID = 3  # the validator cannot reproduce its own replay
-    SHORT = 4  # it has failed or is void, but the update was too short to tell
+SHORT = "its update is too short for an audit"
+OPPOSED = "its update points against those of the other members"
+UNREADABLE = "its home has lost the update"
+FAILED = "a replay of its work has given another result"
+VOID = "the job's training is too random for a replay"
 
 
 @dataclasses.dataclass(slots=True)
@@ -49,33 +43,11 @@ class Seat:
     benched: bool = False  # it gets no more data in this stage
 
 
-@dataclasses.dataclass(slots=True)
-class Standing:
-    """Of one invitation, for as long as the job runs."""
-
-    admitted: bool = False
-    strikes: int = 0
-    audits: int = 0
-
-
 class Presence(NamedTuple):
     key: int
     serial: int
     process: int
     report: Report
-
-
-class Verdict(NamedTuple):
-    serial: int
-    key: int
-    name: str
-    trial: bool
-    outcome: int
-    quotient: float
-    verified: int  # samples
-    spans: Spans  # the data of work that has failed
-    shards: list[tuple[int, int, int, bool]]  # the same: a shard, from, to, and whether it ended
-    failed: int  # samples
 
 
 class Attendance(NamedTuple):
@@ -86,6 +58,8 @@ class Attendance(NamedTuple):
     ready: list[int]  # their updates have arrived
     on_trial: list[int]  # their trials await a verdict
     verdicts: list[Verdict]
+    held: list[tuple[int, int]] = []  # the samples for which it has evidence, by invitation
+    validator: int = 0  # its own invitation
 
 
 class Delivery(NamedTuple):
@@ -97,8 +71,9 @@ class Delivery(NamedTuple):
     name: str
     norm: float  # negative if it is not finite
     flaw: str
-    rate: float  # bytes per second, or 0 if the upload was too short to tell
+    rate: float  # bytes per second, at least
     round_trip: float  # seconds, or 0
+    cosine: float = 0.0  # with its home's own progress
 
 
 class Update(NamedTuple):
@@ -108,7 +83,7 @@ class Update(NamedTuple):
     serial: int
     delivery: Delivery
     weight: int
-    shards: list[tuple[int, int, int, bool]]  # as in a verdict
+    shards: ShardRanges
 
     @property
     def key(self) -> int:

@@ -48,7 +48,7 @@ class Server:
         self.news = News()
         self.next_call = 0.0  # the earliest time for a meeting
         self.starts: Mapping[int, Stored] = {}  # it is replaced, and never changed
-        self._port, self._spool, self._library, self._gate = port, spool, library, gate
+        self._port, self.spool, self._library, self._gate = port, spool, library, gate
         self._validators = b""  # the message that lists them
         self._peers: dict[int, _Peer] = {}
         self._refused: dict[int, float] = {}  # when to hang up, unless the miner does
@@ -138,9 +138,8 @@ class Server:
                 self._on_message(client, peer, kind, value, data)
         except ValueError:
             self._end(client)
-        except OSError as error:
-            self._gate.on_notice(Session(-1, -1, "", 0), "disk", str(error).encode())
-            self._refuse(client, {"why": f"it cannot store an update ({error})", "final": False})
+        except OSError:
+            self._refuse(client, {"why": "it cannot store an update", "final": False})
 
     def _on_hello(
         self, client: int, now: float, hello: tuple, serial: int, first: int, slots: int, name: str
@@ -157,7 +156,8 @@ class Server:
         if refusal := self._gate.refusal(key, serial, is_new=True):
             return self._refuse(client, refusal)
         session = self.sessions.all[client] = Session(key, serial, name, process)
-        self._peers[client] = peer = _Peer(session, Receiver(session, self._spool), now)
+        receiver = Receiver(session, range(first, first + slots), self.spool)
+        self._peers[client] = peer = _Peer(session, receiver, now)
         self._outgoing.append((client, self._validators))
         self._ping(client, peer)
 
@@ -190,8 +190,10 @@ class Server:
             self._on_pong(client, peer, value)
         elif kind == "goodbye":
             self._end(client, for_good=True)
-        else:
+        elif kind in ("backup", "refusal"):
             self._gate.on_notice(session, kind, data)
+        else:
+            raise ValueError("a message has an unknown kind")
         if upload:
             self._on_upload(session, upload, now)
 

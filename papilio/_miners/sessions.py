@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from papilio._diloco import spans
 from papilio._miners.messages import Claim, Report
-from papilio._miners.seats import Attendance, Delivery, Presence, Verdict
+from papilio._miners.seats import Attendance, Delivery, Presence
+from papilio._miners.standings import Verdict
 
 _FIRST_LOOK = 0.05  # seconds
 
@@ -66,7 +67,7 @@ class Sessions:
         self.trials: dict[int, Upload] = {}  # the same, until the next meeting
         self.calls = False  # the validators should meet
         self.allowance = math.inf  # the seconds that the last round has given an upload
-        self._left: list[int] = []
+        self._left: set[int] = set()
 
     def on_report(self, session: Session, report: Report | None) -> None:
         before, session.report = session.report, report
@@ -86,7 +87,7 @@ class Sessions:
 
     def close(self, connection: int, for_good: bool) -> None:
         if (session := self.all.pop(connection, None)) and for_good:
-            self._left.append(session.key)
+            self._left.add(session.key)
             self.calls = True
 
     def ready_keys(self) -> set[int]:
@@ -100,7 +101,7 @@ class Sessions:
             for one in self.all.values()
             if one.report is not None and one.report.stage == stage
         ]
-        left, self._left, self.calls = self._left, [], False
+        left, self._left, self.calls = sorted(self._left), set(), False
         return Attendance(present, left, sorted(self.ready_keys()), [*on_trial], verdicts)
 
     def discard(self, is_open: Callable[[Claim], bool]) -> None:
@@ -143,8 +144,10 @@ class Collector:
                 return not self._has_half and now - one.active < self._quiet
             return now - max(one.active, self._began) < self._quiet
 
-        pending = sum(map(is_awaited, self._expected())) if now < self._end else 0
-        return len(self._sessions.ready), pending
+        awaited = list(filter(is_awaited, self._expected())) if now < self._end else []
+        # Any stranger can say that it loads, so all who do have a single vote.
+        loading = sum(bool(session.report and session.report.loads) for session in awaited)
+        return len(self._sessions.ready), len(awaited) - loading + bool(loading)
 
     def next_look(self, now: float) -> float:
         """When to compare the counts at the latest."""

@@ -10,7 +10,6 @@ from papilio._miners.pieces import norm_of
 from papilio._miners.sessions import Session, Upload
 from papilio._miners.spool import Spool, Stored
 
-_MOST_RANKS = 256
 _MOST_MERGES = 256
 _SHORTEST, _LARGE = 0.05, 1 << 20  # an upload shows a rate if it has these seconds or bytes
 _LARGER = 4  # times the update's norm, which a previous one may have that has not counted here
@@ -34,7 +33,8 @@ class Content:
 class Receiver:
     """Methods raise ValueError for a miner that breaks the protocol, and OSError for the disk."""
 
-    def __init__(self, session: Session, spool: Spool) -> None:
+    def __init__(self, session: Session, keys: range, spool: Spool) -> None:
+        self._keys = keys  # of the invitation
         self._session, self._spool = session, spool
         self._last: Content | None = None
         self._claim: Claim | None = None
@@ -47,7 +47,8 @@ class Receiver:
         self, claim: Claim, resends: bool, starts: Mapping[int, Stored] | None, now: float
     ) -> Upload | None:
         """``starts`` has the outer weights by round, unless nothing is replayed."""
-        if not 0 < len(claim.parts) <= _MOST_RANKS or claim.parts[0].key != self._session.key:
+        keys = [part.key for part in claim.parts]
+        if keys[:1] != [self._session.key] or len({*keys} & {*self._keys}) < len(keys):
             raise ValueError("a claim names other ranks")
         self._claim, self._began, self._bytes = claim, now, 0
         merges = claim.recipe.merges[: _MOST_MERGES + 1]
@@ -67,7 +68,7 @@ class Receiver:
             raise ValueError("a piece belongs to no claim")
         norms, coding = self._missing[0].norms, self._spool.coding
         norm = norm_of(coding.decode(len(norms), piece))
-        stored.write(len(norms), piece)
+        stored.append(piece)
         norms.append(norm)
         self._bytes += len(piece)
         if len(norms) == len(coding.places):
@@ -81,7 +82,7 @@ class Receiver:
         self._claim, self._content, self._starts = None, Content(None), None
         self._last = content if content.stored and replays else None
         shows_rate = seconds >= _SHORTEST or (seconds > 0 and self._bytes >= _LARGE)
-        rate = self._bytes / seconds if shows_rate else 0.0
+        rate = self._bytes / (seconds if shows_rate else _SHORTEST)
         norm = content.norm if content.norm < math.inf else -1.0
         return Upload(
             claim, session.serial, session.name, norm, flaw, rate, session.round_trip, content
@@ -97,7 +98,7 @@ class Receiver:
             last = self._last
             if not last or len(last.norms) != len(content.norms):
                 return seats.STALE
-            if not (last.counted or last.norm <= _LARGER * content.norm):
+            if not (last.counted or last.norm <= _LARGER * content.norm < math.inf):
                 return seats.STALE
             content.previous = last.stored
         return ""

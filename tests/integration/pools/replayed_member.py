@@ -81,6 +81,8 @@ def train(settings):
         tell("round", number=one.number, samples=one.samples, steps=steps)
 
     options = {one: settings[one] for one in ("every", "codec", "audit_every") if settings[one]}
+    if settings.get("saves"):
+        options["checkpoint"] = settings["folder"]
     job = papilio.DiLoCo(
         model, optimizer, scheduler, audit=True, ledger=ledger, on_round=on_round, **options
     )
@@ -103,6 +105,13 @@ def train(settings):
                 scheduler.step()
                 seconds = 0.06 if hold.exists() and job.counts else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
+                if settings.get("ending") and not hold.exists():
+                    break
+        else:
+            continue
+        break
+    if settings.get("ending") == "finish":
+        job.finish()
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     tell("end", weights=zlib.crc32(weights.numpy()), steps=steps, samples=job.samples)
 

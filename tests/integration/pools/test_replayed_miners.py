@@ -1,6 +1,8 @@
 """Validators replay the updates of miners. `make suite NAME=replay-soak` has long versions."""
 
 import json
+import shutil
+import signal
 
 import pytest
 import tiers
@@ -42,17 +44,18 @@ def has_counted(machine, witness, rounds=1):
 
 @pytest.mark.parametrize("data", tiers.cases(["indexed", "sharded"], ci=["indexed"]))
 def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
-    with open_pool(tmp_path, data=data, audit_every=4) as pool:
+    with open_pool(tmp_path, data=data, audit_every=2, samples=640 * 72) as pool:
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0, batch=8, accumulate=2).start()
         ben = pool.machine("ben", "miner", 0, cheat="idle").start()
         cleo = pool.machine("cleo", "miner", cheat="after its trial").start()
-        owner.wait(lambda: "audit of invitation 3 ('cleo') has failed" in owner.said, "a failure")
-        cleo.runs[-1].kill()  # Its further updates would be short, and could pass by chance.
-        assert ben.ends() == EXIT_REFUSED and "has failed 4 replays" in ben.said
-        assert "has passed its trial" not in ben.said
+        assert cleo.ends() == EXIT_REFUSED and "has failed 4 replays" in cleo.said
+        assert "has passed its trial" not in ben.said and "for its next trial" in ben.said
+        assert "differs from that rank in the arguments' checksum" in ben.said
+        assert ben.status is None  # Trials convict nobody.
+        ben.runs[-1].kill()
         has_counted(anna, owner, 2)
-        assert ben.start().ends() and "`papilio pardon" in ben.said
+        assert cleo.start().ends() and "`papilio pardon" in cleo.said
         finish(pool, owner, anna)
         assert not any(str(ben.key) in one["samples"] for one in owner.reports("round"))
 
@@ -61,12 +64,12 @@ def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data
         paid = {name: one["samples"] - one["unverified"] for name, one in members.items()}
         assert members["anna"]["audits"] > 1 and not members["anna"]["failed_audits"]
         assert paid["anna"] > 0.9 * members["anna"]["samples"] and members["anna"]["rtt"]
-        assert members["ben"]["reason"] and members["ben"]["score"] == 0
+        assert members["cleo"]["reason"] and not (members["ben"]["reason"] or paid["ben"])
         assert members["cleo"]["samples"] > paid["cleo"] == 0
         assert f"receipts for {members['anna']['samples']} samples" in said
         if data == "indexed":  # a shard goes back only if nobody has continued it
             (end,) = owner.reports("end")
-            assert end["samples"] == 640 * 24
+            assert end["samples"] == 640 * 72
 
         receipts.write_text(receipts.read_text().replace('"samples":', '"samples":1', 1))
         _, said = scores_of(pool, capsys, "--receipts", str(receipts), status=1)
@@ -87,6 +90,41 @@ def test_a_late_miner_begins_in_the_jobs_epoch(tmp_path):
         anna = pool.machine("anna", "miner", 0).start()
         anna.wait(lambda: anna.reports("epoch"), "an epoch")
         assert anna.reports("epoch")[0]["number"] >= 1
+
+
+@pytest.mark.parametrize("loses_disk", tiers.cases([False, True], ci=[False]))
+def test_work_before_ctrl_c_is_saved_and_paid_after_the_restart(tmp_path, capsys, loses_disk):
+    with open_pool(tmp_path, audit_every=None, saves=True, seconds=0) as pool:
+        owner = pool.owner.start()
+        anna = pool.machine("anna", "miner", 0).start()
+        has_counted(anna, owner)
+        owner.runs[-1].send_signal(signal.SIGINT)
+        owner.ends()
+        anna.runs[-1].kill()
+        before = scores_of(pool, capsys)[0]["anna"]
+        last_round = owner.reports("round")[-1]["number"]
+        assert before["pending"] and "saves a checkpoint" in owner.said
+        (evidence,) = owner.folder.glob("*/.miners-0")
+        if loses_disk:
+            shutil.rmtree(evidence)
+
+        finish(pool, owner.start())
+        after = scores_of(pool, capsys)[0]["anna"]
+        assert (after["samples"], after["unverified"]) == (before["samples"], 0)
+        assert (after["audits"] > before["audits"]) != loses_disk
+        assert [report["number"] for report in owner.reports("round")].count(last_round) == 1
+        assert owner.reports("end")[-1]["samples"] == 640 * 24 and not evidence.exists()
+
+
+@pytest.mark.parametrize("ending", tiers.cases(["break", "finish"], ci=["break"]))
+def test_work_is_paid_if_the_loop_ends_before_the_data(tmp_path, capsys, ending):
+    with open_pool(tmp_path, audit_every=None, ending=ending) as pool:
+        owner = pool.owner.start()
+        has_counted(pool.machine("anna", "miner", 0).start(), owner)
+        pool.release()
+        assert owner.ends() == 0 and owner.reports("end")[0]["samples"] < 640 * 24
+        anna = scores_of(pool, capsys)[0]["anna"]
+        assert anna["samples"] and not anna["unverified"]
 
 
 def unequal_miners(pool):
@@ -135,5 +173,5 @@ def replays_cost_little(tmp_path, capsys):
     assert replayed <= 0.06 * trained
 
 
-if SOAK:  # a miner's first audit comes after 80 rounds
+if SOAK:
     test_replays_cost_little = replays_cost_little

@@ -1,73 +1,62 @@
-"""A home clips its miners' updates, also before its own progress has counted."""
+"""A home limits its miners' updates by the validators' own progress."""
 
 import numpy as np
 import pytest
 
 from papilio._miners.pieces import Coding, norm_of
 from papilio._miners.spool import Spool
-from papilio._miners.summation import Summation, Term
+from papilio._miners.summation import Reference, Summation, Term, choose
 from papilio._miners.uploads import Content
 
 pytestmark = pytest.mark.quick
 
-SIZE = 100_000  # two pieces
-STEPS = 10
-SAMPLES = 40
+SIZES = [100, 99_800, 50, 50]  # the second tensor lies in two pieces
+TRAINED = [True, True, True, False]
+EVERY = 10
+
+
+def progress(*elements):
+    return np.array(elements, np.float32).repeat(SIZES)
+
+
+OWN = progress(0.1, 0.3, 0, 0)
 
 
 @pytest.fixture
-def coding():
-    return Coding(SIZE, np.float32, "raw")
+def added(tmp_path):
+    coding = Coding(sum(SIZES), np.float32, "raw")
+    summation = Summation(coding, SIZES)
+
+    def add(update, steps=EVERY, own_steps=EVERY, clips=True):
+        reference = Reference(0, own_steps, *summation.measure(OWN, TRAINED), 1.0, 1.0)
+        norms = [norm_of(update[place]) for place in coding.places]
+        content = Content(Spool(coding, tmp_path).store(coding.split(update)), norms)
+        total = np.zeros_like(update)
+        summation.add(total, Term(content, 1, steps), reference if clips else None, EVERY)
+        return total
+
+    return add
 
 
-def progress(norm):
-    """All of it lies in the first piece, so an even limit per piece would distort it."""
-    values = np.zeros(SIZE, np.float32)
-    values[:100] = norm / 10
-    return values
+@pytest.mark.parametrize("steps", [EVERY, 10**9])
+@pytest.mark.parametrize(("sent", "kept"), [(0, 0), (-0.9, -0.9), (1000, 1)])
+def test_no_claim_takes_an_update_beyond_the_validators_norm(added, sent, kept, steps):
+    np.testing.assert_allclose(added(sent * OWN, steps), kept * OWN, rtol=1e-3)
 
 
-def added_norm(summation, coding, norm, steps=STEPS):
-    """Returns how far an update of that norm moves an empty sum."""
-    update = progress(norm)
-    norms = [norm_of(update[place]) for place in coding.places]
-    content = Content(Spool(coding).store(coding.split(update)), norms)
-    total = np.zeros(SIZE, np.float32)
-    summation.add(total, [Term(content, SAMPLES, steps)], factor=1 / SAMPLES)
-    return norm_of(total)
+def test_an_update_cannot_spend_its_norm_on_small_or_frozen_tensors(added):
+    np.testing.assert_allclose(added(progress(-5, 0, 5, 5)), progress(-0.1, 0, 0.2, 0), rtol=1e-6)
 
 
-@pytest.mark.parametrize(("sent", "added"), [(0, 0), (1.9, 1.9), (1000, 2)])
-def test_a_home_without_progress_clips_to_twice_the_validators_peak(coding, sent, added):
-    summation = Summation(coding, clips=True)
-    summation.on_peak(1.0, STEPS, SAMPLES)
-    assert not summation.lacks_reference
-    assert added_norm(summation, coding, sent) == pytest.approx(added, rel=1e-4)
+def test_the_single_step_of_a_slow_validator_admits_a_whole_round(added):
+    np.testing.assert_allclose(added(EVERY * OWN, own_steps=1), EVERY * OWN, rtol=1e-3)
 
 
-def test_the_single_step_of_a_slow_validator_admits_a_whole_round(coding):
-    summation = Summation(coding, clips=True)
-    summation.on_peak(1.0, 1, SAMPLES // STEPS)
-    assert added_norm(summation, coding, STEPS) == pytest.approx(STEPS, rel=1e-4)
+def test_a_job_without_audits_clips_nothing(added):
+    np.testing.assert_array_equal(added(1000 * OWN, clips=False), 1000 * OWN)
 
 
-def test_the_own_progress_replaces_the_peak(coding):
-    summation = Summation(coding, clips=True)
-    summation.on_own_progress(progress(1), STEPS, SAMPLES, round=0)
-    summation.on_peak(50.0, STEPS, SAMPLES)
-    assert added_norm(summation, coding, 1000) == pytest.approx(2, rel=1e-4)
-
-
-def test_nothing_is_added_before_any_validator_has_made_progress(coding):
-    summation = Summation(coding, clips=True)
-    summation.on_own_progress(progress(0), STEPS, SAMPLES, round=0)
-    summation.on_peak(0.0, 1, 1)
-    assert summation.lacks_reference
-    assert added_norm(summation, coding, 1000) == 0
-
-
-def test_a_job_without_audits_clips_nothing(coding):
-    summation = Summation(coding, clips=False)
-    summation.on_peak(0.0, 1, 1)
-    assert not summation.lacks_reference
-    assert added_norm(summation, coding, 1000) == pytest.approx(1000, rel=1e-4)
+@pytest.mark.parametrize(("round", "steps", "chosen"), [(2, 5, 2), (2, 4, 1), (12, 1, 12)])
+def test_a_short_progress_replaces_only_an_old_reference(round, steps, chosen):
+    full = Reference(1, EVERY, 1.0, [], 1.0, 1.0)
+    assert choose([full, full._replace(round=round, steps=steps)], EVERY).round == chosen

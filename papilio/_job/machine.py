@@ -1,0 +1,39 @@
+"""What can make the same steps give other results on two members that the job has admitted."""
+
+import contextlib
+import functools
+import pathlib
+import sys
+import zlib
+
+import torch
+
+from papilio._job.job import Job
+
+
+@functools.cache
+def program() -> dict[str, str]:
+    """It has only checksums, because strangers see it."""
+    script = b""
+    with contextlib.suppress(OSError, IndexError):
+        script = pathlib.Path(sys.argv[0]).read_bytes().replace(b"\r\n", b"\n")
+    return {
+        "the script's checksum": f"{zlib.crc32(script):08x}",
+        "the arguments' checksum": f"{zlib.crc32(ascii(sys.argv[1:]).encode()):08x}",
+    }
+
+
+def describe(job: Job) -> dict[str, str]:
+    devices = {parameter.device.type for parameter in job.replica.parameters()}
+    fields = program() | {"torch": str(torch.__version__), "the device": "+".join(sorted(devices))}
+    if order := job.order:
+        fields["the batch size"] = f"{order.accumulate} x {order.source.unit}"
+    return fields
+
+
+def differences(own: dict[str, str], theirs: dict[str, str]) -> str:
+    return ", ".join(
+        f"{name} ({value!a} instead of {theirs[name]!a:.40})"
+        for name, value in own.items()
+        if theirs.get(name, value) != value
+    )
