@@ -16,7 +16,7 @@ _MARKS = (  # the longer ones first: UTF-32's begins with UTF-16's
 )
 
 
-def _decoded(data: bytes) -> str | None:
+def decoded(data: bytes) -> str | None:
     """The text in ``data``; None where it is none, but a key of random bytes."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):
@@ -40,7 +40,7 @@ def _decoded(data: bytes) -> str | None:
 def normal(data: bytes) -> str:
     """What is compared: without byte order mark, line ends and blanks around; empty: nothing is
     there. Two secrets that differ in anything else stay different."""
-    found = _decoded(data)
+    found = decoded(data)
     if found is None:
         return hashlib.sha256(data).hexdigest()
     lines = (line.strip() for line in unicodedata.normalize("NFC", found).splitlines())

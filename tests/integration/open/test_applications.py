@@ -84,6 +84,36 @@ def test_an_allow_list_may_change_while_the_job_runs(job, tmp_path, line, encodi
         admission.allow_list(path)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "key,name\n{},Zoë M",
+        "Key Name\n{} Zoë M",
+        "sep=;\nOur club;;\n;;\nVorname;Nachname;Schlüssel\nZoë;M;{}",
+        'Time,Username,Name,Key\n"May 1, 2026",zoe@example.org,Zoë M,{}',
+        "Mail\tYour name\tKey\n\tZoë M\t{}",
+    ],
+)
+def test_an_allow_list_may_have_a_header(tmp_path, text):
+    (path := tmp_path / "allowed.csv").write_text(text.format("a" * 64), "utf-8-sig")
+    assert admission.allow_list(path)(admission.Applicant("", "a" * 64, "")) == "Zoë M"
+
+
+@pytest.mark.parametrize(
+    "text, words",
+    [
+        ("key,mail\n{},zoe@example.org", "needs a column 'name'"),
+        ("key,name\n{},Zoe\n,Ben", "',Ben' must have one key"),
+        ('name,key\n"Zoe\nM",{}', "must have one key"),
+        ("PK\3\4{}", "export the list as CSV"),
+    ],
+)
+def test_an_unclear_allow_list_is_refused(tmp_path, text, words):
+    (path := tmp_path / "allowed.csv").write_text(text.format("a" * 64))
+    with pytest.raises(ValueError, match=words):
+        admission.allow_list(path)
+
+
 def test_a_faulty_function_refuses_and_tells_only_the_owner(job, monkeypatch):
     answers, released = {"true": True, "none": None, "long": "x" * 65}, threading.Event()
     job.start(lambda one: released.wait() if one.name == "hang" else answers[one.name])
