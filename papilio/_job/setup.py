@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from papilio import _environment
 from papilio._job.settings import Settings
-from papilio._replication.definition_rules import MANIFEST, Fields
+from papilio._replication.definition_rules import MANIFEST, Fields, group_name, optimizer_name
 from papilio._runtime import _notes
 from papilio._state.replica import Replica
 
@@ -54,7 +54,7 @@ def _of_optimizer(optimizer: Any, owner: str) -> Fields:
     fields |= _numbers(getattr(optimizer, "defaults", {}), owner)
     for index, group in enumerate(optimizer.param_groups):
         values = {key: group[key] for key in group if key == "initial_lr" or not optimizer.state}
-        fields |= _numbers(values, f"group {index} of {owner}")
+        fields |= _numbers(values, group_name(index, owner))
     return fields
 
 
@@ -70,7 +70,7 @@ def _of_scheduler(scheduler: LRScheduler, owner: str) -> Fields:
 def settings_of(replica: Replica, settings: Settings, with_schedules: bool) -> Fields:
     fields = _of_model(replica.model) | {"norm_limit": _text(settings.norm_limit)}
     for index, optimizer in enumerate(replica.optimizers):
-        fields |= _of_optimizer(optimizer, f"optimizer {index}" if index else "the optimizer")
+        fields |= _of_optimizer(optimizer, optimizer_name(index))
     for name, thing in replica.things.items() if with_schedules else ():
         # Accelerate wraps a scheduler.
         scheduler = getattr(thing, "scheduler", thing)

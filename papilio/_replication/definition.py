@@ -3,7 +3,7 @@
 import contextlib
 import json
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NoReturn
 
 from papilio._errors import Diverged
@@ -11,6 +11,7 @@ from papilio._links import mail
 from papilio._membership.membership import Membership
 from papilio._replication import definition_rules
 from papilio._replication.definition_rules import DATA, SETUP, Claim, Difference, Section, Sections
+from papilio._replication.rates import ScriptRates
 from papilio._runtime import _notes
 from papilio._state.records import Position
 
@@ -27,6 +28,11 @@ _SAME_DATA = (
     "job.batches() splits the data, so give all ranks the same loader over the whole dataset, and "
     "let its order depend only on set_epoch() and the global random number generators. Sort lists "
     "of files and classes, and check that no file is missing or has another version"
+)
+_NEW_DATA = (
+    "The checkpoint was written within an epoch of the earlier data. Restore that data. If you own "
+    "the job and have changed it on purpose, start with `papilio run --new-data` or "
+    "PAPILIO_NEW_DATA=1, which keeps the model and begins this epoch again"
 )
 _OTHER_SAMPLES = (
     "the same indices give different samples on different ranks. If each rank holds only its part "
@@ -72,6 +78,7 @@ class Definition:
         self._refused: set[int] = set()
         self._said: set[str] = set()
         self.refusal = ""  # the differences for which this rank was refused
+        self.on_new_data: Callable[[], None] = lambda: None  # the epoch begins again
         if membership.links:
             membership.links.contacts.serve("definition", self._on_wanted)
             membership.links.contacts.serve("refusal", self._on_refusal)
@@ -193,17 +200,33 @@ class Definition:
 
     # At a resume.
 
-    def adopt_checkpoint(self, before: Position) -> None:
+    def adopt_checkpoint(self, before: Position, rates: ScriptRates) -> None:
         """The position has been loaded. The owner may change the setup between two runs."""
         position = self._position
+        current = _decode(self._at_own_position(before.definition))
+        applied: set[str] = set()
+        # An unchanged script of a cluster may derive its learning rate from the number of ranks.
         if self.invited:
-            self.mention(_decode(before.definition), "the checkpoint, whose stored values apply")
+            stored = _decode(self._of_job(SETUP)).get(Section.SETTINGS, {})
+            applied = rates.apply(stored, current.get(Section.SETTINGS, {}))
+        settings = current.pop(Section.SETTINGS, {}).items()
+        rest = {name: text for name, text in settings if name.split()[0] not in applied}
+        self.mention({Section.SETTINGS: rest}, "the checkpoint, whose stored values apply")
+        if self.invited:
+            self.mention(current, "the checkpoint")
         data = self._of_job([Section.ORDER, Section.SAMPLES])
         position.definition, position.loops = before.definition | data, before.loops
 
+    @property
+    def continues_epoch(self) -> bool:
+        """Whether the job has resumed within an epoch, and has not compared its data yet."""
+        return self._position.order is not None and Section.BATCHES not in self
+
+    def differences(self, own: Sections) -> list[Difference]:
+        return list(definition_rules.differences(own, _decode(self._of_job(own))))
+
     def mention(self, own: Sections, other: str) -> None:
-        differences = definition_rules.differences(own, _decode(self._of_job(own)))
-        if found := [one for one in differences if one.name != definition_rules.MANIFEST]:
+        if found := [one for one in self.differences(own) if one.name != definition_rules.MANIFEST]:
             self._say_once("; ".join(one.describe(other) for one in found[:_LISTED]))
 
     def _judge(self, own: Sections, job: Sections) -> bool:
@@ -225,6 +248,8 @@ class Definition:
         found = _distinct(found)
         if found[0].name == definition_rules.MANIFEST:
             remedy = _NEW_MANIFEST
+        elif of_data and self.continues_epoch:
+            remedy = _NEW_DATA
         listed = "; ".join(one.describe() for one in found[:_LISTED])
         more = f", and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
         self.refusal = listed + more

@@ -31,6 +31,14 @@ DATA = (Section.ORDER, Section.BATCHES, Section.SAMPLES)
 _FREE_IN_CLUSTERS = (Section.SETTINGS, Section.SAMPLES)
 
 
+def optimizer_name(index: int) -> str:
+    return f"optimizer {index}" if index else "the optimizer"
+
+
+def group_name(index: int, optimizer: str) -> str:
+    return f"group {index} of {optimizer}"
+
+
 class Difference(NamedTuple):
     section: Section
     name: str

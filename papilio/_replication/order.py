@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from papilio import _environment
 from papilio._membership.membership import Membership
 from papilio._replication import samples, shard_rules, splitting
 from papilio._replication.data import Indexed
@@ -32,7 +33,10 @@ class Order:
         repeatable: bool,
         readers: Readers,
     ) -> None:
-        """With ``repeatable``, every member needs to know the others' batches."""
+        """With ``repeatable``, every member needs to know the others' batches.
+
+        It is a collective if the job has resumed within an epoch.
+        """
         self.loader = loader
         self.accumulate = 1
         self.definition = definition
@@ -48,6 +52,25 @@ class Order:
         self._fingerprint = 0
         self._verified = False
         self._said: set[str] = set()
+        if membership.joined and definition.continues_epoch:
+            self._accept_new_data()
+
+    def _accept_new_data(self) -> None:
+        """A position in the earlier data means nothing in the new one, so the epoch begins again.
+
+        It keeps its number, or else a job in its last epoch would end without the new data.
+        """
+        position = self._position
+        is_new = False
+        if _environment.switch("PAPILIO_NEW_DATA"):
+            self._open()
+            found = self.definition.differences(self._describe(compares_samples=True))
+            is_new = bool(found) or position.order != self._fingerprint
+        if next(iter(self._membership.gather(is_new).validators.values()), False):
+            position.begin_epoch(position.epoch)
+            position.saved = None
+            self.definition.on_new_data()
+            self._membership.say(f"the data has changed, so epoch {position.epoch} begins again")
 
     def close(self) -> None:
         self.opened = ()

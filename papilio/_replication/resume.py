@@ -5,6 +5,7 @@ import json
 import pathlib
 import secrets
 
+from papilio import _environment
 from papilio._errors import CheckpointError
 from papilio._group import roles
 from papilio._invitations.invitation import job_id
@@ -13,6 +14,7 @@ from papilio._replication import lineage
 from papilio._replication.checkpoints import share_outcomes
 from papilio._replication.definition import Definition
 from papilio._replication.lineage import Saved
+from papilio._replication.rates import ScriptRates
 from papilio._replication.shelf import Shelf
 from papilio._replication.sync import synchronize
 from papilio._runtime import _notes
@@ -34,6 +36,8 @@ class Resume:
         self._folder = shelf.folder
         self._first = membership.layout.replica_of[membership.rank][0]
         self._resumed = False
+        self._first_step = -1
+        self.place = ""  # in the script, where the checkpoint was written
         self._unclaimed: set[str] = set()  # in the checkpoint, but not in the program
         self._told = False
 
@@ -63,6 +67,8 @@ class Resume:
             self._resumed = True
             synchronize(membership, self._replica, lacks=reader != self._first)
             self._restore_own_states()
+            self._first_step = position.step
+            self.place = position.place
             if invited and reader != self._first:
                 text = f"continues at step {position.step} with the checkpoint of rank {reader}"
                 self._replica.say_once(text)
@@ -93,6 +99,7 @@ class Resume:
     def _read(self, path: pathlib.Path) -> str:
         replica, position = self._replica, self._position
         before, saved = dataclasses.replace(position), dict(self._shelf.contents()).get(path)
+        rates = ScriptRates(replica)
         try:
             own = replica.snapshot(replica.parts(runtime=False))
             received = checkpoint_files.read(path, own, replica.say_once)
@@ -106,7 +113,7 @@ class Resume:
                 "move it away to resume from the previous one; if it belongs to another training, "
                 "choose another folder"
             )
-        self._definition.adopt_checkpoint(before)
+        self._definition.adopt_checkpoint(before, rates)
         position.checkpoints, position.run = checkpoint_folder.number_of(path), before.run
         position.lineage, theirs = (saved.lineage, saved.job) if saved else ({}, "")
         position.job = before.job if self._definition.invited else theirs or before.job
@@ -146,6 +153,19 @@ class Resume:
                 f"{list(own_states)}, which are not this job's ranks, so data may be repeated or "
                 "skipped; job.batches() resumes with any number of ranks"
             )
+
+    def begin_serving(self) -> float:
+        """Call it at the end of the checkpoint's loop. Returns the seconds for which the job stays
+        there, because its owner has started it again for members that were away."""
+        seconds = _environment.seconds(_environment.text("PAPILIO_SERVE") or "0")
+        if not seconds or self._position.step != self._first_step:
+            return 0.0
+        self._membership.say(
+            f"the job had already finished at step {self._first_step}. It serves its final model "
+            f"for {seconds:g} s (--serve); members that were away get it with their usual command"
+        )
+        self._first_step = -1
+        return seconds
 
     # Checkpoints that the job does not continue.
 
