@@ -21,6 +21,7 @@ from papilio._runtime._status import (
 )
 
 GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
+GRACE_TO_SAVE = 1800.0  # the last validator of a job writes a checkpoint after Ctrl-C
 
 _EPILOG = """\
 Everything after the script belongs to the script. Every rank gets RANK, LOCAL_RANK, WORLD_SIZE,
@@ -151,9 +152,14 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--grace",
         type=float,
-        default=GRACE,
         metavar="SECONDS",
-        help=f"from SIGINT or SIGTERM until ranks that are still there are killed ({GRACE:.0f})",
+        help=f"from SIGINT or SIGTERM until ranks that are still there are killed ({GRACE:.0f}; "
+        f"{GRACE_TO_SAVE:.0f} after Ctrl-C with --start or --join)",
+    )
+    parser.add_argument(
+        "--new-data",
+        action="store_true",
+        help="if the data differs from the checkpoint's, begin its epoch again with the new data",
     )
     parser.add_argument("-m", "--module", action="store_true", help="the script is a module name")
     # With nargs="?", argparse would take the script for absent at the first flag.
@@ -178,6 +184,8 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
     if options.script is None and not options.code:
         hint = ", unless --join has a whole join code" if options.join else ""
         parser.error(f"the following arguments are required: script{hint}")
+    if options.new_data and options.join:
+        parser.error("--new-data cannot go with --join, because the founder decides on the data")
     counts = {options.nproc, options.nproc_per_node} - {None}
     if not counts and options.nnodes is None and not options.standalone and not invited:
         parser.error("-n/--nproc or --nproc-per-node is required")
@@ -193,7 +201,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
         parser.error("--spares needs --restarts, because a spare process replaces a failed rank")
     if not 0 <= (options.port or 0) <= 65535:
         parser.error(f"--port {options.port}: must be between 0 (any free port) and 65535")
-    if not 0 <= options.grace <= 1e6:
+    if not 0 <= (options.grace or 0) <= 1e6:
         parser.error(f"--grace {options.grace:g}: must be between 0 and 1000000 seconds")
     if not (options.module or options.code) and not os.path.isfile(options.script):
         parser.error(f"script {options.script!r} does not exist")

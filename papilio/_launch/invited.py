@@ -142,6 +142,7 @@ class InvitedJob(contextlib.ExitStack):
             "PAPILIO_ANNOUNCE": options.announce,
             "PAPILIO_PEERS": " ".join(options.peer),
             "PAPILIO_WAIT_FOR": str(options.wait_for or 1),
+            "PAPILIO_SERVE": str(options.serve or 0),
         }
 
     def on_rank_ended(self, rank: int) -> None:
@@ -173,6 +174,15 @@ class InvitedJob(contextlib.ExitStack):
                 return lock.predecessor()
         except BlockingIOError:
             return ""
+
+    def announce_end(self, has_checkpoints: bool) -> None:
+        advice = ""
+        if has_checkpoints and self._options.start:
+            advice = (
+                ". To give its final model to members that were away, run the same command again "
+                "with --serve SECONDS"
+            )
+        say(f"the job has finished{advice}")
 
     def finish(self, limit: float, interrupted: Callable[[], object]) -> None:
         """No other host depends on this launcher."""

@@ -1,7 +1,9 @@
 """The flags of jobs with invitations, some of which several commands share."""
 
 import argparse
+import contextlib
 import functools
+import math
 from typing import Any
 
 from papilio import _environment
@@ -9,7 +11,8 @@ from papilio._invitations import addresses, owner
 from papilio._invitations.invitation import MAX_SLOTS
 
 DEFAULT_PORT = 29600
-_OF_FOUNDERS = ("slots", "wait_for", "allow_pickle", "job")
+SERVE_OPEN_JOB = 60  # seconds, in which the volunteers that wait start their ranks again
+_OF_FOUNDERS = ("slots", "wait_for", "allow_pickle", "job", "serve")
 _OF_MEMBERS = ("listen", "announce", "peer")
 _OF_CLUSTERS = (
     "nnodes",
@@ -33,6 +36,13 @@ def _count(value: str) -> int:
     if not value.isdecimal() or not 1 <= int(value) <= MAX_SLOTS:
         raise argparse.ArgumentTypeError(f"{value!r} is not a number from 1 to {MAX_SLOTS}")
     return int(value)
+
+
+def _duration(value: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 <= (seconds := _environment.seconds(value)) < math.inf:
+            return seconds
+    raise argparse.ArgumentTypeError(f"{value!r} is no duration, such as 600 or 24h")
 
 
 def add_peer_flag(parser: Any) -> None:
@@ -64,6 +74,13 @@ def add_run_flags(parser: argparse.ArgumentParser) -> None:
     add("--wait-for", type=_count, metavar="N", help="begin when N ranks are present (1)")
     add("--allow-pickle", action="store_true", help="let object collectives run members' code")
     add("--job", metavar="NAME", help="a name, if this host founds several jobs")
+    add(
+        "--serve",
+        type=_duration,
+        metavar="SECONDS",
+        help="if the job had already finished, offer its final model for so long "
+        f"(0; with --open {SERVE_OPEN_JOB})",
+    )
 
 
 def refuse_flags(

@@ -14,8 +14,10 @@ from collections.abc import Callable
 
 from papilio import _environment, admission
 from papilio._invitations import addresses, files, owner
+from papilio._invitations.folder import JobFolder
 from papilio._invitations.invitation import Invitation
 from papilio._invitations.join_code import JoinCode
+from papilio._launch import published_code
 from papilio._launch.invited import InvitedJob
 from papilio._launch.output import say
 from papilio._ledger.display import plain
@@ -24,6 +26,9 @@ from papilio._open.limits import RateLimit
 from papilio._open.registrar import Registrar
 from papilio._open.shared_files import SharedFiles
 from papilio._open.volunteer import Volunteer
+
+_LOOK = 5.0  # the least seconds between two checks of the shared data
+_LOOK_PER_FILE = 0.001  # seconds, which keep the checks near a hundredth of a core
 
 
 def _load_function(given: str) -> Callable:
@@ -65,11 +70,25 @@ class FounderJob(InvitedJob):
             if self._warnings.take("", time.monotonic()):  # or strangers could flood the log
                 say(plain(text[:1000]))
 
+    def data_fault(self) -> str | None:
+        """Says what is wrong if a rank would read other data than the volunteers."""
+        return (path := self._shared.changed_data()) and (
+            f"{plain(path)} differs from the file that the job has published. Restore it, or start "
+            "the job again to publish the new one"
+        )
+
+    def _watch_data(self, closed: threading.Event) -> None:
+        reported = None
+        while not closed.wait(max(_LOOK, _LOOK_PER_FILE * len(self._shared.manifest.files))):
+            if (fault := self.data_fault()) and fault != reported:
+                say(f"warning: honest volunteers may FAIL their audits, because {fault}")
+            reported = fault
+
     def _found(self, count: int) -> Invitation:
         options, name = self._options, self._options.job or owner.DEFAULT_JOB
         admit, status = _admission_of(options), pathlib.Path(options.status).expanduser()
         command = [options.script, *options.arguments]
-        shared = SharedFiles(
+        shared = self._shared = SharedFiles(
             pathlib.Path.cwd(), command, options.share or (), options.require or ()
         )
         invited = super()._found(count)
@@ -91,7 +110,12 @@ class FounderJob(InvitedJob):
         seed, rate = bytes.fromhex(job.seed), (options.upload_limit or math.inf) * 1e6 / 8
         opened = reception.Reception(listener, seed, shared, registrar, self._warn, rate)
         self.enter_context(contextlib.closing(opened))
+        closed = threading.Event()
+        self.callback(closed.set)
+        threading.Thread(target=self._watch_data, args=(closed,), daemon=True).start()
+        copies = JobFolder(invited.owner).path / "published"
         self._variables |= {
+            "PYTHONPATH": published_code.prepare(copies, pathlib.Path.cwd(), shared.sources),
             "PAPILIO_MANIFEST": shared.manifest.digest,
             "PAPILIO_OPEN": f"{options.max_miners} {code}",
         }

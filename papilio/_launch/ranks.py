@@ -15,7 +15,9 @@ import sys
 import time
 
 from papilio._launch import signals
+from papilio._launch.arguments import GRACE, GRACE_TO_SAVE
 from papilio._launch.invited import InvitedJob
+from papilio._launch.open_job import FounderJob
 from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.restarts import Restarts
@@ -60,6 +62,9 @@ class Launcher:
         }
         if len(rendezvous.ranks) > 1:  # as under torchrun, so that they do not compete for cores
             self._shared.setdefault("OMP_NUM_THREADS", "1")
+        if options.new_data:
+            self._shared["PAPILIO_NEW_DATA"] = "1"
+        self._notes: set[Note] = set()  # of any rank
         self._spares = SparePool(
             options.spares, lambda: self._spawn({"PAPILIO_REJOIN": "1"}, spare=True)
         )
@@ -81,6 +86,8 @@ class Launcher:
 
     def _spawn(self, variables: dict[str, str], spare: bool = False) -> subprocess.Popen:
         python = [sys.executable, *([SPARE_SCRIPT] if spare else [])]
+        if isinstance(self._rendezvous, FounderJob) and not spare:
+            python += [SPARE_SCRIPT, "--now"]
         script = [*(["-m"] if self.options.module else []), self.options.script]
         parent = os.getpid()
         return subprocess.Popen(
@@ -132,6 +139,7 @@ class Launcher:
 
     def _read_notes(self) -> None:
         for rank, note in self._inbox.take():
+            self._notes.add(note)
             self.children[rank].refused |= note is Note.REFUSED
             if self.children[rank].ended is None:
                 self._restarts.on_note(rank, note)
@@ -175,9 +183,18 @@ class Launcher:
             self._rendezvous.renew()
             self._restarts.restart_job(time.monotonic())
         if due := self._restarts.take_due(time.monotonic()):
+            if isinstance(self._rendezvous, FounderJob) and (why := self._rendezvous.data_fault()):
+                return say(f"rank {', '.join(map(str, due))} is not restarted, because {why}")
             for rank, rejoins in due.items():
                 self._start(rank, rejoins)
             self._spares.fill()
+
+    @property
+    def _grace(self) -> float:
+        if self.options.grace is not None:
+            return self.options.grace
+        is_ctrl_c = self._signals.stops[:1] == [signal.SIGINT]
+        return GRACE_TO_SAVE if is_ctrl_c and isinstance(self._rendezvous, InvitedJob) else GRACE
 
     def _stop_ranks(self) -> None:
         """Forwards the first signal; the second one kills."""
@@ -190,7 +207,7 @@ class Launcher:
             form = "" if sent == received else f" as {sent.name}"
             say(
                 f"received {received.name}, passed on to {len(running)} ranks{form}; any rank "
-                f"still running after {self.options.grace:g} s (--grace), or at a second signal, "
+                f"still running after {self._grace:g} s (--grace), or at a second signal, "
                 "is killed"
             )
         for child in running:
@@ -236,11 +253,11 @@ class Launcher:
                 handled = len(stops)
                 self._stop_ranks()
                 if handled == 1:
-                    kill_at = time.monotonic() + self.options.grace
+                    kill_at = time.monotonic() + self._grace
             if kill_at is not None and time.monotonic() >= kill_at and self._running():
                 names = ", ".join(str(child.rank) for child in self._running())
                 say(
-                    f"ranks still running after {self.options.grace:g} s, killed: {names} "
+                    f"ranks still running after {self._grace:g} s, killed: {names} "
                     "(--grace gives them longer)"
                 )
                 for child in self._running():
@@ -265,7 +282,7 @@ class Launcher:
                 self._spares.close()
             status = self._summary()
             if status == 0:  # a failed node exits at once, so that its scheduler can restart it
-                self._rendezvous.finish(self.options.grace, lambda: self._signals.stops)
+                self._rendezvous.finish(self._grace, lambda: self._signals.stops)
         return status
 
     def _summary(self) -> int:
@@ -283,5 +300,7 @@ class Launcher:
                 say("this host has left the job; run the same command to return")
             return 128 + self._signals.stops[0]
         if failed == 0 or (self.options.keep_going and failed < len(self.children)):
+            if isinstance(self._rendezvous, InvitedJob) and Note.FINISHED in self._notes:
+                self._rendezvous.announce_end(has_checkpoints=Note.CHECKPOINTS in self._notes)
             return 0
         return EXIT_ALL_FAILED if failed == len(self.children) else EXIT_SOME_FAILED

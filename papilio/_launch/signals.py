@@ -11,6 +11,8 @@ from collections.abc import Iterator
 NOTICES = (signal.SIGUSR1, signal.SIGUSR2)  # schedulers announce a time limit with these
 _HANGUPS = (signal.SIGHUP, signal.SIGQUIT)
 _REPEAT = 1.0  # seconds in which a scheduler and a batch script may deliver the same signal
+# A wrapper such as `timeout` passes on the Ctrl-C that the terminal has delivered too.
+_REPEAT_OF_CTRL_C = 0.25
 
 
 def for_ranks(stop: int) -> int:
@@ -46,8 +48,8 @@ class Signals:
 
     def _on_signal(self, number: int, _: object) -> None:
         now = time.monotonic()
-        repeated = now < self._received.get(for_ranks(number), -_REPEAT) + _REPEAT
-        if repeated and number != signal.SIGINT:  # a second Ctrl-C is meant
+        window = _REPEAT_OF_CTRL_C if number == signal.SIGINT else _REPEAT
+        if now < self._received.get(for_ranks(number), -window) + window:
             return
         self._received[for_ranks(number)] = now
         (self.notices if number in NOTICES else self.stops).append(number)

@@ -1,9 +1,11 @@
 """A process that imports torch in advance, and then runs the script for a rank that has failed.
 
 The launcher writes that rank's environment to stdin. The arguments are those of ``python``.
+After the argument ``--now``, it runs the script at once; published_code.py can then replace it.
 Most imports wait until ``sys.path`` is the script's, so that they find the same modules.
 """
 
+import io
 import os
 import sys
 
@@ -29,17 +31,19 @@ def _run_script() -> None:
         vars(runpy)["_run_module_as_main"](sys.argv.pop(1))
         return
     script.__file__ = os.path.join(os.getcwd(), sys.argv[0])
-    with open(script.__file__, "rb") as file:
-        code = compile(file.read(), script.__file__, "exec")
+    with io.open_code(script.__file__) as file:
+        code = compile(file.read(), file.name, "exec")
     exec(code, vars(script))
 
 
 def main() -> None:
-    del sys.argv[0]
+    waits = sys.argv[1] != "--now"
+    del sys.argv[: 1 if waits else 2]
     if not getattr(sys.flags, "safe_path", False):
         is_module = sys.argv[0] == "-m"
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(sys.argv[0]))
-    _await_rank()
+    if waits:
+        _await_rank()
     _run_script()
 
 

@@ -7,7 +7,8 @@ import hashlib
 import json
 import pathlib
 import re
-from collections.abc import Callable
+import unicodedata
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from papilio import _native
@@ -63,6 +64,24 @@ def check_path(path: str) -> None:
         raise ValueError(f"the path {path[:200]!a} is too long")
 
 
+def _check_spellings(paths: Iterable[str]) -> None:
+    """On disks of Windows and macOS, such a file would replace another one after the consent."""
+    spellings: dict[str, str] = {}
+    for path in paths:
+        while path:
+            folded = unicodedata.normalize("NFD", path).upper().casefold()
+            folded = re.sub(r"(?<![. ])[. ]+(?=/|$)", "", unicodedata.normalize("NFC", folded))
+            if (other := spellings.get(folded)) == path:
+                break
+            if other is not None:
+                raise ValueError(
+                    f"{other!a} and {path!a} are the same name on disks of Windows or macOS; the "
+                    "job's owner must rename one of them"
+                )
+            spellings[folded] = path
+            path = path.rpartition("/")[0]
+
+
 def _check(manifest: Manifest) -> None:
     paths = {one.path for one in manifest.files}
     if not len(paths) == len(manifest.files) <= MOST_FILES:
@@ -93,6 +112,7 @@ def _check(manifest: Manifest) -> None:
 def sign(owner_seed: bytes, manifest: Manifest) -> bytes:
     """Raises ValueError if a volunteer would refuse it."""
     _check(manifest)
+    _check_spellings(file.path for file in manifest.files)
     if _SIGNATURE + len(body := manifest.encode()) > LARGEST:
         raise ValueError(f"the list of files exceeds {LARGEST >> 20} MiB; pack them into archives")
     return _native.keys().sign(owner_seed, _PURPOSE + body) + body
@@ -114,7 +134,10 @@ def verify(owner: bytes, signed: bytes) -> Manifest:
     signature, body = signed[:_SIGNATURE], signed[_SIGNATURE:]
     if not body or not _native.keys().verify(owner, _PURPOSE + body, signature):
         raise ValueError("the manifest is not signed by the job's owner")
-    return parse(body)
+    manifest = parse(body)
+    # parse() must accept these names, so that a volunteer can replace a stored manifest with them.
+    _check_spellings(file.path for file in manifest.files)
+    return manifest
 
 
 def hash_of(path: pathlib.Path, on_read: Callable[[int], None] = lambda _: None) -> str:

@@ -1,7 +1,10 @@
 """The files that the founder of an open job offers."""
 
+import contextlib
+import hashlib
 import os
 import pathlib
+import threading
 from collections.abc import Iterator, Sequence
 
 from papilio._invitations import files
@@ -9,6 +12,8 @@ from papilio._open import manifest, packages
 from papilio._open.channel import PIECE
 from papilio._open.manifest import MOST_FILES, File, Manifest
 from papilio._open.progress import Progress
+
+_READS = 4  # of a piece whose file is touched each time
 
 
 class Changed(Exception):
@@ -43,7 +48,7 @@ def _walk(root: pathlib.Path, path: str) -> Iterator[str]:
 
 
 def _identity(status: os.stat_result) -> tuple[int, ...]:
-    return status.st_size, status.st_mtime_ns, status.st_ino
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino
 
 
 class SharedFiles:
@@ -64,8 +69,18 @@ class SharedFiles:
                     raise ValueError(f"a job shares at most {MOST_FILES} files; use archives")
         needed = packages.needed(root, script, self._identities, modules)
         sizes = {path: one[0] for path, one in sorted(self._identities.items())}
+        # The owner may edit the code while the job runs, whereas the data is too large to copy.
+        self.sources = {path: (root / path).read_bytes() for path in sizes if path.endswith(".py")}
+        listed = []
         with Progress("hashing", sum(sizes.values())) as bar:
-            listed = [File(p, n, manifest.hash_of(root / p, bar.add)) for p, n in sizes.items()]
+            for path, size in sizes.items():
+                if (source := self.sources.get(path)) is None:
+                    listed.append(File(path, size, manifest.hash_of(root / path, bar.add)))
+                else:
+                    listed.append(File(path, len(source), hashlib.sha256(source).hexdigest()))
+                    bar.add(size)
+        self._changed: dict[str, tuple[int, ...]] = {}  # identities with another content
+        self._hashing = threading.Lock()
         self.manifest = Manifest([script, *command[1:]], listed, needed)
 
     def warnings(self) -> Iterator[str]:
@@ -78,14 +93,41 @@ class SharedFiles:
             if start != "./" and not is_shared and os.path.exists(self._root / word):
                 yield f"volunteers will lack {word}; if it is an input, share it by a relative path"
 
+    def _is_intact(self, file: File) -> bool:
+        """Hashes the file again if it has been touched or replaced."""
+        path = self._root / file.path
+        try:
+            if _identity(path.stat()) == self._identities[file.path]:
+                return True
+            with self._hashing:
+                identity = _identity(status := path.stat())
+                if identity not in (self._identities[file.path], self._changed.get(file.path)):
+                    is_equal = status.st_size == file.size and manifest.hash_of(path) == file.sha256
+                    (self._identities if is_equal else self._changed)[file.path] = identity
+                return identity == self._identities[file.path]
+        except OSError:
+            return False
+
+    def changed_data(self) -> str | None:
+        """The first file, apart from the code, whose content is no longer the published one."""
+        data = (file for file in self.manifest.files if not file.is_source)
+        return next((file.path for file in data if not self._is_intact(file)), None)
+
     def pieces(self, file: File, offset: int) -> Iterator[bytes]:
         """Raises Changed."""
-        try:
-            with open(self._root / file.path, "rb", buffering=0) as opened:
-                for start in range(offset, file.size, PIECE):
+        for start in range(offset, file.size, PIECE):
+            if file.is_source:
+                yield self.sources[file.path][start : start + PIECE]
+            else:
+                yield self._read(file, start)
+
+    def _read(self, file: File, start: int) -> bytes:
+        with contextlib.suppress(OSError):
+            for _ in range(_READS):
+                with open(self._root / file.path, "rb", buffering=0) as opened:
                     piece = os.pread(opened.fileno(), PIECE, start)
-                    if _identity(os.fstat(opened.fileno())) != self._identities[file.path]:
-                        raise Changed(file.path)
-                    yield piece
-        except OSError:
-            raise Changed(file.path) from None
+                    if _identity(os.fstat(opened.fileno())) == self._identities[file.path]:
+                        return piece
+                if not self._is_intact(file):
+                    break
+        raise Changed(file.path)

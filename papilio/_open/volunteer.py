@@ -79,8 +79,9 @@ class Volunteer:
             return fetch()
         except Unreachable as error:
             self._say(
-                f"the founder does not answer ({error}), so the job may have ended. This host "
-                "waits for any validator, using the earlier invitation; press Ctrl-C to stop"
+                f"the founder does not answer ({error}), so the job may be paused or finished. "
+                "This host waits for any validator, using the earlier invitation; press Ctrl-C to "
+                "stop"
             )
             self._is_offline = True
             return old

@@ -22,6 +22,7 @@ class Note(enum.Enum):
     OUTSIDE = "outside"  # it needs a member to admit it
     CHECKPOINTS = "checkpoints"  # the job resumes from a checkpoint when it starts again
     REFUSED = "refused"  # it differs from the job, and would do so again after a restart
+    FINISHED = "finished"  # it has the state with which the job has ended a loop
 
 
 def tell(note: Note) -> None:

@@ -139,6 +139,9 @@ def test_a_limited_download_shows_its_progress(job):
         "a\0",
         "train.py/x",
         "train.py",
+        "train.PY",
+        "train.py.",
+        "DATA",
     ],
 )
 def test_a_signed_path_cannot_leave_the_folder(job, tmp_path, path):
@@ -182,6 +185,23 @@ def test_the_founder_serves_no_file_that_has_changed(job):
     write(job.start().project, {"data/a.txt": "a secret"})
     job.join(types="y\n", fails="data/a.txt has changed on the founder's host")
     assert "start the job again" in job.warnings[0]
+
+
+def test_touched_data_and_edited_code_are_served_as_they_were_published(job):
+    write(job.project, {"data/big": BIG})
+    published = content(job.start().project)
+    os.utime(job.project / "data/a.txt", (1, 1))
+    write(job.project, {"restored": BIG, "train.py": "raise SystemExit(5)"})
+    (job.project / "restored").replace(job.project / "data/big")
+    job.join(types="y\n")
+    assert content(job.copy) == published | {"ran": b"x"} and not job.warnings
+
+
+@pytest.mark.parametrize("names", [("B.txt", "b.txt"), ("\xe9", "e\u0301"), ("Cat/1", "cat/2")])
+def test_the_owner_cannot_publish_names_that_some_disks_confuse(job, names):
+    write(job.project / "data", dict.fromkeys(names, ""))
+    with pytest.raises(ValueError, match="must rename one"):
+        job.start()
 
 
 def test_a_volunteers_own_files_are_safe(job, tmp_path):
