@@ -36,7 +36,8 @@ class Link:
         self._loop = asyncio.new_event_loop()
         self.client = Client(invited, seed, self.key, known, self._on_change)
         self.client.addresses |= {rank: some for rank, some in self._remembered.items() if some}
-        self._connected = self._reported = time.monotonic()
+        self._connected = self._report_at = time.monotonic()
+        self._awaited = ""
         self._task = self._loop.create_task(self.client.serve())
         self._thread = threading.Thread(target=self._run, name="papilio-miner", daemon=True)
         self._thread.start()
@@ -80,15 +81,19 @@ class Link:
         self._changed.wait(_LOOK)
         self._changed.clear()
 
-    def seconds_alone(self) -> float:
-        """For how long no validator has been connected. It logs why, from time to time."""
+    def seconds_alone(self, awaited: str = "the job to begin") -> float:
+        """For how long no validator has been connected. It logs any long wait from time to time."""
         now = time.monotonic()
-        if self.client.home:
-            self._connected = self._reported = now
+        if is_connected := bool(self.client.home):
+            self._connected = now
             self._remember()
-        elif now - self._reported > _REPORTS[self._reported > self._connected]:
-            self._reported = now
-            self._say(f"is waiting for a validator ({self.failures()})")
+        awaited = awaited if is_connected else "a validator; the job may be paused or finished"
+        if awaited != self._awaited:
+            self._awaited = awaited
+            self._report_at = now + _REPORTS[0]
+        elif awaited and now > self._report_at:
+            self._report_at = now + _REPORTS[1]
+            self._say(f"is waiting for {awaited}" + f" ({self.failures()})" * (not is_connected))
         return now - self._connected
 
     def failures(self) -> str:

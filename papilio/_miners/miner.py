@@ -11,6 +11,7 @@ from typing import NoReturn
 
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
+from papilio._diloco.meeting_rules import Waits
 from papilio._diloco.miners import Miners
 from papilio._diloco.records import Round
 from papilio._diloco.roles import MemberRole
@@ -48,6 +49,7 @@ class Miner(MemberRole):
         self._download = Download(training, self._link, self._check)
         self._sender = Sender(training, self._link)
         self._outbox: Outbox | None = None
+        self._handoff = Handoff()
         self._stage = self._done = -1  # whose state it has, and the last one that it has ended
         self._ends = 0  # the loops that its script has ended
         self._is_checked = False
@@ -70,11 +72,25 @@ class Miner(MemberRole):
         self._save_receipts()
         self._set_quiet(False)
 
+    def _awaited(self) -> str:
+        outbox = self._outbox
+        lease = self._client.lease
+        if outbox is None:
+            is_paused = self._client.news.phase == Phase.SETTLED
+            return "the validators to begin an epoch or a loop" if is_paused else "the job's state"
+        if outbox.follower.has_tried:
+            return "a validator to check its trial"
+        if self._handoff.waits == Waits.FOR_END:
+            return "the other members and the audits to finish this loop"
+        if self._handoff.waits:
+            return "its turn for a trial" if lease and lease.trial else "data, or the epoch's end"
+        return "the next round" if self._handoff.miner.awaits and not self._overlap else ""
+
     def _check(self) -> None:
         self._save_receipts()
         if refusal := self._client.refusal:
             self._exit(refusal.why, refusal.kind)
-        if (alone := self._link.seconds_alone()) < _DESERTED:
+        if (alone := self._link.seconds_alone(self._awaited())) < _DESERTED:
             return
         links, rank = self._membership.links, self._link.key
         is_deserted = bool(self._has_slot and links and links.deserted())
@@ -82,7 +98,8 @@ class Miner(MemberRole):
         has_ended = news.phase == Phase.ENDED and news.ends > self._ends
         if has_ended or (is_deserted and links and links.finished()):
             if is_deserted or alone > self._training.patience:
-                end(self._job.group, "the others have finished the job")
+                remedy = "its owner can offer the model with --serve"
+                end(self._job.group, f"the others have finished the job ({remedy})")
         elif is_deserted:
             raise QuorumLost(
                 f"papilio: rank {rank} cannot rejoin, because no validator of the group is left to "
@@ -231,6 +248,7 @@ class Miner(MemberRole):
             job.follows = True
         if job.order and job.order.reader is not None and job.settings.audit:
             job.order.reader.most_lanes = 1  # a replay could not tell the order of the batches
+        self._handoff = handoff
         self._outbox = Outbox(
             self._training, handoff, self._link.key, self._stage, self._client.news
         )
@@ -298,6 +316,7 @@ class Miner(MemberRole):
             self._training.loop.finish(loop)
         else:
             self._take_state(lambda one: one.phase != Phase.SETTLED)
+        _notes.tell(_notes.Note.FINISHED)
         news, self._ends = self._client.news, ends + 1
         job.follows = enters or news.ends == self._ends
         if news.phase == Phase.ENDED and news.ends == self._ends:
