@@ -6,6 +6,7 @@ from typing import Any
 
 from papilio._diloco import outer_rules
 from papilio._diloco.catch_up import CatchUp
+from papilio._diloco.host_checks import HostChecks
 from papilio._diloco.miners import OTHERS
 from papilio._diloco.records import Rule
 from papilio._diloco.replica import OuterReplica
@@ -52,6 +53,7 @@ class DiLoCoTraining:
         self.catch_up: CatchUp | None = None
         if (links := job.membership.links) and not job.is_miner:
             job.prefetch = self.catch_up = CatchUp(links, replica, job.settings.wait)
+        self._host_checks = HostChecks(job.membership, replica)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
 
     @contextlib.contextmanager
@@ -75,6 +77,7 @@ class DiLoCoTraining:
 
     def close(self, well: bool) -> None:
         self._hooks.close()
+        self._host_checks.close()
         self.gradients.close()
         self.job.close(well)
 
@@ -120,13 +123,15 @@ class DiLoCoTraining:
             self.before_update()
         self.loop.attempted |= optimizer is self.replica.optimizers[-1]
         self.loop.work += 1
-        return self.skips(optimizer)
+        is_discarded = self._host_checks.before_update()
+        return self.skips(optimizer) or is_discarded
 
     def on_local_step(self) -> None:
         self.loop.attempted = False
         if not self.job.local_steps:  # the job then inspects the state
             self.replica.between_steps()
         self.job.on_local_step()
+        self._host_checks.end_step()
         self.job.back_up()
 
     def equalize(self) -> None:

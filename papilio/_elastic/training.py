@@ -8,7 +8,6 @@ from papilio._elastic.hsdp.averages import Contributors
 from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
-from papilio._elastic.substitutes import Substitutes
 from papilio._group.table import Table
 from papilio._job.job import Job
 from papilio._job.loop import Loop
@@ -20,6 +19,8 @@ from papilio._replication.early import Prefetch
 from papilio._replication.gradients import Gradients
 from papilio._replication.judge import Row
 from papilio._replication.per_rank import PerRankState
+from papilio._replication.pipelines import PipelineWatch
+from papilio._replication.substitutes import Substitutes
 from papilio._state import companions
 from papilio._validation.steps import Steps, Terms
 
@@ -47,7 +48,8 @@ class SyncTraining:
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
         self.check = Check(membership, replica, job.settings.norm_limit)
         self._per_rank = PerRankState(membership, replica, job.settings.local, job.settings.check)
-        self._substitutes = Substitutes(membership)
+        self._substitutes = Substitutes(membership, replica, replica.grid)
+        self._pipelines = PipelineWatch(replica, job.group, replica.grid, "attach()")
         self._skipped_steps = SkippedSteps(job.group, replica)
         self.gradients.hooks_tensors = self._replicas is not None
         self.gradients.on_backward_end = self._on_backward_end
@@ -88,6 +90,8 @@ class SyncTraining:
         if self.validation:
             self.validation.end_step()
         self._per_rank.close()
+        self._substitutes.close()
+        self._pipelines.close()
         self._hooks.close()
         self.gradients.close()
         self.job.close(well)
@@ -151,6 +155,7 @@ class SyncTraining:
         if membership.group.is_shut_down:
             return False
         self.prepare()
+        self._pipelines.before_update()
         if self.validation and not loop.driven:
             raise RuntimeError(
                 "papilio: `audit` and `ledger` need a loop over job.steps() or job.batches()"

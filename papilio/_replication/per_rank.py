@@ -16,12 +16,13 @@ import torch
 
 from papilio._errors import PeerFailed
 from papilio._membership.membership import Membership
+from papilio._replication.gathers import is_inside_tolerant
 from papilio._state import companions, dtensors
 from papilio._state.checksum import checksum
 from papilio._state.parts import OptimizerPart, SharedOptimizerPart
 from papilio._state.replica import Replica
 
-_FIRST_STEPS = 16  # a GradScaler may skip the first updates, which create the optimizer's state
+FIRST_STEPS = 16  # a GradScaler may skip the first updates, which create the optimizer's state
 _ROUNDING = 1e-2  # relative; the states of different shards differ by about their own size
 
 
@@ -31,7 +32,7 @@ class Likeness(enum.IntEnum):
     DISTINCT = 2  # each member has parameters that no other rank can provide
 
 
-class _Summary(NamedTuple):
+class Summary(NamedTuple):
     """Of the shared state of one optimizer on one rank."""
 
     structure: int  # a checksum of the tensors' names and shapes
@@ -40,9 +41,17 @@ class _Summary(NamedTuple):
     sums: list[float]  # of each floating-point tensor
 
 
-def _is_inside_tolerant() -> bool:
-    key = "papilio.strict"
-    return torch._C._is_key_in_tls(key) and torch._C._get_obj_in_tls(key) is False
+def summarize(tensors: dict[str, torch.Tensor], parameters: list[torch.Tensor]) -> Summary:
+    shapes = [(path, list(tensor.shape)) for path, tensor in tensors.items()]
+    sums = []
+    tolerance = 0.0
+    for tensor in filter(torch.is_floating_point, tensors.values()):
+        values = (tensor._values() if tensor.is_sparse else tensor).float()
+        error = max(_ROUNDING, 4 * torch.finfo(tensor.dtype).eps)
+        tolerance = math.hypot(tolerance, error * values.norm().item())
+        sums.append(values.sum().item())
+    structure = zlib.crc32(repr((shapes, len(sums))).encode())
+    return Summary(structure, checksum(parameters) if sums else 0, tolerance, sums)
 
 
 def _ignored_parameters(replica: Replica) -> dict[str, torch.Tensor]:
@@ -55,8 +64,8 @@ def _ignored_parameters(replica: Replica) -> dict[str, torch.Tensor]:
     }
 
 
-def _has_majority(summaries: Sequence[_Summary]) -> bool:
-    def agree(first: _Summary, second: _Summary) -> bool:
+def _has_majority(summaries: Sequence[Summary]) -> bool:
+    def agree(first: Summary, second: Summary) -> bool:
         distance = math.dist(first.sums, second.sums)
         return not distance > max(first.tolerance, second.tolerance)  # NaN stems from a fault
 
@@ -64,7 +73,7 @@ def _has_majority(summaries: Sequence[_Summary]) -> bool:
     return any(2 * count > len(summaries) for count in support)
 
 
-def _differs_by_design(summaries: Sequence[_Summary], were_averages_equal: bool) -> bool:
+def differs_by_design(summaries: Sequence[Summary], were_averages_equal: bool) -> bool:
     """A fault changes values on a minority of ranks, and soon their parameters too."""
     if len({summary.structure for summary in summaries}) > 1:
         return True
@@ -86,7 +95,7 @@ class PerRankState:
         self._has_own_parameters = False
         self._has_undeclared_optimizer = False
         self._is_step_tolerant = False
-        self._steps_to_watch = _FIRST_STEPS
+        self._steps_to_watch = FIRST_STEPS
         declared = [companions.innermost(thing) for thing in local]
         self._declared = [optimizer for optimizer in replica.optimizers if optimizer in declared]
         for index, optimizer in enumerate(replica.optimizers):
@@ -120,7 +129,7 @@ class PerRankState:
     def on_update(self, optimizer: Any) -> None:
         if optimizer not in self._declared:
             return
-        self._is_step_tolerant = _is_inside_tolerant()
+        self._is_step_tolerant = is_inside_tolerant()
         things = (self._replica.things[name] for name in self._replica.from_other_ranks)
         if not self._is_step_tolerant and optimizer in map(companions.innermost, things):
             raise ValueError(
@@ -194,22 +203,13 @@ class PerRankState:
             "missed": counters.get("rounds.degraded", 0) + counters.get("rounds.local", 0),
         }
 
-    def _summarize(self, part: OptimizerPart) -> _Summary:
+    def _summarize(self, part: OptimizerPart) -> Summary:
         state = self._replica.snapshot({"state": part})
         named = zip(state.paths, state.tensors, strict=True)
         tensors = {paths[0]: dtensors.local(tensor) for paths, tensor in named if tensor.dim()}
-        shapes = [(path, list(tensor.shape)) for path, tensor in tensors.items()]
-        sums = []
-        tolerance = 0.0
-        for tensor in filter(torch.is_floating_point, tensors.values()):
-            values = (tensor._values() if tensor.is_sparse else tensor).float()
-            error = max(_ROUNDING, 4 * torch.finfo(tensor.dtype).eps)
-            tolerance = math.hypot(tolerance, error * values.norm().item())
-            sums.append(values.sum().item())
         in_model = set(map(id, self._replica.model.parameters()))
         updated = [one for one in part.parameters() if id(one) in in_model]
-        structure = zlib.crc32(repr((shapes, len(sums))).encode())
-        return _Summary(structure, checksum(updated) if sums else 0, tolerance, sums)
+        return summarize(tensors, updated)
 
     def _compare_parameters(self, rows: list[dict[str, Any]]) -> None:
         counts = collections.Counter(item for row in rows for item in row["ignored"].items())
@@ -227,8 +227,8 @@ class PerRankState:
         were_averages_equal = not any(row["missed"] for row in rows)
         names = set.intersection(*(set(row["optimizers"]) for row in rows))
         for name in sorted(names) if not self._has_own_parameters else ():
-            summaries = [_Summary(*row["optimizers"][name]) for row in rows]
-            if not _differs_by_design(summaries, were_averages_equal):
+            summaries = [Summary(*row["optimizers"][name]) for row in rows]
+            if not differs_by_design(summaries, were_averages_equal):
                 continue
             index = int(name.rpartition("_")[2])
             self._refuse_or_log(

@@ -5,7 +5,7 @@ Counterparts are overwritten with each other's state, so a wrong grid would corr
 
 import sys
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
@@ -54,6 +54,14 @@ def _pipelines(model: Any) -> Iterator[list[int]]:
 def refuse_stages(model: Any, job: str) -> None:
     for ranks in _pipelines(model):
         raise _refusal(f"it is one stage of a pipeline of ranks {ranks}. {_DECLARE}", job)
+
+
+def refuse_hand_written_stage(peer: int, job: str) -> NoReturn:
+    raise _refusal(
+        f"it receives activations from rank {peer} and returns their gradients, as a stage of a "
+        f"pipeline does, but the job takes that rank's model for a copy of its own. {_DECLARE}",
+        job,
+    )
 
 
 def refuse_undeclared(model: Any, job: str) -> None:

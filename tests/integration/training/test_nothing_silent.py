@@ -163,12 +163,12 @@ import contextlib
 job = papilio.attach(model, optimizer)
 result = []
 for step in range(8):
-    group = papilio.live_group() if {kind!r} == "live" else dist.group.WORLD
+    group = papilio.live_group() if {kind!r} in ("live", "detached") else dist.group.WORLD
     features = model(torch.randn(4, 8))
     die_once(rank == 1 and step == 2)
     parts = [torch.empty_like(features) for _ in range(group.size())]
     with papilio.tolerant() if {kind!r} == "tolerant" else contextlib.nullcontext():
-        dist.all_gather(parts, features.detach() if {kind!r} == "logged" else features, group)
+        dist.all_gather(parts, features.detach() if {kind!r} == "detached" else features, group)
     others = torch.cat(parts).detach()
     optimizer.zero_grad()
     (features @ others.T).logsumexp(1).mean().backward()
@@ -178,7 +178,9 @@ for step in range(8):
 """
 
 
-@pytest.mark.parametrize(("kind", "discarded"), [("live", [2]), ("tolerant", []), ("logged", [])])
+@pytest.mark.parametrize(
+    ("kind", "discarded"), [("live", [2]), ("tolerant", []), ("detached", [2])]
+)
 def test_a_step_is_discarded_if_its_loss_has_an_unwanted_substitute(kind, discarded):
     with Cluster(3) as ranks:
         assert results_of(without_rank_1(ranks, CONTRASTIVE.format(kind=kind))) == [discarded] * 2
@@ -189,6 +191,122 @@ def test_a_loss_that_always_has_a_substitute_stops_the_job():
         for answer in without_rank_1(ranks, CONTRASTIVE.format(kind="default")):
             assert answer["error"] == "PeerFailed" and "stops at step 4" in answer["text"]
         await_line(ranks[0], "step 3 is discarded")
+
+
+USES = """
+import gather_uses
+result = gather_uses.discarded_steps(model, optimizer, {names!r})
+"""
+
+
+def test_a_substitute_is_followed_into_the_gradients_but_may_be_logged():
+    expected = {"logged": 0, "evaluated": 0, "counted": 0, "reused": 0, "rewards": 1, "views": 1}
+    expected |= {"queued": 1, "gradients": 1, "in_backward": 1}
+    # The first asynchronous gather has returned before the job knows that it substitutes.
+    expected |= {"asynchronous": 1, "functional_logged": 0, "functional": 1}
+    with Cluster(3) as ranks:
+        answers = without_rank_1(ranks, USES.format(names=list(expected)))
+        assert results_of(answers) == [expected] * 2
+
+
+@pytest.mark.nightly
+def test_compiled_code_does_not_hide_a_substitute():
+    expected = {"asynchronous": 1, "compiled_gather": 1, "compiled_loss": 1, "compiled_metric": 0}
+    with Cluster(3) as ranks:
+        answers = without_rank_1(ranks, USES.format(names=list(expected)))
+        assert results_of(answers) == [expected] * 2
+
+
+def test_a_substitute_in_the_parameters_stops_the_job():
+    with Cluster(3) as ranks:
+        for answer in without_rank_1(ranks, USES.format(names=["parameters"])):
+            assert answer["error"] == "PeerFailed" and "into its parameters" in answer["text"]
+
+
+def test_sync_batch_norm_normalizes_the_batches_of_the_present_ranks():
+    source = "import gather_uses\nresult = gather_uses.batch_norm_errors(model, optimizer)"
+    with Cluster(3) as ranks:
+        for errors in results_of(without_rank_1(ranks, source)):
+            assert max(errors) < 1e-12
+
+
+def test_a_diloco_host_does_not_train_on_a_substitute():
+    source = """
+host = papilio.host_group()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8), process_group=host)
+optimizer = torch.optim.AdamW(model.parameters())
+job = papilio.DiLoCo(model, optimizer, every=100)
+with __import__("pytest").raises(papilio.PeerFailed, match="holds a substitute"):
+    for step in job.steps(8):
+        features = model(torch.randn(4, 8))
+        die_once(rank == 1 and step == 2)
+        dist.all_gather(keys := list(torch.empty(3, 4, 8)), features.detach(), host)
+        (features @ torch.cat(keys).T).mean().backward()
+        optimizer.step()
+result = updates(optimizer)
+"""
+    with Cluster(3, environment={"LOCAL_WORLD_SIZE": "3"}) as ranks:
+        assert results_of(without_rank_1(ranks, source)) == [2, 2]
+
+
+@pytest.mark.parametrize(("is_flat", "is_declared"), [(False, False), (True, False), (False, True)])
+def test_diloco_refuses_an_optimizer_that_is_sharded_in_a_member(is_flat, is_declared, tmp_path):
+    source = f"""
+FLAT = {is_flat}
+host = papilio.host_group()
+SHARE = lambda matrices: dist.all_gather(matrices, matrices[rank].clone(), host)
+layers = torch.nn.Sequential(*(torch.nn.Linear(8, 8, bias=False) for _ in range(3)))
+model = torch.nn.parallel.DistributedDataParallel(layers, process_group=host)
+optimizer = Sharded(layers.parameters())
+optimizer.is_fatal = False
+options = dict(replicas=[[0, 1, 2]], checkpoint={str(tmp_path)!r}) if {is_declared} else dict()
+for step in papilio.DiLoCo(model, optimizer, every=2, **options).steps(4):
+    train(model, optimizer, step)
+"""
+    with Cluster(3, environment={"LOCAL_WORLD_SIZE": "3"}) as ranks:
+        for answer in ranks.all("collective", source=PREAMBLE + SHARDED + source):
+            assert answer["error"] == "ValueError" and "own state for 0.weight" in answer["text"]
+
+
+PIPELINE = """
+pair = dist.new_group(backend={backend!r})
+model = torch.nn.ModuleDict({{{name}: torch.nn.Linear(8, 8)}})
+(layer,) = model.values()
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+job = papilio.{api}(model, optimizer, replicas={replicas})
+received = torch.empty(4, 8)
+if rank == 0:
+    dist.send((hidden := layer(torch.ones(4, 8))).detach(), 1, pair)
+    dist.recv(received, 1, pair)
+    hidden.backward(received)
+else:
+    dist.recv(received, 0, pair)
+    layer(received.requires_grad_()).sum().backward()
+    dist.send(received.grad, 0, pair)
+for parameter in model.parameters() if {averages} else ():
+    dist.all_reduce(parameter.grad)
+optimizer.step()
+"""
+
+
+@pytest.mark.parametrize(("api", "backend"), [("attach", "papilio"), ("DiLoCo", "gloo")])
+def test_a_hand_written_pipeline_must_be_declared(api, backend):
+    source = PIPELINE.format(api=api, backend=backend, name="'a'", replicas=None, averages=False)
+    with Cluster(2) as ranks:
+        _, answer = ranks.all("collective", source=PREAMBLE + source)
+    assert answer["error"] == "ValueError" and "activations from rank 0" in answer["text"]
+
+
+@pytest.mark.parametrize(
+    ("api", "name", "replicas"),
+    [("attach", "'a'", None), ("attach", "'a'", [[0, 1]]), ("DiLoCo", "str(rank)", [[0, 1]])],
+)
+def test_declared_stages_and_averaged_copies_may_exchange_activations(api, name, replicas):
+    source = PIPELINE.format(
+        api=api, backend="papilio", name=name, replicas=replicas, averages=replicas is None
+    )
+    with Cluster(2) as ranks:
+        assert ranks.run(PREAMBLE + source + "result = job.step") == [1, 1]
 
 
 def test_a_rank_is_excluded_although_the_script_skips_the_steps_that_it_spoils():
