@@ -32,8 +32,8 @@ from papilio._diloco.host_mesh import host_mesh
 from papilio._diloco.records import Round
 from papilio._diloco_api import DiLoCo
 from papilio._discovery import start as _start
-from papilio._elastic.hsdp import restart as _restart
 from papilio._elastic.interface import attach
+from papilio._elastic.replicas import restart as _restart
 from papilio._errors import (
     Aborted,
     CheckpointError,

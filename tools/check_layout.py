@@ -88,7 +88,7 @@ LAYERS = [
     "_options", "_torch_compat", "_fsdp_compat", "_group", "_runtime", "_monitoring",
     "_invitations", "_state",
     "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
-    "_job", "_elastic.hsdp", "_elastic", "_diloco", "_miners", "_status", "_diloco_api",
+    "_job", "_elastic.replicas", "_elastic", "_diloco", "_miners", "_status", "_diloco_api",
     "_internet", "admission", "_open", "_launch", "_api", "__init__",
     "_bittensor", "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores",
     "top", "_bittensor.command", "__main__",

@@ -10,7 +10,7 @@ from papilio._diloco import host_mesh
 from papilio._diloco.group_link import GroupLink
 from papilio._diloco.member_link import MemberLink
 from papilio._diloco.member_tensors import MemberTensors
-from papilio._elastic.hsdp import restart
+from papilio._elastic.replicas import restart
 from papilio._group.grid import Grid
 from papilio._group.group import Group
 from papilio._links.link_discovery import LinkDiscovery

@@ -10,7 +10,7 @@ from typing import Any
 
 from papilio._diloco.member_link import MemberLink, has_script_failed
 from papilio._discovery.discovery import own_connection
-from papilio._elastic.hsdp.guard import LOOK
+from papilio._elastic.replicas.guard import LOOK
 from papilio._errors import Evicted, PeerFailed, QuorumLost
 from papilio._group import signed
 from papilio._group.grid import Grid

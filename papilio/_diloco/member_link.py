@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from papilio._elastic.hsdp.guard import exit_now
+from papilio._elastic.replicas.guard import exit_now
 from papilio._errors import PeerFailed
 
 _GRACE = 3.0  # seconds in which this process can end by itself, with a better message

@@ -5,10 +5,10 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from papilio._elastic.hsdp import restart
-from papilio._elastic.hsdp.overlap import overlap_averages
-from papilio._elastic.hsdp.replicas import ReplicaMembership
 from papilio._elastic.loops import SyncLoops
+from papilio._elastic.replicas import restart
+from papilio._elastic.replicas.membership import ReplicaMembership
+from papilio._elastic.replicas.overlap import overlap_averages
 from papilio._elastic.training import SyncTraining
 from papilio._group.grid import Grid
 from papilio._group.group import Group

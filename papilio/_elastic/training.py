@@ -4,8 +4,8 @@ from typing import Any, NamedTuple
 
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
-from papilio._elastic.hsdp.averages import Contributors
-from papilio._elastic.hsdp.replicas import ReplicaMembership
+from papilio._elastic.replicas.averages import Contributors
+from papilio._elastic.replicas.membership import ReplicaMembership
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
 from papilio._group.table import Table

@@ -35,7 +35,7 @@ def test_this_tree_is_clean():
         ("cuda/a.cu", '#include "engine/engine.hpp"', "must not include"),
         ("cuda/a.hpp", "#include <torch/version.h>", "must not see"),
         ("papilio/_state/a.py", "from papilio._job.job import Job", "higher layer"),
-        ("papilio/_elastic/hsdp/a.py", "from papilio._elastic import loops", "higher layer"),
+        ("papilio/_elastic/replicas/a.py", "from papilio._elastic import loops", "higher layer"),
         ("papilio/_job/a.py", "from papilio import attach", "higher layer"),
         ("papilio/_new/a.py", "x = 1", "none of the layers"),
         ("papilio/_diloco/shares.py", "import time", "pure"),

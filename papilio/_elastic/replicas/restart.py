@@ -18,7 +18,7 @@ from torch.distributed.distributed_c10d import _world
 
 from papilio import _native, _torch_compat
 from papilio._discovery.discovery import Discovery, connect, own_connection
-from papilio._elastic.hsdp import guard
+from papilio._elastic.replicas import guard
 from papilio._errors import DeadlineExceeded, QuorumLost
 from papilio._group import signed
 from papilio._group.grid import Grid

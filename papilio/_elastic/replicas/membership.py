@@ -8,9 +8,9 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 import torch.distributed as dist
 
-from papilio._elastic.hsdp import restart
-from papilio._elastic.hsdp.averages import Averages
-from papilio._elastic.hsdp.guard import Guard, drop_out_message
+from papilio._elastic.replicas import restart
+from papilio._elastic.replicas.averages import Averages
+from papilio._elastic.replicas.guard import Guard, drop_out_message
 from papilio._errors import Evicted
 from papilio._group.grid import Grid
 from papilio._group.group import Group
