@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterator
 from typing import Any, cast
 
 from papilio._diloco.batch_group import BatchGroup, open_batch_group
-from papilio._diloco.dealer import ShardDealer, UnitDealer, open_dealer
+from papilio._diloco.dealer import ShardDealer, UnitDealer, batch_size_of, open_dealer
 from papilio._diloco.meeting_rules import Outcome, Waits
 from papilio._diloco.member import Member
 from papilio._diloco.rounds import AHEAD
@@ -54,6 +54,9 @@ class DiLoCoLoops:
         # This also waits for ranks that still evaluate or save.
         units = self._membership.gather(order.source.unit * order.accumulate if order else 1)
         self._replica.totals.unit = next(iter(units.validators.values()))
+        if order and self._job.settings.audit:
+            sizes = self._membership.gather(batch_size_of(order)).validators
+            self._replica.totals.batch = min(sizes.values())
         self._loop.in_place = self._job.boundary(self._loop.place)
         if self._loop.saver.due:
             self._loop.saver.save_or_log()

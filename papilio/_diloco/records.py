@@ -55,6 +55,7 @@ class Totals(Record):
     samples: int = 0
     longest: int = 0  # the most steps that a member had in the last round
     unit: int = 1  # the items of one step, of the lowest validator when the loop began
+    batch: int = 0  # with audits, the smallest batch size of a validator when the loop began
     work: dict[int, float] = dataclasses.field(default_factory=dict)  # recent steps, by rank
     full_round: int = 0  # the steps of a round that was not cut short
     wishes: list[int] = dataclasses.field(default_factory=list)  # recent lengths that links carry

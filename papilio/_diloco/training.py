@@ -9,6 +9,7 @@ from papilio._diloco.catch_up import CatchUp
 from papilio._diloco.host_checks import HostChecks
 from papilio._diloco.miners import OTHERS
 from papilio._diloco.records import Rule
+from papilio._diloco.repeatable import Repeatable
 from papilio._diloco.replica import OuterReplica
 from papilio._job.job import Job
 from papilio._job.loop import Loop
@@ -43,6 +44,7 @@ class DiLoCoTraining:
         )
         job.warmed_up = True
         replica.open(rule.momentum)
+        self.repeatable = Repeatable(replica, bool(job.settings.audit))
         replica.runtime["judge"] = self.judge
         trained = sum(parameter.numel() for parameter in replica.weights.parameters)
         job.definition.setup[Section.RULES] |= {
@@ -77,6 +79,7 @@ class DiLoCoTraining:
 
     def close(self, well: bool) -> None:
         self._hooks.close()
+        self.repeatable.hold_rates([])
         self._host_checks.close()
         self.gradients.close()
         self.job.close(well)

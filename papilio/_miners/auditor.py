@@ -125,6 +125,7 @@ class Auditor:
         replica = self._training.replica
         if not self._server.news.replays or replica.totals.rounds in self._server.starts:
             return
+        self._replayer.on_round()
         values = (replica.weights.start_at(place).numpy() for place in self._coding.places)
         try:
             stored = self._spool.store(map(self._coding.encode, values))

@@ -59,7 +59,7 @@ class Payroll:
             results = []
             self._job.membership.say(
                 f"the {what} is void, because rank {home} cannot reproduce its own replay. Draw "
-                "random numbers only from the global generators, or use larger batches"
+                "masks and augmentation in the loader, from the global generators"
             )
         elif verdict.outcome == Outcome.FAILED:
             self._job.membership.say(

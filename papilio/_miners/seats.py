@@ -17,7 +17,7 @@ SHORT = "its update is too short for an audit"
 OPPOSED = "its update points against those of the other members"
 UNREADABLE = "its home has lost the update"
 FAILED = "a replay of its work has given another result"
-VOID = "the job's training is too random for a replay"
+VOID = "a replay cannot repeat its random numbers; use the validators' batch size and device"
 
 
 @dataclasses.dataclass(slots=True)

@@ -103,7 +103,8 @@ def train(settings):
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
-                seconds = 0.06 if hold.exists() and job.counts else settings["seconds"]
+                is_held = hold.exists() and job.counts
+                seconds = settings.get("held", 0.06) if is_held else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
                 if settings.get("ending") and not hold.exists():
                     break

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import signal
 
 import pytest
 import tiers
@@ -44,7 +43,7 @@ def has_counted(machine, witness, rounds=1):
 
 @pytest.mark.parametrize("data", tiers.cases(["indexed", "sharded"], ci=["indexed"]))
 def test_only_work_is_paid_and_failed_work_is_dealt_again(tmp_path, capsys, data):
-    with open_pool(tmp_path, data=data, audit_every=2, samples=640 * 72) as pool:
+    with open_pool(tmp_path, data=data, audit_every=2, samples=640 * 72, held=0.02) as pool:
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0, batch=8, accumulate=2).start()
         ben = pool.machine("ben", "miner", 0, cheat="idle").start()
@@ -98,8 +97,7 @@ def test_work_before_ctrl_c_is_saved_and_paid_after_the_restart(tmp_path, capsys
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0).start()
         has_counted(anna, owner)
-        owner.runs[-1].send_signal(signal.SIGINT)
-        owner.ends()
+        owner.leave()
         anna.runs[-1].kill()
         before = scores_of(pool, capsys)[0]["anna"]
         last_round = owner.reports("round")[-1]["number"]
