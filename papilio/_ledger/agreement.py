@@ -5,7 +5,6 @@ that has been evicted meanwhile gets only its own row, and must not add a line f
 """
 
 import collections
-import contextlib
 import io
 import itertools
 import zlib
@@ -169,16 +168,18 @@ class Agreement:
         if own is None or author == self._group.rank:
             return report == own
         objection = attempt.expected.objection(report)
-        if objection is None:
-            return True
+        if objection:
+            self._say_objection(author, objection)
+        return objection is None
+
+    def _say_objection(self, author: int, objection: str) -> None:
         self._objections[author] += 1
         if self._objections[author].bit_count() == 1:
             self._group.say(
-                f"does not sign the report of rank {author} for line {attempt.windows + 1} of the "
+                f"does not sign the report of rank {author} for line {len(self.chain) + 1} of the "
                 f"ledger ({self._objections[author]} so far), because {objection}. If that "
-                f"continues, check both ranks' installations, or revoke {report['id']}"
+                "continues, check both ranks' installations, or revoke that rank's invitation"
             )
-        return False
 
     def _gather_reports(self, own: lines.Report | None) -> dict[int, lines.Report]:
         reports = {}
@@ -186,8 +187,11 @@ class Agreement:
         texts = self._group.gather_bytes(packed, limit=0).validators
         longest = lines.LONGEST_LINE // (2 * len(texts))
         for rank, data in texts.items():
-            with contextlib.suppress(ValueError, zlib.error):
+            try:
                 text = zlib.decompressobj().decompress(data, longest)
                 if (report := lines.parse_report(text, self._owner))["rank"] == rank:
                     reports[rank] = report
+            except (ValueError, zlib.error):
+                if own and data:
+                    self._say_objection(rank, f"it is no valid report of format {lines.FORMAT}")
         return reports

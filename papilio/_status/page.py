@@ -55,7 +55,7 @@ def _row(one: Member) -> str:
     trials = f" <small>{one.failed_trials:,} of {one.trials:,} trials failed</small>"
     figures = (
         f"{one.score:.2%}",
-        f"{one.paid_samples:,}",
+        f"{one.paid_samples:,} <small>of {one.samples:,}</small>",
         f"{one.pending_samples:,}",
         f"{one.failed_samples:,}",
         f"{one.audits - one.failed_audits:,} of {audits:,}{void}" if audits else "–",

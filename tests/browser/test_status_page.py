@@ -59,7 +59,8 @@ def test_a_thousand_members_fit_and_their_names_stay_text(tmp_path, width):
     seen = measure(tmp_path, width)
     assert seen["title"].startswith("Papilio job") and seen["names"] == names
     assert (seen["width"], seen["overflow"], seen["clipped"], seen["injected"]) == (width, 0, 0, 0)
-    assert seen["first"][1:-1] == ["0.10%", "123,000", "0", "456", "6 of 7", "20.0 Mbit/s", "42 ms"]
+    cells = [" ".join(cell.split()) for cell in seen["first"][1:-1]]
+    assert cells == ["0.10%", "123,000 of 123,456", "0", "456", "6 of 7", "20.0 Mbit/s", "42 ms"]
     assert OUTPACED in seen["first"][-1] and seen["font"] >= 12
     assert len(seen["lines"]) == 2 and min(seen["lines"]) > 100
     assert (tmp_path / "index.html").stat().st_size < 500_000

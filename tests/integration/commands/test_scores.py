@@ -269,7 +269,7 @@ def test_a_huge_line_is_refused_before_it_is_parsed(tmp_path, start, unit, count
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("version", [1, 2, 3])
+@pytest.mark.parametrize("version", [1, 2, 3, 4])
 def test_a_stored_ledger_gives_the_same_scores_as_ever(run, version):
     folder = pathlib.Path(REPOSITORY, "tests/released/ledgers")
     expected = json.loads((folder / f"format-{version}.json").read_text())

@@ -5,6 +5,7 @@ import shutil
 import sys
 
 import ledgers
+import paths
 import pytest
 import torch
 from cluster import wait_until
@@ -12,10 +13,11 @@ from open_jobs import observation, score
 
 from papilio._diloco.round_rules import AUDITS
 from papilio._diloco.shares import Shares
+from papilio._invitations import join_code
 from papilio._ledger import chain
 from papilio._miners.seats import LATE
 from papilio._state.records import Position
-from papilio._status import page, standings
+from papilio._status import page, snapshot, standings
 from papilio._status.progress import progress_of
 from papilio._status.publisher import Publisher
 from papilio._status.snapshot import Event, Point, Progress, Snapshot
@@ -91,6 +93,12 @@ def test_the_progress_follows_the_loop_and_counts_only_finished_work():
     assert progress_of(position, shares, 795) == Progress(7, None, 2, 3, 0.25)
     endless = Position(7, loops=[f"job.epochs({sys.maxsize})"])
     assert progress_of(endless, shares, None) == Progress(7, epoch=2)
+
+
+def test_a_stored_file_keeps_its_progress_and_its_pending_samples():
+    folder = paths.TESTS / "released/open/status-with-progress"
+    stored = snapshot.read(folder, join_code.read(read(folder)["code"]).owner)
+    assert (stored.progress.epochs, stored.members[0].pending_samples) == (5, 20_048)
 
 
 def test_it_keeps_a_foreign_page_and_outlasts_a_faulty_disk(tmp_path):

@@ -48,6 +48,7 @@ agreement.add_line = add_line
 LIES = [
     "miners.append(miners[0] | {'id': 'invitation 99'})",
     "miners.clear()",
+    "del miners[0]['failed']",
     "miners[0]['verified'] += 1",
     "miners[0]['convicted'] = 'spite'",
     "miners[0]['rtt_us'] = 1",
@@ -139,8 +140,8 @@ def test_a_false_report_is_dropped_and_its_miners_are_paid_in_the_same_line(tmp_
             for balances, accounts in cluster.run(MINED):
                 assert balances == expected, lie
                 assert accounts == [[10 * count, ""]] * (size + observed), lie
-        warning = f"does not sign the report of rank {liar}"
-        wait_until(lambda: warning in "".join(cluster[honest[0]].errors))
+        warnings = f"(?s)does not sign the report of rank {liar}.*2 entries of miners instead of 1"
+        wait_until(lambda: re.search(warnings, "".join(cluster[honest[0]].errors)))
     assert authors(tmp_path, *range(size)) == [honest] * len(LIES)
 
 
