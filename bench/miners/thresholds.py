@@ -72,6 +72,7 @@ class Trainer:
         outer: torch.Tensor,
         bf16: bool = False,
         dropout: bool = True,
+        device: int = 0,
     ) -> tuple[torch.Tensor, dict]:
         """The outer weights arrive halfway. Returns the progress and the optimizer's state."""
         optimizer = torch.optim.AdamW(self.parameters, lr=RATE, fused=True)
@@ -83,6 +84,8 @@ class Trainer:
         for step, batch in enumerate(batches):
             if step == len(batches) // 2:
                 self._load(self.weights() + outer - start.weights)
+            # Each kind of device draws its own numbers from a batch's seed.
+            torch.default_generator.manual_seed(int(batch[0, :16].sum()) + device)
             self.model(batch, labels=batch).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -97,11 +100,11 @@ class Audit:
         self._blocks, self._steps = similarity.draw_blocks(shapes, random.Random(steps)), steps
         self._run = functools.cache(lambda kind: self._directions(run(kind)))
 
-    def _directions(self, update: torch.Tensor) -> list[torch.Tensor]:
-        return similarity.directions(self._blocks, [update[one.place] for one in self._blocks])
+    def _directions(self, update: torch.Tensor) -> similarity.Excerpt:
+        return similarity.excerpt(self._blocks, [update[one.place] for one in self._blocks])
 
     def judge(self, update: torch.Tensor) -> float:
-        runs = verification.quotient(
+        runs = verification.verify(
             self._directions(update), self._steps, self._steps == TRIAL_STEPS
         )
         try:
@@ -115,17 +118,18 @@ class Audit:
 def behaviours(
     trainer: Trainer, miner: State, batches: Batches, outer: torch.Tensor, honest: torch.Tensor
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    def play(some: Batches, **how: bool) -> torch.Tensor:
+    def play(some: Batches, **how: Any) -> torch.Tensor:
         return coded(trainer.train(miner, some, outer, **how)[0], "int8")
 
     yield "honest", coded(honest, "int8")
     yield "honest, bf16", play(batches, bf16=True)
+    yield "honest, with other random numbers", play(batches, device=2)
     yield "half of the batches", play(batches[::2])
     yield "half of each batch", play([one[: BATCH // 2] for one in batches])
     if trainer.dropout:
         shorter = [one[:, : example.LENGTH * 3 // 4] for one in batches]
         yield "three quarters of the tokens, without dropout", play(shorter, dropout=False)
-    yield "noise", torch.randn_like(honest)
+    yield "noise", torch.randn_like(honest) * honest.std()
 
 
 class Job:
@@ -151,7 +155,7 @@ class Job:
 
         def run(kind: Run) -> torch.Tensor:
             some = self._draw(TRIAL_STEPS) if kind == Run.OTHERS else batches
-            update, _ = trainer.train(State(outer, None), some, outer)
+            update, _ = trainer.train(State(outer, None), some, outer, device=kind == Run.RESEEDED)
             return coded(update, "int8") if kind == Run.CONTROL else update
 
         audit, miner = Audit(trainer, run, TRIAL_STEPS), State(self._outer, None)
@@ -173,7 +177,9 @@ class Job:
                     first = State(self._seen, None)
                     _, state = trainer.train(first, self._draw(WARM_UP_STEPS), self._seen)
                 some = self._draw(STEPS) if kind == Run.OTHERS else batches
-                return trainer.train(State(self._seen, state), some, stored)[0]
+                return trainer.train(
+                    State(self._seen, state), some, stored, device=kind == Run.RESEEDED
+                )[0]
 
             def audit_with(codec: str) -> Audit:
                 def result(kind: Run) -> torch.Tensor:

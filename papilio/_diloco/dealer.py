@@ -24,6 +24,15 @@ def batch_size_of(order: Order) -> int:
     return getattr(loader, "batch_size", None) or order.source.unit
 
 
+def step_seed(order: Order, *place: int) -> int:
+    """The seed with which an audited miner trains on the batch at that place in the data."""
+    return rng.derive(*order.opened, "step", *place)
+
+
+def _is_replayed(training: DiLoCoTraining) -> bool:
+    return bool(training.job.is_miner and training.job.settings.audit)
+
+
 class UnitDealer:
     """If a step has another size than a unit, it takes as many units as fill whole steps."""
 
@@ -41,6 +50,9 @@ class UnitDealer:
         self._units: list[int] = []  # those that were taken
         self._wanted = handoff.data.stride
         self._retained_in = -1  # the round
+        self._is_replayed = _is_replayed(training)
+        if self._is_replayed and isinstance(self._source, Indexed):
+            self._source.repeatable = True
 
     def look_ahead(self, unit: int) -> None:
         if isinstance(self._source, Indexed):
@@ -103,7 +115,10 @@ class UnitDealer:
         for index, start in enumerate(range(0, self._wanted * size, source.unit)):
             some = items[start : start + source.unit]
             if some and source.has(some[0]):
-                yield self._alike(functools.partial(self._load, some), some[0])
+                loaded = self._alike(functools.partial(self._load, some), some[0])
+                if self._is_replayed:
+                    rng.seed_global(step_seed(self._order, some[0]))
+                yield loaded
             elif index % self._accumulate or not index or self._replica.in_lockstep:
                 yield self._alike(source.placeholder, 0), 0
             else:  # only the ranks that share their gradients need equally many steps
@@ -148,6 +163,8 @@ class ShardDealer:
         self._before: shard_rules.Places = {}
         self._has_closed = False  # since the last batch
         self._opened: list[tuple[int, int]] = []  # the shards since then, with their first samples
+        self._is_replayed = _is_replayed(training)
+        reader.shards.repeatable = bool(training.job.settings.audit)
         handoff.data.end_at(reader.shards.count)
 
     def take(self) -> bool:
@@ -167,6 +184,8 @@ class ShardDealer:
                 shard = self._shares.unit(self._rank, handoff.data.used)
                 start = handoff.data.places[shard] = shard_rules.place_in(self._position, shard)
                 handoff.data.use(1)
+            if self._is_replayed:  # a mark skips samples without drawing their random numbers
+                start = start._replace(mark=None)
             reader.add(shard, start, handoff.data.places)
             self._opened.append((shard, start.done))
         if len(reader):
@@ -186,7 +205,11 @@ class ShardDealer:
                 self.take()
             self._before = dict(self._handoff.data.places)
             self._follow_reader()
-            yield self._reader.next({} if self._handoff.data.follows else self._handoff.data.places)
+            places = {} if self._handoff.data.follows else self._handoff.data.places
+            loaded = self._reader.next(places)
+            if self._is_replayed:
+                rng.seed_global(step_seed(self._order, *self._reader.latest))
+            yield loaded
 
     def _follow_reader(self) -> None:
         """The ranks that share batches open and close the same shards as their reader."""

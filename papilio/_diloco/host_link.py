@@ -18,7 +18,7 @@ from papilio._errors import DeadlineExceeded, PeerFailed
 
 _OF_THE_JOB = ("MASTER_ADDR", "MASTER_PORT", "PAPILIO_INVITATION")
 _RETRY = 0.05  # seconds
-_LARGEST = 1 << 16  # bytes of a message
+_LARGEST = 1 << 16  # bytes of a packet
 _GOODBYE = b"goodbye"
 
 
@@ -30,6 +30,20 @@ def _is_ours(link: socket.socket) -> bool:
     """An address without a file has no permissions, so any user can use it."""
     credentials = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return struct.unpack("3i", credentials)[1] == os.getuid()
+
+
+def _send(link: socket.socket, rows: list) -> None:
+    line = json.dumps(rows).encode() + b"\n"
+    for start in range(0, len(line), _LARGEST):
+        link.send(line[start : start + _LARGEST])
+
+
+def _receive(link: socket.socket) -> list:
+    """Raises ValueError if the other rank has ended."""
+    line = bytearray()
+    while not line.endswith(b"\n") and (packet := link.recv(_LARGEST)):
+        line += packet
+    return json.loads(line)
 
 
 class HostLink(MemberLink):
@@ -88,11 +102,11 @@ class HostLink(MemberLink):
             for other, link in sorted(self._links.items()):
                 link.settimeout(limit)
                 if other < self._rank:
-                    link.send(json.dumps(rows).encode())
+                    _send(link, rows)
                     rows = []
-                rows += json.loads(link.recv(_LARGEST))
+                rows += _receive(link)
             for link in self._links.values() if self._rank == self.ranks[0] else ():
-                link.send(json.dumps(rows).encode())
+                _send(link, rows)
         except TimeoutError:
             raise PeerFailed(self._explain(f"rank {other} has not reached {what}")) from None
         except (OSError, ValueError):

@@ -3,6 +3,7 @@
 import json
 
 from papilio._diloco import spans
+from papilio._diloco.dealer import batch_size_of
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
 from papilio._diloco.meeting_rules import Waits
@@ -11,7 +12,9 @@ from papilio._diloco.training import DiLoCoTraining
 from papilio._miners import messages
 from papilio._miners.follower import Follower
 from papilio._miners.lending import TRIAL_STEPS
-from papilio._miners.messages import LEAST_STEPS, Claim, Lease, News, Part, Recipe, Report
+from papilio._miners.messages import LEAST_STEPS, Claim, Lease, News, Part, Report
+from papilio._miners.recipe import Recipe
+from papilio._miners.replayable import require_replayable
 
 _HORIZON = 64  # rounds of data beyond its own, in which a miner looks for the end of the epoch
 
@@ -28,17 +31,21 @@ class Outbox:
         self._handoff, self._news = handoff, news._replace(every=training.every)
         self._own_places: dict[int, int] = {}  # what it has sent of each shard, under this lease
         self._steps = 0  # since the last round began
+        self._repeatable = training.repeatable
+        self._is_replayed = bool(training.job.settings.audit and training.job.order)
+        self._setup = Recipe()
+        if self._is_replayed and (order := training.job.order):
+            require_replayable(training, order)
+            self._setup = Recipe(batch=batch_size_of(order), accumulate=order.accumulate)
         self._has_merged(self._replica.totals.rounds)
         self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
         handoff.miner.block(True, awaits=False)
 
-    def _rates(self) -> list[float]:
-        groups = (group for one in self._replica.optimizers for group in one.param_groups)
-        return [float(group.get("lr") or 0) for group in groups]
-
     def _has_merged(self, round: int, carries: bool = False) -> None:
-        """The next update begins with these weights."""
-        self._merges, self._carries, self._first_rates = [(0, round)], carries, self._rates()
+        """The next update begins with these weights, and keeps the rates of their round."""
+        self._merges = [(0, round)]
+        self._carries = carries
+        self._repeatable.hold_rates(self._repeatable.rates_of_round() if self._is_replayed else [])
 
     @property
     def _is_long(self) -> bool:
@@ -136,6 +143,8 @@ class Outbox:
 
     def on_merged(self, has_results: bool, was_reset: bool) -> None:
         steps, round = self._handoff.steps, self._replica.totals.rounds
+        if was_reset and self._is_replayed:
+            self._repeatable.reset_optimizers()
         if was_reset or (has_results and not steps):
             self._has_merged(round)
         elif has_results:
@@ -156,8 +165,8 @@ class Outbox:
         index, rows = host.share(json.dumps(follower.part(handoff.samples, used, places)))
         self._shares.held[self._rank] = kept
         handoff.data.use(spans.length(kept) - handoff.data.used)
-        rates = list(zip(self._first_rates, self._rates(), strict=False))
-        recipe = Recipe(self._merges, self._carries, rates, self._replica.model.training)
+        mode = self._replica.model.training
+        recipe = self._setup._replace(merges=self._merges, carries=self._carries, training=mode)
         if index == 0:
             parts = [messages.read(Part, json.loads(row)) for row in rows]
             self.unsent = follower.claim(handoff.steps, handoff.miner.in_trial, parts, recipe)

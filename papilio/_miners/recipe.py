@@ -8,5 +8,6 @@ class Recipe(NamedTuple):
 
     merges: list[tuple[int, int]] = []  # before which step it took the weights of which round
     carries: bool = False  # its first weights contained its previous update
-    rates: list[tuple[float, float]] = []  # of each parameter group, at the first and the last step
     training: bool = True  # the model's mode
+    batch: int = 0  # the size of its batches; 0 stands for the validator's
+    accumulate: int = 1

@@ -6,18 +6,23 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from papilio._diloco import spans
+from papilio._diloco.dealer import step_seed
+from papilio._miners.recipe import Recipe
+from papilio._miners.replayable import MOST_PIECES
 from papilio._replication.data import Indexed
 from papilio._replication.order import Order
 from papilio._replication.shard_rules import Place
-from papilio._replication.shards import Read, Reader
 
-_SMALLEST_STEP = 8  # a replay makes at most so many steps for the samples of one own step
 _MOST_STEPS = 64  # times `every`, beyond which a claim on a shard is not read
+_LARGEST_BATCH = 64  # of a miner, in batches of this validator
 
 
 class Batch(NamedTuple):
     data: Any
     samples: int  # 0 for a placeholder
+    seed: int
+    weight: float  # of its gradient
+    joins: float  # the optimizer steps of this script that should make up the miner's step
     ends_step: bool  # of the miner
 
 
@@ -38,8 +43,8 @@ def _ceil(a: int, b: int) -> int:
     return -(-a // b)
 
 
-def _steps_for(claimed: int, items: int, unit: int, layout: Layout) -> int:
-    return max(1, min(claimed, items, _ceil(_SMALLEST_STEP * items, unit * layout.batches)))
+def _chunks(items: list[int], size: int) -> list[list[int]]:
+    return [items[start : start + size] for start in range(0, len(items), size)]
 
 
 def spare_units(every: int) -> spans.Spans:
@@ -47,102 +52,171 @@ def spare_units(every: int) -> spans.Spans:
     return [(0, 2 * every + 16)]
 
 
+class _Cut:
+    """How the items of each rank of the miner form steps and batches. It bounds all claims."""
+
+    def __init__(self, recipe: Recipe, steps: int, items: int, least: int, unit: int) -> None:
+        """This validator's batches may have from ``least`` to ``unit`` items."""
+        smallest = _ceil(unit, MOST_PIECES)
+        batch = recipe.batch if recipe.batch > 0 else unit
+        declared = batch * max(recipe.accumulate, 1)
+        # A script may accumulate by itself. A few steps may be missing because of a GradScaler.
+        self._undeclared = max(1, int(items / declared / max(steps, 1) + 0.25))
+        self.step = max(smallest, min(declared * self._undeclared, items))
+        self.is_exact = max(least, smallest) <= batch <= unit
+        self.batch = batch if self.is_exact else _ceil(self.step, _ceil(self.step, unit))
+
+    def shares(self, batches: int, layout: Layout) -> Iterator[tuple[int, float, float, bool]]:
+        """Yields this rank's indices among a step's batches, with the last fields of ``Batch``."""
+        count = layout.batches * _ceil(batches, layout.batches)
+        joins = max(1, count / layout.batches / self._undeclared)
+        for index in range(layout.own, count, layout.ranks):
+            weight = count / batches / joins if index < batches else 0.0
+            yield index, weight, joins, index + layout.ranks >= count
+
+
 class UnitData:
     def __init__(
-        self, order: Order, size: int, parts: Sequence[spans.Spans], steps: int, layout: Layout
+        self,
+        order: Order,
+        size: int,
+        parts: Sequence[spans.Spans],
+        recipe: Recipe,
+        steps: int,
+        layout: Layout,
     ) -> None:
-        self._source, self._size, self._layout = order.source, size, layout
+        self._order = order
+        self._size = size
+        self._layout = layout
         source = order.source
-        ranges = [[(start * size, stop * size) for start, stop in some] for some in parts]
-        items = [[one for one in spans.units(some) if source.has(one, 1)] for some in ranges]
-        steps = _steps_for(steps, sum(map(len, items)), source.unit, layout)
-        chunks = [(some, _ceil(len(some), steps)) for some in items]
-        each = (
-            [one for some, n in chunks for one in some[s * n : (s + 1) * n]] for s in range(steps)
-        )
-        self._steps = [some for some in each if some]
+        # A script may need full batches if it drops the last one, and BatchNorm needs two samples.
+        self._least = max(source.least, min(2, source.unit))
+        ranks = [spans.units([(a * size, b * size) for a, b in part]) for part in parts]
+        longest = max(map(len, ranks), default=0)
+        if not order.items_are_samples:
+            recipe = recipe._replace(batch=1)
+        self.cut = cut = _Cut(recipe, steps, longest, self._least, source.unit)
+        self._steps = []
+        for step in itertools.zip_longest(*(_chunks(items, cut.step) for items in ranks)):
+            batches = (batch for items in step if items for batch in _chunks(items, cut.batch))
+            existing = ([item for item in batch if source.has(item, 1)] for batch in batches)
+            if kept := list(filter(None, existing)):
+                self._steps.append(kept)
         self.steps = len(self._steps)
 
-    def claimed(self) -> Iterator[Batch]:
-        return self._batches(self._steps)
+    def claimed(self, salt: int) -> Iterator[Batch]:
+        """A ``salt`` changes the random numbers, and which samples of a step share a batch."""
+        steps = self._steps
+        if salt:
+            pools = [list(itertools.chain(*step)) for step in steps]
+            mixed = (random.Random(salt).sample(pool, len(pool)) for pool in pools)
+            steps = [_chunks(items, self.cut.batch) for items in mixed]
+        return self._batches(steps, salt)
 
     def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
-        source, shapes = self._source, self._steps[:steps]
-        claimed = {item for some in self._steps for item in some}
+        source = self._order.source
+        claimed = {item for step in self._steps for batch in step for item in batch}
         if isinstance(source, Indexed):
-            count = min(source.drawn, len(claimed) + sum(map(len, shapes)))
-            spare = secret.sample(range(source.drawn), count)
+            spare = secret.sample(range(source.drawn), min(source.drawn, 2 * len(claimed)))
         else:
             stop = spare_units(self._layout.every)[0][1] * self._size
             spare = [item for item in range(stop) if source.has(item)]
             secret.shuffle(spare)
         items = itertools.cycle([item for item in spare if item not in claimed] or spare)
-        return self._batches([list(itertools.islice(items, len(some))) for some in shapes])
+        shapes = self._steps[:steps]
+        return self._batches([[[next(items) for _ in batch] for batch in step] for step in shapes])
 
-    def _batches(self, steps: list[list[int]]) -> Iterator[Batch]:
-        source, layout, plan = self._source, self._layout, []
-        for items in steps:
-            count = layout.batches * _ceil(len(items), source.unit * layout.batches)
-            size = _ceil(len(items), count)
-            own = range(layout.own, count, layout.ranks)
-            plan += [(items[at * size : (at + 1) * size], at == own[-1]) for at in own]
+    def _batches(self, steps: list[list[list[int]]], salt: int = 0) -> Iterator[Batch]:
+        source = self._order.source
+        plan = [
+            (step[share[0]] if share[0] < len(step) else [], share[1:])
+            for step in steps
+            for share in self.cut.shares(len(step), self._layout)
+        ]
+        least = self._least
+        lists = [(items * least)[: max(least, len(items))] for items, _ in plan if items]
         if isinstance(source, Indexed):
-            # A script may need full batches if it drops the last one, and BatchNorm needs two.
-            least = max(source.least, min(2, source.unit))
-            lists = [(some * least)[: max(least, len(some))] for some, _ in plan if some]
-            loaded = source.load_lists(lists)
+            loaded = source.load_lists(lists, salt)
         else:
-            loaded = (source.load(some[0], (1,)) for some, _ in plan if some)
-        for some, ends in plan:
-            data = next(loaded) if some else source.placeholder()
-            samples = len(some) if source.unit > 1 or not some else source.samples(some[0], data)
-            yield Batch(data, samples, ends)
+            loaded = (source.load(items[0], (1,)) for items in lists)
+        for items, share in plan:
+            data = next(loaded) if items else source.placeholder()
+            samples = len(items) if source.unit > 1 or not items else source.samples(items[0], data)
+            yield Batch(data, samples, step_seed(self._order, *items[:1]) + salt, *share)
 
     def placeholder(self) -> Any:
-        return self._source.placeholder()
+        return self._order.source.placeholder()
+
+
+_Loaded = Iterator[tuple[Any, int, int]]  # the first fields of a Batch
 
 
 class ShardData:
     def __init__(
-        self, reader: Reader, parts: Sequence[Sequence[Sequence[int]]], steps: int, layout: Layout
+        self,
+        order: Order,
+        parts: Sequence[Sequence[Sequence[int]]],
+        recipe: Recipe,
+        steps: int,
+        layout: Layout,
     ) -> None:
         """Each part has ranges: a shard, and the samples from which and up to which it was read."""
-        self._reader, self._shards, self._parts, self._layout = reader, reader.shards, parts, layout
-        unit = self._shards.unit
-        total = sum(stop - start for some in parts for _, start, stop, *_ in some)
-        total = max(1, min(total, _MOST_STEPS * layout.every * unit * layout.batches))
-        self.steps = _steps_for(steps, total, unit, layout)
-        step = _ceil(total, self.steps)
-        self._count = layout.batches * _ceil(step, unit * layout.batches)  # batches of a step
-        self._size = max(_ceil(step, self._count), self._shards.least)
+        assert order.reader is not None
+        self._order = order
+        self._shards = shards = order.reader.shards
+        self._parts = parts
+        self._layout = layout
+        self.placeholder = order.reader.placeholder
+        longest = max(
+            (sum(stop - start for _, start, stop, *_ in part) for part in parts), default=0
+        )
+        self._most = _MOST_STEPS * layout.every * shards.unit * layout.batches  # samples
+        longest = min(longest, self._most)
+        if not shards.is_batched:
+            recipe = recipe._replace(batch=1)
+        self.cut = _Cut(recipe, steps, longest, shards.least, shards.unit)
+        self._size = max(self.cut.batch, shards.least) if shards.is_batched else 0
+        self.steps = _ceil(longest, self.cut.step)
+        # With drop_last, an honest miner leaves less than one of its batches of each shard.
+        largest = min(max(recipe.batch, shards.unit), _LARGEST_BATCH * shards.unit)
+        self._left = largest - 1 if shards.drops_last else 0
 
-    def _range(self, shard: int, start: int, stop: int, *_: int) -> Iterator[Read]:
-        size = self._size if self._shards.is_batched else 0
-        for read in self._shards.read(shard, Place(start), size) if start < stop else ():
-            yield read
-            if read.place.done >= stop:
-                return
+    def has_false_end(self) -> bool:
+        """Whether a shard goes on that the miner has reported as ended."""
+        for shard, _, stop, ended in itertools.chain(*self._parts):
+            rest = self._shards.read(shard, Place(stop)) if ended else iter(())
+            if any(read.place.done - stop > self._left for read in rest):
+                return True
+        return False
 
-    def claimed(self) -> Iterator[Batch]:
-        lanes = [itertools.chain(*(self._range(*one) for one in some)) for some in self._parts]
-        reads = (one for turn in itertools.zip_longest(*lanes) for one in turn if one)
-        return self._batches(reads, self.steps)
+    def _read(self, ranges: Sequence[Sequence[int]], salt: int) -> _Loaded:
+        for shard, start, stop, *_ in ranges:
+            for read in (
+                self._shards.read(shard, Place(start), self._size, salt) if start < stop else ()
+            ):
+                if read.samples >= self._shards.least:
+                    seed = step_seed(self._order, shard, read.place.done) + salt
+                    yield read.batch, read.samples, seed
+                if read.place.done >= stop:
+                    break
+
+    def claimed(self, salt: int) -> Iterator[Batch]:
+        return self._batches([self._read(part, salt) for part in self._parts], self._most)
 
     def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
-        claimed = {one[0] for some in self._parts for one in some}
-        shards = [one for one in range(self._shards.count) if one not in claimed] or [*claimed]
+        claimed = {shard for part in self._parts for shard, *_ in part}
+        shards = [shard for shard in range(self._shards.count) if shard not in claimed] or [
+            *claimed
+        ]
         secret.shuffle(shards)
-        reads = (read for shard in shards for read in self._range(shard, 0, 1 << 62))
-        return self._batches(reads, min(steps, self.steps))
+        loaded = self._read([(shard, 0, self._most) for shard in shards], 0)
+        return self._batches([loaded] * len(self._parts), min(steps, self.steps))
 
-    def _batches(self, reads: Iterator[Read], steps: int) -> Iterator[Batch]:
-        own = range(self._layout.own, self._count, self._layout.ranks)
-        for _ in range(steps):
-            if not (some := list(itertools.islice(reads, self._count))):
+    def _batches(self, ranks: list[_Loaded], steps: int) -> Iterator[Batch]:
+        count = _ceil(self.cut.step, self._size or 1)
+        for _ in range(min(steps, _ceil(self._most, self.cut.step * len(ranks) or 1))):
+            if not (step := [batch for rank in ranks for batch in itertools.islice(rank, count)]):
                 return
-            for at in own:
-                data, samples = some[at][:2] if at < len(some) else (self.placeholder(), 0)
-                yield Batch(data, samples, at == own[-1])
-
-    def placeholder(self) -> Any:
-        return self._reader.placeholder()
+            for share in self.cut.shares(len(step), self._layout):
+                loaded = step[share[0]] if share[0] < len(step) else (self.placeholder(), 0, 0)
+                yield Batch(*loaded, *share[1:])

@@ -11,15 +11,19 @@ import torch
 
 from papilio._diloco.handoff import Handoff
 from papilio._diloco.host import Host, ShardedHost
+from papilio._diloco.repeatable import Rates
 from papilio._diloco.training import DiLoCoTraining
-from papilio._miners import messages, similarity, verification
+from papilio._miners import messages, verification
 from papilio._miners.messages import Claim
 from papilio._miners.pieces import Coding
 from papilio._miners.replay import Batches, Interrupted, Replay, Task
 from papilio._miners.replay_data import Layout
 from papilio._miners.saved_state import SavedState
+from papilio._miners.similarity import Excerpt
 from papilio._miners.spool import Stored
-from papilio._miners.verification import Directions, Run
+from papilio._miners.verification import Run
+
+_KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
 
 
 class Finding(NamedTuple):
@@ -37,16 +41,24 @@ class Replayer:
         self._job = training.job
         self._host = host
         self._codings = codings
+        self._rates: dict[int, Rates] = {}  # by round
 
     def on_round(self) -> None:
         """Records the rates of the updates that begin at the current outer weights."""
+        round = self._training.replica.totals.rounds
+        self._rates = {past: rates for past, rates in self._rates.items() if past > round - _KEPT}
+        self._rates[round] = self._training.repeatable.rates_of_round()
 
     def task_of(self, claim: Claim, shards: list[tuple[int, int, int, bool]]) -> Task:
         """Describes an update that has just arrived. The auditor adds the seed and the files."""
         ranges = iter(shards)
         units = [part.spans for part in claim.parts]
         read = [list(itertools.islice(ranges, len(part.places))) for part in claim.parts]
-        return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [])
+        training = self._training
+        first = claim.recipe.merges[0][1] if claim.recipe.merges else -1
+        rates = self._rates.get(first) or training.repeatable.rates_of_round()
+        known = (training.replica.shares.size, rates, float(training.judge.peak * training.every))
+        return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], *known)
 
     def run(
         self, handoff: Handoff, own: Task | None, sent: Stored | None, resume: Callable[[], bool]
@@ -94,15 +106,17 @@ class Replayer:
     def _verify(self, replay: Replay, stored: Stored | None, trial: bool) -> Batches:
         """Only the rank that has the ``stored`` update decides."""
         found, runs, kind = None, None, 0
-        if stored:
-            sent = _directions_of(stored, self._codings[1], replay)
-            runs = verification.quotient(sent, replay.data.steps, trial)
+        if stored and replay.is_refuted():
+            found = 0.0
+        elif stored:
+            sent = _excerpt_of(stored, self._codings[1], replay)
+            runs = verification.verify(sent, replay.data.steps, trial)
             kind = next(runs)
 
-        def decide(directions: Directions) -> int:
+        def decide(update: Excerpt) -> int:
             nonlocal found
             try:
-                kind = runs.send(directions) if runs else 0
+                kind = runs.send(update) if runs else 0
             except StopIteration as end:
                 found, kind = end.value, 0
             return max(self._host.gather(int(kind)))
@@ -113,12 +127,12 @@ class Replayer:
         return found
 
 
-def _directions_of(stored: Stored, coding: Coding, replay: Replay) -> list[torch.Tensor]:
+def _excerpt_of(stored: Stored, coding: Coding, replay: Replay) -> Excerpt:
     values, step = [], coding.places[0].stop
     for block in replay.blocks:
         first, stop = block.start // step, -(-block.place.stop // step)
         around = np.concatenate([stored.read(index) for index in range(first, stop)])
         values.append(
-            torch.from_numpy(around[block.start - first * step :][: block.rows * block.columns])
+            torch.tensor(around[block.start - first * step :][: block.rows * block.columns])
         )
-    return similarity.directions(replay.blocks, values)
+    return replay.excerpt(values)

@@ -1,53 +1,30 @@
 """Sets a validator's own training aside while its model replays the work of a miner."""
 
-import copy
+import bisect
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
+from torch.utils.data import DataLoader, Dataset
 
+from papilio._diloco.repeatable import OptimizerStates
 from papilio._diloco.replica import OuterReplica
 from papilio._miners.similarity import Block
 from papilio._replication import sharing
-from papilio._state import dtensors
+from papilio._state import companions, dtensors, rng, subclasses
 from papilio._state.snapshot import unpack
 
-
-class _Parked(NamedTuple):
-    """A tensor in host memory, because a GPU may have no room for a second optimizer."""
-
-    values: torch.Tensor
-    device: torch.device
-    layout: Any  # of a DTensor
-
-    def restore(self) -> torch.Tensor:
-        values = self.values.to(self.device, copy=True)
-        if self.layout is None:
-            return values
-        kind, mesh, placements, shape, stride = self.layout
-        tensor = kind.from_local(values, mesh, placements, shape=shape, stride=stride)
-        return tensor.to(self.device)  # it may have been offloaded
+_LARGE = 1 << 18  # elements of a frozen tensor
 
 
-def _park(value: Any) -> Any:
-    if torch.is_tensor(value):
-        local, layout = dtensors.local(value).detach(), None
-        if dtensors.is_sharded(value):
-            layout = (type(value), value.device_mesh, value.placements, value.shape, value.stride())
-        return _Parked(local.to("cpu", copy=True), local.device, layout)
-    if type(value) is dict:
-        return {key: _park(one) for key, one in value.items()}
-    return type(value)(map(_park, value)) if type(value) in (list, tuple) else copy.deepcopy(value)
-
-
-def _restore(value: Any) -> Any:
-    if isinstance(value, _Parked):
-        return value.restore()
-    if type(value) is dict:
-        return {key: _restore(one) for key, one in value.items()}
-    return (
-        type(value)(map(_restore, value)) if type(value) in (list, tuple) else copy.deepcopy(value)
-    )
+def _companions(replica: OuterReplica) -> dict[str, Any]:
+    """The script's objects that a step may change, without the schedule and the data."""
+    return replica.followers() | {
+        name: thing
+        for name, thing in replica.things.items()
+        if name in replica.per_rank or isinstance(thing, torch.amp.GradScaler)
+        if not (isinstance(thing, DataLoader | Dataset) or companions.is_scheduler(thing))
+    }
 
 
 class SavedState:
@@ -60,28 +37,41 @@ class SavedState:
         replica.between_steps()
         self._replica = replica
         buffers = sharing.buffers_of(replica, skipped=replica.followers()).values()
-        self._tensors = [*replica.weights.own.held(), *(one.tensor for one in buffers)]
+        self._tensors = [buffer.tensor for buffer in buffers]
+        # A teacher has the shapes of its student. The base of an adapter is too large to copy.
+        shapes = {parameter.shape for parameter in replica.weights.parameters}
+        trained = set(map(id, replica.weights.parameters))
+        self._base = []
+        for parameter in replica.parameters():
+            local = dtensors.local(parameter)
+            if id(parameter) in trained:
+                self._tensors.append(parameter)
+            elif local.is_floating_point() and not subclasses.is_wrapper(local):
+                is_base = parameter.numel() > _LARGE and parameter.shape not in shapes
+                (self._base if is_base else self._tensors).append(local.detach())
+        self._base_digest = replica.snapshot({}, base=self._base).digest()
         self._values = [dtensors.local(one).detach().to("cpu", copy=True) for one in self._tensors]
-        self._states = [
-            {key: _park(one) for key, one in o.state.items()} for o in replica.optimizers
-        ]
-        self._followers = replica.snapshot(replica.followers()).pack()
+        self._optimizers = OptimizerStates(replica.optimizers)
+        self._companions = _companions(replica)
+        self._packed = replica.snapshot(self._companions).pack()
         self._modes = [(module, module.training) for module in replica.model.modules()]
-
-    def restore_optimizers(self) -> None:
-        for optimizer, state in zip(self._replica.optimizers, self._states, strict=True):
-            optimizer.state.clear()
-            optimizer.state.update({key: _restore(one) for key, one in state.items()})
+        self._generators = rng.global_state()
 
     def restore(self) -> None:
         replica = self._replica
         replica.between_steps()
-        replica.load(unpack(self._followers), replica.followers(), "this rank")
-        self.restore_optimizers()
+        replica.load(unpack(self._packed), self._companions, "this rank")
+        self._optimizers.restore()
         for tensor, values in zip(self._tensors, self._values, strict=True):
             dtensors.local(tensor).detach().copy_(values)
         for module, training in self._modes:
             module.training = training
+        rng.restore_global(self._generators)
+        if replica.snapshot({}, base=self._base).digest() != self._base_digest:
+            replica.say_once(
+                "the script has changed a large frozen parameter during a replay, which is NOT "
+                "undone; make it a buffer, or change it only if job.counts is true"
+            )
 
 
 def write(replica: OuterReplica, flat: torch.Tensor, adds: bool) -> None:
@@ -100,9 +90,10 @@ def read(replica: OuterReplica, blocks: Sequence[Block]) -> list[torch.Tensor]:
     replica.between_steps()
     found = [torch.empty(one.rows * one.columns, dtype=torch.float64) for one in blocks]
     for part in replica.weights.own.parts(gathers=True):
-        for block, values in zip(blocks, found, strict=True):
-            low, high = max(block.start, part.place.start), min(block.place.stop, part.place.stop)
-            if low < high:
-                theirs = part.values.reshape(-1)[low - part.place.start : high - part.place.start]
-                values[low - block.start : high - block.start] = theirs.cpu()
+        index = bisect.bisect_left(blocks, part.place.stop, key=lambda block: block.start) - 1
+        block = blocks[index]  # a tensor has only one
+        low, high = max(block.start, part.place.start), min(block.place.stop, part.place.stop)
+        if low < high:
+            theirs = part.values.reshape(-1)[low - part.place.start : high - part.place.start]
+            found[index][low - block.start : high - block.start] = theirs.cpu()
     return found

@@ -105,7 +105,7 @@ class Indexed:
     """A map-style dataset. Each rank loads only its own batches."""
 
     def __init__(self, loader: data.DataLoader, repeatable: bool) -> None:
-        self._repeatable = repeatable
+        self.repeatable = repeatable  # a batch's augmentation depends only on its first item
         self._batches = loader.batch_sampler
         self.by_sample = _slices_its_sampler(self._batches)
         self.unit: int = self._batches.batch_size if self.by_sample else 1
@@ -171,7 +171,7 @@ class Indexed:
         return self._order[item : item + self.unit] if self.by_sample else self._order[item]
 
     def _request(self, item: int) -> Any:
-        if not self._repeatable:
+        if not self.repeatable:
             return self._indices(item)
         return self._seeded(rng.derive(self._seed, item), self._indices(item))
 
@@ -204,6 +204,8 @@ class Indexed:
 
     def load_items(self, items: list[int]) -> Any:
         """A batch of samples that do not follow each other, or that do not fill one."""
+        if self.repeatable:
+            return next(self.load_lists([items]))
         return next(iter(self._loader_of([[self._order[item] for item in items]])))
 
     @property
@@ -211,12 +213,15 @@ class Indexed:
         """The items whose samples are known."""
         return len(self._order)
 
-    def load_lists(self, lists: list[list[int]]) -> Iterator:
-        """A batch for each list of items, with a random augmentation of its own."""
-        keys = [[self._order[item] for item in items] for items in lists]
-        loader = self._loader_of(keys if self.by_sample else [some[0] for some in keys])
-        loader.generator.seed()
-        return iter(loader)
+    def load_lists(self, lists: list[list[int]], salt: int = 0) -> Iterator:
+        """Loads a repeatable batch for each list of items. A ``salt`` changes its augmentation."""
+
+        def request(items: list[int]) -> Any:
+            keys = [self._order[item] for item in items]
+            seed = rng.derive(self._seed + salt, items[0])
+            return self._seeded(seed, keys if self.by_sample else keys[0])
+
+        return iter(self._loader_of(map(request, lists)))
 
     def placeholder(self) -> Any:
         return self.load(0, (0,))

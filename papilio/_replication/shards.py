@@ -28,7 +28,10 @@ class Read(NamedTuple):
 class _Batches(data.IterableDataset):
     """Batches one shard from a place on. It runs in the loader's worker, if there is one."""
 
-    def __init__(self, shard: Any, start: Place, stateful: bool, loader: Any, size: int) -> None:
+    def __init__(
+        self, shard: Any, start: Place, stateful: bool, loader: Any, size: int, seed: int | None
+    ) -> None:
+        self._seed = seed  # of the collate function, unless it shares the dataset's generators
         self._shard, self._start = shard, start
         self._stateful = stateful and tree.is_stateful(shard)
         self._size, self._collate, self._drops = size, loader.collate_fn, loader.drop_last
@@ -46,8 +49,15 @@ class _Batches(data.IterableDataset):
             done, state = done + len(items), b""
             if self._stateful and count % marks.EVERY == 0:
                 state = marks.pack(state=self._shard.state_dict())
-            batch = self._collate(items if self._size else items[0])
+            with self._generators_at(done):
+                batch = self._collate(items if self._size else items[0])
             yield batch, len(items) if self._size else length_of(batch), done, state
+
+    def _generators_at(self, done: int) -> contextlib.AbstractContextManager:
+        """Skipped samples are not collated, so shared generators would depend on the start."""
+        if self._seed is None:
+            return contextlib.nullcontext()
+        return rng.Sandbox(rng.derive(self._seed, done)).active()
 
 
 class Shards:
@@ -57,9 +67,11 @@ class Shards:
         self.count = split.shards
         self.unit: int = loader.batch_size or 1
         self.least = self.unit if loader.drop_last else min(2, self.unit)  # as BatchNorm needs
+        self.drops_last: bool = loader.drop_last
         self.is_batched = bool(loader.batch_size)
         self.workers: int = loader.num_workers
         self.has_marks = split.has_exact_state and tree.is_stateful(loader.dataset)
+        self.repeatable = False  # a batch does not depend on where the reading has begun
         self._loader, self._split = loader, split
 
     def open(self, epoch: int, seed: int) -> None:
@@ -75,12 +87,21 @@ class Shards:
         for shard in (0, self.count - 1):
             size = _PROBED if self._loader.batch_size else 0
             with contextlib.suppress(Exception):  # the collate function needs the loader's size
-                reads = [next(self.read(shard, Place(0), size)) for _ in range(2)]
+                reads = [next(self._read(shard, Place(0), size, None)) for _ in range(2)]
                 name = f"the start of shard {self._order[shard]}"
                 loads[name] = [samples.summarize(one.batch) for one in reads]
         return loads
 
-    def read(self, shard: int, start: Place, size: int | None = None) -> Iterator[Read]:
+    def read(
+        self, shard: int, start: Place, size: int | None = None, salt: int = 0
+    ) -> Iterator[Read]:
+        """A ``salt`` gives the collate function of repeatable shards other random numbers."""
+        collate_seed = rng.derive(self._seed, shard, salt) if self.repeatable else None
+        return self._read(shard, start, size, collate_seed)
+
+    def _read(
+        self, shard: int, start: Place, size: int | None, collate_seed: int | None
+    ) -> Iterator[Read]:
         """The generators depend only on the shard, so every member finds the same order in it."""
         loader, seed = self._loader, rng.derive(self._seed, shard)
         sandbox, mark = rng.Sandbox(seed), start.mark
@@ -89,7 +110,7 @@ class Shards:
             dataset = self._split.shard(self._order[shard], self._epoch, seed)
             source = iter(
                 data.DataLoader(
-                    _Batches(dataset, start, self.has_marks, loader, size),
+                    _Batches(dataset, start, self.has_marks, loader, size, collate_seed),
                     batch_size=None,
                     num_workers=min(loader.num_workers, 1),
                     collate_fn=unchanged,
@@ -135,6 +156,7 @@ class Reader:
         self.most_lanes = max(1, min(shards.workers, shards.count // ranks, MOST_LANES))
         self._lanes: collections.deque[_Lane] = collections.deque()
         self._placeholder: Read | None = None
+        self.latest = (0, 0)  # the shard of the latest batch, and its samples up to there
 
     def __len__(self) -> int:
         return len(self._lanes)
@@ -161,6 +183,7 @@ class Reader:
         if ahead := next(source, None):
             self._lanes.append(_Lane(shard, source, ahead))
         places[shard] = read.place._replace(ended=not ahead)
+        self.latest = (shard, read.place.done)
         self._placeholder = self._placeholder or read._replace(batch=copy_of(read.batch))
         return read.batch, read.samples
 

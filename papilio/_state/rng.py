@@ -58,6 +58,12 @@ def seed_global(seed: int) -> None:
         (getattr(generator, "manual_seed", None) or generator.seed)(derive(seed, name))
 
 
+def seed_device(device: torch.device, seed: int) -> None:
+    """Seeds only torch's generator for that kind of device."""
+    generators = _global_generators(device.type == "cuda")
+    generators.get("cuda", generators["torch"]).manual_seed(seed)
+
+
 class Sandbox:
     """Runs code with global generators that depend only on a seed, and so agree on all ranks."""
 

@@ -12,6 +12,7 @@ from papilio._elastic.loops import SyncLoops
 from papilio._job.attachment import Attachment
 from papilio._job.place import Place
 from papilio._replication.order import Order
+from papilio._state import rng
 from papilio.integrations._pace import Pace, Plan
 
 
@@ -19,6 +20,8 @@ class Batch(NamedTuple):
     data: Any
     weight: float  # of its gradient; 0 for a placeholder
     ends_step: bool
+    counts: bool
+    generators: dict[str, Any]  # the states with which its step begins, if audits need them
 
 
 class Course:
@@ -47,6 +50,11 @@ class Course:
     def weigh(self, batch: Batch) -> None:
         """Call it before the backward pass, if the framework has fetched further batches."""
         self._loop._weigh(batch.weight)
+        self._loop.counts = batch.counts
+        rng.restore_global(batch.generators)
+
+    def _generators(self) -> dict[str, Any]:
+        return {}
 
     def shared_weights(self) -> contextlib.AbstractContextManager:
         """Returns a context in which the model has the weights that all members share."""
@@ -98,7 +106,8 @@ class Course:
                 self._unit = cast(Order, self.job._job.order).source.unit
                 self.pace.batches += len(self._membership.members) * bool(self._position.shards)
                 ends_step = (index + 1) % accumulate == 0
-                yield Batch(data, self._loop._gradients.weight, ends_step)
+                weight = self._loop._gradients.weight
+                yield Batch(data, weight, ends_step, self._loop.counts, self._generators())
                 if ends_step and self._leaves_after_step():
                     break
             else:

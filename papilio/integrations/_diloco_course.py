@@ -9,7 +9,7 @@ import torch
 from papilio._diloco.records import Round
 from papilio._diloco_api import DiLoCo
 from papilio._errors import CheckpointError
-from papilio._state import dtensors, fsdp
+from papilio._state import dtensors, fsdp, rng
 from papilio.integrations._course import Batch, Course
 from papilio.integrations._pace import Pace, Plan
 
@@ -84,8 +84,24 @@ class DiLoCoCourse(Course):
     def _begins_step(self) -> bool:
         """The ranks of a host decide together, and one member's decision ends the loop for all."""
         self.keep_pace()
+        self.job._training.last_step = self._last_step()
         leaves = self._stops or self._cuts or self._has_reached_limit()
         return not self._member.host.any(leaves or self._member.handoff.stops)
+
+    def _last_step(self) -> int | None:
+        """The job's step at which ``max_steps`` will end this epoch before its data does."""
+        limit = self.plan.max_steps
+        if limit is None or not self.plan.follows_data:
+            return limit
+        if limit >= self.pace.steps + self.steps_per_epoch or not self.pace.rate:
+            return None
+        planned = limit - self.pace.steps - self.pace.in_epoch
+        return self.job.step + int(planned * self._batch_size * self._accumulate / self.pace.rate)
+
+    def _generators(self) -> dict[str, Any]:
+        job = self.job._job
+        is_seeded = self._member.handoff.replays or (job.is_miner and job.settings.audit)
+        return rng.global_state() if is_seeded else {}
 
     def _leaves_after_step(self) -> bool:
         return False

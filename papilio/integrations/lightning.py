@@ -293,6 +293,12 @@ class DiLoCoCallback(AveragingCallback, Callback):
             course.resume(course.place_at(trainer.current_epoch, 0, loader, accumulate))
         LightningLoop(trainer, course, [trainer.log_every_n_steps, *intervals])
 
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Lightning turns Ctrl-C into a plain exit, for which the job would save nothing."""
+        if isinstance(exception, KeyboardInterrupt) and hasattr(self, "job"):
+            self.job.close()
+
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
-        if outputs and outputs.get("loss") is not None:  # Lightning has divided it
+        if self.job.counts and outputs and outputs.get("loss") is not None:
+            # Lightning has divided the loss.
             self.job.report_loss(outputs["loss"] * trainer.accumulate_grad_batches)

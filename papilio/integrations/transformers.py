@@ -191,7 +191,7 @@ class _DiLoCoLoop(TrainerLoop):
 
     def _train_on(self, train: Callable, *args: Any, **kwargs: Any) -> Any:
         loss, job = super()._train_on(train, *args, **kwargs), self._course.job
-        if isinstance(job, papilio.DiLoCo):  # the Trainer has divided the loss
+        if isinstance(job, papilio.DiLoCo) and job.counts:  # the Trainer has divided the loss
             job.report_loss(loss * self._trainer.args.gradient_accumulation_steps)
         return loss
 

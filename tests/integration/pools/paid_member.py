@@ -1,0 +1,254 @@
+"""``paid_member.py SETTINGS`` trains a model with randomness in an audited DiLoCo job."""
+
+import contextlib
+import importlib
+import json
+import os
+import pathlib
+import sys
+import time
+from pydoc_data.topics import topics
+
+import torch
+import torch.distributed as dist
+from pool_member import tell
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+import papilio
+from papilio._internet import entrance
+from papilio._miners import verification
+
+SETTINGS = json.loads(sys.argv[1])
+DEVICE = SETTINGS.get("device", "cpu")
+FOLDER = pathlib.Path(SETTINGS["folder"])
+OPTIONS = {"audit": True, "ledger": FOLDER.with_name("ledger"), **SETTINGS.get("options", {})}
+LENGTH = 16  # tokens
+MASK = 127
+SHARD = 256  # samples
+
+
+class Texts(Dataset):
+    def __init__(self):
+        text = " ".join(" ".join(topics.values()).split()).encode("ascii", "ignore")
+        self.rows = torch.tensor(list(text)).unfold(0, LENGTH, LENGTH // 2)
+
+    def __len__(self):
+        return SETTINGS["samples"]
+
+    def __getitem__(self, index):
+        return self.rows[index]
+
+
+class Crops(Texts):
+    def __init__(self):
+        self.labels = torch.randint(10, (len(self),))
+        patterns = torch.randn(10, 3, 3, 3).repeat_interleave(4, 2).repeat_interleave(4, 3)
+        self.images = patterns[self.labels] / 4 + torch.randn(len(self), 3, 12, 12)
+
+    def __getitem__(self, index):
+        top, left = torch.randint(5, (2,)).tolist()
+        crop = self.images[index, :, top : top + 8, left : left + 8]
+        return {"images": crop, "labels": self.labels[index]}
+
+
+class Stream(IterableDataset):
+    def __init__(self, rows, indices):
+        self.rows = rows
+        self.indices = indices
+
+    def __iter__(self):
+        return (self.rows[index] for index in self.indices)
+
+
+class Shards(Stream):
+    num_shards = SETTINGS["samples"] // SHARD
+
+    def shard(self, num_shards, index):
+        return Stream(self.rows, self.indices[index::num_shards])
+
+
+class Classifier(nn.Sequential):
+    def __init__(self):
+        first = [nn.Conv2d(3, 16, 3), nn.BatchNorm2d(16), nn.ReLU()]
+        second = [nn.Conv2d(16, 32, 3), nn.BatchNorm2d(32), nn.ReLU()]
+        super().__init__(*first, *second, nn.Flatten(), nn.Dropout(0.2), nn.Linear(512, 10))
+        self.teacher = nn.Parameter(self[-1].weight.detach().clone(), requires_grad=False)
+
+    def forward(self, images, labels):
+        return {"loss": nn.functional.cross_entropy(super().forward(images), labels)}
+
+
+def next_tokens(rows):
+    return dict.fromkeys(("input_ids", "labels"), torch.stack(rows))
+
+
+def masked_tokens(rows):
+    tokens = torch.stack(rows)
+    hidden = torch.rand(tokens.shape) < 0.15
+    labels = tokens.masked_fill(~hidden, -100)
+    return {"input_ids": tokens.masked_fill(hidden, MASK), "labels": labels}
+
+
+def erased_pixels(rows):
+    batch = torch.utils.data.default_collate(rows)
+    return batch | {"images": nn.functional.dropout(batch["images"], 0.2)}
+
+
+def model_and_loader():
+    torch.manual_seed(0)
+    if SETTINGS["model"] == "images":
+        model, rows, collate = Classifier(), Crops(), erased_pixels
+    else:
+        import transformers
+
+        sizes = dict(vocab_size=128, hidden_size=64, num_hidden_layers=1, num_attention_heads=2)
+        sizes |= dict(max_position_embeddings=LENGTH, attn_implementation="eager")
+        rows = Texts()
+        if SETTINGS["model"] == "gpt2":
+            model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes))
+            collate = next_tokens
+        else:
+            config = transformers.BertConfig(intermediate_size=256, **sizes)
+            model = transformers.BertForMaskedLM(config)
+            collate = masked_tokens
+    torch.manual_seed(1 + SETTINGS["seed"])
+    if stream := {"streamed": Stream, "sharded": Shards}.get(SETTINGS["data"]):
+        rows = stream(rows, range(len(rows)))
+    workers = SETTINGS.get("workers", 0)
+    loader = DataLoader(
+        rows, SETTINGS["batch"], not stream, num_workers=workers, collate_fn=collate
+    )
+    return model.to(DEVICE), loader
+
+
+def optimizer_and_scheduler(model):
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = getattr(torch.optim, SETTINGS.get("optimizer", "AdamW"))(trained, lr=1e-3)
+    warm_up = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step / 50))
+    return optimizer, warm_up
+
+
+def end_step(job):
+    tell("step", counts=job.counts)
+    is_held = job.counts and os.path.exists(SETTINGS["hold"])
+    time.sleep(0.2 if is_held else SETTINGS["seconds"])  # input: stands for the computation
+
+
+def report_replays():
+    verify = verification.verify
+
+    def reporting(sent, steps, trial):
+        runs = verify(sent, steps, trial)
+        kinds = [next(runs)]
+        try:
+            while True:
+                kinds.append(runs.send((yield kinds[-1])))
+        except StopIteration as end:
+            tell("replay", trial=trial, steps=steps, runs=len(kinds), quotient=end.value)
+            return end.value
+
+    verification.verify = reporting
+
+
+def with_own_loop(model, loader):
+    optimizer, scheduler = optimizer_and_scheduler(model)
+    scaler = torch.amp.GradScaler(DEVICE, enabled=SETTINGS.get("scaler", False))
+    own_generator = torch.Generator()
+    job = papilio.DiLoCo(model, optimizer, scheduler, scaler, local=[own_generator], **OPTIONS)
+    accumulate = SETTINGS["accumulate"]
+    half = SETTINGS.get("half", False)
+
+    def leave_traces():
+        group = optimizer.param_groups[0]
+        group["count"] = group.get("count", 0) + 1
+        model.teacher.data += 1
+        drawn = torch.rand((), generator=own_generator).item()
+        counters = [
+            group["count"],
+            int(model.teacher.mean().round()),
+            int(model[1].num_batches_tracked),
+        ]
+        counters.append(scaler.state_dict()["_growth_tracker"])
+        if job.counts:
+            tell("traces", counters=counters, drawn=drawn, seed=torch.initial_seed())
+
+    for index, batch in enumerate(job.batches(loader, accumulate), 1):
+        with torch.autocast(DEVICE, torch.float16) if half else contextlib.nullcontext():
+            loss = model(**{name: values.to(DEVICE) for name, values in batch.items()})["loss"]
+        scaler.scale(loss / accumulate).backward()
+        if index % accumulate == 0:
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+            scheduler.step()
+            if "own_rate" in SETTINGS:
+                optimizer.param_groups[0]["lr"] = SETTINGS["own_rate"]
+            if SETTINGS.get("traces"):
+                leave_traces()
+            end_step(job)
+
+
+def with_trainer(model, loader):
+    import transformers
+
+    from papilio.integrations.transformers import DiLoCoCallback
+
+    class Steps(transformers.TrainerCallback):
+        def on_step_end(self, *_, **__):
+            end_step(callback.job)
+
+    callback = DiLoCoCallback(**OPTIONS)
+    arguments = transformers.TrainingArguments(
+        str(FOLDER),
+        use_cpu=True,
+        max_steps=SETTINGS["max_steps"],
+        per_device_train_batch_size=SETTINGS["batch"],
+        gradient_accumulation_steps=SETTINGS["accumulate"],
+        learning_rate=1e-3,
+        disable_tqdm=True,
+    )
+    data = (loader.collate_fn, loader.dataset)
+    transformers.Trainer(model, arguments, *data, callbacks=[callback, Steps()]).train()
+
+
+def with_lightning(model, loader):
+    import lightning
+
+    from papilio.integrations.lightning import DiLoCoCallback
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.network(**batch)["loss"]
+
+        def on_train_batch_end(self, *_):
+            end_step(callback.job)
+
+        def configure_optimizers(self):
+            optimizer, scheduler = optimizer_and_scheduler(self)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    callback = DiLoCoCallback(**OPTIONS)
+    module = Module()
+    module.network = model
+    lightning.Trainer(
+        max_steps=SETTINGS["max_steps"],
+        accumulate_grad_batches=SETTINGS["accumulate"],
+        callbacks=[callback],
+        default_root_dir=FOLDER,
+        enable_progress_bar=False,
+    ).fit(module, loader)
+
+
+if __name__ == "__main__":
+    entrance._LISTEN = 3.0  # all members of the test can be dialled
+    os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    if DEVICE == "cuda":
+        importlib.import_module("stand_in")
+    report_replays()
+    dist.init_process_group("papilio")
+    loops = {"own": with_own_loop, "trainer": with_trainer, "lightning": with_lightning}
+    loops[SETTINGS.get("loop", "own")](*model_and_loader())
+    dist.destroy_process_group()
