@@ -37,6 +37,7 @@ class Course:
         self._stops = self._cuts = False  # the training, and the epoch
         self._loader: Any = None
         self._accumulate = self._unit = 1  # batches per step, and items per batch
+        job._job.definition.on_new_data = lambda: pace.repeat_epoch(0, 0)
 
     # What the framework asks for.
 

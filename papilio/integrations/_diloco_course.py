@@ -28,6 +28,7 @@ class DiLoCoCourse(Course):
         self._has_shared_weights = self._has_trained = False
         self._first_step = job.step if job.joined else 0
         job._job.counts_steps = True
+        job._job.definition.on_new_data = lambda: pace.repeat_epoch(job.samples, job.step)
         pace.rate = 0.0  # a checkpoint has that of other members
 
     def on_round(self, one: Round) -> None:

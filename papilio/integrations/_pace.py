@@ -60,6 +60,13 @@ class Pace:
         self.in_epoch += passed
         return passed
 
+    def repeat_epoch(self, samples: int, step: int) -> None:
+        """The schedule waits until the new data has reached its place."""
+        self.batches = 0
+        self.first_sample = self.known_samples = samples
+        self.known_step = step
+
     def begin_epoch(self, samples: int, step: int) -> None:
-        self.steps, self.in_epoch, self.batches = self.steps + self.in_epoch, 0, 0
-        self.first_sample, self.known_samples, self.known_step = samples, samples, step
+        self.steps += self.in_epoch
+        self.in_epoch = 0
+        self.repeat_epoch(samples, step)

@@ -21,7 +21,7 @@ VARIANTS = {
 @pytest.mark.parametrize("variant", tiers.cases(list(VARIANTS), ci=["indexed"]))
 def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
     of_job, of_miner = VARIANTS[variant]
-    with open_pool(tmp_path, scaler=True, options={"every": 20}, **of_job) as pool:
+    with open_pool(tmp_path, scaler=True, samples=2048, options={"every": 20}, **of_job) as pool:
         owner = pool.owner.start(traces=True, seconds=0.03)
         anna = pool.machine("anna", "miner", 0, own_rate=1e40, seconds=0, **of_miner).start()
         ((counted, paid),) = train(pool, anna)
