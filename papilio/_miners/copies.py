@@ -10,7 +10,7 @@ from typing import Any, overload
 from papilio._diloco.replica import OuterReplica
 from papilio._miners.library import Item, Library, parts_of
 from papilio._replication import sharing
-from papilio._state import pieces
+from papilio._state import companions, pieces
 from papilio._state.snapshot import Snapshot
 
 _UNUSED = 30.0  # seconds after which a copy is dropped
@@ -21,6 +21,9 @@ _OLD = 4  # rounds, whose results take about as long to download as a copy
 def parts_for_miners(replica: OuterReplica) -> dict[str, Any]:
     parts = replica.parts().items()
     shared = {name: one for name, one in parts if name not in {"shares", *replica.runtime}}
+    # With the initial loss scale, a newcomer would skip most steps of its trial.
+    scalers = companions.scalers_in(replica.things.values())
+    shared |= {name: thing for name, thing in replica.things.items() if thing in scalers}
     return shared | replica.followers()
 
 

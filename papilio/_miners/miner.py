@@ -249,9 +249,10 @@ class Miner(MemberRole):
         if job.order and job.order.reader is not None and job.settings.audit:
             job.order.reader.most_lanes = 1  # a replay could not tell the order of the batches
         self._handoff = handoff
-        self._outbox = Outbox(
-            self._training, handoff, self._link.key, self._stage, self._client.news
-        )
+        with self._reporting_refusal():
+            self._outbox = Outbox(
+                self._training, handoff, self._link.key, self._stage, self._client.news
+            )
         # The ranks of a host may have taken the state of different rounds.
         if self._replica.is_sharded and not self._is_equal_in_host():
             handoff.reject()
