@@ -77,10 +77,10 @@ def _event(one: Event) -> str:
 
 
 def _state(now: Snapshot) -> str:
-    if now.running:
-        return '<b class="counted">Running.</b> This page changes after every round.'
     if now.finished:
         return "<b>Finished.</b> The training has reached its end."
+    if now.running:
+        return '<b class="counted">Running.</b> This page changes after every round.'
     return "<b>Paused.</b> This page's validator has stopped before the end of the training."
 
 
@@ -120,7 +120,7 @@ def _parts(now: Snapshot) -> Iterator[str]:
     yield f"<p><small>Updated {_date(now.time)}. All times are UTC.</small></p>"
     yield f"<p>{_state(now)}</p>"
     yield f"<dl>{''.join(f'<div><dt>{a}</dt><dd>{b}</dd></div>' for a, b in _figures(now))}</dl>"
-    if now.code and now.running:
+    if now.code and now.running and not now.finished:
         yield "<p>To take part, install Papilio and run:</p>"
         yield f'<code class="join">papilio run --join {_text(now.code)}</code>'
     if not now.history:

@@ -57,9 +57,7 @@ class Publisher:
         self.voids: collections.deque[int] = collections.deque()  # invitations with a void audit
         self._folder, self._name, self._say = folder, name, say
         earlier = snapshot.read(folder, owner) or Snapshot(job_id(owner))
-        self._now = earlier._replace(
-            code=code, places=places, running=True, finished=False, time=time.time()
-        )
+        self._now = earlier._replace(code=code, places=places, running=True, time=time.time())
         self._chain: Chain | None = None
         self._ledger = LedgerFile(folder / page.LEDGER, say)
         self._round: Round | None = None
@@ -91,8 +89,7 @@ class Publisher:
         while self._now.running:
             self._wake.wait()
             self._wake.clear()
-            if self._closed:
-                self._now = self._now._replace(running=False, finished=self._finished)
+            self._now = self._now._replace(running=not self._closed)
             while self._waiting:
                 seen, when, losses = self._waiting.popleft()
                 self._advance(seen, when, is_first=latest is None)
@@ -101,6 +98,8 @@ class Publisher:
                 latest = seen.round
                 self._chain = seen.chain
             self._count_voids()
+            if self._finished:
+                self._now = self._now._replace(finished=True)
             try:
                 self._write()
                 fails = False
@@ -121,6 +120,8 @@ class Publisher:
             ledger_lines=seen.ledger_lines,
             ledger_hash=seen.ledger_hash,
             progress=seen.progress,
+            # A finished job may start again only to serve its model.
+            finished=before.finished and seen.samples == before.samples,
             members=standings.members_of(before, seen.round, seen.holders, seen.scores),
         )
         events += standings.changes(before, after)

@@ -72,15 +72,23 @@ def test_the_page_shows_the_state_the_progress_and_the_ledger(tmp_path):
     with opened(tmp_path) as publisher:
         publisher.publish(seen._replace(progress=Progress(70, None, 2, 5, 0.259), chain=ledger))
     assert (tmp_path / "published.ledger").read_text() == line
-    for _ in range(2):
-        publisher = Publisher(tmp_path, bytes(32), "founder", print)
-        assert not read(tmp_path)["finished"]
-        text = (tmp_path / "index.html").read_text()
-        publisher.close(finished=True)
-        for part in ("Running.", "2 of 5", "25%", 'Pending">200<', 'Failed">100<', 'passed">–<'):
-            assert part in text
-        assert "1 of 2 trials failed" in text
-        assert "Finished." in (tmp_path / "index.html").read_text() and read(tmp_path)["finished"]
+    publisher = Publisher(tmp_path, bytes(32), "founder", print)
+    text = (tmp_path / "index.html").read_text()
+    publisher.close()
+    for part in ("Running.", "2 of 5", "25%", 'Pending">200<', 'Failed">100<', 'passed">–<'):
+        assert part in text
+    assert "1 of 2 trials failed" in text
+
+
+def test_a_finished_job_stays_finished_until_it_trains_again(tmp_path):
+    publisher = Publisher(tmp_path, bytes(32), "founder", print)
+    publisher.publish(observation(1, []))
+    publisher.close(finished=True)
+    for number, is_finished in [(1, True), (2, False)]:
+        with opened(tmp_path) as publisher:
+            assert "Finished." in (tmp_path / "index.html").read_text()
+            publisher.publish(observation(number, []))
+        assert read(tmp_path)["finished"] == is_finished
 
 
 def test_the_progress_follows_the_loop_and_counts_only_finished_work():
