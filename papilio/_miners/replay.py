@@ -38,7 +38,6 @@ class Task(NamedTuple):
     recipe: Recipe
     starts: list[spool.Address]
     previous: list[spool.Address]  # at most one
-    unit: int = 1  # its items
     rates: Rates = []  # noqa: RUF012 - the validators' own, of the round in which the update began
     reach: float = 0.0  # the largest norm that the progress of a round can plausibly have
 
@@ -120,7 +119,9 @@ class Replay:
         if order.reader is not None:
             self.data = ShardData(order, task.shards, task.recipe, task.steps, layout)
         else:
-            self.data = UnitData(order, task.unit, task.units, task.recipe, task.steps, layout)
+            self.data = UnitData(
+                order, replica.shares.size, task.units, task.recipe, task.steps, layout
+            )
         self.samples = 0  # that this rank has found in the miner's data
         self._first: list[torch.Tensor] = []  # the update of the replay's first steps
         self._rest: list[torch.Tensor] = []  # that of its other steps

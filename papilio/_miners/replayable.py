@@ -46,7 +46,8 @@ def require_replayable(training: DiLoCoTraining, order: Order) -> None:
     least = order.source.least if order.reader is None else order.reader.shards.least
     if least < own < theirs <= own * MOST_PIECES:  # with drop_last, only full batches are replayed
         return
-    if own * order.accumulate * MOST_PIECES < theirs:
+    needs_full_steps = order.reader is not None and order.reader.shards.drops_last
+    if own * order.accumulate * (1 if needs_full_steps else MOST_PIECES) < theirs:
         why = "its steps are too small"
     elif any(isinstance(module, _BatchNorm) for module in modules):
         why = "the model has batch normalization"

@@ -57,8 +57,8 @@ class Replayer:
         training = self._training
         first = claim.recipe.merges[0][1] if claim.recipe.merges else -1
         rates = self._rates.get(first) or training.repeatable.rates_of_round()
-        known = (training.replica.shares.size, rates, float(training.judge.peak * training.every))
-        return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], *known)
+        reach = float(training.judge.peak * training.every)
+        return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], rates, reach)
 
     def run(
         self, handoff: Handoff, own: Task | None, sent: Stored | None, resume: Callable[[], bool]

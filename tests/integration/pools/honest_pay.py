@@ -54,6 +54,7 @@ def train(pool, *miners):
     for member in (pool.owner, *miners):
         assert member.ends() == 0
         assert not all(step["counts"] for step in member.reports("step")), "a trial has counted"
+    assert not all(replay["trial"] for replay in pool.owner.reports("replay")), "no audit has run"
     with pool.at_home(pool.owner.host), contextlib.redirect_stdout(io.StringIO()) as output:
         scores.main([str(pool.owner.folder / "ledger"), "--json"])
     members = {member["name"]: member for member in json.loads(output.getvalue())["members"]}
@@ -63,6 +64,8 @@ def train(pool, *miners):
 
 def print_row(title):
     settings = ROWS[title]
+    if "device" in settings:
+        server_with("tests.support.stand_in")
     if (model := settings["model"]) != "images":
         server_with(f"transformers.models.{model}.modeling_{model}")
     if loop := settings.get("loop"):

@@ -1,7 +1,6 @@
 """``paid_member.py SETTINGS`` trains a model with randomness in an audited DiLoCo job."""
 
 import contextlib
-import importlib
 import json
 import os
 import pathlib
@@ -245,8 +244,6 @@ def with_lightning(model, loader):
 if __name__ == "__main__":
     entrance._LISTEN = 3.0  # all members of the test can be dialled
     os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
-    if DEVICE == "cuda":
-        importlib.import_module("stand_in")
     report_replays()
     dist.init_process_group("papilio")
     loops = {"own": with_own_loop, "trainer": with_trainer, "lightning": with_lightning}
