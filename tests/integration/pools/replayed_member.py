@@ -83,6 +83,7 @@ def train(settings):
     options = {one: settings[one] for one in ("every", "codec", "audit_every") if settings[one]}
     if settings.get("saves"):
         options["checkpoint"] = settings["folder"]
+        del sys.argv[1:]  # The seed differs in each run, and other arguments discard the evidence.
     job = papilio.DiLoCo(
         model, optimizer, scheduler, audit=True, ledger=ledger, on_round=on_round, **options
     )

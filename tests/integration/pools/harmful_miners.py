@@ -1,0 +1,108 @@
+"""Measures the harm that three miners among ten members can do, and the cost of audits."""
+
+import argparse
+import contextlib
+import pathlib
+import sys
+import tempfile
+
+import numpy as np
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "support"))
+
+from pools import SCRIPT, Pool
+
+BATCH = 16
+HONEST = 7  # members, including the validator
+SAMPLES = 30 * 50 * BATCH * HONEST  # of honest members, at which runs are compared
+ATTACKS = ["flip", "drift", "label", "ascent", "claims"]
+COST_ROUNDS = 200
+
+
+@contextlib.contextmanager
+def training(miners):
+    script = SCRIPT.with_name("harmful_member.py")
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Pool(pathlib.Path(folder), script, batch=BATCH, seconds=0.012) as pool,
+    ):
+        pool.owner.start()
+        for number, settings in enumerate(miners):
+            pool.machine(f"miner {number}", "miner", 0, **settings).start()
+        for machine in pool.machines:
+            machine.wait(lambda started=machine: started.reports("ready"), "the start")
+        pool.release()
+        yield pool
+
+
+def next_round(pool):
+    seen = len(pool.owner.reports("round"))
+    pool.owner.wait(lambda: len(pool.owner.reports("round")) > seen, "a round")
+    return pool.owner.reports("round")
+
+
+def samples_of(machines, rounds):
+    keys = [str(machine.key) for machine in machines]
+    return np.cumsum([sum(report["samples"].get(key, 0) for key in keys) for report in rounds])
+
+
+def loss_with(attackers):
+    """Returns the mean loss over the last fifth of the run, and the attackers' samples."""
+    with training([{}] * (HONEST - 1) + attackers) as pool:
+        rounds = next_round(pool)
+        while (honest := samples_of(pool.machines[:HONEST], rounds))[-1] < SAMPLES:
+            rounds = next_round(pool)
+        points = np.linspace(0.8 * SAMPLES, SAMPLES)
+        loss = np.interp(points, honest, [report["loss"] for report in rounds]).mean()
+        assert all("short trial" in miner.said for miner in pool.machines[1:]), "one was absent"
+        return loss, samples_of(pool.machines[HONEST:], rounds)[-1]
+
+
+def harm(attacks, starts):
+    alone, _ = loss_with([])
+    print(f"without harmful miners, the held-out loss is {alone:.3f}", flush=True)
+    for attack in attacks:
+        for start in starts:
+            settings = dict(attack=attack, batch=BATCH * (4 if attack == "claims" else 1))
+            settings["honest_until"] = (
+                start * SAMPLES * (1 + 3 * settings["batch"] / BATCH / HONEST)
+            )
+            loss, samples = loss_with([settings] * 3)
+            text = f"{attack} from {start:.0%} of the run, with {samples} counted samples"
+            yield loss <= 1.08 * alone, f"{text}: {loss:.3f}, {loss / alone - 1:+.1%} (limit: 8%)"
+
+
+def cost():
+    with training([{}] * 8 + [{"attack": "never passes"}] * 3) as pool:
+        volunteer = pool.machines[1]
+        while sum(str(volunteer.key) in report["samples"] for report in next_round(pool)) < 15:
+            pass
+        left = len(pool.owner.reports("round"))
+        volunteer.leave()
+        while len(rounds := next_round(pool)) < COST_ROUNDS:
+            pass
+        waited = sum(report["pending"][volunteer.name] > 0 for report in rounds[left:])
+        yield waited <= 10, f"a volunteer is paid {waited} rounds after leaving (limit: 10)"
+        yield "the audit of" not in pool.owner.said, "no audit of an honest miner fails"
+        counts = (rounds[number - 1]["steps"] for number in (COST_ROUNDS // 4, COST_ROUNDS))
+        early, share = (steps["others"] / sum(steps.values()) for steps in counts)
+        text = f"replays and trials take {share:.1%} of the validator's steps (limit: 15%)"
+        yield share <= 0.15, f"{text}, and {early:.1%} in the first quarter"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=[*ATTACKS, "cost"], default=[*ATTACKS, "cost"])
+    parser.add_argument("--starts", nargs="+", type=float, default=[0, 0.5])
+    options = parser.parse_args()
+    attacks = [name for name in options.only if name in ATTACKS]
+    parts = [harm(attacks, options.starts)] * bool(attacks) + [cost()] * ("cost" in options.only)
+    misses = 0
+    for is_met, text in (result for part in parts for result in part):
+        print(f"{'ok' if is_met else 'MISSED':8}{text}", flush=True)
+        misses += not is_met
+    return bool(misses)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
