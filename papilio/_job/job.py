@@ -30,7 +30,7 @@ from papilio._replication.order import Order
 from papilio._replication.resume import Resume
 from papilio._replication.shelf import Shelf
 from papilio._replication.sync import synchronize
-from papilio._runtime import _gpus
+from papilio._runtime import _gpus, _notes
 from papilio._state import companions
 from papilio._state.replica import Replica
 from papilio._validation.accounts import Accounts
@@ -361,7 +361,10 @@ class Job:
         membership = self.membership
         place = str(Place(loop, stretch=Stretch.END))
         membership.publish_progress(self.position.epoch, finishing=True)
-        deadline = time.monotonic() + membership.followers.busy_limit
+        serves_until = time.monotonic()
+        if self._resume and Place.parse(self._resume.place).loop == loop:
+            serves_until += self._resume.begin_serving()
+        deadline = serves_until + membership.followers.busy_limit
         membership.assemble()
         equalize()
         if self.accounts:
@@ -372,7 +375,8 @@ class Job:
             late, miners = membership.latecomers(), self.role.awaited_miners()
             if time.monotonic() >= deadline:
                 late, miners = [], 0
-            counts = membership.gather(len(late) + miners).validators
+            serves = time.monotonic() < serves_until
+            counts = membership.gather(len(late) + miners + serves).validators
             ends = membership.joined and not any(counts.values())
             if all(self.unit.gather("the last boundary of a loop", ends)):
                 break
@@ -382,4 +386,5 @@ class Job:
                 )
             time.sleep(POLL)
         membership.on_finished()
+        _notes.tell(_notes.Note.FINISHED)
         membership.publish_progress(self.position.epoch)
