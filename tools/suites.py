@@ -87,6 +87,11 @@ SUITES = {
     "replay-soak": entry("Replay 300 updates of honest DiLoCo miners and measure the cost",
                          "extension", f"{SOAK} {TIMED} {PYTEST} -k 'honest or cost' "
                          "tests/integration/pools/test_replayed_miners.py"),
+    "honest-pay": entry("Measure the pay of honest miners with dropout, masks and crops",
+                        "stand-in", f"{FRAMEWORKS}/environment.sh",
+                        f"{FRAMEWORKS_PYTHON} tests/integration/pools/honest_pay.py"),
+    "harmful-miners": entry("Measure the harm of three miners among ten, and the cost of audits",
+                            "extension", f"{PYTHON} tests/integration/pools/harmful_miners.py"),
     "swarm": entry("Run 1,000 miners without torch against four validators", "extension",
                    f"{PYTHON} bench/miners/swarm.py"),
     "sim-miners": entry("Simulate a day with 10,000 miners and 32 validators", "extension",

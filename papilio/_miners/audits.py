@@ -201,29 +201,3 @@ def _joined(shards: ShardRanges) -> ShardRanges:
         continues = shard in last and last[shard][2] == start
         last[shard] = (shard, last[shard][1] if continues else start, stop, ended)
     return list(last.values())
-
-
-_LEAST_CONTROL = 0.04  # the agreement of two honest runs, below which an audit is void
-_LEAST_SIGNAL = 1.5  # the same, in times the doubt; below it, noise could pass
-_WEAK_CONTROL = 0.1  # the agreement below which an audit can pass, but cannot fail
-_CHANCE, _MOMENTUM = 5.0, 4.0  # measured; see tests/integration/diloco/test_replay_outcomes.py
-
-
-def agreement(with_replay: float, with_others: float) -> float:
-    """From an update's cosines with the replay, and with a run on other batches."""
-    common = max(0.0, with_others)
-    return (with_replay - common) / (1 - common) if common < 1 else 0.0
-
-
-def quotient(of_miner: float, of_control: float, dimensions: float, steps: float) -> float | None:
-    """From their agreements. None makes the audit void.
-
-    The miner gets the benefit of the doubt, which is about three standard deviations. It comes from
-    chance in a small model, and from the unknown momentum at the start of a short update.
-    """
-    doubt = math.hypot(_CHANCE / dimensions**0.5, _MOMENTUM * of_control * (1 - of_control) / steps)
-    if of_control < max(_LEAST_CONTROL, _LEAST_SIGNAL * doubt):
-        return None
-    if of_control < _WEAK_CONTROL:  # here, the doubt would hide half of the work
-        return of_miner / of_control if of_miner >= MARK * of_control else None
-    return (of_miner + doubt) / of_control
