@@ -34,6 +34,9 @@ jobs:
           - suite NAME=mutants
           - suite NAME=wan-tests
           - suite NAME=replay-soak
+          - suite NAME=sim-miners
+          - suite NAME=honest-pay
+          - suite NAME=harmful-miners
           - suite NAME=conformance
           - suite NAME=frameworks
     steps:

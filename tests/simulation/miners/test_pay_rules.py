@@ -1,0 +1,148 @@
+"""The pure rules of pay, pauses, convictions, budgets and claims, with exact expected values."""
+
+import random
+
+import pytest
+
+from papilio._diloco.shares import Shares
+from papilio._miners import admission, follower, lending, seats
+from papilio._miners.audits import Audits, Segment
+from papilio._miners.messages import News, Part, Phase, Report
+from papilio._miners.registry import Registry
+from papilio._miners.seats import Attendance, Delivery, Presence, Update
+from papilio._miners.standings import Outcome, Standing, Verdict
+from papilio._state.records import Position
+
+pytestmark = pytest.mark.quick
+
+STEPS = 50
+BATCH = 4
+LIMITS = admission.Limits(samples=STEPS * BATCH, exact=True, deals=True)
+
+
+def verdict(outcome, trial=False, samples=0):
+    return Verdict(1, 1000, "", trial, outcome, 1.0, samples, credit=1.0)
+
+
+def delivery(parts, steps=STEPS, cosine=0.0):
+    return Delivery(1, steps, parts, "", 1.0, "", 0.0, 0.0, cosine)
+
+
+def registry_with(*keys):
+    registry = Registry(Shares(), Position())
+    registry.shares.begin(0, BATCH, 0)
+    registry.advance(Phase.TRAINS, replays=True)
+    present = [Presence(key, key // 1000, 1, Report()) for key in keys]
+    registry.attend({0: Attendance(present, [], [], [], [])}, 0)
+    registry.standings = {key // 1000: Standing(admitted=True) for key in keys}
+    return registry
+
+
+def part_of(registry, key, units, samples=0):
+    registry.shares.lend(key, units)
+    return [Part(key, registry.seats[key].lease, samples, registry.shares.held[key], [])]
+
+
+def test_failed_trials_double_the_pause_and_never_convict():
+    standing = Standing()
+    rounds = []
+    for _ in range(6):
+        standing.judge(verdict(Outcome.FAILED, trial=True), 0, 0, standing.next_trial)
+        rounds.append(standing.next_trial)
+    assert rounds == [1, 3, 7, 15, 31, 63] and not standing.is_guilty(1)
+
+
+@pytest.mark.parametrize(
+    ("auditors", "validators", "is_guilty"),
+    [([0] * 3, 1, False), ([0] * 4, 1, True), ([0] * 20 + [1], 2, False), ([0, 1] * 2, 2, True)],
+)
+def test_a_conviction_needs_two_validators_and_passes_do_not_undo_it(
+    auditors, validators, is_guilty
+):
+    standing = Standing()
+    for auditor in auditors:
+        standing.judge(verdict(Outcome.PASSED), auditor, auditor, 0)
+        standing.judge(verdict(Outcome.FAILED), auditor, auditor, 0)
+    assert standing.is_guilty(validators) == is_guilty
+
+
+@pytest.mark.parametrize(("audits", "setbacks", "home"), [(0, [], 5), (1, [], 7), (1, [7], 5)])
+def test_a_miner_avoids_the_home_at_which_it_has_failed(audits, setbacks, home):
+    lease = registry_with(1000).lease_of(1000, 1)._replace(audits=audits, setbacks=setbacks)
+    assert follower.choose_home([5, 7], News(replays=True), lease) == home
+
+
+def test_lost_work_is_paid_once_and_at_the_record():
+    standing = Standing(pending=100, verified=300, failed=100)
+    payments = [standing.on_evidence(20, round) for round in range(6)]
+    assert payments == [(0, 0)] * 4 + [(60, 20), (0, 0)]
+    assert standing.judge(verdict(Outcome.PASSED, samples=100), 0, 0, 6) == (20, 0)
+
+
+def audited_rounds(miners, rounds, cost, newcomers=False, leaves=None):
+    """Returns the rounds of the first miner's audits, and the share of steps that all cost."""
+    audits = Audits(80, random.Random(0))
+    standings = {serial: Standing(pending=10**9) for serial in range(miners)}
+    audited = []
+    spent = 0
+    for round in range(1, rounds + 1):
+        present = range(bool(leaves and round > leaves), miners)
+        for serial in present:
+            audits.add(Update(0, serial, delivery([Part(0, 0, 1, [], [])]), 1, []), None, round)
+        if newcomers:
+            audits.add_trial(Segment(miners + round, "", [0], None, trial=True))
+        audits.on_own_steps(STEPS)
+        audits.advance(round, STEPS, standings, present)
+        while segment := audits.begin():
+            steps = 32 if segment.trial else cost
+            audits.conclude(float(not segment.trial), steps)
+            standings.get(segment.serial, Standing()).streak += 1
+            audited += [round] * (segment.serial == 0)
+            spent += steps
+    return audited, spent / (spent + rounds * STEPS)
+
+
+def test_audits_come_after_twice_as_many_updates():
+    assert audited_rounds(1, 290, cost=1)[0] == [4, 12, 28, 60, 124, 204, 284]
+
+
+def test_endless_newcomers_neither_exceed_the_budget_nor_delay_a_departure():
+    audited, share = audited_rounds(10, 1000, cost=2 * STEPS, newcomers=True, leaves=15)
+    assert audited == [4, 16] and 0.1 < share < 0.13
+
+
+@pytest.mark.parametrize("claimed", [0, 10**12])
+@pytest.mark.parametrize(("exact", "counted"), [(True, 200), (False, 300)])
+def test_an_update_counts_with_the_dealt_samples(claimed, exact, counted):
+    registry = registry_with(1000)
+    rows = {0: [delivery(part_of(registry, 1000, STEPS, claimed))]}
+    (update,), _ = admission.admit(registry, rows, LIMITS._replace(exact=exact, item_size=1.5))
+    assert update.samples == counted
+
+
+@pytest.mark.parametrize(("proven", "weight"), [(0, 200), (700, 700), (9000, 4000)])
+def test_only_audited_work_raises_the_weight_of_an_invitation(proven, weight):
+    registry = registry_with(1000, 1001)
+    registry.standings[1].proven = proven
+    rows = {key: [delivery(part_of(registry, key, 1000))] for key in registry.seats}
+    updates, _ = admission.admit(registry, rows, LIMITS)
+    assert [(update.samples, update.weight) for update in updates] == [(4000, weight)] * 2
+
+
+def test_opposed_and_unauditable_updates_stay_out_and_their_data_is_dealt_again():
+    registry = registry_with(1000, 2000, 3000)
+    claims = {1000: (STEPS, 0.5), 2000: (STEPS, -0.5), 3000: (1, 0.5)}
+    rows = {0: [delivery(part_of(registry, key, STEPS), *claims[key]) for key in claims]}
+    _, refused = admission.admit(registry, rows, LIMITS)
+    assert refused == {2000: seats.OPPOSED, 3000: seats.SHORT}
+    assert [start for start, _ in registry.shares.free] == [STEPS]
+
+
+def test_false_reports_neither_prevent_trials_nor_start_endless_rounds():
+    registry = registry_with(1000, 2000)
+    del registry.standings[2]
+    registry.reports[1000] = Report(waits=1, hungry=registry.seats[1000].dealt, due=0, end=0)
+    registry.reports[2000] = Report(waits=1, hungry=registry.seats[2000].dealt)
+    lending.lend(registry, lending.Terms(0, STEPS, ()), starves=False)
+    assert registry.seats[2000].trial
+    assert sum(registry.grant_round([]) for _ in range(100)) == 2
