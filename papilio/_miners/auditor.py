@@ -181,10 +181,10 @@ class Auditor:
         round = training.replica.totals.rounds
         present = {seat.serial for seat in registry.seats.values()}
         with self._server.changed:
-            needed = (2 * len(self.audits.open) + 2) * training.every  # replays count as steps
+            needed = (4 * len(self.audits.open) + 2) * training.every  # replays count as steps
             left = (training.last_step or math.inf) - self._job.position.step
             if self._last_call < 0 and left <= needed and self.audits.open:
-                self._last_call = round
+                self._last_call = round + 1  # the round under way has opened segments already
             until = math.inf if drains else self._last_call
             self.audits.advance(round, training.every, registry.standings, present, until)
             tasks = [segment.evidence.task for segment in self.audits.segments()]
