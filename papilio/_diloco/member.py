@@ -78,11 +78,15 @@ class Member:
         job = self._job
         if job.group.is_shut_down or not (job.membership.joined and job.local_steps):
             return
-        if thread := self._thread:
+        while thread := self._thread:
             self.handoff.exit(outcome)
             thread.join(self._training.busy_limit)
             if self.handoff.outcome in (Outcome.RUNNING, Outcome.OUTSIDE):
                 return
+            self._reclaim_group()
+            may_be_apart = self._replica.is_sharded and outcome == Outcome.INTERRUPTED
+            if self.handoff.outcome in (Outcome.SAVE, Outcome.REGROUP) and not may_be_apart:
+                self._pause(self.handoff.outcome)  # the others expect this rank there
         if self.handoff.outcome in (Outcome.INTERRUPTED, Outcome.ENDED):
             outcome = self.handoff.outcome
         elif len(job.membership.members) > 1:  # the others may be in any collective

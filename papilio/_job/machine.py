@@ -2,7 +2,8 @@
 
 import contextlib
 import functools
-import pathlib
+import io
+import os
 import sys
 import zlib
 
@@ -15,8 +16,12 @@ from papilio._job.job import Job
 def program() -> dict[str, str]:
     """It has only checksums, because strangers see it."""
     script = b""
-    with contextlib.suppress(OSError, IndexError):
-        script = pathlib.Path(sys.argv[0]).read_bytes().replace(b"\r\n", b"\n")
+    # The launcher of an open job redirects open_code() to the published script.
+    with (
+        contextlib.suppress(OSError, IndexError),
+        io.open_code(os.path.abspath(sys.argv[0])) as file,
+    ):
+        script = file.read().replace(b"\r\n", b"\n")
     return {
         "the script's checksum": f"{zlib.crc32(script):08x}",
         "the arguments' checksum": f"{zlib.crc32(ascii(sys.argv[1:]).encode()):08x}",

@@ -217,6 +217,8 @@ class Auditor:
             if not proof or all(file.is_intact() for file in proof.files):
                 raise
             finding = task = None
+        if proof and finding and not all(file.is_intact() for file in proof.files):
+            finding = task = None  # the replay may have read damaged files
         with self._server.changed:
             if proof and finding:
                 share = finding.samples / proof.samples if proof.samples else 1

@@ -135,8 +135,12 @@ class Audits:
                 self._due[serial] = math.inf
             elif serial not in present:
                 self._due[serial] = _FOR_DEPARTURES * steps
-            elif segment.updates >= min(self._every, _FIRST << min(standing.streak, 32)):
+            elif segment.updates >= self._interval(standing):
                 self._due[serial] = 0 if standing.streak else _FOR_NEWCOMERS * steps
+
+    def _interval(self, standing: Standing) -> int:
+        first = 1 if standing.failures else _FIRST
+        return min(self._every, first << min(standing.streak, 32))
 
     def next(self) -> Segment | None:
         """Returns the most urgent audit that the budgets allow."""

@@ -67,7 +67,8 @@ def _wish(registry: Registry, terms: Terms, seat: Seat, report: Report) -> int:
         return 1 if registry.position.shards else TRIAL_STEPS * stride
     if seat.pace and seat.granted_in != terms.round:
         return -(-2 * seat.pace // stride) * stride
-    first = 1 if registry.position.shards else max(1, terms.steps // 4) * stride
+    least = 2 * LEAST_STEPS if registry.stage.replays else 1  # it gets none during a round
+    first = 1 if registry.position.shards else max(least, terms.steps // 4) * stride
     return 2 * seat.grant or first
 
 
