@@ -25,7 +25,7 @@ if __name__ == "__main__":
 with instrumented:
     from papilio._invitations import join_code
     from papilio._miners.library import Library
-    from papilio._miners.messages import Claim, Part, Recipe, Report, pack, unpack
+    from papilio._miners.messages import PROTOCOL, Claim, Part, Recipe, Report, pack, unpack
     from papilio._miners.pieces import Coding
     from papilio._miners.server import Server
     from papilio._miners.spool import Spool
@@ -72,13 +72,14 @@ def serve_applicant(data):
 
 @functools.cache
 def open_spool():
-    return Spool(Coding(4, np.dtype(np.float32), "raw"))
+    folder = tempfile.TemporaryDirectory()
+    return Spool(Coding(4, np.dtype(np.float32), "raw"), pathlib.Path(folder.name)), folder
 
 
 def serve_miner(data):
     gate, library = SimpleNamespace(refusal=nothing, on_notice=nothing), Library(0)
     library.add_result(1, b"{}", [b"mean"])
-    server = Server(SimpleNamespace(send=nothing), open_spool(), library, gate)
+    server = Server(SimpleNamespace(send=nothing), open_spool()[0], library, gate)
     server.set_validators({"all": []})
     for index, message in enumerate(data.split(SEPARATOR)):
         with server.changed:
@@ -97,12 +98,16 @@ def seeds():
     for kind in ("manifest", "apply", "files"):
         first = pack(kind, [1, offered.digest, "anna", "proof"])
         yield b"\2" + first + SEPARATOR + pack("get", [[0, 3], [1, 0]])
-    part, recipe = Part(1000, 1, 8, [(0, 8)], []), Recipe([(0, 1)], False, [(0.1, 0.1)], True)
+    part, recipe = Part(1000, 1, 8, [(0, 8)], []), Recipe([(0, 1)])
     upload = [
         pack("claim", [Claim(1, 8, False, [part], recipe), False]),
         pack("piece", 0, b"a" * 16),
     ]
-    start = [pack("hello", [1, 1000, 7]), pack("report", Report(1)), pack("get", [0, "mean/1", 0])]
+    start = [
+        pack("hello", [PROTOCOL, 1000, 7]),
+        pack("report", Report(1)),
+        pack("get", [0, "mean/1", 0]),
+    ]
     yield b"\3" + SEPARATOR.join([*start, *upload, pack("pong", 1)])
 
 

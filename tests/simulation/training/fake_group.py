@@ -261,7 +261,7 @@ class FakeGroup(Group):
 
 def no_followers(busy_limit):
     """The job has no other groups."""
-    names = ("discover", "withdraw", "install", "discard")
+    names = ("discover", "withdraw", "install", "discard", "ignore")
     nothing = dict.fromkeys(names, lambda *_, **__: None)
     live = types.SimpleNamespace(**nothing)
     return types.SimpleNamespace(evicted=False, busy_limit=busy_limit, live=live, **nothing)

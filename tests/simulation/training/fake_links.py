@@ -5,7 +5,7 @@ import functools
 import types
 import zlib
 
-from virtual_time import Scheduler, now
+from virtual_time import Scheduler, Thread, now
 
 from papilio import _native
 from papilio._group.group import Credentials
@@ -35,6 +35,9 @@ class FakeMail:
 
     def serve(self, topic, handler):
         self._handlers[topic] = handler
+
+    def spawn(self, target, *arguments):
+        Thread(target, arguments).start()
 
     def links(self):
         return self._world.links
@@ -114,4 +117,7 @@ class NoStore:
     """Replaces ``Notes`` and ``Backups``."""
 
     private, found = True, {}
-    __init__ = leave = look_up = wait = put = fetch = lambda *_: None
+    __init__ = leave = look_up = wait = put = fetch = hold = replace = lambda *_: None
+
+    def own(self, name):
+        return b"the generators of a rank"

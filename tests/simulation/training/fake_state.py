@@ -58,22 +58,25 @@ class Stream:
 
 
 class Dataset(Stream, Indexed):
-    pass
+    def load_lists(self, lists, salt):
+        return map(self.load_items, lists)
 
 
 class Shards(Dataset):
     """The same samples, in shards of four."""
 
     workers, has_marks = 2, False
+    drops_last = False
 
     def __init__(self, size, unit):
         super().__init__(size, unit)
         self.count = -(-size // 4)
 
-    def read(self, shard, start):
+    def read(self, shard, start, size=0, salt=0):
+        size = size or self.unit
         items = range(self._size)[4 * shard : 4 * shard + 4]
-        for done in range(start.done, len(items), self.unit):
-            batch = self.load_items(items[done : done + self.unit])
+        for done in range(start.done, len(items), size):
+            batch = self.load_items(items[done : done + size])
             yield Read(batch, len(batch), Place(done + len(batch)))
 
 

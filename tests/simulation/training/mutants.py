@@ -1,10 +1,14 @@
 """Disables one rule at a time, by replacing a piece of its source."""
 
+import contextlib
 import inspect
+import itertools
 import pkgutil
 import textwrap
 
+import mined_job
 import simulated_job
+from mined_plan import Ending, Event, Loss, plan_of
 
 # The function, the text that is replaced, its replacement, and what the simulation must report.
 MUTANTS = {
@@ -38,15 +42,136 @@ MUTANTS = {
 }  # fmt: skip
 
 
-def first_failure(rule):
-    name, old, new, _ = MUTANTS[rule]
+def _stops(plan, event):
+    faults = [(fault.event, fault.member or 0, fault.loss) for fault in plan.faults]
+    return plan.slots == 1 and faults == [(event, 0, Loss.NOTHING)]
+
+
+def _cheats(plan, factor):
+    return plan.ending == Ending.DATA and any(miner.factor == factor for miner in plan.miners)
+
+
+def _lies_in(plan, name):
+    return any(name in field for miner in plan.miners for field in miner.lies)
+
+
+def _departs(plan):
+    leaves = any(plan.miner(fault.member) for fault in plan.faults if not fault.returns)
+    return leaves and plan.last_step > 100 and plan.audit_every == 80
+
+
+# The same for audited jobs. A last entry selects the plans in which the rule can matter.
+PAY_MUTANTS = {
+    "the end of a loop pays": (
+        "_miners.home:Home.settle", "self.pay_rest()", "pass", "unpaid at the end",
+        lambda plan: plan.ending == Ending.FINISH,
+    ),
+    "the end of the script pays": (
+        "_diloco.member:Member.exit", "self.role.miners.pay_rest()", "pass", "unpaid at the end",
+        lambda plan: plan.ending == Ending.BREAK,
+    ),
+    "Ctrl-C saves": (
+        "_diloco.member:Member.exit", "job.checkpoints.outdated", "False", "lost progress",
+        lambda plan: _stops(plan, Event.INTERRUPT),
+    ),
+    "a new run takes over the pending samples": (
+        "_miners.home:Home.begin", "self._payroll.open()", "pass", "unpaid",
+        lambda plan: _stops(plan, Event.KILL),
+    ),
+    "a restarted home continues its audits": (
+        "_miners.evidence:load", "return segments", "return []", "cheater",
+        lambda plan: _stops(plan, Event.INTERRUPT) and _cheats(plan, 0.5),
+    ),
+    "a departure makes an audit due": (
+        "_miners.audits:Audits.advance", "serial not in present", "False", "after it has left",
+        _departs,
+    ),
+    "work without evidence is paid": (
+        "_miners.standings:Standing.on_evidence", ">= _GRACE", "< 0", "after it has left",
+        lambda plan: _departs(plan) and any(fault.event == Event.DAMAGE for fault in plan.faults),
+    ),
+    "damaged evidence is not replayed": (
+        "_miners.spool:Stored.is_intact", "checksum == self.checksum", "True", "",
+        lambda plan: any(fault.event == Event.DAMAGE for fault in plan.faults),
+    ),
+    "samples are decided once": (
+        "_miners.standings:Standing.pay", "self.pending -= samples", "pass", "paid twice",
+        lambda plan: plan.ending == Ending.DATA,
+    ),
+    "a miner's units are used up": (
+        "_miners.admission:commit", "_consume(registry, update.delivery.parts)", "pass",
+        "counted twice", lambda plan: plan.ending == Ending.DATA,
+    ),
+    "the units of a miner that has left are dealt again": (
+        "_miners.registry:Registry._remove", "shares.release(key)", "shares.held.pop(key, 0)",
+        "never counted", lambda plan: plan.ending == Ending.DATA and _departs(plan),
+    ),
+    "an update names the weights that it has merged": (
+        "_miners.outbox:Outbox.on_merged", "self._merges.append((steps, round))", "pass", "",
+        lambda plan: plan.audit_every == 1,
+    ),
+    "samples are counted from the dealt units": (
+        "_miners.admission:_bounded", "_samples_of(registry, part, limits)", "part.samples",
+        "samples", lambda plan: _lies_in(plan, "samples"),
+    ),
+    "a claim covers only dealt units": (
+        "_miners.admission:is_valid", "not registry.shares.holds(part.key, used)", "False", "",
+        lambda plan: _lies_in(plan, "spans") and not plan.by_shard,
+    ),
+    "a miner's text is escaped": (
+        "_miners.gate:Gate.on_notice", "ascii(", "(", "written to the log",
+        lambda plan: _lies_in(plan, "refusal"),
+    ),
+    "updates are clipped": (
+        "_miners.summation:Summation.add", "if reference:", "if False:", "too far",
+        lambda plan: _cheats(plan, 7.0),
+    ),
+    "a failed audit pays nothing": (
+        "_miners.standings:Standing.judge", "verdict.samples, 0.0)", "verdict.samples, 1.0)",
+        "cheater", lambda plan: _cheats(plan, 0.5),
+    ),
+    "the pause before a trial doubles": (
+        "_miners.standings:Standing.set_back", "2 ** (len(self.setbacks) - 1)", "0", "trials",
+        lambda plan: plan.wrong_replayer is not None or _lies_in(plan, "piece"),
+    ),
+    "one failed audit does not convict": (
+        "_miners.standings:Standing.is_guilty", ">= CONVICTING and is_confirmed", "> 0", "",
+        lambda plan: plan.wrong_replayer is not None,
+    ),
+    "validators sign only what they have computed": (
+        "_ledger.agreement:Agreement._approves", "objection is None", "True", "",
+        lambda plan: plan.forger is not None,
+    ),
+}  # fmt: skip
+
+
+@contextlib.contextmanager
+def _disabled(name, old, new):
     function = pkgutil.resolve_name(f"papilio.{name}")
-    source, scope = textwrap.dedent(inspect.getsource(function)), {}
+    source = textwrap.dedent(inspect.getsource(function))
     assert source.count(old) == 1, f"{name} has changed"
+    scope = {}
     exec(source.replace(old, new), function.__globals__, scope)
-    with simulated_job.fakes():
-        code, function.__code__ = function.__code__, scope[function.__name__].__code__
-        try:
-            return simulated_job.simulate(range(2000))[0]
-        finally:
-            function.__code__ = code
+    code = function.__code__
+    function.__code__ = scope[function.__name__].__code__
+    try:
+        yield
+    finally:
+        function.__code__ = code
+
+
+def first_failure(rule):
+    with simulated_job.fakes(), _disabled(*MUTANTS[rule][:3]):
+        return simulated_job.simulate(range(2000))[0]
+
+
+def first_failure_of_pay(rule):
+    """Returns the failure of a job that passes with the rule, or None. It needs the fakes."""
+    *change, expected, matters = PAY_MUTANTS[rule]
+    seeds = (seed for seed in itertools.count() if matters(plan_of(seed)))
+    for seed in itertools.islice(seeds, 60):
+        with _disabled(*change):
+            failure, _ = mined_job.simulate([seed])
+        if failure and expected in failure and not mined_job.simulate([seed])[0]:
+            return failure
+    return None

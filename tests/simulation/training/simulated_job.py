@@ -11,20 +11,17 @@ import contextlib
 import copy
 import dataclasses
 import functools
-import gc
 import random
 import sys
 import traceback
 import types
-from unittest import mock
 
 import fake_links
 import fake_state
+import surroundings
 import virtual_time
 from fake_group import PATIENCE, FakeGroup, Term, no_followers
 
-from papilio import _native
-from papilio._diloco import handoff, rounds
 from papilio._diloco.host import Host
 from papilio._diloco.loops import DiLoCoLoops
 from papilio._diloco.member import Member
@@ -37,22 +34,19 @@ from papilio._elastic.loops import SyncLoops
 from papilio._elastic.training import SyncTraining
 from papilio._errors import Evicted, QuorumLost
 from papilio._group import group as real_group
-from papilio._group import view
 from papilio._internet.entrance import Entrance
 from papilio._job.attachment import Attachment
 from papilio._job.job import Job
 from papilio._job.settings import Settings
 from papilio._ledger import ledger
 from papilio._ledger.chain import Chain
-from papilio._links import link_discovery, mail
-from papilio._membership import watch
+from papilio._links import link_discovery
 from papilio._membership.membership import Membership
-from papilio._replication import order, shards, sync
+from papilio._replication import sync
 from papilio._validation import accounts
 
 _LIMIT = 300.0  # virtual seconds
 _BUSY_TIMEOUT = 4.0
-_KEYS = ("public_key", "make_proof")
 _EARLIER_RUN = -1  # the seed of the job whose ledger some latecomers bring
 
 
@@ -325,40 +319,15 @@ def _earlier_ledger():
 @contextlib.contextmanager
 def fakes():
     """Replaces the surroundings of the training layer."""
-    folder = types.SimpleNamespace(path=types.SimpleNamespace(mkdir=lambda **_: None))
     replacements = [
-        (handoff, "threading", virtual_time.threading),
-        (watch, "threading", virtual_time.threading),
-        (mail, "of", lambda network: network.mail),
-        (link_discovery, "Notes", fake_links.NoStore),
-        (link_discovery, "Backups", fake_links.NoStore),
         (sync, "Donor", fake_state.Donor),
         (sync, "receive", fake_state.receive),
-        (order, "source_of", lambda loader, repeatable: loader),
-        (order, "shards_of", lambda loader: hasattr(loader, "count") and loader),
-        (shards, "copy_of", list),
         (ledger, "_load", _load_ledger),
         (ledger, "LedgerFile", _LedgerFile),
-        (ledger, "JobFolder", lambda owner: folder),
         (accounts, "WINDOW", 2),
     ]
-    # All members compute the same keys and verify the same signatures.
-    for module, name in [(_native.keys(), "verify"), *((_native.load(), one) for one in _KEYS)]:
-        replacements.append((module, name, functools.lru_cache(getattr(module, name))))
-    for thread in (watch.Watch, rounds.Rounds):
-        replacements += [(thread, "start", virtual_time.start), (thread, "join", virtual_time.join)]
-    everywhere = {
-        "time": (sys.modules["time"], virtual_time.time),
-        "is_miner": (view.is_miner, lambda record: record.startswith("miner")),
-    }
-    for module in [one for name, one in sys.modules.items() if name.startswith("papilio._")]:
-        for name, (real, fake) in everywhere.items():
-            replacements += [(module, name, fake)] * (vars(module).get(name) is real)
-    with contextlib.ExitStack() as stack:
-        for replacement in replacements:
-            stack.enter_context(mock.patch.object(*replacement))
+    with surroundings.replaced(replacements):
         _earlier_ledger()
-        gc.freeze()  # each collection would walk all that torch has imported
         yield
 
 

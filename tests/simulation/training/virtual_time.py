@@ -57,8 +57,10 @@ class Scheduler:
             one.append((task, task.turn))
         if timeout is not None:
             self.resume(task, task.turn, timeout)
-        self._main.switch()
-        task.turn += 1
+        try:
+            self._main.switch()
+        finally:
+            task.turn += 1
 
     def run(self, done, limit):
         while self._queue and self.now < limit and not done():
@@ -72,7 +74,7 @@ class Scheduler:
     def close(self):
         self._over = True
         for task in self._tasks:
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(Exception, SystemExit, KeyboardInterrupt):
                 task.throw()
 
 
@@ -86,6 +88,10 @@ class Waiters(list):
 
 def now():
     return Scheduler.current.now
+
+
+def current_host():
+    return greenlet.getcurrent().host
 
 
 def _poll(timeout, *waiters):
@@ -117,8 +123,17 @@ class Condition(contextlib.nullcontext):
         self._waiters = Waiters()
         self.notify_all = self._waiters.notify
 
-    def wait(self, timeout):
-        _poll(timeout, self._waiters, greenlet.getcurrent().host.conditions)
+    def acquire(self, blocking=True):
+        return True
+
+    def release(self):
+        pass
+
+    def wait(self, timeout=None):
+        if timeout is None:  # a future waits only once
+            Scheduler.current.block(None, self._waiters)
+        else:
+            _poll(timeout, self._waiters, current_host().conditions)
 
     def wait_for(self, predicate, timeout):
         deadline = now() + timeout
@@ -137,12 +152,25 @@ def start(thread):
     thread.task = Scheduler.current.spawn(greenlet.getcurrent().host, run)
 
 
-def join(thread, timeout):
+def join(thread, timeout=None):
     if not thread.task.dead:
         Scheduler.current.block(timeout, thread.ended)
 
 
-threading = types.SimpleNamespace(Event=Event, Condition=Condition, Lock=contextlib.nullcontext)
+class Thread:
+    def __init__(self, target, args=(), name="", daemon=True):
+        self.run = lambda: target(*args)
+
+    def is_alive(self):
+        return not self.task.dead
+
+    start = start
+    join = join
+
+
+threading = types.SimpleNamespace(
+    Event=Event, Condition=Condition, Lock=Condition, RLock=Condition, Thread=Thread
+)
 time = types.SimpleNamespace(
     monotonic=now,
     perf_counter=now,

@@ -1,0 +1,56 @@
+"""Real validators and miners under stops, lost disks and lies, in virtual time."""
+
+import pytest
+import tiers
+from cluster import Cluster
+from lies import FIELDS
+from mined_plan import Ending
+from mutants import PAY_MUTANTS
+from paths import TESTS
+
+pytestmark = pytest.mark.timeout(900)
+
+JOBS = [range(20), range(20, 400)]
+FUZZED_JOBS = [range(6), range(6, 100)]
+RULES = list(PAY_MUTANTS)
+
+
+def evaluate(expression):
+    """The fakes replace parts of the package, so they get a process of their own."""
+    source = f"""
+import sys
+sys.path.insert(0, {str(TESTS / "simulation/training")!r})
+import mined_job, mutants
+with mined_job.fakes():
+    result = {expression}
+"""
+    with Cluster(1, init=False) as ranks:
+        return ranks[0].run(source, timeout=880)
+
+
+@pytest.mark.parametrize("seeds", tiers.cases(JOBS, ci=JOBS[:1]), ids=str)
+def test_honest_work_is_paid_once_however_the_job_stops(seeds):
+    failure, counts = evaluate(f"mined_job.simulate({seeds})")
+    assert failure is None
+    assert counts["paid miners"] > len(seeds) / 2
+    events = ["Ctrl-C of the job", "kill of the job", "resumes", "passed audits"]
+    assert counts.keys() >= {*events, *(ending.value for ending in Ending)}
+
+
+@pytest.mark.parametrize("seeds", tiers.cases(FUZZED_JOBS, ci=FUZZED_JOBS[:1]), ids=str)
+def test_no_value_in_a_message_harms_a_validator(seeds):
+    failure, counts = evaluate(f"mined_job.simulate({seeds}, fuzzes=True)")
+    assert failure is None
+    assert counts["paid miners"] >= len(seeds) / 2
+    assert counts["invented messages"] > 50 * len(seeds)
+    assert sum(event.startswith("lies in") for event in counts) > len(FIELDS) / 2
+
+
+def test_a_seed_decides_the_whole_job():
+    first, _, again = evaluate("[mined_job.run_job(seed) for seed in (1, 2, 1)]")
+    assert first == again
+
+
+@pytest.mark.parametrize("rule", tiers.cases(RULES, ci=RULES[:1]))
+def test_the_simulation_notices_a_disabled_rule(rule):
+    assert evaluate(f"mutants.first_failure_of_pay({rule!r})")
