@@ -198,7 +198,7 @@ class Miner(MemberRole):
         self._replica.between_steps()
         while True:
             stage = -1
-            least = self._await(is_open).stage
+            least = self._await(lambda news: bool(self._client.home) and is_open(news)).stage
             self._link.begin_stage(Report(loads=loads))
             with self._reporting_refusal(), contextlib.suppress(ConnectionError):
                 self._verify_in_advance()
