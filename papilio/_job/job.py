@@ -4,7 +4,7 @@ import contextlib
 import pathlib
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
@@ -40,6 +40,13 @@ from papilio._validation.accounts import Accounts
 WARM_UP_STEP = 1
 _TRIES = 8  # of joining
 _BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
+
+
+class _Delay(NamedTuple):
+    """Why a member stays at the end of a loop."""
+
+    awaited: int  # ranks that lack the final state
+    serves: bool
 
 
 def open_membership(
@@ -376,8 +383,13 @@ class Job:
             if time.monotonic() >= deadline:
                 late, miners = [], 0
             serves = time.monotonic() < serves_until
-            counts = membership.gather(len(late) + miners + serves).validators
-            ends = membership.joined and not any(counts.values())
+            reasons = membership.gather(_Delay(len(late) + miners, serves)).validators.values()
+            if not serves and any(reason.serves for reason in reasons):
+                self.replica.say_once(
+                    "this rank has the final model, and continues its script once the founder has "
+                    "stopped serving it (--serve)"
+                )
+            ends = membership.joined and not any(map(any, reasons))
             if all(self.unit.gather("the last boundary of a loop", ends)):
                 break
             for rank in late:

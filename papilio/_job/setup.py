@@ -122,6 +122,13 @@ def manifest() -> str | None:
 
 def check_launch(rank: int, settings: Settings, is_diloco: bool) -> None:
     """Raises ValueError if the launcher's flags need another kind of job."""
+    # Under attach(), a job admits members only after some steps, which a finished one lacks.
+    if _environment.text("PAPILIO_SERVE") and not (is_diloco or manifest()):
+        _notes.tell(_notes.Note.REFUSED)
+        raise ValueError(
+            f"papilio: rank {rank} was started with --serve, which needs DiLoCo. Under attach(), "
+            "pass --wait-for N instead, so that the absent members resume together with this host"
+        )
     if manifest() and not (is_diloco and settings.audit and settings.ledger is not None):
         flag, needed = "--open", 'audit=True, ledger="job.ledger"'
     elif _environment.text("PAPILIO_STATUS") and not (is_diloco and settings.ledger is not None):

@@ -142,7 +142,7 @@ class InvitedJob(contextlib.ExitStack):
             "PAPILIO_ANNOUNCE": options.announce,
             "PAPILIO_PEERS": " ".join(options.peer),
             "PAPILIO_WAIT_FOR": str(options.wait_for or 1),
-            "PAPILIO_SERVE": str(options.serve or 0),
+            "PAPILIO_SERVE": str(options.serve or ""),
         }
 
     def on_rank_ended(self, rank: int) -> None:
@@ -180,7 +180,7 @@ class InvitedJob(contextlib.ExitStack):
         if has_checkpoints and self._options.start:
             advice = (
                 ". To give its final model to members that were away, run the same command again "
-                "with --serve SECONDS"
+                "with --serve SECONDS (DiLoCo) or --wait-for RANKS (attach)"
             )
         say(f"the job has finished{advice}")
 

@@ -78,7 +78,7 @@ def add_run_flags(parser: argparse.ArgumentParser) -> None:
         "--serve",
         type=_duration,
         metavar="SECONDS",
-        help="if the job had already finished, offer its final model for so long "
+        help="if a DiLoCo job had already finished, offer its final model for so long "
         f"(0; with --open {SERVE_OPEN_JOB})",
     )
 

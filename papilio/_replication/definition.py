@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import zlib
 from collections.abc import Callable, Iterable
 from typing import NoReturn
@@ -16,6 +17,7 @@ from papilio._runtime import _notes
 from papilio._state.records import Position
 
 _AT_POSITION = "position "  # begins the name of a section that differs from the first position's
+_ARGUMENT = re.compile(r"\w+ of ")  # begins the name of a number of an optimizer or a scheduler
 _LISTED = 3  # differences in a message
 _LONGEST_REASON = 300  # bytes
 _LARGEST = 64 << 20  # bytes
@@ -209,9 +211,10 @@ class Definition:
         if self.invited:
             stored = _decode(self._of_job(SETUP)).get(Section.SETTINGS, {})
             applied = rates.apply(stored, current.get(Section.SETTINGS, {}))
-        settings = current.pop(Section.SETTINGS, {}).items()
-        rest = {name: text for name, text in settings if name.split()[0] not in applied}
-        self.mention({Section.SETTINGS: rest}, "the checkpoint, whose stored values apply")
+        settings = current.get(Section.SETTINGS, {})
+        loaded = {name: settings.pop(name) for name in list(settings) if _ARGUMENT.match(name)}
+        kept = {name: text for name, text in loaded.items() if name.split()[0] not in applied}
+        self.mention({Section.SETTINGS: kept}, "the checkpoint, whose stored values apply")
         if self.invited:
             self.mention(current, "the checkpoint")
         data = self._of_job([Section.ORDER, Section.SAMPLES])
