@@ -1,0 +1,185 @@
+"""An open job is started again: by a newer Papilio, with corrections, and after its end."""
+
+import json
+import os
+import pathlib
+import re
+import shutil
+import signal
+
+import paths
+import pytest
+from test_open_training import ANNA, BEN, Job, stop
+
+from bench.bed.invited import OWNER, InvitedJob
+
+pytestmark = pytest.mark.timeout(600)
+
+SCRIPT = pathlib.Path(__file__).with_name("open_script.py").read_text()
+STORED = paths.TESTS / "released/open/job-661febc7"
+STORED_PORT = 10661  # the join code contains it, and the kernel never picks so low a port
+STORED_STEP = 208
+
+
+class SmallJob(Job):
+    def __init__(self, folder, is_stored=False):
+        super().__init__(folder, SCRIPT)
+        if is_stored:
+            shutil.copytree(STORED, folder, dirs_exist_ok=True)
+            for path in folder.rglob("*.key"):
+                path.chmod(0o600)
+
+    def open(self, *flags, samples=32_000, rate=0.01):
+        founder = self.found("--open", *flags, "train.py", samples, rate)
+        founder.says("--join papilio1")
+        self.code = re.search(r"--join (\w+)", founder.text())[1]
+        self.digest = re.search(r"manifest +(\w+)", founder.text())[1]
+        return founder
+
+    def volunteer(self):
+        """The stored consent does not suffice, because the manifest names the version of torch."""
+        return super().volunteer("--folder=work", "--accept", self.digest)
+
+    def accounts(self):
+        scores = self.papilio(BEN, "scores", "../host0/job.ledger", "--json", "--trust", self.code)
+        assert scores.ends() == 0
+        return json.loads(scores.text())["members"]
+
+
+def test_a_job_of_661febc7_continues_with_the_same_accounts(tmp_path):
+    (before,) = json.loads((STORED / "scores.json").read_text())["members"]
+    paid_before = before["samples"] - before["unverified"]
+    with SmallJob(tmp_path, is_stored=True) as job:
+        founder = job.open("--listen", STORED_PORT)
+        assert job.code == (STORED / "code").read_text().strip()
+        anna = job.volunteer()
+        anna.until(lambda: job.member("anna")["paid_samples"] > before["samples"], "further pay")
+        stop(anna)
+        stop(founder)
+        assert founder.reports("start")[0]["step"] == STORED_STEP
+        assert "learning rate" not in founder.text()
+        (after,) = job.accounts()
+    assert (after["id"], after["name"]) == (before["id"], before["name"])
+    trained = sum(len(batch["ids"]) for batch in anna.reports("batch"))
+    assert 0 < after["samples"] - before["samples"] <= trained
+    assert after["samples"] - after["unverified"] > paid_before > 0
+    for path in ("host0/job.ledger", "host1/work/job.ledger.receipts"):
+        assert (tmp_path / path).read_bytes().startswith((STORED / path).read_bytes())
+
+
+def test_the_owner_corrects_the_data_and_the_rate_and_serves_the_final_model(tmp_path):
+    changes = {"samples": 4000, "rate": 0.002}
+    with SmallJob(tmp_path, is_stored=True) as job:
+        shutil.rmtree(job.host_folder(ANNA))  # it has the stored address
+        job.hold.unlink()
+        refused = job.open(**changes)
+        assert refused.ends() and not refused.reports("batch")
+        assert "samples is 4000 here, but 32000" in refused.text()
+        assert "papilio run --new-data" in refused.text()
+
+        founder = job.open("--new-data", **changes)
+        assert founder.ends() == 0 and "the job has finished. To give" in founder.text()
+        assert "stored values apply" not in founder.text()
+        batches = founder.reports("batch")
+        assert sorted(sample for batch in batches for sample in batch["ids"]) == list(range(4000))
+        steps = range(STORED_STEP, STORED_STEP + 500)
+        rates = [0.002 * 0.999 ** (step // 5) for step in steps]
+        assert [batch["rate"] for batch in batches] == pytest.approx(rates)
+
+        server = job.open("--serve=1h", **changes)
+        server.says("serves its final model for 3600 s")
+        anna = job.volunteer()
+        assert anna.ends() == 0 and "the job has finished" in anna.text()
+        assert anna.reports("end") == founder.reports("end") != []
+        assert not anna.reports("batch") + server.reports("batch")
+        stop(server)
+
+
+SLOW_EPOCHS = """
+from papilio._miners import link
+link._REPORTS = (0.5, 60)
+for epoch in job.epochs(2):
+    if epoch and dist.get_rank() == 0:
+        open("evaluated").read()
+"""
+
+
+@pytest.mark.nightly
+def test_a_volunteer_says_that_it_waits_while_the_owner_evaluates(tmp_path):
+    with SmallJob(tmp_path) as job:
+        script = SCRIPT.replace("for _ in job.epochs(1):\n", SLOW_EPOCHS)
+        (job.host_folder(OWNER) / "train.py").write_text(script)
+        os.mkfifo(evaluated := job.host_folder(OWNER) / "evaluated")
+        founder = job.open(samples=200)
+        anna = job.volunteer()
+        anna.says("is waiting for the validators to begin an epoch")
+        evaluated.write_text("")
+        assert founder.ends() == anna.ends() == 0
+        assert anna.reports("end") == founder.reports("end") != []
+
+
+@pytest.mark.nightly
+def test_a_volunteer_waits_for_the_owner_and_is_paid_after_a_correction(tmp_path):
+    with SmallJob(tmp_path) as job:
+        (job.host_folder(OWNER) / "train.py").write_text(SCRIPT.replace("save_every=20, ", ""))
+        founder = job.open()
+        anna = job.volunteer()
+        job.counts("anna")
+        stop(founder)
+        assert list(job.host_folder(OWNER).glob("saved/0*")), "only Ctrl-C saves"
+        anna.says("is waiting for a validator")
+        stop(anna)
+        founder = job.open("--new-data", samples=33_000, rate=0.002)
+        earlier = job.member("anna")["samples"]
+        anna = job.volunteer()
+        anna.until(lambda: job.member("anna")["paid_samples"] > earlier + 500, "further pay")
+        assert job.member("anna")["failed_audits"] == 0 and anna.reports("batch")
+        for batch in anna.reports("batch"):
+            assert batch["rate"] == pytest.approx(0.002 * 0.999 ** (batch["scheduled"] // 5))
+
+
+POOL = """
+import signal, sys, time, types, torch, papilio
+later = types.SimpleNamespace(sleep=time.sleep, monotonic=lambda: time.monotonic() + 3600)
+signal.signal(signal.SIGUSR1, lambda *_: setattr(papilio._job.job, "time", later))
+torch.distributed.init_process_group("papilio")
+kind, steps, rate, folder = sys.argv[1:]
+model = layer = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(layer.weight)
+if kind == "attach":
+    model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD(model.parameters(), lr=float(rate), maximize=True)
+job = getattr(papilio, kind)(model, optimizer, checkpoint=folder)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+for step in job.steps(int(steps)):
+    optimizer.zero_grad()
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    scheduler.step()
+print(f"the weight is {layer.weight.item():.1f}")
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind, role", [("attach", ""), ("DiLoCo", ""), ("DiLoCo", "miner")])
+def test_a_pool_takes_a_new_rate_and_serves_an_invited_member(tmp_path, kind, role):
+    (script := tmp_path / "train.py").write_text(POOL)
+    folders = {host: [tmp_path / f"saved{host}"] for host in (OWNER, ANNA)}
+    with InvitedJob(None, tmp_path, [script, kind, 2, 8], script_flags=folders) as job:
+        job.prints_failures = True
+        assert job.found().ends() == 0
+        job.script = [script, kind, 4, 16]
+        assert job.found().ends() == 0
+        job.issue(ANNA, "anna", role=role)
+        server = job.found("--serve=1h")
+        if kind == "attach":
+            assert server.ends() and "pass --wait-for N instead" in server.text()
+            server = job.found("--wait-for=2")
+            anna = job.join(ANNA)
+        else:
+            server.says("serves its final model")
+            anna = job.join(ANNA)
+            anna.says("this rank has the final model")
+            os.kill(server.rank_pid(), signal.SIGUSR1)
+        anna.says(f"the weight is {8 + 4 + 16 / 4 + 16 / 8}")
+        assert anna.ends() == server.ends() == 0
