@@ -49,7 +49,9 @@ def open_pool(folder, **settings):
 def train(pool, *miners):
     """Runs the job to its end. Returns each miner's counted and paid samples."""
     for miner in miners:
-        miner.wait(lambda m=miner: any(step["counts"] for step in m.reports("step")), "real work")
+        pool.owner.wait(
+            lambda m=miner: any(step["counts"] for step in m.reports("step")), "real work"
+        )
     pool.release()
     for member in (pool.owner, *miners):
         assert member.ends() == 0
@@ -64,9 +66,9 @@ def train(pool, *miners):
 
 def print_row(title):
     settings = ROWS[title]
-    if "device" in settings:
+    if "device" in settings:  # importing transformers would initialize CUDA before the fork
         server_with("tests.support.stand_in")
-    if (model := settings["model"]) != "images":
+    elif (model := settings["model"]) != "images":
         server_with(f"transformers.models.{model}.modeling_{model}")
     if loop := settings.get("loop"):
         server_with({"trainer": "transformers.trainer"}.get(loop, loop))

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from pool_member import tell
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import papilio
@@ -151,6 +152,10 @@ def report_replays():
 
 
 def with_own_loop(model, loader):
+    if SETTINGS.get("parallel") == "ddp":
+        model = nn.parallel.DistributedDataParallel(model, process_group=papilio.host_group())
+    elif SETTINGS.get("parallel") == "fsdp":
+        fully_shard(model, mesh=papilio.host_mesh(DEVICE))
     optimizer, scheduler = optimizer_and_scheduler(model)
     scaler = torch.amp.GradScaler(DEVICE, enabled=SETTINGS.get("scaler", False))
     own_generator = torch.Generator()
@@ -173,6 +178,8 @@ def with_own_loop(model, loader):
             tell("traces", counters=counters, drawn=drawn, seed=torch.initial_seed())
 
     for index, batch in enumerate(job.batches(loader, accumulate), 1):
+        if SETTINGS.get("other_device"):  # which draws other numbers from the same seed
+            torch.default_generator.manual_seed(torch.initial_seed() + 1)
         with torch.autocast(DEVICE, torch.float16) if half else contextlib.nullcontext():
             loss = model(**{name: values.to(DEVICE) for name, values in batch.items()})["loss"]
         scaler.scale(loss / accumulate).backward()
@@ -243,7 +250,8 @@ def with_lightning(model, loader):
 
 if __name__ == "__main__":
     entrance._LISTEN = 3.0  # all members of the test can be dialled
-    os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    os.environ.setdefault("LOCAL_RANK", "0")
+    os.environ.setdefault("LOCAL_WORLD_SIZE", "1")
     report_replays()
     dist.init_process_group("papilio")
     loops = {"own": with_own_loop, "trainer": with_trainer, "lightning": with_lightning}

@@ -1,9 +1,14 @@
 """A validator repeats honest work with random crops, dropout and batch normalization."""
 
+import json
+
 import pytest
 import tiers
 import torch
 from honest_pay import TARGET, open_pool, train
+from pools import SCRIPT
+
+from bench.bed.invited import InvitedJob
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -42,3 +47,38 @@ def test_a_miner_is_refused_if_its_batches_cannot_be_repeated(tmp_path):
         ben = pool.machine("ben", "miner", 0, batch=32).start()
         assert ben.ends() and not ben.reports("step")
         assert "the model has batch normalization. Use a batch size of 8" in ben.said
+
+
+@pytest.mark.nightly
+def test_a_miner_with_other_dropout_masks_is_paid(tmp_path):
+    with open_pool(tmp_path) as pool:
+        pool.owner.start()
+        anna = pool.machine("anna", "miner", 0, other_device=True).start()
+        ((counted, paid),) = train(pool, anna)
+        replays = pool.owner.reports("replay")
+        assert paid >= TARGET * counted > 0 and replays[0]["runs"] == 4, replays
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("of_validator", "of_miner"), [("fsdp", ""), ("ddp", ""), ("", "fsdp")])
+def test_members_may_have_different_numbers_of_ranks(tmp_path, of_validator, of_miner):
+    settings = dict(model="images", data="indexed", samples=40_000, batch=8, accumulate=1)
+    settings |= dict(seconds=0.02, hold="", options={"every": 20})
+    flags = {
+        host: [
+            json.dumps(
+                dict(settings, parallel=kind, seed=host, folder=f"{tmp_path}/host{host}/saved")
+            )
+        ]
+        for host, kind in enumerate((of_validator, of_miner))
+    }
+    script = [SCRIPT.with_name("paid_member.py")]
+    with InvitedJob(
+        None, tmp_path, script, script_flags=flags, env={"PAPILIO_PATIENCE": 20}
+    ) as job:
+        job.prints_failures = True
+        owner = job.found("--slots", 4, "-n", 2 if of_validator else 1)
+        job.run(1, "--join", job.invite(1, "--no-slot"), "-n", 2 if of_miner else 1)
+        owner.until(lambda: len(owner.reports("replay")) > 1, "a trial and an audit")
+        trial, audit, *_ = owner.reports("replay")
+        assert min(trial["quotient"], audit["quotient"]) >= 0.97 and not audit["trial"]
