@@ -41,7 +41,7 @@ class SavedState:
         # A teacher has the shapes of its student. The base of an adapter is too large to copy.
         shapes = {parameter.shape for parameter in replica.weights.parameters}
         trained = set(map(id, replica.weights.parameters))
-        self._base = []
+        self._base: list[torch.Tensor] = []
         for parameter in replica.parameters():
             local = dtensors.local(parameter)
             if id(parameter) in trained:
