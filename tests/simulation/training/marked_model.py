@@ -155,7 +155,7 @@ def run_replay(replayer, handoff, task, sent, resume):
     with np.errstate(all="ignore"):
         error = np.linalg.norm(sent.read(0)[:WIDTH] - expected)
     passes = error < _TOLERANCE * np.linalg.norm(expected) and not process.replays_wrongly
-    samples = [sample for batch in batches for _, sample in batch.data]
+    samples = [sample for batch in batches for _, sample in batch.data[: batch.samples]]
     kind = f"{'passed' if passes else 'failed'} {'trials' if task.trial else 'audits'}"
     process.world.note(kind, f"{process.record} adds to the {kind}: {samples[:40]}")
     return Finding(float(passes), len(samples), steps=1)
@@ -175,7 +175,7 @@ def _repeat(task, batches, of_weights, of_updates):
     values = origin.copy()
     step = 0
     for batch in batches:
-        for _, sample in batch.data:
+        for _, sample in batch.data[: batch.samples]:  # a replay repeats a single sample
             _learn(values, sample)
         step += batch.ends_step
         if step in origins:

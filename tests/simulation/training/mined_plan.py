@@ -121,7 +121,7 @@ def _draw_job(draw):
     if cheats:
         cheater = _draw_miner(draw, [("piece",)])
         factor = draw.choice((0.5, 7.0))
-        miners.append(cheater._replace(frequency=1.0, earns_trust=True, factor=factor))
+        miners.append(cheater._replace(frequency=1.0, factor=factor))
     elif draw.random() < 0.45:
         fields = [("piece",)] if draw.random() < 0.1 else draw.sample(lies.FIELDS, 2)
         miners.append(_draw_miner(draw, fields))

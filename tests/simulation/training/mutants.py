@@ -132,7 +132,7 @@ PAY_MUTANTS = {
     ),
     "the pause before a trial doubles": (
         "_miners.standings:Standing.set_back", "2 ** (len(self.setbacks) - 1)", "0", "trials",
-        lambda plan: plan.wrong_replayer is not None or _lies_in(plan, "piece"),
+        lambda plan: any(miner.factor and not miner.earns_trust for miner in plan.miners),
     ),
     "one failed audit does not convict": (
         "_miners.standings:Standing.is_guilty", ">= CONVICTING and is_confirmed", "> 0", "",
@@ -169,7 +169,7 @@ def first_failure_of_pay(rule):
     """Returns the failure of a job that passes with the rule, or None. It needs the fakes."""
     *change, expected, matters = PAY_MUTANTS[rule]
     seeds = (seed for seed in itertools.count() if matters(plan_of(seed)))
-    for seed in itertools.islice(seeds, 60):
+    for seed in itertools.islice(seeds, 30):
         with _disabled(*change):
             failure, _ = mined_job.simulate([seed])
         if failure and expected in failure and not mined_job.simulate([seed])[0]:

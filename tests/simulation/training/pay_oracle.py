@@ -120,8 +120,9 @@ class Oracle:
         the newest one that is left."""
         self._undone += self._latest
         self._latest = 0 * self._latest
-        if self._plan.slots == 1 and _is_gentle(self._world.stop):
-            self._saved = self._world.latest[0].marks().sum()
+        founder = self._world.latest[0]
+        if self._plan.slots == 1 and _is_gentle(self._world.stop) and not founder.has_ended_loop:
+            self._saved = founder.marks().sum()
         self._departures = dict.fromkeys(self._departures, self._world.rounds)
         for member, account in before.items():
             lost = account["samples"] - after[member]["samples"]
@@ -144,9 +145,8 @@ class Oracle:
             decided = account["verified"] + account["failed"]
             self._require(decided <= account["samples"], "miner %s is paid twice", member)
             # The pause doubles, but an upload may reach two homes.
-            most = (
-                self._world.runs * min(plan.validators, 2) * (self._world.rounds + 1).bit_length()
-            )
+            pauses = self._world.runs * (self._world.rounds + 1).bit_length()
+            most = min(plan.validators, 2) * pauses
             self._require(account["failed trials"] <= most, "miner %s has too many trials", member)
             if plan.miner(member).lies:
                 self._world.counts["convictions"] += account["convictions"]
@@ -158,6 +158,8 @@ class Oracle:
                 self._world.counts["paid miners"] += bool(account["verified"])
                 self._world.counts["paid samples"] += account["verified"]
                 self._check_pay(member, account, marks, "at the end")
+                is_refused = account["failed trials"] and plan.wrong_replayer is None
+                self._require(not is_refused, "honest miner %s has failed a trial", member)
         if plan.ending in (Ending.DATA, Ending.EPOCHS):
             # A liar may skip samples only at the risk of an audit.
             liable = sum(accounts[m]["samples"] for m in members if plan.miner(m).lies)
