@@ -54,6 +54,7 @@ class Handoff:
         # From both.
         self.calls = False  # the members should meet
         self.stops = False  # a member has ended its loop
+        self.finishes = False  # with job.finish(), which ends job.epochs() too
 
     @property
     def free(self) -> bool:
@@ -70,6 +71,10 @@ class Handoff:
         """Ends the loop. ``at_step`` is given if this member is the first to leave job.steps()."""
         self.quits = self.quits if self.stops else at_step
         self.stops = True
+
+    @locked
+    def finish(self) -> None:
+        self.finishes = True
 
     @locked
     def want_save(self, saves: bool) -> None:
@@ -157,7 +162,8 @@ class Handoff:
         due = bool(self.offer and self.offer.due)
         flags = (self.stops, self.saves, self.regroups, data.deals and not data.follows)
         queue = (data.used, kept, data.end)
-        return Status(due, self.waits, *flags, *queue, self.quits, self.replays, exits=self.exits)
+        status = Status(due, self.waits, *flags, *queue, self.quits, self.replays)
+        return status._replace(exits=self.exits, finishes=self.finishes)
 
     @locked
     def ask(self, asked: bool) -> None:

@@ -91,10 +91,12 @@ class DiLoCoLoops:
         self._training.on_local_step()
         self._handle(self._member.after_step())
 
-    def _settle(self, stops: bool = False) -> None:
+    def _settle(self, stops: bool = False, finishes: bool = False) -> None:
         while not self._replica.settled:
             if stops:
                 self._member.handoff.stop()
+            if finishes:
+                self._member.handoff.finish()
             self._handle(self._member.wait(Waits.FOR_END))
 
     def _finish(self, loop: str) -> None:
@@ -112,7 +114,7 @@ class DiLoCoLoops:
                 self._begin_own_loop()
             if Place.parse(self._loop.place).counts_steps and not self._replica.settled:
                 self._member.handoff.stop(at_step=self._replica.step)
-            self._settle(stops=True)
+            self._settle(stops=True, finishes=True)
             self._finish(self._loop.place or "the script's own loop")
 
     def save(self) -> pathlib.Path | None:
@@ -177,8 +179,12 @@ class DiLoCoLoops:
         name = f"job.epochs({total})"
         with self._run("epochs", name):
             for epoch in self._loop.epochs(total, name):
+                self._member.was_finished = False
                 yield epoch
                 self._settle()
+                if self._member.was_finished:  # this member had no batch at which it could break
+                    name = self._loop.place
+                    break
             self._finish(name)
 
     def batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Iterator[Any]:

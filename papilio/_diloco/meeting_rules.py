@@ -47,6 +47,7 @@ class Status(NamedTuple):
     audits: bool = False  # are outstanding
     expires: bool = False  # it has waited long enough for the miners' last updates
     exits: int = 0  # the Outcome with which its script has ended
+    finishes: bool = False  # its script has called job.finish()
 
 
 class Meeting:

@@ -42,6 +42,7 @@ class Member:
         self.role = role
         training.job.role = role
         self.host = host
+        self.was_finished = False  # a member has ended the latest rounds with job.finish()
         self._training = training
         self._job = training.job
         self._replica = training.replica
@@ -237,9 +238,12 @@ class Member:
         self._lend_group()
 
     def _settle(self) -> None:
-        saves, self.handoff, self._replica.settled = self.handoff.saves, Handoff(), True
+        ended = self.handoff
+        self.handoff = Handoff()
+        self._replica.settled = True
         self._replica.weights.reset()
-        self.role.settle(self._place, saves)
+        self.role.settle(self._place, ended.saves)
+        self.was_finished = ended.finishes
 
     def _leave(self) -> Outcome:
         error = None

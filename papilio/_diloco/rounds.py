@@ -91,6 +91,8 @@ class Rounds(threading.Thread):
             )
         if meeting.anybody.stops:
             handoff.stop()
+        if meeting.anybody.finishes:
+            handoff.finish()
         if meeting.anybody.deals:
             self._deal(meeting)
         self._miners.conclude(meeting)

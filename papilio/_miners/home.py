@@ -113,7 +113,7 @@ class Home(Miners):
         self._intake.begin()
         self._gate.setup = machine.describe(self._job)
         self.replays = registry.stage.replays
-        self._publish(stops=False, collects=False)
+        self._publish(stops=False, finishes=False, collects=False)
 
     def settle(self, place: str) -> None:
         registry, trained = self._registry, self._registry.stage.number
@@ -287,7 +287,7 @@ class Home(Miners):
         self._waits_since = (self._waits_since or time.monotonic()) if registry.waits else None
         self._expires = registry.waits and meeting.anybody.expires
         meeting.miners_are_due = self.present and (self._expires or registry.grant_round(blocked))
-        self._publish(stops=handoff.stops)
+        self._publish(stops=handoff.stops, finishes=handoff.finishes)
 
     # A round.
 

@@ -83,6 +83,7 @@ class News(NamedTuple):
     replays: bool = False
     every: int = 1
     cursor: int = 0  # the first unit that has not counted
+    finishes: bool = False  # a validator's script has called job.finish()
 
 
 class Part(NamedTuple):

@@ -295,10 +295,14 @@ class Miner(MemberRole):
     def settle(self, place: str, saves: bool) -> None:
         job, stage, client = self._job, self._stage + 1, self._client
         self._outbox = None
+        # If only this script has left its loop, the validators' next collectives are not its own.
+        ends_alone = self._handoff.finishes and not client.news.finishes
+        if client.news.finishes:
+            self._handoff.finish()
         with contextlib.suppress(ConnectionError):  # only the buffers may differ then
             self._download.take_state(f"settled/{stage}", stage)
         self._done = stage
-        if self._has_slot:
+        if self._has_slot and not ends_alone:
 
             def is_awaited() -> bool:
                 return client.news.stage == stage and client.news.admits and not client.refusal

@@ -153,6 +153,12 @@ class Outbox:
         self.update()
         self._handoff.changed.notify_all()
 
+    def _is_cut_short(self, part: Part) -> bool:
+        """Whether the script has left its loop within a unit. A replay would use the whole unit,
+        so the miner gives that update up, and its data is dealt again."""
+        has_left = self._news.replays and self._handoff.waits == Waits.FOR_END
+        return has_left and part.samples < spans.length(part.spans) * self._shares.size
+
     def offer(self, host: Host | ShardedHost) -> None:
         """A collective of the host. Call it before the handoff's ``make_offer()``."""
         handoff, follower = self._handoff, self.follower
@@ -169,6 +175,7 @@ class Outbox:
         recipe = self._setup._replace(merges=self._merges, carries=self._carries, training=mode)
         if index == 0:
             parts = [messages.read(Part, json.loads(row)) for row in rows]
-            self.unsent = follower.claim(handoff.steps, handoff.miner.in_trial, parts, recipe)
+            steps = 0 if any(map(self._is_cut_short, parts)) else handoff.steps
+            self.unsent = follower.claim(steps, handoff.miner.in_trial, parts, recipe)
         self._has_merged(self._merges[-1][1], carries=handoff.steps > 0)
         handoff.miner.end_trial(another_follows=False)
