@@ -317,6 +317,9 @@ class DiLoCo(Attachment):
                 for key, value in replica.outer_model.state_dict().items()
             }
 
+    def _replays(self) -> bool:
+        return self._member.handoff.replays
+
     def _exit(self) -> None:
         error = sys.exc_info()[1] or getattr(sys, "last_value", None)
         was_home = self._is_home

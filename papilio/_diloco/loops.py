@@ -162,6 +162,8 @@ class DiLoCoLoops:
         replica = self._replica
         with self._run("steps", f"job.steps({total})"):
             self._loop.place = f"job.steps({total})"
+            if self._job.only_serves(self._loop.place):
+                return self._finish(self._loop.place)
             self._begin_loop()
             while replica.step < total and self._loop.in_place:
                 yield replica.step
@@ -178,12 +180,15 @@ class DiLoCoLoops:
     def epochs(self, total: int) -> Iterator[int]:
         name = f"job.epochs({total})"
         with self._run("epochs", name):
+            if self._job.only_serves(name):
+                return self._finish(name)
             for epoch in self._loop.epochs(total, name):
                 self._member.was_finished = False
                 yield epoch
                 self._settle()
-                if self._member.was_finished:  # this member had no batch at which it could break
-                    name = self._loop.place
+                has_ended = Place.parse(self._job.position.place).is_end and self._loop.is_shared
+                # In both cases, this member had no batch at which it could break with the others.
+                if self._member.was_finished or (has_ended and not self._loop.in_place):
                     break
             self._finish(name)
 
@@ -191,6 +196,8 @@ class DiLoCoLoops:
         self._same = open_batch_group(self._training, same)
         with self._run("batches"):
             outermost = len(self._loop.running) == 1
+            if outermost and self._job.only_serves("job.batches()"):
+                return self._finish("job.batches()")
             yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
             if outermost:
                 self._finish(self._loop.place)

@@ -135,15 +135,20 @@ class Attachment:
         """Replaces ``job.step % steps == 0``, which may never hold on a slow member under DiLoCo.
 
         It is true if ``step`` has reached or passed a multiple of ``steps`` since this place in
-        the script last asked. It is false while this rank is outside the job.
+        the script last asked. It is false while this rank is outside the job, and waits for
+        the end of a replay, in which the model has a miner's weights.
         """
         steps, caller, job = checked_integer("steps", steps, 1), sys._getframe(1), self._job
         key, step, job.counts_steps = (steps, caller.f_code, caller.f_lasti), self.step, True
         joins, before = self._asked.get(key, (-1, 0))
-        self._asked[key] = (job.joins, step)
         if joins != job.joins:  # the steps before its arrival were the others' business
             before = step - 1
-        return self.joined and step // steps > before // steps
+        reached = before if self._replays() else step
+        self._asked[key] = (job.joins, reached)
+        return self.joined and reached // steps > before // steps
+
+    def _replays(self) -> bool:
+        return False
 
     def save(self) -> pathlib.Path | None:
         """Writes a checkpoint. Call it on all ranks, best at the end of an iteration or an epoch.

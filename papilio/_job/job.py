@@ -38,6 +38,7 @@ from papilio._validation.accounts import Accounts
 # The step number of a restarted rank until it has the state. Unlike 0, it is no multiple of a save
 # interval, so the script does not save its untrained weights.
 WARM_UP_STEP = 1
+_SERVE_OPEN_JOB = "60"  # seconds, in which the volunteers that wait start their ranks again
 _TRIES = 8  # of joining
 _BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
 
@@ -363,14 +364,22 @@ class Job:
             self.accounts.on_view()
         return ready
 
+    def only_serves(self, loop: str) -> bool:
+        """A collective. Whether this loop had ended, maybe with ``break``, and must not go on."""
+        if not (self._resume and self.definition.invited and self.membership.joined) or self.views:
+            return False
+        stored = Place.parse(self._resume.place)
+        return stored.is_end and stored.loop == loop and self._resume.is_asked_to_serve()
+
     def finish(self, loop: str, equalize: Callable[[], None]) -> None:
         """At the end of a loop, the members wait for live ranks that need the final state."""
         membership = self.membership
+        loop = Place.parse(loop).loop  # members may have left it in different epochs
         place = str(Place(loop, stretch=Stretch.END))
         membership.publish_progress(self.position.epoch, finishing=True)
         serves_until = time.monotonic()
         if self._resume and Place.parse(self._resume.place).loop == loop:
-            serves_until += self._resume.begin_serving()
+            serves_until += self._resume.begin_serving(_SERVE_OPEN_JOB if setup.manifest() else "0")
         deadline = serves_until + membership.followers.busy_limit
         membership.assemble()
         equalize()

@@ -142,7 +142,7 @@ class InvitedJob(contextlib.ExitStack):
             "PAPILIO_ANNOUNCE": options.announce,
             "PAPILIO_PEERS": " ".join(options.peer),
             "PAPILIO_WAIT_FOR": str(options.wait_for or 1),
-            "PAPILIO_SERVE": str(options.serve or ""),
+            "PAPILIO_SERVE": "" if options.serve is None else str(options.serve),
         }
 
     def on_rank_ended(self, rank: int) -> None:

@@ -11,7 +11,6 @@ from papilio._invitations import addresses, owner
 from papilio._invitations.invitation import MAX_SLOTS
 
 DEFAULT_PORT = 29600
-SERVE_OPEN_JOB = 60  # seconds, in which the volunteers that wait start their ranks again
 _OF_FOUNDERS = ("slots", "wait_for", "allow_pickle", "job", "serve")
 _OF_MEMBERS = ("listen", "announce", "peer")
 _OF_CLUSTERS = (
@@ -79,7 +78,7 @@ def add_run_flags(parser: argparse.ArgumentParser) -> None:
         type=_duration,
         metavar="SECONDS",
         help="if a DiLoCo job had already finished, offer its final model for so long "
-        f"(0; with --open {SERVE_OPEN_JOB})",
+        "(0; with --open 60)",
     )
 
 

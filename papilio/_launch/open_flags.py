@@ -4,7 +4,7 @@ import argparse
 import contextlib
 
 from papilio._invitations import addresses, join_code
-from papilio._launch.invited_flags import SERVE_OPEN_JOB, refuse_flags
+from papilio._launch.invited_flags import refuse_flags
 
 DEFAULT_PLACES = 256
 DEFAULT_STATUS = "status"
@@ -75,4 +75,3 @@ def check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
             parser.error(f"--{name.replace('_', '-')} {value}: must be above 0")
     options.max_miners = options.max_miners or DEFAULT_PLACES
     options.status = options.status or DEFAULT_STATUS
-    options.serve = SERVE_OPEN_JOB if options.serve is None else options.serve

@@ -116,7 +116,12 @@ class Miner(MemberRole):
         if kind == "banned":
             self._membership.exit_as_barred(why)
         restarted = kind == "restarted"
-        remedy = "; run the same command to join it" if restarted else ""
+        remedy = ""
+        if restarted:
+            remedy = (
+                ". Its steps since the last round are discarded. Unless its launcher restarts it, "
+                "run the same command to join it"
+            )
         print(f"papilio: rank {self._link.key} exits: {why}{remedy}", file=sys.stderr)
         raise SystemExit(1 if restarted else EXIT_REFUSED)
 

@@ -154,10 +154,16 @@ class Resume:
                 "skipped; job.batches() resumes with any number of ranks"
             )
 
-    def begin_serving(self) -> float:
+    def is_asked_to_serve(self) -> bool:
+        """A collective. Only the founder knows whether the owner has passed --serve."""
+        seconds = _environment.seconds(_environment.text("PAPILIO_SERVE") or "0")
+        asks = bool(seconds) and self._position.step == self._first_step
+        return any(self._membership.gather(asks).validators.values())
+
+    def begin_serving(self, default: str) -> float:
         """Call it at the end of the checkpoint's loop. Returns the seconds for which the job stays
         there, because its owner has started it again for members that were away."""
-        seconds = _environment.seconds(_environment.text("PAPILIO_SERVE") or "0")
+        seconds = _environment.seconds(_environment.text("PAPILIO_SERVE") or default)
         if not seconds or self._position.step != self._first_step:
             return 0.0
         self._membership.say(

@@ -95,6 +95,37 @@ def test_the_owner_corrects_the_data_and_the_rate_and_serves_the_final_model(tmp
         stop(server)
 
 
+STOPS_EARLY = """
+import torch, papilio
+torch.distributed.init_process_group("papilio")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+job = papilio.DiLoCo(model, optimizer, audit=True, ledger="job.ledger", checkpoint="saved")
+for epoch in job.epochs(3):
+    for batch in job.batches(torch.utils.data.DataLoader(torch.ones(100, 1))):
+        model(batch).sum().backward()
+        optimizer.step()
+        if job.step >= 5:
+            break
+    if job.step >= 5:
+        break
+job.finish()
+print(f"the result is {job.step} {model.weight.item()}")
+"""
+
+
+def test_a_job_that_has_ended_with_break_serves_its_model_without_a_further_step(tmp_path):
+    with SmallJob(tmp_path) as job:
+        (job.host_folder(OWNER) / "train.py").write_text(STOPS_EARLY)
+        founder = job.open()
+        assert founder.ends() == 0
+        server = job.open("--serve=1h")
+        server.says("finished at step 5. It serves")
+        anna = job.volunteer()
+        assert anna.ends() == 0 and re.search("the result is .*", founder.text())[0] in anna.text()
+        stop(server)
+
+
 SLOW_EPOCHS = """
 from papilio._miners import link
 link._REPORTS = (0.5, 60)

@@ -104,6 +104,7 @@ def train(settings):
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
+                assert not (job.every(1) and job._member.handoff.replays)
                 is_held = hold.exists() and job.counts
                 seconds = settings.get("held", 0.06) if is_held else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
