@@ -20,6 +20,7 @@ MARK = 0.85  # the quotient below which an audit fails
 _FULL_CREDIT = 0.97
 _FIRST = 4  # updates before a newcomer's first audit
 _OVERDUE = 4  # times `every` rounds, after which a segment is audited whatever that costs
+_IMPLAUSIBLE = 2  # times the capped weight of an update
 # Audits and trials get these steps for each of the validator's own, with up to ten miners and the
 # default `every`. The budgets grow with further miners and with a smaller `every`.
 _AUDIT_RATE = 0.1
@@ -103,6 +104,9 @@ class Audits:
         segment.shards += update.shards
         segment.latest_size = update.samples + segment.latest_size * (segment.latest == round)
         segment.latest = round
+        if update.shards and update.samples > _IMPLAUSIBLE * update.weight:
+            # Only a replay shows whether the shards have so many samples, so it is overdue.
+            segment.opened = round - _OVERDUE * self._every
         if self._secret.random() * segment.samples < update.samples:
             segment.keys = [part.key for part in parts]
             segment.evidence = evidence
