@@ -4,6 +4,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Collection
+from typing import NamedTuple
 
 from papilio._diloco.meeting_rules import Meeting
 from papilio._diloco.miners import Contribution
@@ -21,8 +22,12 @@ from papilio._miners.summation import Reference, Summation, Term
 from papilio._validation import auditor as gradient_auditor
 
 _LEAST_WAIT = 1.0  # seconds that an update may take in any case
-_Row = tuple[list[Reference], list[Delivery]]
 _DEVIATIONS = 4.0  # of the cosine of a random direction
+
+
+class _Row(NamedTuple):
+    references: list[Reference]
+    deliveries: list[Delivery]
 
 
 class Intake:
