@@ -5,6 +5,7 @@ import itertools
 import struct
 import types
 
+import greenlet
 from virtual_time import Scheduler, Waiters, current_host, now
 
 _PREFIX = struct.Struct("<IB")  # a frame's length and kind
@@ -40,6 +41,7 @@ class Port:
         self.process = process
         self.is_open = False
         self.wires = {}
+        self.reader = None  # the thread
         self._numbers = itertools.count(1)
         self._events = []
         self._readers = Waiters()
@@ -65,6 +67,7 @@ class Port:
             self._readers.notify()
 
     def receive(self, timeout):
+        self.reader = greenlet.getcurrent()
         if not self._events:
             Scheduler.current.block(10 * timeout, self._readers)
         events = self._events

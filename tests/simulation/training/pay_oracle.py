@@ -84,6 +84,8 @@ class Oracle:
 
     def on_average(self, process, inputs):
         world = self._world
+        is_deaf = process.port.is_open and process.port.reader.dead
+        self._require(not is_deaf, "the server's thread of %s has ended", process.record)
         mean = sum(inputs.values()) / len(inputs)
         marks = marks_in(mean, self._plan)
         self._latest = marks.sum(1)
