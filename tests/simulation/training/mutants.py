@@ -52,7 +52,7 @@ def _cheats(plan, factor):
 
 
 def _lies_in(plan, name):
-    return any(name in field for miner in plan.miners for field in miner.lies)
+    return any(name in ".".join(field) for miner in plan.miners for field in miner.lies)
 
 
 def _departs(plan):
@@ -113,6 +113,10 @@ PAY_MUTANTS = {
     "samples are counted from the dealt units": (
         "_miners.admission:_bounded", "_samples_of(registry, part, limits)", "part.samples",
         "samples", lambda plan: _lies_in(plan, "samples"),
+    ),
+    "an implausible claim on shards is audited at once": (
+        "_miners.audits:Audits.add", "if update.shards and", "if False and", "has counted",
+        lambda plan: plan.by_shard and _lies_in(plan, "places.item.1"),
     ),
     "a claim covers only dealt units": (
         "_miners.admission:is_valid", "not registry.shares.holds(part.key, used)", "False", "",
