@@ -77,7 +77,9 @@ class Member:
     def exit(self, outcome: Outcome) -> None:
         """Lets the job's last validators save after Ctrl-C, and pay if the job will not resume."""
         job = self._job
-        if job.group.is_shut_down or not (job.membership.joined and job.local_steps):
+        has_begun = job.local_steps or self._thread
+        has_ended = outcome == Outcome.ENDED
+        if job.group.is_shut_down or not (job.membership.joined and has_begun):
             return
         while thread := self._thread:
             self.handoff.exit(outcome)
@@ -94,7 +96,7 @@ class Member:
             return
         job.group.reserve_for(None)
         resumes = outcome == Outcome.INTERRUPTED and job.checkpoints is not None
-        if not resumes:
+        if not resumes or any(job.group.gather(has_ended).validators.values()):
             self.role.miners.pay_rest()
         if job.accounts:
             job.accounts.close_window(last=True)
