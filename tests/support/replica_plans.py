@@ -157,6 +157,11 @@ class Plan:
         """Whether the fault ends the whole job, which then starts again from its checkpoint."""
         return len(self.failing_ranks) == self.replicas * self.width
 
+    @property
+    def deadline(self):
+        """Seconds. torch needs minutes to compile an optimizer's step on a 2D mesh."""
+        return 90 if self.compiles == "nothing" else 900
+
     def refusal(self, replicas):
         """Words of the ValueError that a job with so many replicas must raise, or None."""
         if self.optimizer == "zero":

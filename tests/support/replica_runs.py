@@ -53,8 +53,6 @@ def run_job(plan, folder, index, replicas, say):
         f"main({plan}, {str(folder)!r}, {index}, {replicas})"
     )
     restarts = index == 0 and plan.returns and not plan.refusal(replicas)
-    # torch needs minutes to choose the shardings of a compiled optimizer step on a 2D mesh.
-    deadline = 90 if plan.compiles == "nothing" else 900
     failures = []
     with _cluster(plan, replicas, is_faulty=index == 0) as ranks:
         processes = list(ranks)
@@ -64,7 +62,7 @@ def run_job(plan, folder, index, replicas, say):
                 process.send("collective", source=source)
             while running:
                 ended = wait_until(
-                    lambda: [p for p in running if p.ends_within(0)], deadline, "an exit"
+                    lambda: [p for p in running if p.ends_within(0)], plan.deadline, "an exit"
                 )
                 process = ended[0]
                 running.remove(process)

@@ -86,7 +86,8 @@ class Harness:
                 generation, requests = membership.watch._told or (None, {})
                 return generation == membership.group.generation and absent <= requests.keys()
 
-            wait_until(lambda: not absent or is_proposed(), 90, "the request to join")
+            deadline = self.plan.deadline  # a restarted rank compiles again before it asks
+            wait_until(lambda: not absent or is_proposed(), deadline, "the request to join")
 
 
 class Script:
