@@ -38,14 +38,14 @@ def cluster(size):
     return Cluster(size, environment={"PAPILIO_PATIENCE": "60"})
 
 
-def run(ranks, call, restarts=False):
+def run(ranks, call, restarts=False, timeout=60):
     """Returns the results by rank, and the ranks that have failed."""
     source = f"from grid_program import *; result = {call}"
     results, failures, running = {}, [], set(range(ranks.n))
     for rank in ranks:
         rank.send("collective", source=source)
     while running:
-        done = wait_until(lambda: [r for r in running if ranks[r].answered()], 60, "an answer")
+        done = wait_until(lambda: [r for r in running if ranks[r].answered()], timeout, "an answer")
         rank, answer = done[0], {}
         with contextlib.suppress(RankDied):
             answer = ranks[rank].receive()

@@ -219,7 +219,7 @@ def values(tensors):
     return [getattr(tensor, "_local_tensor", tensor).tolist() for tensor in tensors]
 
 
-def train(kind, folder, victim):
+def train(kind, folder, victim, setup=0):
     """Kills ``victim``, and ends two steps after its replica has returned."""
     rank, size = dist.get_rank(), dist.get_world_size()
     unused = dist.new_group(backend="gloo")
@@ -233,6 +233,7 @@ def train(kind, folder, victim):
     if not job.joined:
         with pytest.raises(dist.DistBackendError, match="cannot return to the gloo group"):
             dist.barrier(unused)
+        compute(setup)
     membership, together = job._job.membership, 0
     for step in job.steps(10_000):
         joined, absent = job.joined, set(range(size)) - set(membership.members)

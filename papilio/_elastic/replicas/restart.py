@@ -29,6 +29,7 @@ from papilio._membership.followers import LiveGroups
 from papilio._store import keeper
 
 _REPORT = 10.0  # seconds between log lines
+_SILENCE = 10.0  # seconds without a heartbeat, after which the members may be gone
 _meetings: dict[tuple, "_Meeting"] = {}
 
 
@@ -39,6 +40,8 @@ class _Meeting:
         self._store = own_connection(world.store)
         self._place = f"{world.view().place}/replica/{'-'.join(map(str, ranks))}"
         self._attempt = 0
+        self._beats = 0  # of all other replicas
+        self._next_count = 0.0
         self.records = self._await_all(wait)
         self.identity = zlib.crc32(repr(self.records).encode())
         threading.Thread(target=self._watch, name="papilio-restart", daemon=True).start()
@@ -73,8 +76,24 @@ class _Meeting:
             else:
                 return records
 
-    def _require_job(self, discovery: Discovery) -> None:
+    def _may_have_members(self, discovery: Discovery) -> bool:
+        """Connects to the members only if their heartbeats have stopped.
+
+        They close the connection for good unless this rank asks to join within a minute, and its
+        script may load or compile for longer.
+        """
+        if time.monotonic() < self._next_count:
+            return True
+        others = set(range(self._world.size)) - set(self._ranks)
+        if (beats := sum(map(discovery.beats_of, others))) != self._beats:
+            self._beats = beats
+            self._next_count = time.monotonic() + _SILENCE
+            return True
         _, possible = membership.meet_members(self._world, discovery)
+        return possible > 0
+
+    def _require_job(self, discovery: Discovery) -> None:
+        possible = self._may_have_members(discovery)
         if _native.load().job_is_over(discovery.finished(), not possible):
             membership.end(self._world, "the others have finished the job")
         if not possible:

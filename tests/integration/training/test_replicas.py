@@ -130,3 +130,13 @@ def test_what_does_not_fit_the_declaration_is_refused():
         await_line(ranks[3], "differs")  # another thread reads the log
         differing = [rank.rank for rank in ranks if any("differs" in line for line in rank.errors)]
     assert differing == [3]
+
+
+@pytest.mark.nightly
+def test_a_replica_returns_after_a_setup_of_more_than_a_minute(tmp_path):
+    """The members close a connection after 60 s if its process has not asked to join."""
+    call = f"__import__('replica_program').train('tensor', {str(tmp_path)!r}, 2, setup=65)"
+    with cluster(4) as ranks:
+        results, failures = grid_program.run(ranks, call, restarts=True, timeout=150)
+    assert failures == [0, 2]
+    assert sorted(rank for rank, result in results.items() if result["received"]) == failures
