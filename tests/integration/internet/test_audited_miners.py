@@ -54,7 +54,7 @@ job = papilio.DiLoCo(model, optimizer, every=1, audit=True)
 honest = Follower.part
 Follower.part = lambda *arguments: honest(*arguments)._replace(samples=2**52)
 for _ in job.steps(1):
-    add(model, optimizer, slice(None), 5 if rank else 1)
+    add(model, optimizer, slice(None), -5 if rank else 1)
 print("step", job.step, "samples", job.samples, "value", round(model.counts[0].item(), 1))
 """
 
@@ -65,4 +65,5 @@ def test_the_claims_of_a_diloco_miner_are_bounded(tmp_path):
     with Volunteers(tmp_path, [script]) as job:
         founder = job.found("--slots", 2, "--wait-for", 2)
         job.admit(1, "anna", role="miner")
-        founder.says(f"step 1 samples {1 + 4} value {(1 + 4 * 2) / 5}")
+        # The update is clipped to -1, and weighs twice as much as that of the validator.
+        founder.says(f"step 1 samples {1 + 4} value {(1 - 2) / 3:.1f}")
