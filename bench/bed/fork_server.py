@@ -123,6 +123,8 @@ def _serve_own_children() -> tuple[dict[str, Any], list[int]] | None:
     ours.close()
     os.setsid()  # Signals for the program's process group are not meant for the server.
     _hosts().system_call("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
+    # A shell starts background jobs with Ctrl-C ignored. A real launcher resets that for its ranks.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     with open(os.devnull, "r+") as nothing:
         for descriptor in range(3):
             os.dup2(nothing.fileno(), descriptor)

@@ -4,7 +4,6 @@ import asyncio
 import json
 import pathlib
 import random
-import signal
 import sys
 import time
 import zlib
@@ -122,7 +121,6 @@ def train(settings):
 
 if __name__ == "__main__":
     entrance._LISTEN = 3.0  # all members of the test can be dialled
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background shell ignores it
     dist.init_process_group("papilio")
     train(json.loads(sys.argv[1]))
     dist.destroy_process_group()
