@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import signal
 import sys
 import time
 from pydoc_data.topics import topics
@@ -88,5 +89,6 @@ def train(settings):
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background shell ignores it
     dist.init_process_group("papilio")
     train(json.loads(sys.argv[1]))

@@ -4,6 +4,7 @@ import asyncio
 import json
 import pathlib
 import random
+import signal
 import sys
 import time
 import zlib
@@ -121,6 +122,7 @@ def train(settings):
 
 if __name__ == "__main__":
     entrance._LISTEN = 3.0  # all members of the test can be dialled
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background shell ignores it
     dist.init_process_group("papilio")
     train(json.loads(sys.argv[1]))
     dist.destroy_process_group()
