@@ -107,11 +107,15 @@ class Demo(InvitedJob):
         return next((one for one in self.status()["members"] if one["name"].startswith(start)), {})
 
     def honest_miners_earn(self) -> None:
-        def paid() -> list[int]:
-            return [self.member(one).get("paid_samples", 0) for one in ("anna", "ben", "volunteer")]
+        """Waits for the pay of new work, because a restarted founder also pays pending work."""
+        counted = {
+            name: self.member(name).get("samples", 0) for name in ("anna", "ben", "volunteer")
+        }
 
-        before = paid()
-        self.wait(lambda: all(map(int.__gt__, paid(), before)), 400, "pay for all honest miners")
+        def has_earned(name: str) -> bool:
+            return self.member(name).get("paid_samples", 0) > counted[name]
+
+        self.wait(lambda: all(map(has_earned, counted)), 400, "pay for all honest miners")
 
     def memory(self) -> list[float]:
         """The peaks of the founder's launcher and of its rank, in MiB."""
