@@ -63,7 +63,8 @@ class Client:
             invitation.owner, invitation.ticket, invitation.seed, seed
         )
         self._revoked = set(revocations.verify(invitation.owner, invitation.revoked))
-        self._hello = messages.pack("hello", [messages.PROTOCOL, key, secrets.randbits(52)])
+        self._key = key
+        self.begin_anew()
         others = [*invitation.founder[:1], *invitation.members]
         random.shuffle(others)  # so that not all miners call the founder first
         self._seeds = list(dict.fromkeys([*known, *others, *invitation.founder[1:]]))
@@ -96,6 +97,12 @@ class Client:
                 task.cancel()
             for connection in self.connections.copy():
                 connection.close("the miner has ended", flush=True)
+
+    def begin_anew(self) -> None:
+        """Connects like a new process, for which the validators forget all data and uploads."""
+        self._hello = messages.pack("hello", [messages.PROTOCOL, self._key, secrets.randbits(52)])
+        for connection in self.connections.copy():
+            connection.close("this miner begins anew")
 
     def tell(self, kind: str, value: Any = None, data: bytes = b"") -> None:
         """To both validators, without any guarantee."""

@@ -76,6 +76,10 @@ class Link:
 
         self.submit(begin()).result()
 
+    def begin_anew(self) -> None:
+        self.soon(self.client.begin_anew)
+        self.begin_stage(Report())
+
     def pause(self) -> None:
         """Until something has changed, but not for long."""
         self._changed.wait(_LOOK)

@@ -296,6 +296,7 @@ class Miner(MemberRole):
     def leave(self) -> None:
         self._outbox = None
         self._job.follows = False
+        self._link.begin_anew()  # the next outbox counts its uploads from 1 again
 
     def settle(self, place: str, saves: bool) -> None:
         job, stage, client = self._job, self._stage + 1, self._client

@@ -10,6 +10,8 @@ import torch
 import torch.distributed as dist
 
 import papilio
+from papilio._miners.download import Download
+from papilio._miners.wire import Missing
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "support"))
 
@@ -26,6 +28,14 @@ def on_round(one):
     print("REPORT", json.dumps({"kind": "step", "members": sorted(one.samples)}), flush=True)
 
 
+async def fetch_unless_missed(download, round, fetch=Download.fetch_result):
+    if (request := stop.with_name(f"miss{dist.get_rank()}")).exists():
+        request.unlink()
+        raise Missing
+    return await fetch(download, round)
+
+
+Download.fetch_result = fetch_unless_missed
 job = papilio.DiLoCo(
     model, optimizer, every=5, overlap=False, on_round=on_round, checkpoint=folder, save_every=50
 )

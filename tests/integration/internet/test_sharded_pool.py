@@ -22,6 +22,9 @@ def test_sharded_members_found_a_job_join_it_and_return(tmp_path):
         trains_with(plain, 2, 3, 4)
         founder.says("has rejoined")
         trains_with(founder, 0, 1, 2, 3, 4)
+        (tmp_path / "miss4").touch()  # as if it had moved to the founder before it had a result
+        miner.says("fetches the state again")
+        trains_with(founder, 0, 1, 2, 3, 4)
         (tmp_path / "stop").touch()
         assert [one.ends() for one in (founder, plain, miner)] == [0] * 3
         states = re.findall(r"final state: (\d+)", founder.text() + plain.text() + miner.text())

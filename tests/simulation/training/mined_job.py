@@ -219,6 +219,8 @@ class World:
             process.disk.damage_evidence(self.random)
         elif fault.event == Event.CUT:
             process.cut_connections()
+        elif fault.event == Event.MISSED_RESULT:
+            process.miss_result()
         elif holders != [process] or self.plan.validators == 1:
             process.frozen_until = until
             process.rounds = 0  # it may be evicted
@@ -291,7 +293,7 @@ def fakes():
     return surroundings.replaced(replacements)
 
 
-def run_job(seed, fuzzes=False):
+def run_job(seed, fuzzes=False, plan=None):
     """Returns the failures, the log, and how often each kind of event has happened."""
     finalizers = set(weakref.finalize._registry)
     gc.disable()  # or else finalizers would run at moments that depend on the earlier jobs
@@ -300,7 +302,7 @@ def run_job(seed, fuzzes=False):
             tempfile.TemporaryDirectory(prefix="papilio-simulation-", dir="/dev/shm") as folder,
             contextlib.redirect_stderr(io.StringIO()),
         ):
-            return World(seed, mined_plan.plan_of(seed, fuzzes), pathlib.Path(folder)).run()
+            return World(seed, plan or mined_plan.plan_of(seed, fuzzes), pathlib.Path(folder)).run()
     finally:
         for finalizer in weakref.finalize._registry.keys() - finalizers:
             finalizer.detach()  # those of killed processes would keep the whole job in memory

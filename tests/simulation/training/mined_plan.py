@@ -23,6 +23,7 @@ class Event(enum.Enum):
     KILL = "kill"
     FREEZE = "freeze"
     CUT = "cut connections"
+    MISSED_RESULT = "missed result"
     FULL_DISK = "full disk"
     DAMAGE = "damaged evidence"
 
@@ -111,7 +112,10 @@ def _draw_fault(draw, validators, members):
     delay = draw.choice((0.2, EVERY * STEP)) * draw.random()
     loss = draw.choice([Loss.NOTHING] * 4 + list(Loss))
     returns = member is None or draw.random() < 0.5
-    return Fault(draw.choice((0, 0, 1, 2)), delay, draw.choice(events), member, loss, returns)
+    fault = Fault(draw.choice((0, 0, 1, 2)), delay, draw.choice(events), member, loss, returns)
+    if fault.event == Event.CUT and member >= validators and returns:
+        return fault._replace(event=Event.MISSED_RESULT)
+    return fault
 
 
 def _draw_job(draw):
@@ -171,6 +175,14 @@ def _draw_fuzzed_job(draw):
     ]
     plan.samples += 8 * EVERY * plan.batch
     return dataclasses.replace(plan, faults=[], wrong_replayer=None, forger=None, floods=True)
+
+
+def plan_with_missed_result():
+    """A miner that is as fast as its validator must fetch the state again in its sixth round."""
+    fault = Fault(5, 0.5, Event.MISSED_RESULT, 1, Loss.NOTHING, returns=True)
+    data = dict(epochs=1, samples=60 * EVERY, batch=1, by_shard=False, items_are_samples=True)
+    rules = dict(ending=Ending.DATA, last_step=0, audit_every=80, save_every=None)
+    return Plan(validators=1, founders=1, miners=[MinerPlan()], faults=[fault], **data, **rules)
 
 
 def plan_of(seed, fuzzes=False):

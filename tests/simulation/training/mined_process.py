@@ -21,6 +21,7 @@ from papilio._internet import arrival
 from papilio._internet.entrance import Entrance, Refused
 from papilio._links.link_discovery import LinkDiscovery
 from papilio._miners import messages
+from papilio._miners.wire import Missing
 
 _WAIT = 90.0  # seconds, like the next two
 _BUSY_TIMEOUT = 8.0
@@ -123,6 +124,18 @@ class Process(virtual_time.Host):
                 wire.to_validator(lies.invent_message(draw, name))
                 world.counts["invented messages"] += 1
             world.scheduler.call_later(10 * draw.random(), lambda: wire.to_validator(None))
+
+    def miss_result(self):
+        """As if it had moved to validators that have joined after that round."""
+
+        async def fail_once(round):
+            del download.fetch_result
+            self.world.note("missed results", f"{self.record} misses the result {round}")
+            raise Missing
+
+        if self.job:
+            download = self.job._member.role._download
+            download.fetch_result = fail_once
 
     # Its end.
 

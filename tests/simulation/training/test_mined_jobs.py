@@ -4,7 +4,7 @@ import pytest
 import tiers
 from cluster import Cluster
 from lies import FIELDS
-from mined_plan import Ending
+from mined_plan import Ending, plan_with_missed_result
 from mutants import PAY_MUTANTS
 from paths import TESTS
 
@@ -20,7 +20,7 @@ def evaluate(expression):
     source = f"""
 import sys
 sys.path.insert(0, {str(TESTS / "simulation/training")!r})
-import mined_job, mutants
+import mined_job, mined_plan, mutants
 with mined_job.fakes():
     result = {expression}
 """
@@ -44,6 +44,14 @@ def test_no_value_in_a_message_harms_a_validator(seeds):
     assert counts["paid miners"] >= len(seeds) / 2
     assert counts["invented messages"] > 50 * len(seeds)
     assert sum(event.startswith("lies in") for event in counts) > len(FIELDS) / 2
+
+
+def test_a_miner_counts_again_after_it_has_fetched_the_state_anew():
+    failures, _, counts = evaluate(
+        "mined_job.run_job(0, plan=mined_plan.plan_with_missed_result())"
+    )
+    assert not failures and counts["missed results"] == 1
+    assert counts["paid samples"] > 0.4 * plan_with_missed_result().total
 
 
 def test_a_seed_decides_the_whole_job():
