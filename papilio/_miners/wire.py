@@ -48,6 +48,8 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        if self.why:  # it was closed while it dialled
+            return self._transport.abort()
         options = {socket.TCP_NOTSENT_LOWAT: struct.pack("i", _UNSENT)}
         for option, value in (options | {socket.TCP_CONGESTION: b"bbr"}).items():
             with contextlib.suppress(OSError):
