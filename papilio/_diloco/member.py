@@ -103,7 +103,9 @@ class Member:
         if resumes and job.checkpoints and job.checkpoints.outdated:
             # Ctrl-C may have left the ranks of a divided model in different collectives.
             if any(job.group.gather(self._replica.is_sharded).validators.values()):
-                return
+                return job.membership.say(
+                    "cannot save a sharded model after Ctrl-C; see save_every"
+                )
             job.membership.say("saves a checkpoint; press Ctrl-C again to skip that")
             self._training.loop.saver.write(job.position)
 

@@ -82,6 +82,8 @@ class Miner(MemberRole):
             return "a validator to check its trial"
         if self._handoff.waits == Waits.FOR_END:
             return "the other members and the audits to finish this loop"
+        if lease and lease.next_trial > self._client.news.round:
+            return f"round {lease.next_trial}, in which its pause ends"
         if self._handoff.waits:
             return "its turn for a trial" if lease and lease.trial else "data, or the epoch's end"
         return "the next round" if self._handoff.miner.awaits and not self._overlap else ""
