@@ -209,6 +209,7 @@ class DiLoCoLoops:
             while not self._replica.settled and (dealer := self._dealer):
                 if self._member.host.any(dealer.take()) or self._await_data(dealer):
                     counts = not self._member.handoff.miner.in_trial
+                    self._training.prior.is_suspended = not counts
                     for batch, samples in dealer.batches():
                         self._dealt += 0 if self._member.handoff.data.follows else samples
                         yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts)
@@ -218,6 +219,7 @@ class DiLoCoLoops:
                     yield from self._replay(dealer)
         finally:
             self._dealer, self._dealt = None, 0
+            self._training.prior.is_suspended = False
 
     def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
         """Also returns, without data, for an audit or when the rounds have ended."""

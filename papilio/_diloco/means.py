@@ -18,12 +18,26 @@ _SCALE_BITS = np.uint32(0xFFFFFF80)  # with 17 significant bits, each product is
 _LEVEL_BITS = np.uint32(0xFFFF0000)  # the levels of int2 are bfloat16 numbers
 _SHIFTS = np.arange(0, 8, 2, dtype=np.uint8)  # of the four codes in a byte of int2
 _UNPACKED = (np.arange(256, dtype=np.uint8)[:, None] >> _SHIFTS & 3).view(np.uint32)[:, 0]
+_generator = np.random.default_rng()
 
 
 def _to_integers(blocks: np.ndarray, steps: int) -> tuple[np.ndarray, np.ndarray]:
     scales = np.abs(blocks).max(1).astype(np.float32) / np.float32(steps)
     scales = (scales.view(np.uint32) & _SCALE_BITS).view(np.float32)
     return scales, np.rint(blocks / np.where(scales > 0, scales, 1)[:, None]).astype(np.int8)
+
+
+def dither(values: np.ndarray) -> np.ndarray:
+    """Prepares values for int4 without error feedback. A weight that moves much less than its
+    neighbours would always be rounded to zero, so it gets a whole step with a matching chance."""
+    blocks = np.pad(values, (0, -len(values) % _BLOCK)).reshape(-1, _BLOCK)
+    sizes = np.abs(blocks)
+    steps = sizes.max(1, keepdims=True) / _LEVELS["int4"]
+    if not np.isfinite(steps).all():
+        return values
+    draws = _generator.random(blocks.shape, np.float32)
+    rounded = np.copysign(steps * (draws * steps < sizes), blocks)
+    return np.where(sizes < steps / 2, rounded, blocks).reshape(-1)[: len(values)]
 
 
 def _to_two_bits(blocks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -81,6 +95,8 @@ def encode(values: np.ndarray, codec: str, rounds: bool) -> Iterator[tuple[int, 
     start, coded = 0, codec in (*_LEVELS, "int2")
     while start < len(values):
         part = values[start : start + _PART // values.itemsize]
+        if rounds and codec == "int4":
+            part[:] = dither(part)
         blocks = _Blocks(part, codec)
         if coded and rounds and np.isfinite(blocks.decoded).all():
             part[:], blocks.exact[:] = blocks.decoded.reshape(-1)[: len(part)], True

@@ -8,6 +8,7 @@ from papilio._diloco import outer_rules
 from papilio._diloco.catch_up import CatchUp
 from papilio._diloco.host_checks import HostChecks
 from papilio._diloco.miners import OTHERS
+from papilio._diloco.newcomers import SecondMomentPrior
 from papilio._diloco.records import Rule
 from papilio._diloco.repeatable import Repeatable
 from papilio._diloco.replica import OuterReplica
@@ -57,6 +58,7 @@ class DiLoCoTraining:
             job.prefetch = self.catch_up = CatchUp(links, replica, job.settings.wait)
         self._host_checks = HostChecks(job.membership, replica)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
+        self.prior = SecondMomentPrior(replica.optimizers, lambda: replica.samples > 0)
 
     @contextlib.contextmanager
     def _setting(self, flag: str) -> Iterator[None]:
@@ -79,6 +81,7 @@ class DiLoCoTraining:
 
     def close(self, well: bool) -> None:
         self._hooks.close()
+        self.prior.close()
         self.repeatable.hold_rates([])
         self._host_checks.close()
         self.gradients.close()

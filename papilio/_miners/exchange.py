@@ -57,7 +57,7 @@ class Sender:
     def _encode(self, is_finite: bool) -> Iterator[bytes]:
         values, coding = self._weights.buffer.numpy(), self._coding
         if self._residual is None or not is_finite:
-            yield from coding.split(values)
+            yield from coding.split_without_feedback(values)
             return
         for index, place in enumerate(coding.places):
             residual = self._residual[place]

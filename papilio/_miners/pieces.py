@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from papilio import _native
+from papilio._diloco.means import dither
 
 _PIECE = 256 << 10  # bytes of its elements at most
 
@@ -31,6 +32,10 @@ class Coding:
 
     def split(self, values: np.ndarray) -> Iterator[bytes]:
         return (self.encode(values[place]) for place in self.places)
+
+    def split_without_feedback(self, values: np.ndarray) -> Iterator[bytes]:
+        for place in self.places:
+            yield self.encode(dither(values[place]) if self.codec == "int4" else values[place])
 
 
 def norm_of(values: np.ndarray) -> float:

@@ -162,6 +162,7 @@ class Replay:
             self.own.restore()
         if task.recipe.training and not replica.model.training:
             replica.model.train()
+        self._training.prior.is_suspended = task.trial or controls
         if task.trial or controls:
             self._training.repeatable.reset_optimizers()
         if controls:
@@ -187,7 +188,7 @@ class Replay:
 
     def _coded(self, values: torch.Tensor) -> torch.Tensor:
         coding = Coding(len(values), self._of_updates.dtype, self._of_updates.codec)
-        pieces = coding.split(values.numpy().astype(coding.dtype))
+        pieces = coding.split_without_feedback(values.numpy().astype(coding.dtype))
         return torch.from_numpy(np.concatenate([coding.decode(*one) for one in enumerate(pieces)]))
 
     def _sum(self, terms: list[_Term]) -> np.ndarray:

@@ -1,0 +1,53 @@
+"""Keeps a fresh optimizer from harming a model that is trained already.
+
+A fresh Adam moves every weight at the full rate, including those whose gradients are rarely large,
+such as the output rows of rare tokens. The older members know those large gradients from their
+second moments. A newcomer starts from each tensor's mean instead, which needs no transfer.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from papilio._state import dtensors
+
+_PRIOR_STEPS = 8  # for which the mean counts
+_SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
+
+
+class SecondMomentPrior:
+    def __init__(self, optimizers: list, has_trained: Callable[[], bool]) -> None:
+        """``has_trained()`` must be equal on all ranks that share their gradients."""
+        self.is_suspended = False  # trials and control runs use a plain optimizer
+        self._has_trained = has_trained
+        self._fresh: set[torch.optim.Optimizer] = set()  # until their first step has ended
+        before = torch.compiler.disable(self._before_step)
+        after = torch.compiler.disable(self._after_step)
+        self._hooks = [optimizer.register_step_pre_hook(before) for optimizer in optimizers]
+        self._hooks += [optimizer.register_step_post_hook(after) for optimizer in optimizers]
+
+    def close(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if self.is_suspended:
+            self._fresh.clear()
+        elif not optimizer.state and self._has_trained():
+            self._fresh.add(optimizer)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if optimizer not in self._fresh:
+            return
+        states = (state for state in optimizer.state.values() if isinstance(state, dict))
+        found = []
+        for moments in (state.get(key) for state in states for key in _SECOND_MOMENTS):
+            local = dtensors.local(moments) if torch.is_tensor(moments) else None
+            if type(local) is torch.Tensor and local.is_floating_point():  # not quantized
+                found.append(local)
+        if found and not any(local.any() for local in found):
+            return  # a fused optimizer creates its state even if a GradScaler skips the step
+        self._fresh.remove(optimizer)
+        for local in found:
+            local.add_(local.mean(), alpha=_PRIOR_STEPS)
