@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--output", help="a folder for the final model")
     parser.add_argument("--steps", type=int, default=40, help="of the fastest member")
     parser.add_argument("--every", type=int, default=8, help="steps per round")
-    parser.add_argument("--codec", default="int8", choices=("int8", "int4", "int2"))
+    parser.add_argument("--codec", default="int4", choices=("int8", "int4", "int2"))
     parser.add_argument("--outer-lr", type=float)
     parser.add_argument("--outer-momentum", type=float)
     options = parser.parse_args()

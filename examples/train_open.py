@@ -44,7 +44,6 @@ def main() -> None:
     job = papilio.DiLoCo(
         model,
         optimizer,
-        every=30,
         audit=True,
         audit_every=15,
         ledger="job.ledger",

@@ -43,10 +43,13 @@ from papilio._state import fsdp, parallelism
 from papilio._status.observer import open_page
 from papilio._status.publisher import Publisher
 
+_EVERY = 25
+_AUDITED_EVERY = 30  # in shorter updates, the unknown momentum hides skipped work
+
 
 def _checked_codec(codec: Any, group: Any) -> str:
     of_group = Group.of(group).option("codec")
-    codec = codec or ("int8" if of_group == "raw" else of_group)
+    codec = codec or ("int4" if of_group == "raw" else of_group)
     Options(codec=codec).validate()
     if codec == "raw" != of_group:
         raise ValueError(f"papilio: codec='raw' needs a group without a codec, not {of_group!r}")
@@ -64,10 +67,14 @@ def _checked_outer_step(rate: float | None, momentum: float | None) -> tuple[flo
     return float(rate), float(momentum)
 
 
-def _checked_every(every: Any) -> int:
+def _checked_every(every: Any, audit: bool) -> int:
+    if every is None:
+        return _AUDITED_EVERY if audit else _EVERY
     if isinstance(every, str) and every != "auto":
         raise ValueError(f"papilio: every={every!r} must be a number of steps or 'auto'")
-    return SHORTEST if every == "auto" else checked_integer("every", every, 1)
+    if every == "auto":
+        return _AUDITED_EVERY if audit else SHORTEST
+    return checked_integer("every", every, 1)
 
 
 def _require_plain(model: Any) -> None:
@@ -133,10 +140,11 @@ class DiLoCo(Attachment):
             this rank's part of a model that is divided over ``host_mesh()`` or within one of the
             ``replicas``. A rank with several pipeline stages passes them in a ``ModuleList``.
         every: the number of optimizer steps after which the fastest member starts a round.
-            With "auto", the job chooses the shortest round that its links carry.
+            The default is 25, or 30 with audits. With "auto", the job chooses the shortest round
+            that its links carry.
         samples: this member's samples per optimizer step, by which its progress is weighted.
             ``batches()`` counts them itself.
-        codec: how the progress travels. The default is the group's codec, or else "int8".
+        codec: how the progress travels. The default is the group's codec, or else "int4".
         outer_lr: the factor with which the mean progress is applied. If neither this nor
             ``outer_momentum`` is given, the momentum follows the size of the pool. Otherwise
             they default to 1 and 0.
@@ -167,7 +175,7 @@ class DiLoCo(Attachment):
         model: Any,
         optimizer: Any,
         *others: Any,
-        every: int | Literal["auto"] = 50,
+        every: int | Literal["auto"] | None = None,
         samples: int = 1,
         codec: str | None = None,
         outer_lr: float | None = None,
@@ -208,7 +216,7 @@ class DiLoCo(Attachment):
         if not isinstance(orthogonalize, bool):
             raise TypeError(f"papilio: orthogonalize={orthogonalize!r} must be True or False")
         rule = Rule(
-            _checked_every(every),
+            _checked_every(every, audit),
             _checked_codec(codec, group),
             *_checked_outer_step(outer_lr, outer_momentum),
             orthogonalize,

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("scripts")]
 FLIPPED = """
 from audited import audit_every_step, record
 audit_every_step()
-model, optimizer = tally(100_000)
+model, optimizer = tally(200_000)  # a smaller one has fewer reducers, which are the auditors
 job = papilio.DiLoCo(model, optimizer, samples=3 if rank else 6, audit=True, outer_momentum=0)
 for _ in range(6):
     add(model, optimizer, slice(None), -5 if rank == 3 else 1)
