@@ -15,8 +15,10 @@ import socket
 import statistics
 import struct
 import sys
+import textwrap
 import time
 
+from papilio._diloco import noise
 from papilio._ledger import live
 from papilio._monitoring import _glance
 from papilio._runtime._status import exit_statuses
@@ -240,6 +242,7 @@ def _rounds(processes: list[_Process]) -> list[str]:
         out.append(row(one["number"], one["step"], *counts, *costs, f"{one['update_norm']:.3g}"))
     last = process.rounds[-1]
     out.append("samples by rank: " + ", ".join(f"{r}: {n}" for r, n in last["samples"].items()))
+    out += textwrap.wrap(noise.advice(last.get("noise_share")), 80)
     return out + [f"!! rank {rank} did not count: {why}" for rank, why in last["skipped"].items()]
 
 

@@ -103,7 +103,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_diloco.round_rules", "_diloco.shares", "_diloco.spans",
     "_miners.admission", "_miners.audits", "_miners.follower", "_miners.lending",
     "_miners.messages", "_miners.registry", "_miners.seats", "_miners.sessions",
-    "_miners.recipe", "_miners.standings",
+    "_miners.recipe", "_miners.standings", "_miners.influence", "_diloco.noise",
     "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
     "_validation.outcomes", "_validation.trail", "_open.limits",
     "_replication.definition_rules", "_replication.lineage", "_replication.shard_rules",

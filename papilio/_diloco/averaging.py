@@ -6,7 +6,7 @@ import time
 from typing import NamedTuple
 
 from papilio import _native
-from papilio._diloco import orthogonal, outer_rules, round_rules
+from papilio._diloco import noise, orthogonal, outer_rules, round_rules
 from papilio._diloco.catch_up import Mean
 from papilio._diloco.handoff import Offer
 from papilio._diloco.miners import OTHERS, Contribution, Miners
@@ -54,6 +54,8 @@ class Averaging:
         self._replica = training.replica
         self._catch_up = training.catch_up
         self._matrices = training.matrices()
+        self._noise = noise.NoiseShare()
+        self._has_advised = False
         self._idle = 0  # rounds in a row that have changed no weight
         self._misses = 0  # rounds in a row in which this member did not count
         self.restart_clock()
@@ -109,6 +111,7 @@ class Averaging:
         if trained:
             mined = [one for one in mined if one.home not in lost]
             norm, mean = self._step(average, counted, mined) if average else (0.0, None)
+            self._estimate_noise(counted, mined, norm)
             one_round = self._record(entries, mined, reasons | skipped, seconds + collected, norm)
             self._miners.on_round(one_round, mean)
             result = result._replace(round=one_round)
@@ -239,6 +242,19 @@ class Averaging:
             )
         return norm, mean
 
+    def _estimate_noise(
+        self, counted: dict[int, Entry], mined: list[Contribution], norm: float
+    ) -> None:
+        terms = [
+            noise.Term(own.host, own.samples * own.weight, own.norm) for own in counted.values()
+        ]
+        terms += [noise.Term(sent.rank, sent.weight, sent.norm) for sent in mined]
+        self._noise.add_round(terms, norm)
+        is_first = self._membership.rank == min(self._membership.members)
+        if is_first and not self._has_advised and noise.is_saturated(self._noise.value):
+            self._has_advised = True
+            self._membership.say(noise.advice(self._noise.value))
+
     def _record(
         self,
         entries: dict[int, Entry],
@@ -269,6 +285,7 @@ class Averaging:
                 transfer_seconds=seconds,
                 update_norm=norm,
                 digest=self._weights.expected_digest,
+                noise_share=self._noise.value,
             )
         )
         return self.history[-1]

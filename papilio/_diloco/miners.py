@@ -20,6 +20,7 @@ class Contribution(NamedTuple):
     steps: int
     weight: int
     samples: dict[int, int]  # of each rank of its host
+    norm: float  # after the clipping
 
 
 class Miners:

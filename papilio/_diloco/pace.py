@@ -6,6 +6,11 @@ from papilio._diloco.training import DiLoCoTraining
 _MUCH_LONGER = 2  # times the steps that were asked for
 _IN_A_ROW = 2  # rounds
 _MBIT = 1e6 / 8
+_FEWER_BYTES = 'Late results cost loss, so pass every="auto" or a smaller codec'
+_FEWER_MINERS = (
+    "Longer rounds can cost more than further miners add, so admit fewer miners, prefer those with "
+    "fast links, or add validators"
+)
 
 
 class Pace:
@@ -22,7 +27,7 @@ class Pace:
         self, steps: int, seconds: float, average: float, uploads: float, work: float
     ) -> None:
         """The fastest member has made ``steps`` in the ``seconds`` before this round began."""
-        transfer, self._waits_for_miners = average + uploads, uploads > average
+        transfer, self._waits_for_miners = average + uploads, uploads > max(average, work)
         training, busy = self._training, self._transfer + self._work
         trained = seconds if self._overlap else seconds - busy
         self.wish = 0
@@ -33,15 +38,17 @@ class Pace:
         self._transfer, self._work = transfer, work
         if training.rule.adapts:
             if not 1 / _MUCH_LONGER < training.every / self._told < _MUCH_LONGER:
+                grew = training.every > self._told
                 self._told = training.every
                 training.membership.say(
                     f"rounds now have {self._told} steps, because {self._cause()}"
+                    + (f". {_FEWER_MINERS}" if grew and self._waits_for_miners else "")
                 )
         elif self._overlong >= _IN_A_ROW and steps >= _MUCH_LONGER * self._told:
             self._told = steps
             training.membership.say(
                 f"rounds take {steps} steps instead of every={training.every}, because "
-                f'{self._cause()}. Late results cost loss, so pass every="auto" or a smaller codec'
+                f"{self._cause()}. {_FEWER_MINERS if self._waits_for_miners else _FEWER_BYTES}"
             )
 
     def _cause(self) -> str:

@@ -79,6 +79,9 @@ class Round:
         transfer_seconds: the duration of the all-reduce.
         update_norm: the norm of the members' mean progress.
         digest: a checksum of the new outer weights, equal on all members.
+        noise_share: the share of noise in the means of the last 20 rounds, from 0 to 1. Twice the
+            members train at most ``1 / (1 - noise_share / 2)`` times as fast. It is None in a
+            validator's first 20 rounds, and while one host does nearly all the work.
     """
 
     number: int
@@ -91,6 +94,7 @@ class Round:
     transfer_seconds: float
     update_norm: float
     digest: int
+    noise_share: float | None = None
 
     def __str__(self) -> str:
         return (

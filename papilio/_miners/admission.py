@@ -1,6 +1,5 @@
 """Which of the miners' updates count in a round, and with how many samples. The rules are pure."""
 
-import collections
 import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping
@@ -8,17 +7,16 @@ from typing import NamedTuple
 
 from papilio._diloco import spans
 from papilio._diloco.round_rules import BANNED, EXCLUDED, NOT_FINITE
-from papilio._miners import seats
+from papilio._miners import influence, seats
 from papilio._miners.lending import AHEAD, LONGEST_STRIDE
 from papilio._miners.messages import LEAST_STEPS, Part
 from papilio._miners.registry import Registry
 from papilio._miners.seats import Delivery, Update
-from papilio._miners.standings import ShardRanges, Standing
+from papilio._miners.standings import ShardRanges
 from papilio._replication import shard_rules
 
 _FADING = 0.9  # of the best pace, with each round
 _LEAD = 4  # times the samples of a validator's round, where no deal limits them
-_WEIGHT = 2  # times the samples of a validator's round, or of the miner's last audited one
 _SHORT_SHARE = 0.1  # of a miner's work, which may be too short for an audit
 _CLEAR_COSINE = 0.2  # near convergence, honest updates disagree too
 _BLAMELESS = (seats.STALE, seats.SHORT, seats.UNREADABLE, seats.OUTPACED, BANNED)
@@ -82,10 +80,6 @@ def _samples_of(registry: Registry, part: Part, limits: Limits) -> int:
     return items
 
 
-def _most_weight(standing: Standing | None, limits: Limits) -> int:
-    return _WEIGHT * max(limits.samples, standing.proven if standing else 0)
-
-
 def _bounded(registry: Registry, delivery: Delivery, limits: Limits) -> Delivery:
     parts = [
         part._replace(samples=_samples_of(registry, part, limits) if delivery.steps > 0 else 0)
@@ -119,24 +113,11 @@ def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: 
         return seats.INVALID  # nobody knows the size of a shard before it has been read
     if delivery.steps < LEAST_STEPS:  # honest ones are short when the data runs out
         work = 0 if standing.failures else standing.pending + standing.verified
-        allowed = min(_SHORT_SHARE * work, _most_weight(standing, limits))
+        allowed = min(_SHORT_SHARE * work, influence.most_weight(standing, limits.samples))
         if not 0 < samples <= allowed - standing.short:
             return seats.SHORT
         standing.short += samples
     return ""
-
-
-def _capped(registry: Registry, updates: list[Update], limits: Limits) -> list[Update]:
-    """Limits the weight that all ranks of an invitation have together."""
-    totals: collections.Counter[int] = collections.Counter()
-    for update in updates:
-        totals[update.serial] += update.samples
-    capped = []
-    for update in updates:
-        most = _most_weight(registry.standings.get(update.serial), limits)
-        weight = -(-update.samples * most // max(totals[update.serial], most))
-        capped.append(update._replace(weight=weight))
-    return capped
 
 
 def admit(
@@ -171,7 +152,9 @@ def admit(
             taken.update(keys)
     # A later delivery of the same invitation may have made an earlier one void.
     valid = [one for one in updates if refused.keys().isdisjoint(p.key for p in one.delivery.parts)]
-    return _capped(registry, valid, limits), refused
+    if registry.stage.replays:
+        influence.observe(registry.standings, valid, limits.round + 1)
+    return influence.weigh(registry.standings, valid, limits.samples), refused
 
 
 def _consume(registry: Registry, parts: list[Part]) -> None:

@@ -14,24 +14,24 @@ from typing import Any
 
 from papilio._diloco import spans
 from papilio._miners.seats import Update
-from papilio._miners.standings import Outcome, ShardRanges, Standing, Verdict
+from papilio._miners.standings import DOUBTFUL, Outcome, ShardRanges, Standing, Verdict
 
 MARK = 0.85  # the quotient below which an audit fails
 _FULL_CREDIT = 0.97
 _FIRST = 4  # updates before a newcomer's first audit
 _OVERDUE = 4  # times `every` rounds, after which a segment is audited whatever that costs
-_IMPLAUSIBLE = 2  # times the capped weight of an update
 # Audits and trials get these steps for each of the validator's own, with up to ten miners and the
 # default `every`. The budgets grow with further miners and with a smaller `every`.
 _AUDIT_RATE = 0.1
-_TRIAL_RATE = 0.025
+_TRIAL_RATE = 0.02
 _USUAL_MINERS = 10
 _USUAL_EVERY = 80
 _MOST_GROWTH = 20
-_TRIAL_RESERVE = 128  # steps
+_TRIAL_RESERVE = 64  # steps; first trials may overdraw it by as much
 _FIRST_PASS = 0.1  # of its steps are charged, so that many honest newcomers get in quickly
 # The rounds' worth of steps by which these audits may overdraw the budget.
 _FOR_NEWCOMERS = 6
+_FOR_DOUBTS = 7
 _FOR_DEPARTURES = 16
 
 
@@ -104,7 +104,7 @@ class Audits:
         segment.shards += update.shards
         segment.latest_size = update.samples + segment.latest_size * (segment.latest == round)
         segment.latest = round
-        if update.shards and update.samples > _IMPLAUSIBLE * update.weight:
+        if update.shards and update.is_implausible:
             # Only a replay shows whether the shards have so many samples, so it is overdue.
             segment.opened = round - _OVERDUE * self._every
         if self._secret.random() * segment.samples < update.samples:
@@ -139,6 +139,8 @@ class Audits:
                 self._due[serial] = math.inf
             elif serial not in present:
                 self._due[serial] = _FOR_DEPARTURES * steps
+            elif standing.trust < DOUBTFUL and segment.updates >= min(_FIRST, self._every):
+                self._due[serial] = _FOR_DOUBTS * steps
             elif segment.updates >= self._interval(standing):
                 self._due[serial] = 0 if standing.streak else _FOR_NEWCOMERS * steps
 
@@ -150,8 +152,9 @@ class Audits:
         """Returns the most urgent audit that the budgets allow."""
         if self.running:
             return self.running
-        if self._trials and self._trial_budget >= 0:
-            return min(self._trials.values(), key=lambda trial: trial.repeated)
+        trial = min(self._trials.values(), key=lambda waiting: waiting.repeated, default=None)
+        if trial and self._trial_budget >= (0 if trial.repeated else -_TRIAL_RESERVE):
+            return trial
         serial = max(self._due, key=self._due.__getitem__, default=None)
         if serial is not None and self._audit_budget + self._due[serial] >= 0:
             return self.open[serial]
@@ -190,6 +193,7 @@ class Audits:
                 *(segment.serial, segment.keys[0], segment.name, segment.trial, outcome, found),
                 samples=sum(work.samples for work in decided),
                 credit=float(credit(found) * min(share, 1) ** 2),
+                round=segment.drawn,
                 size=segment.drawn_size,
                 undone=sum(work.undoable for work in failed),
                 spans=spans.merged([span for work in failed for span in work.units]),

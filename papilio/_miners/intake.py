@@ -18,6 +18,7 @@ from papilio._miners.registry import Registry
 from papilio._miners.seats import Delivery, Update
 from papilio._miners.server import Server
 from papilio._miners.sessions import Collector, Upload
+from papilio._miners.standings import Standing
 from papilio._miners.summation import Reference, Summation, Term
 from papilio._validation import auditor as gradient_auditor
 
@@ -44,6 +45,7 @@ class Intake:
         sizes = [parameter.numel() for parameter in self._weights.parameters]
         self._summation = Summation(server.spool.coding, sizes)
         self._reference: Reference | None = None
+        self._limit: Reference | None = None  # to which the updates of this round are clipped
         self.begin()
         self._opened = self._ended = time.monotonic()  # of the last round
         self._collector: Collector | None = None
@@ -149,13 +151,23 @@ class Intake:
                 for home, row in deliveries.items()
             }
         self._updates, self._refused = admission.admit(self._registry, deliveries, limits)
+        latest = {update.serial: update.delivery for update in self._updates}
+        sizes = [(sent.steps, sent.norm) for sent in latest.values() if sent.steps]
+        if reference:
+            self._limit = summation.tightened(reference, sizes, training.every, limits.round)
         return [
             Contribution(
                 *(one.home, one.key, one.delivery.steps, one.weight),
                 {part.key: part.samples for part in one.delivery.parts},
+                self._clipped_norm(one.delivery),
             )
             for one in self._updates
         ]
+
+    def _clipped_norm(self, sent: Delivery) -> float:
+        if not (reference := self._limit):
+            return sent.norm
+        return min(sent.norm, reference.norm * reference.growth(sent.steps, self._training.every))
 
     def add(self, factor: float) -> None:
         values = self._weights.buffer.numpy()
@@ -164,7 +176,7 @@ class Intake:
                 content = self._own[update.key].content
                 term = Term(content, factor * update.weight, update.delivery.steps)
                 try:
-                    self._summation.add(values, term, self._reference, self._training.every)
+                    self._summation.add(values, term, self._limit, self._training.every)
                 except OSError as error:
                     self._job.membership.say(f"has lost the update of rank {update.key}: {error}")
 
@@ -194,6 +206,11 @@ class Intake:
     def _credit(self, update: Update) -> None:
         delivery, accounts = update.delivery, self._job.accounts
         assert accounts is not None
+        if self._registry.standings.get(update.serial, Standing()).trust < 0:
+            self._training.replica.say_once(
+                f"the updates of invitation {update.serial} point against the others, so they "
+                "weigh less until an audit confirms them; shuffle the data if that is common"
+            )
         for part in delivery.parts:
             verified = 0 if self._registry.stage.replays else part.samples
             link = (delivery.rate, delivery.round_trip) if part.key == update.key else ()

@@ -2,7 +2,7 @@
 
 import math
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -11,6 +11,7 @@ from papilio._miners.pieces import Coding, norm_of
 from papilio._miners.uploads import Content
 
 _OLD = 10  # rounds, after which any progress of a validator replaces the reference
+_TIGHTEST = 0.25  # of the reference, even if most miners send tiny updates
 
 
 class Term(NamedTuple):
@@ -29,6 +30,11 @@ class Reference(NamedTuple):
     step_size: float  # its mean samples per step, and per batch
     batch_size: float
 
+    def growth(self, steps: int, every: int) -> float:
+        """Progress grows at most with the steps, and at least with their root."""
+        ratio = min(steps, max(every, self.steps)) / self.steps
+        return max(ratio, math.sqrt(ratio))
+
 
 def choose(references: Iterable[Reference], every: int) -> Reference | None:
     """Prefers the newest one, unless that has covered much less of a round."""
@@ -36,6 +42,20 @@ def choose(references: Iterable[Reference], every: int) -> Reference | None:
     recent = [found for found in newest_first if found.round >= newest_first[0].round - _OLD]
     longest = min(every, max((found.steps for found in recent), default=0))
     return next((found for found in recent if 2 * found.steps >= longest), None)
+
+
+def tightened(
+    reference: Reference, sizes: Collection[tuple[int, float]], every: int, round: int
+) -> Reference:
+    """A validator that is slow or busy with replays has only short or old progress, which allows
+    too much. The median miner then limits it. ``sizes`` has each invitation's steps and norm."""
+    if len(sizes) < 3 or (reference.round == round and 2 * reference.steps >= every):
+        return reference
+    full = max(every, reference.steps)
+    median = statistics.median_high(norm * max(1, full / steps) for steps, norm in sizes)
+    factor = min(max(median / reference.norm / reference.growth(full, every), _TIGHTEST), 1)
+    largest = [factor * size for size in reference.largest]
+    return reference._replace(norm=factor * reference.norm, largest=largest)
 
 
 class Summation:
@@ -69,9 +89,7 @@ class Summation:
         for index, place in enumerate(self._coding.places):
             piece = stored.read(index)
             if reference:
-                # Progress grows at most with the steps, and at least with their root.
-                ratio = min(term.steps, max(every, reference.steps)) / reference.steps
-                growth = max(ratio, math.sqrt(ratio))
+                growth = reference.growth(term.steps, every)
                 piece *= min(1, growth * reference.norm / term.content.norm)
                 counts = np.diff(self._borders.clip(place.start, place.stop))
                 limits = (growth * np.array(reference.largest, piece.dtype)).repeat(counts)

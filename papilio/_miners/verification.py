@@ -62,7 +62,8 @@ def verify(sent: Excerpt, steps: int, trial: bool) -> Generator[Run, Excerpt, fl
 
     def is_as_good(control: Excerpt, reference: Excerpt) -> bool:
         needed = max(_CLOSE, _AS_GOOD * cosine(control, reference, weights))
-        return steps >= _LONG and cosine(sent, reference, weights) >= needed and fits(sent, runs)
+        is_telling = trial or steps >= _LONG  # a trial's control differs only by the codec
+        return is_telling and cosine(sent, reference, weights) >= needed and fits(sent, runs)
 
     def judge(reference: Excerpt) -> float | None:
         of_miner, of_control = (

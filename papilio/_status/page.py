@@ -6,6 +6,7 @@ import pathlib
 import time
 from collections.abc import Iterator
 
+from papilio._diloco import noise
 from papilio._ledger.display import plain
 from papilio._status import plots, snapshot
 from papilio._status.plots import Series
@@ -127,6 +128,8 @@ def _parts(now: Snapshot) -> Iterator[str]:
         yield "<p>The first round has not ended yet.</p>"
         return
     yield f'<div class="plots">{_plots(now)}</div>'
+    if not now.finished:
+        yield f"<h2>Size of the pool</h2><p>{noise.advice(now.noise_share)}</p>"
     yield f"<h2>Events</h2><ul>{''.join(map(_event, reversed(now.events)))}</ul>"
     yield "<h2>Standings</h2><p><small>Samples are pending until an audit decides whether they are"
     yield "paid. A void audit has no verdict. Only other validators record a validator."

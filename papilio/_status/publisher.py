@@ -37,8 +37,9 @@ class Observation(NamedTuple):
 
 def _require_own(folder: pathlib.Path) -> None:
     """The folder may be that of a web site."""
-    for name, start in ((page.FILE, page.MARK), (snapshot.FILE, '{"format": 1, "job": "')):
-        if (path := folder / name).exists() and not path.read_bytes().startswith(start.encode()):
+    heads = tuple(b'{"format": %d, "job": "' % version for version in snapshot.READABLE)
+    for name, starts in ((page.FILE, (page.MARK.encode(),)), (snapshot.FILE, heads)):
+        if (path := folder / name).exists() and not path.read_bytes().startswith(starts):
             raise FileExistsError(f"{path} is not a file of Papilio's status page")
 
 
@@ -120,6 +121,7 @@ class Publisher:
             ledger_lines=seen.ledger_lines,
             ledger_hash=seen.ledger_hash,
             progress=seen.progress,
+            noise_share=seen.round.noise_share,
             # A finished job may start again only to serve its model.
             finished=before.finished and seen.samples == before.samples,
             members=standings.members_of(before, seen.round, seen.holders, seen.scores),

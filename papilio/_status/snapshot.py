@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from papilio._invitations.invitation import MINER, job_id
 
-FILE, FORMAT = "status.json", 1  # new fields have defaults, and do not change the number
+FILE = "status.json"
+FORMAT = 2
+READABLE = (1, FORMAT)  # the fields that version 1 lacks have defaults
 COUNTED, SKIPPED, ABSENT = "counted", "skipped", "absent"
 CONVICTED, REVOKED = "convicted", "revoked"
 _IDLE_ROUNDS = 10  # after which a connected miner loses its place
@@ -78,6 +80,7 @@ class Snapshot(NamedTuple):
     events: tuple[Event, ...] = ()
     finished: bool = False
     progress: Progress = Progress()
+    noise_share: float | None = None
 
     def working_miners(self) -> list[int]:
         return [
@@ -100,7 +103,7 @@ def read(folder: pathlib.Path, owner: bytes) -> Snapshot | None:
     """Returns None unless the folder has a usable file of that owner's job."""
     with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
         fields = dict(json.loads((folder / FILE).read_bytes()))
-        if (fields.pop("format"), fields["job"]) == (FORMAT, job_id(owner)):
+        if fields.pop("format") in READABLE and fields["job"] == job_id(owner):
             tables = {k: tuple(kind(**one) for one in fields[k]) for k, kind in _TABLES.items()}
             fields["progress"] = Progress(**fields.get("progress", {}))
             return Snapshot(**fields | tables)

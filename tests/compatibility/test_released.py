@@ -223,4 +223,5 @@ def test_every_field_of_its_status_file_is_read_and_written_again():
 
     folder = RELEASED / "open/format-1"
     status = snapshot.read(folder, join_code.read(str(folder / "code")).owner)
-    check_kept(json.loads((folder / "status.json").read_text()), json.loads(status.encode()))
+    stored = json.loads((folder / "status.json").read_text())
+    check_kept(stored | {"format": snapshot.FORMAT}, json.loads(status.encode()))

@@ -180,7 +180,7 @@ job.finish()
             )[2]
         )
     assert text.splitlines()[2].split()[:4] == ["1", "3", "2/2", "33"]
-    assert "samples by rank: 0: 15, 1: 18" in text
+    assert "samples by rank: 0: 15, 1: 18" in text and "known after 20 rounds" in text
 
 
 @pytest.mark.nightly

@@ -14,9 +14,9 @@ from pools import SCRIPT, Pool
 
 BATCH = 16
 HONEST = 7  # members, including the validator
-SAMPLES = 30 * 50 * BATCH * HONEST  # of honest members, at which runs are compared
+SAMPLES = 1500 * BATCH * HONEST  # of honest members, at which runs are compared
 ATTACKS = ["flip", "drift", "label", "ascent", "claims"]
-COST_ROUNDS = 200
+COST_ROUNDS = 10_000 // 30  # of the default length
 
 
 @contextlib.contextmanager

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from papilio._diloco.shares import Shares
-from papilio._miners import admission, follower, lending, seats
+from papilio._miners import admission, follower, lending, seats, summation
 from papilio._miners.audits import Audits, Segment
 from papilio._miners.messages import News, Part, Phase, Report
 from papilio._miners.registry import Registry
@@ -127,6 +127,53 @@ def test_only_audited_work_raises_the_weight_of_an_invitation(proven, weight):
     rows = {key: [delivery(part_of(registry, key, 1000))] for key in registry.seats}
     updates, _ = admission.admit(registry, rows, LIMITS)
     assert [(update.samples, update.weight) for update in updates] == [(4000, weight)] * 2
+
+
+@pytest.mark.parametrize(("cosine", "weight"), [(0.2, 800), (0.075, 500), (0.03, 200), (-0.1, 50)])
+def test_a_large_update_outweighs_the_median_only_if_it_agrees(cosine, weight):
+    registry = registry_with(1000, 2000, 3000)
+    registry.standings[3].proven = 800
+    row = [delivery(part_of(registry, key, STEPS), cosine=0.1) for key in (1000, 2000)]
+    row.append(delivery(part_of(registry, 3000, 4 * STEPS), cosine=cosine))
+    updates, _ = admission.admit(registry, {0: row}, LIMITS)
+    assert [update.weight for update in updates] == [200, 200, weight]
+    assert updates[2].samples == 800
+    row = [sent._replace(cosine=0.0) for sent in row]  # as while the validator replays
+    assert admission.admit(registry, {0: row}, LIMITS)[0][2].weight == min(weight, 200)
+
+
+@pytest.mark.parametrize(("drawn", "trust"), [(4, -1), (5, 1)])
+def test_only_the_audit_of_a_doubtful_update_restores_the_weight(drawn, trust):
+    standing = Standing()
+    standing.on_alignment(-1, round=5)
+    standing.judge(verdict(Outcome.PASSED)._replace(round=drawn), 0, 0, 9)
+    assert standing.trust == trust
+
+
+@pytest.mark.parametrize(
+    ("age", "steps", "usual", "limit"),
+    [(0, 30, 1, 3), (5, 30, 1, 1), (0, 1, 1, 1), (0, 1, 0, 0.75)],
+)
+def test_the_median_miner_tightens_an_old_or_short_reference(age, steps, usual, limit):
+    reference = summation.Reference(9 - age, steps, steps / 10, [1.0], 1, 1)
+    tight = summation.tightened(reference, [(30, usual), (30, usual), (1, 99)], 30, round=9)
+    assert tight.norm * tight.growth(30, 30) == pytest.approx(limit)
+
+
+def test_a_doubtful_audit_comes_first_and_repeated_trials_block_no_newcomer():
+    audits = Audits(1, random.Random(0))
+    audits.add_trial(Segment(7, "", [0], None, trial=True, repeated=True))
+    audits.begin()
+    audits.conclude(0.0, steps=96)
+    for serial in (7, 8):
+        audits.add_trial(Segment(serial, "", [0], None, trial=True, repeated=serial == 7))
+    standings = {0: Standing(pending=1), 1: Standing(pending=1, alignment=0.0)}
+    for serial in standings:
+        audits.add(Update(0, serial, delivery([Part(0, 0, 1, [], [])]), 1, []), None, 1)
+    audits.advance(1, STEPS, standings, standings)
+    while audits.begin():
+        audits.conclude(1.0, steps=8)
+    assert [decided.serial for decided in audits.verdicts] == [7, 8, 1, 0]
 
 
 def test_opposed_and_unauditable_updates_stay_out_and_their_data_is_dealt_again():

@@ -1,0 +1,127 @@
+"""The defaults, the optimizers of newcomers, and the advice on the size of a pool."""
+
+import types
+
+import numpy as np
+import pytest
+import torch
+from cluster import Cluster
+from diloco_scripts import HEAD, with_restarts
+
+from papilio._diloco import means, noise
+from papilio._diloco.newcomers import SecondMomentPrior
+from papilio._diloco.pace import Pace
+from papilio._diloco.records import Rule
+from papilio._miners.pieces import Coding
+
+pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
+
+
+def test_the_defaults_send_four_bits_and_resume_the_earlier_ones(tmp_path):
+    source = """
+model, optimizer = tally(1 << 20)
+job = papilio.DiLoCo(model, optimizer, overlap=False, outer_momentum=0, on_round=rounds.append,
+                     checkpoint={folder!r}, {arguments})
+for step in job.steps({total}):
+    add(model, optimizer, slice(None))
+result = rounds[0].step, rounds[1].bytes_sent / 2**20
+"""
+    runs = [
+        ("every=50, codec='int8'", 110, 50, 1),
+        ("", 170, 135, 0.5),
+        ("audit=True", 240, 200, 0.5),
+    ]
+    for arguments, total, first_round, size in runs:
+        with Cluster(2) as ranks:
+            script = source.format(folder=str(tmp_path / "saved"), arguments=arguments, total=total)
+            step, sent = ranks.run(HEAD + script)[0]
+        assert step == first_round and sent == pytest.approx(size, rel=0.15)
+
+
+@pytest.mark.parametrize("sender", ["audited miner", "lone validator"])
+def test_int4_without_error_feedback_moves_slow_weights_and_no_frozen_ones(sender, monkeypatch):
+    monkeypatch.setattr(means, "_generator", np.random.default_rng(0))
+    values = np.tile(np.float32([7, 0.2, -0.2, 0]), 1 << 14)
+    if sender == "audited miner":
+        coding = Coding(len(values), values.dtype, "int4")
+        received = coding.decode(0, *coding.split_without_feedback(values))
+    else:
+        ((_, packed),) = means.encode(values, "int4", rounds=True)
+        means.decode(packed, received := np.empty_like(values))
+        assert (received == values).all()
+    assert received.reshape(-1, 4).mean(0) == pytest.approx([7, 0.2, -0.2, 0], rel=0.05)
+
+
+def test_only_a_restarted_member_starts_from_the_mean_second_moment():
+    source = """
+model = Tally(4)
+optimizer = torch.optim.Adam(model.parameters(), betas=(0.9, 0.5))
+job = papilio.DiLoCo(model, optimizer, every=2, overlap=False, on_round=rounds.append)
+result = None
+for step in job.steps(10**6):
+    compute(0.01)
+    add(model, optimizer, 0, factor=2.0)
+    result = result or optimizer.state[model.counts]["exp_avg_sq"].tolist()
+    if rank == 2 and rounds:
+        if rounds[0].number > 1:
+            break
+        os.kill(os.getpid(), signal.SIGKILL)
+job.finish()
+"""
+    with Cluster(3) as ranks:
+        assert with_restarts(ranks, [2], source) == [[2, 0, 0, 0]] * 2 + [[6, 4, 4, 4]]
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_the_prior_applies_once_and_outlasts_an_overflow(fused):
+    weights = torch.zeros(4, requires_grad=True)
+    optimizer = torch.optim.Adam([weights], betas=(0.9, 0.5), fused=fused)
+    scaler = torch.amp.GradScaler("cpu")
+    SecondMomentPrior([optimizer], lambda: True)
+    for gradient in (float("inf"), 2.0, 2.0):
+        optimizer.zero_grad()
+        scaler.scale(gradient * weights[0]).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert optimizer.state[weights]["exp_avg_sq"].tolist() == [5, 2, 2, 2]
+
+
+@pytest.mark.parametrize("weights", [[1, 1], [1] * 16, [8, 1, 2, 1]])
+def test_the_estimate_finds_a_known_share_of_noise(weights):
+    generator = np.random.default_rng(0)
+    estimate = noise.NoiseShare()
+    for _ in range(noise.ROUNDS):
+        assert estimate.value is None
+        errors = generator.normal(0, 2, (len(weights), 10_000))
+        error = np.average(errors, 0, weights)
+        terms = [*map(noise.Term, range(16), weights, np.linalg.norm(1 + errors, axis=1))]
+        estimate.add_round(2 * terms, np.linalg.norm(1 + error))  # each host has two ranks
+    assert estimate.value == pytest.approx(error.var() / (1 + error.var()), abs=0.02)
+
+
+@pytest.mark.parametrize(("where", "share", "warnings"), [("0", 0, 1), ("rank", 1, 0)])
+def test_the_owner_is_told_once_that_members_repeat_each_other(where, share, warnings):
+    source = f"""
+model, optimizer = tally()
+job = papilio.DiLoCo(model, optimizer, every=1, overlap=False, on_round=rounds.append)
+said = []
+job._job.membership.say = said.append
+for step in job.steps(30):
+    add(model, optimizer, {where})
+result = [finished.noise_share for finished in rounds], said
+"""
+    with Cluster(2) as ranks:
+        results = ranks.run(HEAD + source)
+    for shares, _ in results:
+        assert shares[:25] == [None] * 19 + [pytest.approx(share, abs=1e-3)] * 6
+    assert str(results).count("More members add little") == warnings
+
+
+def test_the_owner_is_told_once_that_miners_lengthen_the_rounds():
+    said = []
+    membership = types.SimpleNamespace(say=said.append)
+    pace = Pace(types.SimpleNamespace(rule=Rule(30, "int4"), every=30, membership=membership), True)
+    for _ in range(10):
+        pace.on_round(steps=120, seconds=12, average=1, uploads=10, work=0.5)
+    (warning,) = said
+    assert "120 steps instead of every=30" in warning and "admit fewer miners" in warning
