@@ -53,6 +53,10 @@ def _worth(results: Results) -> list[str]:
         _table(["Figure", "Measured", "Target", "Result"], rows),
         _image(plots.worth(results), "worth", "Held-out loss over time for 1, 4 and 8 members"),
         textwrap.fill(notes, 120),
+        _table(
+            ["Members", "Worth", "Share of noise", "Stated limit of doubling", "Measured gain"],
+            worth_verdict.doublings("llama", results),
+        ),
     ]
 
 

@@ -14,6 +14,7 @@ STEP_SECONDS = 0.088  # With 0.05, the four members' passes can saturate two CPU
 SWEEP_STEPS, SWEEP_STEP_SECONDS = 600, 0.05  # The sweep does not measure speed.
 BATCH = 2  # sequences
 EVERY = 30
+INT4_EVERY = EVERY // 2  # sends as many bytes per step as int8 does with EVERY
 RATES = (100, 50, 10)  # Mbit/s
 TARGET = 0.95  # of the speed without a network
 Result = dict[str, Any]
@@ -36,8 +37,8 @@ class Run(NamedTuple):
 
 
 SYSTEMS = {
-    "int8": Run("Papilio DiLoCo, int8", "diloco"),
-    "int4": Run("Papilio DiLoCo, int4", "diloco", {"codec": "int4"}),
+    "int8": Run("Papilio DiLoCo, int8", "diloco", {"codec": "int8"}),
+    "int4": Run("Papilio DiLoCo, int4", "diloco"),
     "torchft": Run("torchft DiLoCo", "torchft"),
     "torchft-overlap": Run(
         "torchft DiLoCo, overlapped",
@@ -59,7 +60,7 @@ SWEEP = {
         "30": Run(f"`every={EVERY}`", "diloco"),
         "seed": Run(f"`every={EVERY}`, other batches", "diloco", seed=1),
         "100": Run("`every=100`", "diloco", {"every": 100}),
-        "int4": Run('`codec="int4"`', "diloco", {"codec": "int4"}),
+        "int8": Run('`codec="int8"`', "diloco", {"codec": "int8"}),
         "int2": Run('`codec="int2"`', "diloco", {"codec": "int2"}),
         "orthogonalize": Run("`orthogonalize=True`", "diloco", {"orthogonalize": True}),
         "blocking": Run("`overlap=False`", "diloco", {"overlap": False}),
@@ -78,15 +79,16 @@ RACE = {
     for name, (system, label, outer) in {
         "nesterov": ("torchft", "Nesterov", _NESTEROV),
         "plain": ("torchft", "the plain mean", {"lr": 1}),
-        "papilio": ("int8", "Papilio", {}),
+        "papilio": ("int4", "Papilio", {}),
         "plain-overlap": ("torchft-overlap", "the plain mean and overlap", {"lr": 1}),
         "nesterov-overlap": ("torchft-overlap", "Nesterov and overlap", _NESTEROV),
     }.items()
 }
+RACE["papilio"] = RACE["papilio"]._replace(options={"every": INT4_EVERY})
 FINETUNINGS = {  # The number of members, and the flags of examples/finetune_diloco.py.
     "alone": (1, ""),
     "three": (3, ""),
-    "int4": (3, "--codec int4"),
+    "int8": (3, "--codec int8"),
     "plain": (3, "--outer-momentum 0"),
     "momentum": (3, "--outer-lr 0.7 --outer-momentum 0.9"),
 }

@@ -16,6 +16,7 @@ from bench.bed.internet import Bed, Link
 from bench.diloco import page, runs, table, worth_runs, worth_verdict
 from bench.diloco.workloads import WORKLOADS
 from bench.diloco.worth_runs import RACES, Trial
+from papilio._diloco import noise
 
 TRIALS = {trial.name: trial for workload in WORKLOADS for trial in worth_runs.trials(workload)}
 
@@ -42,6 +43,7 @@ def train(trial: Trial, rate: float) -> runs.Result:
         "delay": statistics.mean(
             one["delay"] for one in rounds if one["step"] < rounds[-1]["step"]
         ),
+        "noise": [report["noise"] for report in job.steps()[noise.ROUNDS - 1 : -1 : noise.ROUNDS]],
         "bytes_per_round": statistics.mean(one["sent"] for one in rounds),
     }
 

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import random
 import sys
 from collections.abc import Iterator
 
@@ -12,10 +13,9 @@ import torch.distributed as dist
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 import papilio
-from bench.diloco.runs import EVERY
 from bench.diloco.training import State, checksum, record
 from bench.diloco.workloads import WORKLOADS
-from bench.diloco.worth_runs import DELAY, METHODS, SIZES, STEPS, Trial
+from bench.diloco.worth_runs import CHURN, DELAY, EVERY, METHODS, SIZES, STEPS, Trial
 
 RANK = int(os.environ["RANK"])
 POINTS = 10  # of the loss curve
@@ -82,6 +82,7 @@ def paced(job: papilio.DiLoCo, total: int) -> Iterator[int]:
 
 def with_diloco(member: Member, trial: Trial) -> float:
     """Returns the steps per member that have counted."""
+    chance = random.Random(f"{trial.seed} {RANK}")
 
     def counted() -> float:
         return job.samples / member.batch / trial.members
@@ -94,7 +95,10 @@ def with_diloco(member: Member, trial: Trial) -> float:
             samples=list(round.samples.values()),
             delay=job.step - round.step,
             sent=round.bytes_sent,
+            noise=round.noise_share,
         )
+        if trial.method == "churn" and chance.random() < CHURN:
+            member.optimizer.state.clear()
 
     dist.init_process_group("papilio", pg_options=papilio.Options(patience=PATIENCE))
     pooled = trial.members > 1  # One machine has no transfer to wait for.

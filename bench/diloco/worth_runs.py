@@ -7,10 +7,13 @@ from typing import Any, NamedTuple
 
 from bench.diloco import runs
 
-STEPS = 40 * runs.EVERY  # of each member of a pool
-DELAY = 8  # steps between a member's update and the arrival of the mean
+EVERY = runs.INT4_EVERY
+STEPS = 1200  # of each member of a pool
+DELAY = 4  # steps between a member's update and the arrival of the mean
 LENGTHS = (1, 2, 4, 8)  # of one machine's runs, in units of STEPS
 SIZES = (4, 8)
+DOUBLINGS = (2, 4, 8, 16)  # the sizes on which the share of noise is checked
+CHURN = 0.2  # the chance that a member loses its optimizer in a round
 SEEDS = (0, 1)
 RACES = {f"race-seed{seed}": seed for seed in SEEDS}
 FIRST_RATE = 0.008
@@ -21,6 +24,7 @@ METHODS: dict[str, dict[str, Any] | None] = {
     "orthogonalize": {"orthogonalize": True},
     "plain": {"outer_momentum": 0},
     "int2": {"codec": "int2"},
+    "churn": {},
     "ddp": None,
 }
 
@@ -50,7 +54,9 @@ class Trial(NamedTuple):
 def trials(workload: str) -> list[Trial]:
     kinds = [Trial(workload, "alone", length=length) for length in LENGTHS]
     kinds.append(Trial(workload, "orthogonalize"))
-    kinds += [Trial(workload, name, size) for name in METHODS if name != "alone" for size in SIZES]
+    kinds += [Trial(workload, "default", size) for size in DOUBLINGS]
+    kinds += [Trial(workload, name, n) for name in ("orthogonalize", "plain", "ddp") for n in SIZES]
+    kinds += [Trial(workload, name, max(SIZES)) for name in ("churn", "int2")]
     return [kind._replace(seed=seed) for seed in SEEDS for kind in kinds]
 
 

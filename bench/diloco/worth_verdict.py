@@ -6,10 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from bench.diloco import runs
-from bench.diloco.worth_runs import SEEDS, SIZES, Trial, worth
+from bench.diloco.worth_runs import DOUBLINGS, SEEDS, SIZES, Trial, worth
+from papilio._diloco import noise
 
 Results = Mapping[str, runs.Result]
-FINETUNED_LOSS = 3.932  # The plain mean reached 3.922.
+FINETUNED_LOSS = 3.917
 
 
 class Row(NamedTuple):
@@ -45,8 +46,11 @@ def pools(workload: str, results: Results) -> list[Row]:
     ) -> list[list[float]]:
         return [[figure(Trial(workload, method, n, seed=seed)) for seed in SEEDS] for n in sizes]
 
-    def relative(figure: Callable[[Trial], float]) -> list[list[float]]:
-        return each("int2", lambda one: figure(one) / figure(one._replace(method="default")))
+    def relative(method: str, figure: Callable[[Trial], float]) -> list[list[float]]:
+        def ratio(trial: Trial) -> float:
+            return figure(trial) / figure(trial._replace(method="default"))
+
+        return each(method, ratio, [max(SIZES)])
 
     def machines(trial: Trial) -> float:
         return worth(trial, results)
@@ -56,14 +60,28 @@ def pools(workload: str, results: Results) -> list[Row]:
 
     option = "`orthogonalize=True`"
     return [
-        Row("Worth of 4 and 8 members, default options", each("default", machines), (2.2, 3.2)),
+        Row("Worth of 4 and 8 members, default options", each("default", machines), (2.0, 2.9)),
         Row("The same with `outer_momentum=0`, the plain mean", each("plain", machines)),
         Row(f"The same with {option}", each("orthogonalize", machines), (3.2, 4.8)),
         Row("The same with averaging at every step", each("ddp", machines)),
         Row(f"Worth of one machine with {option}", each("orthogonalize", machines, [1])),
-        Row('Worth with `codec="int2"`, relative to int8', relative(machines), (0.9, 0.9)),
-        Row("Bytes sent, relative to int8", relative(sent), (0.27, 0.27), True, 3),
+        Row("Worth of 8 with newcomers, relative to none", relative("churn", machines), [0.85]),
+        Row('Worth of 8 with `codec="int2"`, relative to int4', relative("int2", machines)),
+        Row("Its bytes, relative to int4", relative("int2", sent)),
     ]
+
+
+def doublings(workload: str, results: Results) -> list[list[str]]:
+    """Compares the gain that each pool's share of noise allows with that of the next size."""
+    trials = {n: [Trial(workload, "default", n, seed=seed) for seed in SEEDS] for n in DOUBLINGS}
+    worths = {n: statistics.mean(worth(trial, results) for trial in trials[n]) for n in trials}
+    rows = []
+    for size, seeds in trials.items():
+        share = statistics.mean(value for trial in seeds for value in results[trial.name]["noise"])
+        gain = f"{worths[2 * size] / worths[size] - 1:.0%}" if 2 * size in worths else ""
+        bound = f"{noise.most_speedup(share) - 1:.0%}"
+        rows.append([str(size), f"{worths[size]:.2f}", f"{share:.0%}", bound, gain])
+    return rows
 
 
 def _time_ratio(race: runs.Result) -> float:
@@ -77,7 +95,7 @@ def _time_ratio(race: runs.Result) -> float:
 def judge(results: Results) -> list[Row]:
     ratios = [_time_ratio(results[f"race-seed{seed}"]) for seed in SEEDS]
     name = f"Time to a loss of {runs.RACE_LOSS} at 10 Mbit/s, relative to torchft"
-    rows = [*pools("llama", results), Row(name, [ratios], [0.6], True)]
+    rows = [*pools("llama", results), Row(name, [ratios], [0.55], True)]
     if three := results.get("finetune-three"):
         name = "Held-out loss of the fine-tuned distilgpt2"
         rows.append(Row(name, [[three["loss"]]], [FINETUNED_LOSS], True, 3))

@@ -35,7 +35,10 @@ def _git(*arguments: str) -> str | None:
 
 def _commit() -> dict:
     commit = _git("rev-parse", "--short=12", "HEAD")
-    changed = _git("status", "--porcelain", "--untracked-files=no")
+    # One measurement rewrites the manual before the next one begins.
+    changed = _git(
+        "status", "--porcelain", "--untracked-files=no", "--", ":/", ":(top,exclude)docs"
+    )
     return {"commit": commit, "dirty": None if commit is None else bool(changed)}
 
 
