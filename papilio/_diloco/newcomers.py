@@ -43,7 +43,7 @@ class SecondMomentPrior:
         states = (state for state in optimizer.state.values() if isinstance(state, dict))
         found = []
         for moments in (state.get(key) for state in states for key in _SECOND_MOMENTS):
-            local = dtensors.local(moments) if torch.is_tensor(moments) else None
+            local: Any = dtensors.local(moments) if torch.is_tensor(moments) else None
             if type(local) is torch.Tensor and local.is_floating_point():  # not quantized
                 found.append(local)
         if found and not any(local.any() for local in found):
