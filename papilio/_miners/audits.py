@@ -19,10 +19,10 @@ from papilio._miners.standings import DOUBTFUL, Outcome, ShardRanges, Standing, 
 MARK = 0.85  # the quotient below which an audit fails
 _FULL_CREDIT = 0.97
 _FIRST = 4  # updates before a newcomer's first audit
-_OVERDUE = 4  # times `every` rounds, after which a segment is audited whatever that costs
+_OVERDUE = 6  # times `every` rounds, after which a segment is audited whatever that costs
 # Audits and trials get these steps for each of the validator's own, with up to ten miners and the
 # default `every`. The budgets grow with further miners and with a smaller `every`.
-_AUDIT_RATE = 0.1
+_AUDIT_RATE = 0.13
 _TRIAL_RATE = 0.02
 _USUAL_MINERS = 10
 _USUAL_EVERY = 80
@@ -33,6 +33,7 @@ _FIRST_PASS = 0.1  # of its steps are charged, so that many honest newcomers get
 _FOR_NEWCOMERS = 6
 _FOR_DOUBTS = 7
 _FOR_DEPARTURES = 16
+_COVER = 400  # steps that are set aside for the overdrafts, from half of the first income
 
 
 def credit(quotient: float) -> float:
@@ -72,6 +73,7 @@ class Audits:
         self._every = every
         self._secret = secret
         self._audit_budget = 0.0  # steps
+        self._uncovered = float(_COVER)
         self._trial_budget = float(_TRIAL_RESERVE)
 
     def segments(self) -> list[Segment]:
@@ -117,7 +119,10 @@ class Audits:
     def on_own_steps(self, steps: int) -> None:
         miners = max(1, len(self.open) / _USUAL_MINERS)
         growth = min(_MOST_GROWTH, miners * max(1, _USUAL_EVERY / self._every))
-        self._audit_budget = min(self._audit_budget, 0) + _AUDIT_RATE * growth * steps
+        income = _AUDIT_RATE * growth * steps
+        cover = min(self._uncovered, income / 2)
+        self._uncovered -= cover
+        self._audit_budget = min(self._audit_budget, 0) + income - cover
         self._trial_budget = min(self._trial_budget + _TRIAL_RATE * growth * steps, _TRIAL_RESERVE)
 
     def advance(

@@ -108,7 +108,12 @@ def test_audits_come_after_twice_as_many_updates():
 
 def test_endless_newcomers_neither_exceed_the_budget_nor_delay_a_departure():
     audited, share = audited_rounds(10, 1000, cost=2 * STEPS, newcomers=True, leaves=15)
-    assert audited == [4, 16] and 0.1 < share < 0.13
+    assert audited == [4, 16] and 0.12 < share < 0.14
+
+
+@pytest.mark.parametrize("rounds", [160, 330, 500, 2000])
+def test_the_cost_stays_below_its_limit_once_the_first_audits_are_paid_for(rounds):
+    assert audited_rounds(10, rounds, cost=3 * STEPS, newcomers=True)[1] < 0.15
 
 
 @pytest.mark.parametrize("claimed", [0, 10**12])
