@@ -145,6 +145,10 @@ class Replay:
     def excerpt(self, update: list[torch.Tensor]) -> Excerpt:
         return similarity.excerpt(self.blocks, update, self._training.rule.orthogonalize)
 
+    def coded_excerpt(self) -> Excerpt:
+        """Of the finished replay."""
+        return self.excerpt([*map(self._coded, map(torch.add, self._first, self._rest))])
+
     def run(self, kind: Run, decide: Callable[[Excerpt], int]) -> Batches:
         """``decide`` takes the update, and returns the next run or 0.
 
@@ -157,7 +161,7 @@ class Replay:
             return decide(self.excerpt([*map(self._coded, update)] if controls else update))
 
         if controls and task.trial:  # it would repeat the replay exactly
-            return submit([*map(torch.add, self._first, self._rest)])
+            return decide(self.coded_excerpt())
         if kind != Run.REPLAY and self.own:
             self.own.restore()
         if task.recipe.training and not replica.model.training:

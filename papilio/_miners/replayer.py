@@ -110,7 +110,7 @@ class Replayer:
             found = 0.0
         elif stored:
             sent = _excerpt_of(stored, self._codings[1], replay)
-            runs = verification.verify(sent, replay.data.steps, trial)
+            runs = verification.verify(sent, replay.data.steps, trial, replay.coded_excerpt)
             kind = next(runs)
 
         def decide(update: Excerpt) -> int:

@@ -2,7 +2,7 @@
 
 import enum
 import math
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 from papilio._miners.audits import MARK
 from papilio._miners.similarity import Excerpt, cosine, dimensions, fits
@@ -10,6 +10,7 @@ from papilio._miners.similarity import Excerpt, cosine, dimensions, fits
 WARM_UP_STEPS = 8
 FIRST_STEPS = 16  # in which the optimizer's earlier state matters most
 _CLOSE = 0.75  # an update on other batches can reach a lower cosine than this, and beat a control
+_LEAST_FIDELITY = 0.8  # of a codec, for which that limit is lowered
 _IDENTICAL = 0.97  # the cosine with the replay that needs no control
 _AS_GOOD = 0.98  # of the control's cosine, which needs no run on other batches
 _LONG = 16  # steps; in shorter updates, what all have in common can reach that too
@@ -49,19 +50,23 @@ def quotient(of_miner: float, of_control: float, dimensions: float, steps: float
     return (of_miner + doubt) / of_control
 
 
-def verify(sent: Excerpt, steps: int, trial: bool) -> Generator[Run, Excerpt, float | None]:
+def verify(
+    sent: Excerpt, steps: int, trial: bool, coded: Callable[[], Excerpt] | None = None
+) -> Generator[Run, Excerpt, float | None]:
     """Yields the runs that it needs, and returns the miner's agreement relative to the control.
 
     The control has the replay's random numbers, so a miner gains nothing by knowing them. If the
     miner has had others, both are compared with a run whose random numbers neither has had.
+    ``coded()`` returns the replay as the codec would round it, which lowers all cosines.
     """
     replay = yield Run.REPLAY
     if not any(weights := dimensions(replay)):
         return 0.0 if any(values.any() for values in sent.values) else None
     runs = [replay]
+    close = _CLOSE * max(_LEAST_FIDELITY, cosine(coded(), replay, weights) if coded else 1)
 
     def is_as_good(control: Excerpt, reference: Excerpt) -> bool:
-        needed = max(_CLOSE, _AS_GOOD * cosine(control, reference, weights))
+        needed = max(close, _AS_GOOD * cosine(control, reference, weights))
         is_telling = trial or steps >= _LONG  # a trial's control differs only by the codec
         return is_telling and cosine(sent, reference, weights) >= needed and fits(sent, runs)
 
@@ -74,7 +79,7 @@ def verify(sent: Excerpt, steps: int, trial: bool) -> Generator[Run, Excerpt, fl
 
     if (closeness := cosine(sent, replay, weights)) >= _IDENTICAL and fits(sent, runs):
         return 1.0
-    is_worth_trying = steps > FIRST_STEPS + WARM_UP_STEPS and closeness >= _CLOSE
+    is_worth_trying = steps > FIRST_STEPS + WARM_UP_STEPS and closeness >= close
     if is_worth_trying and is_as_good((yield Run.FIRST_STEPS), replay):
         return 1.0
     runs.append(control := (yield Run.CONTROL))
