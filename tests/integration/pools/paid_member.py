@@ -138,8 +138,8 @@ def end_step(job):
 def report_replays():
     verify = verification.verify
 
-    def reporting(sent, steps, trial):
-        runs = verify(sent, steps, trial)
+    def reporting(sent, steps, trial, coded):
+        runs = verify(sent, steps, trial, coded)
         kinds = [next(runs)]
         try:
             while True:
