@@ -102,4 +102,7 @@ def test_the_mean_of_a_lone_member_is_rounded_more_finely():
     [(_, packed)] = means.encode(values, "int2", rounds=True)
     means.decode(packed, copy)
     assert np.array_equal(copy, values)
-    assert 0 < np.abs(values - exact).max() <= np.abs(exact).max() / 13.9
+    errors = np.abs(values - exact)
+    half_step = np.abs(exact).max() / 13.9
+    assert 0 < errors[np.abs(exact) > half_step].max() <= half_step
+    assert errors.max() <= 2 * half_step  # smaller values are rounded at random

@@ -131,6 +131,7 @@ class Optimizer:
 
     def __init__(self):
         self.gradient, self._before, self._after = [], [], []
+        self.state = {}
 
     def register_step_pre_hook(self, hook):
         self._before.append(hook)

@@ -312,7 +312,8 @@ def _load_ledger(path, owner):
 @functools.cache
 def _earlier_ledger():
     world = World(_EARLIER_RUN)
-    assert not world.run()
+    failures = world.run()
+    assert not failures, failures
     return world.disks[0]
 
 
