@@ -40,9 +40,9 @@ def test_the_first_crossing_gives_the_time():
     assert worth_runs.seconds_to(1.5, seconds, losses) == math.inf
 
 
-def results(default=(2.5, 4), option=(4, 6), int2=0.95, sent=26, papilio=25, rival=50, tuned=3.9):
+def results(default=(2.5, 4), option=(4, 6), churn=0.95, papilio=25, rival=50, tuned=3.9):
     """Of pools whose members counted with only 90 % of their steps."""
-    worths = {"default": default, "orthogonalize": option, "int2": [int2 * n for n in default]}
+    worths = {"default": default, "orthogonalize": option, "churn": [churn * n for n in default]}
     made = {"finetune-three": {"loss": tuned}}
     for trial in worth_runs.trials("llama"):
         steps = STEPS * (trial.length if trial.method == "alone" else 0.9)
@@ -50,7 +50,8 @@ def results(default=(2.5, 4), option=(4, 6), int2=0.95, sent=26, papilio=25, riv
         made[trial.name] = {
             "steps": [steps],
             "losses": [loss_after(machines * steps) + trial.seed],
-            "bytes_per_round": sent if trial.method == "int2" else 100,
+            "bytes_per_round": 100,
+            "noise": [0.7, 0.9],
         }
     race = {"seconds": {"papilio": papilio, "plain": rival}, "rival": "plain"}
     return made | dict.fromkeys(worth_runs.RACES, race | {"runs": {"plain": {"seconds": [60]}}})
@@ -64,11 +65,10 @@ def test_worth_uses_the_steps_that_counted_and_the_machine_with_the_same_seed():
     "change, missed",
     [
         ({}, None),
-        ({"default": (2.1, 4)}, ("default options", [False, True])),
+        ({"default": (1.9, 4)}, ("default options", [False, True])),
         ({"option": (4, 4.7)}, ("orthogonalize", [True, False])),
-        ({"int2": 0.89}, ("int2", [False, False])),
-        ({"sent": 28}, ("Bytes", [False, False])),
-        ({"papilio": 31}, ("torchft", [False])),
+        ({"churn": 0.84}, ("newcomers", [False])),
+        ({"papilio": 28}, ("torchft", [False])),
         ({"papilio": math.inf}, ("torchft", [False])),
         ({"papilio": 40, "rival": math.inf}, ("torchft", [False])),
         ({"tuned": 3.94}, ("fine-tuned", [False])),
@@ -79,3 +79,7 @@ def test_a_miss_shows_in_its_row_only(change, missed):
     assert len(rows) == bool(missed)
     for row in rows:
         assert missed[0] in row.name and row.met == missed[1]
+
+
+def test_the_share_of_noise_is_compared_with_the_next_size():
+    assert worth_verdict.doublings("llama", results())[1] == ["4", "2.50", "80%", "67%", "60%"]
