@@ -140,6 +140,13 @@ class Handoff:
         self.changed.notify_all()
 
     @locked
+    def demand_round(self) -> None:
+        """An offer made in advance blocks further ones, and no other member may ever be due."""
+        if self.offer and not self.offer.due:
+            self.offer.due = True
+            self.call()
+
+    @locked
     def forget_progress(self) -> None:
         self.steps = self.samples = 0
         self.data.reset()

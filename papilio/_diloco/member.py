@@ -162,8 +162,9 @@ class Member:
         handoff.between_steps(regroups=not handoff.waits and self.host.should_regroup())
         if self.host.must_leave(handoff.outcome == Outcome.OUTSIDE):
             return self._leave()
-        news = handoff.rounds or handoff.asked or handoff.outcome or handoff.rejected
-        news = news or self._is_due()
+        if is_due := self._is_due():
+            handoff.demand_round()
+        news = is_due or handoff.rounds or handoff.asked or handoff.outcome or handoff.rejected
         # A rank may wait long for its DDP group here, so it must not hold the lock yet.
         if not self.host.any(handoff.free and news):
             return Outcome.RUNNING

@@ -185,5 +185,12 @@ def plan_with_missed_result():
     return Plan(validators=1, founders=1, miners=[MinerPlan()], faults=[fault], **data, **rules)
 
 
+def plan_with_paused_miner():
+    """A fast cheater starts rounds while its validator replays, and must then pause."""
+    cheater = MinerPlan(step=STEP / 8, lies=(("piece",),), frequency=1.0, earns_trust=True)
+    changes = dict(miners=[cheater._replace(factor=0.5)], audit_every=1, faults=[])
+    return dataclasses.replace(plan_with_missed_result(), samples=24 * EVERY, **changes)
+
+
 def plan_of(seed, fuzzes=False):
     return (_draw_fuzzed_job if fuzzes else _draw_job)(random.Random(f"plan {seed}"))

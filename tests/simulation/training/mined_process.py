@@ -46,6 +46,7 @@ class Process(virtual_time.Host):
         self.group = self.job = self.training = None
         self.fault = None  # that has stopped it
         self.rounds = 0  # in which it has taken part
+        self._steps_without_round = 0
         self.has_ended_loop = False
         world.starts[member] += 1
         self.record = f"{'miner' if self.miner else 'validator'} {member}.{world.starts[member]}"
@@ -241,5 +242,15 @@ class Process(virtual_time.Host):
                 world.scheduler.block(seconds * (0.8 + 0.4 * world.random.random()))
                 model.train_on(batch, row)
                 optimizer.step()
+                self._require_rounds(job._member.handoff)
                 if breaks and job.step >= plan.last_step and job.joined:
                     return
+
+    def _require_rounds(self, handoff):
+        """A job's only validator waits for nobody before it begins a round."""
+        if handoff.in_flight or handoff.steps <= 1:
+            self._steps_without_round = 0
+        elif self.world.plan.validators == 1 and not (self.miner or handoff.replays):
+            self._steps_without_round += 1
+        is_timely = self._steps_without_round <= 2 * EVERY
+        self.world.require(is_timely, "%s trains on without a round", self.record)

@@ -54,6 +54,11 @@ def test_a_miner_counts_again_after_it_has_fetched_the_state_anew():
     assert counts["paid samples"] > 0.4 * plan_with_missed_result().total
 
 
+def test_the_rounds_go_on_after_one_that_the_validator_has_missed_for_a_replay():
+    failures, _, counts = evaluate("mined_job.run_job(0, plan=mined_plan.plan_with_paused_miner())")
+    assert not failures and counts["failed audits"] > 1
+
+
 def test_a_seed_decides_the_whole_job():
     first, _, again = evaluate("[mined_job.run_job(seed) for seed in (1, 2, 1)]")
     assert first == again
