@@ -74,6 +74,7 @@ def train(settings):
     if settings.get("late_results"):
         delay_results()
     loader, model, hold = loader_of(settings), network(0.1), pathlib.Path(settings["hold"])
+    rows = getattr(loader.dataset, "rows", loader.dataset)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (step + 1) / 50))
     ledger, cheat = pathlib.Path(settings["folder"]).with_name("ledger"), settings.get("cheat")
@@ -93,8 +94,10 @@ def train(settings):
     for epoch in job.epochs(settings["epochs"]):
         tell("epoch", number=epoch)
         for index, (points, labels) in enumerate(job.batches(loader, accumulate), 1):
-            if cheat == "after its trial" and steps["counted"] and job.counts:
-                labels = torch.randint_like(labels, 10)
+            if cheat == "after its trial" and job.counts:
+                # Only a replay notices other data. False labels may be refused for their
+                # direction, which doubles the pause without bringing the conviction closer.
+                points, labels = rows[torch.randint(len(rows), labels.shape)]
             with torch.autocast("cpu", torch.bfloat16, enabled=settings.get("bf16", False)):
                 loss = nn.functional.cross_entropy(model(points).float(), labels)
             if cheat != "idle":
