@@ -54,7 +54,7 @@ def _worth(results: Results) -> list[str]:
         _image(plots.worth(results), "worth", "Held-out loss over time for 1, 4 and 8 members"),
         textwrap.fill(notes, 120),
         _table(
-            ["Members", "Worth", "Share of noise", "Stated limit of doubling", "Measured gain"],
+            ["Members", "Worth", "Share of noise", "Estimated gain of doubling", "Measured gain"],
             worth_verdict.doublings("llama", results),
         ),
     ]

@@ -72,15 +72,15 @@ def pools(workload: str, results: Results) -> list[Row]:
 
 
 def doublings(workload: str, results: Results) -> list[list[str]]:
-    """Compares the gain that each pool's share of noise allows with that of the next size."""
+    """Compares the gain that each pool's share of noise predicts with that of the next size."""
     trials = {n: [Trial(workload, "default", n, seed=seed) for seed in SEEDS] for n in DOUBLINGS}
     worths = {n: statistics.mean(worth(trial, results) for trial in trials[n]) for n in trials}
     rows = []
     for size, seeds in trials.items():
         share = statistics.mean(value for trial in seeds for value in results[trial.name]["noise"])
         gain = f"{worths[2 * size] / worths[size] - 1:.0%}" if 2 * size in worths else ""
-        bound = f"{noise.most_speedup(share) - 1:.0%}"
-        rows.append([str(size), f"{worths[size]:.2f}", f"{share:.0%}", bound, gain])
+        estimate = f"{noise.speedup(share) - 1:.0%}"
+        rows.append([str(size), f"{worths[size]:.2f}", f"{share:.0%}", estimate, gain])
     return rows
 
 

@@ -66,7 +66,7 @@ class Averaging:
 
     def _restart_counters(self) -> None:
         self._began = time.monotonic()
-        self._sent = self._job.group.engine_stats().get("bytes.sent", 0)
+        self._sent = self._job.group.engine_stats().get("bytes.sent", 0) + self._miners.bytes_sent
 
     def run(self, offer: Offer, last: bool, collected: float) -> Result | None:
         """A collective, after the miners' updates have taken ``collected`` seconds to arrive.

@@ -34,6 +34,11 @@ class Miners:
         """Whether a miner may ask this rank for the result of a round."""
         return False
 
+    @property
+    def bytes_sent(self) -> int:
+        """To all miners so far. The group's counters omit these."""
+        return 0
+
     # On the training thread, while it has the group.
 
     def open(self) -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 ROUNDS = 20
 _SATURATED = 0.3
+_LEAST_CERTAINTY = 0.05  # of a round with several hosts
 _MOST = 2.0  # of a single round's estimate; updates that cancel each other would dominate
 
 
@@ -43,13 +44,14 @@ class NoiseShare:
     def value(self) -> float | None:
         """It is None in the first rounds, and while one host does nearly all the work."""
         certainty = sum(certainty for _, certainty in self._rounds)
-        if len(self._rounds) < ROUNDS or certainty < 1:
+        shared = sum(certainty >= _LEAST_CERTAINTY for _, certainty in self._rounds)
+        if len(self._rounds) < ROUNDS or 2 * shared < ROUNDS:
             return None
         return min(1.0, sum(excess for excess, _ in self._rounds) / certainty)
 
 
-def most_speedup(share: float) -> float:
-    """Of twice the members, which halve the noise."""
+def speedup(share: float) -> float:
+    """Estimates that of twice the members, which halve the noise. Pools can exceed it."""
     return 1 / (1 - share / 2)
 
 
@@ -59,10 +61,14 @@ def is_saturated(share: float | None) -> bool:
 
 def advice(share: float | None) -> str:
     if share is None:
-        return f"What more members would add is known after {ROUNDS} rounds with several members."
+        return (
+            f"What more members would add is known after {ROUNDS} rounds, if several members have "
+            "counted in half of them."
+        )
     gain = (
-        f"{share:.0%} of the averaged progress is noise, so twice as many members would make the "
-        f"training at most {most_speedup(share) - 1:.0%} faster."
+        f"twice as many might make the training roughly {speedup(share) - 1:.0%} faster. Members "
+        "help by averaging out the usual noise of each other's batches, which now makes up "
+        f"{share:.0%} of their mean progress."
     )
     if not is_saturated(share):
         return f"More members can still help: {gain}"

@@ -69,7 +69,7 @@ class Round:
 
     Attributes:
         number: counts the job's rounds from 1.
-        step: the step of the fastest member when the round began.
+        step: the step of the fastest member when the round began. Miners do not advance it.
         members: the ranks that were in the job. A miner without a slot has a number from 1000
             on. Miners see the others without a slot as one, under -1.
         samples: the samples of each rank that counted.
@@ -80,8 +80,8 @@ class Round:
         update_norm: the norm of the members' mean progress.
         digest: a checksum of the new outer weights, equal on all members.
         noise_share: the share of noise in the means of the last 20 rounds, from 0 to 1. Twice the
-            members train at most ``1 / (1 - noise_share / 2)`` times as fast. It is None in a
-            validator's first 20 rounds, and while one host does nearly all the work.
+            members train roughly ``1 / (1 - noise_share / 2)`` times as fast. It is None in a
+            validator's first 20 rounds, and if one host did nearly all the work in most rounds.
     """
 
     number: int

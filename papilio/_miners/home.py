@@ -170,6 +170,10 @@ class Home(Miners):
     def listens(self) -> bool:
         return bool(self._server.sessions.all or self._registry.seats)
 
+    @property
+    def bytes_sent(self) -> int:
+        return self._server.bytes_sent
+
     def on_wait(self) -> None:
         self._copies.look(self._registry.stage.number)
 

@@ -46,6 +46,7 @@ class Server:
         self.changed = threading.Condition()
         self.sessions = Sessions()
         self.news = News()
+        self.bytes_sent = 0
         self.next_call = 0.0  # the earliest time for a meeting
         self.starts: Mapping[int, Stored] = {}  # it is replaced, and never changed
         self._port, self.spool, self._library, self._gate = port, spool, library, gate
@@ -80,6 +81,7 @@ class Server:
         with contextlib.suppress(RuntimeError):
             if outgoing:
                 self._port.send(outgoing)
+                self.bytes_sent += sum(len(message) for _, message in outgoing)
 
     def _send(self, client: int, kind: str, value: Any, data: bytes = b"") -> None:
         self._outgoing.append((client, messages.pack(kind, value, data)))

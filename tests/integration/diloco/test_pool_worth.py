@@ -99,6 +99,15 @@ def test_the_estimate_finds_a_known_share_of_noise(weights):
     assert estimate.value == pytest.approx(error.var() / (1 + error.var()), abs=0.02)
 
 
+def test_there_is_no_estimate_while_one_host_has_had_most_rounds_to_itself():
+    estimate = noise.NoiseShare()
+    known = []
+    for hosts in [1] * 20 + [2] * 20 + [1] * 20:
+        estimate.add_round([noise.Term(host, 1, 1) for host in range(hosts)], 1)
+        known.append(estimate.value is not None)
+    assert known == [False] * 29 + [True] * 21 + [False] * 10
+
+
 @pytest.mark.parametrize(("where", "share", "warnings"), [("0", 0, 1), ("rank", 1, 0)])
 def test_the_owner_is_told_once_that_members_repeat_each_other(where, share, warnings):
     source = f"""

@@ -112,7 +112,7 @@ def test_a_stored_file_keeps_its_progress_and_its_pending_samples():
 def test_a_stored_file_of_version_2_keeps_its_advice():
     folder = paths.TESTS / "released/open/status-2"
     stored = snapshot.read(folder, join_code.read(read(folder)["code"]).owner)
-    assert "at most 11% faster" in page.render(stored).partition("More members add little")[2]
+    assert "roughly 11% faster" in page.render(stored).partition("More members add little")[2]
 
 
 def test_it_keeps_a_foreign_page_and_outlasts_a_faulty_disk(tmp_path):

@@ -80,7 +80,7 @@ def train(settings):
     ledger, cheat = pathlib.Path(settings["folder"]).with_name("ledger"), settings.get("cheat")
 
     def on_round(one):
-        tell("round", number=one.number, samples=one.samples, steps=steps)
+        tell("round", number=one.number, samples=one.samples, steps=steps, sent=one.bytes_sent)
 
     options = {one: settings[one] for one in ("every", "codec", "audit_every") if settings[one]}
     if settings.get("saves"):

@@ -101,7 +101,8 @@ def test_work_before_ctrl_c_is_saved_and_paid_after_the_restart(tmp_path, capsys
         anna.runs[-1].kill()
         before = scores_of(pool, capsys)[0]["anna"]
         last_round = owner.reports("round")[-1]["number"]
-        assert before["pending"] and "saves a checkpoint" in owner.said
+        assert before["pending"] and "has saved" in owner.said
+        assert any(report["sent"] for report in owner.reports("round"))  # all to the miner
         (evidence,) = owner.folder.glob("*/.miners-0")
         if loses_disk:
             shutil.rmtree(evidence)
