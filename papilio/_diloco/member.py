@@ -107,7 +107,7 @@ class Member:
                     "cannot save a sharded model after Ctrl-C; see save_every"
                 )
             job.membership.say("saves a checkpoint; press Ctrl-C again to skip that")
-            if path := self._training.loop.saver.write(job.position):
+            if (path := self._training.loop.saver.write(job.position)) and path.exists():
                 job.membership.say(f"has saved {path}")
 
     def close(self) -> None:
