@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 ROUNDS = 20
-_SATURATED = 0.3
+_SATURATED = 0.2  # pools that began near 0.3 have still gained a third from twice the members
 _LEAST_CERTAINTY = 0.05  # of a round with several hosts
 _MOST = 2.0  # of a single round's estimate; updates that cancel each other would dominate
 
@@ -56,7 +56,7 @@ def speedup(share: float) -> float:
 
 
 def is_saturated(share: float | None) -> bool:
-    return share is not None and share < _SATURATED
+    return share is not None and share <= _SATURATED
 
 
 def advice(share: float | None) -> str:
