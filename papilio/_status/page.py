@@ -128,7 +128,7 @@ def _parts(now: Snapshot) -> Iterator[str]:
         yield "<p>The first round has not ended yet.</p>"
         return
     yield f'<div class="plots">{_plots(now)}</div>'
-    if not now.finished:
+    if not now.finished or now.noise_share is not None:  # it helps to plan the next job
         yield f"<h2>Size of the pool</h2><p>{noise.advice(now.noise_share)}</p>"
     yield f"<h2>Events</h2><ul>{''.join(map(_event, reversed(now.events)))}</ul>"
     yield "<h2>Standings</h2><p><small>Samples are pending until an audit decides whether they are"
