@@ -141,7 +141,7 @@ class Handoff:
 
     @locked
     def demand_round(self) -> None:
-        """An offer made in advance blocks further ones, and no other member may ever be due."""
+        """Lets a waiting offer start a round, because no new offer can be made before that."""
         if self.offer and not self.offer.due:
             self.offer.due = True
             self.call()

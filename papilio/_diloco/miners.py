@@ -36,7 +36,7 @@ class Miners:
 
     @property
     def bytes_sent(self) -> int:
-        """To all miners so far. The group's counters omit these."""
+        """The bytes that this rank has sent to miners, which the group's counters omit."""
         return 0
 
     # On the training thread, while it has the group.

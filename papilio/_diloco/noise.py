@@ -51,7 +51,7 @@ class NoiseShare:
 
 
 def speedup(share: float) -> float:
-    """Estimates that of twice the members, which halve the noise. Pools can exceed it."""
+    """Estimates the speedup from twice the members, which halve the noise. It is not a limit."""
     return 1 / (1 - share / 2)
 
 
