@@ -112,7 +112,7 @@ SUITES = {
     "trainer-diloco": entry("Fine-tune distilgpt2 with the Trainer on three invited members",
                             "extension", f"{FRAMEWORKS}/environment.sh",
                             f"{FRAMEWORKS_PYTHON} {FRAMEWORKS}/trainer_diloco.py"),
-    "packages": entry("Try every way to install", "setup", f"{PYTHON} tools/packages.py"),
+    "packages": entry("Try every way to install", "wheel", f"{PYTHON} tools/packages.py"),
     "wheels": entry("Build the wheel and try it with each torch (3 GB each)", "wheel",
                     f"{PYTHON} tools/packages.py wheel"),
     "lint-workflows": entry("Check the GitHub workflows; needs actionlint", "setup", "actionlint"),
