@@ -33,7 +33,9 @@ def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
         replays = owner.reports("replay")
         assert paid >= TARGET * counted > 0, replays
         # Only the same random numbers, batches and rates let a trial pass without further runs.
-        assert [replay["runs"] for replay in replays if replay["trial"]] == [1], replays
+        # With SGD, the rounding of int4 alone lowers the cosine to 0.96, which takes a control run.
+        (trial_runs,) = [replay["runs"] for replay in replays if replay["trial"]]
+        assert trial_runs <= (2 if variant == "sgd" else 1), replays
         generator = torch.Generator()
         for step, traces in enumerate(owner.reports("traces"), 1):
             assert traces["counters"] == [step] * 4

@@ -307,6 +307,7 @@ with pytest.raises(ValueError, match="attached already"):
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(900 if SOAK else 120)
 @pytest.mark.parametrize("cycles", [20 if SOAK else 3])
 def test_cycles_of_kill_and_restart(cycles):
     choose = random.Random(7)
