@@ -145,10 +145,7 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
             "signed": tally.signed,
             "decisions": [one._asdict() for one in tally.decisions],
             "weights": weights._asdict(),
-            "members": [
-                dataclasses.asdict(score) | {"verified": score.verified, "failed": score.failed}
-                for score in scores
-            ],
+            "members": [dataclasses.asdict(score) for score in scores],
         }
         print(json.dumps(content, indent=2))
     else:

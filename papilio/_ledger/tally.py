@@ -52,6 +52,9 @@ class Score:
         pending: how many of its samples await an audit.
         trials: how often its work was recomputed in a trial, which never changes the model.
         failed_trials: how many of these trials it failed.
+        verified: how many of its samples are paid. It is computed from the other fields.
+        failed: how many will not be paid, because audits could not confirm them. It is also
+            computed.
     """
 
     id: str
@@ -71,16 +74,18 @@ class Score:
     pending: int = 0
     trials: int = 0
     failed_trials: int = 0
+    # They are fields so that Score(**member) accepts the output of `papilio scores --json`.
+    verified: int = 0
+    failed: int = 0
 
-    @property
-    def verified(self) -> int:
-        """How many of its samples are paid."""
-        return self.samples - self.unverified
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "verified", self.samples - self.unverified)
+        object.__setattr__(self, "failed", self.unverified - self.pending)
 
-    @property
-    def failed(self) -> int:
-        """How many of its samples will not be paid, because audits could not confirm them."""
-        return self.unverified - self.pending
+    def __setstate__(self, state: dict) -> None:
+        """Pickles of earlier versions lack the computed fields."""
+        vars(self).update(state)
+        self.__post_init__()
 
 
 @dataclasses.dataclass

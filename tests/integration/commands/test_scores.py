@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import pickle
 import re
 import tracemalloc
 from xml.etree import ElementTree
@@ -10,6 +11,7 @@ import pytest
 from cluster import REPOSITORY
 from ledgers import canonical, decision, home_report, job_of, mined, report, seen, signed
 
+import papilio
 from papilio import scores
 from papilio._ledger import chain, display
 
@@ -178,6 +180,16 @@ def audit(passed=True, error_ppm=0):
 def balances(outcome):
     fields = ("verified", "pending", "failed")
     return list(zip(*(column(outcome, field) for field in fields), strict=True))
+
+
+def test_a_member_in_the_json_output_builds_a_score(run):
+    lines = signed([home_report(mined(1, 5000, verified=300, failed=4000))])
+    (member,) = json.loads(run(lines, "--json")[1])["members"]
+    score = papilio.Score(**member)
+    assert (score.verified, score.pending, score.failed) == (300, 700, 4000)
+    # Earlier versions pickled a score without these fields.
+    del vars(score)["verified"], vars(score)["failed"]
+    assert pickle.loads(pickle.dumps(score)) == papilio.Score(**member)
 
 
 @pytest.mark.quick
