@@ -43,6 +43,7 @@ MEMBERS = [
     Member("does half its work", HOME, 0.03, "half"),
 ]
 VALIDATORS, HONEST = 2, 4
+SAMPLES = 500_000  # The slow validators need this long for four audits of each cheater.
 _LINE = re.compile(r"(\d+)(?: samples)?: (\d+) samples, held-out loss (\S+), weights (\w+)")
 
 
@@ -56,7 +57,7 @@ class Run(InvitedJob):
             invite_flags[host] = ["--name", member.name, *role]
             script_flags[host] = ["--ledger", str(self.ledgers[host]), "--delay", str(member.delay)]
             script_flags[host] += ["--cheat", member.cheat] if member.cheat else []
-        script = [str(ROOT / "examples/train_diloco_miners.py")]
+        script = [str(ROOT / "examples/train_diloco_miners.py"), f"--samples={SAMPLES}"]
         super().__init__(bed, folder, script, invite_flags, script_flags)
 
     def parse(self, line: str) -> Step | None:
@@ -140,11 +141,14 @@ def plot(run: Run, reference: Run, scores: list[Score], path: pathlib.Path) -> N
         (run, "with four cheaters", COLOURS[0], "-"),
         (reference, "the honest members alone", GREY, "--"),
     ]:
-        samples, losses = ([one[key] for one in job.steps()] for key in ("samples", "loss"))
+        # The count of samples is no axis, because it falls when an audit fails.
+        steps = job.steps()
+        seconds = [step["end"] - steps[0]["end"] for step in steps]
+        losses = [step["loss"] for step in steps]
         axes.plot(
-            samples, losses, style, color=colour, label=f"{label}: {losses[-1]:.3f} at the end"
+            seconds, losses, style, color=colour, label=f"{label}: {losses[-1]:.3f} at the end"
         )
-    axes.set(xlabel="samples that have entered the average", ylabel="held-out loss", ylim=(0, 0.8))
+    axes.set(xlabel="seconds since the first round", ylabel="held-out loss", ylim=(0, 0.8))
     axes.set_title("DiLoCo with two validators and six miners on an emulated internet", loc="left")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
