@@ -3,12 +3,14 @@
 import functools
 import itertools
 import os
+import pathlib
 import signal
 
 import lightning
 import torch
 import torch.distributed as dist
 import transformers
+from cluster import wait_until
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 from scripts import compute, weights
@@ -23,6 +25,16 @@ from papilio.integrations import transformers as for_transformers
 EPOCHS, STEPS_PER_EPOCH, FAULT_AT = 5, 12, 15
 TOKENS = torch.randint(1, 20, (144, 6), generator=torch.Generator().manual_seed(0))
 _FAULTS = itertools.count()
+_awaited_files = []
+
+
+def await_imports(folder):
+    """Holds the survivors until the restarted rank has imported the frameworks, which can take
+    longer than the rest of the training."""
+    path = pathlib.Path(folder, "imported")
+    if "PAPILIO_REJOIN" in os.environ:
+        path.touch()
+    _awaited_files.append(path)
 
 
 def disturb(fault, step, seen, batch):
@@ -34,6 +46,8 @@ def disturb(fault, step, seen, batch):
     # A frozen rank gets the step's next batch when it wakes up.
     if is_due and next(_FAULTS) == 0 and "PAPILIO_REJOIN" not in os.environ:
         os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
+    if step == FAULT_AT + 2:
+        wait_until(lambda: all(path.exists() for path in _awaited_files), 200, "the imports")
     compute(0.2 * (fault != "death" and view == 2))
 
 

@@ -10,8 +10,9 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 SOURCE = """
 import contextlib, sys, framework_programs
+framework_programs.await_imports({1!r})
 with contextlib.redirect_stdout(sys.stderr):
-    result = framework_programs.with_{}({!r}, {!r}, device="cuda", width=160)
+    result = framework_programs.with_{0}({1!r}, {2!r}, device="cuda", width=160)
 result["used"] = sorted({{report.algorithm for report in papilio.reports(last=256)}})
 result["weights"] = hash(tuple(result["weights"]))
 """
@@ -25,7 +26,7 @@ def test_a_restarted_rank_ends_like_the_others(framework, hosts, tmp_path):
     with emulated(hosts) as net, Gpus(4, net, {"HF_HUB_OFFLINE": "1"}, patience=30.0) as ranks:
         for rank in ranks:
             rank.send("collective", source=source)
-        assert ranks[0].wait(100) == -signal.SIGKILL
+        assert ranks[0].wait(200) == -signal.SIGKILL
         ranks.restart(0)
         ranks[0].send("collective", source=source)
         results = results_of([rank.receive(200) for rank in ranks])
