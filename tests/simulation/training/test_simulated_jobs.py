@@ -7,12 +7,14 @@ import tiers
 from cluster import SOAK, Cluster
 from paths import TESTS
 
-SEEDS = [range(200), range(200, 500), range(500, 40_000 if SOAK else 2000)]
+SEEDS = [range(200), range(200, 500), range(500, 2000)]
+# Each block gets new processes, because the hooks of killed ranks keep their jobs in memory.
+SEEDS += [range(first, first + 2000) for first in range(2000, 40_000, 2000)] * SOAK
 # The fakes replace parts of the package, so they get processes of their own.
 IMPORT = f"import sys; sys.path.insert(0, {str(TESTS / 'simulation/training')!r})\n"
 
 
-@pytest.mark.timeout(3600 if SOAK else 300)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("seeds", tiers.cases(SEEDS, quick=SEEDS[:1], ci=SEEDS[1:2]), ids=str)
 def test_survivors_decide_alike_count_each_sample_once_and_end(seeds):
     source = f"""
@@ -21,7 +23,7 @@ with simulated_job.fakes():
     result = simulated_job.simulate({seeds}[rank::n])
 """
     with Cluster(2, init=False) as ranks:
-        results = ranks.run(IMPORT + source, timeout=3600)
+        results = ranks.run(IMPORT + source, timeout=880)
     assert [failure for failure, _ in results] == [None, None]
     counts = sum((collections.Counter(some) for _, some in results), collections.Counter())
     assert counts["jobs"] == len(seeds)
