@@ -111,6 +111,9 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
         errors = (rate / link.up - 1, rtt / (2 * (link.delay_ms + FAST.delay_ms)) - 1)
         text = "its upload rate and round trip are off by {:+.0%} and {:+.0%} (limit: 10%)"
         yield max(map(abs, errors)) <= 0.1, text.format(*errors)
+    covered = sum(by_host[host].samples for host in range(HONEST))
+    text = f"the honest members have trained on {covered} of the {SAMPLES} samples"
+    yield covered == SAMPLES, text
     yield math.isclose(sum(one.score for one in scores), 1), "the scores sum to 1"
     yield len({run.steps(host)[-1]["sum"] for host in range(HONEST)}) == 1, "the models are equal"
     loss, alone = (job.steps()[-1]["loss"] for job in (run, reference))

@@ -168,6 +168,13 @@ class Auditor:
                 self.audits.add_trial(trial)
         return arrived
 
+    def on_conviction(self, serial: int) -> None:
+        """The caller holds the handoff's lock."""
+        with self._server.changed:
+            self.audits.forfeit(serial)
+            if self.audits.verdicts:
+                self._handoff.call()
+
     def take_verdicts(self) -> list[Verdict]:
         verdicts = self.audits.verdicts
         self.audits.verdicts = []

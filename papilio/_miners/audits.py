@@ -206,6 +206,18 @@ class Audits:
             )
         )
 
+    def forfeit(self, serial: int) -> None:
+        """Returns the data of a convicted miner's open segment to the job."""
+        if segment := self.drop(serial):
+            self.verdicts.append(
+                Verdict(
+                    *(serial, segment.keys[0], segment.name, False, Outcome.FORFEITED, 0.0),
+                    undone=segment.undoable,
+                    spans=spans.merged(segment.units),
+                    shards=_joined(segment.shards),
+                )
+            )
+
     def drop(self, serial: int) -> Segment | None:
         self._due.pop(serial, None)
         return self.open.pop(serial, None)

@@ -246,7 +246,8 @@ class Home(Miners):
         }
         with self._handoff.changed:
             registry.attend(rows, self._totals.rounds)
-            self._payroll.on_meeting(rows, self.on_void)
+            for serial in self._payroll.on_meeting(rows, self.on_void):
+                self._auditor.on_conviction(serial)
         if own.verdicts:
             self._auditor.save()
 

@@ -22,15 +22,23 @@ class Payroll:
             for serial, balance in sorted(accounts.balances().items()):
                 self._registry.standings[serial] = Standing(*balance)
 
-    def on_meeting(self, rows: Mapping[int, Attendance], on_void: Callable[[int], None]) -> None:
+    def on_meeting(
+        self, rows: Mapping[int, Attendance], on_void: Callable[[int], None]
+    ) -> list[int]:
+        """Returns the serial numbers of the invitations that it has convicted."""
+        convicted = []
         for home, row in rows.items():
             for verdict in row.verdicts:
                 self._totals.samples -= verdict.undone  # or else a schedule would end early
-                self._record(verdict, home, row.validator)
+                if verdict.outcome == Outcome.FORFEITED:  # the conviction has settled its pay
+                    self._registry.deal_again(verdict)
+                elif self._record(verdict, home, row.validator):
+                    convicted.append(verdict.serial)
                 if verdict.outcome == Outcome.VOID and not verdict.trial:
                     on_void(verdict.serial)
         for serial, payment in self._registry.pay_lost(rows.values(), self._totals.rounds).items():
             self._credit(serial, payment)
+        return convicted
 
     def pay_rest(self) -> None:
         """Once the script has left its loop, nothing can be replayed."""
@@ -44,7 +52,8 @@ class Payroll:
         assert self._job.accounts is not None
         self._job.accounts.credit(entry, closes=True)
 
-    def _record(self, verdict: Verdict, home: int, validator: int) -> None:
+    def _record(self, verdict: Verdict, home: int, validator: int) -> bool:
+        """Returns whether the verdict convicts the miner."""
         accounts = self._job.accounts
         assert accounts is not None
         step = self._job.position.step
@@ -73,3 +82,4 @@ class Payroll:
         if convicts:
             reason = f"has failed {CONVICTING} replays of its work, the last one at step {step}"
             accounts.convict_miner(entry, who, reason)
+        return convicts

@@ -187,7 +187,7 @@ class Registry:
         if verdict.outcome != Outcome.PASSED:
             for key in keys:
                 self.void(key, seats.VOID if verdict.outcome == Outcome.VOID else seats.FAILED)
-            self._deal_again(verdict)
+            self.deal_again(verdict)
         if not standing.is_guilty(len(self.validators)):
             return payment, False
         del self.standings[verdict.serial]  # after a pardon, it begins anew
@@ -207,7 +207,7 @@ class Registry:
                 self._renew_leases(serial)
         return payments
 
-    def _deal_again(self, verdict: Verdict) -> None:
+    def deal_again(self, verdict: Verdict) -> None:
         """A shard can only go back if nobody else has continued it."""
         self.shares.deal_again(spans.without(verdict.spans, self.shares.remaining()))
         position, held = self.position, self.shares.held.values()

@@ -21,6 +21,7 @@ class Outcome(enum.IntEnum):
     PASSED = 0
     FAILED = 1
     VOID = 2  # the validator cannot reproduce its own replay
+    FORFEITED = 3  # the miner was convicted before this work had its audit
 
 
 class Verdict(NamedTuple):

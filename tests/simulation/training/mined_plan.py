@@ -192,5 +192,12 @@ def plan_with_paused_miner():
     return dataclasses.replace(plan_with_missed_result(), samples=24 * EVERY, **changes)
 
 
+def plan_with_convictions():
+    """Two cheaters change their homes after each audit, and leave work at the other one."""
+    plan = plan_with_paused_miner()
+    cheaters = [plan.miners[0]._replace(step=STEP)] * 2
+    return dataclasses.replace(plan, validators=2, founders=2, samples=160 * EVERY, miners=cheaters)
+
+
 def plan_of(seed, fuzzes=False):
     return (_draw_fuzzed_job if fuzzes else _draw_job)(random.Random(f"plan {seed}"))

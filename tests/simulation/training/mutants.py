@@ -8,7 +8,7 @@ import textwrap
 
 import mined_job
 import simulated_job
-from mined_plan import Ending, Event, Loss, plan_of
+from mined_plan import Ending, Event, Loss, plan_of, plan_with_convictions
 
 # The function, the text that is replaced, its replacement, and what the simulation must report.
 MUTANTS = {
@@ -178,4 +178,14 @@ def first_failure_of_pay(rule):
             failure, _ = mined_job.simulate([seed])
         if failure and expected in failure and not mined_job.simulate([seed])[0]:
             return failure
+    return None
+
+
+def jobs_with_and_without_forfeits():
+    """Returns both results for a seed that loses samples without the rule. It needs the fakes."""
+    for seed in range(1, 30):
+        with _disabled("_miners.audits:Audits.forfeit", "self.drop(serial)", "None"):
+            _, _, without = mined_job.run_job(seed, plan=plan_with_convictions())
+        if without["samples without honest work"]:
+            return mined_job.run_job(seed, plan=plan_with_convictions()), without
     return None

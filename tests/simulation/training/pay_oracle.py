@@ -167,6 +167,8 @@ class Oracle:
             liable = sum(accounts[m]["samples"] for m in members if plan.miner(m).lies)
             missing = np.flatnonzero(~marks.any(0))
             self._require(len(missing) <= liable, "the samples %s never counted", missing)
+            untrained = ~marks[self._is_honest].any(0)
+            self._world.counts["samples without honest work"] += int(untrained.sum())
 
     def _can_audit_all(self):
         """Work without evidence, or without a loop to replay it, is paid at the miner's record."""
