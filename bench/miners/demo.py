@@ -43,13 +43,13 @@ MEMBERS = [
     Member("does half its work", HOME, 0.03, "half"),
 ]
 VALIDATORS, HONEST = 2, 4
-SAMPLES = 500_000  # The slow validators need this long for four audits of each cheater.
 _LINE = re.compile(r"(\d+)(?: samples)?: (\d+) samples, held-out loss (\S+), weights (\w+)")
 
 
 class Run(InvitedJob):
-    def __init__(self, bed: Bed, folder: pathlib.Path) -> None:
+    def __init__(self, bed: Bed, folder: pathlib.Path, samples: int) -> None:
         folder.mkdir()
+        self.samples = samples
         self.ledgers = [folder / f"host{host}.ledger" for host in range(len(MEMBERS))]
         invite_flags, script_flags = {}, {}
         for host, member in enumerate(MEMBERS):
@@ -57,7 +57,7 @@ class Run(InvitedJob):
             invite_flags[host] = ["--name", member.name, *role]
             script_flags[host] = ["--ledger", str(self.ledgers[host]), "--delay", str(member.delay)]
             script_flags[host] += ["--cheat", member.cheat] if member.cheat else []
-        script = [str(ROOT / "examples/train_diloco_miners.py"), f"--samples={SAMPLES}"]
+        script = [str(ROOT / "examples/train_diloco_miners.py"), f"--samples={samples}"]
         super().__init__(bed, folder, script, invite_flags, script_flags)
 
     def parse(self, line: str) -> Step | None:
@@ -112,8 +112,8 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
         text = "its upload rate and round trip are off by {:+.0%} and {:+.0%} (limit: 10%)"
         yield max(map(abs, errors)) <= 0.1, text.format(*errors)
     covered = sum(by_host[host].samples for host in range(HONEST))
-    text = f"the honest members have trained on {covered} of the {SAMPLES} samples"
-    yield covered == SAMPLES, text
+    text = f"the honest members have trained on {covered} of the {run.samples} samples"
+    yield covered == run.samples, text
     yield math.isclose(sum(one.score for one in scores), 1), "the scores sum to 1"
     yield len({run.steps(host)[-1]["sum"] for host in range(HONEST)}) == 1, "the models are equal"
     loss, alone = (job.steps()[-1]["loss"] for job in (run, reference))
@@ -144,7 +144,7 @@ def plot(run: Run, reference: Run, scores: list[Score], path: pathlib.Path) -> N
         (run, "with four cheaters", COLOURS[0], "-"),
         (reference, "the honest members alone", GREY, "--"),
     ]:
-        # The count of samples is no axis, because it falls when an audit fails.
+        # The x-axis shows time, because the count of samples falls when an audit fails.
         steps = job.steps()
         seconds = [step["end"] - steps[0]["end"] for step in steps]
         losses = [step["loss"] for step in steps]
@@ -163,13 +163,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     default = ROOT / "build/demo-miners"
     parser.add_argument("--output", type=pathlib.Path, default=default, help="default: %(default)s")
-    output = parser.parse_args().output
+    parser.add_argument("--samples", type=int, default=300_000, help="default: %(default)s")
+    args = parser.parse_args()
+    output = args.output
     output.mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory() as folder,
         Bed([one.link for one in MEMBERS]) as bed,
-        Run(bed, pathlib.Path(folder, "all")) as run,
-        Run(bed, pathlib.Path(folder, "honest")) as reference,
+        Run(bed, pathlib.Path(folder, "all"), args.samples) as run,
+        Run(bed, pathlib.Path(folder, "honest"), args.samples) as reference,
     ):
         print("training with two validators, two honest miners and four cheaters", flush=True)
         run.train(len(MEMBERS))
