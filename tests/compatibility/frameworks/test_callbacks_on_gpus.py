@@ -26,14 +26,14 @@ def test_a_restarted_rank_ends_like_the_others(framework, hosts, tmp_path):
     with emulated(hosts) as net, Gpus(4, net, {"HF_HUB_OFFLINE": "1"}, patience=30.0) as ranks:
         for rank in ranks:
             rank.send("collective", source=source)
-        assert ranks[0].wait(200) == -signal.SIGKILL
+        assert ranks[0].wait(100) == -signal.SIGKILL
         ranks.restart(0)
         ranks[0].send("collective", source=source)
         results = results_of([rank.receive(200) for rank in ranks])
     assert len({(one["step"], one["lr"], one["weights"]) for one in results}) == 1
     assert results[0]["step"] >= 45 and "host_backend" in results[0]["used"]
     assert {row for result in results for row in result["predicted"]} == set(range(50))
-    # The last epoch covers the data once. It has more steps if rank 0 returns only during it.
-    batches = sorted(entry for result in results for entry in result["seen"])
-    rows = [str(row) for _, batch in batches for row in batch]
-    assert results[0]["seen"] and len(set(rows[-144:])) == 144
+    # The ranks' batches of the last epoch, in which all took part, cover the data once.
+    first = results[0]["step"] - 9
+    last = [row for one in results for step, batch in one["seen"] if step >= first for row in batch]
+    assert len(last) == len(set(map(str, last))) == 144

@@ -14,7 +14,7 @@ SEEDS += [range(first, first + 2000) for first in range(2000, 40_000, 2000)] * S
 IMPORT = f"import sys; sys.path.insert(0, {str(TESTS / 'simulation/training')!r})\n"
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(900 if SOAK else 300)
 @pytest.mark.parametrize("seeds", tiers.cases(SEEDS, quick=SEEDS[:1], ci=SEEDS[1:2]), ids=str)
 def test_survivors_decide_alike_count_each_sample_once_and_end(seeds):
     source = f"""
