@@ -207,7 +207,7 @@ class Audits:
         )
 
     def forfeit(self, serial: int) -> None:
-        """Returns the data of a convicted miner's open segment to the job."""
+        """Queues a verdict that deals a convicted miner's unaudited data again."""
         if segment := self.drop(serial):
             self.verdicts.append(
                 Verdict(
