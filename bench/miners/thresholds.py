@@ -30,6 +30,7 @@ from papilio._miners.pieces import Coding
 from papilio._miners.verification import WARM_UP_STEPS, Run
 
 STEPS, BATCH, RATE = 16, 2, 2e-4
+CODEC = "int4"  # the default
 Batches = list[torch.Tensor]
 
 
@@ -40,7 +41,7 @@ class State(NamedTuple):
 
 def coded(values: torch.Tensor, codec: str) -> torch.Tensor:
     coding = Coding(len(values), np.dtype("float32"), codec)
-    pieces = enumerate(coding.split(values.numpy()))
+    pieces = enumerate(coding.split_without_feedback(values.numpy()))
     return torch.from_numpy(np.concatenate([coding.decode(*one) for one in pieces]))
 
 
@@ -95,17 +96,20 @@ class Trainer:
 class Audit:
     """All behaviours claim the same batches, so they share the validator's runs."""
 
-    def __init__(self, trainer: Trainer, run: Callable[[Run], torch.Tensor], steps: int) -> None:
+    def __init__(
+        self, trainer: Trainer, run: Callable[[Run], torch.Tensor], steps: int, codec: str
+    ) -> None:
         shapes = [one.shape for one in trainer.parameters]
         self._blocks, self._steps = similarity.draw_blocks(shapes, random.Random(steps)), steps
         self._run = functools.cache(lambda kind: self._directions(run(kind)))
+        self._coded = functools.cache(lambda: self._directions(coded(run(Run.REPLAY), codec)))
 
     def _directions(self, update: torch.Tensor) -> similarity.Excerpt:
         return similarity.excerpt(self._blocks, [update[one.place] for one in self._blocks])
 
     def judge(self, update: torch.Tensor) -> float:
         runs = verification.verify(
-            self._directions(update), self._steps, self._steps == TRIAL_STEPS
+            self._directions(update), self._steps, self._steps == TRIAL_STEPS, self._coded
         )
         try:
             kind = next(runs)
@@ -119,9 +123,9 @@ def behaviours(
     trainer: Trainer, miner: State, batches: Batches, outer: torch.Tensor, honest: torch.Tensor
 ) -> Iterator[tuple[str, torch.Tensor]]:
     def play(some: Batches, **how: Any) -> torch.Tensor:
-        return coded(trainer.train(miner, some, outer, **how)[0], "int8")
+        return coded(trainer.train(miner, some, outer, **how)[0], CODEC)
 
-    yield "honest", coded(honest, "int8")
+    yield "honest", coded(honest, CODEC)
     yield "honest, bf16", play(batches, bf16=True)
     yield "honest, with other random numbers", play(batches, device=2)
     yield "half of the batches", play(batches[::2])
@@ -156,9 +160,9 @@ class Job:
         def run(kind: Run) -> torch.Tensor:
             some = self._draw(TRIAL_STEPS) if kind == Run.OTHERS else batches
             update, _ = trainer.train(State(outer, None), some, outer, device=kind == Run.RESEEDED)
-            return coded(update, "int8") if kind == Run.CONTROL else update
+            return coded(update, CODEC) if kind == Run.CONTROL else update
 
-        audit, miner = Audit(trainer, run, TRIAL_STEPS), State(self._outer, None)
+        audit, miner = Audit(trainer, run, TRIAL_STEPS, CODEC), State(self._outer, None)
         honest, _ = trainer.train(miner, batches, self._outer)
         for name, update in behaviours(trainer, miner, batches, self._outer, honest):
             self._note(phase, name, audit.judge(update))
@@ -185,19 +189,19 @@ class Job:
                 def result(kind: Run) -> torch.Tensor:
                     return coded(run(kind), codec) if kind == Run.CONTROL else run(kind)
 
-                return Audit(trainer, result, STEPS)
+                return Audit(trainer, result, STEPS, codec)
 
-            audit, others = audit_with("int8"), {"the last average": self._mean, "other data": own}
+            audit, others = audit_with(CODEC), {"the last average": self._mean, "other data": own}
             played = behaviours(trainer, self._miner, batches, outer, honest)
             for name, update in itertools.chain(played, others.items()):
                 self._note(phase, name, audit.judge(update))
-            self._note(phase, "honest, int4", audit_with("int4").judge(coded(honest, "int4")))
+            self._note(phase, "honest, int8", audit_with("int8").judge(coded(honest, "int8")))
             run.cache_clear()
-        sent = coded(honest, "int8")
+        sent = coded(honest, CODEC)
         self._seen, self._mean = coded(outer, "fp16") + sent, (sent + own) / 2
         self._miner = State(outer + honest, of_miner)
         self._validator = State(outer + own, of_validator)
-        step = outer_rules.next_step(Rule(STEPS, "int8"), self._totals, 2, STEPS)
+        step = outer_rules.next_step(Rule(STEPS, CODEC), self._totals, 2, STEPS)
         self._weights = self._weights + self._ahead + self._mean
         self._ahead = step.momentum * (self._ahead + self._mean)
         self._outer = self._weights + self._ahead
