@@ -26,8 +26,8 @@ const Network::Tested& resultOf(const Network::Tests& tests, GpuRoute route) {
 }
 
 // Returns the message of the future's exception, or an empty string.
-template <class Future>
-std::string errorOf(Future& future) {
+template <class Result>
+std::string errorOf(const std::shared_future<Result>& future) {
   if (future.wait_for(papilio::testing::allowedTime(1s)) != std::future_status::ready) {
     throw std::logic_error("a network has not answered");
   }
@@ -37,6 +37,13 @@ std::string errorOf(Future& future) {
   } catch (const std::exception& error) {
     return error.what();
   }
+}
+
+// TSan cannot see libstdc++ count the references to an exception. A shared future keeps its state
+// until the message has been read, and TSan does see the release of that state.
+template <class Result>
+std::string errorOf(std::future<Result>& future) {
+  return errorOf(future.share());
 }
 
 // The RDMA route is a fake, and GPU-direct cannot be opened.
