@@ -128,7 +128,7 @@ def _serve_own_children() -> tuple[dict[str, Any], list[int]] | None:
     with open(os.devnull, "r+") as nothing:
         for descriptor in range(3):
             os.dup2(nothing.fileno(), descriptor)
-    request = serve(theirs)
+    request = _serve(theirs)
     name.write_text(own_name)
     return request
 
@@ -178,7 +178,7 @@ def _run(request: dict[str, Any], descriptors: list[int]) -> None:
     _run_script(request)
 
 
-def serve(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
+def _serve(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
     """Returns only in each forked process, with its request and its first three descriptors."""
     while True:
         data, descriptors, _, _ = socket.recv_fds(connection, 1 << 20, 3)
@@ -203,8 +203,13 @@ def serve(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
         connection.send(json.dumps(answer).encode())
 
 
+def serve_and_run(connection: socket.socket) -> None:
+    """Returns only in each forked process, after its command has ended."""
+    _run(*_serve(connection))
+
+
 if __name__ == "__main__":
     for module in sys.argv[1:]:
         importlib.import_module(module)
     _server_module = sys.modules["__main__"]  # A script replaces it, and it must stay alive.
-    _run(*serve(socket.socket(fileno=os.dup(0))))
+    serve_and_run(socket.socket(fileno=os.dup(0)))

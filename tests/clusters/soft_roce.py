@@ -265,7 +265,7 @@ class ForkedZygote(Zygote):
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if os.fork() == 0:
             self._socket.close()
-            fork_server.serve(theirs)
+            fork_server.serve_and_run(theirs)
             os._exit(0)
 
 
