@@ -159,7 +159,7 @@ class InvitedJob(Members, contextlib.ExitStack):
         if self.bed:
             return PORT
         if host not in self._ports:
-            self._ports[host] = reserved_port(_PORTS_PER_HOST) + 1
+            self._ports[host] = reserved_port(_PORTS_PER_HOST, owner=self) + 1
         return self._ports[host]
 
     def _spawn(self, host: int, arguments: Sequence[object], env: Mapping[str, object]) -> Command:

@@ -1,10 +1,11 @@
 """Ports for listeners whose address must be known before their process starts."""
 
+import contextlib
 import errno
 import socket
 
 _ATTEMPTS = 100
-_reservations: list[socket.socket] = []
+_until_exit = contextlib.ExitStack()
 
 
 def _bind(port: int) -> socket.socket:
@@ -24,8 +25,8 @@ def _bind(port: int) -> socket.socket:
     return reservation
 
 
-def reserved_port(count: int = 1) -> int:
-    """Returns the first of ``count`` consecutive ports, which stay bound until this process ends.
+def reserved_port(count: int = 1, owner: contextlib.ExitStack = _until_exit) -> int:
+    """Returns the first of ``count`` consecutive ports, which stay bound until ``owner`` closes.
 
     The kernel gives them to no other socket by chance, but a listener that sets SO_REUSEADDR can
     use them. A connection to a port without a listener is refused.
@@ -40,6 +41,7 @@ def reserved_port(count: int = 1) -> int:
             for reservation in sockets:
                 reservation.close()
         else:
-            _reservations.extend(sockets)
+            for reservation in sockets:
+                owner.enter_context(reservation)
             return first
     raise OSError(errno.EADDRINUSE, f"found no {count} consecutive free ports")

@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from bench.bed import forked
+from bench.bed.invited import InvitedJob
 from bench.bed.ports import reserved_port
 from bench.bed.processes import children
 
@@ -70,3 +71,12 @@ def test_reserved_ports_serve_a_listener_and_nobody_else():
             socket.create_connection(("127.0.0.1", port))
         with socket.create_server(("127.0.0.1", port)):
             socket.create_connection(("127.0.0.1", port)).close()
+
+
+def test_a_job_releases_its_ports_when_it_closes(tmp_path):
+    with socket.socket() as other:
+        with InvitedJob(None, tmp_path) as job:
+            address = ("127.0.0.1", job.port(0))
+            with pytest.raises(OSError, match="in use"):
+                other.bind(address)
+        other.bind(address)
