@@ -74,38 +74,47 @@ struct Communicator::State {
     const auto requireSum = [&, expected = pattern.mul(size).add_(size * (size - 1) / 2)] {
       if (!values.equal(expected)) throw SelfTestFailed("its self-test gave a wrong sum");
     };
-    runWithin(test.limit, &allReduce, {values});
+    runWatched(test, &allReduce, {values});
     requireSum();
     if (!test.slices) return;
     const at::Tensor own = values.narrow(0, backend->getRank() * each, each);
     const at::Tensor sum = at::empty_like(own);
-    runWithin(test.limit, &reduceScatter, {sum, pattern.add_(backend->getRank())});
+    runWatched(test, &reduceScatter, {sum, pattern.add_(backend->getRank())});
     values.zero_();
     own.copy_(sum);
-    runWithin(test.limit, &allGather, {values.view(at::kByte), own.view(at::kByte)});
+    runWatched(test, &allGather, {values.view(at::kByte), own.view(at::kByte)});
     requireSum();
   }
 
-  void runWithin(Duration limit, Collective collective, const Tensors& tensors) {
-    const auto work = launch(collective, tensors);
-    // A kernel that hangs can block the CUDA calls of this thread and of the program.
+  // A kernel that hangs can block the CUDA calls of this thread and of the program, so another
+  // thread has to abort it. The launch has no time limit, because it may have to connect.
+  void runWatched(const SelfTest& test, Collective collective, const Tensors& tensors) {
+    std::atomic deadline{slices::Clock::time_point::max()};
     std::promise<void> finished;
-    auto hung = std::async(std::launch::async, [this, limit, end = finished.get_future()] {
-      if (end.wait_for(limit) == std::future_status::ready) return false;
-      abortOnce();
-      return true;
+    auto watcher = std::async(std::launch::async, [&, end = finished.get_future()] {
+      try {
+        while (end.wait_for(kPeerCheckPeriod) != std::future_status::ready && !closed) {
+          if (slices::Clock::now() > deadline.load()) {
+            throw SelfTestFailed(c10::str("a sum of its self-test did not end within ",
+                                          toSeconds(test.limit), " s"));
+          }
+          test.require_peers();
+        }
+      } catch (const std::exception&) {
+        abortOnce();
+        throw;
+      }
     });
     std::exception_ptr error;
     try {
+      const auto work = launch(collective, tensors);
+      deadline = slices::Clock::now() + test.limit;
       await(*work);
     } catch (const std::exception&) {
       error = std::current_exception();
     }
     finished.set_value();
-    if (hung.get()) {
-      throw SelfTestFailed(
-          c10::str("a sum of its self-test did not end within ", toSeconds(limit), " s"));
-    }
+    watcher.get();
     if (error) std::rethrow_exception(error);
   }
 
@@ -183,7 +192,7 @@ struct Communicator::State {
   std::optional<c10::ThreadPool> worker;
 };
 
-Communicator::Communicator(Make make, c10::Device device, SelfTest test)
+Communicator::Communicator(Make make, c10::Device device, const SelfTest& test)
     : state_(std::make_unique<State>(device)), ended_(state_->ended.get_future()) {
   state_->worker.emplace(1, -1, [] { pthread_setname_np(pthread_self(), "papilio-nccl"); });
   started_ = state_->post(

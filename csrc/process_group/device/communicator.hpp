@@ -20,6 +20,8 @@ struct SelfTestFailed : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
+inline constexpr Duration kPeerCheckPeriod = 20ms;
+
 class Communicator {
  public:
   // Runs with the communicator's device as the current one. May take the GIL, block and throw.
@@ -29,10 +31,12 @@ class Communicator {
     std::int64_t numel;  // of the largest call
     bool slices;         // it includes reduce-scatters and all-gathers
     Duration limit;      // for each call
+    // Throws if a rank is gone. A background thread calls it while a call waits.
+    std::function<void()> require_peers;
   };
 
   // Starts to connect, and then to test.
-  Communicator(Make make, c10::Device device, SelfTest test);
+  Communicator(Make make, c10::Device device, const SelfTest& test);
   ~Communicator();  // aborts the backend
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;

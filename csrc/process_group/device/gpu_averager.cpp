@@ -170,7 +170,7 @@ std::optional<fault::Votes> GpuAverager::open(const Turn& turn, const fault::Hos
   schedule_.onVote(*worth_);
   if (!fault::isComplete(votes) || !fault::votersOf(votes).contains(me_)) return std::nullopt;
   host_.follow(fault::planHostSum(votes, local_), turn.ballots.last().seq,
-               call.op->staged().onDevice());
+               call.op->staged().onDevice(), turn.group);
   return votes;
 }
 

@@ -15,11 +15,16 @@ constexpr Duration kLeastStartLimit = 120s;
 // The ranks connect an algorithm in its first sum, and do not finish that at the same time.
 constexpr Duration kLeastSelfTestLimit = 3s;
 constexpr Duration kShutdownLimit = 5s;
-constexpr Duration kPeerCheckPeriod = 20ms;
 
 // What this process has learned about NCCL on its host, in any group and view.
 enum class SelfTest : std::uint8_t { open, passed, failed };
 std::atomic<SelfTest> self_test{SelfTest::open};
+
+void requirePeers(engine::Group* group, const ContributorSet& peers) {
+  TORCH_CHECK(group != nullptr && !group->aborted(), "the group has ended");
+  const auto lost = peers - liveRanks(*group);
+  TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
+}
 
 }  // namespace
 
@@ -64,7 +69,8 @@ bool HostLink::pollStarted() {
   return false;
 }
 
-void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like) {
+void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like,
+                      const std::weak_ptr<engine::Group>& group) {
   if (!failed_test_.empty()) {
     // A peer that dies or gives up its start also spoils the test. If all ranks still have this
     // communicator, the hardware is at fault.
@@ -84,8 +90,9 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& l
         return make(name, key, static_cast<int>(rank), static_cast<int>(size));
       },
       like.device(),
-      Communicator::SelfTest{like.numel(), config_.slices,
-                             std::max(kLeastSelfTestLimit, config_.patience)});
+      Communicator::SelfTest{
+          like.numel(), config_.slices, std::max(kLeastSelfTestLimit, config_.patience),
+          [group, peers = connected_] { requirePeers(group.lock().get(), peers); }});
 }
 
 bool HostLink::check(HostCalls& calls, engine::Group& group) {
@@ -95,9 +102,7 @@ bool HostLink::check(HostCalls& calls, engine::Group& group) {
   try {
     const std::optional<Duration> pending = calls.pending();
     if (!pending || *pending < kPeerCheckPeriod) return true;
-    TORCH_CHECK(!group.aborted(), "the group has ended");
-    const auto lost = connected_ - liveRanks(group);
-    TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
+    requirePeers(&group, connected_);
     TORCH_CHECK(*pending < limit, "a sum took more than half of patience (", toSeconds(limit),
                 " s); raise patience if no rank was frozen");
     return true;

@@ -33,7 +33,8 @@ class HostLink {
   // Fills in what the ballot says about the communicator and the GPU.
   void describe(fault::HostBallot& ballot, c10::Device device);
   // Starts or closes the communicator, as the plan says.
-  void follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like);
+  void follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like,
+              const std::weak_ptr<engine::Group>& group);
   Communicator* communicator() { return communicator_ ? &*communicator_ : nullptr; }
   // Ends the communicator if one of the calls has failed or cannot finish. Returns false after such
   // a failure, and their tensors must then not be used again.

@@ -1,6 +1,9 @@
 """NCCL's start needs time and memory, and its abort frees the communicator."""
 
+import signal
+
 import pytest
+from cluster import wait_until
 from device_ranks import NAMES, OnGpus, contributors, paths, require_whole
 from scripts import await_line
 
@@ -58,6 +61,20 @@ def test_a_self_test_that_a_dying_peer_spoils_does_not_disable_nccl():
         ranks[2].wait(60)
         ranks.reach("host_backend", [0, 1])
         assert ranks.counts("nccl_faults", [0]) == [1]
+
+
+def test_a_death_in_the_self_test_does_not_block_the_survivors_gpu():
+    with OnGpus(2, "patience=200.0") as ranks:
+        ranks[1].run("import stand_in; stand_in.spoil_nccl('die')")
+        ranks[1].send("collective", source=NAMES + "reduced(1); threading.Event().wait()")
+        ranks.reduced("1", [0])
+        assert ranks[1].wait(60) == -signal.SIGKILL
+        # A program that waits for its GPU makes no further collective that could end the test.
+        wait_until(lambda: ranks.counts("nccl_aborts", [0]) == [1], 30, "the abort")
+        ranks[0].run("torch.cuda.synchronize()")
+        (answer,) = ranks.reduced("1", [0])
+        assert contributors(answer["report"]) == {(0,)}
+        assert ranks.counts("nccl_uses_after_abort", [0]) == [0]
 
 
 def test_survivors_abort_a_communicator_once_and_never_use_it_again():
