@@ -29,6 +29,7 @@ class DeviceOp {
   DeviceOp(Staged staged, std::shared_ptr<Watchdog> watchdog, Duration limit);
 
   c10::Device device() const { return device_; }
+  Duration limit() const { return limit_; }  // the rank exits if its device is blocked for longer
   Staged& staged() { return staged_; }
 
   // Makes the device that of the calling thread, which must be one of Papilio's.

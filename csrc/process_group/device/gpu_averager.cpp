@@ -169,8 +169,7 @@ std::optional<fault::Votes> GpuAverager::open(const Turn& turn, const fault::Hos
   }
   schedule_.onVote(*worth_);
   if (!fault::isComplete(votes) || !fault::votersOf(votes).contains(me_)) return std::nullopt;
-  host_.follow(fault::planHostSum(votes, local_), turn.ballots.last().seq,
-               call.op->staged().onDevice(), turn.group);
+  host_.follow(fault::planHostSum(votes, local_), turn.ballots.last().seq, *call.op, turn.group);
   return votes;
 }
 

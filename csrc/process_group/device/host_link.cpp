@@ -69,8 +69,10 @@ bool HostLink::pollStarted() {
   return false;
 }
 
-void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like,
+void HostLink::follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op,
                       const std::weak_ptr<engine::Group>& group) {
+  // A sum that hangs can block the whole GPU, so it is aborted before the watchdog ends the rank.
+  blocking_limit_ = op.limit() / 2;
   if (!failed_test_.empty()) {
     // A peer that dies or gives up its start also spoils the test. If all ranks still have this
     // communicator, the hardware is at fault.
@@ -89,9 +91,10 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& l
        key = config_.key + "-" + std::to_string(vote.value), rank, size = connected_.count()] {
         return make(name, key, static_cast<int>(rank), static_cast<int>(size));
       },
-      like.device(),
+      op.device(),
       Communicator::SelfTest{
-          like.numel(), config_.slices, std::max(kLeastSelfTestLimit, config_.patience),
+          op.staged().onDevice().numel(), config_.slices,
+          std::min(std::max(kLeastSelfTestLimit, config_.patience), blocking_limit_),
           [group, peers = connected_] { requirePeers(group.lock().get(), peers); }});
 }
 
@@ -105,6 +108,8 @@ bool HostLink::check(HostCalls& calls, engine::Group& group) {
     requirePeers(&group, connected_);
     TORCH_CHECK(*pending < limit, "a sum took more than half of patience (", toSeconds(limit),
                 " s); raise patience if no rank was frozen");
+    TORCH_CHECK(*pending < blocking_limit_, "a sum took more than ", toSeconds(blocking_limit_),
+                " s; raise gpu_timeout and the group's timeout if no rank was frozen");
     return true;
   } catch (const std::exception& error) {
     calls.abandon();

@@ -7,6 +7,7 @@
 
 #include "engine/engine.hpp"
 #include "fault/host_vote.hpp"
+#include "process_group/device/device_op.hpp"
 #include "process_group/device/host_calls.hpp"
 
 namespace papilio::pg {
@@ -33,7 +34,7 @@ class HostLink {
   // Fills in what the ballot says about the communicator and the GPU.
   void describe(fault::HostBallot& ballot, c10::Device device);
   // Starts or closes the communicator, as the plan says.
-  void follow(const fault::HostPlan& plan, Seq vote, const at::Tensor& like,
+  void follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op,
               const std::weak_ptr<engine::Group>& group);
   Communicator* communicator() { return communicator_ ? &*communicator_ : nullptr; }
   // Ends the communicator if one of the calls has failed or cannot finish. Returns false after such
@@ -52,6 +53,7 @@ class HostLink {
   std::optional<Communicator> communicator_;
   Seq started_by_;
   Time started_at_{};
+  Duration blocking_limit_{};
   ContributorSet connected_;
   fault::RestartBackoff backoff_;
   std::string failed_test_;  // why the communicator's self-test has failed; the next vote judges it

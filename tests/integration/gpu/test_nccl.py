@@ -195,6 +195,26 @@ def test_a_failed_self_test_means_staging(fault, why):
 
 
 @pytest.mark.stand_in
+@pytest.mark.parametrize(
+    ("has_started", "why"),
+    [(False, "self-test did not end within 3 s"), (True, "a sum took more than 3 s")],
+)
+def test_a_hanging_sum_is_aborted_before_the_gpu_timeout(has_started, why):
+    with OnGpus(2, "patience=60.0, gpu_timeout=6.0") as ranks:
+        if has_started:
+            ranks.reach("host_backend")
+        ranks[1].run("import stand_in; stand_in.spoil_nccl('hang')")
+        require_whole(ranks.reduced("1"))
+
+        def has_aborted():
+            require_whole(ranks.reduced("2"))
+            return any(why in line for line in ranks[1].errors)
+
+        wait_until(has_aborted, what="the abort")
+        require_whole(ranks.reduced("3"))
+
+
+@pytest.mark.stand_in
 def test_a_start_that_fails_is_repeated():
     with OnGpus(2) as ranks:
         ranks[1].run("import stand_in; stand_in.spoil_nccl('start')")
