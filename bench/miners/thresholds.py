@@ -102,19 +102,22 @@ class Audit:
         shapes = [one.shape for one in trainer.parameters]
         self._blocks, self._steps = similarity.draw_blocks(shapes, random.Random(steps)), steps
         self._run = functools.cache(lambda kind: self._directions(run(kind)))
-        self._coded = functools.cache(lambda: self._directions(coded(run(Run.REPLAY), codec)))
+        self._coded = functools.cache(lambda kind: self._directions(coded(run(kind), codec)))
 
     def _directions(self, update: torch.Tensor) -> similarity.Excerpt:
         return similarity.excerpt(self._blocks, [update[one.place] for one in self._blocks])
 
     def judge(self, update: torch.Tensor) -> float:
         runs = verification.verify(
-            self._directions(update), self._steps, self._steps == TRIAL_STEPS, self._coded
+            self._directions(update),
+            self._steps,
+            self._steps == TRIAL_STEPS,
+            lambda: self._coded(Run.REPLAY),
         )
         try:
             kind = next(runs)
             while True:
-                kind = runs.send(self._run(kind))
+                kind = runs.send(self._coded(kind) if kind == Run.CONTROL else self._run(kind))
         except StopIteration as end:
             return float("nan") if end.value is None else end.value
 
@@ -157,15 +160,17 @@ class Job:
     def trial(self, phase: str) -> None:
         trainer, outer, batches = self.trainer, coded(self._outer, "fp16"), self._draw(TRIAL_STEPS)
 
+        @functools.cache
         def run(kind: Run) -> torch.Tensor:
             some = self._draw(TRIAL_STEPS) if kind == Run.OTHERS else batches
             update, _ = trainer.train(State(outer, None), some, outer, device=kind == Run.RESEEDED)
-            return coded(update, CODEC) if kind == Run.CONTROL else update
+            return update
 
         audit, miner = Audit(trainer, run, TRIAL_STEPS, CODEC), State(self._outer, None)
         honest, _ = trainer.train(miner, batches, self._outer)
         for name, update in behaviours(trainer, miner, batches, self._outer, honest):
             self._note(phase, name, audit.judge(update))
+        run.cache_clear()
 
     def round(self, phase: str) -> None:
         trainer, outer, batches = self.trainer, self._outer, self._draw(STEPS)
@@ -185,17 +190,13 @@ class Job:
                     State(self._seen, state), some, stored, device=kind == Run.RESEEDED
                 )[0]
 
-            def audit_with(codec: str) -> Audit:
-                def result(kind: Run) -> torch.Tensor:
-                    return coded(run(kind), codec) if kind == Run.CONTROL else run(kind)
-
-                return Audit(trainer, result, STEPS, codec)
-
-            audit, others = audit_with(CODEC), {"the last average": self._mean, "other data": own}
+            audit = Audit(trainer, run, STEPS, CODEC)
+            others = {"the last average": self._mean, "other data": own}
             played = behaviours(trainer, self._miner, batches, outer, honest)
             for name, update in itertools.chain(played, others.items()):
                 self._note(phase, name, audit.judge(update))
-            self._note(phase, "honest, int8", audit_with("int8").judge(coded(honest, "int8")))
+            audit = Audit(trainer, run, STEPS, "int8")
+            self._note(phase, "honest, int8", audit.judge(coded(honest, "int8")))
             run.cache_clear()
         sent = coded(honest, CODEC)
         self._seen, self._mean = coded(outer, "fp16") + sent, (sent + own) / 2
