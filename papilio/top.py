@@ -200,7 +200,8 @@ class View:
                 pid = str(process.pid)
                 own = _own(group, process.when, self._before.setdefault(process.pid, {}))
                 notes += _blacklist_notes(rank, group)
-                state = "joining" if _is_alone(group) else state
+                # A miner of DiLoCo takes part in the rounds from outside the group.
+                state = "joining" if _is_alone(group) and not process.rounds else state
             elif name == "world" and rank in silent:
                 pid = str(silent[rank].pid)
                 kernel = _kernel_state(silent[rank].pid)

@@ -2,7 +2,10 @@
 
 import pytest
 import tiers
+from cluster import wait_until
 from pools import Pool
+
+from papilio import top
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -51,6 +54,21 @@ def test_a_miner_with_a_slot_takes_part_in_the_collectives_between_the_loops(tmp
             (gathered,) = machine.reports("ranks")
             assert sorted(set(gathered["ranks"])) == members  # one stands in for the empty slot
         assert "own collectives return only this rank's values" in cleo.said
+
+
+def test_top_shows_a_training_miner_as_live(tmp_path):
+    with Pool(tmp_path, diloco=True) as pool:
+        owner = pool.owner.start()
+        anna = pool.machine("anna", "miner", slots=0).start()
+        anna.wait(lambda: anna.reports("round"), "a round")
+
+        def answers():
+            return [seen for seen in top.look() if seen.pid == anna.runs[-1].pid and seen.when]
+
+        (process,) = wait_until(answers)
+        rows = [line.split() for line in top.View().lines([process])]
+        assert [row[2] for row in rows if row[1:2] == [str(process.pid)]] == ["live"]
+        pool.finish(owner, anna)
 
 
 @pytest.mark.parametrize("odd", tiers.cases(["shape", "files"], ci=["files"]))
