@@ -45,7 +45,7 @@ def _job_id(text: str) -> str:
 
 
 def add_ledger_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("ledger", help="the file that attach(ledger=...) has written")
+    parser.add_argument("ledger", help="the file that the job's `ledger` argument names")
     parser.add_argument(
         "--trust",
         type=_job_id,

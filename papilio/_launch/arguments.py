@@ -27,7 +27,7 @@ _EPILOG = """\
 Everything after the script belongs to the script. Every rank gets RANK, LOCAL_RANK, WORLD_SIZE,
 LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as under torchrun; stdin is empty. Its output lines
 are passed on with "[rank R] " in front. A rank that ends does not stop the others. A rank that is
-restarted (--restarts) comes back into the running job if the script calls papilio.attach().
+restarted (--restarts) comes back into the running job if the script uses attach() or DiLoCo.
 On one node, the store and the ranks listen on loopback only, and the ranks get a random
 PAPILIO_SECRET unless a secret is set already.
 
