@@ -47,7 +47,7 @@ def _worth(results: Results) -> list[str]:
         f"The mean arrived {delay:.1f} steps after the members had sent their updates. Papilio "
         f"reached the loss of {runs.RACE_LOSS} after {ours} s. torchft was fastest with "
         f"{runs.RACE[races[0]['rival']].label}, and took {theirs} s. Busy CPUs cost these runs up "
-        f"to {100 * overrun:.0f} % of their time."
+        f"to {100 * overrun:.1f} % of their time."
     )
     return [
         _table(["Figure", "Measured", "Target", "Result"], rows),
