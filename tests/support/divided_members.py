@@ -79,12 +79,12 @@ def train_alone(model, optimizer, member, steps):
         optimizer.zero_grad()
 
 
-def mean_of_trainings(weights):
-    """The parameters after one round of members with these weights."""
+def mean_of_trainings(weights, steps=None):
+    """The parameters after one round of members with these weights and numbers of steps."""
     mean = collections.defaultdict(int)
     for member, weight in enumerate(weights):
         model = two_blocks()
-        train_alone(model, sgd(model), member, range(STEPS))
+        train_alone(model, sgd(model), member, range(steps[member] if steps else STEPS))
         for name, parameter in model.named_parameters():
             mean[name] += parameter.detach() * weight / sum(weights)
     return mean
@@ -121,8 +121,11 @@ def declared_pipeline():
     run = pipeline(model, mesh["pp"])
     optimizer = sgd(model)
     job = papilio.DiLoCo(model, optimizer, replicas=mesh["member"], **PLAIN_MEAN)
-    train_stage(run, optimizer, member, job.steps(STEPS))
-    return listed(job.outer_state_dict()), whole_state(model)
+    steps = 0
+    for step in job.steps(STEPS):
+        train_stage(run, optimizer, member, [step])
+        steps += 1
+    return listed(job.outer_state_dict()), whole_state(model), steps
 
 
 def one_of_three_kinds():

@@ -7,6 +7,7 @@ import torch
 from diloco_scripts import expected_by_default
 from divided_members import (
     SAMPLES,
+    STEPS,
     hosts,
     listed,
     mean_of_trainings,
@@ -35,9 +36,11 @@ def test_declared_pipelines_match_the_mean_of_single_process_trainings():
     with hosts(1, 1, 1, 1) as ranks:  # each member spans two hosts
         results = ranks.run(script("declared_pipeline()"))
     outer = results[0][0]
-    require_close(outer, mean_of_trainings([1, 1]))
+    steps = [count for _, _, count in results[::2]]  # the loop ends with the faster member
+    assert max(steps) == STEPS and min(steps) > 0
+    require_close(outer, mean_of_trainings(steps, steps))
     assert outer["stage0.norm.running_mean"] != outer["stage1.norm.running_mean"]
-    for rank, (theirs, own) in enumerate(results):
+    for rank, (theirs, own, _) in enumerate(results):
         assert theirs == outer and own == of_stage(outer, rank % 2)
 
 
