@@ -21,7 +21,10 @@ _COMMANDS = {
     "pardon": ("papilio.pardon", "lifts the ban that audits have imposed on a member"),
     "top": ("papilio.top", "live view of this host's jobs, one row per rank"),
     "scores": ("papilio.scores", "verifies a job's ledger and prints the members' scores"),
-    "bittensor": ("papilio._bittensor.command", "proves a hotkey, or turns a ledger into weights"),
+    "bittensor": (
+        "papilio.integrations._bittensor.command",
+        "proves a hotkey, or turns a ledger into weights",
+    ),
     "doctor": ("papilio.doctor.__main__", "what is wrong with this machine, and what to do"),
     "bench": ("papilio.bench.__main__", "collectives measured, beside other backends"),
 }

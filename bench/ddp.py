@@ -37,7 +37,7 @@ class Failed(Exception):
 
 def _places(options, net: hosts.Hosts | None) -> tuple:
     """Where the ranks are to be, and the store that has to live as long as they do."""
-    from papilio._runtime import _local_job
+    from papilio._backend.runtime import _local_job
 
     address = net.gateway if net else "127.0.0.1"
 

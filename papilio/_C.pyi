@@ -1,4 +1,4 @@
-"""The extension. Only ``papilio._group.group`` may use the private members of ``Backend``."""
+"""The extension. Only the class ``Group`` may use the private members of ``Backend``."""
 
 from collections.abc import Sequence
 from datetime import timedelta

@@ -27,13 +27,24 @@ from papilio._api import (
     tolerant,
     unban,
 )
-from papilio._diloco.host import host_group
-from papilio._diloco.host_mesh import host_mesh
+from papilio._backend.group.group import Group as _Group
+from papilio._backend.monitoring import _events, _glance, _record
+from papilio._backend.monitoring._events import on_event, publish
+from papilio._backend.runtime import (
+    _deliver,
+    _gpus,
+    _host_backend,
+    _interrupts,
+    _job_size,
+    _nccl_groups,
+    _notes,
+)
+from papilio._backend.runtime._notes import Note as _Note
+from papilio._diloco.model.host_mesh import host_mesh
 from papilio._diloco.records import Round
+from papilio._diloco.rounds.host import host_group
 from papilio._diloco_api import DiLoCo
-from papilio._discovery import start as _start
 from papilio._elastic.interface import attach
-from papilio._elastic.replicas import restart as _restart
 from papilio._errors import (
     Aborted,
     CheckpointError,
@@ -45,30 +56,19 @@ from papilio._errors import (
     QuorumLost,
     SchemaMismatch,
 )
-from papilio._group.group import Group as _Group
 from papilio._internet import member as _member
 from papilio._job import attachment as _attachment
 from papilio._job.attachment import Attachment, rejoin, step_boundary
+from papilio._job.replicas import restart as _restart
 from papilio._ledger.tally import Score
-from papilio._links import link_discovery as _link_discovery
+from papilio._membership.discovery import start as _start
+from papilio._membership.links import link_discovery as _link_discovery
 from papilio._membership.live import leader, live_group
-from papilio._monitoring import _events, _glance, _record
-from papilio._monitoring._events import on_event, publish
+from papilio._membership.store import anew as _anew
+from papilio._membership.store import keeper as _keeper
+from papilio._membership.store.node import Node as _Node
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
-from papilio._runtime import (
-    _deliver,
-    _gpus,
-    _host_backend,
-    _interrupts,
-    _job_size,
-    _nccl_groups,
-    _notes,
-)
-from papilio._runtime._notes import Note as _Note
-from papilio._store import anew as _anew
-from papilio._store import keeper as _keeper
-from papilio._store.node import Node as _Node
 
 _native.select_build()
 

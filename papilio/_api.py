@@ -6,10 +6,10 @@ import typing
 import torch
 
 from papilio import _native
-from papilio._group import bans
-from papilio._group.group import Group, override_mode
+from papilio._backend.group import bans
+from papilio._backend.group.group import Group, override_mode
+from papilio._backend.monitoring import _metrics
 from papilio._ledger import live as _scores
-from papilio._monitoring import _metrics
 from papilio._options import Options
 from papilio._reports import BlacklistEntry, Peer, Report, report_from
 

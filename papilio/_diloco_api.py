@@ -13,35 +13,35 @@ import torch
 from torch.distributed.device_mesh import DeviceMesh
 
 from papilio import _torch_compat
-from papilio._diloco import division
-from papilio._diloco.admission import DiLoCoMembership, MemberUnit
-from papilio._diloco.host import Host, ShardedHost, adopt_nccl_groups
-from papilio._diloco.loops import DiLoCoLoops
-from papilio._diloco.meeting_rules import Outcome
-from papilio._diloco.member import Member
-from papilio._diloco.miners import Miners
-from papilio._diloco.outer_rules import SHORTEST
+from papilio._backend.group.group import Group
+from papilio._backend.monitoring import _glance
+from papilio._diloco.model import division
+from papilio._diloco.model.admission import DiLoCoMembership, MemberUnit
+from papilio._diloco.model.replica import OuterReplica
+from papilio._diloco.model.sharded import ShardedReplica
+from papilio._diloco.model.staged import StagedReplica
 from papilio._diloco.records import Round, Rule
-from papilio._diloco.replica import OuterReplica
-from papilio._diloco.roles import MemberRole, Validator
-from papilio._diloco.sharded import ShardedReplica
-from papilio._diloco.staged import StagedReplica
-from papilio._diloco.training import DiLoCoTraining
+from papilio._diloco.rounds.host import Host, ShardedHost, adopt_nccl_groups
+from papilio._diloco.rounds.loops import DiLoCoLoops
+from papilio._diloco.rounds.member import Member
+from papilio._diloco.rounds.miners import Miners
+from papilio._diloco.rounds.roles import MemberRole, Validator
+from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._diloco.rules.meeting_rules import Outcome
+from papilio._diloco.rules.outer_rules import SHORTEST
 from papilio._errors import CheckpointError
-from papilio._group.group import Group
 from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
+from papilio._job.definition.definition_rules import Section
 from papilio._job.job import Job, open_membership
 from papilio._job.settings import Settings, checked_integer, checked_number
 from papilio._membership.followers import Followers
-from papilio._miners.home import Home
-from papilio._miners.miner import Miner
-from papilio._monitoring import _glance
+from papilio._miners.client.miner import Miner
+from papilio._miners.status.observer import open_page
+from papilio._miners.status.publisher import Publisher
+from papilio._miners.validator.home import Home
 from papilio._options import Options
-from papilio._replication.definition_rules import Section
 from papilio._state import fsdp, parallelism
-from papilio._status.observer import open_page
-from papilio._status.publisher import Publisher
 
 _EVERY = 25
 _AUDITED_EVERY = 30  # in shorter updates, the unknown momentum hides skipped work

@@ -13,7 +13,7 @@ import re
 import unicodedata
 from collections.abc import Callable
 
-from papilio._runtime import _secret
+from papilio._backend.runtime import _secret
 
 __all__ = ["Applicant", "Proven", "Refused", "allow_list", "anybody"]
 

@@ -6,8 +6,8 @@ import stat
 import sys
 from collections.abc import Sequence
 
-from papilio._invitations import invitation, owner
-from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
+from papilio._backend.runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
+from papilio._membership.invitations import invitation, owner
 
 _STATUSES: dict[int | str, str] = {
     0: "the invitation or the list was printed",

@@ -3,12 +3,12 @@
 import sys
 from collections.abc import Sequence
 
+from papilio._backend.runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 from papilio._internet.visit import deliver
-from papilio._invitations import owner
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import FOUNDER
 from papilio._launch.invited_flags import add_peer_flag
-from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
+from papilio._membership.invitations import owner
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.invitation import FOUNDER
 
 EXIT_NOT_DELIVERED = 1
 _STATUSES: dict[int | str, str] = {

@@ -9,20 +9,20 @@ import signal
 import sys
 
 from papilio import _native
-from papilio._invitations.folder import JobFolder
-from papilio._launch import open_job
-from papilio._launch.arguments import parse
-from papilio._launch.invited import InvitedJob
-from papilio._launch.ranks import Launcher
-from papilio._launch.rendezvous import Rendezvous
-from papilio._launch.signals import notices_ignored
-from papilio._runtime._status import (
+from papilio._backend.runtime._status import (
     EXIT_ALL_FAILED,
     EXIT_CANNOT_START,
     EXIT_SOME_FAILED,
     EXIT_USAGE,
     CannotStart,
 )
+from papilio._launch import open_job
+from papilio._launch.arguments import parse
+from papilio._launch.invited import InvitedJob
+from papilio._launch.ranks import Launcher
+from papilio._launch.rendezvous import Rendezvous
+from papilio._launch.signals import notices_ignored
+from papilio._membership.invitations.folder import JobFolder
 
 __all__ = ["EXIT_ALL_FAILED", "EXIT_CANNOT_START", "EXIT_SOME_FAILED", "EXIT_USAGE", "main"]
 

@@ -8,12 +8,12 @@ import re
 import sys
 from collections.abc import Sequence
 
-from papilio._invitations import invitation, join_code
-from papilio._invitations.folder import JobFolder
+from papilio._backend.runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 from papilio._ledger import display, receipts
 from papilio._ledger.chain import Chain, read
 from papilio._ledger.tally import DEFAULT_WEIGHTS, Weights
-from papilio._runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
+from papilio._membership.invitations import invitation, join_code
+from papilio._membership.invitations.folder import JobFolder
 
 EXIT_REFUSED = 1
 JSON_FORMAT = 1

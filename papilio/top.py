@@ -1,8 +1,8 @@
 """``papilio top``: the jobs of this host in a terminal, one row per rank.
 
 Asks every process of the same user that has a papilio group, through the socket that
-``papilio._monitoring._glance`` answers; a process that does not answer is shown with the state
-that the kernel knows. Rates are those between two looks.
+``papilio._backend.monitoring._glance`` answers; a process that does not answer is shown with the
+state that the kernel knows. Rates are those between two looks.
 """
 
 import argparse
@@ -18,10 +18,10 @@ import sys
 import textwrap
 import time
 
-from papilio._diloco import noise
+from papilio._backend.monitoring import _glance
+from papilio._backend.runtime._status import exit_statuses
+from papilio._diloco.rules import noise
 from papilio._ledger import live
-from papilio._monitoring import _glance
-from papilio._runtime._status import exit_statuses
 
 _PATIENCE = 0.5  # seconds for a process to answer
 _ROW = "{:>4} {:>8} {:<9} {:>8} {:>8} {:>8} {:>7} {:>6} {:>9} {:>9} {:>9} {:>9}  {}"

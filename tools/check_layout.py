@@ -82,32 +82,46 @@ IMPURE_WORDS = re.compile(
     r"\bnow\(\)|::now\b|\bsleep|\bgetenv\b|\brand\(|random_device|unordered_|"
     r"(?:steady|system|high_resolution)_clock|\bmutex\b|\bthread_local\b|std::thread|std::atomic"
 )
-# Each part of the Python package may import only those before it; see docs/architecture.md.
+# Each part of the Python package may import only those before it; see docs/architecture.md. Every
+# folder has an entry, which stands for its own modules and not for its subfolders.
 LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_reports", "_palette", "_native",
-    "_options", "_torch_compat", "_fsdp_compat", "_group", "_runtime", "_monitoring",
-    "_invitations", "_state",
-    "_store", "_links", "_discovery", "_membership", "_replication", "_ledger", "_validation",
-    "_job", "_elastic.replicas", "_elastic", "_diloco", "_miners", "_status", "_diloco_api",
-    "_internet", "admission", "_open", "_launch", "_api", "__init__",
-    "_bittensor", "integrations", "bench", "doctor", "invite", "pardon", "revoke", "run", "scores",
-    "top", "_bittensor.command", "__main__",
+    "_options", "_torch_compat", "_fsdp_compat",
+    "_backend", "_backend.group", "_backend.runtime", "_backend.monitoring",
+    "_state",
+    "_membership.invitations", "_membership.store", "_membership.links", "_membership.discovery",
+    "_membership",
+    "_ledger",
+    "_job.transfer", "_job.definition", "_job.data", "_job.checkpoints", "_job.checks",
+    "_job.audits", "_job.replicas", "_job",
+    "_elastic",
+    "_diloco", "_diloco.rules", "_diloco.model", "_diloco.rounds",
+    "_miners", "_miners.rules", "_miners.transport", "_miners.replay", "_miners.validator",
+    "_miners.client", "_miners.status",
+    "_diloco_api",
+    "_internet", "admission", "_internet.open",
+    "_launch",
+    "_api", "__init__", "integrations._bittensor", "integrations", "bench", "doctor", "invite",
+    "pardon", "revoke", "run", "scores", "top", "integrations._bittensor.command", "__main__",
 ]  # fmt: skip
-# These modules import only each other and the standard modules below, so they see no clock, thread,
-# group or tensor.
+# These parts stand side by side, so the first of a pair may not import the second either.
+SIDE_BY_SIDE = {
+    ("_diloco", "_elastic"), ("_miners", "_elastic"), ("_diloco_api", "_elastic"),
+    ("_miners.client", "_miners.validator"),
+}  # fmt: skip
+# These modules and folders import only each other and the standard modules below, so they see no
+# clock, thread, group or tensor.
 PURE_MODULES = {f"papilio.{name}" for name in [
-    "_group.layout", "_group.table", "_group.untrusted", "_group.view", "_state.records",
-    "_store.arrival_rules", "_links.requests", "_replication.donors", "_replication.findings",
-    "_replication.judge", "_replication.turns", "_ledger.rules", "_validation.rules",
-    "_diloco.meeting_rules", "_diloco.outer_rules", "_diloco.records",
-    "_diloco.round_rules", "_diloco.shares", "_diloco.spans",
-    "_miners.admission", "_miners.audits", "_miners.follower", "_miners.lending",
-    "_miners.messages", "_miners.registry", "_miners.seats", "_miners.sessions",
-    "_miners.recipe", "_miners.standings", "_miners.influence", "_diloco.noise",
-    "_internet.founding", "_ledger.bans", "_validation.causes", "_validation.evidence",
-    "_validation.outcomes", "_validation.trail", "_open.limits",
-    "_replication.definition_rules", "_replication.lineage", "_replication.shard_rules",
-    "_replication.readers",
+    "_backend.group.layout", "_backend.group.table", "_backend.group.untrusted",
+    "_backend.group.view", "_state.records",
+    "_membership.store.arrival_rules", "_membership.links.requests",
+    "_ledger.rules", "_ledger.bans",
+    "_job.transfer.donors", "_job.definition.definition_rules", "_job.data.turns",
+    "_job.data.shard_rules", "_job.data.readers", "_job.checkpoints.lineage",
+    "_job.checks.findings", "_job.checks.judge", "_job.audits.rules", "_job.audits.causes",
+    "_job.audits.evidence", "_job.audits.outcomes", "_job.audits.trail",
+    "_diloco.records", "_diloco.rules", "_miners.rules",
+    "_internet.founding", "_internet.open.limits",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",
@@ -187,9 +201,13 @@ def check_purity(lines: list):
             yield number, f"a core room is pure: no '{match[0].strip()}'"
 
 
+def is_within(module: str, package: str) -> bool:
+    return f"{module}.".startswith(f"{package}.")
+
+
 def layer_of(module: str) -> str | None:
     name = module.removeprefix("papilio").removeprefix(".") or "__init__"
-    return max((one for one in LAYERS if f"{name}.".startswith(f"{one}.")), key=len, default=None)
+    return max((layer for layer in LAYERS if is_within(name, layer)), key=len, default=None)
 
 
 @functools.cache
@@ -206,9 +224,12 @@ def imported_by(node: ast.AST) -> list[str]:
 
 def check_package(path: pathlib.PurePath, text: str) -> Iterator[tuple[int, str]]:
     module = ".".join(path.with_suffix("").parts)
-    if (own := layer_of(module)) is None:
+    own = layer_of(module)
+    folder = ".".join(path.parts[1:-1])
+    if own is None or (folder and folder not in LAYERS):
         yield 1, f"{module} is in none of the layers of tools/check_layout.py"
         return
+    is_pure = any(is_within(module, pure) for pure in PURE_MODULES)
     allowed = tuple(f"{one}." for one in PURE_MODULES | PURE_IMPORTS)
     for node in ast.walk(ast.parse(text)):
         for name in imported_by(node):
@@ -216,10 +237,13 @@ def check_package(path: pathlib.PurePath, text: str) -> Iterator[tuple[int, str]
             # The loader adds the extension's folder to the package's path.
             if LAYERS.index(theirs) > LAYERS.index(own) and (own, name) != ("_native", "papilio"):
                 yield node.lineno, f"{own} must not import {theirs}, which is a higher layer"
-            elif module in PURE_MODULES and not f"{name}.".startswith(allowed):
+            elif any(is_within(own, a) and is_within(theirs, b) for a, b in SIDE_BY_SIDE):
+                yield node.lineno, f"{own} must not import {theirs}, which stands beside it"
+            elif is_pure and not f"{name}.".startswith(allowed):
                 yield node.lineno, f"{module} is pure: no {name}"
         private = isinstance(node, ast.Attribute) and node.attr in private_backend_members()
-        if private and module != "papilio._group.group" and ast.unparse(node.value) not in OWN:
+        is_group = module == "papilio._backend.group.group"
+        if private and not is_group and ast.unparse(node.value) not in OWN:
             yield node.lineno, f"only Group may use the backend's {node.attr}"
 
 

@@ -149,7 +149,7 @@ def check_kernels(report: dict) -> str:
     """Adds the measurements to the report, and returns the verdict."""
     import torch
 
-    from papilio._runtime import _kernels
+    from papilio._backend.runtime import _kernels
 
     count = report["gpus"]
     if why := count and gpu_obstacle("kernels", count):

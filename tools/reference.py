@@ -28,7 +28,7 @@ PARSERS = {
     "pardon": "papilio.pardon",
     "top": "papilio.top",
     "scores": "papilio.scores",
-    "bittensor": "papilio._bittensor.command",
+    "bittensor": "papilio.integrations._bittensor.command",
     "doctor": "papilio.doctor.__main__",
     "bench": "papilio.bench.flags",
 }

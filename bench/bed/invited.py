@@ -19,9 +19,9 @@ from bench.bed.internet import Bed
 from bench.bed.job import Members
 from bench.bed.ports import reserved_port
 from bench.bed.processes import Host, Program, children
-from papilio._invitations import owner
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import FOUNDER, Invitation
+from papilio._membership.invitations import owner
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.invitation import FOUNDER, Invitation
 
 OWNER = 0  # the host that founds the job
 PORT = 29600  # of each host on a bed

@@ -25,7 +25,7 @@ def measure(options: dict) -> dict[str, float]:
     import torch.distributed as dist
 
     import papilio
-    from papilio._group.group import Group
+    from papilio._backend.group.group import Group
 
     torch.set_num_threads(1)
     dist.init_process_group("papilio", store=dist.HashStore(), rank=0, world_size=1)

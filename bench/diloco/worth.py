@@ -16,7 +16,7 @@ from bench.bed.internet import Bed, Link
 from bench.diloco import page, runs, table, worth_runs, worth_verdict
 from bench.diloco.workloads import WORKLOADS
 from bench.diloco.worth_runs import RACES, Trial
-from papilio._diloco import noise
+from papilio._diloco.rules import noise
 
 TRIALS = {trial.name: trial for workload in WORKLOADS for trial in worth_runs.trials(workload)}
 

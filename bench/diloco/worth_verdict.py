@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from bench.diloco import runs
 from bench.diloco.worth_runs import DOUBLINGS, SEEDS, SIZES, Trial, worth
-from papilio._diloco import noise
+from papilio._diloco.rules import noise
 
 Results = Mapping[str, runs.Result]
 FINETUNED_LOSS = 3.917

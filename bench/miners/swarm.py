@@ -29,8 +29,8 @@ if __name__ == "__main__":
 
 from bench.bed.invited import OWNER, InvitedJob
 from bench.miners.swarm_miner import MARK, Miner, update_of
-from papilio._invitations import invitation, owner
-from papilio._miners.messages import FIRST_KEY
+from papilio._membership.invitations import invitation, owner
+from papilio._miners.rules.messages import FIRST_KEY
 
 _SCRIPT = pathlib.Path(__file__).with_name("swarm_validator.py")
 _CHURN = 0.05  # of the miners, in each round

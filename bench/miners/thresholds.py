@@ -22,12 +22,13 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 from examples import finetune_diloco as example
-from papilio._diloco import outer_rules
 from papilio._diloco.records import Rule, Totals
-from papilio._miners import audits, similarity, verification
-from papilio._miners.lending import TRIAL_STEPS
-from papilio._miners.pieces import Coding
-from papilio._miners.verification import WARM_UP_STEPS, Run
+from papilio._diloco.rules import outer_rules
+from papilio._miners.replay import similarity, verification
+from papilio._miners.replay.verification import WARM_UP_STEPS, Run
+from papilio._miners.rules import audits
+from papilio._miners.rules.lending import TRIAL_STEPS
+from papilio._miners.transport.pieces import Coding
 
 STEPS, BATCH, RATE = 16, 2, 2e-4
 CODEC = "int4"  # the default

@@ -28,7 +28,7 @@ from bench.bed.chain import ENDPOINT, NETUID, MemoryChain, make_wallet  # noqa: 
 from bench.bed.internet import Bed, Link  # noqa: E402
 from bench.bed.invited import Command, InvitedJob  # noqa: E402
 from bench.bed.job import Step  # noqa: E402
-from papilio._bittensor import command as bittensor  # noqa: E402
+from papilio.integrations._bittensor import command as bittensor  # noqa: E402
 
 FOUNDER, ANNA, BEN, GUEST, CHEATER, FLOOD = range(6)
 FAST, HOME = Link(100, 100, 5), Link(10, 50, 10)

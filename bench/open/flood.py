@@ -14,8 +14,8 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from papilio._invitations import addresses, join_code
-from papilio._open.caller import Caller, Unreachable
+from papilio._internet.open.caller import Caller, Unreachable
+from papilio._membership.invitations import addresses, join_code
 
 _CALLERS = 16
 _LONGEST = 15  # seconds for which a connection with random bytes may stay open

@@ -41,7 +41,7 @@ enum class Kind : std::uint8_t {
   // link/round_trip.hpp
   echo_request,
   echo,
-  // clients/service.hpp. Miners write this number themselves, in papilio/_miners/wire.py.
+  // clients/service.hpp. Miners write this number themselves, in papilio/_miners/transport/wire.py.
   client,
 };
 inline constexpr auto kKindLast = static_cast<std::uint8_t>(Kind::client);

@@ -4,16 +4,16 @@ import json
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from papilio._group.table import Table
+from papilio._backend.group.table import Table
+from papilio._job.data import marks, shard_rules, turns
+from papilio._job.data.data import copy_of
+from papilio._job.data.order import Order
+from papilio._job.data.shard_rules import MOST_LANES, Place, Places
+from papilio._job.data.shards import Reader
+from papilio._job.data.streams import Streamed
+from papilio._job.data.turns import Size, Task
+from papilio._job.definition.definition_rules import Difference, Section
 from papilio._job.job import Job
-from papilio._replication import marks, shard_rules, turns
-from papilio._replication.data import copy_of
-from papilio._replication.definition_rules import Difference, Section
-from papilio._replication.order import Order
-from papilio._replication.shard_rules import MOST_LANES, Place, Places
-from papilio._replication.shards import Reader
-from papilio._replication.streams import Streamed
-from papilio._replication.turns import Size, Task
 from papilio._state import rng
 from papilio._state.records import Position
 

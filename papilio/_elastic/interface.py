@@ -5,16 +5,16 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from papilio._backend.group.grid import Grid
+from papilio._backend.group.group import Group
 from papilio._elastic.loops import SyncLoops
-from papilio._elastic.replicas import restart
-from papilio._elastic.replicas.membership import ReplicaMembership
-from papilio._elastic.replicas.overlap import overlap_averages
 from papilio._elastic.training import SyncTraining
-from papilio._group.grid import Grid
-from papilio._group.group import Group
 from papilio._job import setup
 from papilio._job.attachment import Attachment, checked_optimizers, require_attachable
 from papilio._job.job import Job, open_membership
+from papilio._job.replicas import restart
+from papilio._job.replicas.membership import ReplicaMembership
+from papilio._job.replicas.overlap import overlap_averages
 from papilio._job.settings import Settings
 from papilio._membership.followers import Followers
 from papilio._membership.membership import Membership

@@ -8,11 +8,11 @@ from typing import Any
 
 from papilio._elastic.dealer import Dealer
 from papilio._elastic.training import SyncTraining
+from papilio._job.data.order import Order
+from papilio._job.data.readers import UNDECLARED, Readers
+from papilio._job.data.shard_rules import Places
 from papilio._job.job import WARM_UP_STEP
 from papilio._membership.membership import end
-from papilio._replication.order import Order
-from papilio._replication.readers import UNDECLARED, Readers
-from papilio._replication.shard_rules import Places
 from papilio._state import averaging
 from papilio._state.records import DataPosition
 

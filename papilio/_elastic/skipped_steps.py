@@ -5,7 +5,7 @@ only before updates would never exclude it. Such a skip is therefore followed by
 of the next averaged backward pass, where all members are at the same place.
 """
 
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 from papilio._state.parts import parameters_of
 from papilio._state.replica import Replica
 

@@ -7,8 +7,8 @@ from typing import Any
 import torch
 
 from papilio import _native
+from papilio._job.checks.gradients import Gradients
 from papilio._membership.membership import Membership
-from papilio._replication.gradients import Gradients
 
 _COMPILING_STEPS = 2  # delays in the first steps are no sign of a slow rank
 _EVICTION = 5  # patiences, the longest that a group takes to decide

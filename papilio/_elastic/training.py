@@ -2,27 +2,27 @@
 
 from typing import Any, NamedTuple
 
+from papilio._backend.group.table import Table
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
-from papilio._elastic.replicas.averages import Contributors
-from papilio._elastic.replicas.membership import ReplicaMembership
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
-from papilio._group.table import Table
+from papilio._job.audits.steps import Steps, Terms
+from papilio._job.checks.check import Check, why_replicas_may_differ
+from papilio._job.checks.gradients import Gradients
+from papilio._job.checks.judge import Row
+from papilio._job.checks.pipelines import PipelineWatch
+from papilio._job.checks.substitutes import Substitutes
+from papilio._job.definition.definition_rules import Section
 from papilio._job.job import Job
 from papilio._job.loop import Loop
+from papilio._job.replicas.averages import Contributors
+from papilio._job.replicas.membership import ReplicaMembership
 from papilio._job.step_hooks import StepHooks
-from papilio._replication import sharing
-from papilio._replication.check import Check, why_replicas_may_differ
-from papilio._replication.definition_rules import Section
-from papilio._replication.early import Prefetch
-from papilio._replication.gradients import Gradients
-from papilio._replication.judge import Row
-from papilio._replication.per_rank import PerRankState
-from papilio._replication.pipelines import PipelineWatch
-from papilio._replication.substitutes import Substitutes
+from papilio._job.transfer import sharing
+from papilio._job.transfer.early import Prefetch
+from papilio._job.transfer.per_rank import PerRankState
 from papilio._state import companions
-from papilio._validation.steps import Steps, Terms
 
 
 class _StepRow(NamedTuple):

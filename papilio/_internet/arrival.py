@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 from papilio._internet.entrance import Refused, RefusedForGood
-from papilio._miners.link import Link
+from papilio._miners.client.link import Link
 
 
 def find_job(

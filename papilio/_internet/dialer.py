@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from papilio._invitations import addresses
-from papilio._links import mail
+from papilio._membership.invitations import addresses
+from papilio._membership.links import mail
 
 
 @dataclasses.dataclass(frozen=True)

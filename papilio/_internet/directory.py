@@ -9,14 +9,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from papilio import _native
-from papilio._group.view import is_miner
+from papilio._backend.group.view import is_miner
+from papilio._backend.runtime import _gpus
 from papilio._internet.dialer import Dialer
 from papilio._internet.greeting import Greeting
-from papilio._invitations import addresses, decisions, revocations
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import Invitation
-from papilio._links import mail
-from papilio._runtime import _gpus
+from papilio._membership.invitations import addresses, decisions, revocations
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.invitation import Invitation
+from papilio._membership.links import mail
 
 CALL_TIMEOUT = 12.0  # seconds that cover one call and the greetings after it
 REDIAL = 2.0  # seconds between calls, as in the next line

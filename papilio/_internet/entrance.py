@@ -6,12 +6,12 @@ import secrets
 import time
 from collections.abc import Callable
 
-from papilio._group.view import View, is_miner
+from papilio._backend.group.view import View, is_miner
 from papilio._internet.directory import CALL_TIMEOUT, REDIAL, Directory
 from papilio._internet.founding import Action, Founding, Observation
 from papilio._internet.greeting import PLACE
-from papilio._invitations.invitation import FOUNDER
-from papilio._links import link_discovery
+from papilio._membership.invitations.invitation import FOUNDER
+from papilio._membership.links import link_discovery
 
 REVOKED = "the job's owner has revoked this invitation; ask for a new one"
 _HOLDER, _BEGIN = "contact/holder", "contact/begin"

@@ -4,8 +4,8 @@ import dataclasses
 import json
 import re
 
-from papilio._invitations import addresses
-from papilio._invitations.decisions import Decision, verify
+from papilio._membership.invitations import addresses
+from papilio._membership.invitations.decisions import Decision, verify
 
 PLACE = re.compile(r"papilio/[0-9a-f]{16}")
 

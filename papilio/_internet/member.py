@@ -12,19 +12,19 @@ from typing import Any
 import torch.distributed as dist
 
 from papilio import _environment, _native, _options, _torch_compat
-from papilio._discovery import start
-from papilio._group.group import Credentials, Group
-from papilio._group.view import View
+from papilio._backend.group.group import Credentials, Group
+from papilio._backend.group.view import View
+from papilio._backend.runtime import _gpus
+from papilio._backend.runtime._status import EXIT_REFUSED
 from papilio._internet import arrival, rates
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import Entrance, Refused, RefusedForGood
 from papilio._internet.greeting import Greeting
 from papilio._internet.monitor import Monitor
-from papilio._invitations import addresses, invitation
-from papilio._invitations.folder import JobFolder, RankLock
-from papilio._links import mail
-from papilio._runtime import _gpus
-from papilio._runtime._status import EXIT_REFUSED
+from papilio._membership.discovery import start
+from papilio._membership.invitations import addresses, invitation
+from papilio._membership.invitations.folder import JobFolder, RankLock
+from papilio._membership.links import mail
 
 _world: Group | None = None
 _cleanup = contextlib.ExitStack()

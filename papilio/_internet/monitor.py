@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
+from papilio._backend.runtime._status import EXIT_REFUSED
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import REVOKED
-from papilio._invitations import addresses
-from papilio._invitations.folder import JobFolder
-from papilio._runtime._status import EXIT_REFUSED
+from papilio._membership.invitations import addresses
+from papilio._membership.invitations.folder import JobFolder
 
 _SETTLE = 3.0  # seconds for which a condition must hold, so that a change of view triggers nothing
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 
 from papilio import _native, _options
 from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
-from papilio._invitations import addresses
-from papilio._invitations.invitation import Invitation
+from papilio._membership.invitations import addresses
+from papilio._membership.invitations.invitation import Invitation
 
 
 @contextlib.contextmanager

@@ -7,13 +7,13 @@ from typing import Any, Protocol
 
 import torch
 
-from papilio._group.grid import partition
-from papilio._group.group import Group
+from papilio._backend.group.grid import partition
+from papilio._backend.group.group import Group
 from papilio._job.job import Job
 from papilio._job.loop import Loop
 from papilio._job.settings import checked_integer
 from papilio._ledger.tally import Score
-from papilio._links.link_discovery import LinkDiscovery
+from papilio._membership.links.link_discovery import LinkDiscovery
 from papilio._state.companions import innermost
 
 

@@ -8,32 +8,32 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from papilio._discovery import start
+from papilio._backend.group.group import Group
+from papilio._backend.group.view import is_miner
+from papilio._backend.runtime import _gpus, _notes
 from papilio._errors import Evicted, PeerFailed
-from papilio._group.group import Group
-from papilio._group.view import is_miner
 from papilio._job import setup
+from papilio._job.audits.accounts import Accounts
+from papilio._job.checkpoints.checkpoints import Checkpoints
+from papilio._job.checkpoints.resume import Resume
+from papilio._job.checkpoints.shelf import Shelf
+from papilio._job.data.order import Order
+from papilio._job.definition.definition import Definition
+from papilio._job.definition.definition_rules import Section
 from papilio._job.joint_backups import JointBackups
 from papilio._job.place import Place, Stretch
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
+from papilio._job.transfer.early import Prefetch
+from papilio._job.transfer.sync import synchronize
 from papilio._job.unit import SingleRank, Unit
-from papilio._links import backups
+from papilio._membership.discovery import start
 from papilio._membership.followers import Followers
+from papilio._membership.links import backups
 from papilio._membership.membership import POLL, Membership
 from papilio._membership.planner import Planner
-from papilio._replication.checkpoints import Checkpoints
-from papilio._replication.definition import Definition
-from papilio._replication.definition_rules import Section
-from papilio._replication.early import Prefetch
-from papilio._replication.order import Order
-from papilio._replication.resume import Resume
-from papilio._replication.shelf import Shelf
-from papilio._replication.sync import synchronize
-from papilio._runtime import _gpus, _notes
 from papilio._state import companions
 from papilio._state.replica import Replica
-from papilio._validation.accounts import Accounts
 
 # The step number of a restarted rank until it has the state. Unlike 0, it is no multiple of a save
 # interval, so the script does not save its untrained weights.

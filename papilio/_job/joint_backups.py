@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
-from papilio._links.backups import LARGEST, LARGEST_OF_MINER
+from papilio._membership.links.backups import LARGEST, LARGEST_OF_MINER
 
 _RECENT = 3  # steps
 _INTERVAL = 32  # steps between the two older states, for a backup that lags further behind

@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 from papilio._errors import Diverged
+from papilio._job.checkpoints.held_schedule import HeldSchedule
+from papilio._job.checks.gradients import Gradients
+from papilio._job.data.order import Order
+from papilio._job.data.readers import Readers
 from papilio._job.job import Job
 from papilio._job.place import Place
 from papilio._job.saver import Saver
-from papilio._replication.gradients import Gradients
-from papilio._replication.held_schedule import HeldSchedule
-from papilio._replication.order import Order
-from papilio._replication.readers import Readers
 from papilio._state.records import DataPosition
 
 

@@ -12,9 +12,9 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from papilio import _environment
+from papilio._backend.runtime import _notes
+from papilio._job.definition.definition_rules import MANIFEST, Fields, group_name, optimizer_name
 from papilio._job.settings import Settings
-from papilio._replication.definition_rules import MANIFEST, Fields, group_name, optimizer_name
-from papilio._runtime import _notes
 from papilio._state.replica import Replica
 
 # Steps at which the function of a LambdaLR is compared, because state_dict() omits it.

@@ -8,10 +8,8 @@ from typing import Any
 
 from torch.distributed.run import determine_local_world_size
 
-from papilio._launch import invited_flags, open_flags
-from papilio._launch.placement import Placement, place
-from papilio._runtime._job_size import MAX_RANKS, WHY_LIMITED
-from papilio._runtime._status import (
+from papilio._backend.runtime._job_size import MAX_RANKS, WHY_LIMITED
+from papilio._backend.runtime._status import (
     EXIT_ALL_FAILED,
     EXIT_CANNOT_START,
     EXIT_SOME_FAILED,
@@ -19,6 +17,8 @@ from papilio._runtime._status import (
     Parser,
     exit_statuses,
 )
+from papilio._launch import invited_flags, open_flags
+from papilio._launch.placement import Placement, place
 
 GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 GRACE_TO_SAVE = 1800.0  # the last validator of a job writes a checkpoint after Ctrl-C

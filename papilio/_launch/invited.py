@@ -8,14 +8,14 @@ import time
 from collections.abc import Callable
 
 from papilio import _environment, _native
+from papilio._backend.runtime._local_job import LOOPBACK
+from papilio._backend.runtime._status import CannotStart
 from papilio._internet.directory import REDIAL
 from papilio._internet.visit import visit
-from papilio._invitations import addresses, files, invitation, owner
-from papilio._invitations.folder import JobFolder, RankLock
 from papilio._launch.output import say
-from papilio._miners.messages import MOST_RANKS
-from papilio._runtime._local_job import LOOPBACK
-from papilio._runtime._status import CannotStart
+from papilio._membership.invitations import addresses, files, invitation, owner
+from papilio._membership.invitations.folder import JobFolder, RankLock
+from papilio._miners.rules.messages import MOST_RANKS
 
 _REPORT = REDIAL + 0.5  # seconds in which members behind NAT call a dead rank's port
 

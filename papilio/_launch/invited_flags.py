@@ -7,8 +7,8 @@ import math
 from typing import Any
 
 from papilio import _environment
-from papilio._invitations import addresses, owner
-from papilio._invitations.invitation import MAX_SLOTS
+from papilio._membership.invitations import addresses, owner
+from papilio._membership.invitations.invitation import MAX_SLOTS
 
 DEFAULT_PORT = 29600
 _OF_FOUNDERS = ("slots", "wait_for", "allow_pickle", "job", "serve")

@@ -3,8 +3,8 @@
 import argparse
 import contextlib
 
-from papilio._invitations import addresses, join_code
 from papilio._launch.invited_flags import refuse_flags
+from papilio._membership.invitations import addresses, join_code
 
 DEFAULT_PLACES = 256
 DEFAULT_STATUS = "status"

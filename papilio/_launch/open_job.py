@@ -13,19 +13,19 @@ import time
 from collections.abc import Callable
 
 from papilio import _environment, admission
-from papilio._invitations import addresses, files, owner
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import Invitation
-from papilio._invitations.join_code import JoinCode
+from papilio._internet.open import consent, reception
+from papilio._internet.open.limits import RateLimit
+from papilio._internet.open.registrar import Registrar
+from papilio._internet.open.shared_files import SharedFiles
+from papilio._internet.open.volunteer import Volunteer
 from papilio._launch import published_code
 from papilio._launch.invited import InvitedJob
 from papilio._launch.output import say
 from papilio._ledger.display import plain
-from papilio._open import consent, reception
-from papilio._open.limits import RateLimit
-from papilio._open.registrar import Registrar
-from papilio._open.shared_files import SharedFiles
-from papilio._open.volunteer import Volunteer
+from papilio._membership.invitations import addresses, files, owner
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.invitation import Invitation
+from papilio._membership.invitations.join_code import JoinCode
 
 _LOOK = 5.0  # the least seconds between two checks of the shared data
 _LOOK_PER_FILE = 0.001  # seconds, which keep the checks near a hundredth of a core

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
-from papilio._runtime._job_size import MAX_RANKS, WHY_LIMITED
-from papilio._runtime._local_job import LOOPBACK
-from papilio._store.node import digest
+from papilio._backend.runtime._job_size import MAX_RANKS, WHY_LIMITED
+from papilio._backend.runtime._local_job import LOOPBACK
+from papilio._membership.store.node import digest
 
 _PORTS = {"static": 29500, "c10d": 29400}  # torchrun's defaults
 

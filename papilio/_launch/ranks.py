@@ -14,6 +14,13 @@ import subprocess
 import sys
 import time
 
+from papilio._backend.runtime._notes import Inbox, Note
+from papilio._backend.runtime._status import (
+    EXIT_ALL_FAILED,
+    EXIT_REFUSED,
+    EXIT_SOME_FAILED,
+    CannotStart,
+)
 from papilio._launch import signals
 from papilio._launch.arguments import GRACE, GRACE_TO_SAVE
 from papilio._launch.invited import InvitedJob
@@ -22,8 +29,6 @@ from papilio._launch.output import Pipe, describe_exit, ready, say
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.restarts import Restarts
 from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
-from papilio._runtime._notes import Inbox, Note
-from papilio._runtime._status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED, CannotStart
 
 _PR_SET_PDEATHSIG = 1
 

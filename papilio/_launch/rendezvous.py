@@ -13,13 +13,13 @@ from collections.abc import Callable
 
 import torch.distributed as dist
 
+from papilio._backend.runtime import _local_job
+from papilio._backend.runtime._job_size import MAX_RANKS
+from papilio._backend.runtime._status import CannotStart
 from papilio._launch.output import say
 from papilio._launch.placement import Placement
-from papilio._runtime import _local_job
-from papilio._runtime._job_size import MAX_RANKS
-from papilio._runtime._status import CannotStart
-from papilio._store import keys
-from papilio._store.client import Client, Unreachable
+from papilio._membership.store import keys
+from papilio._membership.store.client import Client, Unreachable
 
 _POLL = 0.2  # seconds, like the two below
 _SILENCE = 10.0  # before the launcher says what it waits for

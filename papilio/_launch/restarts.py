@@ -3,7 +3,7 @@ decisions out."""
 
 import dataclasses
 
-from papilio._runtime._notes import Note
+from papilio._backend.runtime._notes import Note
 
 _QUICK = 60.0  # seconds; an error that ends a rank sooner will probably repeat
 _LONGEST_PAUSE = 30.0

@@ -13,9 +13,9 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from papilio._group import roles
-from papilio._group.group import Group
-from papilio._group.table import Table
+from papilio._backend.group import roles
+from papilio._backend.group.group import Group
+from papilio._backend.group.table import Table
 from papilio._ledger import lines
 from papilio._ledger.chain import Chain
 from papilio._ledger.review import Expected

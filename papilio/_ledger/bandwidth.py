@@ -9,7 +9,7 @@ import statistics
 import time
 from collections.abc import Collection, Mapping, Sequence
 
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 from papilio._ledger.tally import Account
 
 _SECONDS = 3.0  # for which a member sends

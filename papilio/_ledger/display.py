@@ -6,8 +6,8 @@ import warnings
 from collections.abc import Sequence
 from typing import Any
 
+from papilio._backend.monitoring import _metrics
 from papilio._ledger.tally import Score
-from papilio._monitoring import _metrics
 from papilio._palette import COLOURS
 
 _HEAD = (

@@ -7,9 +7,9 @@ beside the ledger, and the rank signs it with the owner's key that the job's sec
 import contextlib
 import pathlib
 
-from papilio._invitations import decisions, files
-from papilio._invitations.decisions import Decision
-from papilio._invitations.folder import JobFolder
+from papilio._membership.invitations import decisions, files
+from papilio._membership.invitations.decisions import Decision
+from papilio._membership.invitations.folder import JobFolder
 
 
 def _beside(ledger: pathlib.Path) -> pathlib.Path:

@@ -8,12 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from papilio._group import roles
-from papilio._group.group import Group
-from papilio._invitations import decisions
-from papilio._invitations.decisions import Decision
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import job_id
+from papilio._backend.group import roles
+from papilio._backend.group.group import Group
 from papilio._ledger import inbox, lines, live, receipts, rules
 from papilio._ledger.agreement import Agreement, Attempt
 from papilio._ledger.bandwidth import Meter
@@ -21,7 +17,11 @@ from papilio._ledger.chain import Chain, read
 from papilio._ledger.file import LedgerFile
 from papilio._ledger.review import Expected
 from papilio._ledger.tally import Score
-from papilio._links.link_discovery import LinkDiscovery
+from papilio._membership.invitations import decisions
+from papilio._membership.invitations.decisions import Decision
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.invitation import job_id
+from papilio._membership.links.link_discovery import LinkDiscovery
 
 _LAST_SAVE = 2.0  # seconds that close() waits for another rank that writes the same file
 _MOST_DECISIONS = 16  # in one report, whose size is limited; the others follow in the next one

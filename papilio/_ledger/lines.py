@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from papilio import _native
-from papilio._invitations import decisions
+from papilio._membership.invitations import decisions
 
 FORMAT = 4
 NO_LINE = "0" * 64  # what the first line names as its predecessor

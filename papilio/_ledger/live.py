@@ -3,12 +3,12 @@
 import dataclasses
 from typing import TYPE_CHECKING, NamedTuple
 
+from papilio._backend.monitoring import _glance
 from papilio._ledger import display
 from papilio._ledger.tally import Score
-from papilio._monitoring import _glance
 
 if TYPE_CHECKING:  # `papilio top` runs without torch
-    from papilio._group.group import Group
+    from papilio._backend.group.group import Group
 
 
 class _Published(NamedTuple):

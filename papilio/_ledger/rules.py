@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from papilio._group.table import Table
+from papilio._backend.group.table import Table
 
 
 class Head(NamedTuple):

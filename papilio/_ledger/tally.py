@@ -9,10 +9,10 @@ import statistics
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from papilio._invitations import decisions
-from papilio._invitations.decisions import Decision
 from papilio._ledger import bans
 from papilio._ledger.lines import Line, Report
+from papilio._membership.invitations import decisions
+from papilio._membership.invitations.decisions import Decision
 
 _LOCAL_RTT = 1e-3  # seconds; differences below this come from the scheduler, not from the network
 # Scores sum to 1, so the few steps before all audits began to fail would earn the whole reward.

@@ -1,1 +1,1 @@
-"""Who is in a job, and how ranks leave it and are admitted."""
+"""Who is in a job, and how ranks find it, leave it and are admitted."""

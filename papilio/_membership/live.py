@@ -8,8 +8,8 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
 from papilio import _torch_compat
-from papilio._discovery import discovery
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
+from papilio._membership.discovery import discovery
 from papilio._membership.followers import LiveGroups
 from papilio._membership.membership import Membership
 

@@ -8,19 +8,19 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from papilio import _native
-from papilio._discovery.discovery import Discovery, connect
+from papilio._backend.group import bans, roles
+from papilio._backend.group.group import Group
+from papilio._backend.group.layout import Layout
+from papilio._backend.group.table import Row, Table
+from papilio._backend.group.view import View, is_miner
+from papilio._backend.runtime import _notes
+from papilio._backend.runtime._notes import Note
+from papilio._backend.runtime._status import EXIT_REFUSED
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
-from papilio._group import bans, roles
-from papilio._group.group import Group
-from papilio._group.layout import Layout
-from papilio._group.table import Row, Table
-from papilio._group.view import View, is_miner
-from papilio._links.link_discovery import LinkDiscovery
+from papilio._membership.discovery.discovery import Discovery, connect
 from papilio._membership.followers import Followers
+from papilio._membership.links.link_discovery import LinkDiscovery
 from papilio._membership.watch import Watch
-from papilio._runtime import _notes
-from papilio._runtime._notes import Note
-from papilio._runtime._status import EXIT_REFUSED
 
 POLL = 0.02  # seconds between an applicant's looks
 _MEET = 20.0  # seconds in which a member must be met, if there is one

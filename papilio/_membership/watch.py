@@ -5,11 +5,11 @@ import time
 from collections.abc import Callable
 
 from papilio import _native
-from papilio._discovery.discovery import Discovery
-from papilio._group.group import Group
-from papilio._group.view import is_miner
-from papilio._store import keeper
-from papilio._store.client import Unreachable
+from papilio._backend.group.group import Group
+from papilio._backend.group.view import is_miner
+from papilio._membership.discovery.discovery import Discovery
+from papilio._membership.store import keeper
+from papilio._membership.store.client import Unreachable
 
 _LOOK = 0.2  # seconds between looks
 _LOOK_MISSING = 0.01  # the same while a rank is missing

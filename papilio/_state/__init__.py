@@ -1,1 +1,1 @@
-"""A rank's training state: what belongs to it, and how it is encoded, sent and stored."""
+"""A rank's training state: what belongs to it, and how it is described and encoded."""

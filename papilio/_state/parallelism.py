@@ -10,9 +10,9 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
-from papilio._group.grid import Grid
-from papilio._group.group import Group
-from papilio._group.layout import Layout
+from papilio._backend.group.grid import Grid
+from papilio._backend.group.group import Group
+from papilio._backend.group.layout import Layout
 from papilio._state import companions, dtensors, fsdp
 from papilio._state.parts import parameters_of
 

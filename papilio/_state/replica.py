@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
-from papilio._group.grid import Grid
+from papilio._backend.group.grid import Grid
 from papilio._state import companions, ddp, dtensors, fsdp, modules, rng, tree, trial
 from papilio._state.checksum import checksum
 from papilio._state.parts import GeneratorPart, OptimizerPart, parameters_of

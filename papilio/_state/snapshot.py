@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from papilio import _native
-from papilio._group.grid import Grid
+from papilio._backend.group.grid import Grid
 from papilio._state import dtensors, layouts, tree
 from papilio._state.checksum import bytes_of, checksum
 

@@ -5,7 +5,7 @@ import os
 import re
 
 from papilio import _environment
-from papilio._runtime._status import exit_statuses
+from papilio._backend.runtime._status import exit_statuses
 from papilio.bench import patterns
 from papilio.bench.injection import Fault, Straggler
 

@@ -16,7 +16,7 @@ import time
 
 import numpy as np
 
-from papilio._runtime import _local_job
+from papilio._backend.runtime import _local_job
 from papilio.bench import cases, mpi, stats, worker
 from papilio.bench.channel import Channel, Closed, Finish
 from papilio.bench.flags import FEWEST_CALLS, MOST_CALLS, UsageError

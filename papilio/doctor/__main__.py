@@ -8,8 +8,8 @@ import sys
 import textwrap
 
 from papilio import _native, _options
+from papilio._backend.runtime._status import exit_statuses
 from papilio._launch import invited_flags
-from papilio._runtime._status import exit_statuses
 from papilio.doctor import facts, join, trial
 
 _WIDTH = 110

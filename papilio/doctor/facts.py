@@ -75,7 +75,7 @@ def versions() -> list:
 
 def load_nvrtc() -> ctypes.CDLL | None:
     """The NVRTC that the extension would use, or None."""
-    from papilio._runtime import _kernels
+    from papilio._backend.runtime import _kernels
 
     nvrtc = None
     for name in _kernels.nvrtc_libraries():

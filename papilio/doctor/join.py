@@ -9,7 +9,7 @@ from papilio._internet.dialer import Outcome
 from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
 from papilio._internet.entrance import REVOKED
 from papilio._internet.visit import visit
-from papilio._invitations import files, invitation, join_code
+from papilio._membership.invitations import files, invitation, join_code
 from papilio.doctor import miner
 from papilio.doctor.facts import Line
 

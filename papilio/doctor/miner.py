@@ -6,14 +6,14 @@ import secrets
 from collections.abc import Iterator, Sequence
 
 from papilio._internet.directory import CALL_TIMEOUT
-from papilio._invitations import join_code
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.invitation import Invitation
+from papilio._internet.open import consent, packages
+from papilio._internet.open.caller import Caller, Unreachable
 from papilio._ledger.display import plain
-from papilio._miners.client import Client
-from papilio._miners.messages import FIRST_KEY, MOST_RANKS
-from papilio._open import consent, packages
-from papilio._open.caller import Caller, Unreachable
+from papilio._membership.invitations import join_code
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.invitation import Invitation
+from papilio._miners.client.client import Client
+from papilio._miners.rules.messages import FIRST_KEY, MOST_RANKS
 from papilio.doctor.facts import Line
 
 

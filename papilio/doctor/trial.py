@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from papilio._runtime import _local_job
+from papilio._backend.runtime import _local_job
 
 _LIMIT = 60.0  # seconds for one lane: importing torch is most of it
 _SIZES = {"4 KiB": 1 << 10, "4 MiB": 1 << 20}  # float32 elements

@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 
 import papilio
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 from papilio._internet.member import is_invited
 from papilio._job.attachment import Attachment
 from papilio._membership.membership import Membership

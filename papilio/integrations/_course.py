@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from papilio._elastic.loops import SyncLoops
 from papilio._job.attachment import Attachment
+from papilio._job.data.order import Order
 from papilio._job.place import Place
-from papilio._replication.order import Order
 from papilio._state import rng
 from papilio.integrations._pace import Pace, Plan
 

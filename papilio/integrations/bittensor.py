@@ -6,10 +6,10 @@ import threading
 from collections.abc import Callable
 from time import monotonic
 
-from papilio._bittensor import proof
-from papilio._bittensor.subnet import ChainFailure, Subnet
 from papilio._ledger import display
 from papilio.admission import Applicant, Proven, Refused
+from papilio.integrations._bittensor import proof
+from papilio.integrations._bittensor.subnet import ChainFailure, Subnet
 
 __all__ = ["registered_hotkeys"]
 

@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from papilio._backend.group.group import Group
 from papilio._elastic.loops import SyncLoops
-from papilio._group.group import Group
 from papilio._internet.member import is_invited
 from papilio.integrations import _callback
 from papilio.integrations._callback import AttachingCallback, AveragingCallback, wrap

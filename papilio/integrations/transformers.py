@@ -16,7 +16,7 @@ from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerState
 from transformers.trainer_utils import get_last_checkpoint
 
 import papilio
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 from papilio._internet.member import is_invited
 from papilio._state import companions, fsdp
 from papilio.integrations import _callback, _grouped_data

@@ -9,8 +9,8 @@ import subprocess
 import pytest
 from open_jobs import observation, score
 
-from papilio._miners.seats import OUTPACED
-from papilio._status.publisher import Publisher
+from papilio._miners.rules.seats import OUTPACED
+from papilio._miners.status.publisher import Publisher
 
 NAMES = [
     "<script>document.title = 'x'</script>",

@@ -15,10 +15,10 @@ from cluster import Cluster, wait_until
 from paths import TESTS
 
 from papilio import invite, scores
-from papilio._bittensor import proof
-from papilio._invitations import decisions, invitation, join_code
-from papilio._invitations.folder import JobFolder
-from papilio._status import snapshot
+from papilio._membership.invitations import decisions, invitation, join_code
+from papilio._membership.invitations.folder import JobFolder
+from papilio._miners.status import snapshot
+from papilio.integrations._bittensor import proof
 
 pytestmark = [pytest.mark.quick, pytest.mark.timeout(120)]
 

@@ -6,10 +6,10 @@ import shutil
 import numpy as np
 import pytest
 
-from papilio._miners import evidence
-from papilio._miners.evidence import Context
-from papilio._miners.pieces import Coding
-from papilio._miners.spool import Spool
+from papilio._miners.replay import evidence
+from papilio._miners.replay.evidence import Context
+from papilio._miners.replay.spool import Spool
+from papilio._miners.transport.pieces import Coding
 
 SAMPLE = pathlib.Path(__file__).parents[1] / "released/evidence/format-1"
 

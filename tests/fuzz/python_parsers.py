@@ -23,14 +23,14 @@ if __name__ == "__main__":
     instrumented = atheris.instrument_imports(include=["papilio"])
 
 with instrumented:
-    from papilio._invitations import join_code
-    from papilio._miners.library import Library
-    from papilio._miners.messages import PROTOCOL, Claim, Part, Recipe, Report, pack, unpack
-    from papilio._miners.pieces import Coding
-    from papilio._miners.server import Server
-    from papilio._miners.spool import Spool
-    from papilio._open import consent, manifest, reception
-    from papilio._open.shared_files import SharedFiles
+    from papilio._internet.open import consent, manifest, reception
+    from papilio._internet.open.shared_files import SharedFiles
+    from papilio._membership.invitations import join_code
+    from papilio._miners.replay.spool import Spool
+    from papilio._miners.rules.messages import PROTOCOL, Claim, Part, Recipe, Report, pack, unpack
+    from papilio._miners.transport.library import Library
+    from papilio._miners.transport.pieces import Coding
+    from papilio._miners.validator.server import Server
     from papilio.admission import Applicant, Refused
 
 SEPARATOR = b"\n--\n"

@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from papilio._validation import auditor
+from papilio._job.audits import auditor
 
 PREAMBLE = "from scripts import *\nfrom audited import *\nmodel, optimizer = audited()\n"
 

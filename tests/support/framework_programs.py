@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2ForSequenceClassification, Trainer, TrainingArguments
 
 import papilio
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 from papilio.integrations import lightning as for_lightning
 from papilio.integrations import transformers as for_transformers
 

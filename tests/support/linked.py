@@ -12,7 +12,7 @@ from cluster import wait_until
 from timing import pause
 
 import papilio
-from papilio._state import pieces, transfer
+from papilio._job.transfer import pieces, transfer
 
 SAMPLES = 1200
 MIB = 1 << 20

@@ -10,15 +10,15 @@ import paths  # noqa: F401 - it makes `bench` importable
 from bench.bed.ports import reserved_port
 from papilio import admission
 from papilio._diloco.records import Round
-from papilio._invitations import owner
-from papilio._invitations.join_code import JoinCode
+from papilio._internet.open import reception
+from papilio._internet.open.caller import Caller
+from papilio._internet.open.registrar import Registrar
+from papilio._internet.open.shared_files import SharedFiles
 from papilio._ledger.tally import Score
-from papilio._open import reception
-from papilio._open.caller import Caller
-from papilio._open.registrar import Registrar
-from papilio._open.shared_files import SharedFiles
-from papilio._status.publisher import Observation, Publisher
-from papilio._status.standings import Holder
+from papilio._membership.invitations import owner
+from papilio._membership.invitations.join_code import JoinCode
+from papilio._miners.status.publisher import Observation, Publisher
+from papilio._miners.status.standings import Holder
 
 
 def write(folder, files):

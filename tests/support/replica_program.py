@@ -22,7 +22,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import papilio
-from papilio._discovery.discovery import connect
+from papilio._membership.discovery.discovery import connect
 
 WIDTH, BATCH, FAULTY_STEP = 6, 4, 2
 

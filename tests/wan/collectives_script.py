@@ -4,7 +4,7 @@ import torch
 import torch.distributed as dist
 
 import papilio
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 
 dist.init_process_group("papilio")
 rank, size = dist.get_rank(), dist.get_world_size()

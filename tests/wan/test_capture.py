@@ -18,7 +18,7 @@ from bench.bed.internet import Bed, Link
 from bench.bed.invited import InvitedJob
 from bench.bed.job import STORE_PORT, Members, program
 from bench.wan import rank
-from papilio._invitations import invitation
+from papilio._membership.invitations import invitation
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -5,8 +5,8 @@ from cluster import wait_until
 from volunteers import Volunteers, steps, trains_with
 
 from bench.bed.internet import Bed
-from papilio._invitations import invitation, revocations
-from papilio._invitations.folder import JobFolder
+from papilio._membership.invitations import invitation, revocations
+from papilio._membership.invitations.folder import JobFolder
 
 LINK = (50, 50, 5)
 PATIENCE = 5  # the default

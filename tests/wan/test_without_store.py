@@ -11,7 +11,7 @@ from cluster import Cluster, Rank, Zygote, wait_until
 from linked import Training
 
 from bench.bed.ports import reserved_port
-from papilio._invitations.owner import Entry, Owner
+from papilio._membership.invitations.owner import Entry, Owner
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -75,7 +75,7 @@ def ready(rank):
 
 
 CLAIMS = """
-from papilio._links import link_discovery
+from papilio._membership.links import link_discovery
 contacts = papilio._Group.of().find(link_discovery.LinkDiscovery).contacts
 head = {"known": contacts.view.number, "asks": True, "attached": True, "page": 0}
 head |= {"kind": "own", "version": [99, 1], "size": 1, "at": 0, "view": None}

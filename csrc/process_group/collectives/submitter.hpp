@@ -69,7 +69,7 @@ class Submitter {
   void shutdown();  // after that of the membership
 
   const std::shared_ptr<WorkLedger>& ledger() const { return ledger_; }
-  // What the first collectives gave; papilio/_discovery/start.py.
+  // What the first collectives gave; papilio/_membership/discovery/start.py.
   FirstResults& firstResults() { return *first_results_; }
   Coalescing& coalescing() { return coalescing_; }
   void enableTiming() { timing_ = true; }

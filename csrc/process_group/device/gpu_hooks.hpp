@@ -1,5 +1,6 @@
-// What only the Python package knows about the GPUs of this process (papilio/_runtime/_gpus.py).
-// It sets these once, before the first group. The functions take the interpreter lock.
+// What only the Python package knows about the GPUs of this process
+// (papilio/_backend/runtime/_gpus.py). It sets these once, before the first group. The functions
+// take the interpreter lock.
 #pragma once
 
 #include <c10/core/Device.h>

@@ -29,7 +29,8 @@ std::string randomHex() {
 // From the user's variables; empty: there is none. Throws Python's ValueError.
 std::string givenSecret() {
   const pybind11::gil_scoped_acquire gil;
-  return pybind11::module_::import("papilio._runtime._secret").attr("given")().cast<std::string>();
+  const auto secret_module = pybind11::module_::import("papilio._backend.runtime._secret");
+  return secret_module.attr("given")().cast<std::string>();
 }
 
 std::string drawnSecret(c10d::Store& store) {

@@ -1,4 +1,4 @@
-// Averages with a codec or a clipping rule of their own, for papilio._diloco and _validation.
+// Averages with a codec or a clipping rule of their own, for papilio._diloco and _job.audits.
 #pragma once
 
 #include <torch/csrc/utils/pybind.h>

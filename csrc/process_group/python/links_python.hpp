@@ -1,4 +1,4 @@
-// Links and plans, for papilio._internet and papilio._links.
+// Links and plans, for papilio._internet and papilio._membership.links.
 #pragma once
 
 #include <torch/csrc/utils/pybind.h>

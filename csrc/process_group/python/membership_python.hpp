@@ -1,4 +1,4 @@
-// The part of papilio._C that papilio/_group uses.
+// The part of papilio._C that papilio/_backend/group uses.
 #pragma once
 
 #include <torch/csrc/utils/pybind.h>

@@ -8,8 +8,8 @@ from pools import Pool
 from torch.utils.data import DataLoader
 
 from bench.bed.processes import server_with
-from papilio._replication.shard_rules import Place
-from papilio._replication.shards import shards_of
+from papilio._job.data.shard_rules import Place
+from papilio._job.data.shards import shards_of
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 

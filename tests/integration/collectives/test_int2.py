@@ -10,7 +10,7 @@ from patience import LONG_PATIENCE
 from scripts import results_of
 from tiers import cases
 
-from papilio._diloco import means
+from papilio._diloco.rounds import means
 
 pytestmark = pytest.mark.usefixtures("scripts")
 

@@ -14,11 +14,11 @@ import pytest
 
 from bench.bed.chain import ENDPOINT, NETUID, MemoryChain, make_wallet
 from papilio import _native
-from papilio._bittensor import command, subnet
-from papilio._invitations.folder import JobFolder
-from papilio._invitations.join_code import JoinCode
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.invitations.join_code import JoinCode
 from papilio.admission import Applicant, Proven, Refused
 from papilio.integrations import bittensor as adapter
+from papilio.integrations._bittensor import command, subnet
 
 CODE = JoinCode(_native.keys().public_key(ledgers.OWNER), ("192.0.2.1:29400",))
 KEY = "ab" * 32

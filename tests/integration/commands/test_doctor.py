@@ -12,7 +12,7 @@ from cluster import Cluster
 
 from bench.bed import forked
 from papilio import _native
-from papilio._runtime import _kernels
+from papilio._backend.runtime import _kernels
 from papilio.doctor import facts
 
 DOCTOR = """

@@ -9,12 +9,12 @@ from paths import ROOT
 
 from bench.bed.ports import reserved_port
 from papilio import run
+from papilio._backend.runtime._local_job import open_store
+from papilio._backend.runtime._status import CannotStart
 from papilio._launch.arguments import parse
 from papilio._launch.placement import Placement, first_host
 from papilio._launch.rendezvous import Rendezvous
-from papilio._runtime._local_job import open_store
-from papilio._runtime._status import CannotStart
-from papilio._store import client
+from papilio._membership.store import client
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -10,8 +10,8 @@ from test_run import HEAD, launch_forked  # noqa: F401
 
 from bench.bed import forked
 from bench.bed.ports import reserved_port
+from papilio._backend.runtime._notes import Note
 from papilio._launch.restarts import Restarts
-from papilio._runtime._notes import Note
 
 pytestmark = pytest.mark.timeout(180)
 

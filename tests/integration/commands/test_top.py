@@ -169,7 +169,7 @@ def test_another_user_learns_nothing(monkeypatch):
 def test_the_interpreter_ends_without_waiting_for_onlookers():
     script = """
 import torch.distributed as dist
-from papilio._monitoring import _glance
+from papilio._backend.monitoring import _glance
 
 _glance._PERIOD = 3600.0
 store = dist.HashStore()

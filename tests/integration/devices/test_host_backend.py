@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from papilio._runtime import _host_backend
+from papilio._backend.runtime import _host_backend
 
 
 @pytest.fixture(autouse=True)

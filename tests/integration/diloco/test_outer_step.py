@@ -10,9 +10,10 @@ from cluster import Cluster
 from diloco_scripts import HEAD, expected_by_default
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from papilio._diloco import orthogonal, outer_rules
+from papilio._diloco.model import orthogonal
+from papilio._diloco.model.weights import OuterWeights
 from papilio._diloco.records import Momentum, Rule, Step, Totals
-from papilio._diloco.weights import OuterWeights
+from papilio._diloco.rules import outer_rules
 from papilio._reports import Chunk
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]

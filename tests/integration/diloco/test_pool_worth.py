@@ -8,11 +8,12 @@ import torch
 from cluster import Cluster
 from diloco_scripts import HEAD, with_restarts
 
-from papilio._diloco import means, noise
-from papilio._diloco.newcomers import SecondMomentPrior
-from papilio._diloco.pace import Pace
+from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._diloco.records import Rule
-from papilio._miners.pieces import Coding
+from papilio._diloco.rounds import means
+from papilio._diloco.rounds.pace import Pace
+from papilio._diloco.rules import noise
+from papilio._miners.transport.pieces import Coding
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 

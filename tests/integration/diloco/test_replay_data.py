@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from papilio._diloco import host_link
-from papilio._miners.recipe import Recipe
-from papilio._miners.replay_data import Layout, ShardData, UnitData
-from papilio._miners.replayable import _loads_randomly
-from papilio._replication.data import Indexed
-from papilio._replication.shard_rules import Place
-from papilio._replication.shards import Reader, shards_of
+from papilio._diloco.model import host_link
+from papilio._job.data.data import Indexed
+from papilio._job.data.shard_rules import Place
+from papilio._job.data.shards import Reader, shards_of
+from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
+from papilio._miners.replay.replayable import _loads_randomly
+from papilio._miners.rules.recipe import Recipe
 
 BATCH = 16
 SHARD = 41  # samples

@@ -11,8 +11,9 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from papilio._miners import audits, similarity, verification
-from papilio._miners.verification import WARM_UP_STEPS, Run
+from papilio._miners.replay import similarity, verification
+from papilio._miners.replay.verification import WARM_UP_STEPS, Run
+from papilio._miners.rules import audits
 
 STEPS, ROUNDS = 10, 30
 

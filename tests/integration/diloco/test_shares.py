@@ -2,7 +2,7 @@
 
 import random
 
-from papilio._diloco.shares import Claim, Shares
+from papilio._diloco.rules.shares import Claim, Shares
 
 
 def test_every_unit_counts_once_while_members_come_and_go():

@@ -8,8 +8,8 @@ from cluster import Cluster
 
 import papilio
 from papilio import _environment, _options
-from papilio._monitoring import _metrics
-from papilio._runtime import _secret
+from papilio._backend.monitoring import _metrics
+from papilio._backend.runtime import _secret
 
 pytestmark = pytest.mark.quick
 

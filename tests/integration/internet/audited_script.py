@@ -9,7 +9,7 @@ import time
 import torch.distributed as dist
 
 import papilio
-from papilio._replication.judge import Row
+from papilio._job.checks.judge import Row
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "support"))
 from audited import audit_every_step, audited, record, work

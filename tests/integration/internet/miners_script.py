@@ -9,8 +9,8 @@ import torch.distributed as dist
 
 import papilio
 from papilio import _native
-from papilio._group import roles
-from papilio._group.group import Group
+from papilio._backend.group import roles
+from papilio._backend.group.group import Group
 
 dist.init_process_group("papilio")
 rank, group, native = dist.get_rank(), Group.of(), _native.load()

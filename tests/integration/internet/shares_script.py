@@ -5,7 +5,7 @@ import json
 import torch.distributed as dist
 
 import papilio
-from papilio._group.group import Group
+from papilio._backend.group.group import Group
 
 dist.init_process_group("papilio")
 peers = papilio.peers()[:4]

@@ -47,7 +47,7 @@ BOASTFUL = """
 import sys
 sys.path.append({support!r})
 from diloco_scripts import *
-from papilio._miners.follower import Follower
+from papilio._miners.rules.follower import Follower
 dist.init_process_group("papilio")
 rank, (model, optimizer) = dist.get_rank(), tally(1000)
 job = papilio.DiLoCo(model, optimizer, every=1, audit=True)

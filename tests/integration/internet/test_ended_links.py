@@ -4,11 +4,11 @@ import types
 
 import pytest
 
-from papilio._group import roles
-from papilio._group.view import View
+from papilio._backend.group import roles
+from papilio._backend.group.view import View
 from papilio._internet.directory import Directory
-from papilio._links import mail
-from papilio._links.contacts import Contacts
+from papilio._membership.links import mail
+from papilio._membership.links.contacts import Contacts
 
 LINK = {"record": "anna", "state": "up", "why": "", "serial": 7, "key": b"key", "name": "Anna"}
 

@@ -11,8 +11,8 @@ from volunteers import own_job
 from bench.bed.ports import reserved_port
 from papilio import _native, invite, revoke, run
 from papilio._internet.greeting import Greeting
-from papilio._invitations import addresses, invitation, owner, revocations
-from papilio._invitations.folder import JobFolder, RankLock
+from papilio._membership.invitations import addresses, invitation, owner, revocations
+from papilio._membership.invitations.folder import JobFolder, RankLock
 from papilio.doctor.__main__ import main as doctor
 
 pytestmark = pytest.mark.quick

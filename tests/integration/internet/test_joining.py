@@ -41,7 +41,7 @@ def test_all_processes_are_replaced_and_the_store_sees_no_state(tmp_path):
 # The first piece that arrives is torn, and the fourth waits for the members to go on.
 DISTURBED = """
 import itertools, pathlib, cluster
-from papilio._replication import early
+from papilio._job.transfer import early
 calls, replies, folder = itertools.count(), itertools.count(), pathlib.Path({folder!r})
 def call(self, donor, topic, *more, original=early.Download._call):
     count = next(calls) if topic == "pieces" else -1

@@ -7,9 +7,9 @@ import threading
 import pytest
 import torch
 
-from papilio._group.view import View
-from papilio._links import mail
-from papilio._state import pieces
+from papilio._backend.group.view import View
+from papilio._job.transfer import pieces
+from papilio._membership.links import mail
 from papilio._state.snapshot import Received, Snapshot
 
 

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 
 import papilio
-from papilio._group import roles
-from papilio._group.group import Group
+from papilio._backend.group import roles
+from papilio._backend.group.group import Group
 
 LARGE = 100_000  # bytes
 

@@ -6,7 +6,7 @@ import paths  # noqa: F401 - it makes `bench` importable
 import pytest
 
 from bench.bed.invited import InvitedJob
-from papilio._invitations import owner
+from papilio._membership.invitations import owner
 
 SCRIPT = pathlib.Path(__file__).with_name("volunteer_script.py")
 

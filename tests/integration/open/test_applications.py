@@ -13,9 +13,9 @@ from open_jobs import OpenJob, observation, score
 
 from bench.open import flood
 from papilio import _native, admission
-from papilio._invitations import decisions, owner
-from papilio._open import channel, limits, reception, registrar
-from papilio._open.caller import Caller, Unreachable
+from papilio._internet.open import channel, limits, reception, registrar
+from papilio._internet.open.caller import Caller, Unreachable
+from papilio._membership.invitations import decisions, owner
 
 
 @pytest.fixture

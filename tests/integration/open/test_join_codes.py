@@ -6,8 +6,8 @@ import textwrap
 import paths
 import pytest
 
-from papilio._invitations import join_code
 from papilio._launch.arguments import parse
+from papilio._membership.invitations import join_code
 
 CODE = join_code.JoinCode(bytes(range(32)), ("localhost:29599", "[::1]:29599"))
 TEXT = str(CODE)

@@ -127,7 +127,7 @@ def test_a_job_that_has_ended_with_break_serves_its_model_without_a_further_step
 
 
 SLOW_EPOCHS = """
-from papilio._miners import link
+from papilio._miners.client import link
 link._REPORTS = (0.5, 60)
 for epoch in job.epochs(2):
     if epoch and dist.get_rank() == 0:

@@ -11,10 +11,10 @@ import pytest
 from open_jobs import write
 
 from bench.bed.invited import OWNER, InvitedJob
+from papilio._backend.runtime._status import EXIT_CANNOT_START
 from papilio._internet.directory import CALL_TIMEOUT, wait_for
 from papilio._internet.visit import visit
-from papilio._invitations import invitation
-from papilio._runtime._status import EXIT_CANNOT_START
+from papilio._membership.invitations import invitation
 from papilio.doctor.__main__ import main as doctor
 
 pytestmark = pytest.mark.timeout(600)
@@ -22,7 +22,7 @@ ANNA, BEN, CLEO = 1, 2, 3
 SAMPLES = 96_000
 SEEDS = """
 import random
-from papilio._miners import auditor
+from papilio._miners.validator import auditor
 auditor.secret = random.Random(0)
 torch.manual_seed(int(os.environ["RANK"]))
 """

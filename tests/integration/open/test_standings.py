@@ -11,16 +11,16 @@ import torch
 from cluster import wait_until
 from open_jobs import observation, score
 
-from papilio._diloco.round_rules import AUDITS
-from papilio._diloco.shares import Shares
-from papilio._invitations import join_code
+from papilio._diloco.rules.round_rules import AUDITS
+from papilio._diloco.rules.shares import Shares
 from papilio._ledger import chain
-from papilio._miners.seats import LATE
+from papilio._membership.invitations import join_code
+from papilio._miners.rules.seats import LATE
+from papilio._miners.status import page, snapshot, standings
+from papilio._miners.status.progress import progress_of
+from papilio._miners.status.publisher import Publisher
+from papilio._miners.status.snapshot import Event, Point, Progress, Snapshot
 from papilio._state.records import Position
-from papilio._status import page, snapshot, standings
-from papilio._status.progress import progress_of
-from papilio._status.publisher import Publisher
-from papilio._status.snapshot import Event, Point, Progress, Snapshot
 
 pytestmark = pytest.mark.quick
 

@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
 import papilio
-from papilio._miners.exchange import Sender
-from papilio._miners.follower import Follower
+from papilio._miners.client.exchange import Sender
+from papilio._miners.rules.follower import Follower
 
 CONTEXT = 8
 HELD_OUT = 4096

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import papilio
 from papilio._internet import entrance
-from papilio._miners import verification
+from papilio._miners.replay import verification
 
 SETTINGS = json.loads(sys.argv[1])
 DEVICE = SETTINGS.get("device", "cpu")

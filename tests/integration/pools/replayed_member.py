@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import papilio
 from papilio._internet import entrance
-from papilio._miners import auditor
-from papilio._miners.download import Download
+from papilio._miners.client.download import Download
+from papilio._miners.validator import auditor
 
 SHARD = 640  # samples
 

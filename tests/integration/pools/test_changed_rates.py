@@ -8,7 +8,7 @@ import torch
 from torch.optim import lr_scheduler as schedules
 
 from papilio._job import setup
-from papilio._replication.rates import ScriptRates
+from papilio._job.definition.rates import ScriptRates
 from papilio._state.replica import Replica
 
 

@@ -8,9 +8,9 @@ import pytest
 from pools import TOTAL, Pool
 
 from papilio import revoke
-from papilio._miners import seats
-from papilio._miners.client import Client
-from papilio._miners.messages import Claim, Part, Phase, Recipe, Report
+from papilio._miners.client.client import Client
+from papilio._miners.rules import seats
+from papilio._miners.rules.messages import Claim, Part, Phase, Recipe, Report
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 import torch
 
-from papilio._diloco import round_rules
-from papilio._miners import auditor
-from papilio._replication import lineage, samples, shard_rules, stash
-from papilio._replication.definition_rules import Claim, Section, differences, reference
-from papilio._replication.judge import Judge
-from papilio._replication.lineage import Saved
+from papilio._diloco.rules import round_rules
+from papilio._job.checkpoints import lineage
+from papilio._job.checkpoints.lineage import Saved
+from papilio._job.checks.judge import Judge
+from papilio._job.data import samples, shard_rules, stash
+from papilio._job.definition.definition_rules import Claim, Section, differences, reference
+from papilio._miners.validator import auditor
 from papilio._state.records import Position
 
 pytestmark = pytest.mark.quick

@@ -9,7 +9,7 @@ from cluster import SOAK, wait_until
 from pools import SCRIPT, Pool
 
 from papilio import scores
-from papilio._runtime._status import EXIT_REFUSED
+from papilio._backend.runtime._status import EXIT_REFUSED
 
 pytestmark = pytest.mark.timeout(3600 if SOAK else 300)
 

@@ -167,8 +167,8 @@ def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, k
 def test_a_member_downloads_a_frozen_copy_and_repeats_the_rounds_that_it_has_missed(tmp_path):
     source = f"""
 import cluster, pathlib
-from papilio._replication import early
-from papilio._state import transfer
+from papilio._job.transfer import early
+from papilio._job.transfer import transfer
 rounds = pathlib.Path({str(tmp_path)!r}, "rounds")
 def fetch(*arguments, original=early.Download._fetch):
     before = rounds.stat().st_size
@@ -208,7 +208,7 @@ result = [sizes, digests, float(ema.module.counts.sum()), float(model.counts.sum
 )
 def test_a_missed_mean_is_sent_exactly_and_in_the_size_of_its_codec(codec):
     source = f"""
-from papilio._diloco import means
+from papilio._diloco.rounds import means
 mean = torch.randn(700_001, generator=torch.Generator().manual_seed(rank))
 papilio._Group.of().average(mean, {codec!r})
 copy, start, size = torch.zeros_like(mean), 0, 0

@@ -5,12 +5,12 @@ import statistics
 
 import pytest
 
+from papilio._job.audits import outcomes
+from papilio._job.audits.causes import Conditions, describe, screen
+from papilio._job.audits.evidence import Evidence, witnesses
+from papilio._job.audits.rules import AuditRules, Finding
+from papilio._job.audits.trail import Trail
 from papilio._ledger import bans
-from papilio._validation import outcomes
-from papilio._validation.causes import Conditions, describe, screen
-from papilio._validation.evidence import Evidence, witnesses
-from papilio._validation.rules import AuditRules, Finding
-from papilio._validation.trail import Trail
 
 USUAL, BF16, EVAL = Conditions(), Conditions(precision=1), Conditions(modes=1)
 

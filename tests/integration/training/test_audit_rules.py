@@ -6,9 +6,9 @@ import statistics
 
 import torch
 
-from papilio._replication.judge import Evidence, Judge, Row
-from papilio._validation.distance import relative_error
-from papilio._validation.rules import AuditRules, Finding
+from papilio._job.audits.distance import relative_error
+from papilio._job.audits.rules import AuditRules, Finding
+from papilio._job.checks.judge import Evidence, Judge, Row
 
 VALIDATORS = (0, 1, 2)
 

@@ -8,8 +8,8 @@ from scripts import await_line, results_of
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 
 CLIPPED = """
-from papilio._group.group import Group
-from papilio._validation.buckets import take_chunks
+from papilio._backend.group.group import Group
+from papilio._job.audits.buckets import take_chunks
 sent = [torch.linspace(1, 2, 200_000) * factor for factor in (1, 2, -1e6, float("nan"))]
 result = []
 for codec, limit in (("raw", 1e-6), ("int8", 0.04)):

@@ -151,7 +151,8 @@ result = weights(model)
 def test_a_repair_survives_the_loss_of_a_donor_or_the_receiver(victim, method, how):
     source = f"""
 import itertools
-from papilio._state import snapshot, transfer
+from papilio._state import snapshot
+from papilio._job.transfer import transfer
 transfer._PIECE, calls = 64, itertools.count()
 def failing(*arguments, original=snapshot.{method}):
     if threading.current_thread() is not threading.main_thread() and next(calls) == 0:

@@ -9,7 +9,7 @@ from cluster import Cluster, RankDied
 from scripts import await_line, results_of, with_restart
 from test_checkpoints import KILL_AT_OPERATION, SAMPLES, run, saving, training
 
-from papilio._state import checkpoint_folder
+from papilio._job.checkpoints import checkpoint_folder
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 

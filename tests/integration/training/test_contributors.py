@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from papilio._elastic.replicas import averages
+from papilio._job.replicas import averages
 
 
 @pytest.mark.quick

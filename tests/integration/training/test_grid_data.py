@@ -6,8 +6,8 @@ import json
 import pytest
 from grid_program import SAMPLES, cluster, run
 
-from papilio._group.layout import Layout
-from papilio._replication.readers import Readers
+from papilio._backend.group.layout import Layout
+from papilio._job.data.readers import Readers
 
 pytestmark = pytest.mark.timeout(180)
 

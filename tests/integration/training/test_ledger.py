@@ -62,7 +62,7 @@ LIES = [
 ]
 SIGN_ALONE = """
 import json
-from papilio._group import roles
+from papilio._backend.group import roles
 from papilio._ledger import lines
 chain = papilio.test_ledger.chain
 last = json.loads(chain.text(-1))

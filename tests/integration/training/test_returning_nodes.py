@@ -4,8 +4,8 @@ import pytest
 from cluster import Cluster, Rank, wait_until
 
 from bench.bed.ports import reserved_port
-from papilio._runtime._local_job import open_store
-from papilio._store import keys
+from papilio._backend.runtime._local_job import open_store
+from papilio._membership.store import keys
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -41,7 +41,7 @@ if rank != 1:
 result = [torch.model[0][0].item() + torch.job.step, total.item()]
 """
 COPIED = """
-copies = papilio._store.keeper._keeper._mirror._entries
+copies = papilio._membership.store.keeper._keeper._mirror._entries
 result = sum("/own/" in key or "/start/" in key for key in list(copies)) == 6
 """
 

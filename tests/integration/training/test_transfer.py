@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from papilio._errors import PeerFailed
-from papilio._state import transfer as _transfer
+from papilio._job.transfer import transfer as _transfer
 from papilio._state.snapshot import Snapshot
 from papilio._state.tree import as_tensor
 

@@ -6,10 +6,10 @@ import statistics
 
 import pytest
 
-from papilio._miners.audits import Audits
-from papilio._miners.messages import Part
-from papilio._miners.seats import Delivery, Update
-from papilio._miners.standings import Standing
+from papilio._miners.rules.audits import Audits
+from papilio._miners.rules.messages import Part
+from papilio._miners.rules.seats import Delivery, Update
+from papilio._miners.rules.standings import Standing
 
 
 def pay_for(quotients, samples, draw):

@@ -4,13 +4,14 @@ import random
 
 import pytest
 
-from papilio._diloco.shares import Shares
-from papilio._miners import admission, follower, lending, seats, summation
-from papilio._miners.audits import Audits, Segment
-from papilio._miners.messages import News, Part, Phase, Report
-from papilio._miners.registry import Registry
-from papilio._miners.seats import Attendance, Delivery, Presence, Update
-from papilio._miners.standings import Outcome, Standing, Verdict
+from papilio._diloco.rules.shares import Shares
+from papilio._miners.rules import admission, follower, lending, seats
+from papilio._miners.rules.audits import Audits, Segment
+from papilio._miners.rules.messages import News, Part, Phase, Report
+from papilio._miners.rules.registry import Registry
+from papilio._miners.rules.seats import Attendance, Delivery, Presence, Update
+from papilio._miners.rules.standings import Outcome, Standing, Verdict
+from papilio._miners.validator import summation
 from papilio._state.records import Position
 
 pytestmark = pytest.mark.quick

@@ -2,7 +2,7 @@
 
 import random
 
-from papilio._diloco import spans
+from papilio._diloco.rules import spans
 
 
 def test_spans_behave_like_sets():

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from papilio._miners.pieces import Coding, norm_of
-from papilio._miners.spool import Spool
-from papilio._miners.summation import Reference, Summation, Term, choose
-from papilio._miners.uploads import Content
+from papilio._miners.replay.spool import Spool
+from papilio._miners.transport.pieces import Coding, norm_of
+from papilio._miners.validator.summation import Reference, Summation, Term, choose
+from papilio._miners.validator.uploads import Content
 
 pytestmark = pytest.mark.quick
 

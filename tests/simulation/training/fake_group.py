@@ -8,8 +8,8 @@ from virtual_time import Scheduler, Waiters
 
 import papilio
 from papilio import _native, _options
-from papilio._group import table
-from papilio._group.group import Group
+from papilio._backend.group import table
+from papilio._backend.group.group import Group
 from papilio._reports import Chunk
 
 PATIENCE = 2.0

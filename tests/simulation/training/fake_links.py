@@ -8,9 +8,9 @@ import zlib
 from virtual_time import Scheduler, Thread, now
 
 from papilio import _native
-from papilio._group.group import Credentials
+from papilio._backend.group.group import Credentials
 from papilio._internet.greeting import Greeting
-from papilio._links import mail
+from papilio._membership.links import mail
 
 _OWNER_SEED = bytes(32)
 

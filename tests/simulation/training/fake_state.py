@@ -7,11 +7,11 @@ import types
 from virtual_time import Scheduler
 
 from papilio._diloco.records import Totals
-from papilio._diloco.shares import Shares
+from papilio._diloco.rules.shares import Shares
 from papilio._errors import PeerFailed
-from papilio._replication.data import Indexed
-from papilio._replication.shard_rules import Place
-from papilio._replication.shards import Read
+from papilio._job.data.data import Indexed
+from papilio._job.data.shard_rules import Place
+from papilio._job.data.shards import Read
 from papilio._state.records import Position
 from papilio._state.snapshot import Snapshot
 

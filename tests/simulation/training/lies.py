@@ -6,7 +6,7 @@ import typing
 import numpy as np
 from marked_model import WIDTH
 
-from papilio._miners import messages
+from papilio._miners.rules import messages
 
 FORGED = "\npapilio: a forged line\x1b[2J"
 # What a miner sends. The simulation fails if an honest miner sends anything else.

@@ -9,10 +9,11 @@ from fake_group import FakeGroup
 from virtual_time import Scheduler, current_host
 
 from papilio._errors import PeerFailed
-from papilio._miners import messages, spool
-from papilio._miners.replay import Replay, Task
-from papilio._miners.replay_data import Layout
-from papilio._miners.replayer import Finding
+from papilio._miners.replay import spool
+from papilio._miners.replay.replay import Replay, Task
+from papilio._miners.replay.replay_data import Layout
+from papilio._miners.replay.replayer import Finding
+from papilio._miners.rules import messages
 from papilio._reports import Chunk
 from papilio._state.snapshot import unpack
 

@@ -40,18 +40,20 @@ from pay_oracle import Oracle, read_ledger
 from virtual_time import current_host
 
 from papilio import _diloco_api, _native
-from papilio._diloco import training
-from papilio._group import group
+from papilio._backend.group import group
+from papilio._diloco.rounds import training
 from papilio._internet import entrance
-from papilio._invitations import invitation
 from papilio._job import job
+from papilio._job.audits import auditor as gradient_auditor
+from papilio._job.checkpoints import checkpoint_files
+from papilio._job.transfer import sync
 from papilio._ledger.agreement import Agreement
-from papilio._miners import auditor, replay, replayable, spool
-from papilio._miners.replayer import Replayer
-from papilio._miners.wire import Connection
-from papilio._replication import sync
-from papilio._state import checkpoint_files, companions, rng
-from papilio._validation import auditor as gradient_auditor
+from papilio._membership.invitations import invitation
+from papilio._miners.replay import replay, replayable, spool
+from papilio._miners.replay.replayer import Replayer
+from papilio._miners.transport.wire import Connection
+from papilio._miners.validator import auditor
+from papilio._state import companions, rng
 
 _LIMIT = 400.0  # virtual seconds
 _PROCESSOR_LIMIT = 8  # seconds, after which a thread is taken to spin

@@ -14,14 +14,14 @@ import virtual_time
 from mined_plan import EVERY, STEP, Ending
 
 import papilio
-from papilio._discovery import start
+from papilio._backend.group.view import View
 from papilio._errors import DeadlineExceeded, Evicted, PeerFailed, QuorumLost
-from papilio._group.view import View
 from papilio._internet import arrival
 from papilio._internet.entrance import Entrance, Refused
-from papilio._links.link_discovery import LinkDiscovery
-from papilio._miners import messages
-from papilio._miners.wire import Missing
+from papilio._membership.discovery import start
+from papilio._membership.links.link_discovery import LinkDiscovery
+from papilio._miners.rules import messages
+from papilio._miners.transport.wire import Missing
 
 _WAIT = 90.0  # seconds, like the next two
 _BUSY_TIMEOUT = 8.0

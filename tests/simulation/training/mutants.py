@@ -13,25 +13,27 @@ from mined_plan import Ending, Event, Loss, plan_of, plan_with_convictions
 # The function, the text that is replaced, its replacement, and what the simulation must report.
 MUTANTS = {
     "a request holds only in its view": (
-        "_links.requests:Requests.valid", "view == current.number", "True", "without a request",
+        "_membership.links.requests:Requests.valid", "view == current.number", "True",
+        "without a request",
     ),
     "a restarted founder listens first": (
         "_internet.founding:Founding.look", "< self._listen", "< 0", "a second run",
     ),
     "a round commits the units that counted": (
-        "_diloco.round_rules:conclude", "one.units", "0", "does not end",
+        "_diloco.rules.round_rules:conclude", "one.units", "0", "does not end",
     ),
     "the units of a lost member are dealt again": (
-        "_diloco.shares:Shares._shorten", "self.deal_again(returned)", "pass", "never counted",
+        "_diloco.rules.shares:Shares._shorten", "self.deal_again(returned)", "pass",
+        "never counted",
     ),
     "each member gets its own batch": (
-        "_replication.turns:deal", "len(fresh) * batch_size", "batch_size", "counted twice",
+        "_job.data.turns:deal", "len(fresh) * batch_size", "batch_size", "counted twice",
     ),
     "a shard continues where its samples have counted": (
-        "_replication.shard_rules:place_in", "position.begun.get(shard, 0)", "0", "counted twice",
+        "_job.data.shard_rules:place_in", "position.begun.get(shard, 0)", "0", "counted twice",
     ),
     "miners do not donate": (
-        "_replication.donors:plan", "r not in digests.miners", "True", "a miner donates",
+        "_job.transfer.donors:plan", "r not in digests.miners", "True", "a miner donates",
     ),
     "the running ledger prevails": (
         "_ledger.rules:CatchUp.on_heads", "voters[rank].running", "0", "('line'",
@@ -63,83 +65,86 @@ def _departs(plan):
 # The same for audited jobs. A last entry selects the plans in which the rule can matter.
 PAY_MUTANTS = {
     "the end of a loop pays": (
-        "_miners.home:Home.settle", "self.pay_rest()", "pass", "unpaid at the end",
+        "_miners.validator.home:Home.settle", "self.pay_rest()", "pass", "unpaid at the end",
         lambda plan: plan.ending == Ending.FINISH,
     ),
     "the end of the script pays": (
-        "_diloco.member:Member.exit", "self.role.miners.pay_rest()", "pass", "unpaid at the end",
+        "_diloco.rounds.member:Member.exit", "self.role.miners.pay_rest()", "pass",
+        "unpaid at the end",
         lambda plan: plan.ending == Ending.BREAK,
     ),
     "Ctrl-C saves": (
-        "_diloco.member:Member.exit", "job.checkpoints.outdated", "False", "lost progress",
+        "_diloco.rounds.member:Member.exit", "job.checkpoints.outdated", "False", "lost progress",
         lambda plan: _stops(plan, Event.INTERRUPT),
     ),
     "a new run takes over the pending samples": (
-        "_miners.home:Home.begin", "self._payroll.open()", "pass", "unpaid",
+        "_miners.validator.home:Home.begin", "self._payroll.open()", "pass", "unpaid",
         lambda plan: _stops(plan, Event.KILL),
     ),
     "a restarted home continues its audits": (
-        "_miners.evidence:load", "return segments", "return []", "cheater",
+        "_miners.replay.evidence:load", "return segments", "return []", "cheater",
         lambda plan: _stops(plan, Event.INTERRUPT) and _cheats(plan, 0.5),
     ),
     "a departure makes an audit due": (
-        "_miners.audits:Audits.advance", "serial not in present", "False", "after it has left",
+        "_miners.rules.audits:Audits.advance", "serial not in present", "False",
+        "after it has left",
         _departs,
     ),
     "work without evidence is paid": (
-        "_miners.standings:Standing.on_evidence", ">= _GRACE", "< 0", "after it has left",
+        "_miners.rules.standings:Standing.on_evidence", ">= _GRACE", "< 0", "after it has left",
         lambda plan: _departs(plan) and any(fault.event == Event.DAMAGE for fault in plan.faults),
     ),
     "damaged evidence is not replayed": (
-        "_miners.spool:Stored.is_intact", "checksum == self.checksum", "True", "",
+        "_miners.replay.spool:Stored.is_intact", "checksum == self.checksum", "True", "",
         lambda plan: any(fault.event == Event.DAMAGE for fault in plan.faults),
     ),
     "samples are decided once": (
-        "_miners.standings:Standing.pay", "self.pending -= samples", "pass", "paid twice",
+        "_miners.rules.standings:Standing.pay", "self.pending -= samples", "pass", "paid twice",
         lambda plan: plan.ending == Ending.DATA,
     ),
     "a miner's units are used up": (
-        "_miners.admission:commit", "_consume(registry, update.delivery.parts)", "pass",
+        "_miners.rules.admission:commit", "_consume(registry, update.delivery.parts)", "pass",
         "counted twice", lambda plan: plan.ending == Ending.DATA,
     ),
     "the units of a miner that has left are dealt again": (
-        "_miners.registry:Registry._remove", "shares.release(key)", "shares.held.pop(key, 0)",
+        "_miners.rules.registry:Registry._remove", "shares.release(key)", "shares.held.pop(key, 0)",
         "never counted", lambda plan: plan.ending == Ending.DATA and _departs(plan),
     ),
     "an update names the weights that it has merged": (
-        "_miners.outbox:Outbox.on_merged", "self._merges.append((steps, round))", "pass", "",
+        "_miners.client.outbox:Outbox.on_merged", "self._merges.append((steps, round))", "pass", "",
         lambda plan: plan.audit_every == 1,
     ),
     "samples are counted from the dealt units": (
-        "_miners.admission:_bounded", "_samples_of(registry, part, limits)", "part.samples",
+        "_miners.rules.admission:_bounded", "_samples_of(registry, part, limits)", "part.samples",
         "samples", lambda plan: _lies_in(plan, "samples"),
     ),
     "an implausible claim on shards is audited at once": (
-        "_miners.audits:Audits.add", "if update.shards and", "if False and", "has counted",
+        "_miners.rules.audits:Audits.add", "if update.shards and", "if False and", "has counted",
         lambda plan: plan.by_shard and _lies_in(plan, "places.item.1"),
     ),
     "a claim covers only dealt units": (
-        "_miners.admission:is_valid", "not registry.shares.holds(part.key, used)", "False", "",
+        "_miners.rules.admission:is_valid", "not registry.shares.holds(part.key, used)", "False",
+        "",
         lambda plan: _lies_in(plan, "spans") and not plan.by_shard,
     ),
     "a miner's text is escaped": (
-        "_miners.gate:Gate.on_notice", "ascii(", "(", "written to the log",
+        "_miners.validator.gate:Gate.on_notice", "ascii(", "(", "written to the log",
         lambda plan: _lies_in(plan, "refusal"),
     ),
     "updates are clipped": (
-        "_miners.summation:Summation.add", "if reference:", "if False:", "too far",
+        "_miners.validator.summation:Summation.add", "if reference:", "if False:", "too far",
         lambda plan: _cheats(plan, 7.0),
     ),
     "a failed audit pays nothing": (
-        "_miners.standings:Standing.judge", "verdict.samples, 0.0)", "verdict.samples, 1.0)",
+        "_miners.rules.standings:Standing.judge", "verdict.samples, 0.0)", "verdict.samples, 1.0)",
         "cheater", lambda plan: _cheats(plan, 0.5),
     ),
     "the pause before a trial doubles": (
-        "_miners.standings:Standing.set_back", "2 ** (len(self.setbacks) - 1)", "0", "trials",
+        "_miners.rules.standings:Standing.set_back", "2 ** (len(self.setbacks) - 1)", "0", "trials",
         lambda plan: any(miner.factor and not miner.earns_trust for miner in plan.miners),
     ),
     "one failed audit does not convict": (
-        "_miners.standings:Standing.is_guilty", ">= CONVICTING and is_confirmed", "> 0", "",
+        "_miners.rules.standings:Standing.is_guilty", ">= CONVICTING and is_confirmed", "> 0", "",
         lambda plan: plan.wrong_replayer is not None,
     ),
     "validators sign only what they have computed": (
@@ -184,7 +189,7 @@ def first_failure_of_pay(rule):
 def jobs_with_and_without_forfeits():
     """Returns both results for a seed that loses samples without the rule. It needs the fakes."""
     for seed in range(1, 30):
-        with _disabled("_miners.audits:Audits.forfeit", "self.drop(serial)", "None"):
+        with _disabled("_miners.rules.audits:Audits.forfeit", "self.drop(serial)", "None"):
             _, _, without = mined_job.run_job(seed, plan=plan_with_convictions())
         if without["samples without honest work"]:
             return mined_job.run_job(seed, plan=plan_with_convictions()), without

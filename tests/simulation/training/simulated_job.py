@@ -22,28 +22,28 @@ import surroundings
 import virtual_time
 from fake_group import PATIENCE, FakeGroup, Term, no_followers
 
-from papilio._diloco.host import Host
-from papilio._diloco.loops import DiLoCoLoops
-from papilio._diloco.member import Member
-from papilio._diloco.miners import Miners
+from papilio._backend.group import group as real_group
 from papilio._diloco.records import Rule
-from papilio._diloco.roles import Validator
-from papilio._diloco.training import DiLoCoTraining
-from papilio._discovery import start
+from papilio._diloco.rounds.host import Host
+from papilio._diloco.rounds.loops import DiLoCoLoops
+from papilio._diloco.rounds.member import Member
+from papilio._diloco.rounds.miners import Miners
+from papilio._diloco.rounds.roles import Validator
+from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._elastic.loops import SyncLoops
 from papilio._elastic.training import SyncTraining
 from papilio._errors import Evicted, QuorumLost
-from papilio._group import group as real_group
 from papilio._internet.entrance import Entrance
 from papilio._job.attachment import Attachment
+from papilio._job.audits import accounts
 from papilio._job.job import Job
 from papilio._job.settings import Settings
+from papilio._job.transfer import sync
 from papilio._ledger import ledger
 from papilio._ledger.chain import Chain
-from papilio._links import link_discovery
+from papilio._membership.discovery import start
+from papilio._membership.links import link_discovery
 from papilio._membership.membership import Membership
-from papilio._replication import sync
-from papilio._validation import accounts
 
 _LIMIT = 300.0  # virtual seconds
 _BUSY_TIMEOUT = 4.0

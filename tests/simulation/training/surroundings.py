@@ -13,10 +13,10 @@ import fake_links
 import virtual_time
 
 from papilio import _native
-from papilio._group import view
-from papilio._invitations.folder import JobFolder
-from papilio._links import link_discovery, mail
-from papilio._replication import order, shards
+from papilio._backend.group import view
+from papilio._job.data import order, shards
+from papilio._membership.invitations.folder import JobFolder
+from papilio._membership.links import link_discovery, mail
 
 
 class _EmptyFolder:

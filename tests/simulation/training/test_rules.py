@@ -5,13 +5,13 @@ from typing import NamedTuple
 
 import pytest
 
-from papilio._group.layout import Layout
-from papilio._group.table import Table, decode, encode
-from papilio._group.view import View
+from papilio._backend.group.layout import Layout
+from papilio._backend.group.table import Table, decode, encode
+from papilio._backend.group.view import View
 from papilio._internet import founding
-from papilio._replication import donors
-from papilio._replication.findings import Finding, Kind
-from papilio._store import arrival_rules
+from papilio._job.checks.findings import Finding, Kind
+from papilio._job.transfer import donors
+from papilio._membership.store import arrival_rules
 
 pytestmark = pytest.mark.quick
 

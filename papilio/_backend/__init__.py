@@ -1,0 +1,1 @@
+"""The Python side of the backend: its groups, their start and end, and their monitoring."""

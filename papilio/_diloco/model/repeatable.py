@@ -1,0 +1,149 @@
+"""Makes a miner's steps depend only on what its validators know, so that they can replay them."""
+
+import copy
+from typing import Any, NamedTuple
+
+import torch
+
+from papilio._diloco.model.replica import OuterReplica
+from papilio._state import dtensors
+from papilio._state.snapshot import unpack
+
+_SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
+_FIRST_RATE = 0.1  # of the full learning rate, where a warm-up begins at 0
+
+Rates = list[list[tuple[str, list[float]]]]  # the scheduled values of each parameter group
+
+
+class _Parked(NamedTuple):
+    """A tensor in host memory, because a GPU may have no room for a second optimizer."""
+
+    values: torch.Tensor
+    device: torch.device
+    layout: Any  # of a DTensor
+
+    def restore(self) -> torch.Tensor:
+        values = self.values.to(self.device, copy=True)
+        if self.layout is None:
+            return values
+        kind, mesh, placements, shape, stride = self.layout
+        tensor = kind.from_local(values, mesh, placements, shape=shape, stride=stride)
+        return tensor.to(self.device)  # it may have been offloaded
+
+
+def _copied(value: Any) -> Any:
+    """Returns a copy in which tensors are parked, and parked ones are restored."""
+    if isinstance(value, _Parked):
+        return value.restore()
+    if torch.is_tensor(value):
+        local = dtensors.local(value).detach()
+        layout = None
+        if dtensors.is_sharded(value):
+            layout = (type(value), value.device_mesh, value.placements, value.shape, value.stride())
+        return _Parked(local.to("cpu", copy=True), local.device, layout)
+    if type(value) is dict:
+        return {key: _copied(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_copied, value))
+    return copy.deepcopy(value)
+
+
+def _groups(optimizers: list) -> list[dict]:
+    return [group for optimizer in optimizers for group in optimizer.param_groups]
+
+
+def _counters(group: dict) -> dict:
+    """Some optimizers keep a part of their state in the parameter groups."""
+    return {
+        key: value
+        for key, value in group.items()
+        if isinstance(value, int | float | torch.Tensor) and key not in (*_SCHEDULED, "initial_lr")
+    }
+
+
+class OptimizerStates:
+    """A copy of what the optimizers have learned, without their schedule."""
+
+    def __init__(self, optimizers: list) -> None:
+        self._optimizers = optimizers
+        self._states = [_copied(dict(optimizer.state)) for optimizer in optimizers]
+        self._counters = [_copied(_counters(group)) for group in _groups(optimizers)]
+
+    def restore(self, keeps_setup: bool = False) -> None:
+        """With ``keeps_setup``, the groups keep their switches and the keys that were added."""
+        for optimizer, state in zip(self._optimizers, self._states, strict=True):
+            optimizer.state.clear()
+            optimizer.state.update(_copied(state))
+        for group, saved in zip(_groups(self._optimizers), self._counters, strict=False):
+            for key in () if keeps_setup else _counters(group):
+                del group[key]
+            for key, value in _copied(saved).items():
+                if not (keeps_setup and isinstance(value, bool)):
+                    group[key] = value
+
+
+def _numbers(value: Any) -> list[float]:
+    """Returns an empty list for anything but numbers, such as a learning rate of None."""
+    try:
+        return [float(item) for item in (value if isinstance(value, tuple | list) else [value])]
+    except (TypeError, ValueError):
+        return []
+
+
+def _like(own: Any, numbers: list[float]) -> Any:
+    if isinstance(own, tuple | list):
+        return tuple(_like(item, [number]) for item, number in zip(own, numbers, strict=True))
+    return torch.full_like(own, numbers[0]) if torch.is_tensor(own) else numbers[0]
+
+
+class Repeatable:
+    """Controls the optimizers of a miner, and those of a validator during a replay.
+
+    Create it before the first step and before the job resumes.
+    """
+
+    def __init__(self, replica: OuterReplica, audited: bool) -> None:
+        self._replica = replica
+        self._initial = OptimizerStates(replica.optimizers if audited else [])
+        self._held: Rates = []
+        self._replaced: list[tuple[dict, str, Any]] = []  # during an optimizer step
+        self._hooks: list = []
+
+    def reset_optimizers(self) -> None:
+        self._initial.restore(keeps_setup=True)
+
+    def rates_of_round(self) -> Rates:
+        """Returns the validators' rates as of the latest round."""
+        replica = self._replica
+        schedule = replica.schedule() if replica.settled else replica.totals.schedule
+        groups = unpack(schedule).get("rates")
+        if not (replica.totals.rounds or any(group.get("lr") for group in groups)):
+            for group, own in zip(groups, _groups(replica.optimizers), strict=False):
+                group["lr"] = _FIRST_RATE * (own.get("initial_lr") or 0)
+        return [[(key, _numbers(value)) for key, value in group.items()] for group in groups]
+
+    def hold_rates(self, rates: Rates) -> None:
+        """Until the rounds end, steps use these rates. The script still sees its own ones."""
+        self._after_step()  # the script may have failed within a step
+        self._held = rates
+        while self._hooks and not rates:
+            self._hooks.pop().remove()
+        for optimizer in self._replica.optimizers if rates and not self._hooks else ():
+            self._hooks += [
+                optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
+                optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
+            ]
+
+    def _before_step(self, *_: Any) -> None:
+        if self._replaced or self._replica.settled:
+            return
+        for group, rates in zip(_groups(self._replica.optimizers), self._held, strict=False):
+            for key, numbers in rates:
+                if numbers and group.get(key) is not None:
+                    self._replaced.append((group, key, group[key]))
+                    group[key] = _like(group[key], numbers)
+
+    def _after_step(self, *_: Any) -> None:
+        while self._replaced:
+            group, key, value = self._replaced.pop()
+            group[key] = value

@@ -1,0 +1,254 @@
+"""The loops of a DiLoCo job. The members begin and end each one together, with equal weights."""
+
+import contextlib
+import pathlib
+from collections.abc import Generator, Iterator
+from typing import Any, cast
+
+from papilio._diloco.rounds.batch_group import BatchGroup, open_batch_group
+from papilio._diloco.rounds.dealer import ShardDealer, UnitDealer, batch_size_of, open_dealer
+from papilio._diloco.rounds.member import Member
+from papilio._diloco.rounds.rounds import AHEAD
+from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._diloco.rules.meeting_rules import Outcome, Waits
+from papilio._job.data.order import Order
+from papilio._job.place import Place
+
+
+class DiLoCoLoops:
+    def __init__(self, training: DiLoCoTraining, member: Member, samples: int) -> None:
+        self._training = training
+        self._job = training.job
+        self._loop = training.loop
+        self._membership = training.membership
+        self._replica = training.replica
+        self._member = member
+        self._samples = samples  # per step
+        self._dealt = 0  # samples, in the step under way
+        self._dealer: UnitDealer | ShardDealer | None = None
+        self._same: BatchGroup | None = None  # of the latest job.batches()
+        self._finished = False  # since the last step
+        training.before_update = self._begin_own_loop
+
+    def is_finished(self) -> bool:
+        return self._finished and not self._loop.running
+
+    def set_step(self, step: int) -> None:
+        if not self._replica.settled:
+            raise RuntimeError("papilio: with DiLoCo, set job.step before the loop, on all ranks")
+        position = self._job.position
+        self._replica.step = position.step = position.saved_step = step
+
+    # Between the settled state and training.
+
+    def _begin_own_loop(self) -> None:
+        if self._replica.settled and not self._loop.running and self._job.keep_together():
+            self._loop.place = ""
+            self._training.equalize()
+            self._start()
+
+    def _begin_loop(self) -> None:
+        self._loop.attempted = False
+        self._training.equalize()
+        order = self._job.order
+        # This also waits for ranks that still evaluate or save.
+        units = self._membership.gather(order.source.unit * order.accumulate if order else 1)
+        self._replica.totals.unit = next(iter(units.validators.values()))
+        if order and self._job.settings.audit:
+            sizes = self._membership.gather(batch_size_of(order)).validators
+            self._replica.totals.batch = min(sizes.values())
+        self._loop.in_place = self._job.boundary(self._loop.place)
+        if self._loop.saver.due:
+            self._loop.saver.save_or_log()
+        self._start()
+
+    def _start(self) -> None:
+        self._finished = False
+        if self._loop.in_place:
+            if order := self._job.order:
+                ahead = AHEAD * self._training.every * len(self._membership.members)
+                self._dealer = open_dealer(
+                    order, self._training, self._member.handoff, ahead, self._same
+                )
+            self._member.start(self._loop.place)
+
+    def rejoin(self) -> None:
+        """Does nothing while the rounds' thread runs, which notices an eviction by itself."""
+        if self._replica.settled and not self._membership.joined:
+            self._replica.between_steps()
+            if not self._membership.was_member:
+                self._replica.clear_damage()
+            self._loop.in_place = self._job.boundary(self._loop.place)
+            self._start()
+
+    def _handle(self, outcome: Outcome) -> None:
+        if outcome == Outcome.OUTSIDE:
+            if self._membership.joined:  # evicted at a boundary, which the backend has not seen
+                self._membership.on_evicted(self._job.local_steps)
+            self.rejoin()
+
+    def _end_step(self) -> None:
+        self._training.on_local_step()
+        self._handle(self._member.after_step())
+
+    def _settle(self, stops: bool = False, finishes: bool = False) -> None:
+        while not self._replica.settled:
+            if stops:
+                self._member.handoff.stop()
+            if finishes:
+                self._member.handoff.finish()
+            self._handle(self._member.wait(Waits.FOR_END))
+
+    def _finish(self, loop: str) -> None:
+        self._member.role.finish(loop)
+        self._finished = self._loop.in_place = True
+
+    def finish(self) -> None:
+        if self._loop.running not in ([], ["epochs"]):
+            raise RuntimeError(f"papilio: leave job.{self._loop.running[-1]}() before job.finish()")
+        if self._loop.running:
+            self._settle()
+        elif not self._finished:
+            self._training.prepare(before_step=True)
+            if not self._loop.place:  # other members may have made steps
+                self._begin_own_loop()
+            if Place.parse(self._loop.place).counts_steps and not self._replica.settled:
+                self._member.handoff.stop(at_step=self._replica.step)
+            self._settle(stops=True, finishes=True)
+            self._finish(self._loop.place or "the script's own loop")
+
+    def save(self) -> pathlib.Path | None:
+        if self._replica.settled or self._job.settings.checkpoint is None:
+            return self._loop.save()
+        self._member.handoff.want_save(True)
+        has_left = self._loop.place and not self._loop.running  # it may exit next
+        if has_left and not (self._job.is_miner or self._replica.in_lockstep):
+            self._member.await_save()
+        return None
+
+    # The loops.
+
+    def on_step(self) -> None:
+        self._loop.require_batches()
+        if not (self._replica.settled or self._member.handoff.replays):
+            self._member.count(self._dealt if self._dealer else self._samples)
+        self._dealt = 0
+        if not self._loop.running:
+            # The script steps its scheduler later, so the schedule is still that of the old step.
+            if not self._replica.settled:
+                self._end_step()
+            elif self._loop.in_place:
+                self.rejoin()
+        if self._loop.running != ["steps"]:
+            self._replica.step += 1
+
+    @contextlib.contextmanager
+    def _run(self, kind: str, name: str = "") -> Iterator[None]:
+        if kind == "batches" and self._loop.running == ["steps"]:
+            raise RuntimeError(
+                "papilio: with DiLoCo, job.batches() cannot run inside job.steps(). Put it inside "
+                "job.epochs(), or draw random batches"
+            )
+        if not self._loop.running or self._loop.running == ["epochs"]:
+            self._settle()  # the previous loop may have ended with `break`
+        with self._loop.run(kind):
+            if len(self._loop.running) == 1:
+                self._training.prepare(before_step=True)
+                self._job.definition.begin_loop(name)
+                self._training.update_hooks()
+            yield
+
+    def steps(self, total: int) -> Iterator[int]:
+        replica = self._replica
+        with self._run("steps", f"job.steps({total})"):
+            self._loop.place = f"job.steps({total})"
+            if self._job.only_serves(self._loop.place):
+                return self._finish(self._loop.place)
+            self._begin_loop()
+            while replica.step < total and self._loop.in_place:
+                yield replica.step
+                replica.step += 1
+                if self._loop.attempted and replica.step < total:
+                    if self._member.host.any(self._member.handoff.stops):
+                        break
+                    self._end_step()
+            self._settle(stops=True)
+            if replica.step < total and not self._loop.is_shared:
+                self._loop.refuse()
+            self._finish(self._loop.place)
+
+    def epochs(self, total: int) -> Iterator[int]:
+        name = f"job.epochs({total})"
+        with self._run("epochs", name):
+            if self._job.only_serves(name):
+                return self._finish(name)
+            for epoch in self._loop.epochs(total, name):
+                self._member.was_finished = False
+                yield epoch
+                self._settle()
+                has_ended = Place.parse(self._job.position.place).is_end and self._loop.is_shared
+                # In both cases, this member had no batch at which it could break with the others.
+                if self._member.was_finished or (has_ended and not self._loop.in_place):
+                    break
+            self._finish(name)
+
+    def batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Iterator[Any]:
+        self._same = open_batch_group(self._training, same)
+        with self._run("batches"):
+            outermost = len(self._loop.running) == 1
+            if outermost and self._job.only_serves("job.batches()"):
+                return self._finish("job.batches()")
+            yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
+            if outermost:
+                self._finish(self._loop.place)
+
+    def _deal(self, order: Order) -> Iterator[Any]:
+        self._training.gradients.watch(self._replica.weights.parameters)
+        try:
+            self._begin_loop()
+            while not self._replica.settled and (dealer := self._dealer):
+                if self._member.host.any(dealer.take()) or self._await_data(dealer):
+                    counts = not self._member.handoff.miner.in_trial
+                    self._training.prior.is_suspended = not counts
+                    for batch, samples in dealer.batches():
+                        self._dealt += 0 if self._member.handoff.data.follows else samples
+                        yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts)
+                    if self._loop.attempted:
+                        self._end_step()
+                if self._has_audit() and dealer is self._dealer:
+                    yield from self._replay(dealer)
+        finally:
+            self._dealer, self._dealt = None, 0
+            self._training.prior.is_suspended = False
+
+    def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
+        """Also returns, without data, for an audit or when the rounds have ended."""
+        member = self._member
+
+        def is_ready() -> bool:
+            return dealer.take() or (member.role.miners.has_audit() and not self._dealt)
+
+        if outcome := member.wait(Waits.FOR_DATA, is_ready):
+            self._handle(outcome)
+            return False
+        return not member.role.miners.replays or member.host.any(dealer.has_batches)
+
+    def _has_audit(self) -> bool:
+        """A replay must not begin while the script accumulates gradients."""
+        miners = self._member.role.miners
+        if not miners.replays or self._replica.settled:
+            return False
+        return self._member.host.any(miners.has_audit() and not self._dealt)
+
+    def _replay(self, dealer: UnitDealer | ShardDealer) -> Iterator[Any]:
+        def resume() -> bool:
+            self._handle(self._member.after_step())
+            return dealer is self._dealer and not self._replica.settled
+
+        with contextlib.closing(
+            cast(Generator, self._member.role.miners.replay(resume))
+        ) as batches:
+            for batch, weight in batches:
+                yield from self._loop.lend(batch, weight, lambda: None, counts=False)
+        if not self._replica.settled:
+            self._end_step()

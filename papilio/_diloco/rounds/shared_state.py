@@ -1,0 +1,122 @@
+"""The parts of the handoff that concern a member's data and a miner's updates."""
+
+import functools
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+from papilio._diloco.rules.shares import ENDLESS
+from papilio._diloco.rules.spans import Spans
+from papilio._job.data.shard_rules import Places
+
+_Method = TypeVar("_Method", bound=Callable)
+
+
+def locked(method: _Method) -> _Method:
+    """Runs the method under its object's ``changed``, which is reentrant."""
+
+    @functools.wraps(method)
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with self.changed:
+            return method(self, *args, **kwargs)
+
+    return cast(_Method, call)
+
+
+class DataState:
+    """How far this member is in its queue of units."""
+
+    def __init__(self, changed: threading.Condition) -> None:
+        self.changed = changed
+        self.deals = False  # job.batches() runs
+        self.by_shard = False
+        self.follows = False  # it loads the batches of another rank, and takes no units
+        self.stride = 1  # the units that fill whole steps
+        self.used = 0  # units at the front of the queue, like the next one
+        self.usable = 0
+        self.end = ENDLESS  # of the epoch, in units
+        self.horizon = 0  # the unit up to which the end of the epoch matters
+        self.places: Places = {}  # in the shards, of the unsent progress
+        self.resets = 0  # how often the progress was discarded
+        self.yields = False  # this member leaves its shards to others
+        self.audited: Spans = []  # the units that an audit may need
+
+    @property
+    def has_unit(self) -> bool:
+        return self.used < self.usable and not self.follows
+
+    # The training thread calls these.
+
+    @locked
+    def open(self, by_shard: bool, follows: bool, stride: int) -> None:
+        self.deals = True
+        self.by_shard = by_shard
+        self.follows = follows
+        self.stride = stride
+
+    @locked
+    def end_at(self, unit: int) -> None:
+        self.end = unit
+
+    @locked
+    def use(self, units: int) -> None:
+        """Takes units from the queue. A negative number puts them back."""
+        self.used += units
+
+    @locked
+    def replace_places(self, places: Places) -> Places:
+        """Returns the earlier places."""
+        earlier = self.places
+        self.places = places
+        return earlier
+
+    @locked
+    def reset(self) -> None:
+        self.used = 0
+        self.places = {}
+        self.resets += 1
+
+    # The background thread calls these.
+
+    @locked
+    def allow(self, usable: int, yields: bool) -> None:
+        self.usable = usable
+        self.yields = yields
+
+    @locked
+    def commit(self, units: int) -> None:
+        self.used -= units
+        self.usable -= units
+
+    @locked
+    def look_ahead_to(self, unit: int) -> None:
+        self.horizon = unit
+
+    @locked
+    def retain(self, audited: Spans) -> None:
+        self.audited = audited
+
+
+class MinerState:
+    """Whether a miner may send its progress, and whether that is a trial."""
+
+    def __init__(self, changed: threading.Condition) -> None:
+        self.changed = changed
+        self.blocked = False  # it cannot take an offer
+        self.awaits = False  # the result of its last offer
+        self.trial_is_next = False  # it begins with the next reset
+        self.in_trial = False  # it takes no results meanwhile
+
+    @locked
+    def block(self, blocked: bool, awaits: bool) -> None:
+        self.blocked = blocked
+        self.awaits = awaits
+
+    @locked
+    def end_trial(self, another_follows: bool) -> None:
+        self.in_trial = False
+        self.trial_is_next = another_follows
+
+    @locked
+    def on_reset(self, begins_trial: bool) -> None:
+        self.in_trial = begins_trial

@@ -1,1 +1,0 @@
-"""What `attach()` needs in addition when a replica has several ranks."""

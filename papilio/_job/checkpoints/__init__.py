@@ -1,0 +1,1 @@
+"""Writes, prunes and resumes the checkpoints of a job."""

@@ -1,0 +1,214 @@
+"""The continuous check: measures this rank for the judge, and carries out the verdicts."""
+
+import dataclasses
+import math
+import zlib
+from typing import Any
+
+import torch
+
+from papilio._backend.group.table import Table
+from papilio._errors import Diverged
+from papilio._job.checks.gradients import norm_of_gradients
+from papilio._job.checks.judge import Evidence, Judge, Row
+from papilio._job.transfer.sync import synchronize
+from papilio._membership.membership import Membership
+from papilio._state import modules, subclasses
+from papilio._state.checksum import checksum, pending_checksum, read
+from papilio._state.records import Record
+from papilio._state.replica import Replica
+
+_WINDOWS = 64
+_SMALLEST_WINDOW = 1 << 14  # elements
+_SKETCH = 13  # sums
+_ROUNDING = 1e-4  # relative, for float32 and float64
+_SPOILED_NORM = 1e15  # a float32 sum of squares overflows a little above this
+_MOST_REPAIRS, _REPAIRS_FORGOTTEN = 2, 10_000  # steps
+
+
+def why_replicas_may_differ(replica: Replica) -> str | None:
+    if any(getattr(module, "max_norm", None) for module in replica.model.modules()):
+        return "an embedding with max_norm changes its weights in the forward pass"
+    for ddp in replica.wrappers:
+        if set(ddp.parameters_to_ignore) & dict(ddp.module.named_parameters()).keys():
+            return "DDP ignores some parameters"
+        if any(hasattr(state, "start_localSGD_iter") for _, state in ddp._comm_hooks):
+            return "post-local SGD lets replicas differ"
+    return None
+
+
+def _weights_of(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    return modules.scales(model) | dict(model.named_parameters())
+
+
+class _Windows:
+    """Cuts the parameters into up to 64 windows, of which each step compares one."""
+
+    def __init__(self, parameters: list[torch.Tensor]) -> None:
+        plain = [(p, i, t.numel()) for p in parameters for i, t in enumerate(subclasses.plain(p))]
+        size = max(_SMALLEST_WINDOW, -(-sum(numel for *_, numel in plain) // _WINDOWS))
+        self._windows: list[list[tuple[torch.Tensor, int, slice]]] = [[]]
+        room = size
+        for parameter, index, numel in plain:
+            start = 0
+            while start < numel:
+                if room == 0:
+                    self._windows.append([])
+                    room = size
+                stop = min(numel, start + room)
+                self._windows[-1].append((parameter, index, slice(start, stop)))
+                start, room = stop, room - (stop - start)
+
+    def at(self, count: int) -> list[torch.Tensor]:
+        """The first step compares all windows."""
+        chosen = [self._windows[count % len(self._windows)]] if count else self._windows
+        return [
+            subclasses.plain(parameter)[index].detach().reshape(-1)[part]
+            for window in chosen
+            for parameter, index, part in window
+        ]
+
+
+def _sketch(window: list[torch.Tensor]) -> tuple[float, list[float]]:
+    """Returns a tolerance, and sums whose distance estimates the distance of windows."""
+    sums, tolerance = torch.zeros(_SKETCH, dtype=torch.float64, device="cpu"), 0.0
+    for part in window:
+        values = (torch.view_as_real(part) if part.is_complex() else part).cpu().double().flatten()
+        sums += (
+            torch.nn.functional.pad(values, (0, -len(values) % _SKETCH)).view(-1, _SKETCH).sum(0)
+        )
+        if part.is_floating_point() or part.is_complex():
+            error = max(_ROUNDING, 4 * torch.finfo(part.dtype).eps) * values.norm().item()
+            tolerance = math.hypot(tolerance, error)
+    return tolerance, sums.tolist()
+
+
+def _row_of_replica(shards: list[Row]) -> Row:
+    norms, scales, weights, settings = zip(*shards, strict=True)
+    norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
+    return Row(norm, scales[0], hash(weights), hash(settings))
+
+
+def _evidence_of_replica(shards: list[Evidence]) -> Evidence:
+    tolerance = math.hypot(*(one.tolerance for one in shards))
+    sketch = [value for one in shards for value in one.sketch]
+    return Evidence(any(one.spoiled for one in shards), tolerance, sketch)
+
+
+@dataclasses.dataclass
+class _OwnBans(Record):
+    """The check lifts only the bans that it has imposed, and never the user's."""
+
+    ranks: set[int] = dataclasses.field(default_factory=set)
+
+
+class Check:
+    """The judge compares replicas, and knows a sharded one by its first rank."""
+
+    def __init__(self, membership: Membership, replica: Replica, norm_limit: float) -> None:
+        self.judge = Judge(norm_limit)
+        self.clipped = False  # reducers bound each gradient, and drop those that are not finite
+        self._membership = membership
+        self._replica = replica
+        self._bans = _OwnBans()
+        self._windows: _Windows | None = None
+        self._resync = self._lacks = self._diverged = False
+        self._repairs: list[int] = []  # the steps at which this rank had diverged
+        replica.runtime |= {"judge": self.judge, "bans": self._bans}
+
+    def _window(self) -> list[torch.Tensor]:
+        if self._windows is None:
+            self._replica.reshard()
+            models = self._replica.wrappers or [self._replica.model]
+            self._windows = _Windows([t for one in models for t in _weights_of(one).values()])
+        return self._windows.at(self.judge.count)
+
+    def row(self, norm: float | torch.Tensor, scaler: Any) -> Row:
+        """This is the step's only wait for the GPU."""
+        scale = (scaler.get_scale() if scaler._scale is None else scaler._scale) if scaler else 0.0
+        norm, scale, weights = read([norm, scale, pending_checksum(self._window())])
+        settings = repr(sorted(self._replica.hyperparameters().items())).encode()
+        return Row(norm / (scale or 1), scale, int(weights), zlib.crc32(settings))
+
+    def decide(self, table: Table[Row], scaler: Any) -> bool:
+        """A collective. Returns True if the step must be skipped."""
+        membership, layout = self._membership, self._membership.layout
+        rows = {r: _row_of_replica(one) for r, one in layout.by_replica(table.everyone).items()}
+        evidence = {}
+        if self.judge.needs_evidence(rows):
+            spoiled = norm_of_gradients(self._replica.parameters()) > _SPOILED_NORM
+            spoiled |= self.clipped and not scaler  # a dropped NaN calls for a repair all the same
+            more = membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
+            evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
+        if not membership.joined:
+            return False
+        verdict = self.judge.judge(rows, evidence, membership.returned, table.miners, self.clipped)
+        outcome = "is skipped" if verdict.skip else "is applied"
+        for finding in verdict.findings:
+            message = finding.describe("the replica of rank" if layout.sharded else "rank")
+            membership.say(f"{message}; step {self._replica.position.step} {outcome}")
+        if verdict.scale is not None:
+            scaler._scale.fill_(verdict.scale)
+        self._update_bans()
+        self._resync |= verdict.resync
+        self._lacks |= membership.rank in layout.expand(verdict.repair)
+        self._diverged |= membership.rank in layout.expand(verdict.diverged)
+        return verdict.skip
+
+    def _update_bans(self) -> None:
+        group = self._membership.group
+        excluded = self._membership.layout.expand(self.judge.excluded)
+        for rank in self._bans.ranks - excluded:
+            group.unban(rank)
+            self._bans.ranks.remove(rank)
+        for rank in excluded - self._bans.ranks:
+            if rank not in group.bans():
+                group.ban(rank, "its gradients failed the check", None)
+                self._bans.ranks.add(rank)
+
+    def compare_everything(self) -> None:
+        """Call it on all members. The next ``repair()`` then compares their whole state."""
+        self._resync = True
+
+    def repair(self) -> bool:
+        """A collective between two steps. Returns whether this rank took over the state."""
+        resync, lacks, diverged = self._resync, self._lacks, self._diverged
+        self._resync = self._lacks = self._diverged = False
+        if not resync or not self._membership.joined:
+            return False
+        before = self._inventory() if diverged else {}
+        received = synchronize(self._membership, self._replica, lacks)
+        self._windows = None  # a quantized layer may have replaced its scales
+        if received and diverged:
+            self._report(before)
+        return received
+
+    def _inventory(self) -> dict[str, Any]:
+        self._replica.reshard()
+        named = _weights_of(self._replica.model).items()
+        return self._replica.hyperparameters() | {name: checksum([p]) for name, p in named}
+
+    def _report(self, before: dict[str, Any]) -> None:
+        rank, step = self._membership.rank, self._replica.position.step
+        differences = (
+            f"{name} ({before.get(name)} instead of {value})" if isinstance(value, str) else name
+            for name, value in self._inventory().items()
+            if before.get(name) != value
+        )
+        unknown = "the learning rate or another hyperparameter"
+        if self._membership.layout.sharded:
+            unknown = "a hyperparameter or another shard of its replica"
+        what = next(differences, unknown)
+        self._repairs = [*(old for old in self._repairs if step - old < _REPAIRS_FORGOTTEN), step]
+        if len(self._repairs) <= _MOST_REPAIRS:
+            return self._membership.say(f"rank {rank} differed from the others in {what}")
+        self._membership.withdraw()
+        error = Diverged(
+            f"papilio: rank {rank} differs from the others in {what}, although it was repaired "
+            f"{_MOST_REPAIRS} times. All ranks must update the model alike: derive schedules from "
+            "job.step, and loop with job.steps(), or with job.epochs() and job.batches(). If the "
+            "program does so, test this host's memory. If replicas are meant to differ, pass "
+            "check=False to attach()"
+        )
+        error.ranks, error.reason = (rank,), "corrupt"
+        raise error

@@ -1,0 +1,209 @@
+"""The rules of the continuous check. They are pure, so all members reach the same verdict."""
+
+import dataclasses
+import math
+import statistics
+from collections.abc import Collection
+from typing import NamedTuple
+
+from papilio._job.checks.findings import Finding, Kind
+from papilio._job.transfer.donors import prevailing
+from papilio._state.records import Record
+
+_FIRST_TERM = 4  # clean steps that an excluded rank has to show; each relapse doubles it
+_TERM_HALVES = 1000  # steps
+_RUNNING = 8  # steps in a row before zeros or overflows are blamed on a rank
+_WARN_RATIO = 100.0
+_EARLY_STEPS, _EARLY_MARGIN = 8, 100.0  # the first norms say little about the usual range
+_LONGEST_ROUNDING_INTERVAL = 1024  # steps
+
+
+class Row(NamedTuple):
+    """What each member reports before an optimizer step."""
+
+    norm: float  # of its own unscaled gradient; inf if not finite, negative without one
+    scale: float  # of its GradScaler; 0 without one
+    weights: float  # a checksum of this step's window of the parameters
+    hyperparameters: float
+
+
+class Evidence(NamedTuple):
+    """What each member adds when the rows are suspicious."""
+
+    spoiled: bool  # the averaged gradient is not finite
+    tolerance: float  # the distance between two sketches that rounding can explain
+    sketch: list[float]  # of the window
+
+
+@dataclasses.dataclass
+class Verdict:
+    skip: bool = False  # the averaged gradient must not be applied
+    culprits: set[int] = dataclasses.field(default_factory=set)  # their gradients are in it
+    resync: bool = False
+    repair: set[int] = dataclasses.field(default_factory=set)  # these must take over the state
+    diverged: set[int] = dataclasses.field(default_factory=set)  # those of them that differ
+    scale: float | None = None  # the loss scale to return to
+    findings: list[Finding] = dataclasses.field(default_factory=list)
+
+
+@dataclasses.dataclass
+class Judge(Record):
+    norm_limit: float
+    count: int = 0
+    peak: float = 0.0  # the largest norm that was accepted
+    excluded: dict[int, int] = dataclasses.field(default_factory=dict)  # clean steps still owed
+    terms: dict[int, int] = dataclasses.field(default_factory=dict)
+    zeros: dict[int, int] = dataclasses.field(default_factory=dict)
+    overflows: dict[int, list[float]] = dataclasses.field(default_factory=dict)  # their scales
+    rounding_interval: int = 1
+    next_rounding_resync: int = 0
+
+    @property
+    def limit(self) -> float:
+        """The norm beyond which an update is not accepted."""
+        margin = _EARLY_MARGIN if self.count <= _EARLY_STEPS else 1
+        return self.peak * self.norm_limit * margin if self.peak else math.inf
+
+    def needs_evidence(self, rows: dict[int, Row]) -> bool:
+        overflow = any(row.norm == math.inf for r, row in rows.items() if r not in self.excluded)
+        return overflow or len({row.weights for row in rows.values()}) > 1
+
+    def judge(
+        self,
+        rows: dict[int, Row],
+        evidence: dict[int, Evidence],
+        returned: Collection[int],
+        miners: Collection[int] = (),
+        clipped: bool = False,
+    ) -> Verdict:
+        """Miners are judged, but count in no majority. If their gradients are ``clipped``, they
+        cannot make the others skip a step either."""
+        verdict = Verdict()
+        trusted = {rank: row for rank, row in rows.items() if rank not in miners} or rows
+        rows = trusted | rows  # validators come first
+        self.count += 1
+        if self.count % _TERM_HALVES == 0:
+            self.terms = {r: term // 2 for r, term in self.terms.items() if term > _FIRST_TERM}
+        if trusted.keys() <= self.excluded.keys():
+            self.excluded = {
+                r: n for r, n in self.excluded.items() if r in rows and r not in trusted
+            }
+        self._judge_weights(rows, trusted, evidence, returned, verdict)
+        self._judge_hyperparameters(rows, trusted, returned, verdict)
+        spoiled = any(one.spoiled for rank, one in evidence.items() if rank in trusted)
+        peak = self._judge_norms(rows, trusted, spoiled, verdict)
+        verdict.skip = any(rank in trusted or not clipped for rank in verdict.culprits)
+        if not verdict.skip:
+            self.peak = max(self.peak, peak)
+        verdict.repair |= verdict.diverged
+        if verdict.repair >= trusted.keys():  # some rank has to be the donor
+            verdict.repair = set(verdict.diverged)
+        verdict.resync |= bool(verdict.repair)
+        return verdict
+
+    def _judge_weights(
+        self,
+        rows: dict[int, Row],
+        trusted: dict[int, Row],
+        evidence: dict[int, Evidence],
+        returned: Collection[int],
+        verdict: Verdict,
+    ) -> None:
+        if len({row.weights for row in rows.values()}) == 1:
+            return
+
+        def agree(one: int, other: int) -> bool:
+            if rows[one].weights == rows[other].weights:
+                return True
+            if one not in evidence or other not in evidence:
+                return False
+            distance = math.dist(evidence[one].sketch, evidence[other].sketch)
+            return distance <= min(evidence[one].tolerance, evidence[other].tolerance)
+
+        finite = [r for r in evidence if r in trusted and math.isfinite(evidence[r].tolerance)]
+        camps = {rank: next(other for other in rows if agree(rank, other)) for rank in rows}
+        common = prevailing({rank: camps[rank] for rank in finite or trusted}, returned)
+        for rank in (rank for rank in rows if camps[rank] != common):
+            verdict.culprits |= {rank} - self.excluded.keys()
+            verdict.diverged.add(rank)
+            verdict.findings.append(Finding(rank, Kind.WEIGHTS, {"other": common}))
+        if not verdict.diverged and self.count >= self.next_rounding_resync:
+            verdict.resync = True
+            self.rounding_interval = min(4 * self.rounding_interval, _LONGEST_ROUNDING_INTERVAL)
+            self.next_rounding_resync = self.count + self.rounding_interval
+
+    def _judge_hyperparameters(
+        self,
+        rows: dict[int, Row],
+        trusted: dict[int, Row],
+        returned: Collection[int],
+        verdict: Verdict,
+    ) -> None:
+        values = {r: row.hyperparameters for r, row in rows.items() if r not in verdict.diverged}
+        if len(set(values.values())) == 1:
+            return
+        votes = {rank: value for rank, value in values.items() if rank in trusted}
+        # Ranks that returned together can agree on a wrong schedule, so they do not outvote others.
+        common = prevailing({r: v for r, v in votes.items() if r not in returned} or votes, ())
+        for rank in (rank for rank in values if values[rank] != common):
+            verdict.diverged.add(rank)
+            verdict.findings.append(Finding(rank, Kind.HYPERPARAMETERS, {}))
+
+    def _judge_norms(
+        self, rows: dict[int, Row], trusted: dict[int, Row], spoiled: bool, verdict: Verdict
+    ) -> float:
+        """Returns the largest finite norm that counts."""
+        norms = {rank: row.norm for rank, row in rows.items() if row.norm >= 0}
+        counted = [norm for r, norm in norms.items() if r in trusted and r not in self.excluded]
+        median = statistics.median_low(counted) if counted else math.inf
+        if median == math.inf:  # the model diverges or the loss scale is too high: nobody's fault
+            return 0.0
+        # The median alone would blame the only rank with a hard batch once the loss is near zero.
+        usual = max(median, self.peak) or math.inf
+        limit = usual * self.norm_limit * (_EARLY_MARGIN if self.count <= _EARLY_STEPS else 1)
+        for rank, norm in norms.items():
+            self._count_zeros(rank, norm == 0 < median, verdict)
+            if norm < math.inf:
+                self.overflows.pop(rank, None)
+            if rank in self.excluded:
+                self._serve(rank, norm < limit)
+            elif norm == math.inf:
+                if spoiled:
+                    scale = trusted.get(rank, trusted[min(trusted)]).scale
+                    self._judge_overflow(rank, scale, verdict)
+            elif norm > min(limit, _WARN_RATIO * usual):
+                facts = {"norm": norm, "ratio": norm / usual, "limit": self.norm_limit}
+                if norm > limit:
+                    self._exclude(Finding(rank, Kind.NORM, facts), verdict)
+                else:
+                    verdict.findings.append(Finding(rank, Kind.NORM, facts))
+        return max(norm for norm in counted if norm < math.inf)
+
+    def _count_zeros(self, rank: int, zero: bool, verdict: Verdict) -> None:
+        self.zeros[rank] = self.zeros.get(rank, 0) + 1 if zero else 0
+        if self.zeros[rank] == _RUNNING:  # masked batches are legitimate, so this only warns
+            verdict.findings.append(Finding(rank, Kind.ZEROS, {"count": _RUNNING}))
+
+    def _judge_overflow(self, rank: int, scale: float, verdict: Verdict) -> None:
+        if not scale:
+            return self._exclude(Finding(rank, Kind.NOT_FINITE, {}), verdict)
+        scales = self.overflows.setdefault(rank, [])
+        scales.append(scale)
+        if len(scales) >= _RUNNING and scale <= 1:
+            verdict.scale = self.overflows.pop(rank)[0]
+            self._exclude(Finding(rank, Kind.OVERFLOWS, {}), verdict)
+
+    def _exclude(self, finding: Finding, verdict: Verdict) -> None:
+        rank = finding.rank
+        term = 2 * self.terms[rank] if rank in self.terms else _FIRST_TERM
+        self.terms[rank] = self.excluded[rank] = term
+        verdict.culprits.add(rank)
+        verdict.repair.add(rank)
+        verdict.findings.append(finding._replace(term=term))
+
+    def _serve(self, rank: int, clean: bool) -> None:
+        self.excluded[rank] = (
+            self.excluded[rank] - 1 if clean else self.terms.get(rank, _FIRST_TERM)
+        )
+        if self.excluded[rank] == 0:
+            del self.excluded[rank]

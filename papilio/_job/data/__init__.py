@@ -1,0 +1,1 @@
+"""Which rank trains on which samples, and how a loader is made to follow that."""

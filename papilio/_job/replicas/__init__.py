@@ -1,0 +1,1 @@
+"""What a job needs in addition when a replica has several ranks."""

@@ -1,0 +1,51 @@
+"""Whose state prevails, and who sends it to whom. The rules are pure, so all members agree."""
+
+import collections
+from collections.abc import Collection, Hashable, Mapping
+from typing import NamedTuple, TypeVar
+
+from papilio._backend.group.layout import Layout
+from papilio._backend.group.table import Table
+
+LACKS = -1  # instead of a digest
+MOST_DONORS = 3
+_Value = TypeVar("_Value", bound=Hashable)
+
+
+class Transfer(NamedTuple):
+    """Among the ranks that hold one shard."""
+
+    digest: int
+    donors: list[int]
+    receivers: list[int]
+
+
+def prevailing(values: Mapping[int, _Value], returned: Collection[int]) -> _Value:
+    """The most common value. A tie goes to a rank that never left, and then to the lowest one."""
+    counts = collections.Counter(values.values())
+    return values[min(values, key=lambda rank: (-counts[values[rank]], rank in returned, rank))]
+
+
+def plan(digests: Table[int], layout: Layout, returned: Collection[int]) -> list[Transfer] | None:
+    """Returns a transfer for each shard, or None if no validator holds one of the shards."""
+    transfers = []
+    for ranks in layout.counterparts:
+        theirs = {rank: digests.everyone[rank] for rank in ranks if rank in digests.everyone}
+        votes = {r: one for r, one in theirs.items() if one != LACKS and r not in digests.miners}
+        if not votes:
+            return None
+        common = prevailing(votes, returned)
+        donors = sorted((r for r in votes if votes[r] == common), key=lambda r: r in returned)
+        receivers = [rank for rank in theirs if theirs[rank] != common]
+        transfers.append(Transfer(common, donors[:MOST_DONORS], receivers))
+    return transfers
+
+
+def busiest(
+    ranks: Collection[int],
+    work: Mapping[int, float],
+    excluded: Collection[int],
+    returned: Collection[int],
+) -> int:
+    """A tie goes to a rank that never left, and then to the lowest one."""
+    return min(ranks, key=lambda r: (r in excluded, -work.get(r, 0), r in returned, r))

@@ -1,0 +1,181 @@
+"""A miner's data and unsent work in one stage. The handoff's lock guards it."""
+
+import json
+
+from papilio._diloco.rounds.dealer import batch_size_of
+from papilio._diloco.rounds.handoff import Handoff
+from papilio._diloco.rounds.host import Host, ShardedHost
+from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._diloco.rules import spans
+from papilio._diloco.rules.meeting_rules import Waits
+from papilio._diloco.rules.shares import ENDLESS
+from papilio._miners.replay.replayable import require_replayable
+from papilio._miners.rules import messages
+from papilio._miners.rules.follower import Follower
+from papilio._miners.rules.lending import TRIAL_STEPS
+from papilio._miners.rules.messages import LEAST_STEPS, Claim, Lease, News, Part, Report
+from papilio._miners.rules.recipe import Recipe
+
+_HORIZON = 64  # rounds of data beyond its own, in which a miner looks for the end of the epoch
+
+
+class Outbox:
+    def __init__(
+        self, training: DiLoCoTraining, handoff: Handoff, key: int, stage: int, news: News
+    ) -> None:
+        self.stage = stage
+        self.follower = Follower(key, news.openings)
+        self.unsent: Claim | None = None  # of the offer; only a host's first rank has one
+        self._replica, self._position = training.replica, training.job.position
+        self._shares, self._rank = training.replica.shares, training.membership.rank
+        self._handoff, self._news = handoff, news._replace(every=training.every)
+        self._own_places: dict[int, int] = {}  # what it has sent of each shard, under this lease
+        self._steps = 0  # since the last round began
+        self._repeatable = training.repeatable
+        self._is_replayed = bool(training.job.settings.audit and training.job.order)
+        self._setup = Recipe()
+        if self._is_replayed and (order := training.job.order):
+            require_replayable(training, order)
+            self._setup = Recipe(batch=batch_size_of(order), accumulate=order.accumulate)
+        self._has_merged(self._replica.totals.rounds)
+        self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
+        handoff.miner.block(True, awaits=False)
+
+    def _has_merged(self, round: int, carries: bool = False) -> None:
+        """The next update begins with these weights, and keeps the rates of their round."""
+        self._merges = [(0, round)]
+        self._carries = carries
+        self._repeatable.hold_rates(self._repeatable.rates_of_round() if self._is_replayed else [])
+
+    @property
+    def _is_long(self) -> bool:
+        """Whether the progress may be sent although the miner could train on."""
+        is_short = self._news.replays and self._handoff.steps < LEAST_STEPS
+        return not (self._handoff.miner.in_trial or is_short)
+
+    def _taken(self) -> spans.Spans:
+        return spans.split(self._shares.held.get(self._rank, []), self._handoff.data.used)[0]
+
+    # On the thread that talks to the home.
+
+    def on_news(self, news: News, lease: Lease | None) -> None:
+        handoff, follower = self._handoff, self.follower
+        if news.stage != self.stage:
+            return
+        self._news = news
+        if news.stops:
+            handoff.stop()
+        if follower.on_news(news):
+            self._steps = 0
+        if lease and follower.on_lease(lease):
+            handoff.reject()
+            handoff.miner.end_trial(another_follows=lease.trial)
+            self.unsent = None
+            self._own_places = {}
+        self._shares.free = [(news.cursor, ENDLESS)]  # a stream keeps what may still be dealt
+        if not self._position.shards:
+            self._position.cursor = news.cursor * self._shares.size
+        self.update()
+
+    def update(self) -> None:
+        """Lets the training thread see the lease."""
+        handoff, follower, lease = self._handoff, self.follower, self.follower.lease
+        rounds, has_progress = (
+            self._replica.totals.rounds,
+            bool(handoff.steps or handoff.data.places),
+        )
+        blocked = handoff.rejected or not follower.may_send(rounds)
+        handoff.miner.block(blocked, follower.awaits(rounds))
+        is_done = handoff.waits == Waits.FOR_END or (
+            handoff.waits and lease and (lease.dry or lease.trial)
+        )
+        answers = follower.asked and self._is_long
+        handoff.ask(has_progress and not blocked and bool(answers or is_done))
+        taken = self._taken()
+        unused = [] if handoff.rejected else follower.unused(taken, handoff.data.end)
+        yields = handoff.rejected or follower.has_tried
+        self._shares.held[self._rank] = taken + unused
+        handoff.data.allow(handoff.data.used + spans.length(unused), yields)
+        if unused:
+            handoff.data.look_ahead_to(2 * unused[-1][1] + _HORIZON * self._news.every)
+        if lease and handoff.data.by_shard:
+            fresh = set(spans.units(unused))
+            self._position.begun |= {
+                shard: max(done, self._own_places.get(shard, 0))
+                for shard, done in lease.starts
+                if shard in fresh
+            }
+
+    def report(self, overlap: bool) -> Report:
+        handoff, follower, news = self._handoff, self.follower, self._news
+        unused = handoff.data.usable - handoff.data.used
+        waits = handoff.waits if handoff.waits == Waits.FOR_END or not unused else Waits.NO
+        unsent = bool(
+            handoff.steps or handoff.data.places or handoff.offer or follower.has_unresolved
+        )
+        hungry = (
+            follower.hunger(unused, handoff.data.stride)
+            if handoff.data.deals and not handoff.rejected
+            else -1
+        )
+        # Without overlap, a miner that was late for a round cannot train until the next one.
+        stuck = not (overlap or news.collects) and follower.pending is not None
+        is_sent = follower.pending is not None and not handoff.miner.in_trial
+        due = (self._steps >= news.every and (self._is_long or is_sent)) or stuck
+        return Report(
+            *(self.stage, Waits.NO if handoff.rejected else waits, unsent, hungry),
+            *(news.openings if due else -1, handoff.data.stride, handoff.data.end),
+        )
+
+    # On the training thread.
+
+    def on_step(self) -> None:
+        self._steps += 1
+        self.update()
+        self._handoff.changed.notify_all()
+
+    @property
+    def is_due(self) -> bool:
+        handoff = self._handoff
+        enough = self._steps >= self._news.every and self._is_long
+        enough = handoff.steps >= TRIAL_STEPS if handoff.miner.in_trial else enough
+        return enough and bool(handoff.steps) and not (handoff.miner.blocked or handoff.waits)
+
+    def on_merged(self, has_results: bool, was_reset: bool) -> None:
+        steps, round = self._handoff.steps, self._replica.totals.rounds
+        if was_reset and self._is_replayed:
+            self._repeatable.reset_optimizers()
+        if was_reset or (has_results and not steps):
+            self._has_merged(round)
+        elif has_results:
+            self._merges.append((steps, round))
+        self._steps = 0 if was_reset else self._steps
+        self.update()
+        self._handoff.changed.notify_all()
+
+    def _is_cut_short(self, part: Part) -> bool:
+        """Whether the script has left its loop within a unit. A replay would use the whole unit,
+        so the miner gives that update up, and its data is dealt again."""
+        has_left = self._news.replays and self._handoff.waits == Waits.FOR_END
+        return has_left and part.samples < spans.length(part.spans) * self._shares.size
+
+    def offer(self, host: Host | ShardedHost) -> None:
+        """A collective of the host. Call it before the handoff's ``make_offer()``."""
+        handoff, follower = self._handoff, self.follower
+        places = [(shard, one.done, one.ended) for shard, one in handoff.data.places.items()]
+        used, kept = self._taken(), []
+        if handoff.data.by_shard:
+            used = [(shard, shard + 1) for shard, _, ended in places if ended]
+            kept = spans.without(self._taken(), used)
+            self._own_places |= {shard: done for shard, done, _ in places}
+        index, rows = host.share(json.dumps(follower.part(handoff.samples, used, places)))
+        self._shares.held[self._rank] = kept
+        handoff.data.use(spans.length(kept) - handoff.data.used)
+        mode = self._replica.model.training
+        recipe = self._setup._replace(merges=self._merges, carries=self._carries, training=mode)
+        if index == 0:
+            parts = [messages.read(Part, json.loads(row)) for row in rows]
+            steps = 0 if any(map(self._is_cut_short, parts)) else handoff.steps
+            self.unsent = follower.claim(steps, handoff.miner.in_trial, parts, recipe)
+        self._has_merged(self._merges[-1][1], carries=handoff.steps > 0)
+        handoff.miner.end_trial(another_follows=False)

@@ -1,0 +1,1 @@
+"""Repeats a miner's steps from its evidence, and compares the result with its update."""

@@ -1,0 +1,80 @@
+"""Stores a home's open segments beside their files, so that a restart continues its audits."""
+
+import contextlib
+import functools
+import json
+import os
+from typing import Any, NamedTuple
+
+from papilio._miners.replay.replay import Task
+from papilio._miners.replay.spool import Spool, Stored
+from papilio._miners.rules import messages
+from papilio._miners.rules.audits import Segment
+
+FORMAT = 1
+_INDEX = "segments.json"
+
+
+class Evidence(NamedTuple):
+    task: Task
+    samples: int  # that its data must have, or 0 if the validators only know their mean
+    update: Stored
+    starts: list[Stored]
+    previous: list[Stored]  # at most one
+
+    @property
+    def files(self) -> list[Stored]:
+        return [self.update, *self.starts, *self.previous]
+
+
+class Context(NamedTuple):
+    fingerprint: str  # of the script and the data, with which a replay is fair
+    run: str
+    round: int
+
+
+def save(spool: Spool, segments: list[Segment], context: Context) -> None:
+    """After an error, a restart pays the missing work at the miners' records."""
+
+    def encode(value: Any) -> Any:
+        return [value.name, value.checksum] if isinstance(value, Stored) else vars(value)
+
+    if not segments:
+        return spool.remove(_INDEX)
+    text = json.dumps({"format": FORMAT, **context._asdict(), "segments": segments}, default=encode)
+    with contextlib.suppress(OSError):
+        spool.write(f"{_INDEX}.new", 0, text.encode())
+        os.replace(spool.folder / f"{_INDEX}.new", spool.folder / _INDEX)
+
+
+def load(spool: Spool, context: Context) -> list[Segment]:
+    """Returns no segments if the index is missing or damaged, or if the job has changed."""
+    file_of = functools.cache(
+        lambda name, checksum: Stored(spool, os.path.basename(name), checksum)
+    )
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        index = json.loads((spool.folder / _INDEX).read_bytes())
+        if (index["format"], index["fingerprint"]) != (FORMAT, context.fingerprint):
+            return []
+        segments = [Segment(**fields) for fields in index["segments"]]
+        for segment in segments:
+            task, samples, update, *lists = segment.evidence
+            files = ([file_of(*entry) for entry in entries] for entries in lists)
+            segment.evidence = Evidence(
+                messages.read(Task, task), samples, file_of(*update), *files
+            )
+            # An older checkpoint deals some of the data again by itself.
+            in_model = index["run"] == context.run or index["round"] == context.round
+            segment.units = [(start, stop) for start, stop in segment.units if in_model]
+            segment.shards = [(*shard,) for shard in segment.shards if in_model]
+            segment.undoable *= in_model
+            segment.opened = min(segment.opened, context.round)
+        return segments
+    return []
+
+
+def remove_others(spool: Spool, segments: list[Segment]) -> None:
+    needed = {file.name for segment in segments for file in segment.evidence.files}
+    with contextlib.suppress(OSError):
+        for name in {*os.listdir(spool.folder)} - needed - ({_INDEX} if segments else set()):
+            spool.remove(name)

@@ -1,0 +1,99 @@
+"""Sets a validator's own training aside while its model replays the work of a miner."""
+
+import bisect
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from papilio._diloco.model.repeatable import OptimizerStates
+from papilio._diloco.model.replica import OuterReplica
+from papilio._job.transfer import sharing
+from papilio._miners.replay.similarity import Block
+from papilio._state import companions, dtensors, rng, subclasses
+from papilio._state.snapshot import unpack
+
+_LARGE = 1 << 18  # elements of a frozen tensor
+
+
+def _companions(replica: OuterReplica) -> dict[str, Any]:
+    """The script's objects that a step may change, without the schedule and the data."""
+    return replica.followers() | {
+        name: thing
+        for name, thing in replica.things.items()
+        if name in replica.per_rank or isinstance(thing, torch.amp.GradScaler)
+        if not (isinstance(thing, DataLoader | Dataset) or companions.is_scheduler(thing))
+    }
+
+
+class SavedState:
+    """All that a step changes, except for the schedule, which replayed steps advance too.
+
+    The ranks of a host create and restore it together.
+    """
+
+    def __init__(self, replica: OuterReplica) -> None:
+        replica.between_steps()
+        self._replica = replica
+        buffers = sharing.buffers_of(replica, skipped=replica.followers()).values()
+        self._tensors = [buffer.tensor for buffer in buffers]
+        # A teacher has the shapes of its student. The base of an adapter is too large to copy.
+        shapes = {parameter.shape for parameter in replica.weights.parameters}
+        trained = set(map(id, replica.weights.parameters))
+        self._base: list[torch.Tensor] = []
+        for parameter in replica.parameters():
+            local = dtensors.local(parameter)
+            if id(parameter) in trained:
+                self._tensors.append(parameter)
+            elif local.is_floating_point() and not subclasses.is_wrapper(local):
+                is_base = parameter.numel() > _LARGE and parameter.shape not in shapes
+                (self._base if is_base else self._tensors).append(local.detach())
+        self._base_digest = replica.snapshot({}, base=self._base).digest()
+        self._values = [dtensors.local(one).detach().to("cpu", copy=True) for one in self._tensors]
+        self._optimizers = OptimizerStates(replica.optimizers)
+        self._companions = _companions(replica)
+        self._packed = replica.snapshot(self._companions).pack()
+        self._modes = [(module, module.training) for module in replica.model.modules()]
+        self._generators = rng.global_state()
+
+    def restore(self) -> None:
+        replica = self._replica
+        replica.between_steps()
+        replica.load(unpack(self._packed), self._companions, "this rank")
+        self._optimizers.restore()
+        for tensor, values in zip(self._tensors, self._values, strict=True):
+            dtensors.local(tensor).detach().copy_(values)
+        for module, training in self._modes:
+            module.training = training
+        rng.restore_global(self._generators)
+        if replica.snapshot({}, base=self._base).digest() != self._base_digest:
+            replica.say_once(
+                "the script has changed a large frozen parameter during a replay, which is NOT "
+                "undone; make it a buffer, or change it only if job.counts is true"
+            )
+
+
+def write(replica: OuterReplica, flat: torch.Tensor, adds: bool) -> None:
+    """Sets the parameters to these values, or adds them."""
+    replica.between_steps()
+    own = replica.weights.own
+    own.find_masters()
+    for part in own.parts():
+        values = part.select(flat[part.place]).to(part.values.device)
+        part.values.add_(values) if adds else part.values.copy_(values)
+    own.update_masters()
+
+
+def read(replica: OuterReplica, blocks: Sequence[Block]) -> list[torch.Tensor]:
+    """A collective of the ranks that share sharded parameters."""
+    replica.between_steps()
+    found = [torch.empty(one.rows * one.columns, dtype=torch.float64) for one in blocks]
+    for part in replica.weights.own.parts(gathers=True):
+        index = bisect.bisect_left(blocks, part.place.stop, key=lambda block: block.start) - 1
+        block = blocks[index]  # a tensor has only one
+        low, high = max(block.start, part.place.start), min(block.place.stop, part.place.stop)
+        if low < high:
+            theirs = part.values.reshape(-1)[low - part.place.start : high - part.place.start]
+            found[index][low - block.start : high - block.start] = theirs.cpu()
+    return found

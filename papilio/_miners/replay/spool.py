@@ -1,0 +1,100 @@
+"""Keeps arrays in files, because a validator holds several for each of its miners."""
+
+import contextlib
+import os
+import pathlib
+import secrets
+import weakref
+import zlib
+from collections.abc import Callable, Iterable
+
+import numpy as np
+
+from papilio._miners.transport.pieces import Coding
+
+Address = str  # a path, for the other processes of this host
+
+
+class Stored:
+    """Its file is deleted once nothing refers to it. Methods raise OSError."""
+
+    def __init__(self, spool: "Spool", name: str, checksum: int = 0) -> None:
+        self.name = name
+        self.checksum = checksum
+        self.address = str(spool.folder / name)
+        self._spool = spool
+        self._size = 0
+        weakref.finalize(self, spool.remove, name).atexit = False
+
+    def append(self, piece: bytes) -> None:
+        while True:
+            try:
+                self._spool.write(self.name, self._size, piece)
+                break
+            except OSError as error:
+                if not self._spool.make_room(error):
+                    raise
+        self._size += len(piece)
+        self.checksum = zlib.crc32(piece, self.checksum)
+
+    def read(self, index: int) -> np.ndarray:
+        return _read(self._spool.coding, self.address, index)
+
+    def is_intact(self) -> bool:
+        checksum = 0
+        with contextlib.suppress(OSError), open(self.address, "rb") as file:
+            while block := file.read(1 << 20):
+                checksum = zlib.crc32(block, checksum)
+            return checksum == self.checksum
+        return False
+
+
+class Spool:
+    """Thread-safe. ``coding`` is that of updates."""
+
+    def __init__(self, coding: Coding, folder: pathlib.Path) -> None:
+        self.coding = coding
+        self.folder = folder
+        self.make_room: Callable[[OSError], bool] = lambda error: False
+        self._process: int | None = os.getpid()  # a loader's worker must not delete files
+
+    def reserve(self) -> Stored:
+        return Stored(self, secrets.token_hex(8))
+
+    def store(self, pieces: Iterable[bytes]) -> Stored:
+        stored = self.reserve()
+        for piece in pieces:
+            stored.append(piece)
+        return stored
+
+    def write(self, name: str, offset: int, data: bytes) -> None:
+        if not offset:
+            self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with open(self.folder / name, "r+b" if offset else "wb") as file:
+            file.seek(offset)
+            file.write(data)
+
+    def remove(self, name: str) -> None:
+        if self._process == os.getpid():
+            with contextlib.suppress(OSError):
+                (self.folder / name).unlink()
+
+    def close(self) -> None:
+        """Leaves the remaining files to the next process."""
+        self._process = None
+        with contextlib.suppress(OSError):
+            self.folder.rmdir()
+
+
+def _read(coding: Coding, address: Address, index: int) -> np.ndarray:
+    size = coding.last if index == len(coding.places) - 1 else coding.stride
+    with open(address, "rb", buffering=0) as file:
+        piece = os.pread(file.fileno(), size, index * coding.stride)
+    if len(piece) < size:
+        raise OSError(f"{address} is truncated")
+    return coding.decode(index, piece)
+
+
+def add_to(values: np.ndarray, coding: Coding, address: Address, factor: float = 1.0) -> None:
+    for index, place in enumerate(coding.places):
+        values[place] += factor * _read(coding, address, index)

@@ -1,0 +1,1 @@
+"""The pure rules for the data, updates, audits and pay of miners."""

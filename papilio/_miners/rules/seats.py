@@ -1,0 +1,95 @@
+"""What the validators know about each miner, and what they tell each other about their own."""
+
+import dataclasses
+from typing import NamedTuple
+
+from papilio._miners.rules.messages import Part, Report
+from papilio._miners.rules.standings import ShardRanges, Verdict
+
+LATE = "its update has not arrived in time"
+NEWCOMER = "it has not passed its trial yet"
+ABSENT = "it is not connected"
+INVALID = "it has claimed data that it was not dealt"
+STALE = "it has trained on weights that are too old for an audit"
+ZERO = "its update is zero"
+OUTPACED = "the others have run out of data, and have taken over its share"
+SHORT = "its update is too short for an audit"
+OPPOSED = "its update points against those of the other members"
+UNREADABLE = "its home has lost the update"
+FAILED = "a replay of its work has given another result"
+VOID = "a replay cannot repeat its random numbers; use the validators' batch size and device"
+
+
+@dataclasses.dataclass(slots=True)
+class Seat:
+    """One rank of a miner in one stage. See ``Lease`` for the fields without a comment."""
+
+    serial: int  # of its invitation; negative until a rank that is expected has connected
+    process: int
+    seen: int  # the round in which a validator last had it
+    lease: int
+    version: int
+    dealt: int
+    trial: bool = False
+    dry: bool = False
+    resolved: int = 0
+    round: int = 0
+    samples: int = 0
+    why: str = ""
+    grant: int = 0  # the units that it last asked for
+    granted_in: int = -1  # a round
+    pace: int = 0  # the units of its last update
+    delivered: int = 0  # samples, while the validators wait for it
+    benched: bool = False  # it gets no more data in this stage
+
+
+class Presence(NamedTuple):
+    key: int
+    serial: int
+    process: int
+    report: Report
+
+
+class Attendance(NamedTuple):
+    """One home's part of a meeting."""
+
+    present: list[Presence]
+    left: list[int]  # keys, like the next two
+    ready: list[int]  # their updates have arrived
+    on_trial: list[int]  # their trials await a verdict
+    verdicts: list[Verdict]
+    held: list[tuple[int, int]] = []  # the samples for which it has evidence, by invitation
+    validator: int = 0  # its own invitation
+
+
+class Delivery(NamedTuple):
+    """An update that has arrived at a home."""
+
+    number: int
+    steps: int
+    parts: list[Part]
+    name: str
+    norm: float  # negative if it is not finite
+    flaw: str
+    rate: float  # bytes per second, at least
+    round_trip: float  # seconds, or 0
+    cosine: float = 0.0  # with its home's own progress
+
+
+class Update(NamedTuple):
+    """A delivery that counts. Its parts have the samples that the deal allows."""
+
+    home: int
+    serial: int
+    delivery: Delivery
+    weight: int
+    shards: ShardRanges
+    is_implausible: bool = False  # it has far more samples than the invitation has proven
+
+    @property
+    def key(self) -> int:
+        return self.delivery.parts[0].key
+
+    @property
+    def samples(self) -> int:
+        return sum(part.samples for part in self.delivery.parts)

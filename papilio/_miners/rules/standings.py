@@ -1,0 +1,141 @@
+"""What an invitation has earned, and what its failures cost. The rules are pure."""
+
+import collections
+import dataclasses
+import enum
+from typing import NamedTuple
+
+from papilio._diloco.rules.spans import Spans
+
+CONVICTING = 4  # failed audits
+_CONFIRMING = 2  # of them, which other validators must have found if the job has had several
+_FORGIVING = 16  # passed audits in a row, which cancel the oldest failure
+_MOST_SETBACKS = 12  # the longest pause has 2048 rounds
+_GRACE = 4  # rounds in which a restarted home can bring its evidence back
+DOUBTFUL = 0.25  # the alignment below which a miner weighs less, and is audited first
+
+ShardRanges = list[tuple[int, int, int, bool]]  # a shard, from, to, and whether it has ended
+
+
+class Outcome(enum.IntEnum):
+    PASSED = 0
+    FAILED = 1
+    VOID = 2  # the validator cannot reproduce its own replay
+    FORFEITED = 3  # the miner was convicted before this work had its audit
+
+
+class Verdict(NamedTuple):
+    serial: int
+    key: int
+    name: str
+    trial: bool
+    outcome: int
+    quotient: float
+    samples: int = 0  # that it decides
+    credit: float = 0.0  # the share of them that is paid after a pass
+    size: int = 0  # the invitation's samples in the round of the replayed update
+    undone: int = 0  # samples that leave the job's count, and whose data follows
+    spans: Spans = []
+    shards: ShardRanges = []
+    round: int = 0  # of the replayed update
+
+
+class Payment(NamedTuple):
+    verified: int = 0
+    failed: int = 0
+
+
+@dataclasses.dataclass(slots=True)
+class Standing:
+    """All validators keep one for each invitation, so its pay does not depend on its home."""
+
+    name: str = ""
+    key: int = 0  # of one of its ranks
+    pending: int = 0  # samples, like the next four
+    verified: int = 0
+    failed: int = 0
+    proven: int = 0  # in the round of its last passed audit
+    short: int = 0  # of this stage's updates that were too short for a replay
+    admitted: bool = False
+    audits: int = 0  # without trials
+    streak: int = 0  # passed audits in a row
+    calls: int = 0  # for a round, since its last update has counted
+    next_trial: int = 0  # a round
+    lost_in: int | None = None  # the round since which pending work has had no evidence
+    setbacks: list[int] = dataclasses.field(default_factory=list)  # the homes' ranks
+    failures: list[int] = dataclasses.field(default_factory=list)  # the auditors' invitations
+    alignment: float | None = None  # its recent cosines with a validator, relative to the median
+    doubted_in: int | None = None  # the round since which that has been doubtful
+    is_cleared: bool = False  # its last audit has found a doubtful update to be honest
+
+    @property
+    def trust(self) -> float:
+        return 1.0 if self.alignment is None or self.is_cleared else self.alignment
+
+    def on_alignment(self, latest: float, round: int) -> None:
+        self.alignment = latest if self.alignment is None else (self.alignment + latest) / 2
+        self.doubted_in = (self.doubted_in or round) if self.alignment < DOUBTFUL else None
+
+    def record(self, default: float) -> float:
+        """The share of its decided samples that was paid."""
+        decided = self.verified + self.failed
+        return self.verified / decided if decided else default
+
+    def pay(self, samples: int, share: float) -> Payment:
+        """Decides pending samples. Evidence that returns late must not pay them again."""
+        samples = min(samples, self.pending)
+        verified = round(samples * share)
+        self.pending -= samples
+        self.verified += verified
+        self.failed += samples - verified
+        return Payment(verified, samples - verified)
+
+    def pay_unaudited(self, held: int = 0) -> Payment:
+        """Pays at its record, except for the samples whose evidence is ``held``."""
+        self.lost_in = None
+        return self.pay(self.pending - held, self.record(default=1.0))
+
+    def on_evidence(self, held: int, round: int) -> Payment:
+        """Takes the samples for which homes have evidence, and pays the others after a while."""
+        awaits_record = held and not (self.verified or self.failed)
+        if held >= self.pending or awaits_record:
+            self.lost_in = None
+        elif self.lost_in is None:
+            self.lost_in = round
+        elif round - self.lost_in >= _GRACE:
+            return self.pay_unaudited(held)
+        return Payment()
+
+    def set_back(self, home: int, round: int) -> None:
+        """Requires another trial, after twice the pause. Ranks that fail together count once."""
+        if round >= self.next_trial:
+            self.setbacks = [*self.setbacks, home][-_MOST_SETBACKS:]
+            self.next_trial = round + 2 ** (len(self.setbacks) - 1)
+        self.admitted = self.is_cleared = False
+        self.streak = self.proven = 0
+
+    def judge(self, verdict: Verdict, home: int, validator: int, round: int) -> Payment:
+        if verdict.outcome != Outcome.PASSED:
+            self.set_back(home, round)
+        elif verdict.trial:
+            self.admitted = round >= self.next_trial
+        if verdict.trial:
+            return Payment()
+        self.audits += 1
+        if verdict.outcome == Outcome.VOID:
+            return self.pay(verdict.samples, self.record(default=0.0))
+        if verdict.outcome == Outcome.FAILED:
+            if self.failures.count(validator) < CONVICTING:
+                self.failures.append(validator)
+            return self.pay(verdict.samples, 0.0)
+        self.proven = verdict.size
+        self.is_cleared = self.doubted_in is not None and verdict.round >= self.doubted_in
+        self.streak += 1
+        if self.streak % _FORGIVING == 0:
+            del self.failures[:1], self.setbacks[:1]
+        return self.pay(verdict.samples, verdict.credit)
+
+    def is_guilty(self, validators: int) -> bool:
+        by_strictest = max(collections.Counter(self.failures).values(), default=0)
+        is_confirmed = validators < 2 or len(self.failures) - by_strictest >= _CONFIRMING
+        return len(self.failures) >= CONVICTING and is_confirmed

@@ -1,0 +1,1 @@
+"""The frames and the stored pieces that miners and validators exchange."""

@@ -1,0 +1,228 @@
+"""A validator's part in a round with miners: it collects, admits and adds their updates."""
+
+import json
+import math
+import time
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from papilio._diloco.rounds.miners import Contribution
+from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._diloco.rules.meeting_rules import Meeting
+from papilio._diloco.rules.round_rules import LOST, Entry
+from papilio._job.audits import auditor as gradient_auditor
+from papilio._ledger.ledger import Audit, MinerEntry
+from papilio._miners.rules import admission, messages, seats
+from papilio._miners.rules.admission import UNLIMITED, Limits
+from papilio._miners.rules.registry import Registry
+from papilio._miners.rules.seats import Delivery, Update
+from papilio._miners.rules.sessions import Collector, Upload
+from papilio._miners.rules.standings import Standing
+from papilio._miners.validator import summation
+from papilio._miners.validator.auditor import Auditor
+from papilio._miners.validator.server import Server
+from papilio._miners.validator.summation import Reference, Summation, Term
+
+_LEAST_WAIT = 1.0  # seconds that an update may take in any case
+_DEVIATIONS = 4.0  # of the cosine of a random direction
+
+
+class _Row(NamedTuple):
+    references: list[Reference]
+    deliveries: list[Delivery]
+
+
+class Intake:
+    """The rounds' thread calls the methods in their order. The caller guards the shares."""
+
+    def __init__(
+        self, training: DiLoCoTraining, registry: Registry, server: Server, auditor: Auditor
+    ) -> None:
+        self.seconds = 0.0  # of the last collection
+        self._training, self._job = training, training.job
+        self._registry, self._server = registry, server
+        self._auditor = auditor
+        self._weights = training.replica.weights
+        sizes = [parameter.numel() for parameter in self._weights.parameters]
+        self._summation = Summation(server.spool.coding, sizes)
+        self._reference: Reference | None = None
+        self._limit: Reference | None = None  # to which the updates of this round are clipped
+        self.begin()
+        self._opened = self._ended = time.monotonic()  # of the last round
+        self._collector: Collector | None = None
+        self._own: dict[int, Upload] = {}
+        self._updates: list[Update] = []
+        self._refused: dict[int, str] = {}
+
+    def begin(self) -> None:
+        """The rounds go on after ``break``, when the job no longer has the loader."""
+        order = self._job.order
+        self._is_exact = bool(order and order.items_are_samples)
+        self._accumulate = order.accumulate if order else 1
+        self._own_steps = self._own_samples = 0
+
+    def open(self) -> None:
+        now, most = time.monotonic(), self._job.settings.busy_timeout
+        least = min(max(_LEAST_WAIT, (now - self._ended) / 2), most)
+        self._registry.openings += 1
+        self._opened, stage = now, self._registry.stage.number
+        with self._server.changed:
+            sessions, quiet = self._server.sessions, self._training.patience
+            self._collector = Collector(sessions, stage, now, least, quiet, most)
+
+    def collect(self, on_wait: Callable[[], None]) -> None:
+        """A collective."""
+        collector, changed, membership = self._collector, self._server.changed, self._job.membership
+        while collector and membership.joined:
+            until = collector.next_look(time.monotonic())
+            while True:
+                with changed:
+                    counts = collector.count(now := time.monotonic())
+                    if not counts[1] or now >= until:
+                        break
+                    changed.wait(min(until - now, 0.2))
+                on_wait()
+            rows = membership.gather([float(one) for one in counts]).validators.values()
+            with changed:
+                if collector.on_totals(
+                    time.monotonic(), *map(int, map(sum, zip(*rows, strict=True)))
+                ):
+                    break
+        self.seconds = time.monotonic() - self._opened
+
+    def _measure(self, own: Entry) -> Reference | None:
+        trained = [parameter.requires_grad for parameter in self._weights.parameters]
+        norm, largest = self._summation.measure(self._weights.buffer.numpy(), trained)
+        self._own_steps += own.steps
+        self._own_samples += own.samples
+        size = self._own_samples / self._own_steps
+        round = self._training.replica.totals.rounds
+        found = Reference(round, own.steps, norm, largest, size, size / self._accumulate)
+        return found if size and 0 < norm < math.inf else None
+
+    def _delivery_of(self, upload: Upload, fresh: Reference | None) -> Delivery:
+        delivery = upload.delivery()
+        try:
+            product = self._summation.product(self._weights.buffer.numpy(), upload.content)
+        except OSError:
+            return delivery._replace(flaw=seats.UNREADABLE)
+        if fresh and upload.norm > 0 and math.isfinite(product):
+            return delivery._replace(cosine=product / fresh.norm / upload.norm)
+        return delivery
+
+    def exchange(self, own: Entry | None) -> dict[int, list[Delivery]]:
+        """A collective. ``own`` describes the progress in the buffer, if that is sound."""
+        fresh = self._measure(own) if own and self._job.settings.audit else None
+        with self._server.changed:
+            self._own = dict(self._server.sessions.ready)
+            self._auditor.audits.on_own_steps(own.steps if own else 0)
+        deliveries = [self._delivery_of(upload, fresh) for upload in self._own.values()]
+        row = json.dumps([list(filter(None, [fresh, self._reference])), deliveries])
+        texts = self._job.group.gather_bytes(row.encode(), limit=0).validators
+        rows = {rank: messages.read(_Row, json.loads(text)) for rank, text in texts.items() if text}
+        references = (reference for known, _ in rows.values() for reference in known)
+        self._reference = summation.choose(references, self._training.every)
+        return {rank: deliveries for rank, (_, deliveries) in rows.items()}
+
+    def admit(
+        self, deliveries: dict[int, list[Delivery]], length: int, meeting: Meeting
+    ) -> list[Contribution]:
+        """``length`` has the steps to which the check has scaled the validators' norms."""
+        training = self._training
+        limits = Limits(
+            norm=training.judge.limit,
+            steps=length,
+            full_steps=UNLIMITED,
+            exact=self._is_exact,
+            end=meeting.end,
+            deals=meeting.anybody.deals,
+            banned=training.membership.banned,
+            round=training.replica.totals.rounds,
+        )
+        if reference := self._reference:
+            steps = max(training.every, reference.steps)
+            samples = math.ceil(steps * reference.step_size)
+            limits = limits._replace(
+                full_steps=steps, samples=samples, item_size=reference.batch_size
+            )
+        elif self._job.settings.audit:
+            # The updates wait for a validator's first progress, unless it needs their data for it.
+            deliveries = {
+                home: [sent._replace(flaw=seats.OUTPACED) for sent in row if meeting.all_wait]
+                for home, row in deliveries.items()
+            }
+        self._updates, self._refused = admission.admit(self._registry, deliveries, limits)
+        latest = {update.serial: update.delivery for update in self._updates}
+        sizes = [(sent.steps, sent.norm) for sent in latest.values() if sent.steps]
+        if reference:
+            self._limit = summation.tightened(reference, sizes, training.every, limits.round)
+        return [
+            Contribution(
+                *(one.home, one.key, one.delivery.steps, one.weight),
+                {part.key: part.samples for part in one.delivery.parts},
+                self._clipped_norm(one.delivery),
+            )
+            for one in self._updates
+        ]
+
+    def _clipped_norm(self, sent: Delivery) -> float:
+        if not (reference := self._limit):
+            return sent.norm
+        return min(sent.norm, reference.norm * reference.growth(sent.steps, self._training.every))
+
+    def add(self, factor: float) -> None:
+        values = self._weights.buffer.numpy()
+        for update in self._updates:
+            if update.home == self._job.group.rank:
+                content = self._own[update.key].content
+                term = Term(content, factor * update.weight, update.delivery.steps)
+                try:
+                    self._summation.add(values, term, self._limit, self._training.every)
+                except OSError as error:
+                    self._job.membership.say(f"has lost the update of rank {update.key}: {error}")
+
+    def commit(self, lost: Collection[int], round: int, best: int) -> dict[int, str]:
+        """The updates of ``lost`` homes stay open. Returns why miners did not count."""
+        registry, accounts = self._registry, self._job.accounts
+        counted = [one for one in self._updates if one.home not in lost]
+        admission.commit(registry, counted, round, best)
+        for update in counted if accounts else ():
+            self._credit(update)
+        mine = [update for update in counted if update.home == self._job.group.rank]
+        with self._server.changed:
+            for update in mine:
+                upload = self._own[update.key]
+                upload.content.counted = True
+                if registry.stage.replays:
+                    self._auditor.add(update, upload, self._is_exact, round)
+        if not registry.stage.replays:
+            self._report_direction([update for update in mine if update.delivery.cosine])
+        keys = {part.key for one in counted for part in one.delivery.parts if part.samples}
+        reasons = registry.reasons(keys) | self._refused
+        reasons |= {one.key: LOST for one in self._updates if one.home in lost}
+        self._own, self._updates, self._refused = {}, [], {}
+        self._ended = time.monotonic()
+        return reasons
+
+    def _credit(self, update: Update) -> None:
+        delivery, accounts = update.delivery, self._job.accounts
+        assert accounts is not None
+        if self._registry.standings.get(update.serial, Standing()).trust < 0:
+            self._training.replica.say_once(
+                f"the updates of invitation {update.serial} point against the others, so they "
+                "weigh less until an audit confirms them; shuffle the data if that is common"
+            )
+        for part in delivery.parts:
+            verified = 0 if self._registry.stage.replays else part.samples
+            link = (delivery.rate, delivery.round_trip) if part.key == update.key else ()
+            entry = MinerEntry(update.serial, part.key, delivery.name, update.home)
+            accounts.credit(entry._replace(samples=part.samples, verified=verified, link=link))
+
+    def _report_direction(self, updates: list[Update]) -> None:
+        """Without a deal, nothing can be replayed."""
+        chance = _DEVIATIONS / math.sqrt(self._server.spool.coding.size)
+        if (accounts := self._job.accounts) and updates and chance < 1:
+            update = gradient_auditor.secret.choice(updates)
+            cosine = update.delivery.cosine
+            step = self._job.position.step
+            accounts.audits.append(Audit(update.key, step, 1 - cosine, cosine > chance))

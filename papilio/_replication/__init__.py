@@ -1,1 +1,0 @@
-"""Keeps the members' replicas equal, and divides the data among them."""
