@@ -28,7 +28,7 @@ Descriptor awaitSocket(Rank peer, std::future<Descriptor>& socket, const Interru
   }
   try {
     Descriptor connected = socket.get();
-    ucx::prepareStream(connected.get());
+    tcp::prepareStream(connected.get());
     return connected;
   } catch (const std::future_error&) {
     throw std::runtime_error("no connection to rank " + std::to_string(peer.value) + " was opened");

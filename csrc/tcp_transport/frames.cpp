@@ -9,7 +9,7 @@
 #include <new>
 #include <system_error>
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 namespace {
 
@@ -137,4 +137,4 @@ void FrameReader::parseFront(BufferPool& buffers, const Deliver& deliver) {
   in_front_ = rest.size();
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

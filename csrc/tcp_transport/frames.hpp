@@ -15,7 +15,7 @@
 #include "core/wire.hpp"
 #include "tcp_transport/lender.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 inline constexpr const char* kMalformedFrame = "the peer sent a malformed message";
 
@@ -94,4 +94,4 @@ class FrameReader {
   std::string error_;
 };
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -8,7 +8,7 @@
 #include <cerrno>
 #include <csignal>
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 namespace {
 
@@ -68,4 +68,4 @@ ssize_t Lender::lend(int socket, std::span<const std::byte> bytes) {
   return taken < 0 && !works_ ? 0 : taken;
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -10,7 +10,7 @@
 
 #include "engine/descriptor.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 using engine::Descriptor;
 
@@ -34,4 +34,4 @@ class Lender {
   Descriptor nowhere_;  // for what a socket had no room for
 };
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -9,7 +9,7 @@
 #include <system_error>
 #include <utility>
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 namespace {
 
@@ -232,4 +232,4 @@ void SocketThreads::serve(const char* name, int poller, void (ThreadedSocket::*w
   }
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -14,7 +14,7 @@
 #include "engine/transport.hpp"
 #include "tcp_transport/frames.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 class SocketThreads;
 
@@ -121,4 +121,4 @@ class SocketThreads {
   std::vector<std::thread> threads_;
 };
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -11,7 +11,7 @@
 
 #include "engine/own_sockets.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 namespace {
 
@@ -117,4 +117,4 @@ std::string textOf(const sockaddr& socket) {
   return error == 0 ? text.data() : "";
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

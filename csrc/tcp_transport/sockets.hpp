@@ -14,7 +14,7 @@
 
 #include "engine/descriptor.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 using engine::Descriptor;
 
@@ -48,4 +48,4 @@ inline sa_family_t familyOf(const std::string& address) {
   return address.find(':') == std::string::npos ? AF_INET : AF_INET6;
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -5,7 +5,7 @@
 #include <algorithm>
 #include <utility>
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 namespace {
 
@@ -161,4 +161,4 @@ void Stream::close() {
   while (!unsent_.empty()) finish(unsent_, false);
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

@@ -18,7 +18,7 @@
 #include "tcp_transport/frames.hpp"
 #include "tcp_transport/socket_threads.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 using engine::kWorthHolding;  // and so a stream, and a buffer of its own
 
@@ -113,4 +113,4 @@ class Stream {
   std::uint64_t large_until_ = 0;  // further large payloads are expected up to this message
 };
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

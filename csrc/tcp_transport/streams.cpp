@@ -9,7 +9,7 @@
 
 #include "tcp_transport/sockets.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 namespace {
 
@@ -202,4 +202,4 @@ void Streams::end(Way& way) {
   if (way.stream) closed_.emplace_back(std::move(way.stream))->close();
 }
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

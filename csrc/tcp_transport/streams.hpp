@@ -17,7 +17,7 @@
 
 #include "tcp_transport/stream.hpp"
 
-namespace papilio::ucx {
+namespace papilio::tcp {
 
 using engine::PeerId;
 
@@ -89,4 +89,4 @@ class Streams {
   std::vector<std::unique_ptr<Stream>> closed_;  // one may be in a call of the observer
 };
 
-}  // namespace papilio::ucx
+}  // namespace papilio::tcp

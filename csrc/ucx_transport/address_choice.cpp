@@ -25,8 +25,8 @@ bool isFirstOfInterface(const engine::Route& route) {
   const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> all(first, freeifaddrs);
   for (const ifaddrs* one = first; one != nullptr; one = one->ifa_next) {
     if (one->ifa_addr == nullptr || route.interface != one->ifa_name) continue;
-    if (one->ifa_addr->sa_family != familyOf(route.address)) continue;
-    return textOf(*one->ifa_addr) == route.address;
+    if (one->ifa_addr->sa_family != tcp::familyOf(route.address)) continue;
+    return tcp::textOf(*one->ifa_addr) == route.address;
   }
   return false;
 }
@@ -36,7 +36,7 @@ int listChosenAddress(ifaddrs** list) {
   const int status = getifaddrs(list);
   if (status != 0 || chosen_route == nullptr) return status;
   for (ifaddrs* one = *list; one != nullptr; one = one->ifa_next) {
-    if (one->ifa_addr != nullptr && textOf(*one->ifa_addr) == chosen_route->address) {
+    if (one->ifa_addr != nullptr && tcp::textOf(*one->ifa_addr) == chosen_route->address) {
       one->ifa_name[std::strcspn(one->ifa_name, ":")] = '\0';  // UCX does not know "eth0:1"
     } else if (chosen_route->interface == one->ifa_name) {
       one->ifa_flags = 0;

@@ -227,7 +227,7 @@ class RendezvousRoute final : public slices::AddressedRoute {
     // Every peer has been reached once the first transfers have all ended.
     if (!has_adopted_ && !ended_.empty() && requests_->empty()) {
       has_adopted_ = true;
-      adoptConnections();
+      tcp::adoptConnections();
     }
     ended.insert(ended.end(), ended_.begin(), ended_.end());
     ended_.clear();

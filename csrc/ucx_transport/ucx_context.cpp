@@ -49,7 +49,7 @@ std::vector<Setting> settingsFor(const Config& config, const engine::Route& rout
       {"TCP_RX_SEG_SIZE", segment},
       {"TCP_CONN_NB", "y"},
       {"TCP_SYN_CNT", std::to_string(engine::kSynRetries)},
-      {"TCP_KEEPIDLE", std::to_string(kKeepaliveAfter) + "s"},
+      {"TCP_KEEPIDLE", std::to_string(tcp::kKeepaliveAfter) + "s"},
       // UCX converts it to clock ticks and back, and rounds down.
       {"TCP_KEEPINTVL", std::to_string(engine::kKeepaliveEvery) + ".1s"},
       {"TCP_KEEPCNT", std::to_string(engine::kKeepalives)},
@@ -62,7 +62,7 @@ std::vector<Setting> settingsFor(const Config& config, const engine::Route& rout
                  .value = route.interface.empty() ? "all" : route.interface,
                  .fixed = !userHasSetDevices(config.rdma.host)});
   if (!route.address.empty()) {
-    out.push_back({"TCP_AF_PRIO", familyOf(route.address) == AF_INET ? "inet" : "inet6"});
+    out.push_back({"TCP_AF_PRIO", tcp::familyOf(route.address) == AF_INET ? "inet" : "inet6"});
     out.push_back({"TCP_BRIDGE_ENABLE", "y", /*optional=*/true});
   }
   if (config.port != 0) {
@@ -115,7 +115,7 @@ void requireDescriptors(std::size_t rdma_ports = 0) {
 }
 
 ContextPtr contextWith(const std::vector<Setting>& chosen, bool rendezvous = false) {
-  const Opening opening;
+  const tcp::Opening opening;
   loadLibrary();
   const SettingsPtr settings = settingsWith(chosen);
   ucp_params_t params{};
@@ -193,7 +193,7 @@ Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {
   params.event_fd = events;
   params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   ucp_worker_h worker = nullptr;
-  const Opening opening;
+  const tcp::Opening opening;
   check(library.ucp_worker_create(context, &params, &worker),
         port == 0 ? "opening a worker (no usable network interface, or too few file "
                     "descriptors: ulimit -n)"

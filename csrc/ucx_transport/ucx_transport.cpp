@@ -116,7 +116,7 @@ class UcxTransport final : public engine::Transport {
     return streams_.hold(payload);
   }
 
-  void adoptStream(PeerId peer, Descriptor&& socket, bool dialed) override {
+  void adoptStream(PeerId peer, engine::Descriptor&& socket, bool dialed) override {
     if (uses_streams_) streams_.adopt(peer, std::move(socket), dialed);
   }
 
@@ -137,7 +137,7 @@ class UcxTransport final : public engine::Transport {
     std::uint32_t events = 0;
     for (int i = 0; i < kProgressBatch && progressWorkers(); ++i) ++events;
     rethrow();
-    if (endpoints_.takeConnected()) adoptConnections();
+    if (endpoints_.takeConnected()) tcp::adoptConnections();
     if (!expected_.empty()) answerCalls();
     events += streams_.progress(broken_);
     events += rdma_.progress();
@@ -181,7 +181,7 @@ class UcxTransport final : public engine::Transport {
   }
 
   void addStats(std::map<std::string, double>& out) const override {
-    const StreamCommons& streams = streams_.counts();
+    const tcp::StreamCommons& streams = streams_.counts();
     out["bytes.ucx.sent"] += static_cast<double>(sent_ + streams.sent);
     out["bytes.ucx.received"] += static_cast<double>(received_ + streams.received);
     out["bytes.rdma.sent"] += static_cast<double>(rdma_.bytesSent());
@@ -257,7 +257,7 @@ class UcxTransport final : public engine::Transport {
     if (message.header.size() > kMaxEncodedHeader) return false;
     if (!rdma_.send(peer, message)) {
       if (streams_.send(peer, message.header, message.payload, message.token)) return true;
-      if (message.payload.size() >= kWorthHolding) wantStream(peer);
+      if (message.payload.size() >= engine::kWorthHolding) wantStream(peer);
       if (!post(peer, message)) return false;
     }
     sent_ += message.payload.size();
@@ -357,7 +357,8 @@ class UcxTransport final : public engine::Transport {
     }
     received_ += payload.size();
     runGuarded([&] {
-      if (payload.size() >= kWorthHolding && preamble.tag.kind == Kind::plain) wantStream(*peer);
+      if (payload.size() >= engine::kWorthHolding && preamble.tag.kind == Kind::plain)
+        wantStream(*peer);
       observer_.onMessage(*peer, header, payload);
     });
   }
@@ -367,7 +368,7 @@ class UcxTransport final : public engine::Transport {
   // A stream follows the control connection, which may not use the devices that the user has
   // chosen.
   const bool uses_streams_ = !userHasSetTcp() && !userHasSetDevices(config_.rdma.host);
-  Streams streams_;  // before the workers, which use its epoll
+  tcp::Streams streams_;  // before the workers, which use its epoll
   Sends sends_;
   RdmaLinks rdma_;
   std::vector<std::unique_ptr<Worker>> workers_;

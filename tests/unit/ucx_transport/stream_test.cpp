@@ -21,6 +21,11 @@
 namespace papilio::ucx::testing {
 namespace {
 
+using engine::Descriptor;
+using tcp::Lender;
+using tcp::Stream;
+using tcp::StreamCommons;
+
 constexpr std::uint32_t kChunk = 256 * 1024;
 
 // The format, written down a second time.

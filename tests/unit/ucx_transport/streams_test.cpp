@@ -17,6 +17,8 @@
 namespace papilio::ucx::testing {
 namespace {
 
+using engine::kWorthHolding;
+
 constexpr std::size_t kChunk = 256 * 1024;
 constexpr PeerId kPeer{0};
 
