@@ -56,7 +56,7 @@ def flags_of(entry) -> list:
 
 def fingerprint_of_headers() -> bytes:
     digest = hashlib.sha256((ROOT / ".clang-tidy").read_bytes())
-    for lock in sorted(ROOT.glob("requirements-torch*.lock")):
+    for lock in sorted(ROOT.glob("requirements/torch*.lock")):
         digest.update(lock.read_bytes())
     for header in sorted(
         h for f in ("csrc", "cuda", "tests", "bench") for h in (ROOT / f).rglob("*.hpp")

@@ -87,14 +87,14 @@ def _output(command: list[str], folder: str, environment: dict[str, str] | None 
 
 def supported() -> list[str]:
     """Torch minors, oldest first: those whose packages are pinned."""
-    names = [path.stem for path in ROOT.glob("requirements-torch*.lock")]
-    minors = [name.removeprefix("requirements-torch") for name in names]
+    names = [path.stem for path in ROOT.glob("requirements/torch*.lock")]
+    minors = [name.removeprefix("torch") for name in names]
     return sorted(minors, key=_numbers)
 
 
 def pinned(minor: str) -> str:
     """The requirement for the tested release of that minor, such as "torch==2.14.1"."""
-    lines = (ROOT / f"requirements-torch{minor}.lock").read_text().splitlines()
+    lines = (ROOT / f"requirements/torch{minor}.lock").read_text().splitlines()
     return next(line for line in lines if line.startswith("torch=="))
 
 

@@ -14,7 +14,7 @@ if [[ $scope != all && $scope != callbacks && $scope != torchtitan ]]; then
   exit 2
 fi
 folder=build/frameworks
-base=requirements-torch$(cat .venv/.papilio-torch).lock
+base=requirements/torch$(cat .venv/.papilio-torch).lock
 pins=tests/compatibility/frameworks/requirements.lock
 if [[ $scope == torchtitan ]]; then
   folder=build/torchtitan
