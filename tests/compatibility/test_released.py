@@ -5,6 +5,7 @@ later version. To add a release, put its surface, a program and the files that t
 into tests/released, and list it here.
 """
 
+import importlib
 import json
 import re
 import shutil
@@ -29,11 +30,13 @@ SURFACES = {
     "c70aba7": "surface_c70aba7",
     "74cd54e8": "surface_74cd54e8",
     "661febc7": "surface_661febc7",
+    "76d0ad28": "surface_76d0ad28",
 }
 # The job of each stored ledger, and the steps at which the stored checkpoints resume.
 STORED = {
     "74cd54e8": ("dead519aacc2608b8ee2e3e5", [3, 3]),
     "661febc7": ("1b9643bf89dd8f27f2a8eca7", [3, 4]),
+    "76d0ad28": ("ea229dd1de41f5247463fc05", [3, 4, 3]),
 }
 
 
@@ -64,9 +67,9 @@ def test_its_checkpoints_and_its_ledger_continue(release, stored):
 
         def resumed_at():
             steps = re.findall(r"resumes at step (\d+)", "".join(ranks[0].errors))
-            return len(steps) >= 2 and list(map(int, steps))
+            return len(steps) >= len(STORED[release][1]) and list(map(int, steps))
 
-        assert wait_until(resumed_at, what="both checkpoints") == STORED[release][1]
+        assert wait_until(resumed_at, what="all checkpoints") == STORED[release][1]
     assert (stored / "ledger.jsonl").read_text().startswith(earlier_lines)
 
 
@@ -225,3 +228,14 @@ def test_every_field_of_its_status_file_is_read_and_written_again():
     status = snapshot.read(folder, join_code.read(str(folder / "code")).owner)
     stored = json.loads((folder / "status.json").read_text())
     check_kept(stored | {"format": snapshot.FORMAT}, json.loads(status.encode()))
+
+
+# Commit 76d0ad28. The samples of checkpoint 5, ledger 4, status 2 and evidence 1 have its formats.
+
+
+@pytest.mark.parametrize(
+    "module",
+    ["_errors", "_reports", "_options", "_diloco.records", "_ledger.tally", "_elastic.stragglers"],
+)
+def test_the_private_modules_that_pickles_name_stay_importable(module):
+    assert importlib.import_module(f"papilio.{module}").__name__ == f"papilio.{module}"
