@@ -48,6 +48,14 @@ jobs:
       # Several suites create network namespaces.
       - run: sudo make ${{ matrix.target }}
 
+  oldest-torch:
+    name: make test with the oldest supported torch
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: sudo env TORCH=2.11 make test
+
   clusters:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
