@@ -7,7 +7,6 @@ entry point); import it for options, reports and peers.
 import atexit
 import functools
 import hashlib
-import sys
 
 import torch.distributed as dist
 
@@ -61,6 +60,7 @@ from papilio._job import attachment as _attachment
 from papilio._job.attachment import Attachment, rejoin, step_boundary
 from papilio._job.replicas import restart as _restart
 from papilio._ledger.tally import Score
+from papilio._log import logger as _logger
 from papilio._membership.discovery import start as _start
 from papilio._membership.links import link_discovery as _link_discovery
 from papilio._membership.live import leader, live_group
@@ -149,11 +149,10 @@ def _warn_of_the_wrapper(rank: int) -> None:
     if rank != 0 or _warned_of_the_wrapper or dist.get_debug_level() != dist.DebugLevel.DETAIL:
         return
     _warned_of_the_wrapper = True
-    print(
+    _logger.warning(
         "papilio: TORCH_DISTRIBUTED_DEBUG=DETAIL lets torch compare every collective over Gloo "
         "first, which disables fault tolerance: all ranks fail when one is dead or late. Unset "
-        "the variable, or set it to INFO",
-        file=sys.stderr,
+        "the variable, or set it to INFO"
     )
 
 

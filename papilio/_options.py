@@ -4,11 +4,11 @@ import dataclasses
 import difflib
 import math
 import os
-import sys
 import typing
 import unicodedata
 
 from papilio import _environment
+from papilio._log import logger
 
 _PREFIX = "PAPILIO_"
 # Variables that are no Options field.
@@ -232,10 +232,9 @@ def log_level() -> str:
 
 
 def log(line: str) -> None:
-    """Writes a warning in one piece, unless PAPILIO_LOG hides warnings."""
+    """Logs a warning, unless PAPILIO_LOG hides warnings."""
     if log_level() not in ("error", "off"):
-        sys.stderr.write(f"{line}\n")
-        sys.stderr.flush()
+        logger.warning(line)
 
 
 def nearest_known(variable: str) -> str | None:
@@ -258,10 +257,8 @@ def warn_unknown_variables() -> None:
         if near is None:
             continue
         _warned.add(variable)
-        print(
-            f"papilio: environment variable {variable} is unknown and ignored"
-            f"; did you mean {near}?",
-            file=sys.stderr,
+        logger.warning(
+            f"papilio: environment variable {variable} is unknown and ignored; did you mean {near}?"
         )
 
 

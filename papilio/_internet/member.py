@@ -4,7 +4,6 @@ import collections
 import contextlib
 import functools
 import os
-import sys
 import zlib
 from collections.abc import Callable
 from typing import Any
@@ -21,6 +20,7 @@ from papilio._internet.directory import Directory
 from papilio._internet.entrance import Entrance, Refused, RefusedForGood
 from papilio._internet.greeting import Greeting
 from papilio._internet.monitor import Monitor
+from papilio._log import logger
 from papilio._membership.discovery import start
 from papilio._membership.invitations import addresses, invitation
 from papilio._membership.invitations.folder import JobFolder, RankLock
@@ -96,7 +96,7 @@ def begin_group(options: Any, settings: Any, create: Callable[[], Any]) -> Any:
         stop()
         text = f"papilio: rank {options.group_rank} cannot join the job: {error}"
         if isinstance(error, RefusedForGood):
-            print(text, file=sys.stderr)
+            logger.error(text)
             raise SystemExit(EXIT_REFUSED) from None
         if isinstance(error, Refused):
             raise dist.DistBackendError(text) from None

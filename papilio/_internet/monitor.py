@@ -2,7 +2,6 @@
 
 import dataclasses
 import os
-import sys
 import time
 from collections.abc import Callable
 from typing import NoReturn
@@ -11,6 +10,7 @@ from papilio._backend.group.group import Group
 from papilio._backend.runtime._status import EXIT_REFUSED
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import REVOKED
+from papilio._log import logger
 from papilio._membership.invitations import addresses
 from papilio._membership.invitations.folder import JobFolder
 
@@ -120,7 +120,6 @@ class Monitor:
     def _end(self, why: str, status: int = 1) -> NoReturn:
         """An exception cannot reach the training thread, which would continue alone or wait."""
         try:
-            print(f"papilio: rank {self._directory.own.rank} exits: {why}", file=sys.stderr)
-            sys.stderr.flush()
+            logger.error(f"papilio: rank {self._directory.own.rank} exits: {why}")
         finally:
             os._exit(status)

@@ -2,7 +2,6 @@
 
 import contextlib
 import shlex
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, NoReturn
@@ -17,6 +16,7 @@ from papilio._backend.runtime import _notes
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._status import EXIT_REFUSED
 from papilio._errors import Aborted, DeadlineExceeded, Evicted, QuorumLost
+from papilio._log import logger
 from papilio._membership.discovery.discovery import Discovery, connect
 from papilio._membership.followers import Followers
 from papilio._membership.links.link_discovery import LinkDiscovery
@@ -295,10 +295,9 @@ class Membership:
             command = f"papilio pardon {shlex.quote(own.name or str(own.serial))}"
         else:
             command = f"papilio pardon --rank {self.rank} --ledger FILE"
-        print(
+        logger.error(
             f"papilio: rank {self.rank} cannot join the job: the validators have banned it, "
-            f"because it {why}. The job's owner can lift the ban with `{command}`",
-            file=sys.stderr,
+            f"because it {why}. The job's owner can lift the ban with `{command}`"
         )
         raise SystemExit(EXIT_REFUSED)
 

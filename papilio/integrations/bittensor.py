@@ -1,12 +1,12 @@
 """Admits the miners of a Bittensor subnet to an open job. It needs the extra ``bittensor``."""
 
-import logging
 import math
 import threading
 from collections.abc import Callable
 from time import monotonic
 
 from papilio._ledger import display
+from papilio._log import logger
 from papilio.admission import Applicant, Proven, Refused
 from papilio.integrations._bittensor import proof
 from papilio.integrations._bittensor.subnet import ChainFailure, Subnet
@@ -14,7 +14,6 @@ from papilio.integrations._bittensor.subnet import ChainFailure, Subnet
 __all__ = ["registered_hotkeys"]
 
 _CACHE_SECONDS = 60
-_log = logging.getLogger("papilio")
 
 
 class _Registrations:
@@ -32,7 +31,7 @@ class _Registrations:
                     self._hotkeys = set(self._subnet.read().uids)
                 except ChainFailure as error:
                     self._hotkeys = None
-                    _log.warning("no hotkey can be admitted: %s", display.plain(str(error)))
+                    logger.warning("no hotkey can be admitted: %s", display.plain(str(error)))
                 self._expiry = monotonic() + _CACHE_SECONDS
             return self._hotkeys
 

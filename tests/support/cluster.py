@@ -6,6 +6,7 @@ The parent hosts the store, so that any rank may be killed. Inputs are integer-v
 
 import contextlib
 import functools
+import inspect
 import json
 import os
 import queue
@@ -114,6 +115,17 @@ class Rank(Process):
     def run(self, source: str, timeout: float = 60):
         """The Python text on this rank; what it left in ``result``."""
         answer = self.call("collective", timeout, source=source)
+        assert answer["ok"], answer.get("trace", answer)
+        return answer["result"]
+
+    def begin(self, function, *arguments) -> None:
+        """Starts a module-level function on this rank. Its arguments and result travel as JSON."""
+        path = inspect.getfile(function)
+        self.send("apply", path=path, name=function.__name__, arguments=arguments)
+
+    def result(self, timeout: float = 60):
+        """Waits for the result of the function that `begin` has started."""
+        answer = self.receive(timeout)
         assert answer["ok"], answer.get("trace", answer)
         return answer["result"]
 
@@ -226,6 +238,13 @@ class Cluster:
         for answer in answers:
             assert answer["ok"], answer.get("trace", answer)
         return [answer["result"] for answer in answers]
+
+    def apply(self, function, *arguments, ranks=None, timeout: float = 60) -> list:
+        """Calls a module-level function on all (or these) ranks at once; returns its results."""
+        chosen = self.ranks if ranks is None else [self.ranks[rank] for rank in ranks]
+        for rank in chosen:
+            rank.begin(function, *arguments)
+        return [rank.result(timeout) for rank in chosen]
 
     def all(self, command: str, ranks=None, timeout: float = 60, **arguments) -> list:
         """The command on all (or these) ranks at once; answers in order."""

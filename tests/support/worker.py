@@ -4,8 +4,10 @@ import contextlib
 import ctypes
 import datetime
 import faulthandler
+import importlib
 import json
 import os
+import pathlib
 import sys
 import threading
 import time
@@ -148,6 +150,14 @@ def collective(source, ranks=None):
     return {"result": scope["result"], "seconds": end - start, "end": end}
 
 
+def apply(path, name, arguments):
+    """Calls a function of the module in the file ``path``, and answers with its result."""
+    file = pathlib.Path(path)
+    if str(file.parent) not in sys.path:
+        sys.path.insert(0, str(file.parent))
+    return {"result": getattr(importlib.import_module(file.stem), name)(*arguments)}
+
+
 def events():
     return {"events": list(EVENTS)}
 
@@ -195,7 +205,8 @@ def leave():
 
 
 COMMANDS = {
-    f.__name__: f for f in (init, allreduce, many, collective, events, footprint, destroy, leave)
+    f.__name__: f
+    for f in (init, allreduce, many, collective, apply, events, footprint, destroy, leave)
 }
 
 

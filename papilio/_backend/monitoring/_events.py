@@ -1,13 +1,12 @@
 """Delivers events to user functions on a thread of its own."""
 
 import queue
-import sys
 import threading
 import time
-import traceback
 import typing
 from collections.abc import Callable
 
+from papilio._log import logger
 from papilio._reports import Event
 
 _Handler = typing.TypeVar("_Handler", bound=Callable[[Event], object])
@@ -80,5 +79,4 @@ def _deliver() -> None:
             try:
                 handler(item)
             except Exception:  # noqa: BLE001 - the user's code must not stop the delivery
-                print(f"papilio: on_event handler {handler!r} failed:", file=sys.stderr)
-                traceback.print_exc()
+                logger.exception(f"papilio: on_event handler {handler!r} failed:")

@@ -16,13 +16,13 @@ threads that carry data never touch the file. A process that is killed loses its
 
 import json
 import os
-import sys
 import threading
 import time
 
 from papilio import _environment
 from papilio._backend.group.group import Group
 from papilio._backend.monitoring import _events
+from papilio._log import logger
 
 _VARIABLE = "PAPILIO_EVENTS_FILE"
 _PERIOD = 0.05  # seconds
@@ -76,7 +76,7 @@ class _Recorder:
                 os.write(self._file, line.encode())
         except OSError as error:
             self._file = None
-            print(f"papilio: {_VARIABLE}: {error}; nothing more is recorded", file=sys.stderr)
+            logger.error(f"papilio: {_VARIABLE}: {error}; nothing more is recorded")
 
     def _event(self, event) -> None:
         fields = dict(vars(event))

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from papilio import _native
 from papilio._backend.group.group import Group
 from papilio._backend.runtime import _gpu_trial, _kernels, _nccl_groups
+from papilio._log import logger
 from papilio._options import log
 
 
@@ -89,6 +90,5 @@ def before_exit() -> None:
         sys.stdout.flush()
         frame = sys._current_frames()[threading.main_thread().ident or 0]
         place = "".join(traceback.format_stack(frame, limit=8))
-        sys.stderr.write(f"papilio: the program was here:\n{place}")
-        sys.stderr.flush()
+        logger.error(f"papilio: the program was here:\n{place.rstrip()}")
         logging.shutdown()

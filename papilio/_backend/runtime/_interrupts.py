@@ -5,6 +5,8 @@ import sys
 import threading
 from typing import Any
 
+from papilio._log import logger
+
 _DELAY = 0.05  # seconds, in which the main thread leaves the destructor
 
 
@@ -13,7 +15,7 @@ def install() -> None:
 
     def on_exception(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
         if issubclass(kind, KeyboardInterrupt):
-            print("papilio: this rank has left the job after Ctrl-C", file=sys.stderr)
+            logger.warning("papilio: this rank has left the job after Ctrl-C")
         else:
             report(kind, error, traceback)
 

@@ -2,7 +2,6 @@
 
 import dataclasses
 import functools
-import sys
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, NoReturn
 
@@ -16,6 +15,7 @@ from papilio._job.audits.accounts import Accounts
 from papilio._job.audits.replay import require_signature
 from papilio._job.checks.check import Check, why_replicas_may_differ
 from papilio._job.data.turns import Task, workers
+from papilio._log import logger
 from papilio._membership.membership import Membership
 from papilio._state import companions, rng
 from papilio._state.records import Record
@@ -112,11 +112,10 @@ class Steps:
             rng.seed_global(tasks[rank].seed)
 
     def _leave_unconvicted(self, cause: str) -> NoReturn:
-        print(
+        logger.error(
             f"papilio: rank {self._membership.rank} leaves the job, because the validators cannot "
             f"reproduce its work: {cause}. It is not banned, and can join again once this is "
-            "corrected",
-            file=sys.stderr,
+            "corrected"
         )
         self._membership.withdraw()
         raise SystemExit(EXIT_REFUSED)

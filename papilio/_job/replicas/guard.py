@@ -6,12 +6,12 @@ blocked rank still responds, so the other replicas would wait for it until ``bus
 
 import contextlib
 import os
-import sys
 import threading
 from collections.abc import Callable
 from typing import NoReturn
 
 from papilio._backend.group.group import Group
+from papilio._log import logger
 from papilio._membership.discovery.discovery import connect
 from papilio._membership.membership import Membership
 
@@ -31,7 +31,7 @@ def drop_out_message(rank: int, replica: list[int], why: str) -> str:
 
 def exit_now(message: str) -> NoReturn:
     with contextlib.suppress(OSError, ValueError):
-        print(message, file=sys.stderr, flush=True)
+        logger.error(message)
     os._exit(1)
 
 

@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import pathlib
 import re
-import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -22,6 +21,7 @@ from papilio import _native
 from papilio._backend.group.group import Group
 from papilio._errors import PapilioError, PeerFailed
 from papilio._job.transfer import pieces
+from papilio._log import logger
 from papilio._state.snapshot import Received, Snapshot
 from papilio._state.tree import as_tensor
 
@@ -57,7 +57,7 @@ class Donor:
             why = f"ran out of memory while it sent the state to rank {self._receiver}"
             _native.load().exit_for_device(device, why)
         except RuntimeError as error:
-            print(f"papilio: cannot send state to rank {self._receiver}: {error}", file=sys.stderr)
+            logger.error(f"papilio: cannot send state to rank {self._receiver}: {error}")
 
     def _answer(self) -> bool:
         request = torch.zeros(3, dtype=torch.int64)

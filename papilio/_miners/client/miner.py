@@ -3,7 +3,6 @@
 import contextlib
 import json
 import pathlib
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +21,7 @@ from papilio._errors import DeadlineExceeded, Diverged, QuorumLost
 from papilio._job import setup
 from papilio._job.place import Place
 from papilio._ledger import lines
+from papilio._log import logger
 from papilio._membership.membership import end
 from papilio._miners.client.download import Download
 from papilio._miners.client.exchange import Exchange, Sender
@@ -124,7 +124,7 @@ class Miner(MemberRole):
                 ". Its steps since the last round are discarded. Unless its launcher restarts it, "
                 "run the same command to join it"
             )
-        print(f"papilio: rank {self._link.key} exits: {why}{remedy}", file=sys.stderr)
+        logger.error(f"papilio: rank {self._link.key} exits: {why}{remedy}")
         raise SystemExit(1 if restarted else EXIT_REFUSED)
 
     def _save_receipts(self) -> None:
@@ -195,7 +195,7 @@ class Miner(MemberRole):
                 why = self._job.definition.refusal or str(error)
                 self._link.soon(self._client.tell, "refusal", None, why.encode())
             if setup.manifest():  # a volunteer has not written the script that a traceback shows
-                print(error, file=sys.stderr)
+                logger.error(error)
                 raise SystemExit(EXIT_REFUSED) from None
             raise
 
