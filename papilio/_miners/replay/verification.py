@@ -17,7 +17,8 @@ _LONG = 16  # steps; in shorter updates, what all have in common can reach that 
 _LEAST_CONTROL = 0.04  # the agreement of two honest runs, below which an audit is void
 _LEAST_SIGNAL = 1.5  # the same, in times the doubt; below it, noise could pass
 _WEAK_CONTROL = 0.1  # the agreement below which an audit can pass, but cannot fail
-_CHANCE, _MOMENTUM = 5.0, 4.0  # measured; see tests/integration/diloco/test_replay_outcomes.py
+# These are measured in tests/unit/python/miners/replay/test_replay_outcomes.py.
+_CHANCE, _MOMENTUM = 5.0, 4.0
 
 
 class Run(enum.IntEnum):
