@@ -20,7 +20,7 @@ void eachField(auto&& f, auto& m) {
   if constexpr (std::same_as<Message, msg::Ask>) f(m.about, m.owing, m.silent, m.missing);
   if constexpr (std::same_as<Message, msg::Status>) {
     f(m.in, m.entered, m.stuck, m.waited, m.starts, m.about, m.shape, m.words, m.results, m.slow,
-      m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told, m.declines, m.patient);
+      m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told, m.declines, m.patient, m.excused);
   }
   if constexpr (std::same_as<Message, msg::Out>) f(m.ranks, m.why, m.instead, m.against);
   if constexpr (std::same_as<Message, msg::Next>) f(m.maker, m.reached, m.view);

@@ -98,6 +98,7 @@ struct Status {
   ContributorSet told;     // these have got it unasked, and have not asked since
   bool declines = false;   // it says nothing but that its sender lives, and answers a lower chair
   bool patient = false;    // the sender still accepts the wait for a rank that is busy
+  bool excused = false;    // the sender evaluates or saves, and asks to be waited for
 };
 // These are out. Whoever hears it for the first time tells everybody. Also the answer to LEAVE.
 struct Out {

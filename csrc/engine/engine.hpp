@@ -269,6 +269,7 @@ class Group {
   virtual void want(const Joiner& joiner) = 0;
   // Evicted ranks can return. Later collectives wait `limit` for a member that is only busy.
   virtual void setBusyLimit(Duration limit) = 0;
+  virtual void excuse(Duration length) = 0;  // see fault::Machine::onExcuse()
   // All members must set the same plan before any of them begins the collective `from`.
   virtual void setPlan(Seq from, const LinkPlan& plan) = 0;
   // Opens a TCP connection to `peer` for use outside the engine. Both ends call it with the same

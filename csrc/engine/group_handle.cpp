@@ -201,6 +201,12 @@ void GroupHandle::setBusyLimit(Duration limit) {
   });
 }
 
+void GroupHandle::excuse(Duration length) {
+  withGroup([length](GroupRuntime& group) {
+    group.collectives().tell<&fault::Machine::onExcuse>(length);
+  });
+}
+
 void GroupHandle::setPlan(Seq from, const LinkPlan& plan) {
   withGroup([from, plan](GroupRuntime& group) {
     group.collectives().tell<&fault::Machine::onPlan>(from, plan);

@@ -29,6 +29,7 @@ class GroupHandle final : public Group {
   Boundary boundary() override;
   bool isAwaited() override;
   void setBusyLimit(Duration limit) override;
+  void excuse(Duration length) override;
   void setPlan(Seq from, const LinkPlan& plan) override;
   std::future<Descriptor> openSocket(Rank peer, std::uint64_t key) override;
   void want(const Joiner& joiner) override;

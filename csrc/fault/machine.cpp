@@ -48,6 +48,11 @@ void Machine::onBusyLimit(Time now, Duration limit) {
   core_.setBusyLimit(limit > config_.options.patience ? limit : Duration{});
 }
 
+void Machine::onExcuse(Time now, Duration length) {
+  now_ = now;
+  core_.excuseUntil(deadlineAfter(now, length));
+}
+
 void Machine::onPlan(Time now, Seq from, const LinkPlan& plan) {
   now_ = now;
   members_.plans().add(from, plan);

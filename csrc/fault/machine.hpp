@@ -88,6 +88,9 @@ class Machine {
   void onAttached();
   // The same, but this rank waits at least `limit` for a member that responds.
   void onBusyLimit(Time now, Duration limit);
+  // The others wait for this rank during the next `length`, whatever their busy limit, as long as
+  // it responds. It replaces an earlier excuse. Validators ignore that of a miner.
+  void onExcuse(Time now, Duration length);
   // The collectives from `from` on follow this plan.
   void onPlan(Time now, Seq from, const LinkPlan& plan);
   // Whether the job can do without a rank that never comes back.

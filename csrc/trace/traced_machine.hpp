@@ -57,7 +57,7 @@ using MachineCalls =
                     &Machine::onBlocksPosted, &Machine::control, &Machine::onPeerUp,
                     &Machine::onPeerGone, &Machine::onPaused, &Machine::onHeard, &Machine::tick,
                     &Machine::onBallot, &Machine::onExpendable, &Machine::onHuddled,
-                    &Machine::onBusyLimit, &Machine::onPlan, &Machine::expel>;
+                    &Machine::onBusyLimit, &Machine::onPlan, &Machine::expel, &Machine::onExcuse>;
 
 // What a machine answered, as a number: two builds that answer alike have the same ones. For
 // effects the upper half is how many there are; texts do not count.

@@ -10,6 +10,11 @@ bool viewCanStart(const ContributorSet& expected, const ContributorSet& arrived)
   return expected.empty() || 2 * there.count() + casting_vote > expected.count();
 }
 
+ContributorSet evictedSinceAgreement(const ContributorSet& members, const ContributorSet& fresh,
+                                     const ContributorSet& remaining) {
+  return members - fresh - remaining;
+}
+
 ContributorSet returnedAfter(const ContributorSet& before, const ContributorSet& members,
                              const ContributorSet& fresh) {
   const ContributorSet all = (before | fresh) & members;

@@ -12,6 +12,12 @@ namespace papilio::fault::membership {
 // the view before most of the `expected` members are there. The lowest rank breaks a tie.
 bool viewCanStart(const ContributorSet& expected, const ContributorSet& arrived);
 
+// A view is agreed some time before it begins, so it may have members that the present view has
+// evicted since. They never enter it, and each member that knows this evicts them again at once.
+// `remaining` are the present view's live members. A `fresh` slot belongs to another process.
+ContributorSet evictedSinceAgreement(const ContributorSet& members, const ContributorSet& fresh,
+                                     const ContributorSet& remaining);
+
 // The members of the next view that have missed steps, and that therefore lose when their calls
 // disagree with the others'. Once all members have returned, only the newest ones count.
 ContributorSet returnedAfter(const ContributorSet& before, const ContributorSet& members,

@@ -12,6 +12,7 @@ Status Machine::status(Time now, Seq about) const {
   out.entered = newest_;
   const bool held = open_.empty() && (in_ballot_ || (!strict_.empty() && newest_ < about));
   out.waited = held ? Duration{} : now - moved_;  // there it waits for others, too
+  out.excused = now < excused_until_;
   if (!open_.empty()) {
     const Round& round = *mine(*open_.begin());
     out.stuck = *open_.begin();

@@ -53,6 +53,7 @@ class Machine {
   void mute(const ContributorSet& ranks) { roster_.mute(ranks); }
   void letReturn() { settings_.returns = true; }  // Settings
   void setBusyLimit(Duration limit) { settings_.busy_limit = limit; }
+  void excuseUntil(Time end) { excused_until_ = end; }  // this rank is not late before then
   void setPatience(Duration patience) { settings_.patience = patience; }
   void setExpendable(bool yes) { settings_.expendable = yes; }
   // Where else it waits for others: the chair has to know.
@@ -196,6 +197,7 @@ class Machine {
   std::map<Seq, ContributorSet> quitters_;          // of rounds that may still come
   std::pmr::map<Seq, RoundShape> strict_{memory_};  // that this rank is in
   bool in_ballot_ = false;
+  Time excused_until_{};
   ContributorSet late_voters_;  // the ballot waits only for these miners,
   Time votes_due_ = kNever;     // and evicts them at this time
   FirstSteps first_steps_;

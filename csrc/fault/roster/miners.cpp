@@ -34,7 +34,7 @@ void Machine::controlFromMiner(Time now, Rank from, const ControlBody& body) {
   Status own = *said;
   own.told = own.told & only(roster_.me());
   own.hears = own.ended = {};
-  own.declines = false;
+  own.declines = own.excused = false;
   own.waited = std::clamp<Duration>(own.waited, {}, kLinkPatience * settings_.patience);
   on(now, from, own);
 }

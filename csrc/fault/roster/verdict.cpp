@@ -132,7 +132,7 @@ ContributorSet late(const Answers& answers, Seq seq) {
     if (status.stuck == seq && (status.starts || status.patient)) return {};
     if (status.stuck == seq && status.waited >= answers.patience) waiting.insert(rank);
     const bool elsewhere = status.stuck == Seq{} && status.waited >= answers.patience;
-    if (elsewhere && status.entered < seq) out.insert(rank);
+    if (elsewhere && status.entered < seq && !status.excused) out.insert(rank);
   }
   const ContributorSet& in = answers.roster.in();
   waiting = waiting & in;
@@ -169,6 +169,7 @@ ContributorSet holdingUp(const Answers& answers, Seq seq) {
   ContributorSet out;
   for (const auto& [rank, count] : votes) {
     const Status& its = answers.of.at(rank);
+    if (its.excused) continue;
     if (isLed(its, seq) && !PAPILIO_MUTANT(who_waits_for_its_speaker_is_not_slow)) continue;
     // It may have waited itself until a moment ago, when the others had answered already.
     const bool through = its.stuck != seq && 5 * its.waited < answers.patience;

@@ -1,5 +1,6 @@
 #include "process_group/membership/arrival.hpp"
 
+#include <algorithm>
 #include <future>
 #include <thread>
 
@@ -17,19 +18,33 @@ constexpr std::chrono::milliseconds kLeast{1};
 // How often a wait for members asks who has ended.
 constexpr std::chrono::milliseconds kLookForDeaths{50};
 
+ContributorSet membersOf(const Meeting& view) {
+  return ContributorSet::firstN(static_cast<std::uint32_t>(view.records.size())) - view.absent;
+}
+
+ContributorSet peersIn(engine::Group* group, std::initializer_list<fault::PeerState> states) {
+  ContributorSet found;
+  for (const auto& peer : group != nullptr ? group->peers() : std::vector<engine::PeerInfo>{}) {
+    if (std::ranges::find(states, peer.state) != states.end()) found.insert(peer.rank);
+  }
+  return found;
+}
+
 // Have most of those come that go on from the present view? Who is lost does not count.
 bool mostHaveCome(engine::Group& group, engine::Group* present, const Meeting& next) {
   using enum fault::PeerState;
-  auto all = ContributorSet::firstN(static_cast<std::uint32_t>(next.records.size())) - next.absent -
-             next.fresh - minersOf(next);
-  for (const auto& peer : present != nullptr ? present->peers() : std::vector<engine::PeerInfo>{}) {
-    if (peer.state == dead || peer.state == suspect || peer.state == left) all.erase(peer.rank);
-  }
-  ContributorSet came = all;
-  for (const auto& peer : group.peers()) {
-    if (peer.state == joining) came.erase(peer.rank);
-  }
-  return fault::membership::viewCanStart(all, came);
+  const auto all =
+      membersOf(next) - next.fresh - minersOf(next) - peersIn(present, {dead, suspect, left});
+  return fault::membership::viewCanStart(all, all - peersIn(&group, {joining}));
+}
+
+// The new view notices by itself which processes have ended or left.
+void evictAgain(engine::Group& group, engine::Group* present, const Meeting& next) {
+  using enum fault::PeerState;
+  const auto remaining = membersOf(next) - peersIn(present, {dead, suspect});
+  const auto evicted =
+      fault::membership::evictedSinceAgreement(membersOf(next), next.fresh, remaining);
+  (evicted & peersIn(&group, {joining})).forEach([&](Rank rank) { group.expel(rank); });
 }
 
 // Who of the members is known to have ended.
@@ -102,6 +117,7 @@ void awaitView(engine::Group& group, engine::Group* present, const Meeting& next
     if (group.aborted() || Clock::now() - begin >= timeout) break;
     std::this_thread::sleep_for(1ms);  // beside one that is unreachable, waitReady() does not wait
   }
+  evictAgain(group, present, next);
   const auto met = std::make_shared<std::promise<void>>();
   const auto over = met->get_future();
   group.submit(agreedBarrier(), timeout, [met](const engine::Completion&) { met->set_value(); });

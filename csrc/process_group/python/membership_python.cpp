@@ -240,6 +240,9 @@ void bindMembership(
           "_set_busy_limit",
           [](Backend& b, double seconds) { b.group()->setBusyLimit(fromSeconds(seconds)); },
           Unlocked())
+      .def(
+          "_excuse", [](Backend& b, double seconds) { b.group()->excuse(fromSeconds(seconds)); },
+          Unlocked())
       .def("_subgroup", &subgroup, py::arg("name"), py::arg("view"), py::arg("rank"))
       .def_property_readonly("_of_parts",
                              [](Backend& b) { return describesParts(b.getGroupDesc()); })

@@ -23,6 +23,7 @@ from papilio._reports import BlacklistEntry, Chunk, Peer, Report, blacklist_entr
 if TYPE_CHECKING:
     from papilio import _C
 
+OWN_GROUPS = "papilio_"  # begins the description of a group whose members Papilio manages
 Results = list[tuple[str, list[bytes]]]  # the name and the outputs of each collective
 _Part = TypeVar("_Part")
 _LARGEST_OF_MINER = 4 << 20  # bytes
@@ -396,6 +397,10 @@ class Group:
 
     def set_busy_limit(self, seconds: float) -> None:
         self.backend._set_busy_limit(seconds)
+
+    def excuse(self, seconds: float) -> None:
+        """The others wait so long for this rank while it responds, whatever their busy limit."""
+        self.backend._excuse(seconds)
 
     def watch_device(self, device: torch.device) -> None:
         self.backend._watch_device(device)

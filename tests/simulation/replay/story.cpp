@@ -85,6 +85,9 @@ Line Story::operator()(Call<&Machine::onAttached>) const {
 Line Story::operator()(Call<&Machine::onBusyLimit>, Time, Duration limit) const {
   return {"waits up to " + milliseconds(limit) + " for a busy rank", std::nullopt, true};
 }
+Line Story::operator()(Call<&Machine::onExcuse> /*call*/, Time /*now*/, Duration length) const {
+  return {"asks to be waited for during " + milliseconds(length), std::nullopt, true};
+}
 Line Story::operator()(Call<&Machine::onPlan>, Time, Seq from, const LinkPlan& plan) const {
   return {"follows a new plan with chunks of " + std::to_string(plan.chunk_bytes) + " bytes", from};
 }

@@ -24,6 +24,7 @@ struct Story {
   Line operator()(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>& places) const;
   Line operator()(Call<&Machine::onAttached>) const;
   Line operator()(Call<&Machine::onBusyLimit>, Time, Duration limit) const;
+  Line operator()(Call<&Machine::onExcuse> call, Time now, Duration length) const;
   Line operator()(Call<&Machine::onPlan>, Time, Seq from, const LinkPlan& plan) const;
   Line operator()(Call<&Machine::onExpendable>, bool yes) const;
   Line operator()(Call<&Machine::onBallot>, Time, const ContributorSet& awaited) const;

@@ -91,6 +91,15 @@ void World::away(Rank rank, Duration length) {
   nodes_[rank.value].pause = length;
 }
 
+void World::excuse(Rank rank, Duration length) {
+  nodes_[rank.value].machine->excuseUntil(clock(rank) + length);
+}
+
+void World::expel(Rank by, const ContributorSet& ranks) {
+  on(by,
+     [this, by, ranks] { nodes_[by.value].machine->expel(clock(by), ranks, Reason::blacklisted); });
+}
+
 void World::wrong(Rank rank) {
   Node& node = nodes_[rank.value];
   if (!alive(rank) || node.next > job_.rounds) return;

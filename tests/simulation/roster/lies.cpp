@@ -29,7 +29,7 @@ Status World::falsified(Status status) {
         &status.hears, &status.lost, &status.ended}) {
     if (random_.chance(0.5)) *ranks = anyRanks();
   }
-  for (bool* flag : {&status.starts, &status.patient, &status.declines})
+  for (bool* flag : {&status.starts, &status.patient, &status.excused, &status.declines})
     *flag = random_.chance(0.5);
   status.waited = random_.upTo(5 * job_.patience);
   if (random_.chance(0.3)) status.stuck = Seq{random_.between(0, job_.rounds)};

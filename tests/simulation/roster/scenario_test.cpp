@@ -1,6 +1,7 @@
 // What the rules of roster/machine.hpp are for, one by one.
 #include <gtest/gtest.h>
 
+#include "fault/membership/rules.hpp"
 #include "roster/world.hpp"
 
 namespace papilio::fault::roster {
@@ -284,6 +285,73 @@ TEST(Scenario, TheWaitForABusyRankIsNotTakenForASlowLink) {
     expectGood(world);
     EXPECT_EQ(world.returned(), 4 * job.rounds) << "seed " << seed;
   }
+}
+
+TEST(Scenario, AnExcusedRankIsWaitedForUntilItsExcuseEnds) {
+  for (std::uint32_t seed = 0; seed < 40; ++seed) {
+    SCOPED_TRACE(seed);
+    Job job = four(true);
+    job.numel = seed % 2 == 0 ? 100 : 400'000;
+    World world(job, seed);
+    const Rank leader{seed / 2 % 4};
+    const Duration busy = seed < 20 ? 3s + seed * 7ms : 30s;
+    world.after(20ms, [&] {
+      world.excuse(leader, 10s);
+      world.away(leader, busy);
+      for (std::uint32_t r = 0; r < 4; ++r) world.slow(leader, Rank{r}, 40ms);
+    });
+    world.run();
+    expectGood(world);
+    EXPECT_EQ(world.in(leader), busy < 10s);
+    EXPECT_LT(world.longest(Rank{(leader.value + 1) % 4}), 10s + 2 * job.patience);
+  }
+}
+
+TEST(Scenario, AnExcuseDoesNotProtectAFrozenRank) {
+  World world(four(true), 3);
+  world.after(20ms, [&] {
+    world.excuse(Rank{2}, 10s);
+    world.freeze(Rank{2}, 5s);
+  });
+  world.run();
+  expectGood(world);
+  EXPECT_FALSE(world.in(Rank{2}));
+  EXPECT_LT(world.longest(Rank{0}), 2 * four().patience);
+}
+
+// The longest wait of rank 0 in a view of three ranks, which rank 1 never enters.
+Duration pauseWithoutRankOne(const ContributorSet& evicted_again, std::uint64_t seed) {
+  Job job = four(true);
+  job.size = 3;
+  World next(job, seed);
+  next.freeze(Rank{1}, 10s);
+  next.expel(Rank{0}, evicted_again);
+  next.run();
+  expectGood(next);
+  return next.longest(Rank{0});
+}
+
+// The death of rank 3 calls for a new view. Rank 1 agrees to it, but is then evicted as too late.
+TEST(Scenario, AViewDoesNotWaitForARankThatWasEvictedAfterTheAgreement) {
+  int stale_views = 0;
+  for (std::uint64_t seed = 0; seed < 100; ++seed) {
+    SCOPED_TRACE(seed);
+    Job job = four(true);
+    job.views = true;
+    World world(job, seed);
+    world.after(20ms, [&] { world.away(Rank{1}, 4 * job.patience); });
+    world.after(30ms, [&] { world.kill(Rank{3}); });
+    world.run();
+    expectGood(world);
+    const auto& view = world.view(Rank{0});
+    if (!view || !view->members.contains(Rank{1}) || world.view(Rank{1})) continue;
+    ++stale_views;
+    const auto evicted =
+        membership::evictedSinceAgreement(view->members, {}, world.remaining(Rank{0}));
+    EXPECT_GT(pauseWithoutRankOne({}, seed), job.patience / 2);
+    EXPECT_LT(pauseWithoutRankOne(evicted, seed), job.patience / 5);
+  }
+  EXPECT_GT(stale_views, 0);
 }
 
 TEST(Scenario, TheBusyLimitDoesNotProtectAFrozenRank) {

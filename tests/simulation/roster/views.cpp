@@ -27,6 +27,7 @@ bool World::vote(Rank rank) {
   if (boundary->kind == Boundary::Kind::install) {
     say(rank, "enters the view");
     node.view = boundary->next;
+    node.remaining = roster.in();
     queue_.after(job_.patience, [this, rank] { on(rank, [this, rank] { leave(rank); }); });
   } else if (boundary->kind != Boundary::Kind::pass) {
     node.failed = true;

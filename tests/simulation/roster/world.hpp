@@ -52,7 +52,9 @@ class World {
   void abort(Rank rank);  // it ends what it is in, and leaves soon
   // Nothing gets through in that direction; a connection breaks after a while.
   void block(Rank from, Rank to, Duration length, bool data_alone = false);
-  void away(Rank rank, Duration length);         // its script does something else
+  void away(Rank rank, Duration length);  // its script does something else
+  void excuse(Rank rank, Duration length);
+  void expel(Rank by, const ContributorSet& ranks);
   void slow(Rank from, Rank to, Duration each);  // a data message takes that long
   void wrong(Rank rank);                         // another model from its next round on
   // All its links take that long for 256 KiB, and are full: packets are lost, and what is behind
@@ -75,6 +77,9 @@ class World {
   std::uint64_t controls() const { return controls_; }
   std::uint64_t returned() const { return returned_; }
   bool changedView() const;
+  const std::optional<NextView>& view(Rank rank) const { return nodes_[rank.value].view; }
+  // The live members at the moment at which that rank entered its view.
+  const ContributorSet& remaining(Rank rank) const { return nodes_[rank.value].remaining; }
   Duration longest(Rank rank) const { return nodes_[rank.value].longest; }
   bool in(Rank rank) const { return alive(rank) && !nodes_[rank.value].machine->out(); }
   bool done(Rank rank) const;
@@ -95,6 +100,7 @@ class World {
     std::unique_ptr<Machine> machine;
     std::optional<Ballot> ballot;
     std::optional<NextView> view;  // that it has entered
+    ContributorSet remaining;
     bool dead = false, left = false;
     Seq wrong_from{~0ULL};  // its model from there on
     Instant frozen_until{}, frozen_at{};
