@@ -85,6 +85,7 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
       return strictAllreduce(ring, shape, buffer, algorithm);
     });
   }
+  if (members_.standing() == Standing::member) issue.watch = Substitutions::watchSum(shape);
   engine::AllreduceRequest request{nullptr, shape, algorithm};
   if (shape.clipped) {
     request.places = std::make_shared<const engine::Places>(engine::Places{.clipping = clipping});

@@ -1,6 +1,7 @@
 #include "process_group/collectives/fault_policy.hpp"
 
 #include <ATen/ThreadLocalPythonObjects.h>
+#include <torch/csrc/autograd/graph_task.h>
 #include <torch/csrc/python_headers.h>
 
 #include "core/kinds.hpp"
@@ -30,6 +31,8 @@ ModeOverride exchangeModeOverride(ModeOverride mode) {
   return std::exchange(own_override, mode);
 }
 
+bool inBackwardPass() { return torch::autograd::get_current_graph_task_id() != -1; }
+
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) {
   RoundShape shape;
   shape.kind = kind;
@@ -40,10 +43,11 @@ RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) {
 }
 
 // A rank that is alone answers counts, flags and metrics, which are tiny, but averages no gradients
-// before it may (trainAlone()).
+// before it may (trainAlone()). An average in a backward pass holds gradients, whatever its size.
 bool FaultPolicy::tolerant(const RoundShape& shape) const {
   if (!averages(shape) || shape.numel == 0 || !goesOn()) return false;
-  return modeOverride() == ModeOverride::tolerant || shape.numel >= kLeastTolerant || agrees(shape);
+  return modeOverride() == ModeOverride::tolerant || shape.numel >= kLeastTolerant ||
+         agrees(shape) || (!trains_alone_ && inBackwardPass());
 }
 
 // `numel` is 0 where the parts of a gather differ in size: nobody's can stand in for another one.

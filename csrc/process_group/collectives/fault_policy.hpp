@@ -22,6 +22,8 @@ inline constexpr std::uint64_t kInternalFingerprint = 2;
 ModeOverride modeOverride();
 ModeOverride exchangeModeOverride(ModeOverride mode);
 
+bool inBackwardPass();  // of this thread
+
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor);
 
 class FaultPolicy {

@@ -1,10 +1,13 @@
 #include "process_group/collectives/substitution.hpp"
 
+#include <c10/core/GradMode.h>
+
 #include <array>
 #include <cstdio>
 #include <string>
 
 #include "engine/diagnostics/global_ranks.hpp"
+#include "process_group/collectives/fault_policy.hpp"
 
 namespace papilio::pg {
 
@@ -61,12 +64,33 @@ std::optional<Substitutions::Watch> Substitutions::watch(const RoundShape& shape
   if (is_updating && !caller.accepts && (gathers || shape.kind == OpKind::broadcast)) {
     return Watch{.updates = true, .substituted = nullptr};
   }
+  if (shape.kind == OpKind::reduce && shape.root == caller.rank.value) return watchSum(shape);
   if (!gathers || shape.numel <= kFewScalars) return std::nullopt;
   const at::Tensor& input = inputs.front();
   // A hook on a leaf would outlive the step.
   const bool may_enter_loss = caller.has_job && input.requires_grad() && !input.is_leaf();
   if (!may_enter_loss || caller.accepts) return Watch{};
   return Watch{.updates = false, .substituted = hookBackwardPass(input)};
+}
+
+std::optional<Substitutions::Watch> Substitutions::watchSum(const RoundShape& shape) {
+  const bool is_sum = shape.op == ReduceOp::sum || shape.op == ReduceOp::avg;
+  if (!is_sum || is_updating || inBackwardPass() || modeOverride() != ModeOverride::none) {
+    return std::nullopt;
+  }
+  return Watch{.updates = false, .substituted = nullptr, .evaluates = !c10::GradMode::is_enabled()};
+}
+
+void Substitutions::warnOfSum(const ErrorContext& context, const ContributorSet& absent,
+                              bool evaluates) {
+  const std::lock_guard lock(mutex_);
+  if (!warns_ || std::exchange(warned_sums_[evaluates ? 1 : 0], absent) == absent) return;
+  std::fprintf(stderr,
+               "papilio[rank %u/%u %s] rank %s is absent, so sums and counts are estimated from "
+               "the other ranks, and an evaluation lacks its share of the samples. For an exact "
+               "result, divide the samples among the ranks of papilio.live_group()%s\n",
+               context.rank.value, context.size, context.group.c_str(),
+               fault::listed(absent).c_str(), engine::globalRanksNote(context.group).c_str());
 }
 
 bool Substitutions::isFirst(const RoundShape& shape) {
@@ -79,6 +103,10 @@ engine::DoneFn Substitutions::around(Watch watch, ErrorContext context, engine::
           done = std::move(done)](const engine::Completion& completion) {
     const ContributorSet absent = substituted(completion.report, context.size);
     if (completion.error || absent.empty()) return done(completion);
+    if (sums(completion.report.shape.kind)) {
+      self->warnOfSum(context, absent, watch.evaluates);
+      return done(completion);
+    }
     if (watch.updates) {
       ++failed_updates;
       engine::Completion failed = completion;
