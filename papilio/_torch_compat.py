@@ -1,12 +1,13 @@
 """The differences between the Python interfaces of the supported versions of torch."""
 
+import contextlib
 import functools
 import importlib.abc
 import importlib.machinery
 import inspect
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, NoReturn
 
@@ -148,6 +149,31 @@ def _register(group: Any, name: Any, kind: str, store: dist.Store, configuration
     _world.tags_to_pg[f"user:{name}"] = [group]
 
 
+@contextlib.contextmanager
+def as_default_group(group: dist.ProcessGroup) -> Iterator[None]:
+    world = dist.distributed_c10d._world
+    default, world.default_pg = world.default_pg, group
+    try:
+        yield
+    finally:
+        world.default_pg = default
+
+
+@contextlib.contextmanager
+def not_as_rank_zero() -> Iterator[None]:
+    """Makes ``dist.get_rank()`` return 1 instead of 0."""
+    rank_of = vars(dist.ProcessGroup)["rank"]
+
+    def rank(group: Any) -> int:
+        return rank_of(group) or int(group is dist.group.WORLD)
+
+    dist.ProcessGroup.rank = rank
+    try:
+        yield
+    finally:
+        dist.ProcessGroup.rank = rank_of
+
+
 class _Placeholder(dist.ProcessGroup):
     """A group without a backend, whose collectives raise an error with the given message."""
 
@@ -176,7 +202,7 @@ for _name in (*filter(_OPERATION.match, dir(dist.ProcessGroup)), "barrier", "mon
     setattr(_Placeholder, _name, _Placeholder._refuse)
 
 
-def _edit_new_groups(edit: Callable[[dict[str, Any]], Any]) -> None:
+def edit_new_groups(edit: Callable[[dict[str, Any]], Any]) -> None:
     """``edit`` may change the arguments with which torch creates each group, or return a group."""
     create = dist.distributed_c10d._new_process_group_helper
 
@@ -209,7 +235,7 @@ def choose_group_stores(
         _register(group, group.group_name, backend, given["store"], configuration)
         return group
 
-    _edit_new_groups(edit)
+    edit_new_groups(edit)
 
 
 def postpone_nccl_groups(wanted: Callable[[str, str], bool]) -> None:
@@ -232,7 +258,7 @@ def postpone_nccl_groups(wanted: Callable[[str, str], bool]) -> None:
             call.arguments["init_sync"] = False
         construct(*call.args, **call.kwargs)
 
-    _edit_new_groups(edit)
+    edit_new_groups(edit)
     DistributedDataParallel.__init__ = constructor
 
 

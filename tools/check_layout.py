@@ -100,7 +100,7 @@ LAYERS = [
     "_miners.client", "_miners.status",
     "_diloco_api",
     "_internet", "admission", "_internet.open",
-    "_launch",
+    "_launch.output", "_launch.placement", "_launch.rendezvous", "_launch.recovery", "_launch",
     "_api", "__init__", "integrations._bittensor", "integrations", "bench", "doctor", "invite",
     "pardon", "revoke", "run", "scores", "top", "integrations._bittensor.command", "__main__",
 ]  # fmt: skip
@@ -122,10 +122,12 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_job.audits.evidence", "_job.audits.outcomes", "_job.audits.trail",
     "_diloco.records", "_diloco.rules", "_miners.rules",
     "_internet.founding", "_internet.open.limits",
+    "_launch.recovery.catalog", "_launch.recovery.rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",
-    "random", "statistics", "typing", "zlib", "papilio._native",
+    "random", "re", "statistics", "typing", "zlib", "papilio._native",
+    "papilio._backend.runtime._status",
 }  # fmt: skip
 OWN = ("self", "super()")  # the package's classes have private members with the backend's names
 LEFTOVERS = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")

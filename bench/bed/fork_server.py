@@ -141,9 +141,11 @@ def _run_script(request: dict[str, Any]) -> None:
     sys.modules["torch"].default_generator.seed()
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
-    # The import of papilio ends with this, but the server had no invitation.
-    if (papilio := sys.modules.get("papilio")) and papilio._member.is_invited():
-        papilio._member.prepare_torch()
+    # The import of papilio ends with this, but the server had none of a launcher's variables.
+    if papilio := sys.modules.get("papilio"):
+        papilio._launched.install()
+        if papilio._member.is_invited():
+            papilio._member.prepare_torch()
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     # runpy's public functions restore __main__ before the script's threads and handlers have ended.
     script = sys.modules["__main__"] = types.ModuleType("__main__")

@@ -3,6 +3,7 @@
 import argparse
 import os
 import re
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +20,7 @@ from papilio._backend.runtime._status import (
 )
 from papilio._launch import invited_flags, open_flags
 from papilio._launch.placement import Placement, place
+from papilio._launch.recovery import flags as recovery_flags
 
 GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 GRACE_TO_SAVE = 1800.0  # the last validator of a job writes a checkpoint after Ctrl-C
@@ -30,6 +32,12 @@ are passed on with "[rank R] " in front. A rank that ends does not stop the othe
 restarted (--restarts) comes back into the running job if the script uses attach() or DiLoCo.
 On one node, the store and the ranks listen on loopback only, and the ranks get a random
 PAPILIO_SECRET unless a secret is set already.
+
+an unmodified script:
+  papilio run -n 8 --restarts 3 --backend papilio \\
+      --checkpoints 'out/last.pt' --resume '--resume {checkpoint}' train.py
+  After the loss of a rank, the others train on until the next checkpoint, from which all ranks then
+  restart. If rank 0 is lost or the others cannot continue, all ranks restart at once.
 
 several nodes:
   Run one launcher on each node, with the same PAPILIO_SECRET. Any node that is started again with
@@ -62,7 +70,8 @@ signals:
 
 """
 _STATUSES: dict[int | str, str] = {
-    0: "every rank ended with status 0 (with --keep-going: at least one did)",
+    0: "every rank ended with status 0, or an unmodified script has finished without killed "
+    "ranks (with --keep-going: at least one rank ended with 0)",
     EXIT_SOME_FAILED: "some ranks failed, the others ended well",
     EXIT_ALL_FAILED: "all ranks failed",
     EXIT_USAGE: "wrong arguments",
@@ -169,6 +178,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "arguments", nargs=argparse.REMAINDER, help="its arguments"
     ).required = False
+    recovery_flags.add(parser)
     invited_flags.add_run_flags(parser)
     open_flags.add(parser)
     _add_node_flags(parser)
@@ -178,7 +188,8 @@ def build_parser() -> argparse.ArgumentParser:
 def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placement | None]:
     """Exits with EXIT_USAGE for invalid arguments. A job with invitations has no placement."""
     parser = build_parser()
-    options = parser.parse_args(arguments)
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    options = parser.parse_args(recovery_flags.joined(parser, words))
     invited = invited_flags.check(parser, options)
     open_flags.check(parser, options)
     if options.script is None and not options.code:
@@ -195,6 +206,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
         parser.error(f"-n {options.nproc}: {_allowed_ranks(options.nproc)}")
     if options.restarts < 0:
         parser.error(f"--restarts {options.restarts}: must not be negative")
+    recovery_flags.check(parser, options, invited)
     if not 0 <= options.spares <= MAX_RANKS:
         parser.error(f"--spares {options.spares}: must be between 0 and {MAX_RANKS}")
     if options.spares and not options.restarts:

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 
+from papilio._backend.runtime import _launched
 from papilio._backend.runtime._notes import Inbox, Note
 from papilio._backend.runtime._status import (
     EXIT_ALL_FAILED,
@@ -26,6 +27,7 @@ from papilio._launch.arguments import GRACE, GRACE_TO_SAVE
 from papilio._launch.invited import InvitedJob
 from papilio._launch.open_job import FounderJob
 from papilio._launch.output import Pipe, describe_exit, ready, say
+from papilio._launch.recovery.supervisor import Action, Supervisor
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.restarts import Restarts
 from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
@@ -69,10 +71,25 @@ class Launcher:
             self._shared.setdefault("OMP_NUM_THREADS", "1")
         if options.new_data:
             self._shared["PAPILIO_NEW_DATA"] = "1"
+        if options.backend:
+            self._shared[_launched.BACKEND] = options.backend
+        self._supervisor: Supervisor | None = None
+        if isinstance(rendezvous, Rendezvous):
+            self._supervisor = Supervisor(options, rendezvous)
+        self._kill_at: float | None = None  # ranks that were told to end
         self._notes: set[Note] = set()  # of any rank
         self._spares = SparePool(
             options.spares, lambda: self._spawn({"PAPILIO_REJOIN": "1"}, spare=True)
         )
+
+    @property
+    def _active_supervisor(self) -> Supervisor | None:
+        """It restarts all ranks together, and then no rank restarts by itself."""
+        return self._supervisor if self._supervisor and self._supervisor.is_active else None
+
+    @property
+    def _resume_arguments(self) -> list[str]:
+        return self._supervisor.arguments if self._supervisor else []
 
     def _variables_of(self, rank: int, restarts: int, rejoins: bool) -> dict[str, str]:
         return self._inbox.variables_for(rank) | {
@@ -96,7 +113,7 @@ class Launcher:
         script = [*(["-m"] if self.options.module else []), self.options.script]
         parent = os.getpid()
         return subprocess.Popen(
-            python + script + self.options.arguments,
+            python + script + self.options.arguments + ([] if spare else self._resume_arguments),
             env=self._shared | variables,
             stdin=subprocess.PIPE if spare else subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -107,11 +124,12 @@ class Launcher:
             preexec_fn=lambda: self._in_child(parent),
         )
 
-    def _start(self, rank: int, rejoins: bool = False) -> None:
-        restarts = self.children[rank].restarts + 1 if rank in self.children else 0
+    def _start(self, rank: int, rejoins: bool = False, restarts: int | None = None) -> None:
+        if restarts is None:
+            restarts = self.children[rank].restarts + 1
         variables = self._variables_of(rank, restarts, rejoins)
         try:
-            process = self._spares.take(variables) or self._spawn(variables)
+            process = self._spares.take(variables, self._resume_arguments) or self._spawn(variables)
         except (OSError, subprocess.SubprocessError) as error:
             raise CannotStart(f"rank {rank} cannot be started: {error}") from None
         child = _Child(rank, process, time.monotonic(), restarts)
@@ -122,6 +140,16 @@ class Launcher:
             pipe = Pipe(rank, file, sink)
             child.pipes.append(pipe)
             self._selector.register(file, selectors.EVENT_READ, pipe)
+
+    def _start_all(self) -> None:
+        rendezvous = self._rendezvous
+        self._restarts = Restarts(rendezvous.ranks, self.options.restarts, rendezvous.has_all_ranks)
+        self._kill_at = None
+        for rank in rendezvous.ranks:
+            self._start(rank, restarts=self._supervisor.restarts if self._supervisor else 0)
+        self._spares.fill()
+        pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
+        say(f"{rendezvous.summary}, ranks {', '.join(pids)}")
 
     def _running(self) -> list:
         return [child for child in self.children.values() if child.ended is None]
@@ -148,6 +176,8 @@ class Launcher:
             self.children[rank].refused |= note is Note.REFUSED
             if self.children[rank].ended is None:
                 self._restarts.on_note(rank, note)
+                if self._supervisor:
+                    self._supervisor.on_note(rank, note)
 
     def _reap(self, child: _Child) -> None:
         status = child.process.poll()
@@ -161,31 +191,50 @@ class Launcher:
         lifetime = time.monotonic() - child.started
         self._rendezvous.on_rank_ended(child.rank)
         restart = self._restarts.on_exit(child.rank, status, lifetime, time.monotonic())
-        if status == 0:
+        if self._supervisor:
+            self._supervisor.on_exit(child.rank, status)
+        supervisor = self._active_supervisor
+        if status == 0 or (supervisor and supervisor.is_stopping):
             return
         if self._signals.stops:
-            what = "as told"
+            what = "; as told"
+        elif supervisor:
+            what = ""
         elif restart:
-            what = f"restart {restart.number} of {self.options.restarts}"
+            what = f"; restart {restart.number} of {self.options.restarts}"
             what += f" in {restart.pause:g} s" if restart.pause else ""
         else:
             others = len(self._running())
-            what = f"the other {others} go on" if others else "it was the last one"
+            what = f"; the other {others} go on" if others else "; it was the last one"
         say(
             f"rank {child.rank} (pid {child.process.pid}): {describe_exit(status)} after "
-            f"{lifetime:.1f} s; {what}"
+            f"{lifetime:.1f} s{what}"
         )
+
+    def _supervise(self, supervisor: Supervisor) -> None:
+        running = self._running()
+        match supervisor.look({child.rank: child.process.pid for child in running}):
+            case Action.START:
+                self._start_all()
+            case Action.TERMINATE:
+                self._kill_at = time.monotonic() + self._grace
+                for child in running:
+                    child.signal(signal.SIGTERM)
+                    child.signal(signal.SIGCONT)
+            case Action.KILL:
+                for child in running:
+                    child.signal(signal.SIGKILL)
 
     def _restart(self) -> None:
         if self._restarts.job_must_restart(bool(self._running())):
-            assert isinstance(self._rendezvous, Rendezvous)
+            assert self._supervisor is not None
             say(
                 "no running rank has the job's state, so all ranks start again; they resume from "
                 "the newest checkpoint if the script has one"
             )
             for child in self._running():
                 self._bury(child)
-            self._rendezvous.renew()
+            self._supervisor.on_job_restart()
             self._restarts.restart_job(time.monotonic())
         if due := self._restarts.take_due(time.monotonic()):
             if isinstance(self._rendezvous, FounderJob) and (why := self._rendezvous.data_fault()):
@@ -241,44 +290,69 @@ class Launcher:
             elif not key.data.read():
                 self._close(key.data)
 
+    def _has_work(self) -> bool:
+        if self._running() or self._signals.stops:
+            return bool(self._running())
+        if supervisor := self._active_supervisor:
+            return supervisor.status is None
+        return self._restarts.next_due is not None
+
+    def _next_due(self) -> float | None:
+        times = [self._kill_at]
+        if not self._signals.stops:
+            times.append(self._supervisor.next_look if self._supervisor else None)
+            times.append(None if self._active_supervisor else self._restarts.next_due)
+        return min((due for due in times if due is not None), default=None)
+
     def _watch(self) -> None:
         """Until all ranks have ended."""
-        kill_at = None
         handled = 0
         stops = self._signals.stops
-        while self._running() or (self._restarts.next_due is not None and not stops):
-            self._await_event(kill_at if handled else self._restarts.next_due)
+        while self._has_work():
+            self._await_event(self._next_due())
             self._spares.reap()
             for child in self._running():
                 self._reap(child)
             self._forward_notices()
-            if not stops:
+            if not stops and self._supervisor:
+                self._supervise(self._supervisor)
+            if not stops and not self._active_supervisor:
                 self._restart()
             if len(stops) > handled:
                 handled = len(stops)
+                if self._supervisor:
+                    self._supervisor.leave()
                 self._stop_ranks()
                 if handled == 1:
-                    kill_at = time.monotonic() + self._grace
-            if kill_at is not None and time.monotonic() >= kill_at and self._running():
-                names = ", ".join(str(child.rank) for child in self._running())
-                say(
-                    f"ranks still running after {self._grace:g} s, killed: {names} "
-                    "(--grace gives them longer)"
-                )
-                for child in self._running():
-                    child.signal(signal.SIGKILL)
-                kill_at = None
+                    self._kill_at = time.monotonic() + self._grace
+            if self._kill_at is not None and time.monotonic() >= self._kill_at:
+                self._kill_stragglers()
+
+    def _kill_stragglers(self) -> None:
+        self._kill_at = None
+        if running := self._running():
+            names = ", ".join(str(child.rank) for child in running)
+            say(
+                f"ranks still running after {self._grace:g} s, killed: {names} "
+                "(--grace gives them longer)"
+            )
+        for child in running:
+            child.signal(signal.SIGKILL)
 
     def run(self) -> int:
-        with self._signals.caught() as wakeup, self._selector, self._inbox:
-            self._selector.register(wakeup, selectors.EVENT_READ)
-            self._selector.register(self._inbox, selectors.EVENT_READ)
+        supervisor = self._supervisor
+        stops = self._signals.stops
+        with contextlib.ExitStack() as stack:
+            wakeup = stack.enter_context(self._signals.caught())
+            stack.enter_context(self._selector).register(wakeup, selectors.EVENT_READ)
+            self._selector.register(stack.enter_context(self._inbox), selectors.EVENT_READ)
+            if supervisor:
+                stack.callback(supervisor.close)
             try:
-                for rank in self._rendezvous.ranks:
-                    self._start(rank)
-                self._spares.fill()
-                pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
-                say(f"{self._rendezvous.summary}, ranks {', '.join(pids)}")
+                starts = supervisor.begin(lambda: stops) if supervisor else True
+                self._shared |= supervisor.variables if supervisor else {}
+                if starts:
+                    self._start_all()
                 self._watch()
             finally:
                 for child in self._running():
@@ -286,8 +360,11 @@ class Launcher:
                     child.process.wait()
                 self._spares.close()
             status = self._summary()
-            if status == 0:  # a failed node exits at once, so that its scheduler can restart it
-                self._rendezvous.finish(self._grace, lambda: self._signals.stops)
+            if supervisor:
+                supervisor.finish(status, was_stopped=bool(stops))
+            # A node that fails by itself exits at once, so that its scheduler can restart it.
+            if status == 0 or (supervisor and supervisor.status is not None):
+                self._rendezvous.finish(self._grace, lambda: stops)
         return status
 
     def _summary(self) -> int:
@@ -304,6 +381,8 @@ class Launcher:
             if isinstance(self._rendezvous, InvitedJob):
                 say("this host has left the job; run the same command to return")
             return 128 + self._signals.stops[0]
+        if self._supervisor and self._supervisor.status is not None:
+            return self._supervisor.status
         if failed == 0 or (self.options.keep_going and failed < len(self.children)):
             if isinstance(self._rendezvous, InvitedJob) and Note.FINISHED in self._notes:
                 self._rendezvous.announce_end(has_checkpoints=Note.CHECKPOINTS in self._notes)

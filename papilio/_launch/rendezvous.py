@@ -57,8 +57,13 @@ class Rendezvous(contextlib.ExitStack):
 
     @property
     def ranks(self) -> range:
+        return self.nodes[self._node_rank]
+
+    @property
+    def nodes(self) -> list[range]:
+        """The ranks of each node."""
         nproc = self._placement.nproc
-        return range(self._node_rank * nproc, (self._node_rank + 1) * nproc)
+        return [range(node * nproc, (node + 1) * nproc) for node in range(self._placement.nodes)]
 
     @property
     def summary(self) -> str:
@@ -118,7 +123,7 @@ class Rendezvous(contextlib.ExitStack):
         self._store.set(keys.LAUNCH, placement.description)
         self.port = self._store.port
 
-    def _connect(self) -> Client:
+    def connect(self) -> Client:
         return Client(self._placement.address, self.port)
 
     def _find_store(self, timeout: float) -> None:
@@ -140,7 +145,7 @@ class Rendezvous(contextlib.ExitStack):
         """Returns what this launcher still has to wait for."""
         mine = self._placement.description
         try:
-            with self._connect() as client:
+            with self.connect() as client:
                 if not (theirs := client.text(keys.LAUNCH)):
                     return "`papilio run` on the first node, where another program has the port"
                 if theirs != mine:
@@ -189,7 +194,7 @@ class Rendezvous(contextlib.ExitStack):
             self._publish(_ORDER, order)
 
     def _publish(self, key: str, value: str) -> None:
-        with contextlib.suppress(Unreachable), self._connect() as client:
+        with contextlib.suppress(Unreachable), self.connect() as client:
             if client.text(keys.LAUNCH) == self._placement.description:
                 client.claim(key, value)
 

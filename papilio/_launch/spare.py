@@ -1,6 +1,7 @@
 """A process that imports torch in advance, and then runs the script for a rank that has failed.
 
-The launcher writes that rank's environment to stdin. The arguments are those of ``python``.
+The launcher writes that rank's environment and further arguments to stdin. The arguments are those
+of ``python``.
 After the argument ``--now``, it runs the script at once; published_code.py can then replace it.
 Most imports wait until ``sys.path`` is the script's, so that they find the same modules.
 """
@@ -15,7 +16,9 @@ def _await_rank() -> None:
 
     import torch._dynamo  # noqa: F401 - optimizers import it, which takes as long as torch itself
 
-    os.environ.update(json.load(sys.stdin))
+    variables, arguments = json.load(sys.stdin)
+    os.environ.update(variables)
+    sys.argv += arguments
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), 0)
 

@@ -4,7 +4,7 @@ import contextlib
 import json
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from papilio._launch.output import describe_exit, say
 
@@ -24,13 +24,15 @@ class SparePool:
         except (OSError, subprocess.SubprocessError) as error:
             say(f"a spare process cannot be started, so a restart may take longer: {error}")
 
-    def take(self, variables: dict[str, str]) -> subprocess.Popen | None:
-        """Lets a living spare run the script, with these additional environment variables."""
+    def take(
+        self, variables: dict[str, str], arguments: Sequence[str] = ()
+    ) -> subprocess.Popen | None:
+        """Lets a living spare run the script, with these additional variables and arguments."""
         while self._spares:
             spare = self._spares.pop(0)
             assert spare.stdin is not None
             with contextlib.suppress(BrokenPipeError), spare.stdin:
-                spare.stdin.write(json.dumps(variables).encode())
+                spare.stdin.write(json.dumps([variables, arguments]).encode())
                 return spare
             _report_end(spare)
         return None

@@ -8,10 +8,8 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
 from papilio._backend.group import bans
-from papilio._backend.group.group import Group
+from papilio._backend.group.group import OWN_GROUPS, Group
 from papilio._backend.group.view import View
-
-OWN_GROUPS = "papilio_"  # begins the description of a group whose members Papilio manages
 
 
 class LiveGroups:

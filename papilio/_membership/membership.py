@@ -54,6 +54,7 @@ class Membership:
         self.banned: set[int] = set()  # by any validator
         self._barred: dict[str, str] = {}  # the reasons, by the members' ids
         self.awaits_pardon: Callable[[str], bool] = lambda member: False  # any thread calls it
+        self.on_leading: Callable[[], None] = lambda: None  # leader() has named this rank
         self.returned: list[int] = []  # the members that have missed steps
         self.was_member: bool = not group.is_alone
         self.watch = Watch(
@@ -67,6 +68,7 @@ class Membership:
         # A job of one replica may shard its model over this group.
         group.train_alone(replicas=len(self.layout.replicas) > 1 or not self.layout.sharded)
         group.keep(Membership, self)
+        _notes.tell_once(Note.RECOVERS)
         self.watch.start()
 
     @property

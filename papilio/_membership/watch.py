@@ -25,6 +25,7 @@ class Watch(threading.Thread):
         self.admits = False
         self.admits_miners = True
         self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
+        self.on_look: Callable[[], None] = lambda: None  # this thread calls it regularly
         self.reachable = True
         self.backups: list[bytes] = []  # the training thread leaves the newest one here
         self.latecomers = _native.load().Latecomers(group.settings)
@@ -59,6 +60,7 @@ class Watch(threading.Thread):
         return self._ended or self._group.is_shut_down
 
     def _look(self) -> None:
+        self.on_look()
         if self.backups:
             self._discovery.back_up(self.backups.pop())
         if time.monotonic() >= self._next_beat:

@@ -23,6 +23,9 @@ class Note(enum.Enum):
     CHECKPOINTS = "checkpoints"  # the job resumes from a checkpoint when it starts again
     REFUSED = "refused"  # it differs from the job, and would do so again after a restart
     FINISHED = "finished"  # it has the state with which the job has ended a loop
+    RECOVERS = "recovers"  # the script handles lost ranks itself, for example with attach()
+    OTHER_BACKEND = "other backend"  # its default group does not survive the loss of a rank
+    PAUSED = "paused"  # it waits for the launcher; see _step_table.py
 
 
 def tell(note: Note) -> None:
@@ -33,6 +36,19 @@ def tell(note: Note) -> None:
             link.settimeout(_SEND_LIMIT)
             link.connect(f"\0{name}")
             link.send(f"{token} {note.value}".encode())
+
+
+_told: set[Note] = set()
+
+
+def tell_once(note: Note) -> None:
+    if note not in _told:
+        _told.add(note)
+        tell(note)
+
+
+def has_told(note: Note) -> bool:
+    return note in _told
 
 
 class Inbox(socket.socket):

@@ -3,8 +3,8 @@
 Groups with links use ``link_discovery``, and all others use the store at which they met.
 The store's keys below the group's place are ``joins`` (a counter), ``join/N`` (a request), ``view``
 (the newest view), ``admit/RANK/RECORD`` (the view that admits a process), ``progress``,
-``own/RANK`` (per-rank state), ``beat/RANK`` (a counter) and ``over/RANK`` (a script has ended
-well). All entries but the counters are signed.
+``values`` (the latest change of ``job.values``), ``own/RANK`` (per-rank state), ``beat/RANK`` (a
+counter) and ``over/RANK`` (a script has ended well). All entries but the counters are signed.
 """
 
 import base64
@@ -51,6 +51,8 @@ class Discovery(Protocol):
     def beats_of(self, rank: int) -> int: ...
     def back_up(self, state: bytes) -> None: ...
     def backup(self) -> bytes | None: ...
+    def propose_values(self, base: dict, changes: dict) -> None: ...
+    def proposed_values(self) -> tuple[dict | None, dict]: ...
     def publish_finished(self, members: list[int]) -> None: ...
     def finished(self) -> dict[int, list[int]]: ...
 
@@ -182,6 +184,13 @@ class StoreDiscovery:
     def backup(self) -> bytes | None:
         text = self._read(f"own/{self._rank}")
         return text and base64.b64decode(text)
+
+    def propose_values(self, base: dict, changes: dict) -> None:
+        self._write("values", [base, changes])
+
+    def proposed_values(self) -> tuple[dict | None, dict]:
+        base, changes = self._read("values") or (None, {})
+        return base, changes
 
     def publish_finished(self, members: list[int]) -> None:
         self._write(f"over/{self._rank}", members)

@@ -144,6 +144,12 @@ class LinkDiscovery:
     def back_up(self, state: bytes) -> None:
         self.backups.put("own", state)
 
+    def propose_values(self, base: dict, changes: dict) -> None:
+        """No place outlives a member here, so its changes count only from the next step on."""
+
+    def proposed_values(self) -> tuple[dict | None, dict]:
+        return None, {}
+
     def publish_finished(self, members: list[int]) -> None:
         contacts = self.contacts
         members = [rank for rank in members if contacts.trusts(contacts.view.records[rank])]

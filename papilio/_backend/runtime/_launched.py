@@ -1,0 +1,144 @@
+"""What ``papilio run`` asks of a script that may know nothing of Papilio: to use its backend, and
+to show how far it has trained."""
+
+import functools
+import os
+import time
+import weakref
+from typing import Any
+
+import torch
+from torch.autograd.graph import get_gradient_edge
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from papilio import _environment, _native, _torch_compat
+from papilio._backend.group.group import OWN_GROUPS
+from papilio._backend.runtime import _notes, _step_table
+from papilio._backend.runtime._notes import Note
+from papilio._backend.runtime._step_table import StepTable
+from papilio._options import Options, log
+
+BACKEND = "PAPILIO_BACKEND"
+_POLL = 0.001  # seconds
+
+
+def _mark_update(is_updating: bool) -> None:
+    if _native.load.cache_info().currsize:  # a script with another backend has not loaded it
+        _native.load().set_updating(is_updating)
+
+
+class _StepCounter:
+    """Counts the steps of one optimizer, so that a step with several optimizers counts once.
+
+    It also marks each optimizer's update, in which a gather or a broadcast shows that the state is
+    sharded. Such a call then fails for a lost rank, instead of taking another rank's shard.
+    """
+
+    def __init__(self, table: StepTable, rank: int) -> None:
+        self._table = table
+        self._rank = rank
+        self._steps = 0
+        self._pid = os.getpid()
+        self._optimizer: Any = lambda: None  # a weak reference
+        self._gradient_node: Any = None  # its hook lives only as long as it does
+        self._depth = 0  # an optimizer may call that of its base class, or one that it wraps
+        table.set_tick(rank, 0)
+
+    @torch._disable_dynamo
+    def before_step(self, optimizer: Any, args: tuple, kwargs: dict) -> tuple[tuple, dict] | None:
+        self._depth += 1
+        if self._depth > 1 or os.getpid() != self._pid or _notes.has_told(Note.RECOVERS):
+            return None
+        if self._optimizer() is None:
+            self._optimizer = weakref.ref(optimizer)
+            self._watch_backward_passes(optimizer)
+        step = self._steps + (optimizer is self._optimizer())
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._begin_update(step)
+            return None
+
+        def average_and_count() -> Any:
+            _mark_update(False)
+            loss = closure()
+            self._begin_update(step)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], average_and_count, *args[2:]), kwargs
+        return args, kwargs | {"closure": average_and_count}
+
+    @torch._disable_dynamo
+    def _begin_update(self, step: int) -> None:
+        """The gradients of that step have been averaged."""
+        if step > self._steps:
+            self._steps = step
+            self._table.set_tick(self._rank, 2 * step)
+            self._pause()
+        _mark_update(True)
+
+    @torch._disable_dynamo
+    def after_step(self, *_: Any) -> None:
+        self._depth -= 1
+        if self._depth == 0:
+            _mark_update(False)
+
+    def _watch_backward_passes(self, optimizer: Any) -> None:
+        """No rank can finish a step before this rank has the gradient of any one parameter."""
+        if self._rank != 0 or not self._table.watches_checkpoints:
+            return
+        parameters = (p for group in optimizer.param_groups for p in group["params"])
+        trained = (p for p in parameters if type(p) is torch.nn.Parameter and p.requires_grad)
+        if (parameter := next(trained, None)) is not None:
+            with torch.enable_grad():
+                self._gradient_node = get_gradient_edge(parameter).node
+            self._gradient_node.register_prehook(self._on_gradient)
+
+    def _on_gradient(self, _: Any) -> None:
+        if self._table.tick(self._rank) == 2 * self._steps:
+            self._pause()
+            self._table.set_tick(self._rank, 2 * self._steps + 1)
+
+    def _pause(self) -> None:
+        """The wait needs no limit, because a rank dies with its launcher."""
+        if self._rank == 0 and self._table.wants_pauses:
+            self._table.pause()
+            _notes.tell(Note.PAUSED)
+            while self._table.is_paused:
+                time.sleep(_POLL)
+
+
+@functools.cache
+def _count_steps(path: str) -> None:
+    rank = int(os.environ["RANK"])
+    try:
+        counter = _StepCounter(StepTable.open(path), rank)
+    except OSError as error:
+        return log(
+            f"papilio: rank {rank} cannot show its steps to the launcher ({error}), which will "
+            "therefore not wait for a checkpoint; run the script as the launcher's user"
+        )
+    register_optimizer_step_pre_hook(counter.before_step)
+    register_optimizer_step_post_hook(counter.after_step)
+
+
+def _on_new_group(given: dict[str, Any]) -> None:
+    is_own = (given.get("group_desc") or "").startswith(OWN_GROUPS)
+    if _environment.text(BACKEND) and not is_own and given["backend"] not in ("papilio", "fake"):
+        given["backend"] = torch.distributed.Backend("papilio")
+        if not isinstance(given.get("backend_options"), Options):
+            given["backend_options"] = None
+    is_default = not given["global_ranks_in_group"]
+    if is_default and (path := _environment.text(_step_table.VARIABLE)):
+        _count_steps(path)
+        if "papilio" not in str(given["backend"]):
+            _notes.tell(Note.OTHER_BACKEND)
+
+
+def install() -> None:
+    """Does nothing unless the launcher has asked for it."""
+    if _environment.text(BACKEND) or _environment.text(_step_table.VARIABLE):
+        _torch_compat.edit_new_groups(_on_new_group)

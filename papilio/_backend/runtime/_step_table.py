@@ -1,0 +1,73 @@
+"""The memory through which a launcher follows the optimizer steps of its ranks.
+
+Each rank has a *tick*, which is twice the number of optimizer steps that it has begun, plus one
+during the next backward pass. It stays readable after the rank's death. The launcher can also make
+rank 0 pause at each tick, until it has looked at the script's checkpoints.
+"""
+
+import mmap
+import os
+
+from papilio._backend.runtime._job_size import MAX_RANKS
+
+VARIABLE = "PAPILIO_STEPS"
+_WATCHES, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(5)
+_BYTES = 8 * (_TICKS + MAX_RANKS)
+
+
+class StepTable:
+    """Each cell has one writer while the ranks run."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
+        self._descriptor = descriptor
+        self._cells = memoryview(mmap.mmap(descriptor, _BYTES)).cast("q")
+
+    @classmethod
+    def create(cls, watches_checkpoints: bool) -> "StepTable":
+        descriptor = os.memfd_create("papilio-steps")
+        os.ftruncate(descriptor, _BYTES)
+        table = cls(descriptor)
+        table._cells[_WATCHES] = watches_checkpoints
+        return table
+
+    @classmethod
+    def open(cls, path: str) -> "StepTable":
+        """Raises OSError."""
+        return cls(os.open(path, os.O_RDWR | os.O_CLOEXEC))
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def clear(self) -> None:
+        """Call it while no rank runs."""
+        for index in range(_PAUSES, len(self._cells)):
+            self._cells[index] = 0
+
+    def tick(self, rank: int) -> int:
+        return self._cells[_TICKS + rank]
+
+    def set_tick(self, rank: int, tick: int) -> None:
+        self._cells[_TICKS + rank] = tick
+
+    @property
+    def watches_checkpoints(self) -> bool:
+        return bool(self._cells[_WATCHES])
+
+    @property
+    def wants_pauses(self) -> bool:
+        return bool(self._cells[_PAUSES])
+
+    @wants_pauses.setter
+    def wants_pauses(self, wanted: bool) -> None:
+        self._cells[_PAUSES] = wanted
+
+    @property
+    def is_paused(self) -> bool:
+        return self._cells[_REQUESTS] > self._cells[_ANSWERS]
+
+    def pause(self) -> None:
+        self._cells[_REQUESTS] += 1
+
+    def release(self) -> None:
+        self._cells[_ANSWERS] = self._cells[_REQUESTS]

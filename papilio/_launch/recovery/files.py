@@ -1,0 +1,94 @@
+"""Looks at the files of a script's checkpoints."""
+
+import contextlib
+import functools
+import glob
+import json
+import os
+import pathlib
+import stat
+import zipfile
+from collections.abc import Collection, Iterable
+
+from papilio._launch.recovery.catalog import Content, File, Files
+
+_LARGEST_JSON = 64 << 20  # bytes
+_TENSOR_SUFFIXES = (".pt", ".pth", ".tar", ".ckpt", ".bin", ".pkl", ".npz")
+
+
+def _is_whole_safetensors(path: str, size: int) -> bool:
+    with open(path, "rb") as file:
+        header_size = int.from_bytes(file.read(8), "little")
+        header = json.loads(file.read(min(header_size, _LARGEST_JSON)))
+    ends = (tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__")
+    return size == 8 + header_size + max(ends, default=0)
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _content(path: str, size: int, modified: int) -> Content:
+    """``modified`` only distinguishes the entries of the cache."""
+    try:
+        if path.endswith(".safetensors"):
+            is_whole = _is_whole_safetensors(path, size)
+        elif path.endswith(".json") and size <= _LARGEST_JSON:
+            # A script may append one record per line.
+            text = pathlib.Path(path).read_text().strip()
+            is_whole = text.endswith(("}", "]")) and text.count("{") == text.count("}")
+            return Content.WHOLE if is_whole else Content.UNKNOWN
+        else:
+            with open(path, "rb") as file:
+                start = file.read(4)
+            if start != b"PK\x03\x04":  # torch.save() and numpy.savez() write zip files
+                is_cut = size < 4 and path.endswith(_TENSOR_SUFFIXES)
+                return Content.TRUNCATED if is_cut else Content.UNKNOWN
+            is_whole = zipfile.is_zipfile(path)
+    except (OSError, UnicodeError):
+        return Content.UNKNOWN
+    except (ValueError, LookupError, TypeError, AttributeError):
+        is_whole = False
+    return Content.WHOLE if is_whole else Content.TRUNCATED
+
+
+def _describe(path: str) -> File:
+    status = os.stat(path)
+    if path.endswith(".distcp"):  # torch.distributed.checkpoint writes its metadata last
+        metadata = pathlib.Path(path).with_name(".metadata")
+        is_whole = metadata.exists() and metadata.stat().st_mtime_ns >= status.st_mtime_ns
+        content = Content.WHOLE if is_whole else Content.TRUNCATED
+    elif stat.S_ISREG(status.st_mode):
+        content = _content(path, status.st_size, status.st_mtime_ns)
+    else:
+        content = Content.UNKNOWN
+    return File(status.st_size, status.st_mtime_ns, content)
+
+
+def files_of(path: str) -> Files:
+    """It is empty if the checkpoint has vanished."""
+    if os.path.isdir(path):
+        found = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
+    else:
+        found = (name for name in [path])
+    files = {}
+    for name in found:
+        with contextlib.suppress(OSError):
+            files[name[len(path) :].lstrip("/")] = _describe(name)
+    return files
+
+
+def find(pattern: str) -> dict[str, Files]:
+    return {path: files_of(path) for path in glob.glob(pattern)}
+
+
+def being_written(paths: Collection[str], pids: Iterable[int]) -> set[str]:
+    """The checkpoints of which one of these processes has a file open for writing."""
+    open_files = []
+    for pid in pids:
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+            for descriptor in descriptors:
+                with contextlib.suppress(OSError):
+                    target = os.readlink(descriptor)
+                    mode = descriptor.stat(follow_symlinks=False).st_mode
+                    if target.startswith("/") and mode & stat.S_IWUSR:
+                        open_files.append(f"{target}/")
+    prefixes = {path: f"{os.path.realpath(path)}/" for path in paths}
+    return {path for path in paths if any(name.startswith(prefixes[path]) for name in open_files)}

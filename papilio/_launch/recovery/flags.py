@@ -1,0 +1,88 @@
+"""The flags of ``papilio run`` for a script that knows nothing of Papilio."""
+
+import argparse
+import fnmatch
+import os
+import shlex
+
+from papilio._launch.recovery.rules import CHECKPOINT_WAIT
+
+_PLACEHOLDER = "{checkpoint}"
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("recovery of an unmodified script")
+    group.add_argument(
+        "--backend",
+        choices=("papilio",),
+        help="replace the backend that the script or its framework asks for",
+    )
+    group.add_argument(
+        "--checkpoints",
+        metavar="PATTERN",
+        help="the file or folder that the script saves, such as 'out/step_*' (in quotes). After a "
+        "loss, the survivors train on until the next one is complete, and then all ranks restart",
+    )
+    group.add_argument(
+        "--resume",
+        metavar="ARGUMENTS",
+        help=f"appended to the script's arguments if a checkpoint exists; {_PLACEHOLDER} stands "
+        "for the newest complete one",
+    )
+    group.add_argument(
+        "--checkpoint-wait",
+        type=float,
+        metavar="SECONDS",
+        help=f"how long the survivors may take to reach a checkpoint ({CHECKPOINT_WAIT:.0f}, or "
+        "twice the time between the last two)",
+    )
+
+
+def joined(parser: argparse.ArgumentParser, words: list[str]) -> list[str]:
+    """Lets the value of --resume begin with a dash, which argparse would take for a flag."""
+    actions = parser._option_string_actions
+    index = 0
+    while index + 1 < len(words) and words[index].startswith("-"):
+        if words[index] == "--resume":
+            return [*words[:index], f"--resume={words[index + 1]}", *words[index + 2 :]]
+        has_value = words[index] in actions and actions[words[index]].nargs != 0
+        index += 2 if has_value else 1
+    return words
+
+
+def check(parser: argparse.ArgumentParser, options: argparse.Namespace, invited: bool) -> None:
+    if options.checkpoints is None:
+        if options.resume is not None or options.checkpoint_wait is not None:
+            parser.error("--resume and --checkpoint-wait need --checkpoints, the script's files")
+        return
+    if invited:
+        parser.error("--checkpoints cannot go with --start or --join; use attach(checkpoint=...)")
+    if not options.restarts:
+        parser.error("--checkpoints needs --restarts, because all ranks restart from a checkpoint")
+    options.checkpoints = os.path.normpath(os.path.expanduser(options.checkpoints))
+    if os.path.basename(options.checkpoints) in ("", ".", "..") or "**" in options.checkpoints:
+        parser.error(
+            "--checkpoints must name the checkpoints themselves, such as 'out/last.pt' or "
+            "'out/step_*', and cannot contain **"
+        )
+    if not 0 <= (options.checkpoint_wait or 0) <= 1e9:
+        parser.error(f"--checkpoint-wait {options.checkpoint_wait:g}: must be 0 to 1e9 seconds")
+    try:
+        shlex.split(options.resume or "")
+    except ValueError as error:
+        parser.error(f"--resume {options.resume!r}: {error}")
+
+
+def resume_arguments(options: argparse.Namespace, checkpoint: str | None) -> list[str]:
+    words = shlex.split(options.resume or "") if checkpoint else []
+    return [word.replace(_PLACEHOLDER, checkpoint or "") for word in words]
+
+
+def matches(pattern: str | None, path: str) -> bool:
+    """Whether glob could find that path. Another node must not make this one load any file."""
+    parts = (pattern or "").split("/")
+    names = path.split("/")
+    return len(parts) == len(names) and all(
+        name == part or (fnmatch.fnmatchcase(name, part) and name not in ("", ".", ".."))
+        for name, part in zip(names, parts, strict=True)
+    )

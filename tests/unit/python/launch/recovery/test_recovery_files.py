@@ -1,0 +1,85 @@
+"""What the launcher reads from a checkpoint's files, and from its own flags."""
+
+import json
+import os
+
+import pytest
+import torch
+
+from papilio._launch.arguments import parse
+from papilio._launch.recovery import files, flags
+from papilio._launch.recovery.catalog import Content
+
+pytestmark = pytest.mark.quick
+
+
+def write_safetensors(path):
+    header = json.dumps({"__metadata__": {}, "w": {"data_offsets": [0, 400]}}).encode()
+    path.write_bytes(len(header).to_bytes(8, "little") + header + bytes(400))
+
+
+@pytest.mark.parametrize(
+    ("name", "write"),
+    [
+        ("a.pt", lambda path: torch.save(torch.ones(100), path)),
+        ("a.safetensors", write_safetensors),
+    ],
+)
+def test_a_file_that_is_cut_anywhere_is_not_whole(name, write, tmp_path):
+    path = tmp_path / name
+    write(path)
+    assert files.files_of(str(path))[""].content is Content.WHOLE
+    for size in reversed(range(path.stat().st_size)):
+        os.truncate(path, size)
+        assert files.files_of(str(path))[""].content is Content.TRUNCATED, size
+
+
+def test_a_distributed_checkpoint_needs_its_metadata(tmp_path):
+    (tmp_path / "__0_0.distcp").write_bytes(b"data")
+    assert files.files_of(str(tmp_path))["__0_0.distcp"].content is Content.TRUNCATED
+    (tmp_path / ".metadata").write_bytes(b"data")
+    assert files.files_of(str(tmp_path))["__0_0.distcp"].content is Content.WHOLE
+
+
+def test_only_files_that_are_open_for_writing_count(tmp_path):
+    paths = [str(tmp_path / name) for name in ("step_1", "step_10")]
+    for path in paths:
+        os.mkdir(path)
+        with open(f"{path}/model", "w"):
+            pass
+    with open(f"{paths[0]}/model"), open(f"{paths[1]}/model", "a"):
+        assert files.being_written(paths, [os.getpid()]) == {paths[1]}
+
+
+@pytest.mark.parametrize("value", ["--resume {checkpoint}", "--from={checkpoint}", "--auto"])
+def test_the_arguments_of_resume_may_look_like_flags(value):
+    words = ["-n", "1", "--restarts", "1", "--keep-going", "--checkpoints", "./out/a*/"]
+    options, _ = parse([*words, "--resume", value, "-m", "train", "--resume", "-x"])
+    assert (options.checkpoints, options.arguments) == ("out/a*", ["--resume", "-x"])
+    expected = [word.replace("{checkpoint}", "out/a b") for word in value.split()]
+    assert flags.resume_arguments(options, "out/a b") == expected
+    assert flags.resume_arguments(options, None) == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--checkpoints", "out/a"],
+        ["--restarts=1", "--resume=-r"],
+        ["--restarts=1", "--checkpoints", "."],
+        ["--restarts=1", "--checkpoints", "out/a", "--resume", "'open"],
+        ["--restarts=1", "--checkpoints", "out/a", "--checkpoint-wait=nan"],
+        ["--backend", "gloo"],
+    ],
+)
+def test_flags_that_cannot_work_are_refused(words):
+    with pytest.raises(SystemExit) as refusal:
+        parse(["-n1", *words, "-m", "train"])
+    assert refusal.value.code == 64
+
+
+def test_another_node_can_name_only_a_match_of_the_pattern():
+    assert flags.matches("../out/*/step_*", "../out/a/step_1")
+    for path in ("../out/../step_1", "../out/a/b/step_1", "/etc/passwd", "../out/a/other"):
+        assert not flags.matches("../out/*/step_*", path)
+    assert not flags.matches(None, "a")
