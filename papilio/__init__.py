@@ -35,6 +35,7 @@ from papilio._backend.runtime import (
     _host_backend,
     _interrupts,
     _job_size,
+    _launched,
     _nccl_groups,
     _notes,
 )
@@ -63,7 +64,7 @@ from papilio._ledger.tally import Score
 from papilio._log import logger as _logger
 from papilio._membership.discovery import start as _start
 from papilio._membership.links import link_discovery as _link_discovery
-from papilio._membership.live import leader, live_group
+from papilio._membership.live import leader, live_group, live_world
 from papilio._membership.store import anew as _anew
 from papilio._membership.store import keeper as _keeper
 from papilio._membership.store.node import Node as _Node
@@ -102,6 +103,7 @@ __all__ = [
     "last_report",
     "leader",
     "live_group",
+    "live_world",
     "on_event",
     "options",
     "peers",
@@ -201,6 +203,8 @@ def _create(dist_options, pg_options):
     group = _Group(backend)
     if not dist.is_initialized() and not reconfigures:
         _notes.tell(_Note.OUTSIDE if group.is_alone else _Note.MEMBER)
+    if reconfigures:
+        _notes.tell_once(_Note.RECOVERS)
     _keeper.on_group(group, node)
     if invited or not reconfigures:
         _link_discovery.on_group(group)
@@ -240,5 +244,6 @@ def _shutdown_all() -> None:
 
 
 _register()
+_launched.install()
 if _member.is_invited():
     _member.prepare_torch()

@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 from papilio._backend.group.table import Table
 from papilio._job.data import marks, shard_rules, turns
-from papilio._job.data.data import copy_of
+from papilio._job.data.data import Indexed, copy_of
 from papilio._job.data.order import Order
+from papilio._job.data.samplers import length_or_none
 from papilio._job.data.shard_rules import MOST_LANES, Place, Places
 from papilio._job.data.shards import Reader
 from papilio._job.data.streams import Streamed
@@ -24,6 +25,16 @@ class Dealt(NamedTuple):
     batch: Any
     weight: float  # of its gradient; 0 for a placeholder
     averages: bool = True  # DDP must skip the average unless all members have a backward pass here
+
+
+def size_of(loader: Any, source: Indexed | Streamed, accumulate: int, ranks: int | None) -> Size:
+    """``ranks`` is None in a job that has no fixed number of them."""
+    size = Size(source.unit, accumulate, source.least, 1)
+    if ranks is None or not isinstance(source, Indexed) or source.length is None:
+        return size
+    if (own_batches := length_or_none(loader)) is None:
+        return size
+    return size._replace(least=turns.least_for_length(source.length, size, ranks, own_batches))
 
 
 class Progress:
@@ -50,6 +61,7 @@ class Progress:
 class Dealer:
     def __init__(self, order: Order, job: Job, progress: Progress, lists_tasks: bool) -> None:
         self.tasks: dict[int, Task] = {}  # of the latest round, by rank
+        self.takers = 0  # the readers that got a batch in the latest round
         self._order = order
         self._job = job
         self._membership = job.membership
@@ -76,6 +88,7 @@ class Dealer:
         order, membership, position = self._order, self._membership, self._position
         order.follow(membership.joined)
         self.tasks = {}
+        self.takers = 0
         if membership.joined and self._view != self._job.views:
             self._agree_on_sizes()
         if not membership.joined:
@@ -86,6 +99,7 @@ class Dealer:
             return None
         workers = turns.workers(membership.members, excluded)
         takers = {rank: self._sizes[rank] for rank in order.readers.among(workers)}
+        self.takers = len(takers)
         last, position.rounds = index + 1 == order.accumulate, (index + 1) % order.accumulate
         if order.reader is not None:
             batch, weight = self._from_shards(order.reader, takers, index)
@@ -98,7 +112,8 @@ class Dealer:
 
     def _agree_on_sizes(self) -> None:
         order, reader, membership = self._order, self._order.reader, self._membership
-        own = Size(order.source.unit, order.accumulate, order.source.least, 1)
+        ranks = None if order.definition.invited else order.readers.count
+        own = size_of(order.loader, order.source, order.accumulate, ranks)
         if reader is not None:
             own = own._replace(batch=reader.shards.unit, lanes=reader.most_lanes)
         self._view, table = self._job.views, membership.gather(own)

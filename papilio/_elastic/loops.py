@@ -3,14 +3,18 @@
 import contextlib
 import functools
 import pathlib
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from typing import Any
 
-from papilio._elastic.dealer import Dealer
+from papilio._elastic.batches import Batches
+from papilio._elastic.dealer import Dealer, size_of
 from papilio._elastic.training import SyncTraining
+from papilio._elastic.values import Values
+from papilio._job.data import splitting, turns
 from papilio._job.data.order import Order
 from papilio._job.data.readers import UNDECLARED, Readers
 from papilio._job.data.shard_rules import Places
+from papilio._job.data.streams import source_of
 from papilio._job.job import WARM_UP_STEP
 from papilio._membership.membership import end
 from papilio._state import averaging
@@ -20,6 +24,7 @@ from papilio._state.records import DataPosition
 class SyncLoops:
     def __init__(self, training: SyncTraining) -> None:
         self.external = False  # a framework's callback calls the boundaries
+        self.has_framework = False  # a callback runs the loops, and saves on the leader
         self._training = training
         self._job = training.job
         self._loop = training.loop
@@ -74,6 +79,31 @@ class SyncLoops:
     def save(self) -> pathlib.Path | None:
         return self._loop.save(self._untrained)
 
+    def values(self) -> Values:
+        return self._training.values
+
+    def progress(self) -> float | None:
+        order = self._job.order
+        if order is None:
+            return float(self._loop.running == ["epochs"] and self._loop.epoch_dealt)
+        if self._position.shards or not order.source.length:
+            return None
+        if self._untrained is not None and not self._loop.attempted:
+            return min(1.0, self._untrained[0] / order.source.length)
+        has_ended = self._membership.joined and order.exhausted()
+        return 1.0 if has_ended else min(1.0, self._position.cursor / order.source.length)
+
+    def _finish(self, loop: str) -> None:
+        self._loop.finish(loop)
+        membership = self._membership
+        leads = membership.joined and 0 < membership.rank == min(membership.members)
+        if leads and not (self.has_framework or self._job.definition.invited):
+            self._job.replica.say_once(
+                "the loop has ended without rank 0, so code that saves only there saves NOTHING, "
+                "as save_pretrained() does. Call such code on all ranks within "
+                "`with papilio.live_world():`, where this rank is rank 0"
+            )
+
     @contextlib.contextmanager
     def _run(self, kind: str, name: str = "") -> Iterator[None]:
         training, outer = self._training, list(self._loop.running)
@@ -104,6 +134,7 @@ class SyncLoops:
         self._training.stragglers.restart_clock()
 
     def _begin_iteration(self) -> None:
+        self._training.stragglers.begin_iteration()
         if not self._job.replica.wrappers:  # DDP's forward pass marks the beginning otherwise
             self._training.stragglers.begin_step()
 
@@ -111,7 +142,9 @@ class SyncLoops:
         loop = self._loop
         loop.between_steps = loop.attempted
         if loop.between_steps:
+            self._training.stragglers.end_iteration()
             self._untrained = None
+            self._training.schedules.end_step()
             loop.saver.amend()
             loop.in_place = self._training.end_step(loop.place)
             loop.save_if_due()
@@ -132,13 +165,13 @@ class SyncLoops:
                 warms_up = loop.attempted and not membership.was_member
                 position.step = WARM_UP_STEP if warms_up else self._next_step
                 self._end_iteration()
-            loop.finish(loop.place)
+            self._finish(loop.place)
 
     def epochs(self, total: int) -> Iterator[int]:
         name = f"job.epochs({total})"
         with self._run("epochs", name):
             yield from self._loop.epochs(total, name)
-            self._loop.finish(name)
+            self._finish(name)
 
     def _readers(self, same: list[list[int]] | None) -> Readers:
         replica, layout = self._job.replica, self._membership.layout
@@ -162,25 +195,48 @@ class SyncLoops:
         return readers
 
     def batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Iterator[Any]:
+        count = functools.partial(self._count_batches, loader, accumulate, same)
+        return Batches(self._batches(loader, accumulate, same), loader, count)
+
+    def _count_batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> int:
+        """It is the same on a rank that has returned or resumed, so a schedule may depend on it."""
+        readers = self._readers(same)
+        repeatable = bool(self._training.validation) or readers.share_batches
+        source = source_of(splitting.inner_loader(loader), repeatable, unwraps=True)
+        if source.length is None:
+            raise TypeError("papilio: job.batches() has no length, because its loader has none")
+        if self._job.definition.invited:
+            size = size_of(loader, source, accumulate, None)
+            return turns.batches_per_rank(source.length, size, len(self._membership.members))
+        size = size_of(loader, source, accumulate, readers.count)
+        return turns.batches_per_rank(source.length, size, readers.count)
+
+    def _batches(self, loader: Any, accumulate: int, same: list[list[int]] | None) -> Generator:
         readers = self._readers(same)
         loop, repeatable = self._loop, bool(self._training.validation)
         with self._run("batches"):
             outermost = len(loop.running) == 1
-            yield from loop.batches(loader, accumulate, self._deal, repeatable, readers)
+            yield from loop.batches(
+                loader, accumulate, self._deal, repeatable, readers, unwraps=True
+            )
             if outermost:
-                loop.finish(loop.place)
+                self._finish(loop.place)
 
     def _deal(self, order: Order) -> Iterator[Any]:
         training, loop, position = self._training, self._loop, self._position
         dealer = Dealer(order, self._job, training.progress, bool(training.validation))
         if drives := loop.running[0] != "steps":
             self._assemble()
+            if loop.in_place and not self.has_framework:
+                training.compare_objects()
         while loop.in_place:
             before = position.data
             places = dict(training.progress.places)
             if not (dealt := dealer.next(training.excluded)):
                 break
             self._untrained = self._untrained or before
+            if drives and not self.has_framework:
+                training.schedules.before_batch(order, self._untrained[0], dealer.takers)
             self._begin_iteration()
             if training.validation:
                 training.validation.assign(dealer.tasks)
@@ -188,10 +244,20 @@ class SyncLoops:
             with contextlib.ExitStack() as stack:
                 for ddp in () if dealt.averages else self._job.replica.wrappers:
                     stack.enter_context(ddp.no_sync())
-                yield from loop.lend(dealt.batch, dealt.weight, put_back)
+                try:
+                    yield from loop.lend(dealt.batch, dealt.weight, put_back)
+                except GeneratorExit:
+                    training.schedules.on_break(order)
+                    raise
             if drives:
                 self._end_iteration()
         self._untrained = None
+        if not loop.in_place and self._membership.rank == 0:
+            self._job.replica.say_once(
+                f"the others are already in {position.place}, so rank 0 runs the rest of "
+                f"{loop.place} alone, with their newer state. What it evaluates or saves there "
+                "does not belong to that epoch; use papilio.leader() instead of rank 0"
+            )
 
     def _return_to(self, before: DataPosition, places: Places) -> None:
         self._position.rewind(before)

@@ -18,10 +18,12 @@ _watched: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
 
 def _before_forward(module: torch.nn.Module, _: Any) -> None:
-    if torch.compiler.is_compiling() or not torch.is_grad_enabled() or module not in _watched:
+    if torch.compiler.is_compiling() or module not in _watched:
         return
-    if stragglers := _watched[module]():
+    if (stragglers := _watched[module]()) and torch.is_grad_enabled():
         stragglers.begin_step()
+    elif stragglers:
+        stragglers.excuse()
 
 
 class Stragglers:
@@ -41,6 +43,12 @@ class Stragglers:
         self._stalls = (0, 0.0)  # a view, and its count
         self._step = 0
         self._period = 0.0
+        self._busy_timeout = 0.0 if self._group.option("mode") == "bounded" else busy_timeout
+        self._is_excused = False
+        self._in_script = False  # the loop's body is running, and not the job
+        self._model: torch.nn.Module | None = None
+        self._was_training = False  # the model's mode in the latest step
+        self._handles: list = []
         membership.patient_limit = self._limit.at(0, False)
         self.restart_clock()
 
@@ -53,7 +61,41 @@ class Stragglers:
             _watched[ddp] = weakref.ref(self)
         self._membership.be_patient()
 
+    def watch(self, model: torch.nn.Module, optimizers: list) -> None:
+        """A rank that evaluates or saves between two steps is busy for a reason. These signs of it
+        need no hook on the model, which would stay in its copies and in stored files."""
+        self._model = model
+        self._membership.on_leading = self.excuse
+        self._membership.watch.on_look = self._excuse_evaluation
+        hooked = (one for one in optimizers if hasattr(one, "register_state_dict_pre_hook"))
+        self._handles = [one.register_state_dict_pre_hook(self.excuse) for one in hooked]
+
+    def close(self) -> None:
+        self._follows = False
+        while self._handles:
+            self._handles.pop().remove()
+
+    def begin_iteration(self) -> None:
+        self._in_script = True
+
+    def end_iteration(self) -> None:
+        self._in_script = False
+
+    def excuse(self, *_: Any) -> None:
+        """The others wait up to ``busy_timeout`` for this rank's next step. Any thread."""
+        if self._follows and self._in_script and not self._is_excused and self._group.is_member:
+            self._is_excused = True
+            self._group.excuse(self._busy_timeout)
+
+    def _excuse_evaluation(self) -> None:
+        if self._was_training and self._model is not None and not self._model.training:
+            self.excuse()
+
     def begin_step(self) -> None:
+        self._was_training = self._model is not None and self._model.training
+        if self._is_excused:  # the others have a head start of one step
+            self._is_excused = False
+            self._group.excuse(min(self._busy_timeout, self._patience + self._period))
         # An evicted rank needs the store to come back.
         if self._follows and self._membership.watch.reachable:
             self._membership.limit_waits(self._limit.at(self._step, True))

@@ -5,8 +5,11 @@ from typing import Any, NamedTuple
 from papilio._backend.group.table import Table
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
+from papilio._elastic.drift import report_drift
+from papilio._elastic.schedules import Schedules
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
+from papilio._elastic.values import Values
 from papilio._job.audits.steps import Steps, Terms
 from papilio._job.checks.check import Check, why_replicas_may_differ
 from papilio._job.checks.gradients import Gradients
@@ -21,7 +24,7 @@ from papilio._job.replicas.membership import ReplicaMembership
 from papilio._job.step_hooks import StepHooks
 from papilio._job.transfer import sharing
 from papilio._job.transfer.early import Prefetch
-from papilio._job.transfer.per_rank import PerRankState
+from papilio._job.transfer.per_rank import Likeness, PerRankState
 from papilio._state import companions
 
 
@@ -34,6 +37,7 @@ class _StepRow(NamedTuple):
     draw: float  # decides whether the step is audited
     shards: list[float] | None
     has_substitute: bool  # in its loss
+    has_values: bool  # changes of job.values
 
 
 class SyncTraining:
@@ -55,6 +59,8 @@ class SyncTraining:
         self.gradients.on_backward_end = self._on_backward_end
         self.validation: Steps | None = None
         self.progress = Progress(job.position)
+        self.values = Values(job)
+        self.schedules = Schedules(job)
         self._updates = 0  # calls of the last optimizer that have begun
         self._skips = False
         job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
@@ -67,6 +73,7 @@ class SyncTraining:
         if job.settings.audit or job.settings.ledger is not None:
             job.definition.setup[Section.SETTINGS]["samples"] = job.settings.samples
         self._hooks = StepHooks(replica.optimizers, self._before_update)
+        self.stragglers.watch(replica.model, replica.optimizers)
 
     def begin(self) -> None:
         job, settings = self.job, self.job.settings
@@ -93,6 +100,7 @@ class SyncTraining:
         self._substitutes.close()
         self._pipelines.close()
         self._hooks.close()
+        self.stragglers.close()
         self.gradients.close()
         self.job.close(well)
 
@@ -177,6 +185,10 @@ class SyncTraining:
             self._skips |= self._compare(norm, scaler, last and loop.driven)
             if membership.joined and self.gradients.measures and not self._skips:
                 self._counterparts.compare_gradients(norm)
+        elif self.values.has_changes and membership.joined:
+            raise ValueError(
+                "papilio: job.values needs a loop over job.steps() or job.batches(), or check=True"
+            )
         elif self._substitutes.take_entered_loss() and membership.joined:
             self._substitutes.discard(self.job.position.step)
             self._skips = True
@@ -195,6 +207,7 @@ class SyncTraining:
             self.validation.draw() if self.validation else 0,
             self.progress.row(),
             self._substitutes.take_entered_loss(),
+            self.values.has_changes,
         )
         leaves = timed and stragglers.too_slow and not self._per_rank.needs_everyone
         table: Table = membership.gather(own, stays=not leaves)
@@ -204,6 +217,8 @@ class SyncTraining:
             stragglers.compare(busy | {membership.rank: own.busy})
             for rank in table.everyone.keys() - {membership.rank, *membership.members}:
                 membership.say(f"rank {rank} is left out for now; the job is faster without it")
+        if membership.joined and any(one.has_values for one in table.everyone.values()):
+            self.values.exchange()
         if own.shards and membership.joined:
             self.progress.commit(table.map(lambda one: one.shards))
         skips = False
@@ -268,14 +283,22 @@ class SyncTraining:
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
 
+    def compare_objects(self) -> None:
+        """A collective. The check covers only the model and the optimizers."""
+        is_equal = self._per_rank.likeness == Likeness.EQUAL
+        if self.gradients.measures and is_equal and self._membership.joined:
+            report_drift(self.job)
+
     def _equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""
         self._membership.be_patient()
         self._substitutes.require_valid_model()
         self._per_rank.require_everyone()
+        self.values.exchange()
         self._repair()
         if self.gradients.measures and self._membership.joined:
             self.job.synchronize()
+            self.compare_objects()
         elif self.job.checkpoints and self._membership.joined:
             self._per_rank.compare(holds_state=True)
         if self.job.definition.invited and self._membership.joined:

@@ -2,7 +2,7 @@
 
 import pathlib
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, MutableMapping
 from typing import Any, Protocol
 
 import torch
@@ -32,6 +32,8 @@ class Loops(Protocol):
     def on_step(self) -> None: ...
     def rejoin(self) -> None: ...
     def save(self) -> pathlib.Path | None: ...
+    def values(self) -> MutableMapping[str, Any]: ...
+    def progress(self) -> float | None: ...
     def steps(self, total: int) -> Iterator[int]: ...
     def epochs(self, total: int) -> Iterator[int]: ...
     def batches(
@@ -81,6 +83,24 @@ class Attachment:
         self._job.position.begin_epoch(checked_integer("job.epoch", epoch, 0))
 
     @property
+    def progress(self) -> float | None:
+        """The share of the epoch's data that has counted, from 0 to 1 and equal on all members.
+
+        It advances with each optimizer step in ``batches()``. It is None for a stream that has no
+        length or is dealt by shard. DiLoCo does not have it.
+        """
+        return self._loops.progress()
+
+    @property
+    def values(self) -> MutableMapping[str, Any]:
+        """A small dictionary that outlives the rank that writes to it, such as for the best loss.
+
+        The other members see a change after the next optimizer step, and checkpoints store it. It
+        holds up to 64 KiB of numbers, strings, None and tuples of them. DiLoCo does not have it.
+        """
+        return self._loops.values()
+
+    @property
     def joined(self) -> bool:
         """False while this rank is outside the job, after a restart or an eviction."""
         return self._job.joined
@@ -118,8 +138,11 @@ class Attachment:
     def batches(self, loader: Iterable, accumulate: int = 1, *, same: Any = None) -> Iterator[Any]:
         """Yields this rank's share of the rest of the epoch.
 
+        Under ``attach()``, its ``len()`` is the number of batches in a whole epoch without faults.
+
         Args:
-            loader: a DataLoader over the whole dataset, the same on all ranks.
+            loader: a DataLoader, or a wrapper around one, the same on all ranks. Its sampler may
+                cover the whole dataset or this rank's share.
             accumulate: the number of batches per optimizer step. Placeholders fill the last step
                 of the epoch, so that no gradient is left over.
             same: the groups of ranks within a replica that need the same batch, as a mesh slice

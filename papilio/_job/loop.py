@@ -168,7 +168,8 @@ class Loop:
             membership.publish_progress(epoch)
             self.place = str(Place(loop, epoch))
             self.in_place, self.epoch_dealt = True, False
-            self._schedule.hold(position.order is not None)
+            if position.order is not None:
+                self._schedule.hold()
             yield epoch
             if self.in_place:
                 position.begin_epoch(epoch + 1)
@@ -184,6 +185,7 @@ class Loop:
         deal: Callable[[Order], Iterator[Any]],
         repeatable: bool,
         readers: Readers | None = None,
+        unwraps: bool = False,
     ) -> Iterator[Any]:
         """Without ``readers``, each rank gets its own batches."""
         outer = self.running[0]
@@ -199,7 +201,13 @@ class Loop:
             or self._order.readers.digest != readers.digest
         ):
             self._order = Order(
-                loader, self._membership, self._position, self._job.definition, repeatable, readers
+                loader,
+                self._membership,
+                self._position,
+                self._job.definition,
+                repeatable,
+                readers,
+                unwraps,
             )
         self._order.accumulate, self._job.order = accumulate, self._order
         if outer == "batches":

@@ -1,7 +1,8 @@
-"""Who is alive: ``leader()`` and ``live_group()``."""
+"""Who is alive: ``leader()``, ``live_group()`` and ``live_world()``."""
 
+import contextlib
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import torch.distributed as dist
@@ -9,9 +10,12 @@ from torch.distributed.distributed_c10d import _world
 
 from papilio import _torch_compat
 from papilio._backend.group.group import Group
+from papilio._backend.runtime import _notes
 from papilio._membership.discovery import discovery
 from papilio._membership.followers import LiveGroups
 from papilio._membership.membership import Membership
+
+_in_live_world = False
 
 
 class _Previous(NamedTuple):
@@ -37,8 +41,21 @@ def leader(group=None) -> int:
     This is not a collective, so for some milliseconds after a death, ranks may still name the dead
     rank. A slow leader remains the leader until it is evicted. A restarted or evicted rank names
     another rank until it has rejoined. A miner is never the leader of a group with validators.
+
+    In a job-driven loop, the others wait up to ``busy_timeout`` for the next step of a rank that
+    this call has named, so it may evaluate or save.
     """
+    _notes.tell_once(_notes.Note.RECOVERS)
+    if _in_live_world and group is None:
+        return 0
     handle = Group.of(group)
+    lowest = _lowest_live_rank(handle)
+    if lowest == handle.rank and (membership := handle.find(Membership)):
+        membership.on_leading()
+    return lowest
+
+
+def _lowest_live_rank(handle: Group) -> int:
     if handle.credentials and not handle.credentials.has_slot:
         return 0  # which is never its own rank
     view, ranks = handle.view(), set(range(handle.size))
@@ -80,6 +97,28 @@ def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:
         _torch_compat.register_group(child.backend, child.name, live.DESCRIPTION, parent, ranks)
     )
     return made[-1]
+
+
+@contextlib.contextmanager
+def live_world() -> Iterator[bool]:
+    """Makes ``live_group()`` the default group within a ``with`` block. All ranks must enter it.
+
+    Use it around a library's code that evaluates on all ranks or saves only on rank 0. Within the
+    block, ``dist.get_rank()`` is 0 on the leader, and a new ``DistributedSampler`` divides the data
+    among the members. Do not train there.
+
+    A rank that is outside the job runs the block alone, and is never rank 0 there. The block's
+    value is True on the leader: ``with papilio.live_world() as is_leader``.
+    """
+    global _in_live_world
+    group = live_group()
+    is_member = _is_member(Group.of())
+    with _torch_compat.as_default_group(group) if is_member else _torch_compat.not_as_rank_zero():
+        was_inside, _in_live_world = _in_live_world, True
+        try:
+            yield dist.get_rank() == 0
+        finally:
+            _in_live_world = was_inside
 
 
 def _open(group: Group, rows: dict[int, _Previous]) -> Group:

@@ -44,6 +44,7 @@ class Position(Record):
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section
     loops: list[str] = dataclasses.field(default_factory=list)  # that this run has begun
+    values: dict[str, str] = dataclasses.field(default_factory=dict)  # of job.values, as JSON
 
     @property
     def data(self) -> DataPosition:

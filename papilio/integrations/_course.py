@@ -6,11 +6,10 @@ import sys
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple, cast
 
-from torch.utils.data import DataLoader, IterableDataset
-
 from papilio._elastic.loops import SyncLoops
 from papilio._job.attachment import Attachment
 from papilio._job.data.order import Order
+from papilio._job.data.wrappers import is_indexed
 from papilio._job.place import Place
 from papilio._state import rng
 from papilio.integrations._pace import Pace, Plan
@@ -37,6 +36,8 @@ class Course:
         self._stops = self._cuts = False  # the training, and the epoch
         self._loader: Any = None
         self._accumulate = self._unit = 1  # batches per step, and items per batch
+        if isinstance(job._loops, SyncLoops):
+            job._loops.has_framework = True
         job._job.definition.on_new_data = lambda: pace.repeat_epoch(0, 0)
 
     # What the framework asks for.
@@ -212,7 +213,3 @@ class Course:
             begun = {int(shard): done for shard, done in place.get("begun", {}).items()}
             names = place.keys() - {"pace"}
             self._position.load_state_dict({name: place[name] for name in names} | {"begun": begun})
-
-
-def is_indexed(loader: Any) -> bool:
-    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)

@@ -7,7 +7,7 @@ job deals batches to the ranks that are present, so a group could end up with an
 import sys
 from typing import Any
 
-from papilio.integrations._course import is_indexed
+from papilio._job.data.wrappers import is_indexed
 
 
 def _repetitions(trainer: Any, loader: Any) -> tuple[int, int]:

@@ -12,9 +12,10 @@ from torch.nn.parallel import DistributedDataParallel
 from papilio._backend.group.group import Group
 from papilio._elastic.loops import SyncLoops
 from papilio._internet.member import is_invited
+from papilio._job.data.wrappers import is_indexed
 from papilio.integrations import _callback
 from papilio.integrations._callback import AttachingCallback, AveragingCallback, wrap
-from papilio.integrations._course import Course, is_indexed
+from papilio.integrations._course import Course
 from papilio.integrations._lightning_loop import LightningLoop, loader_of, obstacle, plan_of
 
 try:

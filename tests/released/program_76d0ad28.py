@@ -40,6 +40,35 @@ def train_one_declared_replica(folder, epochs):
     return {"parts": parts}
 
 
+class Wrapper:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __len__(self):
+        return len(self.loader)
+
+    def __iter__(self):
+        return (torch.eye(SAMPLES)[batch] for batch in self.loader)
+
+
+def train_with_a_wrapper(folder, stop):
+    """``checkpoints/format-5-wrapper`` is from ``stop=1``. Each sample adds 0.5 in each epoch."""
+    net, _ = new_model()
+    optimizer = torch.optim.SGD(net.parameters(), lr=1.0, maximize=True)
+    model = torch.nn.parallel.DistributedDataParallel(net)
+    loader = Wrapper(torch.utils.data.DataLoader(range(SAMPLES), batch_size=2, shuffle=True))
+    job = papilio.attach(model, optimizer, checkpoint=folder)
+    for _ in job.epochs(2):
+        for batch in job.batches(loader):
+            optimizer.zero_grad()
+            model(batch).sum().backward()
+            optimizer.step()
+            if job.step == stop:
+                job.save()
+                return None
+    return net.weight[0].tolist()
+
+
 def train(folder, epochs):
     folder = pathlib.Path(folder)
     return {

@@ -13,11 +13,10 @@ import torch.distributed as dist
 
 from papilio import _torch_compat
 from papilio._backend.group.grid import Grid
-from papilio._backend.group.group import Group
+from papilio._backend.group.group import OWN_GROUPS, Group
 from papilio._backend.group.layout import Layout
 from papilio._backend.runtime._host_backend import meeting_folder
 from papilio._diloco.model.host_link import HostLink
-from papilio._membership.followers import OWN_GROUPS
 
 _DESCRIPTION = f"{OWN_GROUPS}host_mesh"
 _groups: list[dist.ProcessGroup] = []

@@ -3,7 +3,7 @@
 import contextlib
 import pathlib
 from collections.abc import Generator, Iterator
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 from papilio._diloco.rounds.batch_group import BatchGroup, open_batch_group
 from papilio._diloco.rounds.dealer import ShardDealer, UnitDealer, batch_size_of, open_dealer
@@ -157,6 +157,15 @@ class DiLoCoLoops:
                 self._job.definition.begin_loop(name)
                 self._training.update_hooks()
             yield
+
+    def values(self) -> NoReturn:
+        raise AttributeError(
+            "papilio: DiLoCo has no job.values, because its members are at different steps; let "
+            "each member evaluate the outer weights in on_round, so that all know the result"
+        )
+
+    def progress(self) -> NoReturn:
+        raise AttributeError("papilio: DiLoCo has no job.progress; use job.samples")
 
     def steps(self, total: int) -> Iterator[int]:
         replica = self._replica

@@ -22,7 +22,7 @@ from papilio._state import dtensors
 from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
 
-FORMAT = 5
+FORMAT = 6
 _UNSHARED = "the ranks of a replica must share the checkpoint folder"
 
 

@@ -12,37 +12,15 @@ from torch.utils import data
 from torch.utils._pytree import tree_map
 
 from papilio._job.data import samples
+from papilio._job.data.samplers import for_all_ranks, length_or_none, set_epoch
 from papilio._job.definition.definition_rules import Fields
 from papilio._state import rng
 from papilio._state.snapshot import Snapshot
 
 _FINGERPRINTED = 64  # indices
 _DRAWN_AT_ONCE = 4096  # indices
+_END = object()
 _PROBED = 16  # pairs of samples; a collate function may need an even number
-
-
-def set_epoch(epoch: int, *things: Any) -> None:
-    for thing in things:
-        if hasattr(thing, "set_epoch"):
-            thing.set_epoch(epoch)
-
-
-def _for_whole_dataset(sampler: Any, epoch: int) -> Any:
-    """A copy that covers all ranks' samples and draws from the global generator."""
-    if not hasattr(sampler, "__dict__"):
-        return sampler
-    shards = isinstance(sampler, data.DistributedSampler)
-    if shards or getattr(sampler, "generator", None) is not None or hasattr(sampler, "sampler"):
-        sampler = copy.copy(sampler)
-        if shards:
-            sampler.num_replicas, sampler.rank = 1, 0
-            sampler.num_samples = sampler.total_size = len(sampler.dataset)
-        if isinstance(getattr(sampler, "generator", None), torch.Generator):
-            sampler.generator = torch.default_generator
-        if hasattr(sampler, "sampler"):
-            sampler.sampler = _for_whole_dataset(sampler.sampler, epoch)
-    set_epoch(epoch, sampler)
-    return sampler
 
 
 def variant_of(loader: data.DataLoader, **attributes: Any) -> data.DataLoader:
@@ -95,16 +73,39 @@ class _SeedsWorker(NamedTuple):
 class _Feed:
     """A sampler whose indices can be replaced, so that persistent workers stay alive."""
 
-    indices: Iterator
+    def __init__(self, length: int | None) -> None:
+        self.drawn = 0  # since the indices were replaced
+        self._length = length  # a wrapper may ask the loader for it
+        self._indices: Iterator = iter(())
+
+    def replace(self, indices: Iterator) -> None:
+        self._indices = indices
+        self.drawn = 0
 
     def __iter__(self) -> Iterator:
-        return self.indices
+        for indices in self._indices:
+            self.drawn += 1
+            yield indices
+
+    def __len__(self) -> int:
+        if self._length is None:
+            raise TypeError("the sampler has no length")
+        return self._length
 
 
 class Indexed:
     """A map-style dataset. Each rank loads only its own batches."""
 
-    def __init__(self, loader: data.DataLoader, repeatable: bool) -> None:
+    def __init__(
+        self,
+        loader: data.DataLoader,
+        repeatable: bool,
+        wrap: Callable[[data.DataLoader], Iterable] = unchanged,
+        interleaves: bool = True,
+    ) -> None:
+        """``wrap`` puts the script's wrapper around a variant of the loader."""
+        self._wrap = wrap
+        self._interleaves = interleaves
         self.repeatable = repeatable  # a batch's augmentation depends only on its first item
         self._batches = loader.batch_sampler
         self.by_sample = _slices_its_sampler(self._batches)
@@ -112,15 +113,23 @@ class Indexed:
         self.least = self.unit if self.by_sample and self._batches.drop_last else 1  # items
         self._role = role = "sampler" if self._batches is None else "batch_sampler"
         self._sampler = self._batches.sampler if self.by_sample else getattr(loader, role)
-        self._feed = _Feed()
+        self._feed = _Feed(length_or_none(loader))
         self._loader = variant_of(loader, **{role: self._feed})
+        self._most_batches = None if wrap is unchanged else length_or_none(loader)
+        self._iterator: Iterator = iter(())
+        self._loaded = 0  # batches since the feed's indices were replaced
+
+    @functools.cached_property
+    def length(self) -> int | None:
+        """The items of an epoch, on all ranks together."""
+        return length_or_none(for_all_ranks(self._sampler, None, self.unit, self._interleaves))
 
     def open(self, epoch: int, seed: int) -> int:
         """Begins an epoch, and returns the fingerprint of its order."""
         set_epoch(epoch, self._loader.dataset)
         self._seed, self._sandbox = seed, rng.Sandbox(seed)
         with self._sandbox.active():
-            self._source = iter(_for_whole_dataset(self._sampler, epoch))
+            self._source = iter(for_all_ranks(self._sampler, epoch, self.unit, self._interleaves))
         self._order: list = []
         self._expected: tuple = ()
         self.has(0)
@@ -182,7 +191,7 @@ class Indexed:
         return functools.partial(self._reload, rng.derive(self._seed, item), self._indices(item))
 
     def _reload(self, seed: int, indices: Any) -> tuple:
-        return tuple(self._loader_of([self._seeded(seed, indices)]))
+        return tuple(self._wrap(self._loader_of([self._seeded(seed, indices)])))
 
     def _loader_of(self, requests: Iterable, **attributes: Any) -> data.DataLoader:
         workers = min(self._loader.num_workers, 1)  # a dataset may work only in a worker
@@ -194,19 +203,31 @@ class Indexed:
 
         The loader's workers prefetch the batches that follow at these distances, in turn.
         """
-        if (item, strides) != self._expected:
+        is_expected = (item, strides) == self._expected
+        batch = next(self._iterator, _END) if is_expected else _END
+        if batch is _END:  # a wrapper may also stop after len(loader) batches
             items = itertools.accumulate(itertools.cycle(strides), initial=item)
-            self._feed.indices = map(self._request, items)
+            # The feed must end, because a wrapper may read all of it.
+            self._feed.replace(map(self._request, itertools.islice(items, self._most_batches)))
             self._loader.generator.manual_seed(self._seed + item)
-            self._iterator = iter(self._loader)
+            self._iterator = iter(self._wrap(self._loader))
+            self._loaded = 0
+            batch = next(self._iterator, _END)
         self._expected = (item + strides[0], (*strides[1:], strides[0]))
-        return next(self._iterator)
+        self._loaded += 1
+        if batch is _END or self._feed.drawn < self._loaded:
+            raise ValueError(
+                "papilio: the object in job.batches() does not read its batches from its "
+                "DataLoader in each epoch, so the job cannot choose them; pass the DataLoader "
+                "itself, and prepare each batch in the loop"
+            )
+        return batch
 
     def load_items(self, items: list[int]) -> Any:
         """A batch of samples that do not follow each other, or that do not fill one."""
         if self.repeatable:
             return next(self.load_lists([items]))
-        return next(iter(self._loader_of([[self._order[item] for item in items]])))
+        return next(iter(self._wrap(self._loader_of([[self._order[item] for item in items]]))))
 
     @property
     def drawn(self) -> int:
@@ -221,7 +242,7 @@ class Indexed:
             seed = rng.derive(self._seed + salt, items[0])
             return self._seeded(seed, keys if self.by_sample else keys[0])
 
-        return iter(self._loader_of(map(request, lists)))
+        return iter(self._wrap(self._loader_of(map(request, lists))))
 
     def placeholder(self) -> Any:
         return self.load(0, (0,))

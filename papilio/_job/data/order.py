@@ -7,11 +7,11 @@ from typing import Any
 import torch
 
 from papilio import _environment
-from papilio._job.data import samples, shard_rules, splitting
+from papilio._job.data import samples, shard_rules, splitting, wrappers
 from papilio._job.data.data import Indexed
 from papilio._job.data.readers import Readers
 from papilio._job.data.shards import Reader, shards_of
-from papilio._job.data.streams import Streamed, source_of
+from papilio._job.data.streams import Streamed, former_source_of, source_of
 from papilio._job.definition.definition import Definition
 from papilio._job.definition.definition_rules import Difference, Fields, Section, Sections
 from papilio._membership.membership import Membership
@@ -32,8 +32,10 @@ class Order:
         definition: Definition,
         repeatable: bool,
         readers: Readers,
+        unwraps: bool = False,
     ) -> None:
-        """With ``repeatable``, every member needs to know the others' batches.
+        """With ``repeatable``, every member needs to know the others' batches. With ``unwraps``,
+        a DataLoader within a wrapper is dealt like a plain one.
 
         It is a collective if the job has resumed within an epoch.
         """
@@ -41,7 +43,9 @@ class Order:
         self.accumulate = 1
         self.definition = definition
         self.readers = readers
-        self.source = source_of(splitting.inner_loader(loader), repeatable or readers.share_batches)
+        self._has_seeded_batches = repeatable or readers.share_batches
+        self.source = source_of(splitting.inner_loader(loader), self._has_seeded_batches, unwraps)
+        self._usual_source = self.source
         shards = shards_of(splitting.inner_loader(loader))
         self._reader = Reader(shards, readers.count) if shards else None
         self.reader: Reader | None = None
@@ -114,9 +118,24 @@ class Order:
             reader.shards.open(wanted[0], seed)
             self._fingerprint = reader.shards.count
             return
+        self.source = self._usual_source
         self._fingerprint = self.source.open(wanted[0], seed)
         if not self.source.has(0):
             raise ValueError("papilio: the loader of job.batches() has no batch")
+        if self._position.order not in (None, self._fingerprint):
+            self._try_former_source(wanted[0], seed)
+
+    def _try_former_source(self, epoch: int, seed: int) -> None:
+        """An epoch that an earlier version has begun ends in the order of that version."""
+        is_prepared = wrappers.within_prepared(self.loader) is not None
+        if is_prepared or not isinstance(self.source, Indexed):
+            return
+        former = former_source_of(splitting.inner_loader(self.loader), self._has_seeded_batches)
+        if former.open(epoch, seed) == self._position.order:
+            self.source = former
+            self._fingerprint = self._position.order
+        else:
+            former.close()
 
     def follow(self, joined: bool) -> None:
         """Opens the job's epoch. For members, it is a collective if that epoch has not begun, or

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from papilio._job.data.data import set_epoch
+from papilio._job.data.samplers import set_epoch
 
 # Hugging Face applies these to each shard separately, which would select other samples.
 _OF_WHOLE_STREAM = ("Skip", "Take", "Step", "Repeat", "Horizontally")
@@ -24,7 +24,7 @@ class Split(NamedTuple):
     is_exact: bool = True  # the shards together have the samples of the dataset
 
 
-def _of_library(thing: Any, module: str, name: str) -> bool:
+def of_library(thing: Any, module: str, name: str) -> bool:
     kinds = type(thing).__mro__
     return any(one.__name__ == name and one.__module__.startswith(module) for one in kinds)
 
@@ -91,7 +91,7 @@ def _of_pipeline(dataset: Any, index: int, epoch: int, seed: int) -> Any:
 def _split_pipeline(dataset: Any) -> Split | None:
     urls, *stages = dataset.pipeline
     slices = any(getattr(one, "f", None).__class__ is type for one in stages)  # itertools.islice
-    if not _of_library(urls, "webdataset", "SimpleShardList") or dataset.repetitions != 1 or slices:
+    if not of_library(urls, "webdataset", "SimpleShardList") or dataset.repetitions != 1 or slices:
         return None
     shuffles = urls.seed is not None or any(map(_is_shuffle, stages))
     names = zlib.crc32(ascii([os.path.basename(url) for url in urls.urls]).encode())
@@ -100,13 +100,13 @@ def _split_pipeline(dataset: Any) -> Split | None:
 
 def inner_loader(loader: Any) -> Any:
     """The DataLoader within a WebLoader that adds nothing to it."""
-    plain = _of_library(loader, "webdataset", "WebLoader") and len(loader.pipeline) == 1
+    plain = of_library(loader, "webdataset", "WebLoader") and len(loader.pipeline) == 1
     return loader.pipeline[0] if plain and loader.repetitions == 1 else loader
 
 
 def split(dataset: Any) -> Split | None:
     """None if the dataset has no shards that can be read separately."""
-    if _of_library(dataset, "webdataset", "DataPipeline"):
+    if of_library(dataset, "webdataset", "DataPipeline"):
         return _split_pipeline(dataset)
     count = getattr(dataset, "num_shards", None)
     if isinstance(count, int) and callable(getattr(dataset, "shard", None)):

@@ -11,8 +11,9 @@ from typing import Any
 
 from torch.utils import data
 
-from papilio._job.data import marks, samples
-from papilio._job.data.data import Indexed, copy_of, length_of, set_epoch, variant_of
+from papilio._job.data import marks, samples, wrappers
+from papilio._job.data.data import Indexed, copy_of, length_of, variant_of
+from papilio._job.data.samplers import length_or_none, set_epoch
 from papilio._job.data.stash import Stash
 from papilio._job.definition.definition_rules import Fields, agree
 from papilio._state import rng, tree
@@ -44,6 +45,10 @@ class Streamed:
         self._stash = Stash()
         self._wanted: Callable[[int], bool] = _nothing
         self._seconds, self._read = 0.0, 0
+
+    @property
+    def length(self) -> int | None:
+        return length_or_none(self._loader)
 
     @property
     def can_seek(self) -> bool:
@@ -180,13 +185,26 @@ class Streamed:
         self.retain(_nothing)
 
 
-def source_of(loader: Any, repeatable: bool) -> Indexed | Streamed:
-    """With ``repeatable``, any member can load a batch again with the same augmentation."""
+def source_of(loader: Any, repeatable: bool, unwraps: bool = False) -> Indexed | Streamed:
+    """With ``repeatable``, any member can load a batch again with the same augmentation. That does
+    not hold for the random numbers of a wrapper, which is then read as a stream."""
     if isinstance(loader, Iterator) or not hasattr(loader, "__iter__"):
         raise TypeError(
             "papilio: job.batches() needs a DataLoader, or another object that can be iterated "
             f"once per epoch, but got a {type(loader).__name__}"
         )
-    if isinstance(loader, data.DataLoader) and not isinstance(loader.dataset, data.IterableDataset):
+    wrapped = wrappers.within_prepared(loader)
+    if wrapped is None and wrappers.is_indexed(loader):
         return Indexed(loader, repeatable)
+    if wrapped is None and unwraps and not repeatable:
+        wrapped = wrappers.within_wrapper(loader)
+    return (
+        Streamed(loader) if wrapped is None else Indexed(wrapped.loader, repeatable, wrapped.wrap)
+    )
+
+
+def former_source_of(loader: Any, repeatable: bool) -> Indexed | Streamed:
+    """How the loader was read in the epochs of checkpoints before format 6."""
+    if wrappers.is_indexed(loader):
+        return Indexed(loader, repeatable, interleaves=False)
     return Streamed(loader)

@@ -6,6 +6,7 @@ step instead, and their gradients are weighted by its size.
 """
 
 import itertools
+import math
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
@@ -78,3 +79,23 @@ def deal_step(position: Position, sizes: dict[int, Size], last: bool) -> dict[in
 def weight(rank: int, sizes: dict[int, Size], members: int) -> float:
     """The factor that turns the mean of the members' gradients into the mean over the samples."""
     return sizes[rank].step * members / sum(one.step for one in sizes.values())
+
+
+def least_for_length(items: int, size: Size, ranks: int, own_batches: int) -> int:
+    """The items that the last step needs, so that a loader which drops the rest of each rank's
+    share has its own length of ``own_batches`` while all ``ranks`` are present."""
+    rest = items - own_batches * size.batch * ranks
+    return rest + 1 if size.least <= rest < size.batch * ranks else size.least
+
+
+def batches_per_rank(items: int, size: Size, ranks: int) -> int:
+    """In a whole epoch while all ``ranks`` are present, including placeholders."""
+    steps = math.ceil((items - size.least + 1) / (size.step * ranks))
+    return steps * size.accumulate
+
+
+def is_extra_step(start: int, end: int, takers: int, ranks: int) -> bool:
+    """Whether a step from item ``start`` to ``end``, which only ``takers`` of the ``ranks`` make,
+    ends within the same step of a run with all ranks in which it has begun."""
+    whole_step = (end - start) * ranks  # in units of 1 / takers
+    return whole_step > 0 and start * takers // whole_step == end * takers // whole_step

@@ -21,8 +21,8 @@ def cause_messages(folder):
     """Causes one message of the options and one of a job."""
     os.environ["PAPILIO_PATIENSE"] = "1"
     dist.init_process_group("papilio")
+    model = torch.nn.Linear(1, 1)
     for _ in range(2):
-        model = torch.nn.Linear(1, 1)
         job = papilio.attach(model, torch.optim.SGD(model.parameters()), checkpoint=folder)
         job.save()
         job.close()

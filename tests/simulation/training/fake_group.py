@@ -242,6 +242,9 @@ class FakeGroup(Group):
         self.term = None
         self.generation += 1
 
+    def excuse(self, seconds):
+        raise AssertionError("no simulated script evaluates between its steps")
+
     def set_busy_limit(self, seconds):
         self.busy_limit = seconds
 
