@@ -40,6 +40,7 @@ nav:
       - Tutorial: tutorial.md
       - Choose a setup: setup.md
   - Training:
+      - Recover an unmodified script: scripts.md
       - Let ranks rejoin: restarts.md
       - The training state: state.md
       - Save and resume: checkpoints.md
