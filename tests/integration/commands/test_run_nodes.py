@@ -13,6 +13,7 @@ from papilio._backend.runtime._local_job import open_store
 from papilio._backend.runtime._status import CannotStart
 from papilio._launch.arguments import parse
 from papilio._launch.placement import Placement, first_host
+from papilio._launch.recovery.supervisor import Supervisor
 from papilio._launch.rendezvous import Rendezvous
 from papilio._membership.store import client
 
@@ -108,8 +109,12 @@ def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys):
     flags = f"--nnodes 2 -n 2 --node-rank 1 --rdzv-endpoint 127.0.0.1:{port}".split()
     assert run.main([*flags, "--rdzv-conf=timeout=0", str(script)]) == run.EXIT_CANNOT_START
     assert "waiting for the store of the first node" in capsys.readouterr().err
-    with Rendezvous(Placement(2, port, nodes=2, run_id="x")) as first:
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(Rendezvous(Placement(2, port, nodes=2, run_id="x")))
         first.join(1)
+        supervisor = Supervisor(parse([str(script)])[0], first)
+        stack.callback(supervisor.close)
+        supervisor.begin(bool)
         assert run.main([*flags, str(script)]) == run.EXIT_CANNOT_START
         assert "but the first node runs job 'x'" in capsys.readouterr().err
         assert run.main([*flags, "--rdzv-id=x", "--max-restarts=5", str(script)]) == 0

@@ -95,12 +95,12 @@ def test_bad_variable_is_named(monkeypatch):
         _options.log_level()
 
 
-def test_unknown_variable_is_reported_once_with_the_nearest(monkeypatch, capsys):
+def test_unknown_variable_is_reported_once_with_the_nearest(monkeypatch, caplog):
     monkeypatch.setenv("PAPILIO_PATIENSE", "3")
     monkeypatch.setattr(_options, "_warned", set())
     _options.warn_unknown_variables()
     _options.warn_unknown_variables()
-    text = capsys.readouterr().err
+    text = caplog.text
     assert text.count("PAPILIO_PATIENSE") == 1 and "did you mean PAPILIO_PATIENCE?" in text
 
 

@@ -158,6 +158,7 @@ class FakeReplica:
         state_dict=dict, **dict.fromkeys(("modules", "parameters"), _EMPTY), named_buffers=_EMPTY
     )
     model.named_parameters = _EMPTY
+    model.training = True
     grid, in_ddp_join, settled, has_statistics = None, False, True, False
     in_lockstep, step, samples = False, 0, 0
     tensors = None
