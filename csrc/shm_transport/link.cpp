@@ -1,6 +1,8 @@
 #include "shm_transport/link.hpp"
 
 #include <algorithm>
+#include <cerrno>
+#include <csignal>
 #include <cstring>
 #include <utility>
 
@@ -52,6 +54,10 @@ void Link::stopReading() {
 bool Link::takeEnd() {
   if (ended_ || !segment_ || !endedWith(segment_->control().life)) return false;
   return ended_ = true;
+}
+
+bool Link::hasLeftAndEnded() const {
+  return !segment_ && kill(static_cast<pid_t>(pid_), 0) != 0 && errno == ESRCH;
 }
 
 bool Link::publish(std::span<const std::byte> header, std::span<const std::byte> payload,

@@ -36,6 +36,8 @@ class Link : public std::enable_shared_from_this<Link> {
 
   // True once, when its process has ended.
   bool takeEnd();
+  // Reading has stopped, and the process no longer exists. It makes a system call.
+  bool hasLeftAndEnded() const;
   // That it ran on lately; -1: unknown.
   int processor() const {
     return segment_ ? segment_->control().processor.load(std::memory_order_relaxed) : -1;

@@ -51,6 +51,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     const bool near = segment_ && parts.own && parts.own->host_id == config_.host_id;
     if (!near || !map(peer, process, *parts.own, why)) unmapped_[peer] = why;
     stirOther().connect(peer, process, parts.other_lane);
+    has_new_peer_ = true;
   }
 
   void disconnect(PeerId peer, bool process_is_dead) override {
@@ -64,12 +65,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       }
     }
     link.stopReading();
-    if (!process_is_dead) return;  // it may still read what is pending
-    release(link);
-    segment().control().directory[link.slot()].store(0);
-    free_slots_.push_back(link.slot());
-    std::erase(order_, &link);
-    links_.erase(it);
+    if (process_is_dead) remove(peer);  // a live process may still read what is pending
   }
 
   bool send(PeerId peer, std::span<const std::byte> header, std::span<const std::byte> payload,
@@ -136,6 +132,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
 
   std::uint32_t progress() override {
     look();
+    if (std::exchange(has_new_peer_, false)) removeEnded();
     std::uint32_t events = 0;
     std::vector<PeerId> ended;
     for (std::size_t i = 0; i < order_.size(); ++i) {
@@ -413,6 +410,22 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   }
 
   // Sends that will not be taken any more.
+  void remove(PeerId peer) {
+    Link& link = *links_.at(peer);
+    release(link);
+    segment().control().directory[link.slot()].store(0);
+    free_slots_.push_back(link.slot());
+    std::erase(order_, &link);
+    links_.erase(peer);
+  }
+
+  // Nothing reports the end of a process that has left in good order.
+  void removeEnded() {
+    for (const Link* link : std::vector<Link*>(order_)) {
+      if (link->hasLeftAndEnded()) remove(link->peer());
+    }
+  }
+
   void release(Link& link) {
     for (SendToken token; link.takePending(token);) observer_.onSendDone(token, false);
   }
@@ -459,6 +472,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   std::unordered_map<PeerId, std::shared_ptr<Link>> links_;
   std::vector<Link*> order_;
   std::vector<std::uint32_t> free_slots_;
+  bool has_new_peer_ = false;
   std::vector<std::pair<PeerId, std::string>> errors_;
   std::deque<Waiting> waiting_;
   // For peers that share memory, but with the other lane now: it may fail.
