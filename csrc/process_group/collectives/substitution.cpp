@@ -19,7 +19,8 @@ constexpr const char* kGatherRemedy =
 constexpr const char* kUpdateFailure =
     "optimizer.step() would put another rank's data in its place, so the job stops, and this "
     "rank's parameters are invalid. An optimizer that divides its work needs all ranks; start the "
-    "job again from its checkpoint. If any rank's data will do, call it inside papilio.tolerant()";
+    "job again from its checkpoint. If any rank's data will do, as for a sum of gradients, call it "
+    "inside papilio.tolerant()";
 
 thread_local bool is_updating = false;
 std::atomic<std::uint64_t> failed_updates{0};
@@ -75,9 +76,13 @@ std::optional<Substitutions::Watch> Substitutions::watch(const RoundShape& shape
 
 std::optional<Substitutions::Watch> Substitutions::watchSum(const RoundShape& shape) {
   const bool is_sum = shape.op == ReduceOp::sum || shape.op == ReduceOp::avg;
-  if (!is_sum || is_updating || inBackwardPass() || modeOverride() != ModeOverride::none) {
-    return std::nullopt;
+  if (inBackwardPass() || modeOverride() != ModeOverride::none) return std::nullopt;
+  if (is_updating) {
+    // A sum may assemble the parts of an update, whereas a mean stays right without a rank.
+    if (shape.op == ReduceOp::avg || shape.numel <= kFewScalars) return std::nullopt;
+    return Watch{.updates = true, .substituted = nullptr};
   }
+  if (!is_sum) return std::nullopt;
   return Watch{.updates = false, .substituted = nullptr, .evaluates = !c10::GradMode::is_enabled()};
 }
 
@@ -103,15 +108,15 @@ engine::DoneFn Substitutions::around(Watch watch, ErrorContext context, engine::
           done = std::move(done)](const engine::Completion& completion) {
     const ContributorSet absent = substituted(completion.report, context.size);
     if (completion.error || absent.empty()) return done(completion);
-    if (sums(completion.report.shape.kind)) {
-      self->warnOfSum(context, absent, watch.evaluates);
-      return done(completion);
-    }
     if (watch.updates) {
       ++failed_updates;
       engine::Completion failed = completion;
       failed.error = {fault::ErrorKind::peer_failed, absent, Reason::dead, kUpdateFailure};
       return done(failed);
+    }
+    if (sums(completion.report.shape.kind)) {
+      self->warnOfSum(context, absent, watch.evaluates);
+      return done(completion);
     }
     if (watch.substituted) *watch.substituted = true;
     if (self->raises_) {

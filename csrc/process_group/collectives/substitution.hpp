@@ -18,8 +18,8 @@
 
 namespace papilio::pg {
 
-// This thread updates the parameters of a job. Its gathers and broadcasts then fail rather than
-// substitute.
+// This thread updates the parameters of a job. Its collectives then fail rather than substitute,
+// apart from means and sums of a few scalars.
 void setUpdating(bool updating);
 // How many collectives of this process have failed for that reason.
 std::uint64_t failedUpdates();
