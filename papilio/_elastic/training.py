@@ -25,7 +25,7 @@ from papilio._job.step_hooks import StepHooks
 from papilio._job.transfer import sharing
 from papilio._job.transfer.early import Prefetch
 from papilio._job.transfer.per_rank import Likeness, PerRankState
-from papilio._state import companions
+from papilio._state import companions, finite
 
 
 class _StepRow(NamedTuple):
@@ -230,6 +230,9 @@ class SyncTraining:
             skips = True
         if own.check:
             skips |= self.check.decide(table.map(lambda one: one.check), scaler)
+        if self.check.judge.bad_steps >= finite.MOST_BAD_STEPS and membership.joined:
+            cause = f"the gradients of the last {finite.MOST_BAD_STEPS} steps had NaN or Inf"
+            raise finite.stopped(membership.rank, self.job.position, cause)
         self._apply_exclusions()
         if self.validation and membership.joined:
             uncounted = table.everyone.keys() if skips else self.excluded

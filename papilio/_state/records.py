@@ -32,6 +32,7 @@ class Position(Record):
     shards: int = 0  # if they are dealt instead of items; see shard_rules.py
     begun: dict[int, int] = dataclasses.field(default_factory=dict)
     holders: dict[int, int] = dataclasses.field(default_factory=dict)  # ranks, by shard
+    deaths: dict[int, list[int]] = dataclasses.field(default_factory=dict)  # see shard_rules.py
     marks: dict[int, Mark] = dataclasses.field(default_factory=dict)  # by shard, or under 0
     again: list[int] = dataclasses.field(default_factory=list)  # items whose work did not count
     checkpoints: int = 0  # the number of the newest checkpoint
@@ -40,6 +41,7 @@ class Position(Record):
     lineage: dict[str, int] = dataclasses.field(default_factory=dict)  # see lineage.py
     saved_step: int = 0  # of the latest attempt to save
     saved: list[int] | None = None  # the newest checkpoint's step and epoch, unless more changed
+    last_good: str = ""  # the name of the checkpoint that this run has written or read last
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section
@@ -59,3 +61,4 @@ class Position(Record):
     def begin_epoch(self, epoch: int) -> None:
         self.epoch, self.order, self.cursor, self.rounds = epoch, None, 0, 0
         self.again, self.shards, self.begun, self.holders, self.marks = [], 0, {}, {}, {}
+        self.deaths = {}

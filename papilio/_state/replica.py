@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
 from papilio._backend.group.grid import Grid
-from papilio._state import companions, ddp, dtensors, fsdp, modules, rng, tree, trial
+from papilio._state import companions, ddp, dtensors, finite, fsdp, modules, rng, tree, trial
 from papilio._state.checksum import checksum
 from papilio._state.parts import GeneratorPart, OptimizerPart, parameters_of
 from papilio._state.records import Position
@@ -225,6 +225,17 @@ class Replica:
         """Covers what must be equal on all members. Buffers, such as running means, need not be."""
         more = {"scales": self.scales_checksum(), "model": list(self.model.parameters())}
         return self.snapshot(self._optimizer_parts, **more).digest()
+
+    def damage(self) -> str | None:
+        """Says what is not finite in the state that this rank would send or save."""
+        self.reshard()
+        names = {id(parameter): name for name, parameter in self.model.named_parameters()}
+        trained = (parameter for parameter in self.parameters() if parameter.requires_grad)
+        weights = {names.get(id(p), f"parameter {index}"): p for index, p in enumerate(trained)}
+        if name := finite.first_ruined(weights):
+            return f"{name} has NaN or Inf"
+        shared = [self.optimizers[int(name.rpartition("_")[2])] for name in self._optimizer_parts]
+        return "the optimizer's state has NaN" if finite.optimizers_have_nan(shared) else None
 
     def scales_checksum(self) -> int:
         """Equal quantized weights with other scales have other values."""

@@ -12,7 +12,7 @@ from papilio._diloco.model.weights import OuterWeights
 from papilio._diloco.records import Momentum, Totals
 from papilio._diloco.rules.shares import Shares
 from papilio._job.transfer import sharing
-from papilio._state import companions, dtensors
+from papilio._state import companions, dtensors, finite
 from papilio._state.replica import Replica
 from papilio._state.snapshot import Received, unpack
 
@@ -226,10 +226,12 @@ class OuterReplica(Replica):
                 for value in state.values() if isinstance(state, dict) else ():
                     if torch.is_tensor(value):
                         dtensors.local(value).nan_to_num_(0, 0, 0)
-        for module in self.model.modules():
-            resets = hasattr(module, "reset_running_stats")
-            if resets and not all(one.isfinite().all() for one in module.buffers()):
-                module.reset_running_stats()
+        finite.reset_ruined_statistics(self.model)
+
+    def damage(self) -> str | None:
+        """A member recovers from damage to its own state when a round rejects its progress."""
+        name = finite.first_ruined({str(i): outer for i, outer in enumerate(self.weights.outer)})
+        return None if name is None else "the outer weights have NaN or Inf"
 
     # A slower member skips ahead to the step and the learning rate of the fastest one.
 

@@ -18,6 +18,7 @@ from papilio._diloco.rules.round_rules import AUDITS, IDLE, LOST, REMEDIES, Entr
 from papilio._job.audits.accounts import WINDOW
 from papilio._job.audits.directions import Directions
 from papilio._reports import Chunk
+from papilio._state import finite
 
 _IDLE_ROUNDS = 3
 
@@ -58,6 +59,7 @@ class Averaging:
         self._noise = noise.NoiseShare()
         self._has_advised = False
         self._idle = 0  # rounds in a row that have changed no weight
+        self._ruined = 0  # rounds in a row in which no progress was finite
         self._misses = 0  # rounds in a row in which this member did not count
         self.restart_clock()
 
@@ -83,12 +85,15 @@ class Averaging:
         if self._job.settings.audit:
             entries = round_rules.without_weights(entries)
         length = round_rules.usual_steps(entries, self._training.every)
-        for one in round_rules.judge_progress(entries, self._judge, length):
+        verdict = round_rules.judge_progress(entries, self._judge, length)
+        for one in verdict.findings:
             membership.say(one.describe(update="weight update", period="round"))
-        skipped = round_rules.skipped_members(entries, membership.banned, self._judge.excluded)
+        excluded = {*self._judge.excluded, *verdict.culprits}
+        skipped = round_rules.skipped_members(entries, membership.banned, excluded)
         self._share_schedule(offer, entries, skipped)
         is_sound = own.steps and skipped.get(membership.rank, IDLE) == IDLE
         mined = self._miners.admit(own if is_sound else None, length)
+        self._require_finite_progress(entries, mined)
         steps = {rank: 0 if rank in skipped else one.steps for rank, one in entries.items()}
         of_miners = {OTHERS: max((one.steps for one in mined), default=0)}
         round_rules.add_work(self._totals, steps | (of_miners if self._miners.present else {}))
@@ -128,6 +133,15 @@ class Averaging:
         self._weights.end_round()
         return result
 
+    def _require_finite_progress(
+        self, entries: dict[int, Entry], mined: list[Contribution]
+    ) -> None:
+        has_miners = any(one.weight for one in mined)
+        self._ruined = round_rules.count_ruined_rounds(self._ruined, entries, has_miners)
+        if self._ruined >= round_rules.MOST_RUINED_ROUNDS:
+            cause = f"all members' weights have had NaN or Inf in the last {self._ruined} rounds"
+            raise finite.stopped(self._membership.rank, self._job.position, cause)
+
     def _prepare(self, offer: Offer, last: bool) -> Entry:
         """Leaves this member's progress in the buffer."""
         weights = self._weights
@@ -144,6 +158,7 @@ class Averaging:
             host=self._host,
             wish=self._pace.wish,
             replays=offer.replays,
+            trained=sum(p.numel() for p in weights.parameters if p.requires_grad),
         )
 
     def _share_statistics(self, offer: Offer, entries: dict[int, Entry], skipped: dict) -> bytes:

@@ -107,6 +107,9 @@ class DiLoCoLoops:
         if self._loop.running not in ([], ["epochs"]):
             raise RuntimeError(f"papilio: leave job.{self._loop.running[-1]}() before job.finish()")
         if self._loop.running:
+            checkpoints = self._job.checkpoints if self._loop.in_place else None
+            if checkpoints and (checkpoints.outdated or not self._replica.settled):
+                self.save()
             self._settle()
         elif not self._finished:
             self._training.prepare(before_step=True)

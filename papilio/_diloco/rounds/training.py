@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from papilio._diloco.model.bad_steps import BadSteps
 from papilio._diloco.model.host_checks import HostChecks
 from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._diloco.model.repeatable import Repeatable
@@ -57,6 +58,7 @@ class DiLoCoTraining:
         if (links := job.membership.links) and not job.is_miner:
             job.prefetch = self.catch_up = CatchUp(links, replica, job.settings.wait)
         self._host_checks = HostChecks(job.membership, replica)
+        self._bad_steps = BadSteps(job.membership, replica)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
         self.prior = SecondMomentPrior(replica.optimizers, lambda: replica.samples > 0)
 
@@ -130,7 +132,10 @@ class DiLoCoTraining:
         self.loop.attempted |= optimizer is self.replica.optimizers[-1]
         self.loop.work += 1
         is_discarded = self._host_checks.before_update()
-        return self.skips(optimizer) or is_discarded
+        if self.skips(optimizer) or is_discarded:
+            return True
+        is_running = not self.job.group.is_shut_down
+        return is_running and self._bad_steps.before_update(optimizer, scaler, self.loop.counts)
 
     def on_local_step(self) -> None:
         self.loop.attempted = False

@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 from papilio._diloco.records import Round, Totals
 from papilio._diloco.rules.shares import Shares
-from papilio._job.checks.findings import Finding
-from papilio._job.checks.judge import Evidence, Judge, Row
+from papilio._job.checks.judge import Evidence, Judge, Row, Verdict
 from papilio._job.data import shard_rules
 from papilio._job.data.shard_rules import Place, Places
 from papilio._job.transfer.donors import busiest
@@ -30,6 +29,7 @@ REMEDIES = {
     EXCLUDED: "Its steps and their samples are discarded; check its data, or raise norm_limit",
 }
 HARMLESS = (IDLE, LATE, AUDITS)  # the member keeps its unsent progress
+MOST_RUINED_ROUNDS = 8  # in a row
 _FADING = 0.9  # of a member's work, with each round
 
 
@@ -46,6 +46,7 @@ class Entry(NamedTuple):
     host: int = 0  # the first of the ranks with which this one shares its gradients
     wish: int = 0  # the steps of a round that this member's links carry
     replays: bool = False
+    trained: int = 0  # elements that are not frozen
 
 
 class Result(NamedTuple):
@@ -68,13 +69,22 @@ def usual_steps(entries: dict[int, Entry], every: int) -> int:
     )
 
 
-def judge_progress(entries: dict[int, Entry], judge: Judge, length: int) -> list[Finding]:
+def judge_progress(entries: dict[int, Entry], judge: Judge, length: int) -> Verdict:
     """Scales a member's norm down to that many steps, so that speed is no fault."""
     rows = {r: Row(one.norm / max(1, one.steps / length), 0, 0, 0) for r, one in entries.items()}
     for rank in rows.keys() & judge.excluded.keys():  # job.batches() gives them no data
         rows[rank] = rows[rank]._replace(norm=max(rows[rank].norm, math.ulp(0)))
     spoiled = dict.fromkeys(rows, Evidence(True, 0, []))
-    return judge.judge(rows, spoiled, ()).findings
+    judge.follow_unfreezing(max(one.trained for one in entries.values()))
+    return judge.judge(rows, spoiled, ())
+
+
+def count_ruined_rounds(before: int, entries: dict[int, Entry], has_miners: bool) -> int:
+    """The rounds in a row in which the weights of all members that trained had NaN or Inf."""
+    norms = [one.norm for one in entries.values() if one.steps]
+    if has_miners or any(norm < math.inf for norm in norms):
+        return 0
+    return before + bool(norms)
 
 
 def skipped_members(

@@ -15,10 +15,18 @@ from papilio._membership.membership import Membership
 from papilio._state.records import Position
 from papilio._state.replica import Replica
 
+_NOT_FINITE = "the state is not finite: "
+
 
 def share_outcomes(membership: Membership, outcome: str) -> dict[int, str]:
     texts = membership.group.gather_bytes(outcome.encode(errors="replace"))
     return {rank: text.decode() for rank, text in texts.validators.items()}
+
+
+def _remedy(failure: str) -> str:
+    if failure.startswith(_NOT_FINITE):
+        return "check the data, the precision and the learning rate"
+    return "free some space or check the folder's permissions"
 
 
 class Checkpoints:
@@ -74,10 +82,10 @@ class Checkpoints:
         if why := failures.get(membership.rank):
             membership.say(
                 f"this rank cannot write the checkpoint of step {position.step} to "
-                f"{self._shelf.folder} ({why}), so only other ranks have it; free some space or "
-                "check the folder's permissions"
+                f"{self._shelf.folder} ({why}), so only other ranks have it; {_remedy(why)}"
             )
         position.saved = saved.saved
+        position.last_good = paths[0].name
         position.lineage = position.lineage | {position.run: position.checkpoints}
         return next((path for path in paths if path.exists()), paths[0])
 
@@ -100,8 +108,8 @@ class Checkpoints:
         rank, why = next(iter(failures.items()), (self._first, "its replica has lost a rank"))
         error = CheckpointError(
             f"papilio: no member could write the checkpoint of step {self._position.step} to "
-            f"{self._shelf.folder} (rank {rank}: {why}). Earlier checkpoints are intact; free some "
-            "space or check the folder's permissions"
+            f"{self._shelf.folder} (rank {rank}: {why}). Earlier checkpoints are intact; "
+            f"{_remedy(why)}"
         )
         error.ranks = tuple(failures)
         return error
@@ -113,7 +121,10 @@ class Checkpoints:
         facts = saved._asdict() | {"epoch": position.epoch, "ranks": self._membership.group.size}
         del facts["number"]
         try:
-            plan = self._plan(checkpoint_files.of_several_ranks(self._replica.grid))
+            grid = checkpoint_files.of_several_ranks(self._replica.grid)
+            for damage in filter(None, checkpoint_files.on_all_shards(grid, self._replica.damage)):
+                return _NOT_FINITE + damage
+            plan = self._plan(grid)
             state = self._replica.snapshot(
                 self._replica.parts(runtime=False) | {"position": position}
             )

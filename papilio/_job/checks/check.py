@@ -13,7 +13,7 @@ from papilio._job.checks.gradients import norm_of_gradients
 from papilio._job.checks.judge import Evidence, Judge, Row
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.membership import Membership
-from papilio._state import modules, subclasses
+from papilio._state import finite, modules, subclasses
 from papilio._state.checksum import checksum, pending_checksum, read
 from papilio._state.records import Record
 from papilio._state.replica import Replica
@@ -112,7 +112,7 @@ class Check:
         self._replica = replica
         self._bans = _OwnBans()
         self._windows: _Windows | None = None
-        self._resync = self._lacks = self._diverged = False
+        self._resync = self._lacks = self._diverged = self._is_suspect = False
         self._repairs: list[int] = []  # the steps at which this rank had diverged
         replica.runtime |= {"judge": self.judge, "bans": self._bans}
 
@@ -137,7 +137,9 @@ class Check:
         evidence = {}
         if self.judge.needs_evidence(rows):
             spoiled = norm_of_gradients(self._replica.parameters()) > _SPOILED_NORM
-            spoiled |= self.clipped and not scaler  # a dropped NaN calls for a repair all the same
+            # A NaN that the reducers have dropped calls for a repair all the same.
+            has_overflow = any(row.norm == math.inf for row in rows.values())
+            spoiled |= self.clipped and has_overflow and not scaler
             more = membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
             evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
         if not membership.joined:
@@ -153,6 +155,7 @@ class Check:
         self._resync |= verdict.resync
         self._lacks |= membership.rank in layout.expand(verdict.repair)
         self._diverged |= membership.rank in layout.expand(verdict.diverged)
+        self._is_suspect |= membership.rank in layout.expand(verdict.culprits)
         return verdict.skip
 
     def _update_bans(self) -> None:
@@ -173,15 +176,29 @@ class Check:
     def repair(self) -> bool:
         """A collective between two steps. Returns whether this rank took over the state."""
         resync, lacks, diverged = self._resync, self._lacks, self._diverged
-        self._resync = self._lacks = self._diverged = False
+        is_suspect = self._is_suspect
+        self._resync = self._lacks = self._diverged = self._is_suspect = False
         if not resync or not self._membership.joined:
             return False
         before = self._inventory() if diverged else {}
-        received = synchronize(self._membership, self._replica, lacks)
+        lacks |= self._needs_buffers(lacks)
+        received = synchronize(self._membership, self._replica, lacks, is_suspect)
         self._windows = None  # a quantized layer may have replaced its scales
         if received and diverged:
             self._report(before)
         return received
+
+    def _needs_buffers(self, lacks: bool) -> bool:
+        """A collective. A bad batch ruins running statistics, although its step is skipped."""
+        membership = self._membership
+        has_nan = finite.buffers_have_nan(self._replica.model)
+        unfit = membership.gather(has_nan or lacks).validators
+        counterparts = membership.layout.counterparts_of(membership.rank)
+        if not all(unfit.get(rank, True) for rank in counterparts):
+            return has_nan
+        if has_nan and finite.reset_ruined_statistics(self._replica.model):
+            membership.say("a bad batch has ruined the running statistics, so they begin anew")
+        return False
 
     def _inventory(self) -> dict[str, Any]:
         self._replica.reshard()

@@ -24,6 +24,6 @@ class Finding(NamedTuple):
         if self.term:
             text += f" (norm_limit={self.facts['limit']:g})" if self.kind is Kind.NORM else ""
             text += f", and is excluded until it has {self.term} clean {period}s"
-        elif self.kind in (Kind.NORM, Kind.ZEROS):
+        elif self.kind in (Kind.NORM, Kind.ZEROS, Kind.NOT_FINITE):
             text += "; check its data"
         return f"{member} {self.rank} {text}"

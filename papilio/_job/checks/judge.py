@@ -6,6 +6,7 @@ import statistics
 from collections.abc import Collection
 from typing import NamedTuple
 
+from papilio._job.checks import strikes
 from papilio._job.checks.findings import Finding, Kind
 from papilio._job.transfer.donors import prevailing
 from papilio._state.records import Record
@@ -16,6 +17,7 @@ _RUNNING = 8  # steps in a row before zeros or overflows are blamed on a rank
 _WARN_RATIO = 100.0
 _EARLY_STEPS, _EARLY_MARGIN = 8, 100.0  # the first norms say little about the usual range
 _LONGEST_ROUNDING_INTERVAL = 1024  # steps
+_ABSURD_TOLERANCE = 1e11  # of weights in which a high bit of an exponent has flipped
 
 
 class Row(NamedTuple):
@@ -38,7 +40,7 @@ class Evidence(NamedTuple):
 @dataclasses.dataclass
 class Verdict:
     skip: bool = False  # the averaged gradient must not be applied
-    culprits: set[int] = dataclasses.field(default_factory=set)  # their gradients are in it
+    culprits: set[int] = dataclasses.field(default_factory=set)  # their state must not prevail
     resync: bool = False
     repair: set[int] = dataclasses.field(default_factory=set)  # these must take over the state
     diverged: set[int] = dataclasses.field(default_factory=set)  # those of them that differ
@@ -57,6 +59,10 @@ class Judge(Record):
     overflows: dict[int, list[float]] = dataclasses.field(default_factory=dict)  # their scales
     rounding_interval: int = 1
     next_rounding_resync: int = 0
+    spoiled_by: strikes.Strikes = dataclasses.field(default_factory=dict)
+    bad_steps: int = 0  # in a row, whose averaged gradient was not finite
+    present: list[int] = dataclasses.field(default_factory=list)  # in the previous step
+    trained: int = 0  # the most elements that a member of DiLoCo has trained
 
     @property
     def limit(self) -> float:
@@ -65,8 +71,16 @@ class Judge(Record):
         return self.peak * self.norm_limit * margin if self.peak else math.inf
 
     def needs_evidence(self, rows: dict[int, Row]) -> bool:
+        """A rank that is lost may have contributed a gradient that no row describes."""
         overflow = any(row.norm == math.inf for r, row in rows.items() if r not in self.excluded)
-        return overflow or len({row.weights for row in rows.values()}) > 1
+        has_lost_rank = not self.count or not rows.keys() >= {*self.present}
+        return overflow or has_lost_rank or len({row.weights for row in rows.values()}) > 1
+
+    def follow_unfreezing(self, trained: int) -> None:
+        """The norm of an update grows with the root of the number of trained elements."""
+        if trained > self.trained > 0:
+            self.peak *= math.sqrt(trained / self.trained)
+        self.trained = max(self.trained, trained)
 
     def judge(
         self,
@@ -82,6 +96,7 @@ class Judge(Record):
         trusted = {rank: row for rank, row in rows.items() if rank not in miners} or rows
         rows = trusted | rows  # validators come first
         self.count += 1
+        self.present = list(rows)
         if self.count % _TERM_HALVES == 0:
             self.terms = {r: term // 2 for r, term in self.terms.items() if term > _FIRST_TERM}
         if trusted.keys() <= self.excluded.keys():
@@ -93,12 +108,16 @@ class Judge(Record):
         spoiled = any(one.spoiled for rank, one in evidence.items() if rank in trusted)
         peak = self._judge_norms(rows, trusted, spoiled, verdict)
         verdict.skip = any(rank in trusted or not clipped for rank in verdict.culprits)
+        scale = trusted[min(trusted)].scale
+        verdict.skip |= spoiled and not (scale or clipped)  # a GradScaler skips by itself
+        is_bad = spoiled and scale <= 1 and (verdict.skip or not clipped)
+        self.bad_steps = self.bad_steps + 1 if is_bad else 0
         if not verdict.skip:
             self.peak = max(self.peak, peak)
         verdict.repair |= verdict.diverged
         if verdict.repair >= trusted.keys():  # some rank has to be the donor
             verdict.repair = set(verdict.diverged)
-        verdict.resync |= bool(verdict.repair)
+        verdict.resync |= bool(verdict.repair or verdict.culprits & trusted.keys())
         return verdict
 
     def _judge_weights(
@@ -120,9 +139,10 @@ class Judge(Record):
             distance = math.dist(evidence[one].sketch, evidence[other].sketch)
             return distance <= min(evidence[one].tolerance, evidence[other].tolerance)
 
-        finite = [r for r in evidence if r in trusted and math.isfinite(evidence[r].tolerance)]
+        sane = [r for r in evidence if r in trusted and evidence[r].tolerance < _ABSURD_TOLERANCE]
+        sound = [rank for rank in sane if rows[rank].norm < self.limit]
         camps = {rank: next(other for other in rows if agree(rank, other)) for rank in rows}
-        common = prevailing({rank: camps[rank] for rank in finite or trusted}, returned)
+        common = prevailing({rank: camps[rank] for rank in sound or sane or trusted}, returned)
         for rank in (rank for rank in rows if camps[rank] != common):
             verdict.culprits |= {rank} - self.excluded.keys()
             verdict.diverged.add(rank)
@@ -155,29 +175,44 @@ class Judge(Record):
         """Returns the largest finite norm that counts."""
         norms = {rank: row.norm for rank, row in rows.items() if row.norm >= 0}
         counted = [norm for r, norm in norms.items() if r in trusted and r not in self.excluded]
-        median = statistics.median_low(counted) if counted else math.inf
-        if median == math.inf:  # the model diverges or the loss scale is too high: nobody's fault
-            return 0.0
+        finite = [norm for norm in counted if norm < math.inf]
+        median = statistics.median_low(finite) if finite else 0.0
         # The median alone would blame the only rank with a hard batch once the loss is near zero.
         usual = max(median, self.peak) or math.inf
         limit = usual * self.norm_limit * (_EARLY_MARGIN if self.count <= _EARLY_STEPS else 1)
         for rank, norm in norms.items():
             self._count_zeros(rank, norm == 0 < median, verdict)
+            scale = trusted.get(rank, trusted[min(trusted)]).scale
             if norm < math.inf:
                 self.overflows.pop(rank, None)
             if rank in self.excluded:
                 self._serve(rank, norm < limit)
             elif norm == math.inf:
-                if spoiled:
-                    scale = trusted.get(rank, trusted[min(trusted)]).scale
+                if spoiled and not scale:
+                    finding = Finding(rank, Kind.NOT_FINITE, {})
+                    self._strike(finding, rank in trusted, bool(finite), verdict)
+                elif spoiled and 2 * len(finite) >= len(counted) > 0:  # or the scale is too high
                     self._judge_overflow(rank, scale, verdict)
             elif norm > min(limit, _WARN_RATIO * usual):
                 facts = {"norm": norm, "ratio": norm / usual, "limit": self.norm_limit}
                 if norm > limit:
-                    self._exclude(Finding(rank, Kind.NORM, facts), verdict)
+                    self._strike(Finding(rank, Kind.NORM, facts), rank in trusted, True, verdict)
                 else:
                     verdict.findings.append(Finding(rank, Kind.NORM, facts))
-        return max(norm for norm in counted if norm < math.inf)
+        return max(finite, default=0.0)
+
+    def _strike(
+        self, finding: Finding, is_trusted: bool, others_are_fine: bool, verdict: Verdict
+    ) -> None:
+        """The rank has spoiled this step. It is excluded only if its host is to blame."""
+        rank = finding.rank
+        if others_are_fine and is_trusted:
+            strikes.add(self.spoiled_by, rank, self.count)
+        is_host = rank in verdict.diverged or strikes.blames_host(self.spoiled_by, rank, self.count)
+        if others_are_fine and (is_host or not is_trusted):
+            return self._exclude(finding, verdict)
+        verdict.culprits.add(rank)
+        verdict.findings.append(finding)
 
     def _count_zeros(self, rank: int, zero: bool, verdict: Verdict) -> None:
         self.zeros[rank] = self.zeros.get(rank, 0) + 1 if zero else 0
@@ -185,8 +220,6 @@ class Judge(Record):
             verdict.findings.append(Finding(rank, Kind.ZEROS, {"count": _RUNNING}))
 
     def _judge_overflow(self, rank: int, scale: float, verdict: Verdict) -> None:
-        if not scale:
-            return self._exclude(Finding(rank, Kind.NOT_FINITE, {}), verdict)
         scales = self.overflows.setdefault(rank, [])
         scales.append(scale)
         if len(scales) >= _RUNNING and scale <= 1:

@@ -1,6 +1,7 @@
 """Whose state prevails, and who sends it to whom. The rules are pure, so all members agree."""
 
 import collections
+import enum
 from collections.abc import Collection, Hashable, Mapping
 from typing import NamedTuple, TypeVar
 
@@ -10,6 +11,14 @@ from papilio._backend.group.table import Table
 LACKS = -1  # instead of a digest
 MOST_DONORS = 3
 _Value = TypeVar("_Value", bound=Hashable)
+
+
+class Doubt(enum.IntEnum):
+    """A rank's state prevails only if no counterpart's is less doubtful."""
+
+    NONE = 0
+    SUSPECT = 1  # its gradient has just spoiled a step
+    NOT_FINITE = 2
 
 
 class Transfer(NamedTuple):
@@ -26,7 +35,12 @@ def prevailing(values: Mapping[int, _Value], returned: Collection[int]) -> _Valu
     return values[min(values, key=lambda rank: (-counts[values[rank]], rank in returned, rank))]
 
 
-def plan(digests: Table[int], layout: Layout, returned: Collection[int]) -> list[Transfer] | None:
+def plan(
+    digests: Table[int],
+    layout: Layout,
+    returned: Collection[int],
+    doubts: Mapping[int, int] | None = None,
+) -> list[Transfer] | None:
     """Returns a transfer for each shard, or None if no validator holds one of the shards."""
     transfers = []
     for ranks in layout.counterparts:
@@ -34,6 +48,9 @@ def plan(digests: Table[int], layout: Layout, returned: Collection[int]) -> list
         votes = {r: one for r, one in theirs.items() if one != LACKS and r not in digests.miners}
         if not votes:
             return None
+        if doubts:
+            least = min(doubts[rank] for rank in votes)
+            votes = {rank: digest for rank, digest in votes.items() if doubts[rank] == least}
         common = prevailing(votes, returned)
         donors = sorted((r for r in votes if votes[r] == common), key=lambda r: r in returned)
         receivers = [rank for rank in theirs if theirs[rank] != common]

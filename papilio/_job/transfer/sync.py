@@ -8,10 +8,11 @@ from typing import NamedTuple, NoReturn
 import torch
 
 from papilio._errors import Diverged, Evicted, PeerFailed
-from papilio._job.transfer.donors import LACKS, plan
+from papilio._job.transfer.donors import LACKS, Doubt, plan
 from papilio._job.transfer.per_rank import Likeness, PerRankState
 from papilio._job.transfer.transfer import Donor, receive
 from papilio._membership.membership import Membership
+from papilio._state.finite import stopped
 from papilio._state.replica import Replica
 
 _TRIES = 3
@@ -22,9 +23,12 @@ class _Holding(NamedTuple):
     original: bool  # this rank has not taken over the state
     fingerprints: list
     likeness: int
+    doubt: int
 
 
-def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -> bool:
+def synchronize(
+    membership: Membership, replica: Replica, lacks: bool = False, is_suspect: bool = False
+) -> bool:
     """A collective: ranks that lack the state, or have another one than most, receive it.
 
     Returns whether this rank did. Donors serve their live tensors while they wait in the next
@@ -34,6 +38,8 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
     layout = membership.layout
     shard = layout.replica_of[membership.rank].index(membership.rank)
     digest = LACKS if lacks else replica.digest()
+    damage = None if lacks else replica.damage()
+    doubt = Doubt.NOT_FINITE if damage else Doubt.SUSPECT if is_suspect else Doubt.NONE
     failures, received = 0, False
     serving: dict[int, Donor] = {}
     attempts: collections.Counter[int] = collections.Counter()
@@ -41,12 +47,15 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
     has_compared = False
     while True:
         likeness = per_rank.likeness if per_rank else Likeness.EQUAL
-        own = _Holding(digest, not (lacks or received), replica.fingerprints(), int(likeness))
+        own = _Holding(
+            digest, not (lacks or received), replica.fingerprints(), int(likeness), int(doubt)
+        )
         table = membership.gather(own)
         if not membership.joined:
             return False
         _end_serving(membership, serving, table.miners)
-        transfers = plan(table.map(lambda one: one.digest), layout, membership.returned)
+        doubts = table.map(lambda one: one.doubt).everyone
+        transfers = plan(table.map(lambda one: one.digest), layout, membership.returned, doubts)
         if transfers is None:
             who = "validator" if table.miners else "member"
             raise PeerFailed(f"papilio: no {who} holds a state; start the whole job again")
@@ -72,6 +81,10 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
         replica.classify({rank: one.fingerprints for rank, one in current.items() if one.original})
         if not behind:
             return received
+        for transfer in transfers:
+            if transfer.receivers and doubts[transfer.donors[0]] == Doubt.NOT_FINITE:
+                cause = f"no member has a finite state{f' ({damage})' if damage else ''}"
+                raise stopped(membership.rank, replica.position, cause)
         common, donors, receivers = transfers[shard]
         attempts.update(receivers)
         membership.expel(rank for rank in table.miners if attempts[rank] > _TRIES)
@@ -85,6 +98,7 @@ def synchronize(membership: Membership, replica: Replica, lacks: bool = False) -
             try:
                 _take_over(membership, replica, donors, common)
                 digest, received = common, True
+                doubt = Doubt(doubts[donors[0]])
             except Exception as error:
                 digest, failures = LACKS, failures + 1
                 if failures == _TRIES or not isinstance(error, PeerFailed | Evicted):

@@ -160,6 +160,7 @@ class FakeReplica:
     model.named_parameters = _EMPTY
     model.training = True
     grid, in_ddp_join, settled, has_statistics = None, False, True, False
+    is_sharded = False
     in_lockstep, step, samples = False, 0, 0
     tensors = None
 
@@ -218,7 +219,7 @@ class FakeReplica:
         return {"job.step": str(self.position.step)}
 
     open = reshard = restore_random = classify = clear_damage = try_out = _NOTHING
-    between_steps = release_whole_state = gather_buffers = _NOTHING
+    damage = between_steps = release_whole_state = gather_buffers = _NOTHING
     discover = parameters = trained = fingerprints = _EMPTY
 
 
