@@ -15,12 +15,12 @@ from papilio._errors import Evicted, PeerFailed
 from papilio._job import setup
 from papilio._job.audits.accounts import Accounts
 from papilio._job.checkpoints.checkpoints import Checkpoints
+from papilio._job.checkpoints.own_states import OwnStates
 from papilio._job.checkpoints.resume import Resume
 from papilio._job.checkpoints.shelf import Shelf
 from papilio._job.data.order import Order
 from papilio._job.definition.definition import Definition
 from papilio._job.definition.definition_rules import Section
-from papilio._job.joint_backups import JointBackups
 from papilio._job.place import Place, Stretch
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
@@ -29,7 +29,6 @@ from papilio._job.transfer.sync import synchronize
 from papilio._job.unit import SingleRank, Unit
 from papilio._membership.discovery import start
 from papilio._membership.followers import Followers
-from papilio._membership.links import backups
 from papilio._membership.membership import POLL, Membership
 from papilio._membership.planner import Planner
 from papilio._state import companions
@@ -40,7 +39,6 @@ from papilio._state.replica import Replica
 WARM_UP_STEP = 1
 _SERVE_OPEN_JOB = "60"  # seconds, in which the volunteers that wait start their ranks again
 _TRIES = 8  # of joining
-_BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
 
 
 class _Delay(NamedTuple):
@@ -101,12 +99,15 @@ class Job:
         definition.setup[Section.SETTINGS] |= setup.settings_of(
             replica, settings, with_schedules=definition.invited
         )
+        self._own_states = own_states = OwnStates(membership, replica)
         self.checkpoints: Checkpoints | None = None
         self._resume: Resume | None = None
         if settings.checkpoint is not None:
             shelf = Shelf(pathlib.Path(settings.checkpoint).expanduser().absolute())
-            self.checkpoints = Checkpoints(membership, replica, definition, shelf, settings.keep)
-            self._resume = Resume(membership, replica, definition, shelf)
+            self.checkpoints = Checkpoints(
+                membership, replica, definition, shelf, own_states, settings.keep
+            )
+            self._resume = Resume(membership, replica, definition, shelf, own_states)
         self.prefetch: Prefetch | None = None  # fetches state before this rank joins
         self.unit: Unit = SingleRank()
         self.order: Order | None = None  # while job.batches() runs
@@ -126,8 +127,6 @@ class Job:
         self._planner = Planner(membership)
         self._schedule_watch = ScheduleWatch(membership, replica)
         self._catching_up = False  # it has the state, and runs to the place of the members
-        self._next_backup = 0.0
-        self._joint_backups: JointBackups | None = None  # if a replica has several ranks
 
     @property
     def joined(self) -> bool:
@@ -144,19 +143,14 @@ class Job:
         Unless it ``waits``, it is no collective, and the first loop compares the definitions.
         """
         self.membership.be_patient()
-        if self.membership.layout.sharded or len(self.unit.ranks) > 1:
-            self._joint_backups = JointBackups(
-                self._gather_in_replica, self.membership.say, self.is_miner
-            )
+        ranks = self.unit.ranks or self.membership.layout.replica_of[self.membership.rank]
+        if len(ranks) > 1:
+            self._own_states.share_steps(ranks, self._gather_in_replica, self.is_miner)
         if not self.membership.was_member:
             self.position.step = WARM_UP_STEP
             if self._resume:
                 self._resume.check_folder()
-            backup = self.membership.discovery.backup()
-            if self._joint_backups:
-                backup = self._joint_backups.choose(backup)
-            if backup:
-                self.replica.load_own_state(backup)
+            self._own_states.restore()
             return
         self._publish_start()
         if waits:
@@ -223,22 +217,8 @@ class Job:
         self._schedule_watch.on_step()
 
     def back_up(self) -> None:
-        began = time.monotonic()
-        if began < self._next_backup or not self.joined:
-            return
-        cpu = time.thread_time()
-        state = self.replica.own_state()
-        joint = self._joint_backups
-        if fits := len(state) <= backups.LARGEST:
-            backup = joint.add(self.local_steps, state) if joint else state
-            self.membership.watch.backups[:] = [backup]
-        else:
-            names = ", ".join(sorted(self.replica.per_rank))
-            self.replica.say_once(f"a restarted rank starts {names} anew, because it exceeds 4 MiB")
-        if self.replica.per_rank and fits:
-            self.membership.watch.wake()  # an older data position would repeat samples
-        elif not (joint and fits):  # by their own clocks, the ranks would back up different steps
-            self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
+        if self.joined:
+            self._own_states.back_up(self.local_steps)
 
     def synchronize(self, lacks: bool = False) -> None:
         self.states_received += synchronize(self.membership, self.replica, lacks)

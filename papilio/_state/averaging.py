@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import torch.distributed as dist
 
 from papilio import _torch_compat
-from papilio._state import dtensors, fsdp
+from papilio._state import dtensors, fsdp, roles
 from papilio._state.replica import Replica
 
 
@@ -35,3 +35,14 @@ def averaged_over(replica: Replica) -> Iterator[tuple[str, list[int]]]:
     for name, parameter in replica.model.named_parameters():
         if parameter.requires_grad and dtensors.local(parameter).numel():
             yield name, found.get(dtensors.address(parameter), [dist.get_rank()])
+
+
+def role_of(replica: Replica) -> str:
+    """Describes which part of the model and of each batch this rank holds."""
+    if (grid := replica.model_grid) is None:
+        return ""
+    ranks = set(grid.replica)
+    for _, averaged in averaged_over(replica):
+        ranks &= set(averaged)
+    context = roles.context_dimensions(replica.model)
+    return roles.describe(grid.replica, ranks, grid.place, context)

@@ -41,6 +41,7 @@ class Replica:
         self.things: dict[str, Any] = {}  # the user's other objects
         self.runtime: dict[str, Any] = {}  # shared with ranks that join, but not saved
         self.per_rank: set[str] = set()  # names of things
+        self.role = ""  # to which the per-rank state belongs; see roles.py
         self.from_other_ranks: set[str] = set()  # those that a job with other ranks has saved
         self.early: dict[bytes, bytes] = {}  # pieces of the members' state, until it is loaded
         # With either of these, state that cannot travel is an error and not only logged.
@@ -86,6 +87,11 @@ class Replica:
         """Those of the model and of the optimizers, each once."""
         updated = (p for optimizer in self.optimizers for p in parameters_of(optimizer))
         return list({id(p): p for p in (*self.model.parameters(), *updated)}.values())
+
+    @property
+    def model_grid(self) -> Grid | None:
+        """The ranks that hold the model together, even if the job sees whole tensors."""
+        return self.grid
 
     @property
     def in_ddp_join(self) -> bool:
@@ -275,7 +281,8 @@ class Replica:
                 )
 
     def own_state(self) -> bytes:
-        return self.snapshot(self._named(self.per_rank), random=rng.global_state()).pack()
+        more = {"random": rng.global_state(), "role": self.role}
+        return self.snapshot(self._named(self.per_rank), **more).pack()
 
     def load_own_state(self, packed: bytes) -> None:
         """The global generators wait for ``restore_random()``, because the rest of the script's

@@ -10,7 +10,7 @@ from papilio._membership.membership import Membership
 class HostChecks:
     def __init__(self, membership: Membership, replica: OuterReplica) -> None:
         self._replica = replica
-        grid = replica.tensors.grid if replica.tensors else None
+        grid = replica.model_grid
         self._pipelines = PipelineWatch(replica, membership.group, grid, "DiLoCo")
         self._inner_state = InnerState(replica, membership.was_member)
         self._substitutes = Substitutes(membership, replica, grid)

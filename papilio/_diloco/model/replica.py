@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from papilio._backend.group.grid import Grid
 from papilio._diloco.model import division, orthogonal
 from papilio._diloco.model.member_tensors import MemberTensors
 from papilio._diloco.model.weights import OuterWeights
@@ -92,6 +93,10 @@ class OuterReplica(Replica):
         self._lazy = [optimizer for optimizer in self.optimizers if not optimizer.state]
         self.outer_model = _OuterModel(self)
         self._rest = _OuterRest(self.weights, self.outer_model)
+
+    @property
+    def model_grid(self) -> Grid | None:
+        return self.tensors.grid if self.tensors else None
 
     @property
     def in_lockstep(self) -> bool:

@@ -9,6 +9,7 @@ from papilio._errors import CheckpointError
 from papilio._job.checkpoints import checkpoint_files, checkpoint_positions
 from papilio._job.checkpoints.checkpoint_positions import Plan
 from papilio._job.checkpoints.lineage import Saved
+from papilio._job.checkpoints.own_states import OwnStates
 from papilio._job.checkpoints.shelf import Shelf
 from papilio._job.definition.definition import Definition
 from papilio._membership.membership import Membership
@@ -36,6 +37,7 @@ class Checkpoints:
         replica: Replica,
         definition: Definition,
         shelf: Shelf,
+        own_states: OwnStates,
         keep: int,
     ) -> None:
         self._membership = membership
@@ -43,6 +45,7 @@ class Checkpoints:
         self._position = replica.position
         self._definition = definition
         self._shelf = shelf
+        self._own_states = own_states
         self._keep = keep
         self._first = membership.layout.replica_of[membership.rank][0]
 
@@ -56,7 +59,8 @@ class Checkpoints:
         self._replica.reshard()
         table = membership.group.gather_to_validators(self._replica.own_state())
         states = table.validators | table.everyone  # a resume learns from the first one
-        own_states = {rank: state for rank, state in states.items() if state is not None}
+        present = {rank: state for rank, state in states.items() if state is not None}
+        own_states = self._own_states.collect(present)
         position.saved_step = position.step
         saved = dataclasses.replace(resume_at, own_states=own_states, saved_step=position.step)
         saved.saved = [saved.step, saved.epoch]

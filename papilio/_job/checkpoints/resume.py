@@ -13,6 +13,7 @@ from papilio._errors import CheckpointError
 from papilio._job.checkpoints import checkpoint_files, checkpoint_folder, lineage
 from papilio._job.checkpoints.checkpoints import share_outcomes
 from papilio._job.checkpoints.lineage import Saved
+from papilio._job.checkpoints.own_states import OwnStates
 from papilio._job.checkpoints.shelf import Shelf
 from papilio._job.definition.definition import Definition
 from papilio._job.definition.rates import ScriptRates
@@ -25,13 +26,19 @@ from papilio._state.snapshot import unpack
 
 class Resume:
     def __init__(
-        self, membership: Membership, replica: Replica, definition: Definition, shelf: Shelf
+        self,
+        membership: Membership,
+        replica: Replica,
+        definition: Definition,
+        shelf: Shelf,
+        own_states: OwnStates,
     ) -> None:
         self._membership = membership
         self._replica = replica
         self._position = replica.position
         self._definition = definition
         self._shelf = shelf
+        self._own_states = own_states
         self._folder = shelf.folder
         self._first = membership.layout.replica_of[membership.rank][0]
         self._resumed = False
@@ -116,6 +123,7 @@ class Resume:
         position.checkpoints, position.run = checkpoint_folder.number_of(path), before.run
         position.lineage, theirs = (saved.lineage, saved.job) if saved else ({}, "")
         position.job = before.job if self._definition.invited else theirs or before.job
+        position.last_good = path.name
         self._unclaimed = set(received.keys()) - replica.parts().keys()
         foreign = f", which job {theirs} has written" if theirs not in ("", position.job) else ""
         replica.say_once(f"resumes at step {position.step} from {path}{foreign}")
@@ -137,13 +145,10 @@ class Resume:
     def _restore_own_states(self) -> None:
         membership, replica = self._membership, self._replica
         own_states, self._position.own_states = self._position.own_states, {}
-        if membership.rank in own_states:
-            replica.load_own_state(own_states[membership.rank])
+        self._own_states.fill(own_states)
         ranks = set(range(membership.group.size))
         if membership.links and membership.links.invited:
             ranks &= {*own_states, *membership.members}
-            for rank in ranks - set(membership.members):
-                membership.links.backups.hold(rank, own_states[rank])
         if replica.per_rank and own_states.keys() != ranks:
             for packed in list(own_states.values())[:1]:
                 replica.from_other_ranks = replica.per_rank & set(unpack(packed).keys())

@@ -51,6 +51,9 @@ class Discovery(Protocol):
     def beats_of(self, rank: int) -> int: ...
     def back_up(self, state: bytes) -> None: ...
     def backup(self) -> bytes | None: ...
+    def backups_of(self, ranks: list[int]) -> dict[int, tuple[list[int], bytes]]:
+        """Those that this process can get without waiting for a peer, each with its version."""
+
     def propose_values(self, base: dict, changes: dict) -> None: ...
     def proposed_values(self) -> tuple[dict | None, dict]: ...
     def publish_finished(self, members: list[int]) -> None: ...
@@ -182,8 +185,18 @@ class StoreDiscovery:
         self._write(f"own/{self._rank}", base64.b64encode(state).decode())
 
     def backup(self) -> bytes | None:
-        text = self._read(f"own/{self._rank}")
+        return self._backup_of(self._rank)
+
+    def _backup_of(self, rank: int) -> bytes | None:
+        text = self._read(f"own/{rank}")
         return text and base64.b64decode(text)
+
+    def backups_of(self, ranks: list[int]) -> dict[int, tuple[list[int], bytes]]:
+        """While the store is away, it returns the backups that it has read before."""
+        with contextlib.suppress(RuntimeError, ValueError):
+            for rank in ranks:
+                self._last[f"own/{rank}"] = self._backup_of(rank)
+        return {rank: ([], data) for rank in ranks if (data := self._last.get(f"own/{rank}"))}
 
     def propose_values(self, base: dict, changes: dict) -> None:
         self._write("values", [base, changes])

@@ -94,6 +94,9 @@ class Backups:
         """Keeps per-rank state from a checkpoint for a rank that has not joined yet."""
         self._held.setdefault((rank, "own"), _Backup([0, 0], state))
 
+    def held(self, rank: int) -> tuple[list[int], bytes] | None:
+        return self._held.get((rank, "own"))
+
     def replace(self, rank: int, state: bytes) -> None:
         """Keeps the per-rank state of a miner that trains outside the group."""
         self._held[rank, "own"] = _Backup([self._contacts.view.number, time.time_ns() >> 20], state)

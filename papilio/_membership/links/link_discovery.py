@@ -257,6 +257,9 @@ class LinkDiscovery:
     def backup(self) -> bytes | None:
         return self.backups.fetch("own")
 
+    def backups_of(self, ranks: list[int]) -> dict[int, tuple[list[int], bytes]]:
+        return {rank: backup for rank in ranks if (backup := self.backups.held(rank))}
+
     def finished(self) -> dict[int, list[int]]:
         if not self.contacts.inside and self.deserted():
             self._consult_store(wait=True)  # the last chance before this rank gives up

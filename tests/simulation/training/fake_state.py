@@ -162,7 +162,7 @@ class FakeReplica:
     grid, in_ddp_join, settled, has_statistics = None, False, True, False
     is_sharded = False
     in_lockstep, step, samples = False, 0, 0
-    tensors = None
+    tensors = model_grid = None
 
     def __init__(self, say):
         self.say_once = say

@@ -1,0 +1,117 @@
+"""The table with the newest per-rank state of every slot, whether its rank is present or not.
+
+A resume fills the table, each rank's backups update its entry, and each checkpoint stores all of
+it. The discovery service holds the entries, so that they outlive their ranks.
+"""
+
+import base64
+import json
+import time
+from collections.abc import Callable
+
+from papilio._errors import CheckpointError
+from papilio._job.checkpoints import joint_backups
+from papilio._job.checkpoints.joint_backups import JointBackups
+from papilio._membership.links import backups
+from papilio._membership.membership import Membership
+from papilio._state import averaging
+from papilio._state.replica import Replica
+from papilio._state.snapshot import unpack
+
+_BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
+
+
+class OwnStates:
+    def __init__(self, membership: Membership, replica: Replica) -> None:
+        self._membership = membership
+        self._replica = replica
+        self._joint: JointBackups | None = None  # if a replica has several ranks
+        self._partners = [membership.rank]  # they restore their states together
+        self._next_backup = 0.0
+
+    def share_steps(self, ranks: list[int], gather: Callable[[list], list], is_miner: bool) -> None:
+        """These ranks hold one model together. ``gather`` is a collective of theirs."""
+        self._partners = ranks
+        self._joint = JointBackups(ranks, gather, self._membership.say, is_miner)
+        self._replica.role = averaging.role_of(self._replica)
+
+    # This rank's entry.
+
+    def back_up(self, local_steps: int) -> None:
+        began = time.monotonic()
+        if began < self._next_backup:
+            return
+        replica = self._replica
+        watch = self._membership.watch
+        cpu = time.thread_time()
+        state = replica.own_state()
+        if fits := len(state) <= backups.LARGEST:
+            watch.backups[:] = [self._joint.add(local_steps, state) if self._joint else state]
+        else:
+            names = ", ".join(sorted(replica.per_rank))
+            replica.say_once(f"a restarted rank starts {names} anew, because it exceeds 4 MiB")
+        if replica.per_rank and fits:
+            watch.wake()  # an older data position would repeat samples
+        elif not (self._joint and fits):  # by their own clocks, they would back up different steps
+            self._next_backup = began + (time.thread_time() - cpu) / _BACKUP_SHARE
+
+    def restore(self) -> None:
+        """For a restarted rank. It is a collective of the ranks that hold its model."""
+        backup = self._membership.discovery.backup()
+        states = joint_backups.states_in(backup) if backup else {}
+        if any(map(self._has_other_role, states.values())):
+            self._membership.say("its backup is of another layout, so its per-rank state is new")
+            states = {}
+        state = self._joint.choose(states) if self._joint else joint_backups.newest(states)
+        if state:
+            self._replica.load_own_state(state)
+
+    def _has_other_role(self, state: bytes) -> bool:
+        """The states in checkpoints before format 6 do not say."""
+        received = unpack(state)
+        return "role" in received.keys() and received.get("role") != self._replica.role  # noqa: SIM118
+
+    # Checkpoints.
+
+    def collect(self, present: dict[int, bytes]) -> dict[int, bytes]:
+        """A collective. Adds the entries of the absent ranks to those of the members."""
+        membership = self._membership
+        absent = [rank for rank in range(membership.group.size) if rank not in present]
+        # Over links, only two members hold each backup.
+        looks = membership.links or membership.rank == min(present, default=0)
+        held = membership.discovery.backups_of(absent) if absent and looks else {}
+        own = [[r, version, base64.b64encode(data).decode()] for r, (version, data) in held.items()]
+        texts = membership.group.gather_bytes(json.dumps(own).encode(), limit=0).validators
+        offers = sorted(offer for text in texts.values() for offer in json.loads(text or "[]"))
+        newest = {rank: base64.b64decode(data) for rank, _, data in offers if rank not in present}
+        return present | joint_backups.of_common_steps(newest)
+
+    def fill(self, states: dict[int, bytes]) -> None:
+        """A collective. Takes the entries of a checkpoint, and restores this rank's."""
+        membership = self._membership
+        own = states.get(membership.rank)
+        has_moved = membership.gather(own is not None and self._has_other_role(own)).everyone
+        if any(has_moved.get(rank) for rank in self._partners):
+            self._refuse_or_keep_seeds(own)
+        elif own is not None:
+            self._replica.load_own_state(own)
+            if len(own) <= backups.LARGEST:
+                membership.watch.backups[:] = [self._joint.begin(own) if self._joint else own]
+                membership.watch.wake()
+        for rank in states.keys() - set(membership.members) if membership.links else ():
+            membership.links.backups.hold(rank, states[rank])
+
+    def _refuse_or_keep_seeds(self, state: bytes | None) -> None:
+        """Ranks that had their own data may now share a batch, or the other way round."""
+        replica = self._replica
+        stored = set(unpack(state).keys()) if state else set()
+        if names := ", ".join(sorted(stored & replica.things.keys())):
+            raise CheckpointError(
+                f"papilio: rank {self._membership.rank} cannot resume its {names}, because the "
+                "checkpoint's job divided the model in another way. Resume with that layout, or "
+                "start once without passing these objects to the job"
+            )
+        replica.say_once(
+            "the checkpoint's job divided the model in another way, so the global random number "
+            "generators keep the script's seeds"
+        )
