@@ -55,7 +55,7 @@ def buffers_have_nan(model: torch.nn.Module) -> bool:
 
 
 def reset_ruined_statistics(model: torch.nn.Module) -> bool:
-    """Restarts the running statistics that a bad batch has ruined. Returns whether there were any."""
+    """Restarts running statistics that a bad batch has ruined. Returns whether there were any."""
     norms = (module for module in model.modules() if hasattr(module, "reset_running_stats"))
     ruined = [norm for norm in norms if first_ruined(dict(norm.named_buffers()))]
     for norm in ruined:

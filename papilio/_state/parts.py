@@ -15,6 +15,8 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 class OptimizerPart:
     """An optimizer, its parameter groups, and the tensors it updates outside of the model."""
 
+    loads_by_index = True
+
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
         self._optimizer = optimizer
         self._model = model

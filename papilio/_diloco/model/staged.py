@@ -40,6 +40,8 @@ def _assemble(groups: list[list[str]], options: list[dict], values: dict, traine
 class StagedOptimizer(ShardedOptimizer):
     """While the job saves or resumes, its state is that of one optimizer for the whole model."""
 
+    loads_by_index = False
+
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: torch.nn.Module, tensors: MemberTensors
     ) -> None:

@@ -10,12 +10,13 @@ from papilio._backend.group import roles
 from papilio._backend.runtime import _notes
 from papilio._backend.runtime._notes import Note
 from papilio._errors import CheckpointError
-from papilio._job.checkpoints import checkpoint_files, checkpoint_folder, lineage
+from papilio._job.checkpoints import checkpoint_files, checkpoint_folder, lineage, matching
 from papilio._job.checkpoints.checkpoints import share_outcomes
 from papilio._job.checkpoints.lineage import Saved
 from papilio._job.checkpoints.own_states import OwnStates
 from papilio._job.checkpoints.shelf import Shelf
 from papilio._job.definition.definition import Definition
+from papilio._job.definition.definition_rules import Section
 from papilio._job.definition.rates import ScriptRates
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.invitations.invitation import job_id
@@ -109,16 +110,27 @@ class Resume:
         try:
             own = replica.snapshot(replica.parts(runtime=False))
             received = checkpoint_files.read(path, own, replica.say_once)
-            own_states = self._renumber(received.get("position")["own_states"], path)
+            stored = received.get("position")
+            own_states = self._renumber(stored["own_states"], path)
             self._note_per_rank(own_states)
-            replica.load(received, replica.parts(runtime=False), "the checkpoint")
+            settings = self._definition.settings_in(stored.get("definition", {}))
+            edits = matching.Edits(settings, self._definition.setup[Section.SETTINGS])
+            replica.load(received, matching.parts_to_resume(replica, edits), "the checkpoint")
             position.own_states = own_states
+            if damage := replica.damage():
+                raise ValueError(damage)
+        except matching.Misfit as misfit:
+            return (
+                f"cannot resume from {path}, because {misfit}. To keep only the weights, load them "
+                "yourself and choose another checkpoint folder"
+            )
         except Exception as error:
             return (
                 f"cannot resume from {path} ({type(error).__name__}: {error}). If it is damaged, "
                 "move it away to resume from the previous one; if it belongs to another training, "
                 "choose another folder"
             )
+        edits.report(replica.say_once)
         self._definition.adopt_checkpoint(before, rates)
         position.checkpoints, position.run = checkpoint_folder.number_of(path), before.run
         position.lineage, theirs = (saved.lineage, saved.job) if saved else ({}, "")

@@ -209,6 +209,10 @@ class Definition:
 
     # At a resume.
 
+    def settings_in(self, stored: dict[str, str]) -> dict:
+        """Takes the definition in a checkpoint's position."""
+        return json.loads(self._at_own_position(stored).get(Section.SETTINGS.value, "{}"))
+
     def adopt_checkpoint(self, before: Position, rates: ScriptRates) -> None:
         """The position has been loaded. The owner may change the setup between two runs."""
         position = self._position
