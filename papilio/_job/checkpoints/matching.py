@@ -225,9 +225,9 @@ class _MatchedOptimizer:
         """The job's definition compares the numbers."""
         field = f"the class of {self._name}"
         former = self._edits.stored.get(field)
-        if former not in (None, self._edits.current.get(field)):
-            if any(isinstance(own[key], numbers.Real) for key in own.keys() - stored.keys()):
-                raise Misfit(f"{self._name} was {former}, whose state does not fit. Restore that")
+        lacks_values = any(isinstance(own[key], numbers.Real) for key in own.keys() - stored.keys())
+        if lacks_values and former not in (None, self._edits.current.get(field)):
+            raise Misfit(f"{self._name} was {former}, whose state does not fit. Restore that")
         for key in sorted(own.keys() & stored.keys() - {*_LISTS}):
             if isinstance(own[key], bool | str) and own[key] != stored[key]:
                 self._replica.say_once(

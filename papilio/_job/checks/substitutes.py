@@ -44,9 +44,9 @@ class Substitutes:
         if taint.exists() and any(map(taint.holds, self._replica.parameters())):
             raise PeerFailed(
                 f"papilio: rank {self._membership.rank} can neither train nor save, because the "
-                "script has written a gather's substitute for an absent rank into its parameters; "
-                "start the job again from its checkpoint. If any rank's data will do, gather "
-                "inside papilio.tolerant()"
+                "script has written a substitute for an absent rank's data into its parameters; "
+                "start the job again from its checkpoint. If any rank's data will do, gather or "
+                "broadcast inside papilio.tolerant()"
             )
 
     def _take_tainted_gradients(self) -> bool:
@@ -66,14 +66,18 @@ class Substitutes:
     def discard(self, step: int) -> None:
         """Raises PeerFailed if the script keeps computing its loss with a substitute."""
         self._discards_step = True
-        cause = "its gradients may depend on a gather that holds a substitute for an absent rank"
+        cause = (
+            "its gradients may depend on a gather or broadcast that holds a substitute for an "
+            "absent rank"
+        )
         if self._discarded < _MOST_DISCARDED:
             return self._membership.say(f"step {step} is discarded, because {cause}")
         raise PeerFailed(
             f"papilio: rank {self._membership.rank} stops at step {step}, because {cause}. Gather "
             "in papilio.live_group(), which has no absent ranks. If duplicates are acceptable, "
             "gather inside papilio.tolerant(); if the result is only logged, detach() the input, "
-            "and gather outside compiled code"
+            "and gather outside compiled code. Let each rank load its own batches instead of "
+            "broadcasting them"
         )
 
     def end_step(self) -> None:

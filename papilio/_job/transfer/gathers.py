@@ -1,6 +1,7 @@
-"""Finds the script's gathers that hold a substitute, and taints or corrects their results."""
+"""Taints or corrects the results of the script's gathers and broadcasts that hold a substitute."""
 
 import contextlib
+import itertools
 import sys
 import traceback
 from typing import NamedTuple
@@ -25,6 +26,9 @@ _OPERATORS = (
     "gather_",
     "gather_into_tensor_",
 )
+_BROADCAST = "broadcast_"
+_DDP = "torch.nn.parallel.distributed"
+_DDP_DEPTH = 10  # frames between an observer and the call of its operator
 _FEW_SCALARS = 4  # such as a count of tokens, for which a substitute is the right estimate
 _COMPILED = ("torch._functorch._aot_autograd", "torch._inductor")
 
@@ -34,10 +38,17 @@ def is_inside_tolerant() -> bool:
     return torch._C._is_key_in_tls(key) and torch._C._get_obj_in_tls(key) is False
 
 
+def _is_called_by_ddp() -> bool:
+    """DDP broadcasts its buffers and the order of its buckets, for which any rank's will do."""
+    frames = itertools.islice(traceback.walk_stack(sys._getframe()), _DDP_DEPTH)
+    return any(frame.f_globals.get("__name__") == _DDP for frame, _ in frames)
+
+
 class _Gather(NamedTuple):
     group: Group
     work: dist.Work
     rounds: int  # a coalesced call has several
+    root: int | None = None  # of a broadcast
 
     def _reports(self) -> list[Report]:
         with contextlib.suppress(TypeError):
@@ -59,6 +70,8 @@ class _Gather(NamedTuple):
         absent: set[int] = set()
         for report in self._reports():
             if report.outcome != "complete" and report.mode != "strict":
+                if self.root is not None:
+                    return [self.root]
                 present = {rank for chunk in report.chunks for rank in chunk.contributors}
                 absent.update(set(range(self.group.size)) - present, report.blamed, report.late)
         return sorted(absent)
@@ -91,9 +104,11 @@ class Gathers:
         self._incomplete: set[Group] = set()  # their asynchronous gathers wait, and are followed
         self._has_unfollowed = False
         calls.observe(_OPERATORS, self._on_gather)
+        calls.observe([_BROADCAST], self._on_broadcast)
 
     def close(self) -> None:
         calls.stop_observing(self._on_gather)
+        calls.stop_observing(self._on_broadcast)
         self._pending.clear()
         taint.clear()
 
@@ -126,9 +141,29 @@ class Gathers:
             return False
         return _world.pg_group_ranks.get(process_group, {}).keys() <= set(self._grid.replica)
 
-    def _on_gather(self, call: calls.Call) -> None:
+    def _group_of(self, call: calls.Call) -> Group | None:
+        """None if the call cannot substitute."""
         process_group = call.group
-        if self._is_within_replica(process_group) or not (group := Group.if_papilio(process_group)):
+        return None if self._is_within_replica(process_group) else Group.if_papilio(process_group)
+
+    def _on_broadcast(self, call: calls.Call) -> None:
+        if _is_called_by_ddp() or not (group := self._group_of(call)):
+            return
+        root = call.argument("root_rank")
+        if root == group.rank:
+            return
+        outputs = taint.tensors_in(call.values[0])
+        if taint.exists():
+            taint.remove(*outputs)
+        if not (is_inside_tolerant() or all(tensor.numel() <= _FEW_SCALARS for tensor in outputs)):
+            self._follow(call, _Gather(group, call.work, 1, root), outputs)
+
+    def _are_buffers(self, tensors: list[torch.Tensor]) -> bool:
+        buffers = {buffer.data_ptr() for buffer in self._model.buffers()}
+        return all(tensor.data_ptr() in buffers for tensor in tensors)
+
+    def _on_gather(self, call: calls.Call) -> None:
+        if not (group := self._group_of(call)):
             return
         outputs = taint.tensors_in(call.values[0])
         inputs = taint.tensors_in(call.values[1])
@@ -136,7 +171,10 @@ class Gathers:
             taint.remove(*outputs)
         if is_inside_tolerant() or all(tensor.numel() <= _FEW_SCALARS for tensor in inputs):
             return
-        gather = _Gather(group, call.work, len(inputs))
+        self._follow(call, _Gather(group, call.work, len(inputs)), outputs)
+
+    def _follow(self, call: calls.Call, gather: _Gather, outputs: list[torch.Tensor]) -> None:
+        group = gather.group
         if call.argument("async_op", True) and group not in self._incomplete:
             self.examine_pending()
             if not self._evaluates:
@@ -147,8 +185,10 @@ class Gathers:
             gather.work.wait()
             absent = gather.absent()
         if absent:
-            self._on_substitute(outputs, group.size, absent)
-        else:
+            # Another rank's running statistics are as good as the root's.
+            if gather.root is None or not self._are_buffers(outputs):
+                self._on_substitute(outputs, group.size, absent)
+        elif gather.root is None:  # a broadcast says nothing about other ranks than its root
             self._incomplete.discard(group)
 
     def _on_substitute(self, outputs: list[torch.Tensor], size: int, absent: list[int]) -> None:
