@@ -1,4 +1,4 @@
-"""Lets the founder's processes run the published Python files, even if the owner has edited them.
+"""Lets a job's processes run earlier copies of Python files that the owner has edited since.
 
 The launcher copies this file into a folder on PYTHONPATH as sitecustomize.py, so that it also
 reaches loader workers that are new interpreters. Modules keep their ``__file__``, because scripts

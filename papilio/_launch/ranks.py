@@ -24,6 +24,7 @@ from papilio._backend.runtime._status import (
 )
 from papilio._launch import signals
 from papilio._launch.arguments import GRACE, GRACE_TO_SAVE
+from papilio._launch.first_code import FirstCode
 from papilio._launch.invited import InvitedJob
 from papilio._launch.open_job import FounderJob
 from papilio._launch.output import Pipe, describe_exit, ready, say
@@ -76,6 +77,9 @@ class Launcher:
         self._supervisor: Supervisor | None = None
         if isinstance(rendezvous, Rendezvous):
             self._supervisor = Supervisor(options, rendezvous)
+        self._first_code: FirstCode | None = None  # an open job runs its published files
+        if options.restarts and not isinstance(rendezvous, FounderJob):
+            self._first_code = FirstCode(None if options.module else options.script)
         self._kill_at: float | None = None  # ranks that were told to end
         self._notes: set[Note] = set()  # of any rank
         self._spares = SparePool(
@@ -108,7 +112,7 @@ class Launcher:
 
     def _spawn(self, variables: dict[str, str], spare: bool = False) -> subprocess.Popen:
         python = [sys.executable, *([SPARE_SCRIPT] if spare else [])]
-        if isinstance(self._rendezvous, FounderJob) and not spare:
+        if (isinstance(self._rendezvous, FounderJob) or "PYTHONPATH" in variables) and not spare:
             python += [SPARE_SCRIPT, "--now"]
         script = [*(["-m"] if self.options.module else []), self.options.script]
         parent = os.getpid()
@@ -128,8 +132,12 @@ class Launcher:
         if restarts is None:
             restarts = self.children[rank].restarts + 1
         variables = self._variables_of(rank, restarts, rejoins)
+        is_restart = rank in self.children
+        earlier_code = self._first_code.variables() if self._first_code and is_restart else {}
         try:
-            process = self._spares.take(variables, self._resume_arguments) or self._spawn(variables)
+            # A spare has started without the earlier code.
+            process = None if earlier_code else self._spares.take(variables, self._resume_arguments)
+            process = process or self._spawn(variables | earlier_code)
         except (OSError, subprocess.SubprocessError) as error:
             raise CannotStart(f"rank {rank} cannot be started: {error}") from None
         child = _Child(rank, process, time.monotonic(), restarts)
@@ -348,6 +356,8 @@ class Launcher:
             self._selector.register(stack.enter_context(self._inbox), selectors.EVENT_READ)
             if supervisor:
                 stack.callback(supervisor.close)
+            if self._first_code:
+                stack.callback(self._first_code.close)
             try:
                 starts = supervisor.begin(lambda: stops) if supervisor else True
                 self._shared |= supervisor.variables if supervisor else {}
