@@ -172,6 +172,8 @@ class Dealer:
         steps = max(1, _SHARED_MARKS // max(one.accumulate for one in takers.values()))
         if index == 0 and reader.shards.has_marks and position.step % steps == 0:
             self._share_marks()
+        if index == 0:
+            self._skip_deadly(reader, max(size.step for size in takers.values()))
         lanes = {one: size.lanes for one, size in takers.items()}
         changed = index == 0 and shard_rules.assign(position, lanes)
         reader.keep(lambda shard: position.holders.get(shard) == rank)
@@ -187,6 +189,16 @@ class Dealer:
         self._marks |= {shard: one.mark for shard, one in places.items() if one.mark}
         readers = {one: takers[one] for one in takers if one in position.holders.values()}
         return batch, samples and turns.weight(rank, readers, len(takers))
+
+    def _skip_deadly(self, reader: Reader, step: int) -> None:
+        membership = self._membership
+        skipped = shard_rules.skip_deadly(self._position, membership.members, step)
+        for shard, samples in skipped.items():
+            membership.say(
+                f"the samples {samples[0]} to {samples[-1]} of shard "
+                f"{reader.shards.index_of(shard)} are skipped, because two ranks were lost while "
+                "they were next; check these records"
+            )
 
     def _share_marks(self) -> None:
         """A miner's state of a dataset is never loaded."""

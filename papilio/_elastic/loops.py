@@ -12,12 +12,12 @@ from papilio._elastic.training import SyncTraining
 from papilio._elastic.values import Values
 from papilio._job.data import splitting, turns
 from papilio._job.data.order import Order
-from papilio._job.data.readers import UNDECLARED, Readers
+from papilio._job.data.readers import UNDECLARED, Readers, context_needs_same
 from papilio._job.data.shard_rules import Places
 from papilio._job.data.streams import source_of
 from papilio._job.job import WARM_UP_STEP
 from papilio._membership.membership import end
-from papilio._state import averaging
+from papilio._state import averaging, roles
 from papilio._state.records import DataPosition
 
 
@@ -32,6 +32,13 @@ class SyncLoops:
         self._membership = training.job.membership
         self._next_step: int | None = None  # in job.steps()
         self._untrained: DataPosition | None = None  # of the step under way
+        self._loop.skips.on_step = self._on_skipped_step
+
+    def _on_skipped_step(self, is_late: bool) -> None:
+        self._position.step += self._membership.was_member
+        self._training.on_skipped_step(is_late)
+        if not is_late:
+            self._untrained = None
 
     def set_step(self, step: int) -> None:
         self._position.step = self._position.saved_step = step
@@ -176,6 +183,8 @@ class SyncLoops:
     def _readers(self, same: list[list[int]] | None) -> Readers:
         replica, layout = self._job.replica, self._membership.layout
         readers = Readers(layout, same or [])
+        if same is None and layout.sharded and (names := roles.context_dimensions(replica.model)):
+            raise ValueError(context_needs_same(names))
         if not (layout.sharded and replica.grid and replica.grid.is_declared):
             return readers
         if same is None:
@@ -240,12 +249,15 @@ class SyncLoops:
             self._begin_iteration()
             if training.validation:
                 training.validation.assign(dealer.tasks)
+            if order.readers.share_batches and dealt.weight and training.gradients.measures:
+                training.batch_check.add(dealt.batch, order.readers.of[self._membership.rank])
+            ends_step = drives and not position.rounds
             put_back = functools.partial(self._return_to, before, places)
             with contextlib.ExitStack() as stack:
                 for ddp in () if dealt.averages else self._job.replica.wrappers:
                     stack.enter_context(ddp.no_sync())
                 try:
-                    yield from loop.lend(dealt.batch, dealt.weight, put_back)
+                    yield from loop.lend(dealt.batch, dealt.weight, put_back, ends_step=ends_step)
                 except GeneratorExit:
                     training.schedules.on_break(order)
                     raise
@@ -262,3 +274,4 @@ class SyncLoops:
     def _return_to(self, before: DataPosition, places: Places) -> None:
         self._position.rewind(before)
         self._training.progress.places = places
+        self._training.batch_check.clear()

@@ -3,6 +3,8 @@
 from typing import Any, NamedTuple
 
 from papilio._backend.group.table import Table
+from papilio._elastic.batch_check import BatchCheck, BatchRow
+from papilio._elastic.copies import Copies
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
 from papilio._elastic.drift import report_drift
@@ -38,6 +40,9 @@ class _StepRow(NamedTuple):
     shards: list[float] | None
     has_substitute: bool  # in its loss
     has_values: bool  # changes of job.values
+    batch: BatchRow | None
+    skipped_steps: int  # since the last update
+    has_no_data: bool  # the script has skipped its batches
 
 
 class SyncTraining:
@@ -47,6 +52,8 @@ class SyncTraining:
         self._replica = replica = job.replica
         self._replicas = membership if isinstance(membership, ReplicaMembership) else None
         self._counterparts = Counterparts(job)
+        self._copies = Copies(job)
+        self.batch_check = BatchCheck(job)
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self._equalize)
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
@@ -90,6 +97,8 @@ class SyncTraining:
         # A plain attach() in a cluster is no collective, and programs may rely on that.
         shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare, declared)
         job.begin(waits=any(shared))
+        if declared and self.gradients.measures and job.membership.was_member:
+            self._copies.begin()
         if self.validation and job.membership.was_member:
             self.validation.begin()
 
@@ -131,7 +140,7 @@ class SyncTraining:
     # Within a step.
 
     def _on_backward(self) -> None:
-        self.loop.work += 1
+        self.loop.on_backward()
         if self.validation and self.loop.driven:
             self.validation.on_backward()
         if self._replicas:
@@ -152,6 +161,7 @@ class SyncTraining:
         return not (replica.in_ddp_join or self.job.group.is_shut_down) and self._membership.joined
 
     def _on_backward_end(self) -> None:
+        self.loop.skips.on_backward_end()
         if self._watches_skips and self._skipped_steps.end_backward():
             scaler = next(iter(self._hooks.scalers), None)
             rows = self._membership.gather(self.check.row(self.gradients.take_norm(), scaler))
@@ -169,8 +179,7 @@ class SyncTraining:
                 "papilio: `audit` and `ledger` need a loop over job.steps() or job.batches()"
             )
         last = optimizer is self._replica.optimizers[-1]
-        loop.attempted |= last
-        loop.work += 1
+        loop.on_update(last)
         self._updates += last
         norm = self.gradients.take_norm()
         self._skipped_steps.reset()
@@ -194,6 +203,9 @@ class SyncTraining:
             self._skips = True
         if self.validation:
             self.validation.end_step()
+        self.batch_check.clear()
+        if last:
+            loop.skips.after_update()
         skips, self._skips = self._skips, self._skips and not last
         # The loop body continues on an evicted rank, and must not see an unaveraged update.
         return skips or (loop.driven and membership.was_member and not membership.joined)
@@ -208,6 +220,9 @@ class SyncTraining:
             self.progress.row(),
             self._substitutes.take_entered_loss(),
             self.values.has_changes,
+            self.batch_check.row() if self._replicas else None,
+            self.loop.skips.steps,
+            self.loop.skips.has_no_data,
         )
         leaves = timed and stragglers.too_slow and not self._per_rank.needs_everyone
         table: Table = membership.gather(own, stays=not leaves)
@@ -221,10 +236,12 @@ class SyncTraining:
             self.values.exchange()
         if own.shards and membership.joined:
             self.progress.commit(table.map(lambda one: one.shards))
-        skips = False
+        self._require_equal_skips(table.map(lambda one: one.skipped_steps).validators)
+        skips = all(one.has_no_data for one in table.everyone.values())
         if self._replicas:
             contributors = table.map(lambda one: one.contributors)
-            skips = self._replicas.averages.decide(contributors, self.job.position.step)
+            skips |= self._replicas.averages.decide(contributors, self.job.position.step)
+            skips |= self.batch_check.decide(table.map(lambda one: one.batch))
         if membership.joined and any(one.has_substitute for one in table.validators.values()):
             self._substitutes.discard(self.job.position.step)
             skips = True
@@ -239,6 +256,24 @@ class SyncTraining:
             if self.validation.on_gradients(table.map(lambda one: one.draw), uncounted):
                 stragglers.restart_clock()
         return skips
+
+    def _require_equal_skips(self, counts: dict[int, int]) -> None:
+        if len(set(counts.values())) > 1:
+            ahead = [rank for rank, count in counts.items() if count > min(counts.values())]
+            raise RuntimeError(
+                f"papilio: only the ranks {ahead} have skipped a step with `continue`, so they are "
+                "ahead of the others. Decide alike on all ranks. To leave out one rank's batch, "
+                "call job.skip() and train on as usual"
+            )
+
+    def on_skipped_step(self, is_late: bool) -> None:
+        """``is_late``: the next step has begun."""
+        if is_late:
+            return
+        self.batch_check.clear()
+        self.stragglers.restart_clock()
+        if (shards := self.progress.row()) and self._membership.joined:
+            self.progress.commit(self._membership.gather(shards))  # or no shard could end
 
     def _apply_exclusions(self) -> None:
         if self._replicas:
@@ -261,6 +296,8 @@ class SyncTraining:
             replica.classify(job.membership.gather(replica.fingerprints()).validators)
         if job.local_steps == 1:
             self._counterparts.compare_buffers()
+        if self._replicas and job.membership.joined:
+            self._copies.on_step()
         job.membership.followers.discover(late=job.warmed_up)
         if not job.warmed_up and job.local_steps >= self._warm_up_steps():
             job.end_warm_up()
@@ -282,6 +319,7 @@ class SyncTraining:
     def _on_view(self) -> None:
         self._per_rank.on_view()
         self._skipped_steps.reset()
+        self.loop.skips.steps = 0
         self._apply_exclusions()
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()

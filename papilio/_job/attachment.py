@@ -154,6 +154,15 @@ class Attachment:
             same = [] if isinstance(same, list | tuple) and not same else partition(same)
         return self._loops.batches(loader, checked_integer("accumulate", accumulate, 1), same)
 
+    def skip(self) -> None:
+        """Leaves out the current batch of ``batches()``. Call it before the backward pass.
+
+        The rank may train on as usual, and its gradient then counts as zero. It may instead use
+        ``continue``, but under DDP or sharding only if all ranks do. A job with ``audit`` or
+        ``ledger`` raises ValueError.
+        """
+        self._training.loop.skip()
+
     def every(self, steps: int) -> bool:
         """Replaces ``job.step % steps == 0``, which may never hold on a slow member under DiLoCo.
 

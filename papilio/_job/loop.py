@@ -19,6 +19,7 @@ from papilio._job.data.readers import Readers
 from papilio._job.job import Job
 from papilio._job.place import Place
 from papilio._job.saver import Saver
+from papilio._job.skips import Skips
 from papilio._state.records import DataPosition
 
 
@@ -34,6 +35,7 @@ class Loop:
         self.work = 0  # backward passes and optimizer steps of this process
         self.attempted = False  # an optimizer step, since the last boundary
         self.saver = Saver(job, equalize)
+        self.skips = Skips(job)
         self._job = job
         self._position = job.position
         self._membership = job.membership
@@ -103,27 +105,49 @@ class Loop:
     def _weigh(self, weight: float) -> None:
         self.counts = weight > 0
         self._gradients.weight = weight
+        self._gradients.is_ignored = False
         if weight != 1:
             self._gradients.watch(self._job.replica.parameters())
 
+    def on_backward(self) -> None:
+        self.work += 1
+        self.skips.on_backward()
+
+    def on_update(self, is_last: bool) -> None:
+        """An optimizer is about to step."""
+        self.attempted |= is_last
+        self.work += 1
+        self.skips.on_update()
+
+    def skip(self) -> None:
+        self.skips.declare()
+        self._weigh(0)
+        self._gradients.is_ignored = True
+
     def lend(
-        self, batch: Any, weight: float, put_back: Callable[[], None], counts: bool = True
+        self,
+        batch: Any,
+        weight: float,
+        put_back: Callable[[], None],
+        counts: bool = True,
+        ends_step: bool = False,
     ) -> Iterator[Any]:
         """Yields the batch, and calls ``put_back`` if the script has only looked at it."""
         self._weigh(weight)
         work, self.counts = self.work, self.counts and counts
+        self.skips.begin_batch()
         try:
             yield batch
+            if self.work == work:
+                self.skips.require_intent(within_steps=self.running[:1] == ["steps"])
+        except BaseException:
+            if self.work == work and not self.skips.is_declared:
+                put_back()
+            raise
         finally:
             self._weigh(1)
-            if self.work == work:
-                put_back()
-        if self.work == work:
-            raise RuntimeError(
-                "papilio: job.batches() was asked for a batch before the backward pass of the "
-                "previous one, so samples would be lost. Prefetch with the loader's "
-                "num_workers, and evaluate with a plain loader"
-            )
+        if ends_step and not self.attempted:
+            self.skips.end_step_without_update(has_trained=self.work != work)
 
     def save_if_due(self) -> None:
         # After an epoch's last batch, the save waits for the end of the epoch's body. A job that
@@ -213,9 +237,11 @@ class Loop:
         if outer == "batches":
             self.place = "job.batches()"
         self._schedule.restore()
+        self.skips.begin_loop()
         try:
             yield from deal(self._order)
             if self.in_place:
+                self.skips.end_epoch()
                 self._order.end_epoch()
         finally:
             self._order.close()

@@ -83,6 +83,15 @@ def _ranks_along(mesh: Any, axis: int) -> list[int]:
     return mesh.mesh[tuple(index)].tolist()
 
 
+def splitting_ranks(tensor: Any) -> list[list[int]]:
+    """For each dimension of the mesh that divides the tensor, this rank's group along it."""
+    if not is_sharded(tensor):
+        return []
+    mesh = tensor.device_mesh
+    divided = (axis for axis, p in enumerate(tensor.placements) if not p.is_replicate())
+    return [_ranks_along(mesh, axis) for axis in divided if mesh.size(axis) > 1]
+
+
 def require_replicas(tensor: Any, replica: list[int] | None, name: str) -> None:
     """Raises ValueError unless all shards of a DTensor are on these ranks of one replica."""
     divided = [axis for axis, p in enumerate(tensor.placements) if not p.is_replicate()]

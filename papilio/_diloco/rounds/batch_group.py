@@ -1,19 +1,29 @@
 """The ranks of a member that need the same batch. Only the first of them, the reader, gets units
 of data and counts samples. The others load what it has taken."""
 
+from collections.abc import Callable
 from typing import Any
 
 from papilio._diloco.model.member_link import MemberLink
 from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._job.data import samples, shared_batches
 from papilio._job.data.order import Order
-from papilio._job.data.readers import UNDECLARED
+from papilio._job.data.readers import UNDECLARED, context_needs_same
+from papilio._job.data.shared_batches import SharedBatches
+from papilio._state import roles
 
 
 class BatchGroup:
     """The methods are collectives of the whole member."""
 
-    def __init__(self, link: MemberLink, rank: int, reader: int) -> None:
+    def __init__(
+        self, link: MemberLink, rank: int, groups: list[list[int]], say: Callable[[str], None]
+    ) -> None:
+        reader = next(ranks[0] for ranks in groups if rank in ranks)
         self.is_reader = rank == reader
+        self._groups = groups
+        self._say = say
+        self._shared = SharedBatches()
         self._link = link
         self._rank = rank
         self._reader = reader
@@ -21,6 +31,15 @@ class BatchGroup:
     def of_reader(self, value: Any) -> Any:
         """Returns the JSON value that this rank's reader has passed."""
         return self._link.gather("the next batch", value)[self._link.ranks.index(self._reader)]
+
+    def verify(self, batch: Any, step: int) -> None:
+        """Raises Diverged on all ranks of the member if those of a group differ."""
+        rows = self._link.gather("the comparison of a batch", samples.fingerprints(batch))
+        prints = dict(zip(self._link.ranks, rows, strict=True))
+        for ranks in self._groups:
+            if paths := self._shared.differences([[prints[rank]] for rank in ranks], self._say):
+                raise shared_batches.mismatch(ranks, step, paths)
+        self._shared.has_compared = True
 
     def require_equal_loaders(self, order: Order) -> None:
         workers = getattr(order.loader, "num_workers", 0)
@@ -41,6 +60,8 @@ def open_batch_group(training: DiLoCoTraining, same: list[list[int]] | None) -> 
     if same is None:
         if tensors and tensors.grid.is_declared and len(tensors.ranks) > 1:
             raise ValueError(UNDECLARED)
+        if tensors and (names := roles.context_dimensions(training.replica.model)):
+            raise ValueError(context_needs_same(names))
         return None
     own = sorted(next((ranks for ranks in same if rank in ranks), [rank]))
     groups = {rank: own}
@@ -61,4 +82,5 @@ def open_batch_group(training: DiLoCoTraining, same: list[list[int]] | None) -> 
             "papilio: ranks cannot share batches on a miner or in a job with audits; divide this "
             "member's model with fully_shard() alone"
         )
-    return BatchGroup(tensors.link, rank, own[0])
+    distinct = [ranks for first, ranks in groups.items() if first == ranks[0]]
+    return BatchGroup(tensors.link, rank, distinct, training.replica.say_once)

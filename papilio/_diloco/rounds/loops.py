@@ -28,7 +28,18 @@ class DiLoCoLoops:
         self._dealer: UnitDealer | ShardDealer | None = None
         self._same: BatchGroup | None = None  # of the latest job.batches()
         self._finished = False  # since the last step
+        self._of_batch = 0  # the samples of the current batch that are in _dealt
         training.before_update = self._begin_own_loop
+        self._loop.skips.on_step = self._on_skipped_step
+
+    def _on_skipped_step(self, is_late: bool) -> None:
+        self._replica.step += 1
+        self._dealt = self._of_batch if is_late else 0
+
+    def _forget_skipped_batch(self) -> None:
+        if self._loop.skips.is_declared:
+            self._dealt = max(0, self._dealt - self._of_batch)
+            self._of_batch = 0
 
     def is_finished(self) -> bool:
         return self._finished and not self._loop.running
@@ -133,6 +144,7 @@ class DiLoCoLoops:
 
     def on_step(self) -> None:
         self._loop.require_batches()
+        self._forget_skipped_batch()
         if not (self._replica.settled or self._member.handoff.replays):
             self._member.count(self._dealt if self._dealer else self._samples)
         self._dealt = 0
@@ -222,9 +234,7 @@ class DiLoCoLoops:
                 if self._member.host.any(dealer.take()) or self._await_data(dealer):
                     counts = not self._member.handoff.miner.in_trial
                     self._training.prior.is_suspended = not counts
-                    for batch, samples in dealer.batches():
-                        self._dealt += 0 if self._member.handoff.data.follows else samples
-                        yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts)
+                    yield from self._lend_batches(dealer, order.accumulate, counts)
                     if self._loop.attempted:
                         self._end_step()
                 if self._has_audit() and dealer is self._dealer:
@@ -232,6 +242,18 @@ class DiLoCoLoops:
         finally:
             self._dealer, self._dealt = None, 0
             self._training.prior.is_suspended = False
+
+    def _lend_batches(
+        self, dealer: UnitDealer | ShardDealer, accumulate: int, counts: bool
+    ) -> Iterator[Any]:
+        for number, (batch, samples) in enumerate(dealer.batches(), 1):
+            if self._same:
+                self._same.verify(batch, self._replica.step)
+            self._of_batch = 0 if self._member.handoff.data.follows else samples
+            self._dealt += self._of_batch
+            ends_step = number % accumulate == 0
+            yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
+            self._forget_skipped_batch()
 
     def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
         """Also returns, without data, for an audit or when the rounds have ended."""

@@ -36,6 +36,7 @@ class DiLoCoTraining:
         self.judge = Judge(job.settings.norm_limit)
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self.equalize)
+        self.gradients.on_backward_end = self.loop.skips.on_backward_end
         self.before_update: Callable[[], None] = lambda: None
         self.skips: Callable[[Any], bool] = lambda optimizer: False
         self.last_step: int | None = None  # at which a framework will leave the loop
@@ -123,15 +124,18 @@ class DiLoCoTraining:
         return {*self.judge.excluded, *self.membership.banned}
 
     def _on_backward(self) -> None:
-        self.loop.work += 1
+        self.loop.on_backward()
 
     def _before_update(self, optimizer: Any, scaler: Any) -> bool:
         if not self.job.group.is_shut_down:
             self.prepare()
             self.before_update()
-        self.loop.attempted |= optimizer is self.replica.optimizers[-1]
-        self.loop.work += 1
+        is_last = optimizer is self.replica.optimizers[-1]
+        self.loop.on_update(is_last)
         is_discarded = self._host_checks.before_update()
+        is_discarded |= self.loop.skips.has_no_data and not self.replica.in_lockstep
+        if is_last:
+            self.loop.skips.after_update()
         if self.skips(optimizer) or is_discarded:
             return True
         is_running = not self.job.group.is_shut_down

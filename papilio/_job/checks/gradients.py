@@ -42,6 +42,7 @@ class Gradients:
     def __init__(self, on_backward: Callable[[], None]) -> None:
         self.measures = False
         self.weight = 1.0  # of what backward passes contribute
+        self.is_ignored = False  # the script has skipped the batch, so its norm says nothing
         self.waited = 0.0  # seconds that backward passes have waited for DDP's averages
         # Pipeline schedules may call autograd.grad(), which runs only the hooks of tensors. Other
         # scripts use it for inner gradients, which must not be weighted.
@@ -83,7 +84,7 @@ class Gradients:
         if self._latest is None:
             self._on_backward()
             _after_backward(lambda: _after_backward(self._on_end))  # behind DDP's own callback
-        if self.measures:
+        if self.measures and not self.is_ignored:
             self._norms.append(_norm_of(gradients[0]))
         self._latest = time.monotonic()
         if self.weight == 1:

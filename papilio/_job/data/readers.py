@@ -16,6 +16,14 @@ UNDECLARED = (
 )
 
 
+def context_needs_same(names: list[str]) -> str:
+    return (
+        f"papilio: the model's mesh has the dimension {names[0]!r}, whose ranks usually need the "
+        f"same batch. Pass same=mesh[{names[0]!r}] to job.batches(), or same=[] if each rank reads "
+        "its own data"
+    )
+
+
 class Readers:
     def __init__(self, layout: Layout, same: list[list[int]]) -> None:
         """``same`` divides all ranks into groups. If it is empty, each rank is a reader."""

@@ -13,6 +13,8 @@ from papilio._job.definition.definition_rules import Fields, agree
 from papilio._state import tree
 
 _MOST_LEAVES, _DEEPEST, _SHOWN = 64, 6, 4
+_PRINTED = 1 << 14  # elements of each value, evenly spaced
+_SIGNS = np.random.RandomState(0).choice([-1.0, 1.0], (2, _PRINTED))
 
 
 def _leaves(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, Any]]:
@@ -77,6 +79,29 @@ def summarize(batch: Any) -> Fields:
     """By the path of each value within the batch."""
     leaves = list(_leaves(batch, "batch"))[:_MOST_LEAVES]
     return {path: _summary(leaf) for path, leaf in leaves}
+
+
+def _fingerprint(leaf: Any) -> list[float]:
+    exact = zlib.crc32(repr(tuple(_shape_of(leaf))).encode())
+    is_inexact = "uint8" in str(getattr(leaf, "dtype", "")) and len(_shape_of(leaf)) >= 3  # pixels
+    if _shape_of(leaf) and getattr(leaf, "layout", torch.strided) == torch.strided:
+        leaf = leaf.reshape(-1)[:: 1 + math.prod(leaf.shape) // _PRINTED]
+    flat = _as_array(leaf).reshape(-1)[:_PRINTED]
+    if flat.dtype.kind == "f" or is_inexact:
+        flat = np.nan_to_num(flat.astype(np.float64), nan=0, posinf=0, neginf=0)
+        return [exact, *(_SIGNS[:, : len(flat)] @ flat / (np.linalg.norm(flat) or 1)).tolist()]
+    data = flat.astype("<i8") if flat.dtype.kind in "biu" else ascii(flat.tolist()).encode()
+    return [zlib.crc32(data, exact), 0.0, 0.0]
+
+
+def _shape_of(leaf: Any) -> Sequence[int]:
+    return () if getattr(leaf, "is_nested", False) else getattr(leaf, "shape", ())
+
+
+def fingerprints(batch: Any) -> dict[str, list[float]]:
+    """Unlike ``summarize()``, it is fast enough for each step. Each value gets a checksum of its
+    shape and its integers, and two sums of its other numbers, relative to their norm."""
+    return {path: _fingerprint(leaf) for path, leaf in list(_leaves(batch, "batch"))[:_MOST_LEAVES]}
 
 
 def compare_loads(loads: Mapping[str, Sequence[Fields]]) -> tuple[Fields, list[str]]:

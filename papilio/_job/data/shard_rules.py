@@ -4,12 +4,13 @@ Shards are numbered in the order of the epoch. The position's ``cursor`` is the 
 never been begun, and ``begun`` has the samples that have counted of each unfinished earlier one.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from papilio._state.records import Mark, Position
 
 MOST_LANES = 8  # shards that a member reads in turn
+_DEADLY = 2  # readers that were lost at the same place
 
 
 class Place(NamedTuple):
@@ -41,12 +42,32 @@ def commit(position: Position, shard: int, place: Place) -> None:
     """The work up to that place has counted."""
     _begin(position, shard)
     if place.ended:
-        for table in (position.begun, position.marks, position.holders):
+        for table in (position.begun, position.marks, position.holders, position.deaths):
             table.pop(shard, None)
         return
     position.begun[shard] = max(position.begun[shard], place.done)
     if place.mark:
         position.marks[shard] = place.mark
+
+
+def skip_deadly(position: Position, members: Collection[int], step: int) -> dict[int, range]:
+    """Passes over the next ``step`` samples of a shard if it has cost two readers there. Returns
+    those samples by shard. Call it before ``assign()``.
+
+    ``position.deaths`` has the place and the number of lost readers. That number outlasts a skip,
+    because a reader may have died of the batch that it had loaded in advance.
+    """
+    skipped = {}
+    for shard in [shard for shard, rank in position.holders.items() if rank not in members]:
+        del position.holders[shard]
+        done = position.begun[shard]
+        place, count = position.deaths.get(shard, (done, 0))
+        count = count + 1 if place == done else 1
+        if count >= _DEADLY:
+            skipped[shard] = range(done, done + step)
+            position.begun[shard] = done + step
+        position.deaths[shard] = [position.begun[shard], count]
+    return skipped
 
 
 def assign(position: Position, lanes: Mapping[int, int]) -> bool:

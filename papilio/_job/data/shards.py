@@ -79,6 +79,10 @@ class Shards:
         if self._split.shuffles:
             random.Random(seed).shuffle(self._order)
 
+    def index_of(self, shard: int) -> int:
+        """Its number in the dataset, and not in the epoch's order."""
+        return self._order[shard]
+
     def describe(self) -> Fields:
         return {"the checksum of the shards' names": f"{self._split.names:08x}"}
 

@@ -72,6 +72,9 @@ class Shards(Dataset):
         super().__init__(size, unit)
         self.count = -(-size // 4)
 
+    def index_of(self, shard):
+        return shard
+
     def read(self, shard, start, size=0, salt=0):
         size = size or self.unit
         items = range(self._size)[4 * shard : 4 * shard + 4]
