@@ -129,10 +129,12 @@ class SyncLoops:
                     self._next_step = None
                     training.stragglers.follow(None)
 
-    def _assemble(self) -> None:
+    def _assemble(self, compares: bool = False) -> None:
         """Waits for ranks that still evaluate or save, so that they delay no training step."""
         loop = self._loop
         self._membership.assemble()
+        if compares:  # a rank that joins at the next boundary may come from the end of a step
+            self._training.compare_objects()
         if loop.attempted:  # the previous loop has ended with `break`
             self._end_iteration()
         elif loop.between_steps:
@@ -235,9 +237,7 @@ class SyncLoops:
         training, loop, position = self._training, self._loop, self._position
         dealer = Dealer(order, self._job, training.progress, bool(training.validation))
         if drives := loop.running[0] != "steps":
-            self._assemble()
-            if loop.in_place and not self.has_framework:
-                training.compare_objects()
+            self._assemble(compares=not self.has_framework)
         while loop.in_place:
             before = position.data
             places = dict(training.progress.places)
