@@ -6,8 +6,10 @@ import os
 import selectors
 import signal
 import sys
+import time
 import typing
 
+_PROGRESS_INTERVAL = 5.0  # seconds between two states of a progress bar
 _CHUNK = 1 << 16  # bytes of output read at once
 _LONGEST_LINE = 1 << 20  # bytes; a longer line is passed on in pieces
 
@@ -20,6 +22,7 @@ class Pipe:
     file: typing.IO[bytes]
     sink: typing.TextIO
     rest: bytes = b""
+    next_progress: float = 0.0
 
     def read(self) -> bool:
         """Passes on what is there; False at the end of the stream."""
@@ -31,6 +34,11 @@ class Pipe:
         if self.rest and (not data or len(self.rest) > _LONGEST_LINE):
             lines.append(self.rest)
             self.rest = b""
+        if not lines and b"\r" in self.rest and time.monotonic() >= self.next_progress:
+            # A progress bar ends no line, and lines of several ranks cannot overwrite each other.
+            self.next_progress = time.monotonic() + _PROGRESS_INTERVAL
+            earlier, _, self.rest = self.rest.rpartition(b"\r")
+            lines = [state for state in earlier.split(b"\r") if state][-1:]
         if lines:
             prefix = f"[rank {self.rank}] "
             text = "".join(
