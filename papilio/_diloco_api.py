@@ -153,8 +153,8 @@ class DiLoCo(Attachment):
             Use it to train from scratch, and not to fine-tune.
         overlap: if False, this member waits for the result of each round.
         on_round: called with each ``Round``, between two steps.
-        norm_limit: a member is excluded if the norm of its progress exceeds the largest one so
-            far by this factor.
+        norm_limit: a member's round is discarded if the norm of its progress exceeds the largest
+            one so far by this factor.
         audit: whether to clip the miners' updates, and to replay some updates of each miner in
             ``batches()``. A miner then counts only after a trial, and failed audits convict it.
             The validators' own updates are clipped and compared only in rounds without a miner's

@@ -63,8 +63,8 @@ def attach(
         check: whether to compare weights, hyperparameters and gradient norms at each step. By
             default, DDP models, sharded models, declared replicas and job-driven
             loops are checked.
-        norm_limit: a rank is excluded if its gradient norm exceeds the largest one so far by this
-            factor. With None, the check only warns.
+        norm_limit: a step is skipped if a rank's gradient norm exceeds the largest one so far by
+            this factor. With None, the check only warns.
         busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
         audit: a function that returns any member's loss: ``audit(model, batch)`` in
             ``job.batches()``, and ``audit(model, rank, step)`` in ``job.steps()``. With it,

@@ -271,6 +271,7 @@ class SyncTraining:
         if is_late:
             return
         self.batch_check.clear()
+        self.gradients.take_norm()
         self.stragglers.restart_clock()
         if (shards := self.progress.row()) and self._membership.joined:
             self.progress.commit(self._membership.gather(shards))  # or no shard could end

@@ -8,6 +8,7 @@ from types import FrameType
 
 import torch
 
+from papilio import _fsdp_compat
 from papilio._job.job import Job
 
 _PREFETCH = (
@@ -16,6 +17,7 @@ _PREFETCH = (
     "loader. To leave out a batch on purpose, call job.skip() first"
 )
 _PASS_ON = ("papilio.", "tqdm.")  # modules whose iterators fetch nothing in advance
+_LOOKS = 3  # for gradients, which FSDP's overlapped averages set in a later callback of the pass
 _MOST_OUTSIDE = 1000  # steps that a restarted rank may skip before it has trained
 
 
@@ -97,8 +99,12 @@ class Skips:
             self._batches = 1
         self._left_gradients = False
 
-    def on_backward_end(self) -> None:
-        self._has_gradients = self._job.order is not None and not self._lacks_gradients()
+    def on_backward_end(self, looks: int = _LOOKS) -> None:
+        if self._job.order is None:
+            return
+        self._has_gradients = not self._lacks_gradients()
+        if looks > 1 and not self._has_gradients and self._job.replica.grid is not None:
+            _fsdp_compat.after_backward(lambda: self.on_backward_end(looks - 1))
 
     def on_update(self) -> None:
         self._has_reason = True

@@ -157,6 +157,10 @@ class Received:
             described = loaded.get("layouts", {})
             self._local_shapes = {path: tuple(entry["local"]) for path, entry in described.items()}
             described = described or layouts.from_dimensions(loaded.get("shards", {}), by_path)
+            for _, shape, paths in new:  # a resumed model may have another dtype and sharding
+                path = paths[0] if paths else ""
+                if path.startswith("model.") and path in by_path and by_path[path].shape == shape:
+                    described[path] = {"like": path}
             plans = {
                 slot: layouts.Plan(
                     *slot[:2], described.get(slot[2][0]) if slot[2] else None, by_path

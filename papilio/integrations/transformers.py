@@ -141,6 +141,8 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
     """Attaches the training, and deals its data to the members that are present.
 
     The arguments are those of ``papilio.attach()`` after the optimizer, and ``job`` is its result.
+    The framework owns the checkpoints, so ``checkpoint``, ``save_every``, ``keep``, ``hook`` and
+    ``group`` are refused.
     """
 
     def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:

@@ -74,7 +74,7 @@ def judge_progress(entries: dict[int, Entry], judge: Judge, length: int) -> Verd
     rows = {r: Row(one.norm / max(1, one.steps / length), 0, 0, 0) for r, one in entries.items()}
     for rank in rows.keys() & judge.excluded.keys():  # job.batches() gives them no data
         rows[rank] = rows[rank]._replace(norm=max(rows[rank].norm, math.ulp(0)))
-    spoiled = dict.fromkeys(rows, Evidence(True, 0, []))
+    spoiled = {rank: Evidence(row.norm == math.inf, 0, []) for rank, row in rows.items()}
     judge.follow_unfreezing(max(one.trained for one in entries.values()))
     return judge.judge(rows, spoiled, ())
 

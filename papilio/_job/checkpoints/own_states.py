@@ -8,6 +8,7 @@ import base64
 import json
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from papilio._errors import CheckpointError
 from papilio._job.checkpoints import joint_backups
@@ -19,6 +20,13 @@ from papilio._state.replica import Replica
 from papilio._state.snapshot import unpack
 
 _BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
+
+
+class _Move(NamedTuple):
+    """Ranks that had their own data may now share a batch, or the other way round."""
+
+    has_moved: bool  # to another part of the model
+    has_objects: bool  # besides the global generators
 
 
 class OwnStates:
@@ -90,28 +98,34 @@ class OwnStates:
         """A collective. Takes the entries of a checkpoint, and restores this rank's."""
         membership = self._membership
         own = states.get(membership.rank)
-        has_moved = membership.gather(own is not None and self._has_other_role(own)).everyone
-        if any(has_moved.get(rank) for rank in self._partners):
-            self._refuse_or_keep_seeds(own)
+        move = _Move(False, False)
+        if own is not None and self._has_other_role(own):
+            move = _Move(True, bool(self._objects_in(own)))
+        moves = membership.gather(move).everyone
+        # The members of a pool choose their layouts separately.
+        is_pool = bool(membership.links and membership.links.invited)
+        ranks = [rank for rank in moves if rank in self._partners or not is_pool]
+        if losers := [rank for rank in ranks if moves[rank].has_objects]:
+            raise CheckpointError(
+                f"papilio: rank {losers[0]} cannot resume its "
+                f"{self._objects_in(own) or 'per-rank state'}, because the checkpoint's job "
+                "divided the model in another way. Resume with that layout, or start once without "
+                "passing these objects to the job"
+            )
+        if any(moves[rank].has_moved for rank in ranks):
+            self._replica.say_once(
+                "the checkpoint's job divided the model in another way, so the global random "
+                "number generators keep the script's seeds"
+            )
         elif own is not None:
             self._replica.load_own_state(own)
             if len(own) <= backups.LARGEST:
                 membership.watch.backups[:] = [self._joint.begin(own) if self._joint else own]
                 membership.watch.wake()
-        for rank in states.keys() - set(membership.members) if membership.links else ():
-            membership.links.backups.hold(rank, states[rank])
+        if links := membership.links:
+            for rank in states.keys() - set(membership.members):
+                links.backups.hold(rank, states[rank])
 
-    def _refuse_or_keep_seeds(self, state: bytes | None) -> None:
-        """Ranks that had their own data may now share a batch, or the other way round."""
-        replica = self._replica
+    def _objects_in(self, state: bytes | None) -> str:
         stored = set(unpack(state).keys()) if state else set()
-        if names := ", ".join(sorted(stored & replica.things.keys())):
-            raise CheckpointError(
-                f"papilio: rank {self._membership.rank} cannot resume its {names}, because the "
-                "checkpoint's job divided the model in another way. Resume with that layout, or "
-                "start once without passing these objects to the job"
-            )
-        replica.say_once(
-            "the checkpoint's job divided the model in another way, so the global random number "
-            "generators keep the script's seeds"
-        )
+        return ", ".join(sorted(stored & self._replica.things.keys()))
