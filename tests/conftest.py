@@ -1,8 +1,15 @@
+import importlib.metadata
 import os
 
 import pytest
 import timing
 from costs import Costs
+
+NEWEST_TORCH = (2, 16)
+
+
+def _torch_minor():
+    return tuple(map(int, importlib.metadata.version("torch").split(".")[:2]))
 
 
 def pytest_addoption(parser):
@@ -15,7 +22,11 @@ def pytest_configure(config):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
+    if _torch_minor() < NEWEST_TORCH:
+        too_new = [item for item in items if item.get_closest_marker("newest_torch")]
+        config.hook.pytest_deselected(items=too_new)
+        items[:] = [item for item in items if item not in too_new]
     for item in items:
         if item.get_closest_marker("quick") and item.get_closest_marker("nightly"):
             raise pytest.UsageError(f"{item.nodeid} is marked both quick and nightly")

@@ -59,6 +59,7 @@ def test_every_name_is_still_there(release):
 
 
 @pytest.mark.parametrize("release", STORED)
+@pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_its_checkpoints_and_its_ledger_continue(release, stored):
     source = f"{IMPORT}import program_{release} as p\nresult = p.train({str(stored)!r}, 2)"
     earlier_lines = (stored / "ledger.jsonl").read_text()
@@ -163,6 +164,7 @@ def test_a_training_whose_rank_is_restarted():
 
 
 @pytest.mark.parametrize("release", ["74cd54e8"])
+@pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_its_pickles_load(stored):
     source = f"""
 model, one, score, report, options = torch.load({str(stored / "objects.pt")!r}, weights_only=False)

@@ -57,6 +57,7 @@ result = wrong
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("torch 2.11 has other names for these calls")
 def test_coalesced_collectives(trio):
     assert trio.run(COALESCED) == [[]] * 3
 

@@ -34,6 +34,7 @@ work.wait()
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("torch 2.11 has no FlightRecorderHook")
 def test_entries_and_their_states():
     arguments = {"backend": "papilio"} if TELLS_ENDS else {}
     source = RECORDED.format(tells_ends=TELLS_ENDS, arguments=arguments)

@@ -58,6 +58,7 @@ def test_all_missing_ranks_are_named_on_request():
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("torch 2.11 allows it only with Gloo")
 def test_a_dead_rank_is_named_long_before_the_timeout():
     with Cluster(3) as ranks:
         ranks[1].signal(signal.SIGKILL)

@@ -60,6 +60,7 @@ def test_with_another_number_of_members(size, batch, tmp_path):
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_from_a_stored_sample(tmp_path):
     assert resume(shutil.copytree(SAMPLE, tmp_path / "saved"), 2) == 200
 

@@ -245,6 +245,7 @@ papilio.test_thread.start()
 
 @pytest.mark.timing
 @pytest.mark.quick
+@pytest.mark.newest_torch("torch has reconfigure since 2.14")
 def test_a_killed_member_is_named_and_replaced(members):
     members.install([0, 1, 2, 3])
     members.ranks[2].kill()

@@ -224,6 +224,7 @@ result = [torch.equal(copy, mean), size / len(mean)]
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_a_checkpoint_of_format_2_resumes_within_a_shard(tmp_path):
     folder = shutil.copytree(TESTS / "released/checkpoints/format-2", tmp_path / "saved")
     source = FAR.format(kind="DiLoCo", sharded=1, folder=str(folder), stop=0)

@@ -69,6 +69,7 @@ def test_a_checkpoint_of_format_1_resumes_within_a_stream(tmp_path):
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_a_checkpoint_of_format_1_resumes(tmp_path):
     shutil.copytree(SAMPLES / "format-1", tmp_path / "0")
     first, last, weights = results_of(run(training(tmp_path), 2))[0]
