@@ -192,7 +192,8 @@ class Rank(Model):
             return
         if job.joined:
             (ranks,) = {chunk.contributors for chunk in papilio.last_report().chunks}
-            self.log("average", ranks=ranks, epoch=epoch, by=papilio.last_report().algorithm)
+            more = {"by": papilio.last_report().algorithm, "schedule": self.scheduler.last_epoch}
+            self.log("average", ranks=ranks, epoch=epoch, **more)
         self.strike("optimizer")
         self.optimizer.step()
         self.optimizer.zero_grad()

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import json
+import math
 import signal
 
 import pytest
@@ -127,7 +128,10 @@ def replay(program, log):
         ends_epoch = (step + 1) % (STEPS // EPOCHS) == 0
         if program.loop == "epochs":
             ends_epoch = averages.get(step + 1, {}).get("epoch") != averages[step]["epoch"]
-        if program.scheduler == "step" or (program.scheduler == "epoch" and ends_epoch):
+        is_held = averages.get(step + 1, {}).get("schedule") == averages[step]["schedule"]
+        if (program.scheduler == "step" and not is_held) or (
+            program.scheduler == "epoch" and ends_epoch
+        ):
             model.scheduler.step()
         if model.ema:
             model.ema.update_parameters(model.net)
@@ -141,6 +145,15 @@ def check_samples(program, counted):
     in_flight = {"none": 0, "nan": program.ranks, "flip": program.ranks}.get(program.fault, 1)
     missing = sum(SAMPLES - len(counted[epoch]) for epoch in whole)
     assert missing <= in_flight * BATCH * program.accumulate
+
+
+def check_schedule(program, steps, count):
+    """In job.batches(), the schedule follows the data, whose steps absent ranks multiply."""
+    if program.loop != "epochs" or program.fault == "none":
+        assert count == steps
+    elif program.fault != "outage":  # it continues with another number of ranks
+        planned = EPOCHS * math.ceil(SAMPLES / (program.ranks * BATCH * program.accumulate))
+        assert abs(count - planned) <= EPOCHS
 
 
 def check(program, folder):
@@ -157,12 +170,14 @@ def check(program, folder):
     for answer in answers.values():
         assert answer and answer.get("ok"), answer and answer.get("trace", answer)
     model, losses, counted = replay(program, log)
+    if program.scheduler == "step":
+        check_schedule(program, len(losses), model.scheduler.last_epoch)
     results = {rank: answer["result"] for rank, answer in answers.items()}
     for result in results.values():
         assert result["step"] == len(losses) and (program.loop == "epochs" or len(losses) == STEPS)
         assert result["values"] == results[min(results)]["values"]
         assert result["values"] == pytest.approx(model.values(), abs=1e-9)
-    if program.victim in results and (returns or program.fault in ("nan", "flip")):
+    if program.victim in results and (returns or program.fault == "flip"):
         assert results[program.victim]["received"] >= 1
     if program.fault == "none" or (program.fault == "busy" and program.loop not in DRIVEN):
         assert not any(result["received"] for result in results.values())

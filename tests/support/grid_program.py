@@ -165,14 +165,17 @@ def values_of(model, optimizer, whole):
     return [getattr(t, method, t.detach)().flatten().tolist() for t in tensors]
 
 
-def save_or_resume(folder, layout, sizes, steps=0, victim=None, whole=False, declares=True):
+def save_or_resume(
+    folder, layout, sizes, steps=0, victim=None, whole=False, declares=True, counts=True
+):
     """Trains and saves if it has ``steps``. Returns the step and this rank's state."""
     mesh = mesh_of(**sizes)
     model = network(layout, mesh, seed=steps)
     optimizer = torch.optim.Adam(model.parameters(), 0.1, foreach=False)
     counter = Counter()
     replicas = mesh["replicate"] if declares else None
-    job = papilio.attach(model, optimizer, replicas=replicas, local=[counter], checkpoint=folder)
+    local = [counter] if counts else []
+    job = papilio.attach(model, optimizer, replicas=replicas, local=local, checkpoint=folder)
     if dist.get_rank() == victim:
         dcp.FileSystemWriter.write_data = lambda *_: fire(pathlib.Path(folder).parent)
     for step in job.steps(steps) if steps else ():

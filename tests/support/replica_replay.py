@@ -82,7 +82,11 @@ def replay(plan, batches, outcome):
         for optimizer in optimizers:
             optimizer.step()
         model.zero_grad()
-        scheduler.step()
+        # In job.batches(), the schedule waits in some of the steps that lack a replica.
+        following = [entry["schedule"] for entry in counted.get((step + 1, 0), {}).values()]
+        may_wait = plan.loop == "batches" and plan.failing_ranks
+        if not (may_wait and following and max(following) == scheduler.last_epoch):
+            scheduler.step()
     return model
 
 

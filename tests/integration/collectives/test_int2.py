@@ -66,6 +66,7 @@ for index in range(40):
     model.counts.grad = -updates[rank] * spoiled
     optimizer.step()
     job.finish()
+    updates[2] *= index != 5  # rank 2 has skipped that step
     shares = rounds[-1].samples
     exact += sum(updates[r] * n for r, n in shares.items()) / sum(shares.values())
 counts = model.counts.detach()
@@ -83,7 +84,7 @@ def test_diloco_follows_the_exact_means(audit):
     with Cluster(3) as ranks:
         results, sent = zip(*ranks.run(HEAD + ROUNDS.format(audit=audit)), strict=True)
     assert results == (results[0],) * 3
-    assert {5, 6, 15, 16} <= set(results[0]["without"]) <= set(range(5, 25))
+    assert results[0]["without"] == [15]
     assert results[0]["frozen"] == 0
     assert results[0]["error"] < 3 / 40, "the residuals hold more than three rounds of progress"
     assert max(sent) < 0.28 * 4 / 3

@@ -195,7 +195,7 @@ def test_a_spare_that_has_just_died_is_skipped(capsys):
         pool.fill()
         dead.wait()
         assert pool.take({"RANK": "3"}) is living
-        assert living.stdout.read() == b'{"RANK": "3"}'
+        assert living.stdout.read() == b'[{"RANK": "3"}, []]'
     assert f"(pid {dead.pid}) has ended: exit status 1" in capsys.readouterr().err
 
 

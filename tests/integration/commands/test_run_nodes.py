@@ -112,7 +112,7 @@ def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys):
     with contextlib.ExitStack() as stack:
         first = stack.enter_context(Rendezvous(Placement(2, port, nodes=2, run_id="x")))
         first.join(1)
-        supervisor = Supervisor(parse([str(script)])[0], first)
+        supervisor = Supervisor(parse([*flags, str(script)])[0], first)
         stack.callback(supervisor.close)
         supervisor.begin(bool)
         assert run.main([*flags, str(script)]) == run.EXIT_CANNOT_START

@@ -33,14 +33,15 @@ result = [weights(model) == weights(oracle), job.states_received]
             "other weights",
             marks=pytest.mark.nightly,
         ),
-        ("factor = 1e6", range(13, 17), "a gradient norm"),
-        ("factor = 1e30", range(13, 17), "NaN or Inf"),
+        ("factor = 1e6", (), "a gradient norm"),
+        ("factor = 1e30", (), "NaN or Inf"),
     ],
 )
 def test_a_faulty_rank_is_named_and_repaired(fault, excluded, line):
+    """A bad batch costs only its step."""
     with Cluster(3) as ranks:
         results = ranks.run(PREAMBLE + FAULTY.format(fault=fault, excluded=excluded))
-        assert results == [[True, 1], [True, 0], [True, 0]]
+        assert results == [[True, int(line == "other weights")], [True, 0], [True, 0]]
         await_line(ranks[1], f"rank 0 has {line}")
 
 

@@ -72,8 +72,12 @@ def test_dtensors_on_any_mesh_resume_with_another_sharding(four, two, tmp_path):
     sizes = {"replicate": 1, "shard": 2, "tp": 2}
     saved = call(four, tmp_path, "", sizes, steps=2, whole=True)[0]["values"]
     assert "positions" not in manifest(tmp_path)
-    for ranks, other in [(four, sizes), (two, {"replicate": 1, "tp": 2}), (two, {"replicate": 2})]:
+    for ranks, other in [(four, sizes), (two, {"replicate": 1, "tp": 2})]:
         assert all(one["values"] == saved for one in call(ranks, tmp_path, "", other, whole=True))
+    for text in call(two, tmp_path, "", {"replicate": 2}, "refusal"):
+        assert "cannot resume its Counter_0" in text
+    for resumed in call(two, tmp_path, "", {"replicate": 2}, whole=True, counts=False):
+        assert resumed["values"] == saved
 
 
 def test_running_statistics_are_kept_and_allow_another_sharding(four, two, tmp_path):
@@ -98,6 +102,7 @@ def test_the_next_replica_writes_if_the_first_one_breaks(two, tmp_path):
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_a_checkpoint_of_format_4_resumes(two, tmp_path):
     shutil.copytree(SAMPLE, tmp_path, dirs_exist_ok=True)
     expected = json.loads((SAMPLE / "resumed.json").read_text())

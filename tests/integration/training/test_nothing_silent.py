@@ -80,7 +80,7 @@ for step in job.steps(3):
 """
     with Cluster(3) as ranks:
         for answer in without_rank_1(ranks, source):
-            assert answer["error"] == "PeerFailed" and "lost the ranks [1]" in answer["text"]
+            assert answer["error"] == "PeerFailed" and "because of rank 1" in answer["text"]
 
 
 @pytest.mark.quick
@@ -312,7 +312,7 @@ def test_declared_stages_and_averaged_copies_may_exchange_activations(api, name,
 def test_a_rank_is_excluded_although_the_script_skips_the_steps_that_it_spoils():
     source = """
 job = papilio.attach(model, optimizer)
-for step in job.steps(12):
+for step in job.steps(14):
     optimizer.zero_grad()
     (loss_at(model, step) * (float("nan") if rank == 1 and step >= 3 else 1)).backward()
     if torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():

@@ -60,11 +60,11 @@ def test_the_script_contains_the_changes_shown() -> None:
 
 # Replaces the pause of the unmodified script.
 KILL = """
-import os, signal, time
+import itertools, os, signal, time
 
-def reader():
+def reader(steps=itertools.count()):
     if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and epoch == 1:
-        if dist.get_rank() == 2:
+        if dist.get_rank() == 2 and next(steps) == 8:
             os.kill(os.getpid(), signal.SIGKILL)
         time.sleep(0.05)  # input: the duration of a step
 """

@@ -117,7 +117,7 @@ class NoStore:
     """Replaces ``Notes`` and ``Backups``."""
 
     private, found = True, {}
-    __init__ = leave = look_up = wait = put = fetch = hold = replace = lambda *_: None
+    __init__ = leave = look_up = wait = put = fetch = hold = held = replace = lambda *_: None
 
     def own(self, name):
         return b"the generators of a rank"

@@ -22,7 +22,6 @@ namespace papilio::ucx::testing {
 namespace {
 
 using engine::Descriptor;
-using tcp::Lender;
 using tcp::Stream;
 using tcp::StreamCommons;
 

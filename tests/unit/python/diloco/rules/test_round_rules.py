@@ -15,5 +15,5 @@ def test_a_member_is_not_excluded_for_its_speed(norm, excluded):
 
     judge = Judge(10.0, count=50)
     entries = {0: entry(1, 1.0), 1: entry(2, 1.5), 2: entry(200, norm)}
-    round_rules.judge_progress(entries, judge, round_rules.usual_steps(entries, every=200))
-    assert list(judge.excluded) == excluded
+    length = round_rules.usual_steps(entries, every=200)
+    assert list(round_rules.judge_progress(entries, judge, length).culprits) == excluded
