@@ -45,6 +45,7 @@ nav:
       - The training state: state.md
       - Save and resume: checkpoints.md
       - Check replicas: check.md
+      - Handle bad data: bad-data.md
       - Use a framework: frameworks.md
       - Use any parallelism: hsdp.md
       - Train on GPUs: gpu.md
