@@ -224,6 +224,8 @@ py::class_<BackendPapilio, c10::intrusive_ptr<BackendPapilio>, c10d::Backend> bi
     py::module_& m) {
   using Backend = BackendPapilio;
   return py::class_<Backend, c10::intrusive_ptr<Backend>, c10d::Backend>(m, "Backend")
+      // The base class of torch 2.11 lacks it.
+      .def_property_readonly("options", &Backend::getBackendOptions)
       .def("_reports", &lastReports, py::arg("last"), py::arg("internal") = true)
       .def("_peers",
            [](Backend& b) {
