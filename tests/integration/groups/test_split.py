@@ -145,6 +145,7 @@ def ranks():
 
 
 @pytest.mark.quick
+@pytest.mark.newest_torch("torch 2.11 sorts the ranks, and gives outsiders None")
 def test_split_group(ranks):
     sums = {0: [1, 2], 1: [1, 4, 4], 2: [5, 2], 3: [5, 4, 4]}
     members = {0: [0, 1], 1: [0, 1], 2: [3, 2], 3: [3, 2]}
