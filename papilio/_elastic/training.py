@@ -29,6 +29,8 @@ from papilio._job.transfer.early import Prefetch
 from papilio._job.transfer.per_rank import Likeness, PerRankState
 from papilio._state import companions, finite
 
+_SUSPICIOUS_STEPS = 3  # in a row with NaN or Inf
+
 
 class _StepRow(NamedTuple):
     """What each member reports before an update. None stands for a feature that is off."""
@@ -58,6 +60,8 @@ class SyncTraining:
         self.loop = Loop(job, self.gradients, self._equalize)
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
         self.check = Check(membership, replica, job.settings.norm_limit)
+        # Checkpoints of a model that may have diverged must not displace the earlier ones.
+        self.loop.saver.postpones = lambda: self.check.judge.bad_steps >= _SUSPICIOUS_STEPS
         self._per_rank = PerRankState(membership, replica, job.settings.local, job.settings.check)
         self._substitutes = Substitutes(membership, replica, replica.grid)
         self._pipelines = PipelineWatch(replica, job.group, replica.grid, "attach()")

@@ -10,6 +10,7 @@ from papilio._state.records import Position
 
 class Saver:
     def __init__(self, job: Job, equalize: Callable[[], None]) -> None:
+        self.postpones: Callable[[], bool] = lambda: False  # the same on all members
         self._job = job
         self._equalize = equalize
         self._saved: tuple | None = None  # what an early save has seen
@@ -17,7 +18,7 @@ class Saver:
     @property
     def due(self) -> bool:
         position, every = self._job.position, self._job.settings.save_every
-        if not every or not self._job.membership.joined:
+        if not every or not self._job.membership.joined or self.postpones():
             return False
         return position.step // every > position.saved_step // every
 

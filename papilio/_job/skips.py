@@ -65,7 +65,7 @@ class Skips:
         if self._job.order is None:
             raise RuntimeError(
                 "papilio: job.skip() is for the body of a loop over job.batches(); in job.steps(), "
-                "use `continue` on all ranks"
+                "take the step's batch and then use `continue` on all ranks"
             )
         if not self.is_allowed:
             raise ValueError(

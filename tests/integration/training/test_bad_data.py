@@ -139,6 +139,23 @@ def test_a_bad_batch_leaves_no_nan_in_the_running_statistics(size, batches):
     assert on_all(size, spoil_statistics) == [[True, batches]] * size
 
 
+def diverge(folder):
+    model, optimizer = tally()
+    job = papilio.attach(model, optimizer, checkpoint=folder, save_every=4)
+    with pytest.raises(papilio.Diverged) as caught:
+        for step in job.steps(100):
+            backward(model, [0], math.nan if step >= 9 else 1)
+            optimizer.step()
+            optimizer.zero_grad()
+    return str(caught.value)
+
+
+def test_a_diverged_model_keeps_the_checkpoints_from_before_its_bad_steps(tmp_path):
+    for text in on_all(2, diverge, str(tmp_path)):
+        assert "stops at step 28" in text and "checkpoint is 000002-step-8." in text
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["000001-step-4", "000002-step-8"]
+
+
 def sum_within_the_update(operation):
     class Summing(torch.optim.SGD):
         def step(self):

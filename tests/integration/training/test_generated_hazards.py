@@ -14,7 +14,7 @@ pytestmark = pytest.mark.timeout(200)
 IN_CI = [0, 1, 2]
 NOTICED_BY = {
     "a spoiled step is skipped": Program(bad_steps=[8]),
-    "a ruined state is not saved": Program(hazard="nan_weight"),
+    "a ruined state is not saved": Program(hazard="nan_weight", hazard_at=15),
     "a ruined rank is no donor": Program(replicas=3, hazard="flip"),
     "absent ranks are saved": Program(loop="reader"),
     "a state belongs to its layout": Program(layout="hsdp", next_layout="tp"),
