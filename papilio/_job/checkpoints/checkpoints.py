@@ -148,3 +148,6 @@ class Checkpoints:
         )
         summaries = checkpoint_files.on_all_shards(grid, summarize)
         return checkpoint_positions.plan(summaries, grid.is_declared)
+
+    def close(self) -> None:
+        """Returns when this rank writes no checkpoint any more. It is no collective."""
