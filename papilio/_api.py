@@ -9,6 +9,7 @@ from papilio import _native
 from papilio._backend.group import bans
 from papilio._backend.group.group import Group, override_mode
 from papilio._backend.monitoring import _metrics
+from papilio._job.upkeep.goodput import Goodput
 from papilio._ledger import live as _scores
 from papilio._options import Options
 from papilio._reports import BlacklistEntry, Peer, Report, report_from
@@ -87,6 +88,8 @@ def _counted(group: Group) -> dict:
         out |= {f"host.{name}": value for name, value in out.items()}
     for name, value in group.engine_stats().items():
         out[name] = out.get(name, 0) + value
+    if goodput := group.find(Goodput):
+        out |= goodput.counters()
     return out
 
 
@@ -116,6 +119,8 @@ def stats(group=None) -> dict:
     - ``rejected.schema``, ``.blacklisted``: Messages from ranks with the wrong model, or from
       banned ranks.
     - ``rejected.flood``: Messages beyond the sender's flow-control limit.
+    - ``goodput.seconds.training``, ``.starting``, ``.absent``, ``.discarded``, ``.saving``,
+      ``.admitting``, ``.delayed``: With ``attach()`` or DiLoCo, where the job's time went.
 
     Process counters cover all groups. Some of them are absent until they are first incremented.
 
@@ -148,6 +153,7 @@ def stats(group=None) -> dict:
 
     These gauges hold current values:
 
+    - ``goodput.share``: The share of ``goodput.seconds`` that went to training.
     - ``views``, ``view_change_under_way``: The view number, and 1 during a membership change.
     - ``rounds_open``, ``messages_open``, ``sends_open``: Unfinished rounds, point-to-point
       operations and sends.

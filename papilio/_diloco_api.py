@@ -333,7 +333,9 @@ class DiLoCo(Attachment):
         was_home = self._is_home
         self._is_home = False
         try:
-            if was_home and isinstance(error, KeyboardInterrupt):
+            if was_home and (
+                isinstance(error, KeyboardInterrupt) or self._job.termination.has_left
+            ):
                 self._member.exit(Outcome.INTERRUPTED)
             elif was_home and not isinstance(error, Exception):
                 self._member.exit(Outcome.ENDED)

@@ -21,6 +21,7 @@ import time
 from papilio._backend.monitoring import _glance
 from papilio._backend.runtime._status import exit_statuses
 from papilio._diloco.rules import noise
+from papilio._job.upkeep import goodput
 from papilio._ledger import live
 
 _PATIENCE = 0.5  # seconds for a process to answer
@@ -55,6 +56,7 @@ class _Process:
     groups: list = dataclasses.field(default_factory=list)
     rounds: list = dataclasses.field(default_factory=list)  # of DiLoCo
     scores: dict | None = None
+    goodput: dict = dataclasses.field(default_factory=dict)  # seconds, by their use
 
 
 def find(job: str | None = None) -> list:
@@ -98,6 +100,7 @@ def look(job: str | None = None) -> list:
         if answer is not None:
             process.scores = answer.get("scores")
             process.when, process.groups = answer["when"], answer["groups"]
+            process.goodput = answer.get("goodput", {})
             process.rounds = answer.get("rounds", [])
         out.append(process)
     return out
@@ -182,6 +185,9 @@ class View:
         for name, size in groups.items():
             out += ["", f"group {name}, {size} ranks", _ROW.format(*_HEAD).rstrip()]
             out += self._group(name, size, processes)
+        accounts = (process.goodput for process in processes)
+        if line := goodput.summary(max(accounts, key=lambda seconds: sum(seconds.values()))):
+            out += ["", *textwrap.wrap(line, 110)]
         out += _rounds(processes)
         return [*out, *live.top_lines([process.scores for process in processes]), ""]
 

@@ -93,7 +93,7 @@ LAYERS = [
     "_membership",
     "_ledger",
     "_job.transfer", "_job.definition", "_job.data", "_job.checkpoints", "_job.checks",
-    "_job.audits", "_job.replicas", "_job",
+    "_job.audits", "_job.replicas", "_job.upkeep", "_job",
     "_elastic",
     "_diloco", "_diloco.rules", "_diloco.model", "_diloco.rounds",
     "_miners", "_miners.rules", "_miners.transport", "_miners.replay", "_miners.validator",

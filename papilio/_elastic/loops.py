@@ -80,10 +80,13 @@ class SyncLoops:
     def rejoin(self) -> None:
         if self._loop.running or self.external:
             self._membership.withdraw()  # it joins at the end of the iteration
-        elif not self._job.join(""):
-            self._loop.refuse()
+            return
+        with self._job.hangs.joining():
+            if not self._job.join(""):
+                self._loop.refuse()
 
     def save(self) -> pathlib.Path | None:
+        self._training.await_members_at_save()
         return self._loop.save(self._untrained)
 
     def values(self) -> Values:
@@ -114,7 +117,8 @@ class SyncLoops:
     @contextlib.contextmanager
     def _run(self, kind: str, name: str = "") -> Iterator[None]:
         training, outer = self._training, list(self._loop.running)
-        with self._loop.run(kind):
+        signals = contextlib.nullcontext() if outer else self._job.termination.caught()
+        with self._loop.run(kind), signals:
             try:
                 if not outer:
                     training.prepare(before_step=True)
@@ -128,21 +132,27 @@ class SyncLoops:
                 if not outer:
                     self._next_step = None
                     training.stragglers.follow(None)
+                    self._job.hangs.on_loop_end()
 
     def _assemble(self, compares: bool = False) -> None:
         """Waits for ranks that still evaluate or save, so that they delay no training step."""
         loop = self._loop
-        self._membership.assemble()
+        departures = self._training.departures
+        table = self._membership.gather(self._job.termination.is_requested)
+        departures.on_requests(table.everyone.values())
         if compares:  # a rank that joins at the next boundary may come from the end of a step
             self._training.compare_objects()
         if loop.attempted:  # the previous loop has ended with `break`
             self._end_iteration()
         elif loop.between_steps:
+            departures.settle()
             loop.in_place = self._training.boundary(loop.place)
             loop.save_if_due()  # a rank may join here while the others end an iteration
         self._training.stragglers.restart_clock()
+        self._job.hangs.on_step()
 
     def _begin_iteration(self) -> None:
+        self._job.hangs.on_step()
         self._training.stragglers.begin_iteration()
         if not self._job.replica.wrappers:  # DDP's forward pass marks the beginning otherwise
             self._training.stragglers.begin_step()
@@ -155,8 +165,15 @@ class SyncLoops:
             self._untrained = None
             self._training.schedules.end_step()
             loop.saver.amend()
+            self._training.departures.settle(self._can_resume_here)
             loop.in_place = self._training.end_step(loop.place)
             loop.save_if_due()
+            self._job.hangs.on_step()
+
+    def _can_resume_here(self) -> bool:
+        """After an epoch's last batch, a resumed script would run that epoch without batches."""
+        order = self._job.order
+        return self._loop.running[0] == "steps" or order is None or not order.exhausted()
 
     def steps(self, total: int) -> Iterator[int]:
         loop, position, membership = self._loop, self._position, self._membership

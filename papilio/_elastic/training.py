@@ -7,6 +7,7 @@ from papilio._elastic.batch_check import BatchCheck, BatchRow
 from papilio._elastic.copies import Copies
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
+from papilio._elastic.departures import Departures
 from papilio._elastic.drift import report_drift
 from papilio._elastic.schedules import Schedules
 from papilio._elastic.skipped_steps import SkippedSteps
@@ -45,6 +46,7 @@ class _StepRow(NamedTuple):
     batch: BatchRow | None
     skipped_steps: int  # since the last update
     has_no_data: bool  # the script has skipped its batches
+    terminates: bool
 
 
 class SyncTraining:
@@ -72,6 +74,9 @@ class SyncTraining:
         self.progress = Progress(job.position)
         self.values = Values(job)
         self.schedules = Schedules(job)
+        self.departures = Departures(job, self.loop.saver, lambda: self._per_rank.needs_everyone)
+        if replicas := self._replicas:
+            job.hangs.averaging_groups = lambda: replicas.averages.groups
         self._updates = 0  # calls of the last optimizer that have begun
         self._skips = False
         job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
@@ -211,6 +216,8 @@ class SyncTraining:
         if last:
             loop.skips.after_update()
         skips, self._skips = self._skips, self._skips and not last
+        if skips:
+            self.job.goodput.discard_step()
         # The loop body continues on an evicted rank, and must not see an unaveraged update.
         return skips or (loop.driven and membership.was_member and not membership.joined)
 
@@ -227,10 +234,12 @@ class SyncTraining:
             self.batch_check.row() if self._replicas else None,
             self.loop.skips.steps,
             self.loop.skips.has_no_data,
+            timed and self.job.termination.is_requested,
         )
         leaves = timed and stragglers.too_slow and not self._per_rank.needs_everyone
         table: Table = membership.gather(own, stays=not leaves)
         membership.be_patient()
+        self.departures.on_requests(row.terminates for row in table.everyone.values())
         if timed and membership.joined:
             busy = {rank: one.busy for rank, one in table.validators.items()}
             stragglers.compare(busy | {membership.rank: own.busy})
@@ -274,6 +283,8 @@ class SyncTraining:
         """``is_late``: the next step has begun."""
         if is_late:
             return
+        self.job.goodput.discard_step()
+        self.job.book_step(self.excluded)
         self.batch_check.clear()
         self.gradients.take_norm()
         self.stragglers.restart_clock()
@@ -291,6 +302,7 @@ class SyncTraining:
         job, replica = self.job, self._replica
         self.prepare()
         self.loop.attempted = False
+        job.book_step(self.excluded)
         job.on_local_step()
         self._substitutes.end_step()
         if self.loop.driven or self.gradients.measures or replica.wrappers:
@@ -317,6 +329,12 @@ class SyncTraining:
 
     def boundary(self, place: str) -> bool:
         return self.job.boundary(place, self._repair)
+
+    def await_members_at_save(self) -> None:
+        """A collective. Replicas average in other groups, where one that trains on would wait."""
+        if self._replicas and self._membership.joined:
+            with self._replicas.guard.saving(self._replicas.averages.groups):
+                self._membership.assemble()
 
     def _repair(self) -> None:
         self.job.states_received += self.check.repair()

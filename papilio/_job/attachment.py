@@ -59,6 +59,7 @@ class Attachment:
             self._training.close(well=False)
             raise
         job.group.keep(Attachment, self)
+        job.termination.close_job = self.close
         if hook:
             on_step = torch.compiler.disable(lambda *_: self.step_boundary())
             job.replica.optimizers[-1].register_step_post_hook(on_step)
@@ -189,6 +190,14 @@ class Attachment:
         all members if none of them could write it.
         """
         return self._loops.save()
+
+    def request_exit(self) -> None:
+        """Does what SIGTERM does in a job-driven loop. A signal handler may call it, on any ranks.
+
+        At the end of a step, this rank and its replica leave the job and raise ``SystemExit(143)``.
+        If no replica remains, the job writes a checkpoint first.
+        """
+        self._job.termination.is_requested = True
 
     def step_boundary(self) -> int:
         """Marks the end of a step, where the membership may change. Returns ``step``.

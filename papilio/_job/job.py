@@ -2,14 +2,16 @@
 
 import contextlib
 import pathlib
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
 from papilio._backend.group.group import Group
 from papilio._backend.group.view import is_miner
+from papilio._backend.monitoring import _glance
 from papilio._backend.runtime import _gpus, _notes
 from papilio._errors import Evicted, PeerFailed
 from papilio._job import setup
@@ -27,6 +29,9 @@ from papilio._job.settings import Settings
 from papilio._job.transfer.early import Prefetch
 from papilio._job.transfer.sync import synchronize
 from papilio._job.unit import SingleRank, Unit
+from papilio._job.upkeep.goodput import Goodput, summary
+from papilio._job.upkeep.hangs import HangWatch
+from papilio._job.upkeep.termination import Termination
 from papilio._membership.discovery import start
 from papilio._membership.followers import Followers
 from papilio._membership.membership import POLL, Membership
@@ -46,6 +51,14 @@ class _Delay(NamedTuple):
 
     awaited: int  # ranks that lack the final state
     serves: bool
+    terminates: bool  # it cannot stay, because the final save must precede its end
+
+
+class _Entry(NamedTuple):
+    """What a member says once a new view has the state."""
+
+    newer_step: int  # of a checkpoint that a joining rank has brought
+    goodput: list[float]
 
 
 def open_membership(
@@ -124,6 +137,11 @@ class Job:
         self.role = Role(self)
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
+        self.goodput = Goodput(time.monotonic)
+        self.hangs = HangWatch(membership, settings.busy_timeout, settings.wait)
+        self.hangs.is_client = lambda: self.follows
+        self.termination = Termination(lambda: self.group.is_member and not self.follows)
+        self._is_closed = False
         self._planner = Planner(membership)
         self._schedule_watch = ScheduleWatch(membership, replica)
         self._catching_up = False  # it has the state, and runs to the place of the members
@@ -142,6 +160,8 @@ class Job:
 
         Unless it ``waits``, it is no collective, and the first loop compares the definitions.
         """
+        self.hangs.start()
+        _glance.sections["goodput"] = self.group.keep(Goodput, self.goodput).seconds
         self.membership.be_patient()
         ranks = self.unit.ranks or self.membership.layout.replica_of[self.membership.rank]
         if len(ranks) > 1:
@@ -180,7 +200,21 @@ class Job:
             self.accounts.ledger.close()
         if self.prefetch:
             self.prefetch.close()
-        self.membership.close(well)
+        self.hangs.close()
+        self.termination.release()
+        self.membership.close(well and not self.termination.has_left)
+        if not self._is_closed:
+            self._is_closed = True
+            self._report_goodput()
+        # After an error, the write ends at the interpreter's exit, when nobody waits for this rank.
+        if self.checkpoints and not hasattr(sys, "last_value"):
+            self.checkpoints.close()
+
+    def _report_goodput(self) -> None:
+        membership = self.membership
+        leads = membership.was_member and membership.members[:1] == [membership.rank]
+        if leads and not self.is_miner and (line := summary(self.goodput.seconds())):
+            membership.say(line)
 
     def _publish_start(self) -> None:
         try:
@@ -216,6 +250,14 @@ class Job:
             self.replica.try_out()
         self._schedule_watch.on_step()
 
+    def book_step(self, excluded: Collection[int]) -> None:
+        """A job with invitations has no planned size, so its empty slots are no loss."""
+        members = self.membership.members
+        planned = len(members) if self.definition.invited else self.group.size
+        counted = sum(rank not in excluded for rank in members) if self.joined else 0
+        self.goodput.on_step(counted / max(planned, 1))
+        self.hangs.on_step()
+
     def back_up(self) -> None:
         if self.joined:
             self._own_states.back_up(self.local_steps)
@@ -236,12 +278,14 @@ class Job:
         if membership.joined and membership.rank not in membership.members:
             membership.on_too_slow()
         self.position.place = place
-        repair()
-        if self.prefetch:
-            self.prefetch.on_boundary()
-        if not self.admit(place):
-            membership.on_evicted(self.local_steps)
-        return self.keep_together() or not self.warmed_up or self.role.enter(place)
+        with self.goodput.spending("admitting"):
+            repair()
+            if self.prefetch:
+                self.prefetch.on_boundary()
+            if not self.admit(place):
+                membership.on_evicted(self.local_steps)
+        with self.hangs.joining():
+            return self.keep_together() or not self.warmed_up or self.role.enter(place)
 
     def keep_together(self) -> bool:
         """Leaves the job if another rank of the unit is outside. Returns whether all are inside."""
@@ -334,9 +378,13 @@ class Job:
             self.definition.verify_joiner()
             ready = not stays or self.order is None or self.order.is_ready() or insists
             newer = self._resume.newer_step() if self._resume else 0
-        steps = membership.gather(newer, stays and ready).validators
+        entries = membership.gather(
+            _Entry(newer, self.goodput.totals()), stays and ready
+        ).validators
         if self._resume:
-            self._resume.announce(steps)
+            self._resume.announce({rank: entry.newer_step for rank, entry in entries.items()})
+        if joining:
+            self.goodput.take_over(max((entry.goodput for entry in entries.values()), key=sum))
         self.views += 1
         self.on_view()
         self._planner.on_view()
@@ -354,6 +402,7 @@ class Job:
     def finish(self, loop: str, equalize: Callable[[], None]) -> None:
         """At the end of a loop, the members wait for live ranks that need the final state."""
         membership = self.membership
+        self.hangs.on_loop_end()
         loop = Place.parse(loop).loop  # members may have left it in different epochs
         place = str(Place(loop, stretch=Stretch.END))
         membership.publish_progress(self.position.epoch, finishing=True)
@@ -372,13 +421,15 @@ class Job:
             if time.monotonic() >= deadline:
                 late, miners = [], 0
             serves = time.monotonic() < serves_until
-            reasons = membership.gather(_Delay(len(late) + miners, serves)).validators.values()
+            own = _Delay(len(late) + miners, serves, self.termination.is_requested)
+            reasons = membership.gather(own).validators.values()
             if not serves and any(reason.serves for reason in reasons):
                 self.replica.say_once(
                     "this rank has the final model, and continues its script once the founder has "
                     "stopped serving it (--serve)"
                 )
-            ends = membership.joined and not any(map(any, reasons))
+            is_urgent = any(reason.terminates for reason in reasons)
+            ends = membership.joined and (is_urgent or not any(map(any, reasons)))
             if all(self.unit.gather("the last boundary of a loop", ends)):
                 break
             for rank in late:

@@ -1,5 +1,6 @@
 """The thread that talks to the discovery service, so that a training step never waits for it."""
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable
@@ -33,6 +34,7 @@ class Watch(threading.Thread):
         self._group = group
         self._discovery = discovery
         self._absent = absent
+        self._backup_lock = threading.Lock()
         self._told: tuple = ()
         self._next_beat = 0.0
         self._ended = False
@@ -61,8 +63,7 @@ class Watch(threading.Thread):
 
     def _look(self) -> None:
         self.on_look()
-        if self.backups:
-            self._discovery.back_up(self.backups.pop())
+        self._write_backup()
         if time.monotonic() >= self._next_beat:
             self._next_beat = time.monotonic() + _LOOK / 2
             self._discovery.beat()
@@ -77,6 +78,17 @@ class Watch(threading.Thread):
                 self._told = (generation, requests)
                 for rank, record in requests.items():
                     self._group.propose(rank, record)
+
+    def _write_backup(self) -> None:
+        with self._backup_lock:
+            if self.backups:
+                self._discovery.back_up(self.backups.pop())
+
+    def write_backup(self) -> None:
+        """Returns when the newest backup is stored, unless the store is away."""
+        if self.reachable:
+            with contextlib.suppress(RuntimeError):
+                self._write_backup()
 
     def read_heartbeats(self, discovery: Discovery) -> None:
         for rank in self._absent():

@@ -4,16 +4,14 @@ import atexit
 import contextlib
 import json
 import os
-import threading
-import time
 from typing import Any
 
 from papilio._backend.group import signed
 from papilio._backend.group.grid import Grid
 from papilio._backend.group.group import Group
+from papilio._backend.runtime import _supervisor
 from papilio._diloco.model.member_link import MemberLink, has_script_failed
 from papilio._errors import Evicted, PeerFailed, QuorumLost
-from papilio._job.replicas.guard import LOOK
 from papilio._membership.discovery.discovery import own_connection
 
 
@@ -27,7 +25,7 @@ class GroupLink(MemberLink):
         self._busy_limit = 0.0
         self._process = os.getpid()
         atexit.register(self._report_failure)
-        threading.Thread(target=self._watch, name="papilio-member", daemon=True).start()
+        _supervisor.add(self._look)
 
     def _exchange(self, what: str, value: Any, limit: float) -> list:
         if limit != self._busy_limit:
@@ -54,11 +52,16 @@ class GroupLink(MemberLink):
     def _has_failed(self, index: int) -> bool:
         return signed.is_authentic(self._group, self._store, self._failure_key(index))
 
-    def _watch(self) -> None:
-        while not self._group.is_shut_down:
-            with contextlib.suppress(RuntimeError):  # the group or the store has ended
-                for peer in self._group.peers():
-                    is_lost = peer.state in ("dead", "suspect")
-                    if is_lost or (peer.state == "left" and self._has_failed(peer.rank)):
-                        self._exit_without(self.ranks[peer.rank])
-            time.sleep(LOOK)
+    def _find_lost(self) -> int | None:
+        if self._group.is_shut_down:
+            _supervisor.remove(self._look)
+            return None
+        for peer in self._group.peers():
+            is_lost = peer.state in ("dead", "suspect")
+            if is_lost or (peer.state == "left" and self._has_failed(peer.rank)):
+                return self.ranks[peer.rank]
+        return None
+
+    def _show_progress(self) -> None:
+        if not self._group.is_shut_down:
+            self._group.excuse(self.limit)

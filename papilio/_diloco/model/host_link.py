@@ -6,20 +6,21 @@ import hashlib
 import json
 import os
 import secrets
-import selectors
+import select
 import socket
 import struct
-import threading
 import time
 from typing import Any
 
+from papilio._backend.runtime import _supervisor
 from papilio._diloco.model.member_link import MemberLink, has_script_failed
 from papilio._errors import DeadlineExceeded, PeerFailed
 
 _OF_THE_JOB = ("MASTER_ADDR", "MASTER_PORT", "PAPILIO_INVITATION")
 _RETRY = 0.05  # seconds
 _LARGEST = 1 << 16  # bytes of a packet
-_GOODBYE = b"goodbye"
+_GOODBYE = b"g"
+_PROGRESS = b"p"
 
 
 def _new_socket() -> socket.socket:
@@ -54,6 +55,8 @@ class HostLink(MemberLink):
         super().__init__(rank, ranks, wait)
         self._links: dict[int, socket.socket] = {}
         self._lifelines: dict[int, socket.socket] = {}
+        self._departed: set[int] = set()  # they have said goodbye
+        self._progress_at = 0.0  # of any other rank
         job = repr((os.getuid(), ranks, *map(os.environ.get, _OF_THE_JOB)))
         address = f"\0papilio-host-{hashlib.sha256(job.encode()).hexdigest()[:32]}"
         try:
@@ -63,11 +66,13 @@ class HostLink(MemberLink):
                 f"papilio: rank {rank} has waited {wait:g} s for ranks {ranks}; call host_mesh() "
                 "on all of them, and restart them together"
             ) from None
+        for lifeline in self._lifelines.values():
+            lifeline.setblocking(False)
         self.token = self.gather("the start", secrets.token_hex(16))[0]  # names these processes
         atexit.register(self._say_goodbye)
         os.register_at_fork(after_in_child=self._forget)
         if self._links:
-            threading.Thread(target=self._watch, name="papilio-host", daemon=True).start()
+            _supervisor.add(self._look)
 
     def _accept(self, address: str, deadline: float) -> None:
         with _new_socket() as listener:
@@ -104,6 +109,7 @@ class HostLink(MemberLink):
                 if other < self._rank:
                     _send(link, rows)
                     rows = []
+                self._await_message(link, limit)
                 rows += _receive(link)
             for link in self._links.values() if self._rank == self.ranks[0] else ():
                 _send(link, rows)
@@ -113,21 +119,43 @@ class HostLink(MemberLink):
             raise PeerFailed(self._explain(f"rank {other} has ended")) from None
         return rows
 
-    def _watch(self) -> None:
-        with selectors.DefaultSelector() as selector:
-            for rank, lifeline in self._lifelines.items():
-                selector.register(lifeline, selectors.EVENT_READ, rank)
-            while selector.get_map():
-                for key, _ in selector.select():
-                    selector.unregister(key.fileobj)
-                    if self._lifelines[key.data].recv(_LARGEST) != _GOODBYE:
-                        self._exit_without(key.data)
+    def _await_message(self, link: socket.socket, limit: float) -> None:
+        began = time.monotonic()
+        poller = select.poll()
+        poller.register(link, select.POLLIN)
+        while not poller.poll(1000 * min(limit, _supervisor.LOOK)):
+            if time.monotonic() > max(began, self._progress_at) + limit:
+                raise TimeoutError
+
+    def _find_lost(self) -> int | None:
+        for rank in self._lifelines.keys() - self._departed:
+            try:
+                news = self._lifelines[rank].recv(_LARGEST)
+            except BlockingIOError:
+                continue
+            except OSError:
+                return rank
+            if not news:
+                return rank
+            if _GOODBYE in news:
+                self._departed.add(rank)
+            else:
+                self._progress_at = time.monotonic()
+                self._tell(_PROGRESS, except_for=rank)
+        return None
+
+    def _show_progress(self) -> None:
+        self._tell(_PROGRESS)
 
     def _say_goodbye(self) -> None:
         if not has_script_failed():
-            for lifeline in self._lifelines.values():
+            self._tell(_GOODBYE)
+
+    def _tell(self, news: bytes, except_for: int | None = None) -> None:
+        for rank, lifeline in self._lifelines.items():
+            if rank != except_for:
                 with contextlib.suppress(OSError):
-                    lifeline.send(_GOODBYE)
+                    lifeline.send(news)
 
     def _forget(self) -> None:
         """A data loader's worker would keep the sockets open after this process has died."""

@@ -8,10 +8,10 @@ import abc
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
+from papilio._backend.runtime import _progress
 from papilio._errors import PeerFailed
-from papilio._job.replicas.guard import exit_now
 
 _GRACE = 3.0  # seconds in which this process can end by itself, with a better message
 
@@ -24,9 +24,20 @@ def has_script_failed() -> bool:
 class MemberLink(abc.ABC):
     def __init__(self, rank: int, ranks: list[int], limit: float) -> None:
         self.ranks = sorted(ranks)
-        self.limit = limit  # seconds that gather() waits
+        self.limit = limit  # seconds that gather() waits for a rank without progress
         self.is_finished: Callable[[], bool] = lambda: False  # it may be saving the model
         self._rank = rank
+        self._mark = _progress.latest()
+        self._lost: int | None = None
+        self._lost_at = 0.0
+
+    @abc.abstractmethod
+    def _find_lost(self) -> int | None:
+        """Returns a rank that has failed. The supervisor's thread calls it."""
+
+    @abc.abstractmethod
+    def _show_progress(self) -> None:
+        """Makes the other ranks wait anew. The supervisor's thread calls it."""
 
     @abc.abstractmethod
     def _exchange(self, what: str, value: Any, limit: float) -> list:
@@ -46,9 +57,14 @@ class MemberLink(abc.ABC):
             "a sharded model and must restart together, as with `papilio run --restarts K`"
         )
 
-    def _exit_without(self, lost: int) -> NoReturn:
-        """Call it on another thread, because a collective of NCCL would wait for a dead rank."""
-        time.sleep(_GRACE)
-        while self.is_finished():
-            time.sleep(_GRACE)
-        exit_now(self._explain(f"rank {lost} has ended"))
+    def _look(self) -> str | None:
+        """A check for the supervisor, because a collective of NCCL would wait for a dead rank."""
+        if self._lost is not None:
+            is_due = time.monotonic() - self._lost_at > _GRACE and not self.is_finished()
+            return self._explain(f"rank {self._lost} has ended") if is_due else None
+        self._lost = self._find_lost()
+        self._lost_at = time.monotonic()
+        if self._mark != (mark := _progress.latest()):
+            self._mark = mark
+            self._show_progress()
+        return None

@@ -99,8 +99,22 @@ class DiLoCoLoops:
             self.rejoin()
 
     def _end_step(self) -> None:
+        if not self._loop.counts:
+            self._job.goodput.discard_step()
+        self._job.book_step(self._training.excluded)
         self._training.on_local_step()
+        if self._loop.running and self._member.host.any(self._job.termination.is_requested):
+            self._terminate()
         self._handle(self._member.after_step())
+
+    def _terminate(self) -> NoReturn:
+        """Members are at different steps, so each one that leaves has the job save."""
+        job = self._job
+        saves = job.checkpoints is not None
+        has_counted = not job.is_miner and self._member.hand_in(saves) != Outcome.OUTSIDE
+        outcome = "its steps have counted" if has_counted else "its last steps do not count"
+        self._membership.say(f"leaves after step {self._replica.step} (SIGTERM); {outcome}")
+        job.termination.exit()
 
     def _settle(self, stops: bool = False, finishes: bool = False) -> None:
         while not self._replica.settled:
@@ -111,6 +125,7 @@ class DiLoCoLoops:
             self._handle(self._member.wait(Waits.FOR_END))
 
     def _finish(self, loop: str) -> None:
+        self._job.hangs.on_loop_end()
         self._member.role.finish(loop)
         self._finished = self._loop.in_place = True
 
@@ -166,8 +181,10 @@ class DiLoCoLoops:
             )
         if not self._loop.running or self._loop.running == ["epochs"]:
             self._settle()  # the previous loop may have ended with `break`
-        with self._loop.run(kind):
+        with self._loop.run(kind), contextlib.ExitStack() as stack:
             if len(self._loop.running) == 1:
+                stack.enter_context(self._job.termination.caught())
+                stack.callback(self._job.hangs.on_loop_end)
                 self._training.prepare(before_step=True)
                 self._job.definition.begin_loop(name)
                 self._training.update_hooks()

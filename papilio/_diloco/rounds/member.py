@@ -154,7 +154,22 @@ class Member:
         self._hurries = False
         return outcome
 
+    def hand_in(self, saves: bool) -> Outcome:
+        """Returns once a round has all progress of this member, and any checkpoint has too."""
+        handoff = self.handoff
+        outcome = Outcome.RUNNING
+        handoff.want_save(saves)
+        while not outcome and self.host.any(handoff.steps or handoff.saves or not handoff.free):
+            if handoff.steps:  # the latest save was that of an earlier round
+                handoff.want_save(saves)
+            self._hurries = bool(handoff.steps or handoff.saves or handoff.offer)
+            if not (outcome := self._exchange()):
+                self._sleep()
+        self._hurries = False
+        return outcome
+
     def _sleep(self) -> None:
+        self._job.hangs.on_step()
         with self.handoff.changed:
             self.handoff.changed.wait(_POLL)
 

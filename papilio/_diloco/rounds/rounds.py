@@ -76,7 +76,7 @@ class Rounds(threading.Thread):
         self._membership.expel(table.miners & table.everyone.keys())  # they were admitted too late
         if self._membership.joined:
             self._miners.attend(meeting)
-        if not self._membership.joined or (meeting.anybody.waits and self._hangs()):
+        if not self._membership.joined or self._hangs(meeting):
             return Outcome.OUTSIDE
         if meeting.exit:
             return meeting.exit
@@ -113,12 +113,15 @@ class Rounds(threading.Thread):
         stays = self._job.admit(self._place) and self._membership.joined
         return Outcome.RUNNING if stays else Outcome.OUTSIDE
 
-    def _hangs(self) -> bool:
+    def _hangs(self, meeting: Meeting) -> bool:
         limit = self._training.busy_limit
-        if hangs := time.monotonic() - self._handoff.seen > limit:
+        idle = time.monotonic() - max(self._handoff.seen, self._job.hangs.advanced_at)
+        # Another validator must be at work, or the job's state could leave with this one.
+        is_replaceable = self._job.hangs.is_stalled and meeting.anybody.due
+        if hangs := idle > limit and bool(meeting.anybody.waits or is_replaceable):
             self._membership.say(
-                f"this rank has finished no step for {limit:g} s while others wait, so it leaves "
-                "the job until it does (see busy_timeout)"
+                f"this rank has made no progress for {limit:g} s, so it leaves the job until it "
+                "does (see busy_timeout)"
             )
             self._membership.withdraw()
         return hangs

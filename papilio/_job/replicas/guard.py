@@ -5,17 +5,13 @@ blocked rank still responds, so the other replicas would wait for it until ``bus
 """
 
 import contextlib
-import os
-import threading
-from collections.abc import Callable
-from typing import NoReturn
+from collections.abc import Callable, Iterator
 
 from papilio._backend.group.group import Group
-from papilio._log import logger
-from papilio._membership.discovery.discovery import connect
+from papilio._backend.runtime import _supervisor
+from papilio._membership.discovery.discovery import Discovery, connect
 from papilio._membership.membership import Membership
 
-LOOK = 0.25  # seconds between looks
 _GRACE = 4  # looks, in which the training thread can raise an ordinary exception
 _PING = 1.0  # seconds between the messages of an idle rank
 _PRESENT = ("self", "live", "blacklisted", "joining")
@@ -29,35 +25,34 @@ def drop_out_message(rank: int, replica: list[int], why: str) -> str:
     )
 
 
-def exit_now(message: str) -> NoReturn:
-    with contextlib.suppress(OSError, ValueError):
-        logger.error(message)
-    os._exit(1)
-
-
-class Guard(threading.Thread):
+class Guard:
     def __init__(self, membership: Membership, spanning: Callable[[], list[Group]]) -> None:
         """``spanning`` returns the other groups in which other replicas may wait for this rank."""
-        super().__init__(name="papilio-replica", daemon=True)
         self.armed = membership.was_member
         self._membership = membership
         self._replica = membership.layout.replica_of[membership.rank]
         self._spanning = spanning
         self.has_released = False  # the replica is then broken, even if the silent rank resumes
-        self._discovery = connect(membership.group)
+        self._discovery: Discovery | None = connect(membership.group)
         self._patience = membership.group.option("patience")
         self._looks = 0  # in a row that found the replica broken
-        self._ended = threading.Event()
+        self._idle_groups: list[Group] = []  # in which no other replica may be ahead
 
-    def run(self) -> None:
-        while not self._ended.wait(LOOK) and not self._membership.group.is_shut_down:
-            with contextlib.suppress(RuntimeError):  # the group is changing its members
-                self._look()
-        del self._discovery  # closes the connection
+    def start(self) -> None:
+        _supervisor.add(self._look)
 
     def stop(self) -> None:
-        self._ended.set()
-        self.join(2.0)
+        _supervisor.remove(self._look)
+        self._discovery = None  # closes the connection
+
+    @contextlib.contextmanager
+    def saving(self, averaging: list[Group]) -> Iterator[None]:
+        """While this rank waits in job.save(), another replica's next average is a deadlock."""
+        self._idle_groups = averaging
+        try:
+            yield
+        finally:
+            self._idle_groups = []
 
     def explain_failure(self) -> None:
         """The error of a shard collective does not say that a restart is the remedy."""
@@ -77,8 +72,18 @@ class Guard(threading.Thread):
             for peer in self._membership.group.peers()
         }
 
-    def _look(self) -> None:
+    def _look(self) -> str | None:
         membership = self._membership
+        if membership.group.is_shut_down:
+            self.stop()
+            return None
+        idle = self._idle_groups
+        if any(group.is_awaited() for group in idle) and idle is self._idle_groups:
+            return (
+                f"papilio: rank {membership.rank} exits, because it has called job.save() while "
+                "another replica has begun the next step. Call job.save() at the same step on all "
+                "ranks; after a signal, call job.request_exit() instead"
+            )
         states = self._states() if self.armed and membership.rank in membership.members else {}
         present = [rank for rank, state in states.items() if state in _PRESENT]
         lost = [rank for rank in self._replica if rank not in present]
@@ -88,7 +93,8 @@ class Guard(threading.Thread):
             if states[rank] == "silent":
                 self._release_others(rank)
             elif states[rank] != "left" or self._has_failed(rank):
-                exit_now(drop_out_message(membership.rank, self._replica, f"rank {rank} is lost"))
+                return drop_out_message(membership.rank, self._replica, f"rank {rank} is lost")
+        return None
 
     def _release_others(self, silent: int) -> None:
         """The others can then end their backward pass and evict the silent rank. This process
@@ -101,5 +107,7 @@ class Guard(threading.Thread):
 
     def _has_failed(self, rank: int) -> bool:
         """A rank leaves the group both after an exception and at the end of its script."""
-        waited = (self._looks - _GRACE) * LOOK
-        return waited > self._patience and rank not in self._discovery.finished()
+        discovery = self._discovery
+        if discovery is None or (self._looks - _GRACE) * _supervisor.LOOK <= self._patience:
+            return False
+        return rank not in discovery.finished()

@@ -9,7 +9,6 @@ layout in the store.
 
 import contextlib
 import functools
-import threading
 import time
 import zlib
 
@@ -21,6 +20,7 @@ from papilio._backend.group import signed
 from papilio._backend.group.grid import Grid
 from papilio._backend.group.group import Group
 from papilio._backend.group.layout import Layout
+from papilio._backend.runtime import _supervisor
 from papilio._errors import DeadlineExceeded, QuorumLost
 from papilio._job.replicas import guard
 from papilio._membership import membership
@@ -44,7 +44,7 @@ class _Meeting:
         self._next_count = 0.0
         self.records = self._await_all(wait)
         self.identity = zlib.crc32(repr(self.records).encode())
-        threading.Thread(target=self._watch, name="papilio-restart", daemon=True).start()
+        _supervisor.add(self._look)
 
     def _registered(self, attempt: int) -> dict[int, str]:
         read = functools.partial(signed.read, self._world, self._store)
@@ -102,15 +102,15 @@ class _Meeting:
                 "whole job again"
             )
 
-    def _watch(self) -> None:
+    def _look(self) -> str | None:
         """Until it has joined, this rank may be blocked by a process that has died again."""
-        while self._world.generation == 0 and not self._world.is_shut_down:
-            with contextlib.suppress(RuntimeError):
-                if newer := list(self._registered(self._attempt + 1)):
-                    why = f"rank {newer[0]} was restarted again"
-                    guard.exit_now(guard.drop_out_message(self._rank, self._ranks, why))
-            time.sleep(guard.LOOK)
-        del self._store, self._world
+        if self._world.generation or self._world.is_shut_down:
+            _supervisor.remove(self._look)
+            del self._store, self._world
+        elif newer := list(self._registered(self._attempt + 1)):
+            why = f"rank {newer[0]} was restarted again"
+            return guard.drop_out_message(self._rank, self._ranks, why)
+        return None
 
 
 def _meet(world: Group, ranks: list[int], wait: float) -> _Meeting:

@@ -39,6 +39,7 @@ from papilio._job.audits import accounts
 from papilio._job.job import Job
 from papilio._job.settings import Settings
 from papilio._job.transfer import sync
+from papilio._job.upkeep import termination
 from papilio._ledger import ledger
 from papilio._ledger.chain import Chain
 from papilio._membership.discovery import start
@@ -169,6 +170,7 @@ class Process(virtual_time.Host):
         self._speed = 0.3 if rank == plan.anchor else draw.choice((0.3, 0.4, 0.6))
         self._faults = {} if safe else {draw.randrange(1, 90): draw.random() for _ in range(2)}
         self._moments = 0
+        self._job = None
         world.scheduler.spawn(self, self._main)
 
     def on_collective(self, before):
@@ -177,6 +179,9 @@ class Process(virtual_time.Host):
         if (draw := self._faults.get(self._moments)) is None:
             return
         world = self.world
+        if draw < 0.1 and self._job and not self.lies:
+            world.note("signals", f"{self.record} gets SIGTERM")
+            return self._job.request_exit()
         if draw < 0.4:
             world.note("deaths", f"{self.record} dies")
             self._end()
@@ -205,6 +210,10 @@ class Process(virtual_time.Host):
             if not world.over:
                 self._train()
         except (Exception, SystemExit) as error:
+            if getattr(error, "code", None) == termination.EXIT_STATUS:
+                world.note("departures", f"{self.record} has left")
+                world.start(self.rank, world.random.random())
+                return self._end()
             too_late = world.over and isinstance(error, SystemExit | Evicted | QuorumLost)
             world.note("errors", f"{self.record} ends with {traceback.format_exc(limit=-6)}")
             world.require(too_late or self.lies, "%s has failed with %r", self.record, error)
@@ -242,6 +251,7 @@ class Process(virtual_time.Host):
     def _train(self):
         world, plan = self.world, self.world.plan
         job, training, replica = self._attach()
+        self._job = job
         weights, (optimizer,) = replica.weights, replica.optimizers
         batch = plan.batch if plan.ledger or not plan.unequal else 1 + self.rank % 3
         loader = (fake_state.Dataset, fake_state.Shards)[plan.samples % 2](plan.samples, batch)

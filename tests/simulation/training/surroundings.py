@@ -15,6 +15,8 @@ import virtual_time
 from papilio import _native
 from papilio._backend.group import view
 from papilio._job.data import order, shards
+from papilio._job.upkeep.hangs import HangWatch
+from papilio._job.upkeep.termination import Termination
 from papilio._membership.invitations.folder import JobFolder
 from papilio._membership.links import link_discovery, mail
 
@@ -51,6 +53,9 @@ def replaced(more):
         (order, "source_of", lambda loader, *_, **__: loader),
         (order, "shards_of", lambda loader, **_: hasattr(loader, "count") and loader),
         (shards, "copy_of", list),
+        (HangWatch, "start", lambda _: None),
+        (HangWatch, "close", lambda _: None),
+        (Termination, "caught", contextlib.nullcontext),
         *everywhere("time", time, virtual_time.time),
         *everywhere("threading", threading, virtual_time.threading),
         *everywhere("JobFolder", JobFolder, _EmptyFolder),

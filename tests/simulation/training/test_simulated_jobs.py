@@ -29,6 +29,7 @@ with simulated_job.fakes():
     assert counts["jobs"] == len(seeds)
     for event in ("deaths", "evictions", "lies", "joins", "rounds", "lines of ledgers"):
         assert counts[event] > len(seeds) / 2, event
+    assert counts["departures"] > len(seeds) / 20
 
 
 def test_the_simulation_notices_each_disabled_rule():

@@ -169,7 +169,12 @@ class Thread:
 
 
 threading = types.SimpleNamespace(
-    Event=Event, Condition=Condition, Lock=Condition, RLock=Condition, Thread=Thread
+    Event=Event,
+    Condition=Condition,
+    Lock=Condition,
+    RLock=Condition,
+    Thread=Thread,
+    current_thread=greenlet.getcurrent,
 )
 time = types.SimpleNamespace(
     monotonic=now,

@@ -1,0 +1,61 @@
+"""Turns SIGTERM into a request to leave the job at the end of a step."""
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from typing import NoReturn
+
+EXIT_STATUS = 128 + signal.SIGTERM
+
+
+def _die() -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGTERM)
+    os._exit(EXIT_STATUS)  # the first process of a container ignores that signal
+
+
+class Termination:
+    def __init__(self, is_joined: Callable[[], bool]) -> None:
+        self.is_requested = False
+        self.has_left = False
+        self.close_job: Callable[[], None] = lambda: None
+        self._is_joined = is_joined
+
+    def __call__(self, *_: object) -> None:
+        """The handler. A repeated signal is normal, because schedulers and launchers both send."""
+        if not (self.is_requested or self._is_joined()):
+            _die()  # this rank has nothing to save
+        self.is_requested = True
+
+    @contextlib.contextmanager
+    def caught(self) -> Iterator[None]:
+        """A handler of the script has precedence, whether it is installed earlier or later."""
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            with contextlib.suppress(ValueError):  # only the main thread may install one
+                signal.signal(signal.SIGTERM, self)
+        try:
+            yield
+        finally:
+            if not sys.is_finalizing():
+                self.release()
+
+    def release(self) -> None:
+        if signal.getsignal(signal.SIGTERM) is self and not self.is_requested:
+            with contextlib.suppress(ValueError):
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    def exit(self) -> NoReturn:
+        self.is_requested = True
+        self.has_left = True
+        self.close_job()
+        raise SystemExit(EXIT_STATUS)
+
+
+def _after_fork() -> None:
+    if isinstance(signal.getsignal(signal.SIGTERM), Termination):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+os.register_at_fork(after_in_child=_after_fork)
