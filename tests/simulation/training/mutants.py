@@ -8,6 +8,7 @@ import textwrap
 
 import mined_job
 import simulated_job
+import unfreezing_job
 from mined_plan import Ending, Event, Loss, plan_of, plan_with_convictions
 
 # The function, the text that is replaced, its replacement, and what the simulation must report.
@@ -194,3 +195,11 @@ def jobs_with_and_without_forfeits():
         if without["samples without honest work"]:
             return mined_job.run_job(seed, plan=plan_with_convictions()), without
     return None
+
+
+def unfreezings_with_and_without_growth(seeds):
+    """Returns the failures of jobs whose norm limit follows an unfreezing, and of the others."""
+    with simulated_job.fakes():
+        with _disabled("_job.checks.judge:Judge.follow_unfreezing", "trained > 0", "trained < 0"):
+            without = unfreezing_job.simulate(seeds)
+        return unfreezing_job.simulate(seeds), without
