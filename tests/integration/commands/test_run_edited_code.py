@@ -1,7 +1,9 @@
 """`papilio run` restarts a rank with the Python files with which the job began."""
 
+import runpy
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
@@ -18,13 +20,35 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 """
 
 
+def launch(folder, launcher, flags=()):
+    (folder / "losses").mkdir()
+    (folder / "losses/target.py").write_text("VALUE = 1\n")
+    (folder / "train.py").write_text(SCRIPT)
+    command = [sys.executable, *launcher, "-n1", "--restarts=1", *flags, "train.py"]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
+
+
+def require_first_code(done):
+    assert done.stdout.splitlines() == ["[rank 0] script 1, target 1"] * 2, done.stderr
+
+
 @pytest.mark.parametrize("flags", [[], pytest.param(["--spares=1"], marks=pytest.mark.nightly)])
 def test_edits_do_not_reach_a_restarted_rank(tmp_path, flags):
-    (tmp_path / "losses").mkdir()
-    (tmp_path / "losses/target.py").write_text("VALUE = 1\n")
-    (tmp_path / "train.py").write_text(SCRIPT)
-    command = [sys.executable, "-m", "papilio.run", "-n1", "--restarts=1", *flags, "train.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
-    assert done.stdout.splitlines() == ["[rank 0] script 1, target 1"] * 2, done.stderr
+    done = launch(tmp_path, ["-m", "papilio.run"], flags)
+    require_first_code(done)
     assert "train.py, losses/target.py changed since the job began" in done.stderr
     assert (tmp_path / "losses/target.py").read_text() == "VALUE = 22\n"
+
+
+@pytest.mark.nightly
+def test_the_program_fails_without_the_invariant(tmp_path):
+    """The mutants of the ranks' invariants are in test_generated_hazards.py."""
+    done = launch(tmp_path, [__file__])
+    with pytest.raises(AssertionError):
+        require_first_code(done)
+    assert done.stdout.splitlines()[1] == "[rank 0] script 22, target 22"
+
+
+if __name__ == "__main__":  # the mutant's launcher
+    with mock.patch("papilio._launch.first_code.FirstCode.variables", lambda _: {}):
+        runpy.run_module("papilio.run", run_name="__main__")
