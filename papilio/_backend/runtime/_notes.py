@@ -28,9 +28,18 @@ class Note(enum.Enum):
     PAUSED = "paused"  # it waits for the launcher; see _step_table.py
 
 
+def _words() -> list[str]:
+    return [*os.environ.get(VARIABLE, "").split(), "", "", ""]
+
+
+def record_path() -> str:
+    """Names this process's record (_heartbeat.py). It is empty without a launcher."""
+    return _words()[2]
+
+
 def tell(note: Note) -> None:
     """Does nothing in a process that ``papilio run`` has not started."""
-    name, _, token = os.environ.get(VARIABLE, "").partition(" ")
+    name, token = _words()[:2]
     if token:
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link:
             link.settimeout(_SEND_LIMIT)
@@ -61,10 +70,10 @@ class Inbox(socket.socket):
         self.bind(f"\0{self._name}")
         self.setblocking(False)
 
-    def variables_for(self, rank: int) -> dict[str, str]:
+    def variables_for(self, rank: int, record: str = "") -> dict[str, str]:
         """Call it for each new process. Notes of the rank's earlier processes are then ignored."""
         self._tokens[rank] = secrets.token_hex(16)
-        return {VARIABLE: f"{self._name} {self._tokens[rank]}"}
+        return {VARIABLE: f"{self._name} {self._tokens[rank]} {record}"}
 
     def take(self) -> Iterator[tuple[int, Note]]:
         senders = {token: rank for rank, token in self._tokens.items()}

@@ -1,0 +1,86 @@
+"""Shows ``papilio run`` that this process can still run Python, and how far its work has come.
+
+The supervisor's thread cannot end a process that is stopped, or in which another thread keeps the
+GIL. The launcher does that. Without a launcher, the functions here do nothing.
+"""
+
+import atexit
+import contextlib
+import ctypes
+import faulthandler
+import functools
+import math
+import mmap
+import os
+import signal
+
+from papilio._backend.runtime import _notes, _progress, _supervisor
+
+DUMP_SIGNAL = signal.SIGRTMIN + 9  # scripts and schedulers use SIGUSR1 and SIGUSR2
+
+
+class Record(ctypes.Structure):
+    """The memory that one process shares with its launcher. Times are in seconds."""
+
+    _fields_ = (
+        # The rank writes these.
+        ("pid", ctypes.c_int64),  # of the process that beats, which handles DUMP_SIGNAL
+        ("beats", ctypes.c_int64),
+        ("saved", ctypes.c_int64),  # changes while a save advances
+        ("limit", ctypes.c_double),  # on its silence; 0 if the script is unmodified
+        ("timeout", ctypes.c_double),  # the longest of its process groups
+        ("awaited_timeout", ctypes.c_double),  # of the collective that lacks this rank, or 0
+        ("collectives", ctypes.c_int64),  # that it had completed when it was last awaited
+        # The launcher writes these.
+        ("generation", ctypes.c_int64),  # with which this node holds its place
+        ("store", ctypes.c_char * 320),  # "HOST PORT" once the store has moved
+    )
+
+    @classmethod
+    def of(cls, descriptor: int) -> "Record":
+        return cls.from_buffer(mmap.mmap(descriptor, ctypes.sizeof(cls)))
+
+
+@functools.cache
+def record() -> Record | None:
+    with contextlib.suppress(OSError, ValueError), open(_notes.record_path(), "r+b") as file:
+        return Record.of(file.fileno())
+    return None
+
+
+def start() -> Record | None:
+    """Returns None in a process that a rank has started, which must not beat in its place."""
+    shared = record()
+    if shared is None or shared.pid == os.getpid():
+        return shared
+    if shared.pid and os.path.exists(f"/proc/{shared.pid}"):
+        return None
+
+    def beat() -> None:
+        shared.beats += 1
+        mark = _progress.latest()
+        if "checkpoint" in mark.activity:
+            shared.saved = mark.number
+
+    def stop() -> None:
+        _supervisor.remove(beat)
+        if shared.pid == os.getpid():
+            shared.pid = 0
+
+    faulthandler.register(DUMP_SIGNAL, file=2)
+    shared.pid = os.getpid()
+    _supervisor.add(beat)
+    atexit.register(stop)
+    return shared
+
+
+def begin(limit_seconds: float) -> None:
+    """The launcher kills this process once it has been silent for so long. The last call counts."""
+    if shared := start():
+        shared.limit = limit_seconds or math.inf
+
+
+def end() -> None:
+    """Lifts the limit."""
+    if (shared := record()) and shared.pid == os.getpid():
+        shared.limit = math.inf
