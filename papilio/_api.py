@@ -153,6 +153,7 @@ def stats(group=None) -> dict:
 
     These gauges hold current values:
 
+    - ``evicted``: 1 from the moment at which the others have evicted this rank, until it rejoins.
     - ``goodput.share``: The share of ``goodput.seconds`` that went to training.
     - ``views``, ``view_change_under_way``: The view number, and 1 during a membership change.
     - ``rounds_open``, ``messages_open``, ``sends_open``: Unfinished rounds, point-to-point

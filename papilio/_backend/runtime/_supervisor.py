@@ -11,6 +11,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from types import FrameType
 from typing import NoReturn
 
 from papilio._log import logger
@@ -21,12 +22,17 @@ LOOK = 0.25  # seconds between two calls of a check
 Check = Callable[[], str | None]
 
 
+def _format(innermost: FrameType) -> str:
+    calls = traceback.extract_stack(innermost)
+    return "".join(traceback.format_list([c for c in calls if c.filename != threading.__file__]))
+
+
 def stacks() -> str:
     """Formats the Python stacks of the other threads, with that of the main thread last."""
     frames = sys._current_frames()
     threads = sorted(threading.enumerate(), key=lambda thread: thread is threading.main_thread())
     return "".join(
-        f"Thread {thread.name}:\n{''.join(traceback.format_stack(frames[thread.ident]))}"
+        f"Thread {thread.name}:\n{_format(frames[thread.ident])}"
         for thread in threads
         if thread.ident in frames and thread is not threading.current_thread()
     ).rstrip()

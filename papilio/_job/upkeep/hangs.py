@@ -127,11 +127,17 @@ class HangWatch:
         membership = self._membership
         # The first steps of a process also fill its caches and its shuffle buffers.
         limit = self._limit if membership.was_member else max(self._limit, self._wait)
-        is_outside = not (self._group.is_member or self.is_client())
-        is_outside |= any(group.is_evicted for group in self.averaging_groups())
+        is_outside = self._standstill.seconds > self._patience / 2 and self._is_outside()
         # An evicted rank of a replica cannot return without a restart, so waiting gains nothing.
         grace = _EVICTION * self._patience if membership.layout.sharded else limit
         return self._standstill.look(elapsed, is_outside, limit, grace)
+
+    def _is_outside(self) -> bool:
+        """A group counts as evicted only after its next call, but its engine knows at once."""
+        if self.is_client():
+            return False
+        groups = (self._group, *self.averaging_groups())
+        return any(not group.is_member or group.stats().get("evicted") for group in groups)
 
     def _describe(self) -> str:
         return (
