@@ -153,8 +153,10 @@ class Loop:
         # After an epoch's last batch, the save waits for the end of the epoch's body. A job that
         # resumed in between would run an epoch without batches.
         order = self._order if self.running[0] != "steps" else None
+        if self.between_steps:
+            self.saver.review()
         if self.between_steps and self.saver.due and not (order and order.exhausted()):
-            self.saver.save_or_log()
+            self.saver.save_or_log(waits=False)
 
     def save(self, untrained: DataPosition | None = None) -> pathlib.Path | None:
         """A job resumes at the beginning of an iteration, so this picks the nearer one.

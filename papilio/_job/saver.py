@@ -4,8 +4,12 @@ import pathlib
 from collections.abc import Callable
 
 from papilio._errors import CheckpointError
+from papilio._job.checkpoints.checkpoints import Checkpoints
 from papilio._job.job import Job
 from papilio._state.records import Position
+
+# Of busy_timeout. A rank gives up a write that hangs before the others give up that rank.
+_STALL = 0.8
 
 
 class Saver:
@@ -22,29 +26,53 @@ class Saver:
             return False
         return position.step // every > position.saved_step // every
 
-    def save(self, position: Position, early: bool = False) -> pathlib.Path | None:
-        """``early``: the iteration that ``position`` counts as finished is still running."""
-        if self._job.checkpoints is None:
+    def save(
+        self, position: Position, early: bool = False, waits: bool = True
+    ) -> pathlib.Path | None:
+        """``early``: the iteration that ``position`` counts as finished is still running.
+
+        Unless a validator ``waits``, the write may continue in the background.
+        """
+        if (checkpoints := self._job.checkpoints) is None:
             raise ValueError("papilio: job.save() needs attach(..., checkpoint=FOLDER)")
-        self._equalize()
-        try:
-            path = self.write(position)
-        finally:
-            self._job.on_pause()
-        self._saved = self._fingerprint() if early and path else None
+        with self._job.goodput.spending("saving"):
+            self._equalize()
+            try:
+                path = self._write(checkpoints, position, waits)
+            finally:
+                self._job.on_pause()
+            self._saved = self._fingerprint() if early and path else None
         return path
 
     def write(self, position: Position) -> pathlib.Path | None:
-        """The replicas must be equal."""
+        """Returns when that position has a complete checkpoint. The replicas must be equal."""
+        if (checkpoints := self._job.checkpoints) is None:
+            return None
+        with self._job.goodput.spending("saving"):
+            path = checkpoints.review(waits=True)
+            if path and self._job.position.saved == [position.step, position.epoch]:
+                return path
+            return self._write(checkpoints, position, waits=True)
+
+    def _write(
+        self, checkpoints: Checkpoints, position: Position, waits: bool
+    ) -> pathlib.Path | None:
         job = self._job
         with job.replica.saving(writes=job.group.rank not in job.group.miners()):
-            return job.checkpoints.save(position) if job.checkpoints else None
+            return checkpoints.save(position, None if waits else _STALL * job.settings.busy_timeout)
 
-    def save_or_log(self) -> None:
+    def save_or_log(self, waits: bool = True) -> None:
         try:
-            self.save(self._job.position)
+            self.save(self._job.position, waits=waits)
         except CheckpointError as error:
             self._job.membership.say(f"{str(error).removeprefix('papilio: ')}. Training continues")
+
+    def review(self) -> None:
+        """A collective, once per step, while a checkpoint is being written in the background."""
+        job = self._job
+        position = job.position
+        if job.checkpoints and position.pending and position.reviewed_step != position.step:
+            job.checkpoints.review(waits=False)
 
     def _fingerprint(self) -> tuple:
         replica = self._job.replica

@@ -71,6 +71,21 @@ def held(tensor: Any) -> list[slice]:
     return spans
 
 
+def is_box(tensor: Any) -> bool:
+    try:
+        held(tensor)
+    except ValueError:
+        return False
+    return True
+
+
+def part_of(whole: torch.Tensor, tensor: Any) -> torch.Tensor:
+    """Selects what this rank holds of a DTensor from all of its values."""
+    for dim in range(whole.ndim):
+        whole = whole.index_select(dim, _indices(tensor, dim))
+    return whole
+
+
 def describe(tensor: Any) -> str:
     return (
         f"the placements {tensor.placements} on a mesh of shape {tuple(tensor.device_mesh.shape)}"

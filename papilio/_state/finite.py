@@ -67,6 +67,8 @@ def stopped(rank: int, position: Position, cause: str) -> Diverged:
     kept = "The job has no checkpoint"
     if position.last_good:
         kept = f"The last good checkpoint is {position.last_good}"
+    if position.pending:
+        kept += f", unless the write of {position.pending} succeeds"
     error = Diverged(
         f"papilio: rank {rank} stops at step {position.step}, because {cause}. {kept}. Check the "
         "data, the precision and the learning rate, or go back to an earlier checkpoint and skip "

@@ -5,6 +5,7 @@ from typing import Any
 
 Mark = tuple[int, bytes]  # a place in a stream, and the state from which a reader continues there
 DataPosition = tuple[int, int, tuple[int, ...]]
+SAVE_NOW = -1
 
 
 class Record:
@@ -39,9 +40,12 @@ class Position(Record):
     job: str = ""  # the id that checkpoints carry
     run: str = ""  # the id of the time since the job's last start
     lineage: dict[str, int] = dataclasses.field(default_factory=dict)  # see lineage.py
-    saved_step: int = 0  # of the latest attempt to save
+    saved_step: int = 0  # of the latest attempt to save; SAVE_NOW makes a blocking one due
     saved: list[int] | None = None  # the newest checkpoint's step and epoch, unless more changed
     last_good: str = ""  # the name of the checkpoint that this run has written or read last
+    pending: str = ""  # the name of the checkpoint that is being written in the background
+    writers: list[int] = dataclasses.field(default_factory=list)  # the first ranks of its replicas
+    reviewed_step: int = 0  # at which the members last asked them
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section

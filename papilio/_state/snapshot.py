@@ -11,14 +11,18 @@ import json
 import math
 import zlib
 from collections.abc import Iterator, Mapping
+from threading import current_thread, main_thread
 from typing import Any
 
 import torch
 
 from papilio import _native
 from papilio._backend.group.grid import Grid
+from papilio._backend.runtime import _progress
 from papilio._state import dtensors, layouts, tree
 from papilio._state.checksum import bytes_of, checksum
+
+_LARGE = 1 << 16  # elements
 
 
 def _offsets(tensors: list[torch.Tensor]) -> list[int]:
@@ -52,6 +56,14 @@ def _read(tensors: list[torch.Tensor], offsets: list[int], start: int, stop: int
     for data, place in _overlaps(tensors, offsets, start, stop):
         piece[place].copy_(data)
     return piece
+
+
+def _with_progress(tensors: list[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """The training does not wait for what other threads compute."""
+    for tensor in tensors:
+        yield tensor
+        if tensor.numel() >= _LARGE and current_thread() is main_thread():
+            _progress.advance("comparing the state")
 
 
 class Snapshot:
@@ -113,7 +125,7 @@ class Snapshot:
 
     def digest(self) -> int:
         """52 bits, exact in a float64, that differ when a tensor, a name or a value does."""
-        return self._digest_with(checksum(self.tensors))
+        return self._digest_with(checksum(_with_progress(self.tensors)))
 
     def stored_digest(self) -> int:
         """Like ``digest()``, but checkpoints hold it, so its value must never change."""

@@ -8,7 +8,7 @@ import signal
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
+import torch.distributed.checkpoint
 from cluster import Cluster, RankDied, Zygote, wait_until
 from scripts import compute
 from torch import nn
@@ -18,6 +18,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils import data
 
 import papilio
+from papilio._job.checkpoints.draft import Draft
 
 SAMPLES = 61
 
@@ -177,7 +178,7 @@ def save_or_resume(
     local = [counter] if counts else []
     job = papilio.attach(model, optimizer, replicas=replicas, local=local, checkpoint=folder)
     if dist.get_rank() == victim:
-        dcp.FileSystemWriter.write_data = lambda *_: fire(pathlib.Path(folder).parent)
+        Draft._write_part = lambda *_: fire(pathlib.Path(folder).parent)
     for step in job.steps(steps) if steps else ():
         counter.value = dict(zip(sizes, mesh.get_coordinate(), strict=True))
         shard = counter.value.get("shard", 0)

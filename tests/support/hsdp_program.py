@@ -10,7 +10,7 @@ import signal
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
+import torch.distributed.checkpoint
 from cluster import Cluster, RankDied, Zygote, wait_until
 from gpu_ranks import Gpus, preload
 from scripts import compute
@@ -19,6 +19,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import distribute_tensor
 
 import papilio
+from papilio._job.checkpoints.draft import Draft
 from papilio._state.snapshot import Received
 
 SAMPLES, BATCH = 46, 2
@@ -93,7 +94,7 @@ class Rank(Training):
         if os.environ.get("PAPILIO_REJOIN") == "1":  # as after to_empty() and a lone broadcast
             self.model[0].weight.detach().to_local().fill_(torch.nan)
         self.job = papilio.attach(self.model, self.optimizer, self.scheduler, **program.options)
-        for owner, name in ((dcp.FileSystemWriter, "write_data"), (Received, "write")):
+        for owner, name in ((Draft, "_write_part"), (Received, "write")):
             self.fault_in(owner, name)
         self.model[1].register_forward_hook(lambda *_: self.fault("forward"))
         self.model[1][1].register_full_backward_pre_hook(lambda *_: self.fault("backward"))

@@ -12,7 +12,7 @@ import traceback
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
+import torch.distributed.checkpoint
 from cluster import wait_until
 from replica_models import (
     WIDTH,
@@ -33,6 +33,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import papilio
+from papilio._job.checkpoints.draft import Draft
 
 INJECTED = "an injected error"
 
@@ -48,13 +49,13 @@ class Harness:
         self.pass_index = 0
         self.is_restarted = os.environ.get("PAPILIO_REJOIN") == "1"
         self.is_armed = job_index == 0 and dist.get_rank() == plan.victim and not self.is_restarted
-        write_data = dcp.FileSystemWriter.write_data
+        write_part = Draft._write_part
 
         def write_or_fail(*arguments):
             self.on_phase("save")
-            return write_data(*arguments)
+            return write_part(*arguments)
 
-        dcp.FileSystemWriter.write_data = write_or_fail
+        Draft._write_part = write_or_fail
 
     def log(self, kind, **more):
         entry = {"kind": kind, "rank": dist.get_rank(), "restarted": self.is_restarted, **more}

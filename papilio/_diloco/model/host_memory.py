@@ -11,11 +11,11 @@ import torch
 
 from papilio._backend.runtime._host_backend import meeting_folder
 from papilio._state.checksum import checksum
+from papilio._state.memory import pinned_buffer
 
 _NAME = "papilio-outer"
 _SEALS = fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
 _MAP_FIXED = 0x10
-_PORTABLE = 1  # cudaHostRegisterPortable
 _SEGMENTS = 16  # per array at most, because each one takes a descriptor
 _SMALLEST_SEGMENT = 1 << 20  # bytes
 
@@ -113,23 +113,7 @@ class HostArray:
 
 
 def transfer_buffer(size: int, dtype: torch.dtype, device: torch.device | None) -> torch.Tensor:
-    """Pinned if there is a GPU. torch's allocator would round its size up to a power of two."""
+    """Pinned if there is a GPU."""
     if device is None:
         return HostArray(size, dtype, shared=False).tensor
-    # A shared mapping keeps its pages when a data loader forks.
-    memory = mmap.mmap(-1, size * dtype.itemsize)
-    buffer = torch.frombuffer(memory, dtype=dtype)
-    with torch.cuda.device(device):
-        if int(torch.cuda.cudart().cudaHostRegister(buffer.data_ptr(), len(memory), _PORTABLE)):
-            with contextlib.suppress(RuntimeError):  # the next kernel reports and clears the error
-                torch.zeros(1, device=device)
-        else:
-            weakref.finalize(buffer, _unpin, buffer.data_ptr(), memory, device).atexit = False
-    return buffer
-
-
-def _unpin(address: int, memory: mmap.mmap, device: torch.device) -> None:
-    """It holds ``memory`` until the GPU is done with it."""
-    with contextlib.suppress(RuntimeError), torch.cuda.device(device):
-        torch.cuda.synchronize()
-        torch.cuda.cudart().cudaHostUnregister(address)
+    return pinned_buffer(size, dtype, device)

@@ -1,45 +1,24 @@
-"""Checkpoints on disk. The README.md of this package describes the format.
+"""The files of a checkpoint, and how they are read. The README.md of this package describes them.
 
-All ranks of a sharded replica call ``write()`` and ``read()`` together, each for its own shards.
+All ranks of a sharded replica call ``read()`` together, each for its own shards.
 """
 
-import contextlib
-import dataclasses
 import json
 import pathlib
-import sys
-import warnings
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch.distributed as dist
 
 from papilio._backend.group.grid import Grid
-from papilio._job.checkpoints import checkpoint_folder, checkpoint_positions
-from papilio._job.checkpoints.checkpoint_positions import Plan
+from papilio._job.checkpoints import checkpoint_positions, old_formats, tensor_files
 from papilio._state import dtensors
-from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
 
-FORMAT = 6
-_UNSHARED = "the ranks of a replica must share the checkpoint folder"
-
-
-@contextlib.contextmanager
-def _dcp() -> Iterator[Any]:
-    """Imports the slow module late, and turns its BaseException into the first cause."""
-    import torch.distributed.checkpoint as dcp
-
-    try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable)")
-            yield dcp
-    except dcp.CheckpointException as error:
-        cause = next(iter(error.failures.values()))[0]
-        while not isinstance(cause, OSError) and cause.__context__ is not None:
-            cause = cause.__context__
-        raise cause from None
+FORMAT = 7
+_FIRST_WITH_RECEIPTS = 7
+_MISMATCH = "its contents do not match its checksum"
 
 
 def of_several_ranks(grid: Grid | None) -> Grid | None:
@@ -63,62 +42,7 @@ def on_all_shards(grid: Grid | None, action: Callable[[], Any]) -> list:
     return [result for result, _ in outcomes]
 
 
-def _checksum(description: bytes, tensors: list) -> int:
-    """A standard CRC-32, because the checksum of messages may change between versions."""
-    crc = zlib.crc32(description)
-    for tensor in tensors:
-        if tensor.numel():
-            crc = zlib.crc32(bytes_of(dtensors.full(tensor).cpu()).numpy(), crc)
-    return crc
-
-
-def _portable_writer(dcp: Any, path: pathlib.Path) -> Any:
-    class Writer(dcp.FileSystemWriter):
-        def storage_meta(self) -> Any:
-            """torch would pickle a Path, whose module differs between versions of Python."""
-            return dataclasses.replace(super().storage_meta(), checkpoint_id=str(path))
-
-    return Writer(path)
-
-
-@contextlib.contextmanager
-def _paths_of_python_313() -> Iterator[None]:
-    """The metadata of older checkpoints may name ``pathlib._local``, which 3.12 lacks."""
-    if sys.version_info >= (3, 13):
-        yield
-        return
-    sys.modules["pathlib._local"] = pathlib
-    try:
-        yield
-    finally:
-        sys.modules.pop("pathlib._local", None)
-
-
-def _write_tensors(partial: pathlib.Path, state: Snapshot, grid: Grid | None) -> None:
-    first = grid is None or grid.position == 0
-    named = {
-        name: tensor
-        for tensor, names in zip(state.tensors, state.paths, strict=True)
-        for name in names
-        if first or dtensors.is_sharded(tensor)
-    }
-    group = None if grid is None else grid.inside
-    with _dcp() as dcp:
-        writer = _portable_writer(dcp, partial)
-        dcp.save(named, storage_writer=writer, process_group=group, no_dist=group is None)
-
-        def sees_all_files() -> bool:
-            # On NFS, the other ranks still remember that the metadata did not exist.
-            if not first:
-                return True
-            entries = dcp.FileSystemReader(partial).read_metadata().storage_data.values()
-            return all((partial / name).exists() for name in {e.relative_path for e in entries})
-
-    if group is not None and not all(on_all_shards(grid, sees_all_files)):
-        raise OSError(_UNSHARED)
-
-
-def _local_tensors(state: Snapshot | Received, only: Collection[str] | None) -> dict[str, Any]:
+def local_tensors(state: Snapshot | Received, only: Collection[str] | None) -> dict[str, Any]:
     """This rank's memory of those tensors, or of all, by their first paths."""
     return {
         paths[0]: dtensors.local(tensor)
@@ -127,66 +51,12 @@ def _local_tensors(state: Snapshot | Received, only: Collection[str] | None) -> 
     }
 
 
-def _subfolder(path: pathlib.Path, position: int) -> pathlib.Path:
+def subfolder(path: pathlib.Path, position: int) -> pathlib.Path:
     return path / f"position-{position}"
 
 
-def _write_position(partial: pathlib.Path, state: Snapshot, grid: Grid, plan: Plan) -> int:
-    """Returns the checksum of the subfolder."""
-    folder = _subfolder(partial, grid.position)
-    only = sorted(plan.different) if plan.whole else None
-    named = _local_tensors(state, only)
-    description = state.description()
-    facts = json.dumps({"only": only, "holds": checkpoint_positions.describe(state, grid)}).encode()
-    folder.mkdir(parents=True, exist_ok=True)
-    if named:
-        with _dcp() as dcp:
-            dcp.save(named, storage_writer=_portable_writer(dcp, folder), no_dist=True)
-    (folder / "structure.json").write_bytes(description)
-    (folder / "position.json").write_bytes(facts)
-    checkpoint_folder.flush_contents(folder)
-    return _checksum(description + facts, list(named.values()))
-
-
-def _write_positions(partial: pathlib.Path, state: Snapshot, grid: Grid, plan: Plan) -> list[int]:
-    """Returns the checksums, by position."""
-    pairs = on_all_shards(
-        grid, lambda: (grid.position, _write_position(partial, state, grid, plan))
-    )
-
-    def sees_all_files() -> bool:
-        files = (_subfolder(partial, position) / "position.json" for position, _ in pairs)
-        return grid.position > 0 or all(file.exists() for file in files)
-
-    if not all(on_all_shards(grid, sees_all_files)):
-        raise OSError(_UNSHARED)
-    return [checksum for _, checksum in sorted(pairs)]
-
-
-def write(path: pathlib.Path, state: Snapshot, facts: dict[str, Any], plan: Plan) -> None:
-    grid = of_several_ranks(state.grid)
-    first = grid is None or grid.position == 0
-    names = on_all_shards(grid, lambda: checkpoint_folder.begin(path) if first else "")
-    partial = path.parent / max(names)
-    manifest = {"format": FORMAT, **facts}
-    try:
-        if plan.whole:
-            description = state.description()
-            manifest["checksum"] = _checksum(description, state.tensors)
-            _write_tensors(partial, state, grid)
-        if grid is not None:
-            manifest["replicas"] = grid.layout.replicas
-            if plan.by_position:
-                manifest["positions"] = _write_positions(partial, state, grid, plan)
-        if not first:
-            return
-        if plan.whole:
-            (partial / "structure.json").write_bytes(description)
-        (partial / "papilio.json").write_text(json.dumps(manifest) + "\n")
-        checkpoint_folder.complete(partial, path)
-    except BaseException:
-        checkpoint_folder.remove(partial)
-        raise
+def receipt(path: pathlib.Path, position: int) -> pathlib.Path:
+    return path / f"receipt-{position}.json"
 
 
 def manifest_of(path: pathlib.Path) -> dict[str, Any]:
@@ -196,18 +66,6 @@ def manifest_of(path: pathlib.Path) -> dict[str, Any]:
     return manifest
 
 
-def _load_tensors(folder: pathlib.Path, named: dict[str, Any]) -> None:
-    with _dcp() as dcp, _paths_of_python_313():
-        reader = dcp.FileSystemReader(folder)
-        try:
-            reader.read_metadata()  # load() hides the cause
-        except Exception as error:
-            raise ValueError(
-                f"torch cannot read its metadata ({error}), which a newer torch may have written"
-            ) from None
-        dcp.load(named, storage_reader=reader, no_dist=True)
-
-
 class _Reading:
     """One rank's part of ``read()``. No method is a collective."""
 
@@ -215,6 +73,9 @@ class _Reading:
         self.manifest = manifest_of(path)
         self.has_whole = "checksum" in self.manifest or "positions" not in self.manifest
         self.description = (path / "structure.json").read_bytes() if self.has_whole else b""
+        self.is_old = self.manifest["format"] < _FIRST_WITH_RECEIPTS
+        if not self.is_old and zlib.crc32(self.description) != self.manifest.get("checksum", 0):
+            raise ValueError(_MISMATCH)
         self._path = path
         self._fits = False  # a subfolder has this rank's position
         if "positions" in self.manifest:
@@ -234,7 +95,21 @@ class _Reading:
             self.received = Received(self.description, own)
         if self.has_whole:
             pairs = zip(self.received.tensors, self.received.paths, strict=True)
-            _load_tensors(path, {names[0]: tensor for tensor, names in pairs})
+            self._load_whole({names[0]: tensor for tensor, names in pairs})
+
+    def _receipt(self, position: int) -> dict[str, Any]:
+        text = receipt(self._path, position).read_bytes()
+        if zlib.crc32(text) != self.manifest["receipts"][position]:
+            raise ValueError(_MISMATCH)
+        return json.loads(text)
+
+    def _load_whole(self, named: dict[str, Any]) -> None:
+        if self.is_old:
+            old_formats.load_tensors(self._path, named)
+            return
+        positions = range(len(self.manifest["receipts"]))
+        index = tensor_files.merge(self._receipt(position)["common"] for position in positions)
+        tensor_files.read(self._path, index, named)
 
     def _open_position(self, own: Snapshot) -> str:
         """Returns how this rank's position differs from the saved one, or an empty string."""
@@ -243,7 +118,7 @@ class _Reading:
         if grid is None or saved != width:
             return f"its replicas had {saved} ranks, whereas this job's have {width}"
         self._position = grid.position
-        self._folder = _subfolder(self._path, grid.position)
+        self._folder = subfolder(self._path, grid.position)
         description = (self._folder / "structure.json").read_bytes()
         text = (self._folder / "position.json").read_bytes()
         facts = json.loads(text)
@@ -262,10 +137,14 @@ class _Reading:
     def load_position(self) -> None:
         if not self._fits:
             return
-        if named := _local_tensors(self.received, self._only):
-            _load_tensors(self._folder, named)
-        expected = self.manifest["positions"][self._position]
-        if _checksum(self._texts, list(named.values())) != expected:
+        named = local_tensors(self.received, self._only)
+        checksum = zlib.crc32(self._texts)
+        if not self.is_old:
+            tensor_files.read(self._folder, self._receipt(self._position)["own"], named)
+        elif named:
+            old_formats.load_tensors(self._folder, named)
+            checksum = old_formats.checksum(self._texts, list(named.values()))
+        if checksum != self.manifest["positions"][self._position]:
             raise ValueError(f"the contents of {self._folder.name} do not match their checksum")
 
 
@@ -274,9 +153,9 @@ def read(path: pathlib.Path, own: Snapshot, say: Callable[[str], None]) -> Recei
     readings: list[_Reading] = []
     on_all_shards(of_several_ranks(own.grid), lambda: readings.append(_Reading(path, own, say)))
     (reading,) = readings
-    if reading.has_whole:
-        checksum = _checksum(reading.description, reading.received.tensors)
+    if reading.has_whole and reading.is_old:
+        checksum = old_formats.checksum(reading.description, reading.received.tensors)
         if checksum != reading.manifest["checksum"]:
-            raise ValueError("its contents do not match its checksum")
+            raise ValueError(_MISMATCH)
     reading.load_position()
     return reading.received

@@ -2,16 +2,23 @@
 
 A checkpoint is written under a temporary name and then renamed. Mounted buckets cannot rename
 folders. There it is written in place, and a marker file beside it says that it is incomplete.
+Each process that writes has a file in the folder, which keeps others from removing it.
 """
 
 import contextlib
+import functools
 import os
 import pathlib
 import re
 import shutil
+import time
 import uuid
+import zlib
+from collections.abc import Callable, Iterator
 
 _PARTIAL = ".papilio-partial-"
+_WRITER = ".writer-"
+_QUIET = 1800.0  # seconds without a change, after which a writer on another host counts as gone
 
 
 def number_of(path: pathlib.Path) -> int:
@@ -25,7 +32,7 @@ def complete_in(folder: pathlib.Path) -> list[pathlib.Path]:
     return sorted((folder / name for name in found if _PARTIAL + name not in names), key=number_of)
 
 
-def _flush(path: pathlib.Path) -> None:
+def flush(path: pathlib.Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -33,9 +40,44 @@ def _flush(path: pathlib.Path) -> None:
         os.close(descriptor)
 
 
-def flush_contents(folder: pathlib.Path) -> None:
-    for path in (*folder.iterdir(), folder):
-        _flush(path)
+@functools.cache
+def host_id() -> int:
+    """It is equal for the processes that share a kernel, and thus its memory."""
+    with contextlib.suppress(OSError):
+        return zlib.crc32(pathlib.Path("/proc/sys/kernel/random/boot_id").read_bytes())
+    return zlib.crc32(os.uname().nodename.encode())
+
+
+def _neighbours() -> str:
+    """Begins the file names of those writers whose process ids are valid here."""
+    return f"{_WRITER}{host_id():08x}-{os.stat('/proc/self/ns/pid').st_ino}-"
+
+
+def _may_live(writer: str) -> bool:
+    if not writer.startswith(_neighbours()):
+        return True
+    with contextlib.suppress(OSError):  # a process that nobody has reaped has no command line
+        return bool(pathlib.Path("/proc", writer.rpartition("-")[2], "cmdline").read_bytes())
+    return False
+
+
+def _is_being_written(partial: pathlib.Path) -> bool:
+    if not any(_may_live(writer.name) for writer in partial.glob(f"{_WRITER}*")):
+        return False
+    return any(time.time() - path.stat().st_mtime < _QUIET for path in partial.rglob("*"))
+
+
+@contextlib.contextmanager
+def writing(partial: pathlib.Path, path: pathlib.Path) -> Iterator[None]:
+    """Protects the folder that ``begin()`` has named for the checkpoint ``path``."""
+    name = f"{_neighbours()}{os.getpid()}"
+    (partial / name).touch()
+    try:
+        yield
+    finally:
+        for folder in (partial, path):
+            with contextlib.suppress(OSError):
+                (folder / name).unlink()
 
 
 def _temporary(folder: pathlib.Path) -> pathlib.Path:
@@ -48,7 +90,7 @@ def _marker(path: pathlib.Path) -> pathlib.Path:
 
 def _mark(path: pathlib.Path) -> None:
     _marker(path).touch()
-    _flush(path.parent)
+    flush(path.parent)
 
 
 def _renames_folders(folder: pathlib.Path) -> bool:
@@ -57,7 +99,7 @@ def _renames_folders(folder: pathlib.Path) -> bool:
     probe.mkdir(parents=True)
     try:
         (probe / "new").write_bytes(b"papilio")
-        (probe / "new").rename(probe / "file")  # as torch does with its metadata
+        (probe / "new").rename(probe / "file")  # as each writer does with its receipt
         with contextlib.suppress(OSError):
             probe = probe.rename(_temporary(folder))
             return True
@@ -75,7 +117,7 @@ def why_unusable(folder: pathlib.Path) -> str:
     return ""
 
 
-def remove(path: pathlib.Path) -> None:
+def remove(path: pathlib.Path, advance: Callable[[], None]) -> None:
     """Renames or marks first, so that a half-deleted folder can never count as complete."""
     with contextlib.suppress(OSError):
         try:
@@ -86,29 +128,48 @@ def remove(path: pathlib.Path) -> None:
             doomed = path
             _mark(path)
         if doomed is not None:
-            shutil.rmtree(doomed)
-        if _marker(path).exists():
+            for file in [] if doomed.is_symlink() else list(doomed.rglob("*.distcp")):
+                file.unlink(missing_ok=True)
+                advance()
+            shutil.rmtree(doomed, ignore_errors=True)  # another rank may be removing it too
+        if _marker(path).exists() and not path.exists():
             _marker(path).unlink()
 
 
-def begin(path: pathlib.Path) -> str:
-    """Returns the name of the folder in which to write the checkpoint ``path``."""
-    folder = path.parent
-    for abandoned in list(folder.glob(f"{_PARTIAL}*")):
-        remove(abandoned if abandoned.is_dir() else folder / abandoned.name.removeprefix(_PARTIAL))
-    if _renames_folders(folder):
-        return _temporary(folder).name
-    if path.exists():
-        raise FileExistsError(f"{path} exists already")
-    _mark(path)
-    return path.name
+def remove_if_abandoned(partial: pathlib.Path, advance: Callable[[], None]) -> None:
+    with contextlib.suppress(OSError):
+        if _is_being_written(partial):
+            return
+        if partial.name.startswith(_PARTIAL) or _marker(partial).exists():
+            remove(partial, advance)
 
 
-def complete(written: pathlib.Path, path: pathlib.Path) -> None:
-    """Makes the files in the folder that ``begin()`` has named the checkpoint ``path``."""
-    flush_contents(written)
+def _remove_abandoned(folder: pathlib.Path, advance: Callable[[], None]) -> None:
+    for found in list(folder.glob(f"{_PARTIAL}*")):
+        partial = found if found.is_dir() else folder / found.name.removeprefix(_PARTIAL)
+        remove_if_abandoned(partial, advance)
+
+
+def begin(path: pathlib.Path, advance: Callable[[], None]) -> str:
+    """Creates the folder in which to write the checkpoint ``path``, and returns its name."""
+    _remove_abandoned(path.parent, advance)  # they may have filled the disk
+    partial = _temporary(path.parent)
+    if not _renames_folders(path.parent):
+        if path.exists():
+            raise FileExistsError(f"{path} exists already")
+        _mark(path)
+        partial = path
+    partial.mkdir()
+    return partial.name
+
+
+def complete(written: pathlib.Path, path: pathlib.Path, advance: Callable[[], None]) -> None:
+    """Makes the flushed files in the folder that ``begin()`` has named the checkpoint ``path``."""
+    flush(written)
+    advance()
     if written == path:
         _marker(path).unlink()
     else:
         written.rename(path)
-    _flush(path.parent)
+    flush(path.parent)
+    advance()

@@ -1,6 +1,7 @@
 """Decides what each position of a replica must save by itself, and describes the positions."""
 
 import json
+import math
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from papilio._state.snapshot import Received, Snapshot
 class Summary(NamedTuple):
     """What the ranks of a replica compare before they save. The dicts are by path."""
 
+    position: int
     values: str  # the state without its tensors
     kinds: dict[str, Any]  # of the tensors: their dtypes, full shapes and placements
     contents: dict[str, tuple[str, float]]  # which shard the rank holds, and its checksum
@@ -26,6 +28,7 @@ class Plan(NamedTuple):
     whole: bool = True  # the replica saves one state with full tensors, which suits any sharding
     by_position: bool = False  # each position saves its state in a subfolder
     different: Collection[str] = ()  # with both, the only tensors that the subfolders need
+    copies: Collection[str] = ()  # tensors whose shard a lower position adds to the whole state
 
 
 _ONLY_BY_POSITION = Plan(whole=False, by_position=True)
@@ -50,14 +53,11 @@ def _shard_name(tensor: torch.Tensor) -> str:
     return ", ".join(parts) or "whole"
 
 
-def _is_box(tensor: Any) -> bool:
-    if not dtensors.is_sharded(tensor):
-        return True
-    try:
-        dtensors.held(tensor)
-    except ValueError:
-        return False
-    return not any(placement.is_partial() for placement in tensor.placements)
+def _checksum_of_copy(tensor: torch.Tensor, width: int) -> int | torch.Tensor:
+    """A shard that no other position holds is compared with nothing."""
+    if math.prod(size for _, size, _ in _splits(tensor)) == width:
+        return 0
+    return checksum.pending_checksum([tensor])
 
 
 def _estimates(replica: Replica, state: Snapshot, is_declared: bool) -> set[str]:
@@ -80,24 +80,24 @@ def _estimates(replica: Replica, state: Snapshot, is_declared: bool) -> set[str]
     }
 
 
-def summarize(replica: Replica, is_declared: bool) -> Summary:
+def summarize(replica: Replica, grid: Grid) -> Summary:
     parts = replica.parts(runtime=False)
     del parts["position"]  # the job keeps it equal
     state = replica.snapshot(parts)
-    sums = checksum.read([checksum.pending_checksum([tensor]) for tensor in state.tensors])
+    sums = checksum.read([_checksum_of_copy(tensor, len(grid.replica)) for tensor in state.tensors])
     kinds = {}
     contents = {}
     for tensor, paths, total in zip(state.tensors, state.paths, sums, strict=True):
         placements = [(placement, size) for placement, size, _ in _splits(tensor)]
         kinds[paths[0]] = (paths, str(tensor.dtype), tuple(tensor.shape), placements)
         contents[paths[0]] = (_shard_name(tensor), total)
-    estimates = _estimates(replica, state, is_declared)
-    has_boxes = all(map(_is_box, state.tensors))
-    return Summary(json.dumps(state.nodes), kinds, contents, estimates, has_boxes)
+    estimates = _estimates(replica, state, grid.is_declared)
+    has_boxes = all(map(dtensors.is_box, state.tensors))
+    return Summary(grid.position, json.dumps(state.nodes), kinds, contents, estimates, has_boxes)
 
 
-def plan(summaries: Sequence[Summary], is_declared: bool) -> Plan:
-    """Takes the summaries of all positions.
+def plan(summaries: Sequence[Summary], is_declared: bool, position: int) -> Plan:
+    """Takes the summaries of all positions, and returns the plan of one.
 
     Names and placements cannot tell a copy from a plain shard or from another pipeline stage, so
     the ranks that claim to hold the same part of a tensor must also have the same bytes.
@@ -114,7 +114,14 @@ def plan(summaries: Sequence[Summary], is_declared: bool) -> Plan:
     only_estimates = all(different <= summary.estimates for summary in summaries)
     if not only_estimates or (values_differ and is_declared):
         return _ONLY_BY_POSITION
-    return Plan(by_position=bool(different) or values_differ, different=different)
+    own = next(summary for summary in summaries if summary.position == position)
+    lower = [summary for summary in summaries if summary.position < position]
+    copies = {
+        path
+        for path, (shard, _) in own.contents.items()
+        if any(summary.contents[path][0] == shard for summary in lower)
+    }
+    return Plan(True, bool(different) or values_differ, different, copies)
 
 
 def describe(state: Snapshot | Received, grid: Grid) -> dict[str, str]:

@@ -1,33 +1,35 @@
 """Which validators write a checkpoint. Hosts need no shared file system."""
 
 import dataclasses
-import functools
 import pathlib
+from typing import NamedTuple
 
-from papilio._backend.group.grid import Grid
 from papilio._errors import CheckpointError
-from papilio._job.checkpoints import checkpoint_files, checkpoint_positions
-from papilio._job.checkpoints.checkpoint_positions import Plan
+from papilio._job.checkpoints import checkpoint_folder, write_rules
 from papilio._job.checkpoints.lineage import Saved
 from papilio._job.checkpoints.own_states import OwnStates
 from papilio._job.checkpoints.shelf import Shelf
+from papilio._job.checkpoints.write_rules import Report, Stage
+from papilio._job.checkpoints.writer import Background, Writer, remedy
 from papilio._job.definition.definition import Definition
 from papilio._membership.membership import Membership
-from papilio._state.records import Position
+from papilio._state import memory
+from papilio._state.records import SAVE_NOW, Position
 from papilio._state.replica import Replica
 
-_NOT_FINITE = "the state is not finite: "
+_MEMORY_SHARE = 0.5  # of what a host has left, for the copies of all its writers
+_LOST = "it has left the job"
+
+
+class _Candidate(NamedTuple):
+    waits: bool  # for the complete checkpoint
+    has_failed: bool
+    host: int
 
 
 def share_outcomes(membership: Membership, outcome: str) -> dict[int, str]:
     texts = membership.group.gather_bytes(outcome.encode(errors="replace"))
     return {rank: text.decode() for rank, text in texts.validators.items()}
-
-
-def _remedy(failure: str) -> str:
-    if failure.startswith(_NOT_FINITE):
-        return "check the data, the precision and the learning rate"
-    return "free some space or check the folder's permissions"
 
 
 class Checkpoints:
@@ -46,15 +48,152 @@ class Checkpoints:
         self._definition = definition
         self._shelf = shelf
         self._own_states = own_states
-        self._keep = keep
+        self._writer = Writer(replica, shelf, keep, membership.group.size, membership.say)
         self._first = membership.layout.replica_of[membership.rank][0]
 
     @property
     def outdated(self) -> bool:
-        return self._position.saved != [self._position.step, self._position.epoch]
+        """Whether no complete checkpoint is known to have the current state."""
+        position = self._position
+        return bool(position.pending) or position.saved != [position.step, position.epoch]
 
-    def save(self, resume_at: Position) -> pathlib.Path | None:
-        """A collective. The lowest replica of each folder writes, or the next one if it fails."""
+    def close(self) -> None:
+        """Finishes this rank's write, unless that no longer advances. It is no collective."""
+        self._writer.wait()
+        self._writer.release_memory()
+
+    def save(self, resume_at: Position, stall: float | None = None) -> pathlib.Path | None:
+        """A collective. The lowest replica of each folder writes, or the next one if it fails.
+
+        If all validators pass ``stall``, the write may continue in the background until it has not
+        advanced for that many seconds. ``review()`` then finds out how it has ended.
+        """
+        membership, position = self._membership, self._position
+        self.review(waits=True)
+        unused = 0 if stall is None else memory.unused()  # before any writer takes its share
+        waits = stall is None or position.saved_step == SAVE_NOW
+        own = _Candidate(waits, self._writer.has_failed, checkpoint_folder.host_id())
+        candidates = membership.group.gather(own).validators
+        waits |= any(candidate.waits for candidate in candidates.values())
+        saved, ranks = self._position_to_save(resume_at)
+        troubled = membership.layout.expand({r for r, row in candidates.items() if row.has_failed})
+        queues = self._queues(sorted(ranks, key=troubled.__contains__))
+        neighbours = {rank for rank, row in candidates.items() if row.host == own.host}
+        failures: dict[int, str] = {}
+        paths = []
+        while queues and membership.joined:
+            position.checkpoints += 1  # a writer may die right after its rename
+            path = self._shelf.folder / f"{position.checkpoints:06d}-step-{position.step}"
+            writers = [queue.pop(0) for queue in queues]
+            sharing = max(1, len(neighbours & membership.layout.expand(set(writers))))
+            background = None
+            if stall is not None and not (waits or position.pending):
+                background = Background(int(unused * _MEMORY_SHARE / sharing), stall)
+            if self._first in writers:
+                self._writer.begin(path, self._describe(), saved, background)
+            elif background:
+                self._writer.release_memory()
+            running, complete = self._ask(path.name, writers, failures)
+            if running:
+                position.pending = path.name
+                position.writers = running + complete
+                position.reviewed_step = position.step
+            paths += [path] * bool(complete)
+            pairs = zip(queues, writers, strict=True)
+            queues = [queue for queue, rank in pairs if queue and rank not in running + complete]
+        if not membership.joined:
+            return None
+        if not (paths or position.pending):
+            raise self._failure(failures)
+        if why := failures.get(membership.rank):
+            membership.say(
+                f"this rank cannot write the checkpoint of step {position.step} to "
+                f"{self._shelf.folder} ({why}), so only other ranks have it; {remedy(why)}"
+            )
+        position.saved = saved.saved
+        # Also a writer that is lost may complete its checkpoint, which this job then continues.
+        position.lineage = position.lineage | {position.run: position.checkpoints}
+        if not paths:
+            return None
+        position.last_good = paths[0].name
+        return next((path for path in paths if path.exists()), paths[0])
+
+    def review(self, waits: bool) -> pathlib.Path | None:
+        """A collective while a checkpoint is pending. Returns it if it has become complete.
+
+        If no writer has completed it, a blocking save becomes due.
+        """
+        membership, position = self._membership, self._position
+        if waits:
+            self._writer.wait()
+        if not (position.pending and membership.joined):
+            return None
+        name = position.pending
+        failures: dict[int, str] = {}
+        position.reviewed_step = position.step
+        running, complete = self._ask(name, position.writers, failures)
+        if not membership.joined:
+            return None
+        if complete:
+            position.last_good = name
+        if running:
+            return None
+        position.pending = ""
+        position.writers = []
+        if position.last_good == name:
+            return self._shelf.folder / name
+        position.saved = None
+        position.saved_step = SAVE_NOW
+        rank, why = next(iter(failures.items()))
+        membership.say(
+            f"rank {rank} has not confirmed the checkpoint {name} ({why}), so the job saves again"
+        )
+        return None
+
+    def _reports(self, name: str, writers: list[int]) -> dict[int, tuple[int, Report]]:
+        """A collective. Returns the decisive report of each of these replicas."""
+        membership = self._membership
+        own = self._writer.report(name)
+        stages = membership.group.gather(int(own.stage)).validators
+        reports = {rank: Report(Stage(stage)) for rank, stage in stages.items()}
+        if Stage.FAILED in stages.values():
+            for rank, why in share_outcomes(membership, own.why).items():
+                reports[rank] = reports[rank]._replace(why=why)
+        replicas = membership.layout.replica_of
+        return {first: write_rules.decisive(reports, replicas[first]) for first in writers}
+
+    def _ask(
+        self, name: str, writers: list[int], failures: dict[int, str]
+    ) -> tuple[list[int], list[int]]:
+        """A collective. Returns the replicas that still write, and those that have completed the
+        checkpoint. The others are added to ``failures``."""
+        reports = self._reports(name, writers)
+        if unclaimed := [r for r, (_, report) in reports.items() if report.stage == Stage.WRITTEN]:
+            if self._membership.rank in unclaimed:
+                self._writer.complete()
+            reports |= self._reports(name, unclaimed)
+        running = []
+        complete = []
+        for first, (rank, report) in reports.items():
+            if report.stage == Stage.RUNNING:
+                running.append(first)
+            elif report.stage == Stage.COMPLETE:
+                complete.append(first)
+            else:
+                failures[rank] = report.why or _LOST
+                if first == self._first and self._membership.joined:
+                    self._writer.cancel(failures[rank])
+        return running, complete
+
+    def _describe(self) -> Saved:
+        position = self._position
+        number = position.checkpoints
+        lineage = position.lineage | {position.run: number}
+        digest = self._definition.digest
+        return Saved(number, position.step, position.job, position.run, lineage, digest)
+
+    def _position_to_save(self, resume_at: Position) -> tuple[Position, list[int]]:
+        """A collective. Also returns the first ranks of the replicas that can write."""
         membership, position = self._membership, self._position
         self._replica.reshard()
         table = membership.group.gather_to_validators(self._replica.own_state())
@@ -64,34 +203,9 @@ class Checkpoints:
         position.saved_step = position.step
         saved = dataclasses.replace(resume_at, own_states=own_states, saved_step=position.step)
         saved.saved = [saved.step, saved.epoch]
-        queues = self._queues(
-            list(membership.layout.by_replica(table.validators) or table.validators)
-        )
-        failures: dict[int, str] = {}
-        paths = []
-        while queues and membership.joined:
-            position.checkpoints += 1  # a writer may die right after its rename
-            path = self._shelf.folder / f"{position.checkpoints:06d}-step-{position.step}"
-            writers = [queue.pop(0) for queue in queues]
-            own = self._write(path, saved) if self._first in writers else ""
-            outcomes = share_outcomes(membership, own)
-            failures |= {rank: outcomes[rank] for rank in writers if outcomes.get(rank)}
-            done = [outcomes.get(rank) == "" for rank in writers]
-            paths += [path] * any(done)
-            queues = [queue for queue, one in zip(queues, done, strict=True) if queue and not one]
-        if not membership.joined:
-            return None
-        if not paths:
-            raise self._failure(failures)
-        if why := failures.get(membership.rank):
-            membership.say(
-                f"this rank cannot write the checkpoint of step {position.step} to "
-                f"{self._shelf.folder} ({why}), so only other ranks have it; {_remedy(why)}"
-            )
-        position.saved = saved.saved
-        position.last_good = paths[0].name
-        position.lineage = position.lineage | {position.run: position.checkpoints}
-        return next((path for path in paths if path.exists()), paths[0])
+        saved.pending = ""
+        saved.writers = []
+        return saved, list(membership.layout.by_replica(table.validators) or table.validators)
 
     def _queues(self, writers: list[int]) -> list[list[int]]:
         """The writers of each folder. A cluster needs only one copy."""
@@ -109,45 +223,12 @@ class Checkpoints:
         return [[r for r in writers if lowest.get(r) == one] for one in set(lowest.values())]
 
     def _failure(self, failures: dict[int, str]) -> CheckpointError:
+        failures = {rank: why for rank, why in failures.items() if why != _LOST}
         rank, why = next(iter(failures.items()), (self._first, "its replica has lost a rank"))
         error = CheckpointError(
             f"papilio: no member could write the checkpoint of step {self._position.step} to "
             f"{self._shelf.folder} (rank {rank}: {why}). Earlier checkpoints are intact; "
-            f"{_remedy(why)}"
+            f"{remedy(why)}"
         )
         error.ranks = tuple(failures)
         return error
-
-    def _write(self, path: pathlib.Path, position: Position) -> str:
-        job, run, number = self._position.job, self._position.run, self._position.checkpoints
-        lineage = self._position.lineage | {run: number}
-        saved = Saved(number, position.step, job, run, lineage, self._definition.digest)
-        facts = saved._asdict() | {"epoch": position.epoch, "ranks": self._membership.group.size}
-        del facts["number"]
-        try:
-            grid = checkpoint_files.of_several_ranks(self._replica.grid)
-            for damage in filter(None, checkpoint_files.on_all_shards(grid, self._replica.damage)):
-                return _NOT_FINITE + damage
-            plan = self._plan(grid)
-            state = self._replica.snapshot(
-                self._replica.parts(runtime=False) | {"position": position}
-            )
-            checkpoint_files.write(path, state, facts, plan)
-        except Exception as error:
-            return f"{type(error).__name__}: {error}"
-        if self._first == self._membership.rank:
-            self._shelf.prune(saved, self._keep)
-        return ""
-
-    def _plan(self, grid: Grid | None) -> Plan:
-        """A collective of the replica."""
-        if grid is None:
-            return Plan()
-        summarize = functools.partial(
-            checkpoint_positions.summarize, self._replica, grid.is_declared
-        )
-        summaries = checkpoint_files.on_all_shards(grid, summarize)
-        return checkpoint_positions.plan(summaries, grid.is_declared)
-
-    def close(self) -> None:
-        """Returns when this rank writes no checkpoint any more. It is no collective."""

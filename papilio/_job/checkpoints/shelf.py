@@ -3,7 +3,7 @@
 import contextlib
 import json
 import pathlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from papilio._job.checkpoints import checkpoint_folder, lineage
 from papilio._job.checkpoints.lineage import Saved
@@ -42,11 +42,11 @@ class Shelf:
     def highest_number(self) -> int:
         return max((checkpoint_folder.number_of(path) for path, _ in self.contents()), default=0)
 
-    def prune(self, newest: Saved, keep: int) -> None:
+    def prune(self, newest: Saved, keep: int, advance: Callable[[], None]) -> None:
         contents = self.contents()
         doomed = lineage.obsolete([one for _, one in contents], newest, keep)
         for path in (path for path, one in contents if one in doomed):
-            checkpoint_folder.remove(path)
+            checkpoint_folder.remove(path, advance)
 
     @contextlib.contextmanager
     def claimed(self, run: str, rank: int) -> Iterator[None]:

@@ -5,6 +5,7 @@ import json
 import fake_state
 import numpy as np
 import torch
+import virtual_time
 from fake_group import FakeGroup
 from virtual_time import Scheduler, current_host
 
@@ -110,11 +111,28 @@ def receive(group, donors, own, early):
     raise PeerFailed("the donors are gone")
 
 
-def write_checkpoint(path, state, facts, plan):
-    path.mkdir(parents=True)
-    (path / "state").write_bytes(state.pack())
-    (path / "papilio.json").write_text(json.dumps({"format": 1, **facts}))
-    current_host().world.note("checkpoints", f"{current_host().record} writes {path.name}")
+class Draft:
+    """It takes some time, so that faults meet writes in the background."""
+
+    shards = ()
+
+    def __init__(self, path, state, facts, plan):
+        self._path = path
+        self._packed = state.pack()
+        self._facts = facts
+
+    def write(self, advance):
+        virtual_time.time.sleep(0.2)  # input: the disk's delay
+        advance()
+        path = self._path
+        path.mkdir(parents=True)
+        (path / "state").write_bytes(self._packed)
+        (path / "papilio.json").write_text(json.dumps({"format": 1, **self._facts}))
+        current_host().world.note("checkpoints", f"{current_host().record} writes {path.name}")
+        return True
+
+    def discard(self, advance):
+        """It leaves no partial files."""
 
 
 def read_checkpoint(path, own, say):

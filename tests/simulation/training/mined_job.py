@@ -45,7 +45,7 @@ from papilio._diloco.rounds import training
 from papilio._internet import entrance
 from papilio._job import job
 from papilio._job.audits import auditor as gradient_auditor
-from papilio._job.checkpoints import checkpoint_files
+from papilio._job.checkpoints import checkpoint_files, write, writer
 from papilio._job.transfer import sync
 from papilio._ledger.agreement import Agreement
 from papilio._membership.invitations import invitation
@@ -276,7 +276,9 @@ def fakes():
         (training, "CatchUp", lambda *_: None),
         (sync, "Donor", marked_model.Donor),
         (sync, "receive", marked_model.receive),
-        (checkpoint_files, "write", marked_model.write_checkpoint),
+        (writer, "Draft", marked_model.Draft),
+        (writer, "_SMALL", 0),
+        (write, "_at_exit", lambda action: lambda: None),
         (checkpoint_files, "read", marked_model.read_checkpoint),
         (spool.Spool, "write", fake_disk.unless_full(spool.Spool.write)),
         (replay, "SavedState", lambda replica: None),

@@ -1,0 +1,64 @@
+"""The host memory from which a rank writes its shards while the training continues."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from papilio._backend.runtime import _progress
+from papilio._job.checkpoints.tensor_files import Shard
+from papilio._state import memory
+from papilio._state.checksum import bytes_of
+
+_ALIGNMENT = 64  # bytes
+_RESERVE = 1 << 20  # bytes, because the per-rank state varies from save to save
+
+
+def _room_for(shard: Shard) -> int:
+    return shard.values.nbytes + -shard.values.nbytes % _ALIGNMENT
+
+
+def _copy(target: torch.Tensor, source: torch.Tensor) -> None:
+    is_raw = source.is_contiguous() and not (source.is_conj() or source.is_neg())
+    if source.is_cpu and is_raw and torch.get_num_threads() == 1:
+        np.copyto(bytes_of(target).numpy(), bytes_of(source).numpy())  # faster than torch's loop
+    else:
+        target.copy_(source, non_blocking=source.is_cuda)
+
+
+class Staging:
+    """It keeps its memory, because new pages cost several times as much as the copy."""
+
+    def __init__(self) -> None:
+        self._buffer: torch.Tensor | None = None
+
+    def release(self) -> None:
+        self._buffer = None
+
+    def take(self, shards: Sequence[Shard], allowance: int) -> bool:
+        """Replaces the shards' values with copies, which are valid until the next call.
+
+        Returns False if that needs more than ``allowance`` bytes of further memory.
+        """
+        size = sum(map(_room_for, shards))
+        gpus = {shard.values.device for shard in shards if shard.values.is_cuda}
+        if self._buffer is None or len(self._buffer) < size:
+            held = 0 if self._buffer is None else len(self._buffer)
+            self.release()
+            if size - held > allowance:
+                return False
+            try:
+                self._buffer = memory.host_buffer(size + _RESERVE, next(iter(gpus), None))
+            except (OSError, MemoryError):
+                return False
+        offset = 0
+        for shard in shards:
+            source = shard.values
+            room = self._buffer[offset : offset + source.nbytes]
+            shard.values = room.view(source.dtype).view(source.shape)
+            _copy(shard.values, source)
+            _progress.advance("copying the state for a checkpoint")
+            offset += _room_for(shard)
+        for gpu in gpus:
+            torch.cuda.current_stream(gpu).synchronize()
+        return True
