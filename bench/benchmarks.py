@@ -3,7 +3,8 @@
     bench/benchmarks.py [--only NAME ...] [--missing] [--no-page | --document-only]
 
 Each run leaves its files in build/benchmarks/NAME, or in NAME.partial if it fails. The page is
-written once every run has a result. Exit status 1: a run failed, or the page lacks a result.
+written once every run has a result; with --only, just those runs' sections are replaced until then.
+Exit status 1: a run failed, or the page lacks a result.
 """
 
 import argparse
@@ -25,7 +26,7 @@ from tables import page
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "build" / "benchmarks"
 DOCS = ROOT / "docs"
-LIMIT = 900  # seconds for one run
+LIMIT = 1500  # seconds for one run
 
 
 def _execute(arguments: list[str]) -> None:
@@ -69,11 +70,26 @@ def stored() -> dict[str, dict]:
     return {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
 
 
-def write_pages(results: dict[str, dict]) -> None:
-    found = [(run, results[run.name]) for run in runs.RUNS]
-    (DOCS / "benchmarks.md").write_text(document.page(found))
-    page.put(ROOT / "README.md", *readme.FIGURES, readme.figures(results))
-    for run in runs.RUNS:
+def runs_to_write(names: list[str], results: dict[str, dict]) -> list[runs.Run]:
+    """All runs if they have results, or else those that share a table with the named ones."""
+    if len(results) == len(runs.RUNS):
+        return runs.RUNS
+    if set(names) & set(readme.RUNS):
+        names = [*names, *readme.RUNS]
+    titles = {run.title for run in runs.named(names)}
+    return [run for run in runs.RUNS if run.title in titles]
+
+
+def write_pages(chosen: list[runs.Run], results: dict[str, dict]) -> None:
+    found = [(run, results[run.name]) for run in chosen]
+    path = DOCS / "benchmarks.md"
+    if chosen == runs.RUNS:
+        path.write_text(document.page(found))
+    else:
+        path.write_text(document.with_sections(path.read_text(), found))
+    if any(run.name in readme.RUNS for run in chosen):
+        page.put(ROOT / "README.md", *readme.FIGURES, readme.figures(results))
+    for run in chosen:
         if run.plot:
             source = RESULTS / run.name / f"{run.plot}.png"
             shutil.copyfile(source, DOCS / "img" / document.image_name(run))
@@ -102,11 +118,12 @@ def main() -> int:
         return 1
     if options.no_page:
         return 0
-    if missing := [name for name in names if name not in results]:
+    chosen = runs_to_write(options.only, results)
+    if missing := [run.name for run in chosen if run.name not in results]:
         print(f"benchmarks: the page lacks {', '.join(missing)}; use --missing", file=sys.stderr)
         return 1
-    write_pages(results)
-    print(f"wrote {DOCS / 'benchmarks.md'} and the figures of README.md")
+    write_pages(chosen, results)
+    print(f"wrote {DOCS / 'benchmarks.md'}")
     return 0
 
 

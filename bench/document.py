@@ -1,8 +1,9 @@
 """docs/benchmarks.md out of what its runs have written (bench.json): no figure is typed."""
 
 import itertools
+import re
 
-import launch
+from goodput import plan
 from tables import page as _page
 
 from papilio.bench.flags import CODECS
@@ -23,6 +24,8 @@ Below a table, *load* is the load average before the run, and *memory* is the pe
 without its tensors.
 """
 
+_DAY = plan.Settings()
+
 # Each part of the page, by the name of its first run.
 _PARTS = {
     "ddp": """## Training
@@ -30,22 +33,52 @@ _PARTS = {
 *Compute* is a step without communication. *Hidden* is the share of the communication time that
 overlaps with compute.
 """,
-    "restarts": f"""## Training with restarts
+    "goodput": f"""## Goodput
 
-Each system in turn trains a GPT of 3.3 M parameters for two minutes, and one rank gets SIGKILL in
-each minute. The model itself counts the samples whose gradients it has received, so discarded and
-repeated steps do not count. A run is valid only if each killed rank trains again and all ranks end
-with equal weights. Restarting ranks compete with the others for the CPUs. The runs are not paired,
-and the order of Papilio and torchft has differed between machines.
+Each system in turn trains {_DAY.parameters / 1e6:.0f} M parameters with SGD and momentum,
+on {plan.RANKS} hosts with one rank each and a spare host. Its *day* lasts {_DAY.day:g} s, and has
+two bad batches, two kills (one of rank 0), a hang, a dead host and a preemption of all nodes.
+A fault waits until the job has recovered from the previous one, which can lengthen the day.
+Nobody intervenes, except that a scheduler requeues the job once its preempted launchers have ended.
 
-- Papilio runs under `papilio run` with `attach()` and default options.
-- torchft runs four replicas, each under its own torchrun. As in its DDP example, it uses Gloo with
-  a timeout of 5 s, `PGTransport` and an asynchronous quorum. Its lighthouse has the default
-  heartbeat timeout and the flags of its README: `{launch.LIGHTHOUSE_FLAGS}`.
-  We replace its DDP hook with an equivalent one, because the original fails an assertion on every
-  surviving replica when a Gloo all-reduce fails.
-- Gloo runs under torchrun, which restarts all ranks. Rank 0 saves a local checkpoint every
-  {launch.CHECKPOINT_SECONDS} s.
+*Goodput* is the number of batches in the final model, relative to a day of the system's own median
+steps. The model itself records which batches each update has averaged. A day counts only if these
+records show every fault, all ranks end with equal weights, and a single process arrives at these
+weights with the same batches.
+
+Hosts would have their own processors. Each step therefore waits {_DAY.wait:g} s in place of a GPU's
+work, and each launcher, rank and spare process is forked and waits {_DAY.imports:g} s in place of
+importing torch. Gradients, state transfers and checkpoints have their real size.
+
+Every limit that detects a fault is {_DAY.timeout} s. That is the default of `patience` and of
+torchft's heartbeat timeout, and far below the defaults for hangs.
+
+- **`attach()`** runs under `papilio run` with `--spares 1` and a spare node, and saves every
+  {plan.SAVE_FOR_PREEMPTION} steps. Its limits are `patience`, `busy_timeout` and `--node-timeout`.
+- **The unmodified script** has the same launcher, with `--checkpoints` and `--hang-timeout`. Rank 0
+  calls `torch.save()` every {plan.SAVE_FOR_EVERY_FAULT} steps, without waiting for the disk.
+- **torchft** uses Gloo, `PGTransport` and an asynchronous quorum, and saves in that way every
+  {plan.SAVE_FOR_PREEMPTION} steps. The spare host trains along (`FIXED_WITH_SPARES`), so it can
+  replace any lost replica, but it also lengthens the steps on shared CPUs. torchrun's watchdog ends
+  the hung process. We replace torchft's DDP hook with an equivalent one, because the original fails
+  an assertion on every surviving replica when a Gloo all-reduce fails. The lighthouse's join
+  timeout is a fifth of the other limits, because it adds to them.
+- **torchrun** runs the unmodified script with Gloo and the `c10d` rendezvous. The spare's agent
+  starts at the moment when the host dies, because a waiting one made the others restart in a loop.
+
+torchft's lighthouse and torchrun's rendezvous have a further host, which never fails. No script
+handles SIGTERM, and those without `attach()` skip gradients with NaN themselves.
+
+Faults are far denser here than in a real job, so compare the systems with each other and not with
+published percentages. Each figure is from a single day. The time *lost* to a fault includes
+repeated steps, absent ranks, and the saves until the next fault.
+""",
+    "state": """## The cost of the training state
+
+Two ranks train with DDP and `attach()` over TCP, and have 12 bytes of state per parameter, as with
+AdamW. A save *blocks* for the elapsed time between two steps on the slower rank. Processor times
+cover all threads of both ranks. The floors move the state once into mapped memory: by a *copy*, by
+a *read* from the page cache, or by a *send* through a loopback socket.
 """,
     "scale": """## Many ranks
 
@@ -100,7 +133,8 @@ _WEAKNESSES = """## Where Papilio is slower
   the backward pass.
 - **Strict calls.** [Strict all-reduces](#strict-all-reduces) of several MiB are slower than
   tolerant ones, because an extra copy leaves the tensor unchanged on failure.
-- **Restarts.** A killed rank [trains again](#training-with-restarts) later than with torchft.
+- **Restarts.** A restarted rank runs two steps alone before it joins, whereas torchft's
+  [hot spare](#goodput) already has the state.
 - **Memory.** A rank needs [more memory](#all-reduce-on-one-host) than with Gloo.
 """
 
@@ -109,19 +143,35 @@ def page(runs: list) -> str:
     """Markdown for ``runs``: pairs of a runs.Run and the content of its bench.json."""
     first = runs[0][1]
     parts = [_HEAD.format(date=first["start"][:10], machine=_machine(first)), _WEAKNESSES]
-    for title, group in itertools.groupby(runs, key=lambda pair: pair[0].title):
-        section = list(group)
-        run, content = section[0]
-        if run.name in _PARTS:
-            parts.append(_PARTS[run.name])
-        parts.append(f"### {title}\n")
-        if len(section) > 1:
-            parts += _shared_section(section)
-            continue
-        parts += [f"`{run.command}`\n", _page.markdown(_table_of(content)) + "\n"]
-        parts.append(_footnote(content) + "\n")
-        if run.plot:
-            parts.append(f"![{run.title}](img/{image_name(run)})\n")
+    for section in _sections(runs):
+        if (name := section[0][0].name) in _PARTS:
+            parts.append(_PARTS[name])
+        parts.append(_section_text(section))
+    return "\n".join(parts)
+
+
+def with_sections(text: str, runs: list) -> str:
+    """Replaces the sections of these runs in an existing page."""
+    for section in _sections(runs):
+        title = re.escape(section[0][0].title)
+        before, after = re.split(rf"(?ms)^### {title}\n.*?(?=\n#|\Z)", text)
+        text = before + _section_text(section) + after
+    return text
+
+
+def _sections(runs: list) -> list[list]:
+    return [list(group) for _, group in itertools.groupby(runs, key=lambda pair: pair[0].title)]
+
+
+def _section_text(section: list) -> str:
+    run, content = section[0]
+    parts = [f"### {run.title}\n"]
+    if len(section) > 1:
+        return "\n".join(parts + _shared_section(section))
+    parts += [f"`{run.command}`\n", _page.markdown(_table_of(content)) + "\n"]
+    parts.append(_footnote(content) + "\n")
+    if run.plot:
+        parts.append(f"![{run.title}](img/{image_name(run)})\n")
     return "\n".join(parts)
 
 

@@ -1,4 +1,4 @@
-"""Starts a training job with its usual launcher, follows its progress and kills its ranks."""
+"""Starts a training job with `papilio run`, follows its progress and kills its ranks."""
 
 import contextlib
 import json
@@ -13,12 +13,6 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-TORCHFT = ROOT / "build" / "peers" / "torchft"
-LOOPBACK = "127.0.0.1"
-# Young's optimum, sqrt(2 x cost x time between faults), for a save of 35 ms and a fault per minute.
-CHECKPOINT_SECONDS = 2
-LIGHTHOUSE_FLAGS = "--min_replicas 1 --quorum_tick_ms 100 --join_timeout_ms 10000"
-_PORT = 29500  # The jobs that need fixed ports run in a network namespace of their own.
 _LIMIT = 400  # seconds for each wait
 
 
@@ -29,7 +23,6 @@ class Failed(Exception):
 class Spec(NamedTuple):
     """The arguments of job_rank.py."""
 
-    system: str  # papilio, torchft or gloo
     ranks: int
     width: int
     layers: int
@@ -43,33 +36,14 @@ def memory(pid: int) -> dict[str, float]:
     return {"total": sizes["Pss"], "data": sizes["Pss_Anon"] + sizes["Pss_Shmem"]}
 
 
-def _commands(spec: Spec, folder: pathlib.Path, kills: int) -> list[list[str]]:
-    script = [str(ROOT / "bench" / "job_rank.py"), str(folder), *map(str, spec)]
-    if spec.system == "papilio":
-        flags = ["-n", str(spec.ranks), f"--restarts={kills}"]
-        return [[sys.executable, "-m", "papilio.run", *flags, *script]]
-    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--max-restarts={kills}"]
-    torchrun += [f"--master-addr={LOOPBACK}", f"--local-addr={LOOPBACK}"]
-    if spec.system == "gloo":
-        return [[*torchrun, f"--master-port={_PORT}", f"--nproc-per-node={spec.ranks}", *script]]
-    address = f"{LOOPBACK}:{_PORT - 1}"
-    env = ["env", f"PYTHONPATH={TORCHFT}", f"TORCHFT_LIGHTHOUSE=http://{address}"]
-    lighthouse = [str(TORCHFT / "bin" / "torchft_lighthouse"), "--bind", address]
-    return [[*env, *lighthouse, *LIGHTHOUSE_FLAGS.split()]] + [
-        [*env, f"REPLICA_GROUP_ID={rank}", *torchrun, f"--master-port={_PORT + rank}", *script]
-        for rank in range(spec.ranks)
-    ]
-
-
 class Job:
     """The events of a running job. Every wait raises Failed if the job fails or takes too long."""
 
     def __init__(self, spec: Spec, folder: pathlib.Path) -> None:
         self.ranks, self.folder = spec.ranks, folder
         self._expected_starts = spec.ranks
-        self._starts_per_kill = spec.ranks if spec.system == "gloo" else 1
         self.started = time.monotonic()
-        self.launchers: list[subprocess.Popen] = []
+        self.launcher: subprocess.Popen | None = None
         self._events: list[dict] = []
         self._offset = 0
 
@@ -90,7 +64,7 @@ class Job:
     def wait(self, what: str, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + _LIMIT
         while not condition():
-            if any(launcher.poll() for launcher in self.launchers):
+            if self.launcher and self.launcher.poll():
                 raise self.fail(f"the job failed before {what}")
             if time.monotonic() > deadline:
                 raise self.fail(f"{_LIMIT} s passed before {what}")
@@ -109,12 +83,11 @@ class Job:
         victim = self.latest("step")[rank]["pid"]
         killed = time.monotonic()
         os.kill(victim, signal.SIGKILL)
-        self._expected_starts += self._starts_per_kill
+        self._expected_starts += 1
 
         def contributions() -> list[dict]:
             own = [e for e in self.events("step") if e["rank"] == rank]
-            steps = [e for e in own if e["at"] > killed and e["pid"] != victim]
-            return [e for e in steps if e["samples"][rank] > steps[0]["samples"][rank]]
+            return [e for e in own if e["at"] > killed and e["pid"] != victim and e["counted"]]
 
         self.wait(f"rank {rank} trained again", contributions)
         return contributions()[0]["at"] - killed
@@ -131,33 +104,24 @@ class Job:
             raise self.fail("a rank that was not killed has restarted")
 
 
-def _stop(launchers: list[subprocess.Popen]) -> None:
-    for launcher in launchers:
-        launcher.terminate()
-    for launcher in launchers:
-        try:
-            launcher.wait(40)
-        except subprocess.TimeoutExpired:
-            launcher.kill()
-            launcher.wait()
-
-
 @contextlib.contextmanager
-def running(
-    spec: Spec, folder: pathlib.Path, kills: int, network: str | None = None
-) -> Iterator[Job]:
-    """Runs a job that survives so many kills, optionally in a network namespace."""
+def running(spec: Spec, folder: pathlib.Path, kills: int) -> Iterator[Job]:
+    """Runs a job that survives so many kills."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     (folder / "events.jsonl").touch()
-    prefix = ["ip", "netns", "exec", network] if network else []
-    env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, "-m", "papilio.run", "-n", str(spec.ranks), f"--restarts={kills}"]
+    command += [str(ROOT / "bench" / "job_rank.py"), str(folder), *map(str, spec)]
+    env = os.environ | {"OMP_NUM_THREADS": "1"}
     job = Job(spec, folder)
+    with open(folder / "output.txt", "a") as output:
+        job.launcher = subprocess.Popen(command, env=env, stdout=output, stderr=output)
     try:
-        with open(folder / "output.txt", "a") as output:
-            for command in _commands(spec, folder, kills):
-                launcher = subprocess.Popen(prefix + command, env=env, stdout=output, stderr=output)
-                job.launchers.append(launcher)
         yield job
     finally:
-        _stop(job.launchers)
+        job.launcher.terminate()
+        try:
+            job.launcher.wait(40)
+        except subprocess.TimeoutExpired:
+            job.launcher.kill()
+            job.launcher.wait()

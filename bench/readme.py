@@ -4,6 +4,7 @@ from tables import page
 
 FIGURES = ("<!-- figures: begin (make benchmarks writes what is between these lines) -->",
            "<!-- figures: end -->")  # fmt: skip
+RUNS = ("ddp", "ddp-hosts", "ddp-link", "killed", "frozen")
 
 
 def _steps(content: dict, where: str) -> list[str]:

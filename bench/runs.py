@@ -48,7 +48,8 @@ RUNS = [
         _LINKED_STEPS + "5",
         program="bench/ddp.py",
     ),
-    Run("restarts", "A kill and a restart every minute", "", program="bench/restarts.py"),
+    Run("goodput", "A day of faults", "", "goodput", "bench/goodput/day.py"),
+    Run("state", "Saves, returns and resumes", "", program="bench/state_costs.py"),
     Run("scale", "Start time and memory", "", program="bench/scale.py"),
     Run("killed", "A rank is killed", _FAULTY + "-n 400 --fault crash@3:150", "timeline"),
     Run(

@@ -36,7 +36,7 @@ def measure(training: launch.Job) -> dict:
     memory = {rank: launch.memory(event["pid"]) for rank, event in ready.items()}
     back = training.kill(0)
     training.finish(STEPS)
-    training.wait("the launcher ended", lambda: training.launchers[0].poll() == 0)
+    training.wait("the launcher ended", lambda: training.launcher.poll() == 0)
     return {
         "ranks": training.ranks,
         "start": max(event["at"] for event in first.values()) - training.started,
@@ -66,7 +66,7 @@ def main() -> int:
     jobs = []
     try:
         for ranks in options.ranks:
-            spec = launch.Spec("papilio", ranks, width=128, layers=2, steps_alone=2)
+            spec = launch.Spec(ranks, width=128, layers=2, steps_alone=2)
             with launch.running(spec, options.output_dir / f"ranks-{ranks}", kills=1) as training:
                 jobs.append(measure(training))
     except (launch.Failed, OSError) as error:

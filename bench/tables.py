@@ -16,3 +16,8 @@ def keep(folder: pathlib.Path, facts: dict, place: str, lines: list, **more) -> 
     folder.mkdir(parents=True, exist_ok=True)
     content = facts | {"place": place, "table": lines} | more
     (folder / "bench.json").write_text(json.dumps(content))
+
+
+def processors(facts: dict) -> str:
+    host = facts["host"][0]
+    return f"{host['cpus']} CPUs {host['cpu']}"

@@ -17,6 +17,7 @@ import runpy
 import signal
 import socket
 import sys
+import time
 import types
 from typing import Any
 
@@ -24,7 +25,7 @@ if __name__ == "__main__":
     sys.path[0] = os.path.dirname(os.path.dirname(sys.path[0]))  # the repository
 
 from bench.bed import forked
-from bench.bed.processes import SERVER_NAME, Connection
+from bench.bed.processes import SERVER_NAME, START_DELAY, Connection
 
 _NEW_MOUNTS, _NEW_NAME, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x4000000, 0x20000000, 0x40000000
 _MS_BIND = 0x1000
@@ -137,6 +138,7 @@ def _run_script(request: dict[str, Any]) -> None:
     command = request["command"]
     os.chdir(request["cwd"])
     os.write(os.memfd_create(forked.ENVIRONMENT_FILE), json.dumps(request["env"]).encode())
+    time.sleep(float(os.environ.get(START_DELAY, 0)))
     # Equal random numbers on all ranks would hide a missing broadcast.
     sys.modules["torch"].default_generator.seed()
     if "numpy.random" in sys.modules:

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+START_DELAY = "BED_START_DELAY"  # a variable: seconds that a script waits in place of its imports
 SERVER_NAME = "fork-server"  # as /proc shows the server that a forked launcher has for its ranks
 
 

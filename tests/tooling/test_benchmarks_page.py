@@ -10,7 +10,7 @@ import pytest
 from cluster import SOAK
 from test_bench import bench
 
-from papilio.bench import cli, hosts, mpi
+from papilio.bench import cli, environment, hosts, mpi
 
 REPOSITORY = pathlib.Path(__file__).resolve().parent.parent.parent
 sys.path.insert(0, str(REPOSITORY / "bench"))
@@ -153,6 +153,15 @@ def test_the_page_has_the_text_and_the_order_of_its_generator() -> None:
     assert all(text in PAGE for text in (*document._PARTS.values(), document._WEAKNESSES))
     titles = [line[4:] for line in PAGE.splitlines() if line.startswith("### ")]
     assert titles == list(dict.fromkeys(run.title for run in runs.RUNS))
+
+
+@pytest.mark.parametrize("name", ["goodput", "threads"])
+def test_one_section_is_replaced_as_if_the_whole_page_were_written(name: str) -> None:
+    facts = environment.collect() | {"place": "here"}
+    old = {run: facts | {"table": [["old"]]} for run in runs.named(["goodput", "state", "threads"])}
+    new = {run: facts | {"table": [["new"]]} for run in runs.named([name])}
+    replaced = document.with_sections(document.page([*old.items()]), [*new.items()])
+    assert replaced == document.page([*(old | new).items()])
 
 
 def test_a_missing_mpi_is_named(tmp_path):

@@ -14,7 +14,6 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "bench"))
 
 import benchmarks  # noqa: E402
 import launch  # noqa: E402
-import restarts  # noqa: E402
 import runs  # noqa: E402
 
 
@@ -48,10 +47,19 @@ def test_an_asynchronous_call_waits_on_the_future(monkeypatch):
         case.call(None)
 
 
-def test_repeated_steps_count_once():
-    counts = [0, 8, 16, 24, 16, 24, 32]
-    steps = [{"at": at, "samples": [count, count]} for at, count in enumerate(counts)]
-    assert restarts.rate(steps, 1.5, 5.5) == 2 * (24 - 8) / 4
+def test_a_return_ends_with_the_first_step_that_counts(tmp_path, monkeypatch):
+    def add_step(**fields):
+        with open(tmp_path / "events.jsonl", "a") as file:
+            file.write(json.dumps({"kind": "step", "rank": 0, **fields}) + "\n")
+
+    def restart(pid, _):
+        for seconds in (1000, 2000):
+            add_step(pid=pid + 1, at=job.started + seconds, counted=True)
+
+    job = launch.Job(launch.Spec(2, 8, 1), tmp_path)
+    add_step(pid=7, at=job.started, counted=True)
+    monkeypatch.setattr(launch.os, "kill", restart)
+    assert job.kill(0) == pytest.approx(1000, abs=100)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +70,7 @@ def test_an_invalid_job_gives_no_figure(tmp_path, weights, starts, error):
     events += [{"kind": "end", "rank": rank, "weights": w} for rank, w in enumerate(weights)]
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
     with pytest.raises(launch.Failed, match=error):
-        launch.Job(launch.Spec("torchft", 2, 8, 1), tmp_path).finish(1)
+        launch.Job(launch.Spec(2, 8, 1), tmp_path).finish(1)
 
 
 def test_a_failed_run_keeps_the_earlier_result(tmp_path, monkeypatch):

@@ -1,0 +1,1 @@
+"""One scripted day of faults, for Papilio, torchft and torchrun."""

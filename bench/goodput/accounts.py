@@ -1,0 +1,90 @@
+"""Computes a day's goodput from the ranks' records. Nothing here depends on the system."""
+
+import itertools
+import math
+import statistics
+from typing import Any
+
+from bench.goodput.plan import RANKS, Invalid
+
+Record = dict[str, Any]
+
+
+def of_kind(records: list[Record], kind: str) -> list[Record]:
+    return [record for record in records if record["kind"] == kind]
+
+
+def history(records: list[Record]) -> list[Record]:
+    """The updates that led to the final model. Of a repeated update, the last one counts."""
+    ends = of_kind(records, "end")
+    if len(ends) != RANKS:
+        raise Invalid(f"{len(ends)} ranks ended the day instead of {RANKS}")
+    if len({(end["state"], end["weights"]) for end in ends}) != 1:
+        raise Invalid("the ranks ended with different weights")
+    state = ends[0]["state"]
+    updates = []
+    for update in reversed(of_kind(records, "update")):
+        if update["after"] == state:
+            updates.insert(0, update)
+            state = update["before"]
+    if state != of_kind(records, "start")[0]["state"]:
+        raise Invalid("the recorded updates do not lead from the first model to the final one")
+    batches = [batch for update in updates for batch in update["batches"]]
+    if len(set(batches)) != len(batches):
+        raise Invalid("a batch has counted twice")
+    return updates
+
+
+def check_fault(fault: Record, records: list[Record]) -> None:
+    """Raises Invalid unless the ranks' own records show the fault."""
+    kind = fault["kind"]
+    own = [record for record in records if record["process"] == fault["process"]]
+    earlier = [record for record in records if record["at"] <= fault["at"]]
+    later = [record for record in records if record["at"] > fault["complete"]]
+    survivors = {r["process"] for r in earlier} & {r["process"] for r in later}
+    fired = {
+        "bad batch": bool(of_kind(own, "bad batch")),
+        "kill": fault["process"] not in survivors,
+        "hang": own[-1]["kind"] == "hang",
+        "dead host": all(record["host"] != fault["host"] for record in later),
+        "preemption": not survivors,
+    }
+    if not fired[kind]:
+        raise Invalid(f"the records do not show the {kind} at rank {fault['rank']}")
+
+
+def usual_step(updates: list[Record]) -> float:
+    """The median time between two updates that lack no rank."""
+    return statistics.median(
+        second["at"] - first["at"]
+        for first, second in itertools.pairwise(updates)
+        if len(first["batches"]) == len(second["batches"]) == RANKS
+    )
+
+
+def summarize(records: list[Record], faults: list[Record]) -> dict[str, Any]:
+    """Times count from the first update, and a loss is in seconds of the whole job."""
+    for fault in faults:
+        check_fault(fault, records)
+    updates = history(records)
+    begin = of_kind(records, "update")[0]["at"]
+    step = usual_step(updates)
+    counted = [(update["at"] - begin, len(update["batches"])) for update in updates[1:]]
+    day = counted[-1][0]
+    batches = sum(count for _, count in counted)
+    # The time that an update is late belongs to the last fault before it.
+    lost = dict.fromkeys((fault["kind"] for fault in faults), 0.0)
+    for fault, following in zip(faults, [*faults[1:], {"at": math.inf}], strict=True):
+        for previous, update in itertools.pairwise(updates):
+            if fault["at"] < update["at"] <= following["at"]:
+                useful = step * len(update["batches"]) / RANKS
+                lost[fault["kind"]] += update["at"] - previous["at"] - useful
+    return {
+        "goodput": batches * step / (RANKS * day),
+        "day": day,
+        "step": step,
+        "batches": batches,
+        "lost": lost,
+        "counted": counted,
+        "faults": [(fault["at"] - begin, fault["kind"]) for fault in faults],
+    }

@@ -1,0 +1,34 @@
+"""The training with papilio.attach(), which deals the data, saves and skips bad batches."""
+
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+import papilio
+from bench.goodput import checkpoints, plan, workload
+
+
+def main() -> None:
+    dist.init_process_group("papilio")
+    model = workload.Model(dist.get_rank())
+    optimizer = model.recorded_optimizer()
+    replica = DistributedDataParallel(model, gradient_as_bucket_view=True)
+    job = papilio.attach(
+        replica,
+        optimizer,
+        checkpoint=checkpoints.FOLDER,
+        save_every=plan.SAVE_FOR_PREEMPTION,
+        busy_timeout=model.settings.timeout,
+    )
+    for batch in job.batches(DataLoader(range(workload.BATCHES))):
+        optimizer.zero_grad()
+        replica(int(batch)).backward()
+        optimizer.step()
+        if model.day_is_over:
+            break
+    model.hand_in(reported=papilio.stats().get("goodput"))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
