@@ -153,6 +153,7 @@ AsioControlPlane::Peer* AsioControlPlane::byProcess(ProcessId process) {
 void AsioControlPlane::adopt(Peer& peer, Pending& pending) {
   helloOver(pending);  // another handshake with this peer may have set another route since
   peer.state = Peer::State::up;
+  last_adopted_ = realTime();
   peer.hello = std::move(pending.hello);
   peer.connection = std::move(pending.connection);
   peer.hello.address = addressOf(peer, pending.dialed ? std::optional(pending.way) : std::nullopt);
@@ -178,6 +179,7 @@ void AsioControlPlane::adopt(Peer& peer, Pending& pending) {
   const ConnectionPtr up = peer.connection;
   observer_.onPeerUp(peer.id, peer.hello);
   up->resume();  // it may have been parked
+  dialQueued();
 }
 
 void AsioControlPlane::onPeerFrame(Peer& peer, Kind kind, std::span<const std::byte> body) {

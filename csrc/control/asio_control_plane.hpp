@@ -64,6 +64,8 @@ class AsioControlPlane final : public engine::ControlPlane {
     bool secured = false;
     bool authenticated = false;  // parked: waits for connect()
     PeerHello hello;
+    Time began = realTime();
+    bool extended = false;  // a listener has outlasted handshake_timeout
   };
 
   struct Peer {
@@ -83,6 +85,10 @@ class AsioControlPlane final : public engine::ControlPlane {
     Timer reach;  // until then some way has to lead there
     Timer retry;  // the next call; after the end of the connection, until its reason is known
     Duration backoff{};
+    Duration connect_limit{};
+    Duration handshake_limit{};
+    bool queued = false;  // its first call is due, and waits for a turn
+    Time first_called{};
     int hang_ups = 0;  // during handshakes that this process began
     std::optional<asio::posix::stream_descriptor> pidfd;
     std::optional<Endpoint> dialed;  // where this process has reached it
@@ -103,6 +109,10 @@ class AsioControlPlane final : public engine::ControlPlane {
   void down(Peer& peer, DownCause cause, const std::string& detail);
   Peer* byProcess(ProcessId process);
   // dialing.cpp
+  void startLimits(Peer& peer);
+  void enqueue(Peer& peer);
+  bool holdsTurn(const Peer& peer, Time now);
+  void dialQueued();
   void dial(Peer& peer);
   void dialIn(Peer& peer, Duration pause);
   void onAnswered(Peer& peer, const std::shared_ptr<Connection::Socket>& call, std::size_t way,
@@ -116,6 +126,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   // pending.cpp
   void begin(ConnectionPtr connection, Role role, std::optional<PeerId> dialed, std::size_t way);
   void expireAt(Pending& pending, Duration limit, const char* why);
+  void onExpired(Pending& pending, const char* why);
   void onPendingFrame(Pending& pending, Kind kind, std::span<const std::byte> body);
   void onSecured(Pending& pending);
   void onPendingEnd(Pending& pending, std::error_code error, bool broken_rules);
@@ -161,6 +172,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   asio::executor_work_guard<asio::io_context::executor_type> work_;
   asio::ip::tcp::acceptor acceptor_;
   Timer accept_retry_;
+  Timer next_turn_{io_};
   asio::steady_timer short_sleep_{io_};
   bool short_sleep_pending_ = false;
   std::optional<asio::posix::stream_descriptor> watched_;
@@ -169,6 +181,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   PendingId last_pending_ = 0;
   bool accept_failing_ = false;
   std::map<PeerId, Peer> peers_;
+  Time last_adopted_{};
   std::vector<pollfd> processes_;  // of endsUnheard()
   std::atomic<bool> woken_{false};
   bool closing_ = false;

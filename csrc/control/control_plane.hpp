@@ -33,7 +33,11 @@ struct Config {
   std::string congestion = "bbr";  // of links over the internet, if the system allows it
   Duration resume_limit = 30min;   // a link ends after so long without a connection
   std::shared_ptr<LinkAccess> access = std::make_shared<LinkAccess>();
+  // For the first answer to a call; it doubles with each retry. A listener waits so long for the
+  // caller's first bytes, and twelve times as long for the rest.
   Duration handshake_timeout = 5s;
+  // A handshake delays the first calls to other peers for so long at most. Its peer may be stopped.
+  Duration turn_time = 2s;
   // A peer that no address leads to for so long, and that does not call either, is unreachable. One
   // whose system answers though it does not is not.
   Duration reach_time = 8s;

@@ -15,6 +15,9 @@ constexpr Duration kMaxBackoff = 500ms;
 constexpr Duration kNextWay = 250ms;  // the one before may still be answered
 constexpr Duration kRingTime = 3s;    // of the last one: a packet may get lost
 constexpr int kReachSlices = 8;
+// Handshakes share one thread. If all began at once, each would take as long as all together.
+constexpr std::ptrdiff_t kMostFirstCalls = 4;
+constexpr Duration kLookForTurn = 100ms;
 
 // Each slice begins when the previous one is handled, so a stall of this thread uses up only one.
 void waitInSlices(asio::steady_timer& timer, engine::DriveLock& lock, Duration slice, int count,
@@ -36,11 +39,9 @@ void AsioControlPlane::connect(PeerId id, const std::string& record, Duration li
   peer.network = parsed.network;
   peer.ways = waysTo(parsed, own_.network);
   peer.outcomes.assign(peer.ways.size(), "no answer");
-  peer.limit.expires_after(limit);
-  peer.limit.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
-    if (!error) unreachable(peer);
-  }));
-  expectAnswer(peer);
+  peer.connect_limit = limit;
+  peer.handshake_limit = config_.handshake_timeout;
+  startLimits(peer);
   if (parked(peer.process) != nullptr) {
     // Not inside this call: the observer does not expect its peer before connect() has returned.
     asio::post(io_, drive_lock_.guarding([this, &peer] { takeParked(peer); }));
@@ -48,10 +49,58 @@ void AsioControlPlane::connect(PeerId id, const std::string& record, Duration li
   }
   // One side calls, so that there is one connection; the other one does where no way leads here.
   if (config_.self.process < peer.process) {
-    dial(peer);
+    enqueue(peer);
   } else {
     dialIn(peer, config_.call_back_after);
   }
+}
+
+void AsioControlPlane::startLimits(Peer& peer) {
+  peer.limit.expires_after(peer.connect_limit);
+  peer.limit.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
+    if (!error && peer.limit.expiry() <= std::chrono::steady_clock::now()) unreachable(peer);
+  }));
+  expectAnswer(peer);
+}
+
+void AsioControlPlane::enqueue(Peer& peer) {
+  peer.queued = true;
+  dialQueued();
+}
+
+// Retries need no turn, and a turn is short, so peers that do not answer cannot block the others.
+bool AsioControlPlane::holdsTurn(const Peer& peer, Time now) {
+  if (peer.state != Peer::State::connecting) return false;
+  const Duration passed = now - peer.first_called;
+  if (!peer.calls.empty()) return passed < kNextWay;
+  return passed < config_.turn_time && handshakeWith(peer) != nullptr;
+}
+
+void AsioControlPlane::dialQueued() {
+  if (closing_) return;
+  const Time now = realTime();
+  std::ptrdiff_t turns = kMostFirstCalls;
+  std::vector<Peer*> queue;
+  for (auto& [id, peer] : peers_) {
+    if (peer.queued && peer.state == Peer::State::connecting) queue.push_back(&peer);
+    if (holdsTurn(peer, now)) --turns;
+  }
+  // Each process goes through a ring of the ids, from its own on. So the listeners share the load,
+  // and the two ends of a pair seldom call at the same time.
+  std::ranges::sort(queue, {},
+                    [&](const Peer* peer) { return peer->process.value - own_.process.value; });
+  for (std::ptrdiff_t index = 0; index < std::min(turns, std::ssize(queue)); ++index) {
+    Peer& peer = *queue[static_cast<std::size_t>(index)];
+    peer.queued = false;
+    peer.first_called = now;
+    startLimits(peer);
+    dial(peer);
+  }
+  if (queue.empty() || std::ssize(queue) <= turns) return;
+  next_turn_.expires_after(kLookForTurn);
+  next_turn_.async_wait(drive_lock_.guarding([this](std::error_code error) {
+    if (!error) dialQueued();
+  }));
 }
 
 void AsioControlPlane::dial(Peer& peer) {
@@ -80,7 +129,8 @@ void AsioControlPlane::dial(Peer& peer) {
 void AsioControlPlane::dialIn(Peer& peer, Duration pause) {
   peer.retry.expires_after(pause);
   peer.retry.async_wait(drive_lock_.guarding([this, &peer](std::error_code error) {
-    if (!error && handshakeWith(peer) == nullptr) dial(peer);
+    if (error || handshakeWith(peer) != nullptr) return;
+    peer.first_called == Time{} ? enqueue(peer) : dial(peer);
   }));
 }
 
@@ -105,13 +155,16 @@ void AsioControlPlane::ledNowhere(Peer& peer, std::size_t way, const std::string
 void AsioControlPlane::expectAnswer(Peer& peer) {
   waitInSlices(peer.reach, drive_lock_, config_.reach_time / kReachSlices, kReachSlices,
                [this, &peer] {
-                 if (handshakeWith(peer) != nullptr) return expectAnswer(peer);
+                 // A peer that cannot be called may be busy with its calls to others, as this
+                 // process is.
+                 const bool advances = realTime() - last_adopted_ < config_.reach_time / 2;
+                 if (advances || handshakeWith(peer) != nullptr) return expectAnswer(peer);
                  unreachable(peer);
                });
 }
 
 void AsioControlPlane::unreachable(Peer& peer) {
-  if (peer.state != Peer::State::connecting) return;
+  if (peer.state != Peer::State::connecting || peer.queued) return;
   std::string tried;
   for (std::size_t way = 0; way < peer.ways.size(); ++way) {
     tried += (way == 0 ? "" : ", ") + textOf(peer.ways[way]) + " (" + peer.outcomes[way] + ")";

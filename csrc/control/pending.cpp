@@ -22,7 +22,8 @@ void AsioControlPlane::begin(ConnectionPtr connection, Role role, std::optional<
       pending_
           .try_emplace(id, Pending{id, connection, Timer(io_), role, dialed, way, false, false, {}})
           .first->second;
-  expireAt(pending, config_.handshake_timeout, "the handshake took too long");
+  const Duration limit = dialed ? peers_.at(*dialed).handshake_limit : config_.handshake_timeout;
+  expireAt(pending, limit, "the handshake took too long");
   connection->start(
       [this, id](Kind kind, std::span<const std::byte> body) {
         if (Pending* found = find(id)) onPendingFrame(*found, kind, body);
@@ -62,10 +63,23 @@ void AsioControlPlane::expireAt(Pending& pending, Duration limit, const char* wh
         if (error || found == nullptr) return;
         // Set anew after this handler was queued?
         if (found->timer.expiry() > std::chrono::steady_clock::now()) return;
-        // A system that takes calls for a process that does not answer: it may be stopped.
-        if (found->dialed) expectAnswer(peers_.at(*found->dialed));
-        reject(*found, counters_.rejected_timeout, why);
+        onExpired(*found, why);
       }));
+}
+
+// A handshake that is discarded must be repeated, which adds to the load that made it slow.
+void AsioControlPlane::onExpired(Pending& pending, const char* why) {
+  constexpr int kExtension = 11;  // times handshake_timeout
+  if (pending.dialed) {
+    // A system that takes calls for a process that does not answer: it may be stopped.
+    Peer& peer = peers_.at(*pending.dialed);
+    peer.handshake_limit = std::min(2 * peer.handshake_limit, peer.connect_limit);
+    expectAnswer(peer);
+  } else if (!pending.authenticated && !pending.extended && pending.connection->bytesRead() > 0) {
+    pending.extended = true;
+    return expireAt(pending, kExtension * config_.handshake_timeout, why);
+  }
+  reject(pending, counters_.rejected_timeout, why);
 }
 
 AsioControlPlane::Pending* AsioControlPlane::find(PendingId id) {
@@ -226,25 +240,25 @@ void AsioControlPlane::reject(Pending& pending, std::uint64_t& counter, const st
   note("refused a connection: " + why);
 }
 
-// A stream of a peer cannot be told from a stranger's connection before its handshake has ended.
+// A call of a peer cannot be told from a stranger's connection before its handshake has ended.
 std::size_t AsioControlPlane::pendingLimit() const {
   const auto callers = std::ranges::count_if(peers_, [](const auto& entry) {
-    return entry.second.state == Peer::State::up && !entry.second.dialed;
+    return entry.second.state != Peer::State::down && !entry.second.dialed;
   });
   return kMaxPending + kPendingPerCaller * static_cast<std::size_t>(callers);
 }
 
 // Callers that said nothing yet give way, the oldest first; those in the middle of a handshake
-// only after a fifth of their time.
+// only after a fifth of handshake_timeout, and those that have completed TLS after all of it.
 bool AsioControlPlane::makeRoom() {
   std::size_t strangers = 0;
   Pending* silent = nullptr;
-  const auto overdue = std::chrono::steady_clock::now() + config_.handshake_timeout * 4 / 5;
+  const Time overdue = realTime() - config_.handshake_timeout / 5;
   for (auto& [id, pending] : pending_) {
     if (pending.role != Role::listener || pending.authenticated) continue;
     ++strangers;
-    const bool idle = pending.connection->bytesRead() == 0 || pending.timer.expiry() < overdue;
-    if (silent == nullptr && !pending.secured && idle) silent = &pending;
+    const bool idle = pending.connection->bytesRead() == 0 || pending.began < overdue;
+    if (silent == nullptr && (pending.secured ? pending.extended : idle)) silent = &pending;
   }
   if (strangers < pendingLimit()) return true;
   if (silent == nullptr) return false;

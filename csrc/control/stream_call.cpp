@@ -29,7 +29,7 @@ StreamCall::StreamCall(Site& site, Endpoint endpoint, std::uint64_t key, Owner o
 void StreamCall::dial() {
   const auto self = shared_from_this();
   Call::start(
-      site_, {.endpoint = endpoint_, .delay = backoff_},
+      site_, {.endpoint = endpoint_, .delay = backoff_, .handshake_time = engine::kSocketLimit},
       [self](Call& call, Kind, ByteView) { self->onSecured(call); },
       [self](Call&, Call::Failure, const std::string&) { self->retry(); });
 }

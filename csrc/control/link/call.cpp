@@ -7,7 +7,6 @@ namespace papilio::control {
 namespace {
 
 constexpr Duration kConnectTime = 2500ms;
-constexpr Duration kHandshakeTime = 7s;
 
 }  // namespace
 
@@ -50,7 +49,7 @@ void Call::onConnected(std::error_code error) {
     const bool refused = error == asio::error::connection_refused;
     return fail(refused ? Failure::nobody_listens : Failure::other, error.message());
   }
-  after(kHandshakeTime, &Call::expire);
+  after(target_.handshake_time, &Call::expire);
   connection_ = std::make_shared<Connection>(std::move(socket_), site_.drive_lock);
   connection_->secure(site_.tls, tls::Role::dialer);
   connection_->start(std::bind_front(&Call::onFrame, this), [this](std::error_code, bool garbage) {

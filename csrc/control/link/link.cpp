@@ -8,6 +8,7 @@ namespace {
 
 constexpr Duration kBetweenWays = 150ms;
 constexpr std::uint64_t kMostRetainedForEcho = 64 << 10;
+constexpr Duration kLongestHandshake = 60s;  // as long as a listener waits
 
 Redial::Path pathOf(const Channel& channel, Time now) {
   if (!channel.healthy(now)) return Redial::Path::none;
@@ -65,7 +66,8 @@ std::vector<Endpoint> Link::ways() const {
 Duration Link::silence(Time now) const {
   const Channel& channel = control_.channel;
   if (channel.connected() && !channel.relayed() && !channel.tcp().unanswered) return {};
-  return now - std::max(begun_, channel.state().heard());
+  const Time since = member_ ? begun_ : std::max(begun_, std::min(awaited_until_, now));
+  return now - std::max(since, channel.state().heard());
 }
 
 LinkInfo Link::info() const {
@@ -135,7 +137,8 @@ void Link::dial(Lane& lane, Time now, bool isolated) {
   std::erase_if(lane.calls, [](const auto& call) { return call->over(); });
   if (due.direct) {
     int before = 0;
-    for (const Endpoint& way : ways()) place(lane, {way, {}, kBetweenWays * before++});
+    const Duration limit = member_ ? Call::kHandshakeTime : first_handshake_time_;
+    for (const Endpoint& way : ways()) place(lane, {way, {}, kBetweenWays * before++, limit});
   }
 }
 
@@ -223,6 +226,11 @@ bool Link::listenedAt(const Call::Target& target) const {
 void Link::onFailure(const Call& call, Call::Failure failure, const std::string& why) {
   why_ =
       (call.target().behind ? "through " : "") + textOf(call.target().endpoint) + " (" + why + ")";
+  if (failure == Call::Failure::slow && !call.target().behind &&
+      call.target().handshake_time < kLongestHandshake) {
+    first_handshake_time_ = std::min(2 * call.target().handshake_time, kLongestHandshake);
+    awaited_until_ = realTime() + first_handshake_time_;
+  }
   if (failure == Call::Failure::nobody_listens && !crossesInternet() && !control().connected() &&
       listenedAt(call.target())) {
     end(member_ ? engine::DownCause::connection_closed : engine::DownCause::unreachable, why_);

@@ -79,6 +79,9 @@ class Link {
   const std::string text_;
   const Record record_;
   const Time begun_ = realTime();
+  // Until the link is first up, each handshake that times out gives the next one twice the time.
+  Duration first_handshake_time_ = Call::kHandshakeTime;
+  Time awaited_until_{};  // the peer's host is not silent before then
   Lane control_;
   Lane data_;
   std::optional<tls::Member> member_;  // once the link has been up

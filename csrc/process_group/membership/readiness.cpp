@@ -16,11 +16,10 @@ namespace papilio::pg {
 namespace {
 
 constexpr std::chrono::milliseconds kLook{100};  // at what the others say, while not all is well
-constexpr std::chrono::seconds kDataTime{7};     // for a byte, between two ranks that wait for it
 constexpr std::chrono::seconds kTellTime{2};     // for the others, to say what is wrong with them
-constexpr double kAwake = 3;                     // seconds since a peer's last word: it runs
 constexpr std::int32_t kTag = -1;
 constexpr const char* kWell = "well";
+constexpr const char* kTimedOut = "the group's timeout has passed";
 
 std::map<Rank, std::string> refusedIn(std::map<Rank, std::string> missing) {
   std::erase_if(missing, [](const auto& entry) { return entry.second == engine::kNotMet; });
@@ -52,14 +51,18 @@ void Readiness::await(const std::string& who) {
   }
   const auto wrong = shareCauses(mine);
   const auto is_about = [&](const char* what) { return wrong.find(what) != std::string::npos; };
-  const bool of_network = !is_about("job secret") && !is_about("transport=");
-  C10_THROW_ERROR(
-      DistBackendError,
-      "papilio" + who + " the group failed to start on all ranks: " + wrong +
-          (of_network
-               ? "; set PAPILIO_INTERFACE to a network that all hosts share, or, where ports are "
-                 "forwarded, PAPILIO_LISTEN and PAPILIO_ANNOUNCE; look for a firewall"
-               : ""));
+  std::string remedy;
+  if (is_about(kTimedOut)) {
+    remedy =
+        "; check whether those ranks are stopped or their hosts overloaded, or raise the timeout "
+        "of init_process_group()";
+  } else if (!is_about("job secret") && !is_about("transport=")) {
+    remedy =
+        "; set PAPILIO_INTERFACE to a network that all hosts share, or, where ports are "
+        "forwarded, PAPILIO_LISTEN and PAPILIO_ANNOUNCE; look for a firewall";
+  }
+  C10_THROW_ERROR(DistBackendError,
+                  "papilio" + who + " the group failed to start on all ranks: " + wrong + remedy);
 }
 
 // Control connections to everybody who lives.
@@ -70,25 +73,32 @@ Readiness::Troubles Readiness::meetAll() {
     if (missing.empty()) return {};
     auto refused = refusedIn(missing);
     if (!refused.empty()) return refused;
-    if (Clock::now() >= until_ || group_->aborted()) return missing;
+    if (group_->aborted()) return missing;
+    if (Clock::now() >= until_) {
+      for (auto& [rank, why] : missing) why += std::string(", and ") + kTimedOut;
+      return missing;
+    }
     if (pollElsewhere()) return {};
+    ContributorSet awaited;
+    for (const auto& [rank, why] : missing) awaited.insert(rank);
+    reportWait("a connection to", awaited);
   }
 }
 
-// A byte from everybody to everybody: a firewall may let one port through and not the other.
+// A byte from everybody to everybody: a firewall may let one port through and not the other. That
+// ends in a socket error, so the wait needs no limit of its own, which an overloaded host would
+// exceed.
 Readiness::Troubles Readiness::exchangeData() {
   const auto size = static_cast<std::uint32_t>(met_.records.size());
   const auto left = std::chrono::duration_cast<Millis>(until_ - Clock::now()) + Millis(1);
   auto open = ContributorSet::firstN(size) - gone();
   open.erase(me_);
   if (open.empty()) return {};
-  put(key("met", me_), kWell);
   ByteMessages messages(group_, std::size_t{2} * size);
   open.forEach([&](Rank rank) {
     messages.receive(std::size_t{2} * rank.value, rank, kTag, left);
     messages.send(std::size_t{2} * rank.value + 1, rank, kTag, std::byte{1}, left);
   });
-  std::map<Rank, Clock::time_point> waiting;  // for this rank's byte, since then at least
   Troubles out;
   while (!open.empty()) {
     const auto slice = Clock::now() + kLook;
@@ -100,7 +110,10 @@ Readiness::Troubles Readiness::exchangeData() {
         // Who gives up says why itself.
         const bool gave_up =
             error.kind == fault::ErrorKind::peer_failed && error.reason == Reason::none;
-        if (error && !gave_up && error.reason != Reason::dead && error.reason != Reason::left) {
+        if (error.kind == fault::ErrorKind::deadline_exceeded) {
+          out[rank] = std::string("it has connected but sent no data, and ") + kTimedOut;
+        } else if (error && !gave_up && error.reason != Reason::dead &&
+                   error.reason != Reason::left) {
           const auto known = group_->waitReady(Millis(1));
           const auto why = known.find(rank);
           out[rank] = "it answers, but no data comes through: " +
@@ -110,31 +123,18 @@ Readiness::Troubles Readiness::exchangeData() {
       open.erase(rank);
     });
     if (!out.empty() || open.empty() || pollElsewhere()) return out;
-    out = blocked(open, waiting);
-    if (!out.empty()) return out;
+    reportWait("the first data from", open);
   }
   return out;
 }
 
-// Who runs, waits for data as this rank does, and has got none for too long.
-Readiness::Troubles Readiness::blocked(const ContributorSet& open,
-                                       std::map<Rank, Clock::time_point>& waiting) {
-  Troubles out;
-  const auto peers = group_->peers();
-  const auto now = Clock::now();
-  open.forEach([&](Rank rank) {
-    const bool awake = rank.value < peers.size() && peers[rank.value].last_seen < kAwake;
-    if (!awake) {
-      waiting.erase(rank);
-    } else if (waiting.contains(rank) || has(key("met", rank))) {
-      const auto since = waiting.try_emplace(rank, now).first->second;
-      if (now - since >= kDataTime) {
-        out[rank] =
-            "it answers, but no data comes through: check that its separate data port is open";
-      }
-    }
-  });
-  return out;
+void Readiness::reportWait(const char* what, const ContributorSet& ranks) {
+  const auto waited = Clock::now() - began_;
+  if (waited < next_report_) return;
+  next_report_ = 2 * waited;
+  TORCH_WARN("papilio: after ", waited / std::chrono::seconds(1), " s, rank ", me_.value,
+             " still waits for ", what, " rank ", fault::listed(ranks),
+             "; a rank may be stopped, or its host overloaded");
 }
 
 std::string Readiness::told(const Troubles& troubles) const {
@@ -175,7 +175,8 @@ std::string Readiness::confirm() {
       dead.insert(rank);
     } else {
       return "rank " + std::to_string(rank.value) + " did not confirm to rank " +
-             std::to_string(me_.value) + " that it reaches the others; look at its log";
+             std::to_string(me_.value) + " that it reaches the others" +
+             (Clock::now() < until_ ? "" : std::string(", and ") + kTimedOut) + "; look at its log";
     }
   }
   // Without the store, ranks that ended because their start failed look like ranks that crashed.

@@ -36,7 +36,7 @@ class Readiness {
 
   Troubles meetAll();
   Troubles exchangeData();
-  Troubles blocked(const ContributorSet& open, std::map<Rank, Clock::time_point>& waiting);
+  void reportWait(const char* what, const ContributorSet& ranks);
   std::string told(const Troubles& troubles) const;
   std::string confirm();
   std::string shareCauses(const std::string& mine);
@@ -54,7 +54,9 @@ class Readiness {
   const Meeting& met_;
   std::shared_ptr<engine::Group> group_;
   Rank me_;
+  const Clock::time_point began_ = Clock::now();
   Clock::time_point until_;
+  Clock::duration next_report_ = std::chrono::seconds(15);  // after began_
   bool elsewhere_ = false;
   bool store_gone_ = false;
 };

@@ -8,6 +8,7 @@
 #include <thread>
 
 #include "control/planes.hpp"
+#include "core/control_message.hpp"
 #include "timing.hpp"
 
 namespace papilio::control::testing {
@@ -49,7 +50,7 @@ TEST(Plane, FramesArriveWholeAndInOrder) {
   }
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.frames.size() == sent.size(); }));
   EXPECT_EQ(b.seen.frames, sent);
-  EXPECT_FALSE(a.plane->send(PeerId{0}, std::vector<std::byte>(513)));
+  EXPECT_FALSE(a.plane->send(PeerId{0}, std::vector<std::byte>(kMaxControlBytes + 1)));
   EXPECT_FALSE(a.plane->send(PeerId{7}, bytesOf("nobody")));
   EXPECT_EQ(a.plane->counters().frames_dropped, 2u);
 }

@@ -7,6 +7,7 @@
 #include <random>
 
 #include "control/planes.hpp"
+#include "core/control_message.hpp"
 
 namespace papilio::control::testing {
 namespace {
@@ -178,7 +179,7 @@ TEST(Stranger, APeerThatBreaksTheRulesLater) {
     hello.process = ProcessId{4};
     peer.send(Kind::hello, encodeHello(hello));
     ASSERT_TRUE(pump({&plane}, [&] { return plane.seen.ups.size() == 1; }));
-    if (breach == 0) peer.send(Kind::data, std::vector<std::byte>(513));
+    if (breach == 0) peer.send(Kind::data, std::vector<std::byte>(kMaxControlBytes + 1));
     if (breach == 1) peer.send(Kind::hello, encodeHello(hello));
     if (breach == 2) peer.send(noise(100'000, 1));
     ASSERT_TRUE(pump({&plane}, [&] { return plane.seen.downs.size() == 1; }));

@@ -1,6 +1,8 @@
 // Several ways to a peer, some of which lead nowhere, and calls from both sides.
 #include <gtest/gtest.h>
 
+#include <list>
+
 #include "control/planes.hpp"
 #include "control/record.hpp"
 
@@ -93,6 +95,47 @@ TEST(SlowWays, APeerThatIsOnlySilentIsNotUnreachable) {
   EXPECT_FALSE(pump({&lower}, [&] { return !lower.seen.downs.empty(); }, 3s));
   stopped.connect(0, lower);
   EXPECT_TRUE(pump({&lower, &stopped}, [&] { return !lower.seen.ups.empty(); }));
+}
+
+TEST(SlowWays, AHandshakeThatOutlastsItsLimitOnBothSidesSucceedsInTheEnd) {
+  const auto hasty = [](Config& config) { config.handshake_timeout = 100ms; };
+  Plane lower(1, "job secret", hasty);
+  Plane higher(2, "job secret", hasty);
+  lower.connect(0, higher);
+  const auto is_up = [&] { return !lower.seen.ups.empty(); };
+  // Only one of them runs at a time, as on an overloaded processor.
+  for (int turn = 0; turn < 60 && !is_up(); ++turn)
+    pump({turn % 2 == 0 ? &lower : &higher}, is_up, 250ms);
+  EXPECT_TRUE(is_up());
+}
+
+TEST(SlowWays, FourCallsAreUnderWayAndQueuedPeersAreNotUnreachable) {
+  Plane caller(1, "job secret", [](Config& config) {
+    config.turn_time = config.handshake_timeout = 1h;
+    config.reach_time = 400ms;
+  });
+  std::list<Plane> peers;
+  std::vector<Plane*> planes{&caller};
+  for (std::uint32_t id = 0; id < 10; ++id) planes.push_back(&peers.emplace_back(id + 2));
+  const auto before = openDescriptors();
+  for (std::uint32_t id = 0; id < 10; ++id) {
+    caller.connect(id, *planes[id + 1]);
+    caller.wait(0ms);
+  }
+  EXPECT_FALSE(pump({&caller}, [&] { return !caller.seen.downs.empty(); }, 800ms));
+  EXPECT_EQ(openDescriptors(), before + 4);
+  EXPECT_TRUE(pump(planes, [&] { return caller.seen.ups.size() == peers.size(); }));
+}
+
+TEST(SlowWays, StoppedPeersDoNotBlockTheCallToAHealthyOne) {
+  Plane caller(1, "job secret", [](Config& config) {
+    config.turn_time = 50ms;
+    config.handshake_timeout = 1h;
+  });
+  std::list<Plane> peers;
+  for (std::uint32_t id = 0; id < 10; ++id) caller.connect(id, peers.emplace_back(id + 2));
+  EXPECT_TRUE(pump({&caller, &peers.back()}, [&] { return !caller.seen.ups.empty(); }));
+  EXPECT_TRUE(caller.seen.downs.empty());
 }
 
 // Opening UCX for one peer can block the thread before it has called the others.
