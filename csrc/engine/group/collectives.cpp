@@ -218,6 +218,7 @@ void Collectives::addStats(StatsMap& stats) const {
       {"retained_bytes", machine.keptBytes()},
       {"rounds_held", machine.roundsKept()},
       {"rounds_open", calls_.size()},
+      {"evicted", group_.evicted ? 1U : 0U},
   };
   for (const auto& [name, count] : counts) stats[name] = static_cast<double>(count);
   stats["arrival_budget_seconds"] = toSeconds(group_.config.options.patience);

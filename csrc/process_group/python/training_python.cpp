@@ -3,6 +3,10 @@
 #include <pybind11/stl.h>
 #include <torch/csrc/distributed/c10d/reducer.hpp>
 
+#include <unistd.h>
+
+#include <csignal>
+
 #include "core/checksum.hpp"
 #include "engine/kernels/weighted_sum.hpp"
 #include "process_group/collectives/substitution.hpp"
@@ -33,6 +37,17 @@ std::uint32_t payloadChecksum(const at::Tensor& tensor, std::uint32_t before) {
   TORCH_CHECK_VALUE(tensor.is_contiguous() && tensor.is_cpu(),
                     "papilio: a checksum needs a contiguous CPU tensor");
   return checksum(keysIn<std::byte>(tensor), before);
+}
+
+// For the workers of a data loader. A scheduler signals all processes, but the rank still needs its
+// workers for its last step. Python's handlers do not learn who has sent a signal.
+void ignoreForeignSigterm() {
+  struct sigaction action{};
+  action.sa_flags = SA_SIGINFO | SA_RESTART;
+  action.sa_sigaction = [](int, siginfo_t* info, void*) {
+    if (info->si_pid == getppid()) _exit(0);
+  };
+  sigaction(SIGTERM, &action, nullptr);
 }
 
 // The reducer's own binding would allocate a copy of all gradients.
@@ -76,6 +91,7 @@ void bindTraining(
   m.def("weighted_sum", &weightedSumOf, Unlocked());
   m.def("payload_checksum", &payloadChecksum, Unlocked());
   m.def("bucket_parameters", &bucketParameters, Unlocked());
+  m.def("ignore_foreign_sigterm", &ignoreForeignSigterm);
   m.def("set_updating", &setUpdating);
   m.def("failed_updates", &failedUpdates);
   m.def("substitutes_in_losses", &substitutesInLosses);
