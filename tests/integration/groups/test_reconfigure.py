@@ -45,6 +45,8 @@ def watch():
             papilio.peers()
         except dist.DistBackendError as error:
             if "being reconfigured" in str(error):
+                # The engine answers this only after it has announced the new group to its peers.
+                dist.group.WORLD._get_backend(torch.device("cpu"))._meet([])
                 os.write(1, b'{"under_way": true}\\n')
                 return
         time.sleep(0.001)  # poll: until the reconfigure has begun
