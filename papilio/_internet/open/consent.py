@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from papilio._internet.open import packages
 from papilio._internet.open.manifest import Manifest
-from papilio._internet.open.progress import size_of
+from papilio._job.transfer.progress import size_of
 from papilio._ledger.display import plain
 
 _LISTED = 12  # names in a row

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from papilio._internet.open import manifest, packages
 from papilio._internet.open.channel import PIECE
 from papilio._internet.open.manifest import MOST_FILES, File, Manifest
-from papilio._internet.open.progress import Progress
+from papilio._job.transfer.progress import Progress
 from papilio._membership.invitations import files
 
 _READS = 4  # of a piece whose file is touched each time

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from papilio._internet.open import manifest
 from papilio._internet.open.caller import Caller
 from papilio._internet.open.manifest import File, Manifest, hash_of, inside
-from papilio._internet.open.progress import Progress, size_of
+from papilio._job.transfer.progress import Progress, size_of
 from papilio._membership.invitations import files
 
 _OWN = ".papilio"  # a manifest cannot name a hidden folder

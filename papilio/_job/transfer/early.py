@@ -23,7 +23,8 @@ from papilio._state.snapshot import Snapshot
 _ENTRY = struct.Struct(f"<{pieces.NAME}sI")  # of an offer: the name and the size of a piece
 _PAGE = 4096  # entries per message
 _MOST_PAGES = 1024  # enough for 1 TiB
-_READY = b"+"  # precedes a page, because an empty reply means "not yet"
+_READY = b"+"  # precedes a page
+_HASHING = b"-"  # precedes the number of pieces that the member has hashed so far
 _SMALL = 1 << 20  # bytes of a state that is not worth the steps that an offer takes
 _IN_FLIGHT = 3  # requests per donor
 _POLL = 0.1  # seconds between requests for an offer
@@ -47,6 +48,7 @@ class Offer:
         self._snapshot = snapshot
         self._updates = updates
         self._wanted_until = 0.0
+        self._hashed = 0
         self._hashing: threading.Thread | None = None
         self._first: tuple[set[bytes], int] | None = None  # names, and updates() after hashing
         self._ready: tuple[Snapshot, dict[bytes, pieces.Piece]] | None = None
@@ -77,7 +79,12 @@ class Offer:
     def _hash(self, state: Snapshot) -> None:
         named = {}
         with contextlib.suppress(RuntimeError):  # the script has resized a tensor meanwhile
-            named = pieces.named(state, threads=1, cancelled=lambda: self._contacts.closed)
+            every = pieces.split(state)
+            for name, piece in zip(pieces.names(state, every, threads=1), every, strict=True):
+                if self._contacts.closed:
+                    break
+                named[name] = piece
+                self._hashed += 1
         if self._updates is None:
             self._ready = (state, named)
         elif self._first is None:
@@ -88,7 +95,7 @@ class Offer:
     def _on_page_wanted(self, sender: str, head: dict, data: bytes) -> bytes | None:
         self._wanted_until = time.monotonic() + _UNUSED
         if (ready := self._ready) is None:
-            return None
+            return _HASHING + str(self._hashed).encode()
         page = list(ready[1].items())[number(head["page"], _MOST_PAGES) * _PAGE :][:_PAGE]
         return _READY + b"".join(_ENTRY.pack(name, piece.size) for name, piece in page)
 
@@ -128,7 +135,7 @@ class Download:
     """The side of the rank outside. Whatever it fails to fetch comes on admission."""
 
     def __init__(self, discovery: LinkDiscovery, wait: float, donors: int = MOST_DONORS) -> None:
-        """``wait`` limits the seconds until a member has an offer."""
+        """``wait`` limits the seconds for which a member's offer makes no progress."""
         self.donor = ""  # whose offer has been fetched
         self._most_donors = donors
         self._discovery = discovery
@@ -141,9 +148,8 @@ class Download:
         """Returns pieces by name, and leaves ``own`` unchanged."""
         if own.nbytes < _SMALL or not self._donors():
             return {}
-        for donor in self._donors():  # they hash their state while this rank hashes its own
-            self._contacts.notify(donor, "offer", {"page": 0})
-        mine = pieces.named(own)
+        self._request_offers()  # the members hash their state while this rank hashes its own
+        mine = pieces.named(own, remind=self._request_offers)
         failed: set[str] = set()
         while (donors := self._donors(failed)) and not self._is_pointless():
             try:
@@ -158,6 +164,10 @@ class Download:
             except (OSError, ValueError, struct.error):
                 failed.add(donors[0])
         return self._kept
+
+    def _request_offers(self) -> None:
+        for donor in self._donors():
+            self._contacts.notify(donor, "offer", {"page": 0})
 
     def _donors(self, failed: Container[str] = ()) -> list[str]:
         """A relayed download would load the link of the forwarder too."""
@@ -174,13 +184,19 @@ class Download:
 
     def _call(self, donor: str, topic: str, head: dict, data: bytes = b"") -> bytes:
         deadline = time.monotonic() + self._wait
-        while not (reply := self._contacts.call(donor, topic, head, data)):
+        previous = b""
+        while True:
+            reply = self._contacts.call(donor, topic, head, data)
+            if reply and not (topic == "offer" and reply.startswith(_HASHING)):
+                return reply
+            if reply != previous:
+                previous = reply
+                deadline = time.monotonic() + self._wait
             if time.monotonic() > deadline:
                 raise TimeoutError("the member makes no offer")
             if self._is_pointless() or donor not in self._contacts.members().values():
                 raise ConnectionError("the member does not train any more")
             time.sleep(_POLL)
-        return reply
 
     def _offer_of(self, donor: str) -> Batch:
         entries: Batch = []
@@ -216,9 +232,9 @@ class Download:
                 data, at = reply[at : at + size], at + size
                 self._kept[pieces.name_of(name, data)] = data
             with self._lock:
-                progress.advance(at)
+                progress.add(at)
 
-        with contextlib.closing(Progress(group, total)) as progress:
+        with Progress("fetches the state", total, say=group.say) as progress:
             transfer.fetch(batches, donors * _IN_FLIGHT, take)
 
 

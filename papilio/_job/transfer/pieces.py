@@ -9,18 +9,22 @@ import concurrent.futures
 import hashlib
 import itertools
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
 
+from papilio._backend.runtime import _progress
 from papilio._state import dtensors
+from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Received, Snapshot
 
 SIZE = 256 << 10  # bytes of a piece at most
 _LABEL = 16
 NAME = _LABEL + 32  # bytes
 _THREADS = 8  # at most, for hashing while the members wait
+_REMIND = 2.0  # seconds
 
 
 class Piece(NamedTuple):
@@ -46,6 +50,14 @@ def split(state: Snapshot | Received) -> list[Piece]:
     return found
 
 
+def extents(state: Snapshot | Received) -> list[range]:
+    """Where each tensor lies among all bytes of the state."""
+    ends = itertools.accumulate(
+        (dtensors.local(tensor).nbytes for tensor in state.tensors), initial=0
+    )
+    return list(itertools.starmap(range, itertools.pairwise(ends)))
+
+
 def label_of(name: bytes) -> bytes:
     return name[:_LABEL]
 
@@ -55,23 +67,62 @@ def name_of(label: bytes, data: Any) -> bytes:
     return label_of(label) + hashlib.sha256(data).digest()
 
 
-def named(
-    state: Snapshot, threads: int = _THREADS, cancelled: Callable[[], bool] = lambda: False
-) -> dict[bytes, Piece]:
-    """All pieces by name, in order."""
+def names(
+    state: Snapshot | Received, chosen: Sequence[Piece], threads: int = _THREADS
+) -> Iterator[bytes]:
+    """Yields their names in order, so that the caller can report its progress or stop."""
 
-    def hashed(some: list[Piece]) -> list[tuple[bytes, Piece]]:
+    def hashed(batch: Sequence[Piece]) -> list[bytes]:
         return [
-            (name_of(piece.label, state.read(piece.start, piece.stop).numpy()), piece)
-            for piece in itertools.takewhile(lambda _: not cancelled(), some)
+            name_of(piece.label, state.read(piece.start, piece.stop).numpy()) for piece in batch
         ]
 
-    pieces = split(state)
     if threads == 1:
-        return dict(hashed(pieces))
+        for piece in chosen:
+            yield from hashed([piece])
+        return
     with concurrent.futures.ThreadPoolExecutor(min(threads, len(os.sched_getaffinity(0)))) as pool:
-        batches = (pieces[first : first + 16] for first in range(0, len(pieces), 16))
-        return dict(itertools.chain.from_iterable(pool.map(hashed, batches)))
+        batches = (chosen[first : first + 16] for first in range(0, len(chosen), 16))
+        for batch in pool.map(hashed, batches):
+            yield from batch
+
+
+def named(
+    state: Snapshot | Received, threads: int = _THREADS, remind: Callable[[], object] = lambda: None
+) -> dict[bytes, Piece]:
+    """All pieces by name, in order, for a rank whose training waits.
+
+    It calls ``remind()`` regularly, with which a receiver keeps its donor's copy from expiring.
+    """
+    every = split(state)
+    found = {}
+    reminded = time.monotonic()
+    for name, piece in zip(names(state, every, threads), every, strict=True):
+        found[name] = piece
+        _progress.advance("hashing the state")
+        if time.monotonic() - reminded > _REMIND:
+            remind()
+            reminded = time.monotonic()
+    return found
+
+
+class Memory:
+    """Lets a transfer use the state's own memory instead of a copy."""
+
+    def __init__(self, state: Snapshot | Received) -> None:
+        self.extents = extents(state)
+        self._tensors = state.tensors
+
+    def view(self, start: int, stop: int) -> torch.Tensor | None:
+        """None unless the range is large and lies within one contiguous CPU tensor."""
+        index = bisect.bisect_right(self.extents, start, key=lambda extent: extent.stop)
+        extent = self.extents[index]
+        if stop - start < SIZE or stop > extent.stop:
+            return None
+        tensor = dtensors.local(self._tensors[index])
+        if not (tensor.is_cpu and tensor.is_contiguous()):
+            return None
+        return bytes_of(tensor)[start - extent.start : stop - extent.start]
 
 
 class Selection:

@@ -38,13 +38,13 @@ def synchronize(
     layout = membership.layout
     shard = layout.replica_of[membership.rank].index(membership.rank)
     digest = LACKS if lacks else replica.digest()
-    damage = None if lacks else replica.damage()
-    doubt = Doubt.NOT_FINITE if damage else Doubt.SUSPECT if is_suspect else Doubt.NONE
+    damage = None
+    doubt = Doubt.SUSPECT if is_suspect else Doubt.NONE
     failures, received = 0, False
     serving: dict[int, Donor] = {}
     attempts: collections.Counter[int] = collections.Counter()
     per_rank = membership.group.find(PerRankState)
-    has_compared = False
+    has_examined = has_compared = False
     while True:
         likeness = per_rank.likeness if per_rank else Likeness.EQUAL
         own = _Holding(
@@ -60,6 +60,11 @@ def synchronize(
             who = "validator" if table.miners else "member"
             raise PeerFailed(f"papilio: no {who} holds a state; start the whole job again")
         behind = {rank for one in transfers for rank in one.receivers}
+        if behind and not has_examined:  # it reads the whole state, so equal states are spared
+            has_examined = True
+            if not lacks and (damage := replica.damage()):
+                doubt = Doubt.NOT_FINITE
+            continue
         lacking = {rank for rank, one in table.everyone.items() if one.digest == LACKS}
         if per_rank and not has_compared and behind - lacking - table.miners:
             has_compared = True

@@ -2,26 +2,33 @@
 
 The receiver asks (REQUEST), each donor answers from its live tensors. One thread per donor takes
 pieces from a common list, so a faster donor gives more, and the others give what a dying one owed.
-In a group with links, the receiver first compares hashes and selects the pieces that it lacks.
+
+The receiver first finds out what it has already. With links, it compares the names of all pieces.
+Elsewhere it compares a sample of each large tensor, and then the fingerprints of those whose
+samples are equal, so that trained tensors are not read an additional time.
 """
 
 import collections
 import concurrent.futures
 import contextlib
+import functools
 import itertools
 import pathlib
 import re
 import threading
-from collections.abc import Callable, Iterable, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 
 from papilio import _native
 from papilio._backend.group.group import Group
+from papilio._backend.runtime import _progress
 from papilio._errors import PapilioError, PeerFailed
-from papilio._job.transfer import pieces
+from papilio._job.transfer import fingerprints, pieces
 from papilio._log import logger
+from papilio._state import dtensors
 from papilio._state.snapshot import Received, Snapshot
 from papilio._state.tree import as_tensor
 
@@ -29,7 +36,32 @@ _PIECE = 8 << 20  # bytes
 _TURNS = 4  # requests per donor at least, where links may differ in speed
 _LARGEST_SKELETON = 256 << 20  # bytes; a model with 100,000 tensors needs about 20 MiB
 _REQUEST, _ANSWER = 0, 1  # channels
-_SKELETON, _RANGE, _DONE, _NAMES, _SELECT = range(5)
+_SKELETON, _RANGE, _DONE, _NAMES, _SELECT, _SAMPLES, _FINGERPRINT = range(7)
+_PAGE = 4096  # names per request
+_COMPARED = 32 << 10  # bytes of the smallest tensor that is compared instead of sent
+_SAMPLE = 1 << 10  # bytes
+
+
+def _sample(state: Snapshot, extent: range) -> torch.Tensor:
+    middle = extent.start + len(extent) // 2
+    return state.read(middle, middle + _SAMPLE)
+
+
+class _Hashes:
+    """What the donors of one snapshot have computed, so that all receivers cost one pass."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._known: dict[tuple[int, int], torch.Tensor] = {}
+
+    def get(self, kind: int, index: int, compute: Callable[[int], torch.Tensor]) -> torch.Tensor:
+        with self._lock:
+            if (kind, index) not in self._known:
+                self._known[kind, index] = compute(index)
+            return self._known[kind, index]
+
+
+_hashes: weakref.WeakKeyDictionary[Snapshot, _Hashes] = weakref.WeakKeyDictionary()
 
 
 class Donor:
@@ -40,7 +72,10 @@ class Donor:
         self._receiver = receiver
         self._skeleton = as_tensor(state.description())
         self._state = state
-        self._selected: Snapshot | pieces.Selection = state  # what the ranges refer to
+        self._memory = pieces.Memory(state)
+        self._hashes = _hashes.setdefault(state, _Hashes())
+        self._selected: pieces.Selection | None = None  # the ranges refer to it, if there is one
+        self._unsent = state.nbytes
         self.thread = threading.Thread(
             target=self._serve, name=f"papilio-donor-{receiver}", daemon=True
         )
@@ -63,23 +98,51 @@ class Donor:
         request = torch.zeros(3, dtype=torch.int64)
         self._group.receive_state(request, self._receiver, _REQUEST).wait()
         kind, start, stop = request.tolist()
+        extents = self._memory.extents
+        size = (self._selected or self._state).nbytes
         if kind == _SKELETON:
-            size = torch.tensor([self._skeleton.numel()])
-            self._group.send_state(size, self._receiver, _ANSWER).wait()
-            self._group.send_state(self._skeleton, self._receiver, _ANSWER).wait()
-        elif kind == _NAMES:
-            names = as_tensor(b"".join(pieces.named(self._state)))
-            self._group.send_state(names, self._receiver, _ANSWER).wait()
+            self._send(torch.tensor([self._skeleton.numel()]))
+            self._send(self._skeleton)
+        elif kind == _NAMES and start in range(0, len(self._pieces), _PAGE):
+            self._send(self._hashes.get(kind, start, self._names_from))
         elif kind == _SELECT:
-            every = pieces.split(self._state)
-            wanted = torch.zeros(len(every), dtype=torch.uint8)
+            wanted = torch.zeros(len(self._pieces), dtype=torch.uint8)
             self._group.receive_state(wanted, self._receiver, _REQUEST).wait()
-            chosen = list(itertools.compress(every, wanted.tolist()))
+            chosen = list(itertools.compress(self._pieces, wanted.tolist()))
             self._selected = pieces.Selection(self._state, chosen)
-        elif kind == _RANGE and 0 <= start < stop <= min(self._selected.nbytes, start + _PIECE):
-            part = self._selected.read(start, stop)
-            self._group.send_state(part, self._receiver, _ANSWER).wait()
-        return kind in (_SKELETON, _RANGE, _NAMES, _SELECT)
+        elif kind == _SAMPLES and (large := [e for e in extents if len(e) >= _COMPARED]):
+            self._send(torch.stack([_sample(self._state, extent) for extent in large]))
+        elif kind == _FINGERPRINT and 0 <= start < len(extents) and extents[start]:
+            self._send(self._hashes.get(kind, start, self._fingerprint_of))
+        elif kind == _RANGE and 0 <= start < stop <= min(size, start + _PIECE):
+            self._send(self._read(start, stop))
+            self._unsent -= stop - start
+            if self._unsent >= 0:  # a receiver that asks for ever makes no progress
+                _progress.advance("sending the state")
+        else:
+            return False
+        return True
+
+    def _send(self, answer: torch.Tensor) -> None:
+        self._group.send_state(answer, self._receiver, _ANSWER).wait()
+
+    @functools.cached_property
+    def _pieces(self) -> list[pieces.Piece]:
+        return pieces.split(self._state)
+
+    def _names_from(self, first: int) -> torch.Tensor:
+        names = b"".join(pieces.names(self._state, self._pieces[first : first + _PAGE]))
+        _progress.advance("hashing the state")
+        return as_tensor(names)
+
+    def _fingerprint_of(self, index: int) -> torch.Tensor:
+        return fingerprints.of(self._state.tensors[index])
+
+    def _read(self, start: int, stop: int) -> torch.Tensor:
+        if self._selected:
+            return self._selected.read(start, stop)
+        view = self._memory.view(start, stop)
+        return self._state.read(start, stop) if view is None else view
 
 
 def _ask(group: Group, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
@@ -129,6 +192,7 @@ def fetch(parts: Iterable, donors: list, take: Callable[[Any, Any], None]) -> No
                 return
             try:
                 take(donor, part)
+                _progress.advance("receiving the state")
             except Exception as error:  # noqa: BLE001 - whatever it is, the part did not come
                 lost[donor] = error
                 missing.append(part)
@@ -146,15 +210,99 @@ def fetch(parts: Iterable, donors: list, take: Callable[[Any, Any], None]) -> No
         missing.clear()  # after Ctrl-C, the exit would wait for the whole download
 
 
-def _fill(group: Group, donors: list[int], target: Received | pieces.Selection, step: int) -> None:
-    def take(donor: int, start: int) -> None:
-        stop = min(start + step, target.nbytes)
-        _ask(group, donor, _RANGE, start, stop)
-        part = torch.empty(stop - start, dtype=torch.uint8)
-        group.receive_state(part, donor, _ANSWER).wait()
-        target.write(start, part)
+def _take(
+    group: Group,
+    target: Received | pieces.Selection,
+    memory: pieces.Memory | None,
+    donor: int,
+    part: range,
+) -> None:
+    view = memory.view(part.start, part.stop) if memory else None
+    data = torch.empty(len(part), dtype=torch.uint8) if view is None else view
+    _ask(group, donor, _RANGE, part.start, part.stop)
+    group.receive_state(data, donor, _ANSWER).wait()
+    if view is None:
+        target.write(part.start, data)
 
-    fetch(range(0, target.nbytes, step), donors, take)
+
+def _divided(extent: range, step: int) -> Iterator[range]:
+    return (extent[at : at + step] for at in range(0, len(extent), step))
+
+
+def _fill(group: Group, donors: list[int], target: pieces.Selection, step: int) -> None:
+    fetch(
+        _divided(range(target.nbytes), step), donors, functools.partial(_take, group, target, None)
+    )
+
+
+def _keep_equal(group: Group, donors: list[int], received: Received, own: Snapshot) -> set[int]:
+    """Fills in the tensors that this rank has, and returns their indices."""
+    large = [index for index, e in enumerate(pieces.extents(received)) if len(e) >= _COMPARED]
+    mine = {
+        (*paths, tensor.dtype, dtensors.local(tensor).shape): (tensor, extent)
+        for paths, tensor, extent in zip(own.paths, own.tensors, pieces.extents(own), strict=True)
+    }
+    candidates = {}
+    for index in large:
+        target = dtensors.local(received.tensors[index])
+        if found := mine.get((*received.paths[index], target.dtype, target.shape)):
+            candidates[index] = found
+    equal: set[int] = set()
+    if not candidates:
+        return equal
+    samples = torch.zeros(len(large), _SAMPLE, dtype=torch.uint8)
+
+    def take_samples(donor: int, _: None) -> None:
+        _ask(group, donor, _SAMPLES)
+        group.receive_state(samples, donor, _ANSWER).wait()
+
+    def compare(donor: int, index: int) -> None:
+        tensor, extent = candidates[index]
+        theirs = fingerprints.room_for(len(extent))
+        _ask(group, donor, _FINGERPRINT, index)
+        answer = group.receive_state(theirs, donor, _ANSWER)
+        try:
+            ours = fingerprints.of(tensor)
+        finally:
+            answer.wait()
+        if torch.equal(ours, theirs):
+            if received.tensors[index] is not tensor:
+                dtensors.local(received.tensors[index]).copy_(dtensors.local(tensor))
+            equal.add(index)
+
+    fetch([None], donors, take_samples)
+    alike = [
+        index
+        for index, sample in zip(large, samples, strict=True)
+        if index in candidates and torch.equal(sample, _sample(own, candidates[index][1]))
+    ]
+    fetch(alike, donors, compare)
+    return equal
+
+
+def _fill_tensors(group: Group, donors: list[int], received: Received, skipped: set[int]) -> None:
+    """Small neighbours share a request. A large tensor has its own ones, which need no copy."""
+    memory = pieces.Memory(received)
+    runs: list[range] = []
+    follows_small = False
+    for index, extent in enumerate(memory.extents):
+        is_small = index not in skipped and len(extent) < _PIECE // 8
+        if is_small and follows_small:
+            runs[-1] = range(runs[-1].start, extent.stop)
+        elif index not in skipped:
+            runs.append(extent)
+        follows_small = is_small
+    parts = (part for run in runs for part in _divided(run, _PIECE))
+    fetch(parts, donors, functools.partial(_take, group, received, memory))
+
+
+def _names_of(group: Group, donor: int, count: int) -> torch.Tensor:
+    names = torch.zeros(count, pieces.NAME, dtype=torch.uint8)
+    for first in range(0, count, _PAGE):
+        _ask(group, donor, _NAMES, first)
+        group.receive_state(names[first : first + _PAGE].view(-1), donor, _ANSWER).wait()
+        _progress.advance("comparing the state")
+    return names
 
 
 def _select(
@@ -165,13 +313,11 @@ def _select(
     A donor that fails to hear it is removed from ``donors``.
     """
     every = pieces.split(received)
-    names = torch.zeros(len(every) * pieces.NAME, dtype=torch.uint8)
-    _ask(group, donors[0], _NAMES)
-    answer = group.receive_state(names, donors[0], _ANSWER)
-    mine = pieces.named(own)
-    answer.wait()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        names = pool.submit(_names_of, group, donors[0], len(every))
+        mine = pieces.named(own)
     wanted = []
-    for piece, row in zip(every, names.numpy().reshape(-1, pieces.NAME), strict=True):
+    for piece, row in zip(every, names.result().numpy(), strict=True):
         name = row.tobytes() if row.tobytes().startswith(piece.label) else b""
         data = early.get(name) or early.get(piece.label, b"")
         fetched = len(data) == piece.size
@@ -181,6 +327,7 @@ def _select(
         elif fetched:
             received.write(piece.start, as_tensor(data))
         wanted.append(not (same or fetched))
+        _progress.advance("comparing the state")
 
     def tell(donor: int) -> None:
         _ask(group, donor, _SELECT)
@@ -227,14 +374,14 @@ def receive(
 ) -> Received:
     """Overwrites ``own`` with the donors' state. After PeerFailed it is partly overwritten.
 
-    Unless ``early`` is None, pieces that it or ``own`` holds under the same name are not fetched.
-    Nor are those that ``early`` holds under their label alone, for which an older value will do.
+    What ``own`` holds already is not fetched. ``early`` is None without links. Its pieces
+    count too, even those under their label alone, for which an older value will do.
     """
     try:
         with torch.device("cpu"):
             received, alike = _offers(group, donors, own)
             if early is None or not received.nbytes:
-                _fill(group, alike, received, _PIECE)
+                _fill_tensors(group, alike, received, _keep_equal(group, alike, received, own))
             else:
                 rest = _select(group, alike, received, own, early)
                 step = max(rest.nbytes // (_TURNS * len(alike)), pieces.SIZE)

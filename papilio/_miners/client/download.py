@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+from papilio._backend.runtime import _progress
 from papilio._diloco.records import Round, Step
 from papilio._diloco.rounds.catch_up import Mean
 from papilio._diloco.rounds.training import DiLoCoTraining
@@ -83,6 +84,7 @@ class Download:
         if replica.totals.rounds < round:
             while replica.totals.rounds < round:
                 self.apply(self.wait(self.fetch_result(replica.totals.rounds + 1)))
+                _progress.advance("repeating the rounds that it has missed")
             replica.weights.reset()
             replica.follow(always=True)
 
@@ -114,22 +116,25 @@ class Download:
         return stage
 
     def _fill(self, home: Connection, number: int, received: Received, names: bytes) -> None:
-        every, missing = pieces.split(received), []
-        for index, piece in enumerate(every):
-            name = names[index * pieces.NAME : (index + 1) * pieces.NAME]
-            if pieces.name_of(piece.label, received.read(piece.start, piece.stop).numpy()) != name:
-                missing.append(index)
+        own = pieces.named(received, 1, lambda: self.wait(home.get(f"keep/{number}", 0)))
+        every = list(own.values())
+        missing = [
+            index
+            for index, name in enumerate(own)
+            if name != names[index * pieces.NAME : (index + 1) * pieces.NAME]
+        ]
         with contextlib.ExitStack() as stack:
             total, progress = sum(every[index].size for index in missing), None
             if total >= _SMALL:
-                progress = Progress(self._training.job.group, total)
-                stack.callback(progress.close)
+                say = self._training.job.group.say
+                progress = stack.enter_context(Progress("fetches the state", total, say=say))
 
             def take(index: int, data: bytes) -> None:
                 if len(data) != every[index].size:
                     raise ConnectionError("a piece of the state has a wrong size")
                 received.write(every[index].start, as_tensor(data))
+                _progress.advance("receiving the state")
                 if progress:
-                    progress.advance(len(data))
+                    progress.add(len(data))
 
             self.wait(home.get_each(f"pieces/{number}", missing, take))

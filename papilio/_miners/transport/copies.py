@@ -13,7 +13,7 @@ from papilio._miners.transport.library import Item, Library, parts_of
 from papilio._state import companions
 from papilio._state.snapshot import Snapshot
 
-_UNUSED = 30.0  # seconds after which a copy is dropped
+_UNUSED = 30.0  # seconds after which a copy is dropped; a miner that hashes renews them
 _IDLE = 5.0  # seconds after which a newer one may replace it
 _OLD = 4  # rounds, whose results take about as long to download as a copy
 
@@ -66,6 +66,7 @@ class Copies:
             "copy": self._on_wanted,
             "settled": self._on_settled_wanted,
             "manifest": lambda number: (one := self._find(number)) and one.manifest,
+            "keep": lambda number: self._describe(self._find(number)),
             "pieces": lambda number: (one := self._find(number)) and one.pieces,
         }
 
@@ -123,7 +124,8 @@ class Copies:
         copy = _Copy(next(self._numbers), stage, replica.totals.rounds, _Pieces(state))
 
         def describe() -> None:
-            names = b"".join(pieces.named(state, threads=1))
+            names = b"".join(pieces.names(state, pieces.split(state), threads=1))
+            copy.used = time.monotonic()  # no miner could use it until now
             copy.manifest = parts_of(state.description() + b"\n" + names)
 
         self._spawn(describe)

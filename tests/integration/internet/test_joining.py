@@ -77,4 +77,4 @@ def test_the_constant_state_comes_early_despite_a_torn_piece_and_a_dying_donor(t
         # 4 MiB are frozen and differ, 1 MiB is frozen and equal, and half a MiB is trained.
         assert int((tmp_path / "kept").read_text()) == pytest.approx(4 * MIB, abs=100)
         assert late == pytest.approx(MIB / 2 + MIB / 4, abs=10_000)
-        assert "[####################] 100% of 4.0 MiB" in "".join(ranks[2].errors)
+        assert "[####################] 100% of 4.2 MB" in "".join(ranks[2].errors)

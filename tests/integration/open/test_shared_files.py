@@ -14,11 +14,12 @@ from open_jobs import OpenJob, write
 
 from papilio import _native, run
 from papilio._backend.runtime._status import EXIT_CANNOT_START
-from papilio._internet.open import manifest, progress
+from papilio._internet.open import manifest
 from papilio._internet.open.channel import PIECE
 from papilio._internet.open.manifest import File, Package
 from papilio._internet.open.shared_files import SharedFiles
 from papilio._internet.open.volunteer import Volunteer
+from papilio._job.transfer import progress
 from papilio._membership.invitations import invitation, join_code, owner
 from papilio._miners.status import page, snapshot
 from papilio.doctor.__main__ import main as doctor
