@@ -131,7 +131,8 @@ struct ControlMessage {
   ControlBody body;
 };
 
-inline constexpr std::size_t kMaxControlBytes = 512;
+// Only a view with its joiners needs more than a few hundred bytes.
+inline constexpr std::size_t kMaxControlBytes = 32 << 10;
 
 std::vector<std::byte> encode(const ControlMessage& message);
 // nullopt for anything that encode() can not have made.

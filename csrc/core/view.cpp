@@ -4,6 +4,8 @@
 
 namespace papilio {
 
+static_assert(kMaxJoiners == UINT8_MAX, "one byte counts the joiners");
+
 bool stays(const NextView& view, Rank member) {
   return view.members.contains(member) &&
          std::ranges::count(view.joiners, member, &Joiner::rank) == 0;
@@ -26,7 +28,7 @@ NextView readView(ByteReader& reader) {
     out.members.setWord(w, reader.read<std::uint64_t>());
   }
   const auto joiners = reader.read<std::uint8_t>();
-  bool legal = out.step != 0 && joiners <= kMaxJoiners && !out.members.empty();
+  bool legal = out.step != 0 && !out.members.empty();
   for (std::uint8_t i = 0; legal && i < joiners; ++i) {
     Joiner joiner;
     joiner.rank = Rank{reader.read<std::uint32_t>()};

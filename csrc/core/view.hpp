@@ -19,8 +19,11 @@ struct Joiner {
   bool operator==(const Joiner&) const = default;
 };
 
+// Processes that can train only together. A view admits all of them or none.
+using Party = std::vector<Joiner>;
+
 // Limits of a decided view: it must fit one control message.
-inline constexpr std::size_t kMaxJoiners = 3;
+inline constexpr std::size_t kMaxJoiners = kMaxRanks - 1;
 inline constexpr std::size_t kMaxRecordBytes = 120;
 
 struct NextView {

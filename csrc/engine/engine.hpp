@@ -265,8 +265,9 @@ class Group {
   virtual Boundary boundary() = 0;
   // Whether a peer has begun this rank's next gather, or a change of members needs a boundary.
   virtual bool isAwaited() = 0;
-  // The process behind the record asks for a slot. It is let in when it is connected.
-  virtual void want(const Joiner& joiner) = 0;
+  // These processes ask for slots, instead of the earlier ones. A party is admitted once all of its
+  // processes are connected.
+  virtual void want(const std::vector<Party>& parties) = 0;
   // Evicted ranks can return. Later collectives wait `limit` for a member that is only busy.
   virtual void setBusyLimit(Duration limit) = 0;
   virtual void excuse(Duration length) = 0;  // see fault::Machine::onExcuse()

@@ -228,8 +228,9 @@ std::future<Descriptor> GroupHandle::openSocket(Rank peer, std::uint64_t key) {
   return future;
 }
 
-void GroupHandle::want(const Joiner& joiner) {
-  engine_->post([engine = engine_.get(), id = id_, joiner] { engine->groups().want(id, joiner); });
+void GroupHandle::want(const std::vector<Party>& parties) {
+  engine_->post(
+      [engine = engine_.get(), id = id_, parties] { engine->groups().want(id, parties); });
 }
 
 template <class Answer>

@@ -32,7 +32,7 @@ class GroupHandle final : public Group {
   void excuse(Duration length) override;
   void setPlan(Seq from, const LinkPlan& plan) override;
   std::future<Descriptor> openSocket(Rank peer, std::uint64_t key) override;
-  void want(const Joiner& joiner) override;
+  void want(const std::vector<Party>& parties) override;
   std::vector<PeerInfo> peers() override;
   std::vector<BlacklistInfo> blacklist() override;
   void ban(Rank rank, const std::string& reason, std::optional<Duration> term) override;

@@ -44,6 +44,7 @@ class Membership:
         self.discovery = connect(group)
         self.followers = followers
         self.layout = layout or Layout([[rank] for rank in range(group.size)])
+        self.party = [self.rank]  # the ranks that a view must admit together with this one
         self.links = group.find(LinkDiscovery)
         self.is_first = group.find(Membership) is None  # of this group in this process
         self.patient_limit = followers.busy_limit  # the busy limit between two steps
@@ -58,7 +59,7 @@ class Membership:
         self.returned: list[int] = []  # the members that have missed steps
         self.was_member: bool = not group.is_alone
         self.watch = Watch(
-            group, connect(group), lambda: set(range(group.size)) - set(self.members)
+            group, connect(group), lambda: set(range(group.size)) - set(self.members), wait
         )
         self._wait = wait
         meet = max(_MEET, _MEET_PATIENCES * group.option("patience"))
@@ -145,6 +146,7 @@ class Membership:
 
     def boundary(self) -> bool:
         """Call it between two steps. Returns True if a new view began, or raises Evicted."""
+        self.watch.admissions.last_boundary = time.monotonic()
         if miners := self.group.miners():
             self.expel(miners.difference(self.members))  # they have said that they leave
         if view := self._next_view():
@@ -163,11 +165,9 @@ class Membership:
             self.say(f"the store does not accept the new view: {str(error).splitlines()[0]}")
         return view
 
-    def _enter(self, view: View) -> View:
-        """Returns the view in which training continues."""
+    def _enter(self, view: View) -> None:
         with self.watch.view_lock:
             self.group.install(view)
-        return view
 
     def _install(self, view: View) -> None:
         joining = self.rank in view.fresh
@@ -175,7 +175,7 @@ class Membership:
             _notes.tell(Note.MEMBER)
             self.followers.live.discard()
         mine = {} if joining else bans.current(self.group)
-        view = self._enter(view)
+        self._enter(view)
         self._view, self.returned = view.number, list(view.returned)
         banning = any(self.gather(bool(mine)).validators.values())
         longest = bans.longest(self.group, mine) if banning else {}
@@ -186,6 +186,7 @@ class Membership:
         self.watch.wake()
 
     def publish_progress(self, epoch: int, finishing: bool = False) -> None:
+        self.watch.admissions.is_finishing = finishing
         if self.joined and self.watch.reachable:
             with contextlib.suppress(RuntimeError):  # the watch reports a store that is gone
                 self.discovery.publish_progress(epoch, finishing)
@@ -245,6 +246,7 @@ class Membership:
         """Blocks until this rank is in a new view, or returns False once it is not awaited any
         more. It does not have the state yet."""
         began = time.monotonic()
+        advances = 0
         while True:
             self._exit_if_barred()
             view = self.discovery.admission()
@@ -261,12 +263,15 @@ class Membership:
             )
             over = _native.load().job_is_over(finished, deserted)
             _, finishing = self.discovery.progress()
-            match self._applicant.look(time.monotonic(), admitted, finishing, over, *reachable):
+            earlier = advances
+            advances = self.discovery.advances()
+            seen = (admitted, finishing, over, *reachable, advances != earlier)
+            match self._applicant.look(time.monotonic(), *seen):
                 case "enter" if view is not None:
                     self._install(view)
                     return True
                 case "ask":
-                    self.discovery.ask()
+                    self.discovery.ask(self.party)
                 case "report":
                     waited = time.monotonic() - began
                     self.say(f"this rank has waited {waited:.0f} s to rejoin at the end of a step")

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from papilio import _native
 from papilio._backend.group.group import Group
 from papilio._backend.group.view import is_miner
+from papilio._membership.admissions import Admissions
 from papilio._membership.discovery.discovery import Discovery
 from papilio._membership.store import keeper
 from papilio._membership.store.client import Unreachable
@@ -21,8 +22,11 @@ _RETRY = 5.0  # seconds after a failure that torch logs
 class Watch(threading.Thread):
     """Passes join requests to the ballot, sends and reads heartbeats, and writes backups."""
 
-    def __init__(self, group: Group, discovery: Discovery, absent: Callable[[], set[int]]) -> None:
+    def __init__(
+        self, group: Group, discovery: Discovery, absent: Callable[[], set[int]], wait: float
+    ) -> None:
         super().__init__(name="papilio-joins", daemon=True)
+        self.admissions = Admissions(group, wait)
         self.admits = False
         self.admits_miners = True
         self.is_barred: Callable[[int, str], bool] = lambda rank, record: False
@@ -72,12 +76,15 @@ class Watch(threading.Thread):
         requests = {r: one for r, one in requests.items() if not self.is_barred(r, one)}
         if not self.admits_miners:
             requests = {rank: one for rank, one in requests.items() if not is_miner(one)}
+        if requests and self._group.is_member:
+            self.admissions.report_work(self._discovery)
         with self.view_lock:
-            current = generation == self._group.generation and self._group.is_member
-            if self.admits and current and self._told != (generation, requests):
-                self._told = (generation, requests)
-                for rank, record in requests.items():
-                    self._group.propose(rank, record)
+            if self.admits and generation == self._group.generation and self._group.is_member:
+                running = self.latecomers.awaited(time.monotonic(), [])
+                parties = self.admissions.due(self._discovery, requests, self._absent(), running)
+                if self._told != (generation, parties):
+                    self._told = (generation, parties)
+                    self._group.propose(parties)
 
     def _write_backup(self) -> None:
         with self._backup_lock:

@@ -84,8 +84,8 @@ class Harness:
             absent = set(range(dist.get_world_size())) - set(membership.members)
 
             def is_proposed():
-                generation, requests = membership.watch._told or (None, {})
-                return generation == membership.group.generation and absent <= requests.keys()
+                generation, parties = membership.watch._told or (None, [])
+                return generation == membership.group.generation and absent <= set().union(*parties)
 
             deadline = self.plan.deadline  # a restarted rank compiles again before it asks
             wait_until(lambda: not absent or is_proposed(), deadline, "the request to join")

@@ -35,8 +35,8 @@ void Views::onBoundary(std::uint64_t step, std::function<void(const Boundary&)> 
   look();
 }
 
-void Views::want(const Joiner& joiner) {
-  ballot_.want(joiner);
+void Views::want(std::vector<Party> parties) {
+  ballot_.want(std::move(parties));
   look();
 }
 

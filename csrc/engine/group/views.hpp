@@ -16,8 +16,7 @@ class Views {
   // `answer` runs once, here or later.
   void onBoundary(std::uint64_t step, std::function<void(const Boundary&)> answer);
   void abort() { answer({Boundary::Kind::ended, {}, {}}); }
-  void want(const Joiner& joiner);
-  void unwant(const Joiner& joiner) { ballot_.unwant(joiner); }
+  void want(std::vector<Party> parties);
 
   void onJoin(Rank rank);
   void onWord(Rank from, const msg::Next& word);

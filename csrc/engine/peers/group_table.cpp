@@ -1,5 +1,7 @@
 #include "engine/peers/group_table.hpp"
 
+#include <algorithm>
+
 namespace papilio::engine {
 
 bool GroupTable::reserve(GroupId id) {
@@ -53,7 +55,7 @@ void GroupTable::onPeerUp(PeerLink& peer) {
       if (group.config().records[rank.value] == peer.record) connect(group, rank);
     });
   }
-  onConnection(peer, true);
+  onConnectionChanged();
 }
 
 void GroupTable::announce(GroupRuntime& group, PeerLink& peer) {
@@ -106,26 +108,36 @@ void GroupTable::onJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
   found->onJoin(*rank, peer.hello.incarnation);
 }
 
-void GroupTable::want(GroupId id, const Joiner& joiner) {
-  const GroupRuntime* asked = group(id);
-  if (asked == nullptr || joiner.rank.value >= asked->config().size) return;
-  // A member that has left this view may ask too; the ballot admits it once its slot is free.
-  if (joiner.record == context_.record) return;
-  const PeerLink& peer = peers_[peers_.peerFor(joiner.record)];
-  if (peer.state == PeerLink::State::down) return;
-  wanted_.emplace_back(id, joiner);
-  if (peer.state == PeerLink::State::up) onConnection(peer, true);
+// A member that has left this view may ask too; the ballot admits it once its slot is free.
+void GroupTable::want(GroupId id, std::vector<Party> parties) {
+  const auto found = groups_.find(id);
+  if (found == groups_.end()) return;
+  GroupEntry& entry = found->second;
+  const auto is_invalid = [&](const Joiner& joiner) {
+    return joiner.rank.value >= entry.runtime->config().size || joiner.record == context_.record;
+  };
+  std::erase_if(parties,
+                [&](const Party& party) { return std::ranges::any_of(party, is_invalid); });
+  for (const Party& party : parties) {
+    for (const Joiner& joiner : party) peers_.peerFor(joiner.record);
+  }
+  entry.wanted = std::move(parties);
+  proposeConnected(entry);
 }
 
-void GroupTable::onConnection(const PeerLink& peer, bool up) {
-  for (const auto& [id, joiner] : wanted_) {
-    if (joiner.record != peer.record) continue;
-    if (GroupRuntime* wanted_by = group(id)) {
-      if (up) wanted_by->views().want(joiner);
-      if (!up) wanted_by->views().unwant(joiner);
-    }
+void GroupTable::proposeConnected(GroupEntry& entry) {
+  const auto is_up = [&](const Joiner& joiner) { return peers_.isUp(joiner.record); };
+  std::vector<Party> connected;
+  for (const Party& party : entry.wanted) {
+    if (std::ranges::all_of(party, is_up)) connected.push_back(party);
   }
-  if (!up) std::erase_if(wanted_, [&](const auto& w) { return w.second.record == peer.record; });
+  entry.runtime->views().want(std::move(connected));
+}
+
+void GroupTable::onConnectionChanged() {
+  for (auto& [id, entry] : groups_) {
+    if (!entry.wanted.empty() && !entry.leaving) proposeConnected(entry);
+  }
 }
 
 GroupRuntime* GroupTable::group(GroupId id) {
@@ -151,7 +163,6 @@ void GroupTable::removeGroup(GroupId id) {
     it->second.shared->left = true;
     it->second.shared->changed.notify_all();
   }
-  std::erase_if(wanted_, [&](const auto& wanted) { return wanted.first == id; });
   groups_.erase(it);
 }
 
@@ -162,7 +173,7 @@ void GroupTable::onLost(PeerLink& peer, Reason reason, const std::string& detail
   std::erase_if(pending_joins_, [](const auto& entry) { return entry.second.empty(); });
   // A broken connection is no death: whoever is behind it may go on elsewhere.
   tellGroups(peer, certain ? reason : Reason::unreachable, detail);
-  onConnection(peer, false);
+  onConnectionChanged();
 }
 
 void GroupTable::tellGroups(const PeerLink& peer, Reason reason, const std::string& detail) {

@@ -27,7 +27,7 @@ class GroupTable {
 
   // Requests of the local rank.
   void connect(GroupRuntime& group, Rank rank);  // does nothing the second time
-  void want(GroupId id, const Joiner& joiner);
+  void want(GroupId id, std::vector<Party> parties);
   void leave(GroupId id, bool for_next_view = false);
   void hurryLeaving(GroupId id);  // whoever else waits for what this rank has sent
   void sayLeave(GroupId id);      // to all
@@ -51,11 +51,13 @@ class GroupTable {
     std::shared_ptr<GroupShared> shared;
     std::optional<fault::Departure> leaving{};
     bool for_next_view = false;
+    std::vector<Party> wanted{};
   };
 
   void announce(GroupRuntime& group, PeerLink& peer);
   void onJoin(PeerLink& peer, GroupId id, const msg::Join& join);
-  void onConnection(const PeerLink& peer, bool up);  // for those that want to join a group
+  void onConnectionChanged();
+  void proposeConnected(GroupEntry& entry);
   void removeGroup(GroupId id);
   void goOnLeaving(GroupId id);
   bool advanceLeaving(GroupId id);
@@ -69,7 +71,6 @@ class GroupTable {
   PeerTable& peers_;
   std::map<GroupId, GroupEntry> groups_;
   std::map<GroupId, std::map<PeerId, msg::Join>> pending_joins_;
-  std::vector<std::pair<GroupId, Joiner>> wanted_;
   std::mutex ids_mutex_;
   std::set<GroupId> group_ids_;  // in use
 };

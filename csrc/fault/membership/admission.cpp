@@ -45,6 +45,7 @@ Applicant::Action Applicant::decide(Time now, const Observation& seen) {
   }
   if (seen.connected > 0) met_ = now;
   if (now - met_ > meet_) return Action::no_members;
+  if (seen.advancing) asked_ = now;
   if (now - asked_ > wait_) return Action::timed_out;
   if (now - reported_ <= kReportEvery) return Action::wait;
   reported_ = now;

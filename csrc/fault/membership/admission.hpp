@@ -17,13 +17,15 @@ struct Observation {
   bool over = false;          // jobIsOver()
   std::size_t connected = 0;  // members with a connection
   std::size_t possible = 0;   // members that have a connection or may still get one
+  bool advancing = false;     // since the last look, long work of the members has advanced
 };
 
 class Applicant {
  public:
   enum class Action : std::uint8_t { wait, ask, report, enter, job_over, no_members, timed_out };
 
-  // `wait` limits the wait for admission, and `meet` the time without a connection to any member.
+  // `wait` limits the wait for admission, counted from the request or from the latest advance of
+  // the members. `meet` limits the time without a connection to any member.
   Applicant(const GroupOptions& options, Duration wait, Duration meet)
       : options_(options), wait_(wait), meet_(meet) {}
 

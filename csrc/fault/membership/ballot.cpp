@@ -11,10 +11,6 @@ namespace {
 constexpr std::uint64_t kLongestLead = 16;  // boundaries
 }  // namespace
 
-void Ballot::unwant(const Joiner& joiner) {
-  std::erase_if(wants_, [&](const auto& entry) { return entry.second == joiner; });
-}
-
 void Ballot::hear(Rank from, const msg::Next& word) {
   if (validators().contains(from)) words_[from] = word;
   if (miners_.contains(from)) miners_reached_[from] = word.reached;
@@ -32,9 +28,8 @@ bool Ballot::behind() const {
 // Without boundaries no view can begin, and a rank that has reached none may never do. Of joiners
 // the maker has to know: it would make a view without them.
 bool Ballot::needed(std::uint64_t reached) const {
-  const auto has_room = [&](const auto& entry) { return !in_.contains(entry.first); };
   return !words_.empty() || ((misses_ || !ahead_.empty()) && reached != 0) ||
-         (lowest(validators(), me_) == me_ && std::ranges::any_of(wants_, has_room));
+         (lowest(validators(), me_) == me_ && !joiners().empty());
 }
 
 bool Ballot::look(std::uint64_t reached) {
@@ -66,9 +61,24 @@ std::optional<NextView> Ballot::confirmed() const {
   return view;
 }
 
+// Of the parties whose slots are all free, in ascending order.
+std::vector<Joiner> Ballot::joiners() const {
+  std::vector<Joiner> out;
+  ContributorSet taken = in_;
+  for (const Party& party : wants_) {
+    ContributorSet slots;
+    for (const Joiner& joiner : party) slots.insert(joiner.rank);
+    if ((slots - taken).count() != party.size()) continue;
+    taken = taken | slots;
+    out.insert(out.end(), party.begin(), party.end());
+  }
+  std::ranges::sort(out, {}, &Joiner::rank);
+  return out;
+}
+
 std::optional<NextView> Ballot::make() const {
   if (!lacks().empty() || !quorate()) return std::nullopt;
-  NextView out{word_->reached + 1, in_, {}};
+  NextView out{word_->reached + 1, in_, joiners()};
   for (const auto& [rank, word] : words_) {
     if (!in_.contains(rank)) continue;
     if (word.view && !PAPILIO_MUTANT(a_view_that_one_has_stays)) return word.view;
@@ -78,11 +88,7 @@ std::optional<NextView> Ballot::make() const {
   for (const auto& [rank, reached] : miners_reached_) {
     if (in_.contains(rank) && reached < furthest) out.step = std::max(out.step, reached + 1);
   }
-  for (const auto& [rank, joiner] : wants_) {
-    if (in_.contains(rank) || out.joiners.size() == kMaxJoiners) continue;
-    out.members.insert(rank);
-    out.joiners.push_back(joiner);
-  }
+  for (const Joiner& joiner : out.joiners) out.members.insert(joiner.rank);
   return out;
 }
 

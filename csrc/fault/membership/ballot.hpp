@@ -27,9 +27,8 @@ class Ballot {
     in_ = in;
     misses_ = misses && !miners_.contains(me_);
   }
-  // A process asks for a slot, or is gone before it was let in.
-  void want(const Joiner& joiner) { wants_[joiner.rank] = joiner; }
-  void unwant(const Joiner& joiner);
+  // These processes ask for slots, and are connected. It replaces the earlier ones.
+  void want(std::vector<Party> parties) { wants_ = std::move(parties); }
   void hear(Rank from, const msg::Next& word);
   void onAhead(Rank rank);  // it has left for another view
   // The local rank has reached so many boundaries. True: word() is another one; tell all.
@@ -51,6 +50,7 @@ class Ballot {
     return quorum_ == Quorum::live || 2 * validators().count() > (members_ - miners_).count();
   }
   std::optional<NextView> confirmed() const;
+  std::vector<Joiner> joiners() const;
   std::optional<NextView> make() const;
 
   Rank me_;
@@ -60,7 +60,7 @@ class Ballot {
   Quorum quorum_;
   bool misses_ = false;
   ContributorSet ahead_;
-  std::map<Rank, Joiner> wants_;
+  std::vector<Party> wants_;
   std::optional<msg::Next> word_;    // of this rank
   std::map<Rank, msg::Next> words_;  // the newest of each other validator
   std::map<Rank, std::uint64_t> miners_reached_;

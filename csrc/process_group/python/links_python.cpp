@@ -148,6 +148,7 @@ void bindNetwork(py::module_& m) {
       .def("measure", measure, Unlocked());
   m.def("open_network", &openNetwork, Unlocked());
   m.def("is_miner", &control::isMiner);
+  m.def("host_of", &control::hostOf);
   m.def("congestion_control", [] { return control::congestionControl(wantedCongestion()); });
 }
 

@@ -84,6 +84,17 @@ void install(BackendPapilio& backend, const py::dict& view) {
   backend.members().install(next);
 }
 
+// Each party has the records of its processes by rank.
+void wantParties(BackendPapilio& backend,
+                 const std::vector<std::map<std::uint32_t, std::string>>& records) {
+  std::vector<Party> parties;
+  for (const auto& by_rank : records) {
+    Party& party = parties.emplace_back();
+    for (const auto& [rank, record] : by_rank) party.push_back({Rank{rank}, record});
+  }
+  backend.group()->want(parties);
+}
+
 void beginWith(BackendPapilio& backend, const py::dict& view) {
   const Meeting first = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
   py::gil_scoped_release unlocked;
@@ -130,10 +141,11 @@ void bindAdmission(py::module_& m) {
            })
       .def("back_off", [](Applicant& a, double now) { return toSeconds(a.backOff(momentAt(now))); })
       .def("look", [](Applicant& a, double now, bool admitted, bool finishing, bool over,
-                      std::size_t connected, std::size_t possible) {
+                      std::size_t connected, std::size_t possible, bool advancing) {
         static constexpr std::array kNames{"wait",     "ask",        "report",   "enter",
                                            "job_over", "no_members", "timed_out"};
-        const auto action = a.look(momentAt(now), {admitted, finishing, over, connected, possible});
+        const auto action =
+            a.look(momentAt(now), {admitted, finishing, over, connected, possible, advancing});
         return kNames.at(static_cast<std::size_t>(action));
       });
   py::class_<Latecomers>(m, "Latecomers")
@@ -208,12 +220,7 @@ void bindMembership(
              return b.members().secret().verify(key, entry);
            })
       .def("_membership", [](Backend& b) { return meetingDict(b.members().meeting()); })
-      .def(
-          "_want",
-          [](Backend& b, std::uint32_t rank, const std::string& record) {
-            b.group()->want(Joiner{Rank{rank}, record});
-          },
-          py::arg("rank"), py::arg("record"), Unlocked())
+      .def("_want", &wantParties, py::arg("parties"), Unlocked())
       .def(
           "_meet",
           [](Backend& b, const std::vector<std::string>& records) {

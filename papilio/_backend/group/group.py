@@ -366,9 +366,12 @@ class Group:
         what, view, ranks = self.backend._boundary()
         return what, view and View.from_dict(view), ranks
 
-    def propose(self, rank: int, record: str) -> None:
-        """Asks the members to admit that process in the next view."""
-        self.backend._want(rank, record)
+    def propose(self, parties: list[dict[int, str]]) -> None:
+        """Asks the members to admit these processes in the next view, instead of earlier ones.
+
+        A party has records by rank, and is admitted whole or not at all.
+        """
+        self.backend._want(parties)
 
     def meet(self, records: Sequence[str]) -> tuple[int, int]:
         """Returns how many of these are connected, and how many are or may still be."""

@@ -1,33 +1,16 @@
-"""Admits the ranks of a member together, although a view admits only three ranks."""
+"""Lets the ranks of a member leave the job and ask for admission together."""
 
-import collections
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
 from papilio._backend.group.group import Group
 from papilio._backend.group.view import View, is_miner
 from papilio._diloco.model.member_link import MemberLink
-from papilio._errors import Evicted
 from papilio._membership.followers import Followers
 from papilio._membership.membership import POLL, Membership, meet_members
-
-_ASSEMBLY = 10.0  # seconds that the members wait for the next rank of a joining member
-
-
-class _Arrival(NamedTuple):
-    joining: bool
-    first: int  # the lowest rank of its member
-    size: int  # of its member
-    gives_up: bool
-
-
-def _lacks_ranks(arrivals: Mapping[int, _Arrival]) -> bool:
-    joining = [arrival for arrival in arrivals.values() if arrival.joining]
-    present = collections.Counter(arrival.first for arrival in joining)
-    return any(present[arrival.first] < arrival.size for arrival in joining)
 
 
 class DiLoCoMembership(Membership):
@@ -38,6 +21,8 @@ class DiLoCoMembership(Membership):
     ) -> None:
         super().__init__(group, followers, wait)
         self._link = link
+        if link:
+            self.party = list(link.ranks)
         self._is_miner = group.credentials is not None and is_miner(group.record)
         self._away_until = 0.0
         self._newest = group.view().number  # of the views that this process has entered
@@ -59,12 +44,12 @@ class DiLoCoMembership(Membership):
             return
         is_own = view.records[self.rank] == self.group.record
         if is_own and meet_members(self.group, self.discovery)[0]:
-            self._install_view(view)
+            self._enter(view)
             self.withdraw()
 
-    def _install_view(self, view: View) -> View:
+    def _enter(self, view: View) -> None:
         self._newest = view.number
-        return super()._enter(view)
+        super()._enter(view)
 
     def join(self, is_awaited: Callable[[], bool] = lambda: True) -> bool:
         """The ranks of a validator ask together, once the backoff of each has ended."""
@@ -80,36 +65,6 @@ class DiLoCoMembership(Membership):
             return is_awaited()
 
         return super().join(waits_on)
-
-    def _enter(self, view: View) -> View:
-        """Installs further views until each joining member is complete."""
-        joining = self.rank in view.fresh
-        ranks = self._link.ranks if self._link else [self.rank]
-        admitted: set[int] = set()
-        following: View | None = view
-        deadline = 0.0
-        gives_up = False
-        while True:
-            if following:
-                view = self._install_view(following)
-                admitted.update(view.fresh)
-                deadline = time.monotonic() + _ASSEMBLY
-            table = self.group.gather(_Arrival(joining, ranks[0], len(ranks), gives_up))
-            arrivals = table.everyone
-            is_over = any(arrival.gives_up for arrival in table.validators.values())
-            if is_over or not self.joined or not _lacks_ranks(arrivals):
-                fresh = (rank for rank, arrival in arrivals.items() if arrival.joining)
-                return view.replace(fresh=tuple(fresh))
-            # A rank that was evicted again asks only after the rest of its member has left too.
-            gives_up = time.monotonic() > deadline or not admitted <= arrivals.keys()
-            time.sleep(POLL)
-            try:
-                following = self._next_view()
-            except Evicted:
-                if not joining:
-                    raise
-                self.withdraw()
-                return view
 
 
 class MemberUnit:

@@ -1,9 +1,8 @@
 """The membership of a job in which only complete replicas count."""
 
 import sys
-import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -17,14 +16,7 @@ from papilio._job.replicas import restart
 from papilio._job.replicas.averages import Averages
 from papilio._job.replicas.guard import Guard, drop_out_message
 from papilio._membership.followers import Followers
-from papilio._membership.membership import POLL, Membership
-
-_ASSEMBLY = 10.0  # seconds that the members wait for the next rank of a joining replica
-
-
-class _Assembly(NamedTuple):
-    joining: bool
-    overdue: bool
+from papilio._membership.membership import Membership
 
 
 class ReplicaMembership(Membership):
@@ -40,6 +32,7 @@ class ReplicaMembership(Membership):
         # This comes before the first heartbeat, which makes the job's end wait.
         restart.connect_replica(group, grid, wait)
         super().__init__(group, followers, wait, grid.layout)
+        self.party = list(grid.replica)
         self.averages = Averages(self, followers.busy_limit)
         followers.claim = self._claim
         self.guard = Guard(self, lambda: [*self.averages.groups, *followers.open()])
@@ -78,24 +71,8 @@ class ReplicaMembership(Membership):
         self.members = self.layout.complete(self.members) or complete
         return table.only(complete)
 
-    def _enter(self, view: View) -> View:
-        """A view admits only three ranks, so a replica may need several views in a row."""
-        joining = self.rank in view.fresh
-        self._inside = True
-        following: View | None = view
-        while True:
-            if following:
-                view, deadline = super()._enter(following), time.monotonic() + _ASSEMBLY
-            table = self.group.gather(_Assembly(joining, time.monotonic() > deadline)).everyone
-            if not self.joined:
-                self._drop_out()
-            fresh = [rank for rank, row in table.items() if row.joining]
-            if self.layout.complete(fresh) == fresh or any(row.overdue for row in table.values()):
-                return view.replace(fresh=tuple(fresh))
-            time.sleep(POLL)
-            following = self._next_view()
-
     def _install(self, view: View) -> None:
+        self._inside = True
         super()._install(view)
         self.guard.armed = True
         self.averages.install(self.members, new_view=True)

@@ -3,8 +3,9 @@
 Groups with links use ``link_discovery``, and all others use the store at which they met.
 The store's keys below the group's place are ``joins`` (a counter), ``join/N`` (a request), ``view``
 (the newest view), ``admit/RANK/RECORD`` (the view that admits a process), ``progress``,
-``values`` (the latest change of ``job.values``), ``own/RANK`` (per-rank state), ``beat/RANK`` (a
-counter) and ``over/RANK`` (a script has ended well). All entries but the counters are signed.
+``values`` (the latest change of ``job.values``), ``own/RANK`` (per-rank state), ``advances`` and
+``beat/RANK`` (counters), and ``over/RANK`` (a script has ended well). All entries but the counters
+are signed.
 """
 
 import base64
@@ -30,11 +31,20 @@ _UNWRITTEN = 60.0  # seconds after which a numbered request without an entry is 
 class Discovery(Protocol):
     """One thread uses an instance. Any call raises RuntimeError if the service is unreachable."""
 
-    def ask(self) -> None:
-        """Requests admission for this process."""
+    def ask(self, party: list[int]) -> None:
+        """Requests admission for this process, in one view with those ranks."""
 
     def requests(self) -> dict[int, str]:
         """The records of the processes whose request has no answer yet, by rank."""
+
+    def party_of(self, rank: int) -> list[int]:
+        """As the latest request of that rank names it."""
+
+    def publish_advance(self) -> None:
+        """Tells the applicants that long work of this member has advanced."""
+
+    def advances(self) -> int:
+        """A number that changes when any member calls ``publish_advance()``."""
 
     def publish_view(self, view: View) -> None:
         """Also answers the requests of the view's new members."""
@@ -95,6 +105,8 @@ class StoreDiscovery:
         self._read_in = self._generation  # the connection that the three above refer to
         self._asked_in: int | None = None  # the connection that has this process's open request
         self._unsent = False
+        self._party: list[int] = []  # of this process
+        self._parties: dict[int, list[int]] = {}
         self._last: dict[str, Any] = {}
 
     @property
@@ -116,12 +128,14 @@ class StoreDiscovery:
     def _count(self, key: str, by: int) -> int:
         return self._store.add(f"{self._place}/{key}", by)
 
-    def ask(self) -> None:
+    def ask(self, party: list[int]) -> None:
+        self._party = party
         record, self._asked_in = self._group.record, self._generation
         self._unsent = True
         with contextlib.suppress(Unreachable):  # admission() asks again
             self._store.delete_key(f"{self._place}/admit/{self._rank}/{record}")  # an old answer
-            self._write(f"join/{self._count('joins', 1)}", {"rank": self._rank, "record": record})
+            request = {"rank": self._rank, "record": record, "party": party}
+            self._write(f"join/{self._count('joins', 1)}", request)
             self._unsent = False
 
     def requests(self) -> dict[int, str]:
@@ -134,6 +148,7 @@ class StoreDiscovery:
             try:
                 if asked := self._read(f"join/{number}"):
                     self._asked[asked["rank"]] = asked["record"]
+                    self._parties[asked["rank"]] = asked["party"]
                 elif now - since < _UNWRITTEN:
                     continue
             except signed.Forged as error:
@@ -146,6 +161,17 @@ class StoreDiscovery:
                 del self._asked[rank]
         return dict(self._asked)
 
+    def party_of(self, rank: int) -> list[int]:
+        return self._parties[rank]
+
+    def publish_advance(self) -> None:
+        self._count("advances", 1)
+
+    def advances(self) -> int:
+        with contextlib.suppress(Unreachable):
+            self._last["advances"] = self._count("advances", 0)
+        return self._last.get("advances", 0)
+
     def publish_view(self, view: View) -> None:
         self._write("view", view.as_dict())
         for rank in view.fresh:
@@ -153,7 +179,7 @@ class StoreDiscovery:
 
     def admission(self) -> View | None:
         if self._unsent:
-            self.ask()
+            self.ask(self._party)
             return None
         view = None
         with contextlib.suppress(Unreachable):
@@ -161,7 +187,7 @@ class StoreDiscovery:
         if view is not None:
             self._asked_in = None
         elif self._asked_in not in (None, self._generation):
-            self.ask()
+            self.ask(self._party)
         return view and View.from_dict(view)
 
     def newest_view(self) -> View | None:

@@ -77,6 +77,9 @@ class LinkDiscovery:
         self._left_in: dict[str, int] = {}  # the view in which a validator has said it is outside
         self._requests = Requests()
         self._own_request = OwnRequest(contacts.rank, contacts.record)
+        self._party: list[int] = []  # of this process
+        self._parties: dict[int, list[int]] = {}
+        self._advances: collections.Counter = collections.Counter()  # by rank
         self._attached = False
         self._next_beat = self._next_report = self._next_look = self._asked_at = 0.0
         fetched = _fetched.pop((contacts.record, contacts.place), None)
@@ -101,6 +104,7 @@ class LinkDiscovery:
         self._outsiders[rank] = sender
         self._beats[rank] += bool(head["attached"])
         if head["asks"] and why is None:
+            self._parties[rank] = ranks_in(head.get("party", []), self.contacts.size)
             self._requests.add(time.monotonic(), rank, sender, known)
         self.contacts.notify(sender, "status", self._status(known < self.contacts.view.number))
 
@@ -110,6 +114,7 @@ class LinkDiscovery:
             "known": view.number,
             "view": view.as_dict() if with_view else None,
             "progress": self._progress if contacts.inside else None,
+            "advances": self._advances[contacts.rank],
             "finished": self._finished.get(contacts.rank),
         }
 
@@ -123,6 +128,12 @@ class LinkDiscovery:
 
     def requests(self) -> dict[int, str]:
         return self._requests.valid(time.monotonic(), self.contacts.view)
+
+    def party_of(self, rank: int) -> list[int]:
+        return self._parties[rank]
+
+    def publish_advance(self) -> None:
+        self._advances[self.contacts.rank] += 1
 
     def publish_view(self, view: View) -> None:
         self.contacts.learn(view)
@@ -176,6 +187,7 @@ class LinkDiscovery:
             contacts.learn(View.parse(head["view"], contacts.place))
         if head["finished"] is not None:
             self._finished[head["rank"]] = ranks_in(head["finished"], contacts.size)
+        self._advances[head["rank"]] = number(head.get("advances", 0))
         if head["progress"] is None:
             self._left_in[sender] = number(head["known"])
         elif head["known"] == contacts.view.number and not contacts.inside:
@@ -193,7 +205,12 @@ class LinkDiscovery:
         self._next_beat = now + _BEAT
         view, links = contacts.view, contacts.links()
         asks = self._own_request.is_unanswered(view) and self._reaches_all(links)
-        head = {"known": view.number, "asks": asks, "attached": self._attached}
+        head = {
+            "known": view.number,
+            "asks": asks,
+            "attached": self._attached,
+            "party": self._party,
+        }
         connected = {link["record"] for link in links.values() if link["state"] == "up"}
         connected = set(filter(contacts.trusts, connected))
         # A rank that is absent from an outdated view may be a member by now.
@@ -237,7 +254,8 @@ class LinkDiscovery:
             for link in links
         )
 
-    def ask(self) -> None:
+    def ask(self, party: list[int]) -> None:
+        self._party = party
         self._own_request.make(self.contacts.view)
         self._asked_at = time.monotonic()
         self._next_beat, self._next_report = 0.0, time.monotonic() + _REPORT
@@ -253,6 +271,9 @@ class LinkDiscovery:
 
     def progress(self) -> tuple[int, bool]:
         return self._progress
+
+    def advances(self) -> int:
+        return self._advances.copy().total()
 
     def backup(self) -> bytes | None:
         return self.backups.fetch("own")

@@ -145,7 +145,7 @@ def test_a_member_returns_if_a_rank_is_evicted_again_at_its_admission(tmp_path, 
         assert "".join(ranks[0].errors).count("peer 4 lost") == 2
 
 
-def test_a_member_with_more_ranks_than_a_view_admits_rejoins():
+def test_a_member_of_many_ranks_rejoins():
     fault = "if rank == 0 and len(rounds) >= 2 and due: job._job.membership.expel([due.pop()])"
     with hosts(1, 4) as ranks:
         results = ranks.run(HEAD + "due = [4]" + RETURNS.format(fault=fault))

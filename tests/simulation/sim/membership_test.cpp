@@ -69,12 +69,13 @@ struct ElasticJob {
 
   void admit() {
     if (std::ranges::none_of(processes, [](const Process& p) { return p.alive && p.asks; })) return;
+    std::vector<Party> parties;
+    for (std::uint32_t r = 0; r < processes.size(); ++r) {
+      if (processes[r].alive && processes[r].asks) parties.push_back({{Rank{r}, "record"}});
+    }
     std::map<Rank, Ballot> ballots;
     for (const Rank rank : members.ranks()) {
-      Ballot& ballot = ballots.try_emplace(rank, rank, members, Quorum::live).first->second;
-      for (std::uint32_t r = 0; r < processes.size(); ++r) {
-        if (processes[r].alive && processes[r].asks) ballot.want({Rank{r}, "record"});
-      }
+      ballots.try_emplace(rank, rank, members, Quorum::live).first->second.want(parties);
     }
     const auto boundary = vote(ballots);
     ASSERT_TRUE(boundary && boundary->kind == Boundary::Kind::install);

@@ -227,8 +227,9 @@ class FakeGroup(Group):
         view = self.term.next_view(self._boundaries)
         return "install" if view else "pass", view, []
 
-    def propose(self, rank, record):
-        self.term.wanted[rank] = self.world.processes[record]
+    def propose(self, parties):
+        for party in parties:
+            self.term.wanted |= {rank: self.world.processes[party[rank]] for rank in party}
 
     def meet(self, records):
         return (sum(self.world.processes[record].alive for record in records),) * 2

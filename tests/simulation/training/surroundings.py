@@ -17,6 +17,7 @@ from papilio._backend.group import view
 from papilio._job.data import order, shards
 from papilio._job.upkeep.hangs import HangWatch
 from papilio._job.upkeep.termination import Termination
+from papilio._membership import admissions
 from papilio._membership.invitations.folder import JobFolder
 from papilio._membership.links import link_discovery, mail
 
@@ -47,6 +48,7 @@ def everywhere(name, real, fake):
 def replaced(more):
     """Each further replacement consists of an object, an attribute's name and its new value."""
     replacements = [
+        (admissions, "host_of", lambda record: sum(record.encode()) % 3),
         (mail, "of", lambda network: network.mail),
         (link_discovery, "Notes", fake_links.NoStore),
         (link_discovery, "Backups", fake_links.NoStore),

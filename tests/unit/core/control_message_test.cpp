@@ -13,7 +13,7 @@ NextView largestView() {
   view.step = 1ULL << 40;
   view.members = ContributorSet::firstN(kMaxRanks);
   for (std::uint32_t i = 0; i < kMaxJoiners; ++i) {
-    view.joiners.push_back({Rank{i * 7}, std::string(kMaxRecordBytes, 'r')});
+    view.joiners.push_back({Rank{i}, std::string(kMaxRecordBytes, 'r')});
   }
   return view;
 }

@@ -20,7 +20,7 @@ const Joiner kJoiner{Rank{3}, "127.0.0.1:4000 00000000deadbeef"};
 
 TEST(Ballot, NeitherAGoodbyeNorAJoinerWithoutRoomCallsForOne) {
   Ballot ballot(Rank{0}, kFour, Quorum::live);
-  ballot.want(kJoiner);
+  ballot.want({Party{kJoiner}});
   ballot.onRoster(kFour - only(Rank{1}), false);
   EXPECT_FALSE(ballot.look(7));
   EXPECT_FALSE(ballot.asks());
@@ -38,7 +38,7 @@ TEST(Ballot, WhoDiedBeforeTheFirstBoundaryIsLeftOutAfterIt) {
 
 TEST(Ballot, TheViewBeginsAfterTheFurthestWhenAllHaveIt) {
   Ballot ballot(Rank{0}, kFour, Quorum::live);
-  ballot.want(kJoiner);
+  ballot.want({Party{kJoiner}});
   ballot.onRoster(kThree, true);
   ballot.hear(Rank{1}, {Rank{0}, 9});
   ballot.look(7);
@@ -54,6 +54,29 @@ TEST(Ballot, TheViewBeginsAfterTheFurthestWhenAllHaveIt) {
   ballot.hear(Rank{2}, {Rank{0}, 8, view});
   EXPECT_EQ(ballot.at(10).value().kind, Kind::install);
   EXPECT_EQ(ballot.at(11).value().kind, Kind::expelled) << "it has missed the beginning";
+}
+
+TEST(Ballot, OneViewAdmitsAllThatAsk) {
+  Ballot ballot(Rank{0}, only(Rank{0}), Quorum::live);
+  std::vector<Party> parties;
+  for (std::uint32_t rank = kMaxRanks - 1; rank > 0; --rank) parties.push_back({{Rank{rank}, "r"}});
+  parties.push_back({{Rank{1}, "a second process for that slot"}});
+  ballot.want(parties);
+  ballot.look(1);
+  const NextView view = ballot.at(2).value().next;
+  EXPECT_EQ(view.members, ContributorSet::firstN(kMaxRanks));
+  EXPECT_EQ(view.joiners.size(), kMaxJoiners);
+  EXPECT_TRUE(parseControl(encode(ControlMessage{GroupId{1}, *ballot.word()})));
+}
+
+TEST(Ballot, APartyWaitsUntilAllOfItsSlotsAreFree) {
+  Ballot ballot(Rank{0}, ContributorSet::firstN(2), Quorum::live);
+  const Party party{{Rank{1}, "still a member"}, kJoiner};
+  ballot.want({party});
+  EXPECT_FALSE(ballot.look(1));
+  ballot.onRoster(only(Rank{0}), false);
+  EXPECT_TRUE(ballot.look(1));
+  EXPECT_EQ(ballot.at(2).value().next.joiners, party);
 }
 
 // Two processes in one slot would both call themselves that rank.
@@ -93,7 +116,8 @@ class Assembly {
     for (std::uint32_t r = 0; r < n; ++r) {
       const auto all = ContributorSet::firstN(n);
       seats_.push_back({Ballot(Rank{r}, all, Quorum::live), all, {}, std::vector<std::size_t>(n)});
-      seats_[r].ballot.want({Rank{n}, "known to " + std::to_string(r)});  // each would make another
+      const Joiner joiner{Rank{n}, "known to " + std::to_string(r)};  // each would make another
+      seats_[r].ballot.want({Party{joiner}});
       react(r);
     }
   }

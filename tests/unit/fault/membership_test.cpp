@@ -71,6 +71,16 @@ TEST(Applicant, EveryWaitEnds) {
   EXPECT_EQ(applicant.look(Time{84s}, {.over = true}), Action::job_over);
 }
 
+TEST(Applicant, TheWaitCountsFromTheLatestAdvanceOfTheMembers) {
+  Applicant applicant({}, 60s, 20s);
+  Observation advancing = kRunning;
+  advancing.advancing = true;
+  EXPECT_EQ(applicant.look(Time{0s}, kRunning), Action::ask);
+  EXPECT_EQ(applicant.look(Time{50s}, advancing), Action::report);
+  EXPECT_EQ(applicant.look(Time{109s}, kRunning), Action::report);
+  EXPECT_EQ(applicant.look(Time{111s}, kRunning), Action::timed_out);
+}
+
 TEST(BusyLimit, TheThirdDelayInTenStepsIsNotWaitedFor) {
   BusyLimit limit({}, 600s);
   limit.onStall(1);
