@@ -19,7 +19,7 @@ from papilio._backend.runtime._status import (
 from papilio._launch import open_job
 from papilio._launch.arguments import parse
 from papilio._launch.invited import InvitedJob
-from papilio._launch.ranks import Launcher
+from papilio._launch.ranks import launch
 from papilio._launch.rendezvous import Rendezvous
 from papilio._launch.signals import notices_ignored
 from papilio._membership.invitations.folder import JobFolder
@@ -62,7 +62,7 @@ def main(arguments=None) -> int:
     try:
         with notices_ignored(), rendezvous:
             rendezvous.join(options.join_timeout)
-            return Launcher(options, rendezvous).run()
+            return launch(options, rendezvous)
     except KeyboardInterrupt:  # before the ranks were started
         return 128 + signal.SIGINT
     except CannotStart as error:

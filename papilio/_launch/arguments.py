@@ -19,6 +19,7 @@ from papilio._backend.runtime._status import (
     exit_statuses,
 )
 from papilio._launch import invited_flags, open_flags
+from papilio._launch.nodes.rules import NODE_TIMEOUT
 from papilio._launch.placement import Placement, place
 from papilio._launch.recovery import flags as recovery_flags
 
@@ -44,6 +45,8 @@ several nodes:
   the same command rejoins the job. Under srun, --nproc-per-node is the only flag needed. In a
   Kubernetes Indexed Job, the node rank is JOB_COMPLETION_INDEX. The exit status covers the ranks
   of this node. Flags may be spelled with underscores, as for torchrun.
+  A further launcher with --spare-node waits, and takes the place of a node that is dead, was told
+  to stop or is out of restarts. A node that finds its place taken becomes a spare.
 
 over the internet:
   papilio run --start --announce home.example.org train.py    (the owner)
@@ -62,6 +65,8 @@ restarts:
 signals:
   SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
   --grace seconds to save their work; after that, or at a second signal, they are killed.
+  Without --grace, a save that advances is waited for. With --checkpoints, a script that does not
+  handle SIGTERM first trains on to its next checkpoint, if that may come in time.
   SIGHUP and SIGQUIT count as SIGTERM, unless they are ignored as under nohup. SIGUSR1 and SIGUSR2
   are forwarded to the ranks that handle them, and stop nothing.
   Under Slurm or Kubernetes, let --grace be a little less than what the scheduler grants. If the
@@ -71,7 +76,7 @@ signals:
 """
 _STATUSES: dict[int | str, str] = {
     0: "every rank ended with status 0, or an unmodified script has finished without killed "
-    "ranks (with --keep-going: at least one rank ended with 0)",
+    "ranks (with --keep-going: at least one rank ended with 0), or a spare node was not needed",
     EXIT_SOME_FAILED: "some ranks failed, the others ended well",
     EXIT_ALL_FAILED: "all ranks failed",
     EXIT_USAGE: "wrong arguments",
@@ -129,6 +134,46 @@ def _add_node_flags(parser: argparse.ArgumentParser) -> None:
     add("standalone", "run on this node alone, whatever the scheduler says", action="store_true")
 
 
+def _add_spare_flags(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("spare nodes")
+    group.add_argument(
+        "--spare-node",
+        action="store_true",
+        help="instead of --node-rank: wait, and take the place of a node that is lost",
+    )
+    group.add_argument(
+        "--spare-nodes",
+        type=int,
+        default=0,
+        metavar="K",
+        help="for one command on all nodes: the last K nodes that the scheduler starts are spares, "
+        "which --nnodes does not count",
+    )
+    group.add_argument(
+        "--node-timeout",
+        type=float,
+        default=NODE_TIMEOUT,
+        metavar="SECONDS",
+        help=f"the silence after which a node counts as lost ({NODE_TIMEOUT:.0f})",
+    )
+
+
+def _check_spare_flags(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, invited: bool
+) -> None:
+    if not 0 <= options.spare_nodes <= MAX_RANKS:
+        parser.error(f"--spare-nodes {options.spare_nodes}: must be between 0 and {MAX_RANKS}")
+    if not 2 <= options.node_timeout <= 1e6:
+        parser.error(f"--node-timeout {options.node_timeout:g}: must be 2 to 1000000 seconds")
+    if options.spare_node and options.node_rank is not None:
+        parser.error("--spare-node contradicts --node-rank; pass one")
+    if options.spare_node or options.spare_nodes:
+        if invited:
+            parser.error("spare nodes cannot go with --start or --join; invite a further member")
+        if not options.restarts:
+            parser.error("spare nodes need --restarts, on all nodes")
+
+
 def build_parser() -> argparse.ArgumentParser:
     parser = Parser(
         prog="papilio run",
@@ -162,7 +207,8 @@ def build_parser() -> argparse.ArgumentParser:
         "--grace",
         type=float,
         metavar="SECONDS",
-        help=f"from SIGINT or SIGTERM until ranks that are still there are killed ({GRACE:.0f}; "
+        help=f"from SIGINT or SIGTERM until ranks that are still there are killed ({GRACE:.0f}, "
+        f"or longer while a save advances; "
         f"{GRACE_TO_SAVE:.0f} after Ctrl-C with --start or --join)",
     )
     parser.add_argument(
@@ -179,6 +225,7 @@ def build_parser() -> argparse.ArgumentParser:
         "arguments", nargs=argparse.REMAINDER, help="its arguments"
     ).required = False
     recovery_flags.add(parser)
+    _add_spare_flags(parser)
     invited_flags.add_run_flags(parser)
     open_flags.add(parser)
     _add_node_flags(parser)
@@ -207,6 +254,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
     if options.restarts < 0:
         parser.error(f"--restarts {options.restarts}: must not be negative")
     recovery_flags.check(parser, options, invited)
+    _check_spare_flags(parser, options, invited)
     if not 0 <= options.spares <= MAX_RANKS:
         parser.error(f"--spares {options.spares}: must be between 0 and {MAX_RANKS}")
     if options.spares and not options.restarts:

@@ -9,6 +9,7 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
 from papilio._backend.runtime._job_size import MAX_RANKS, WHY_LIMITED
 from papilio._backend.runtime._local_job import LOOPBACK
+from papilio._launch.nodes.rules import NODE_TIMEOUT
 from papilio._membership.store.node import digest
 
 _PORTS = {"static": 29500, "c10d": 29400}  # torchrun's defaults
@@ -22,6 +23,8 @@ class Placement:
     node_rank: int | None = 0  # None if the launchers assign it among themselves
     address: str = LOOPBACK
     run_id: str = ""
+    spare_nodes: int = 0  # their node ranks begin at ``nodes``
+    node_timeout: float = NODE_TIMEOUT
 
     @property
     def description(self) -> str:
@@ -45,7 +48,8 @@ def _nodes(options: argparse.Namespace, environment: Mapping[str, str]) -> int:
     if options.nnodes is None:
         # With -n, srun starts an independent job on each node.
         single = options.standalone or options.nproc is not None
-        return 1 if single else _integer(environment, "SLURM_STEP_NUM_NODES") or 1
+        started = 1 if single else _integer(environment, "SLURM_STEP_NUM_NODES") or 1
+        return started - options.spare_nodes
     if not (found := re.fullmatch(r"([1-9]\d*)(:\1)?", options.nnodes)):
         raise ValueError(
             f"--nnodes {options.nnodes}: must be one positive number; a job starts with all of "
@@ -92,14 +96,17 @@ def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placem
         raise ValueError(
             f"{nodes} nodes with {nproc} ranks each exceed {MAX_RANKS} ranks. {WHY_LIMITED}"
         )
-    rank = _node_rank(options, nodes, environment)
-    if rank is not None and not 0 <= rank < nodes:
-        raise ValueError(f"node rank {rank}: must be between 0 and {nodes - 1}; check --nnodes")
+    if nodes < 2 and (options.spare_node or options.spare_nodes):
+        raise ValueError("a spare node needs a job of at least two other nodes; check --nnodes")
+    started = nodes + options.spare_nodes
+    rank = nodes if options.spare_node else _node_rank(options, started, environment)
+    if rank is not None and not (0 <= rank < started or options.spare_node):
+        raise ValueError(f"node rank {rank}: must be between 0 and {started - 1}; check --nnodes")
     address, port = _endpoint(options)
     if nodes == 1:
         return Placement(nproc, port or 0)
 
-    in_step = _integer(environment, "SLURM_STEP_NUM_NODES") == nodes
+    in_step = _integer(environment, "SLURM_STEP_NUM_NODES") == started
     hosts = environment.get("SLURM_STEP_NODELIST" if in_step else "SLURM_JOB_NODELIST", "")
     # An explicit address may connect nodes of several SLURM jobs, whose ids differ.
     address = address or environment.get("MASTER_ADDR")
@@ -116,4 +123,7 @@ def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placem
         run_id = f"slurm-{slurm_job}.{environment.get('SLURM_RESTART_COUNT', '0')}"
     else:
         run_id = "command-" + digest([options.script, *options.arguments])
-    return Placement(nproc, port, nodes, rank, address, options.rdzv_id or run_id)
+    run_id = options.rdzv_id or run_id
+    return Placement(
+        nproc, port, nodes, rank, address, run_id, options.spare_nodes, options.node_timeout
+    )

@@ -1,90 +1,84 @@
-"""Starts, restarts and stops the ranks of this node.
-
-One thread waits in one place for the ranks' output, for signals and for child exits.
-"""
+"""Starts, restarts and stops the ranks of this node."""
 
 import argparse
 import contextlib
-import ctypes
-import dataclasses
-import os
-import selectors
 import signal
-import subprocess
-import sys
 import time
 
-from papilio._backend.runtime import _launched
-from papilio._backend.runtime._notes import Inbox, Note
-from papilio._backend.runtime._status import (
-    EXIT_ALL_FAILED,
-    EXIT_REFUSED,
-    EXIT_SOME_FAILED,
-    CannotStart,
-)
-from papilio._launch import signals
-from papilio._launch.arguments import GRACE, GRACE_TO_SAVE
-from papilio._launch.first_code import FirstCode
+from papilio._backend.runtime._notes import Note
+from papilio._backend.runtime._status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED
+from papilio._launch import clock
+from papilio._launch.child import DUMP_TIME, Child
+from papilio._launch.hang_rules import Others
 from papilio._launch.invited import InvitedJob
+from papilio._launch.nodes.messages import Condition
 from papilio._launch.open_job import FounderJob
-from papilio._launch.output import Pipe, describe_exit, ready, say
+from papilio._launch.output import describe_exit, say
+from papilio._launch.processes import Processes
 from papilio._launch.recovery.supervisor import Action, Supervisor
-from papilio._launch.rendezvous import Rendezvous
+from papilio._launch.rendezvous import Rendezvous, Replaced
 from papilio._launch.restarts import Restarts
-from papilio._launch.spare_pool import SPARE_SCRIPT, SparePool
+from papilio._launch.stopping import Stopping
 
-_PR_SET_PDEATHSIG = 1
+_LOOK = 0.25  # seconds that the launcher sleeps at most
+_LOOK_AS_SPARE = 0.05
 
 
-@dataclasses.dataclass
-class _Child:
-    rank: int
-    process: subprocess.Popen
-    started: float  # time.monotonic()
-    restarts: int = 0
-    refused: bool = False
-    ended: float | None = None
-    pipes: list = dataclasses.field(default_factory=list)
+def launch(options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob) -> int:
+    """Returns the exit status; main thread only. Raises CannotStart."""
+    with Processes(options, rendezvous) as processes:
+        while True:
+            if isinstance(rendezvous, Rendezvous) and rendezvous.is_spare:
+                status = _wait_as_spare(rendezvous, processes, options.join_timeout)
+                if status is not None:
+                    return status
+            with contextlib.suppress(Replaced):
+                return Launcher(options, rendezvous, processes).run()
+            processes.children.clear()
 
-    def signal(self, number: int) -> None:
-        """To the rank and to the processes it started (they share its process group)."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, number)
+
+def _wait_as_spare(rendezvous: Rendezvous, processes: Processes, timeout: float) -> int | None:
+    """Returns the exit status, or None once this node has a place."""
+    rendezvous.become_spare()
+    processes.spares.fill()
+    while not processes.signals.stops:
+        list(processes.inbox.take())  # of the ranks that it had before it was replaced
+        processes.signals.notices.clear()
+        if rendezvous.is_over:
+            say("the job has ended, so this spare node exits")
+            return 0
+        if rendezvous.take_place(timeout):
+            return None
+        processes.await_event(_LOOK_AS_SPARE)
+    return 128 + processes.signals.stops[0]
 
 
 class Launcher:
-    """Starts and watches the ranks. ``run()`` returns the exit status; main thread only."""
+    """Runs the ranks of one place. ``run()`` returns the exit status, or raises Replaced."""
 
-    def __init__(self, options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob) -> None:
+    def __init__(
+        self, options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob, processes: Processes
+    ) -> None:
         self.options = options
-        self.children: dict[int, _Child] = {}
-        self._signals = signals.Signals()
-        self._inbox = Inbox()
+        self.children = processes.children
+        self._processes = processes
+        self._running = processes.running
+        self._signals = processes.signals
         self._restarts = Restarts(rendezvous.ranks, options.restarts, rendezvous.has_all_ranks)
-        self._selector = selectors.DefaultSelector()
-        self._libc = ctypes.CDLL(None)  # loaded before any fork
+        self._stopping = Stopping(processes, options.grace, isinstance(rendezvous, InvitedJob))
         self._rendezvous = rendezvous
-        self._shared = rendezvous.environment() | {
-            "TORCHELASTIC_MAX_RESTARTS": str(options.restarts),
-            "PYTHONUNBUFFERED": "1",
-        }
-        if len(rendezvous.ranks) > 1:  # as under torchrun, so that they do not compete for cores
-            self._shared.setdefault("OMP_NUM_THREADS", "1")
-        if options.new_data:
-            self._shared["PAPILIO_NEW_DATA"] = "1"
-        if options.backend:
-            self._shared[_launched.BACKEND] = options.backend
+        self._cluster: Rendezvous | None = None  # if there are other nodes
         self._supervisor: Supervisor | None = None
         if isinstance(rendezvous, Rendezvous):
             self._supervisor = Supervisor(options, rendezvous)
-        self._first_code: FirstCode | None = None  # an open job runs its published files
-        if options.restarts and not isinstance(rendezvous, FounderJob):
-            self._first_code = FirstCode(None if options.module else options.script)
-        self._kill_at: float | None = None  # ranks that were told to end
+            self._cluster = None if rendezvous.has_all_ranks else rendezvous
+        self._store = self._cluster.store if self._cluster else None  # that the ranks know
+        self._other_nodes: list[Condition] = []
         self._notes: set[Note] = set()  # of any rank
-        self._spares = SparePool(
-            options.spares, lambda: self._spawn({"PAPILIO_REJOIN": "1"}, spare=True)
-        )
+        self._makes_way = False  # for a spare node
+        self._came_too_late = False
+        self._has_left = False
+        self._next_check = 0.0
 
     @property
     def _active_supervisor(self) -> Supervisor | None:
@@ -92,111 +86,54 @@ class Launcher:
         return self._supervisor if self._supervisor and self._supervisor.is_active else None
 
     @property
-    def _resume_arguments(self) -> list[str]:
-        return self._supervisor.arguments if self._supervisor else []
+    def _is_leaving(self) -> bool:
+        return bool(self._signals.stops) or self._makes_way or self._came_too_late
 
-    def _variables_of(self, rank: int, restarts: int, rejoins: bool) -> dict[str, str]:
-        return self._inbox.variables_for(rank) | {
+    def _start(self, rank: int, rejoins: bool = False, restarts: int | None = None) -> None:
+        if restarts is None:
+            restarts = self.children[rank].restarts + 1
+        variables = {
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
             "RANK": str(rank),
             "LOCAL_RANK": str(rank - self._rendezvous.ranks.start),
             # A restarted rank takes the place of its predecessor (papilio.attach).
             "PAPILIO_REJOIN": "1" if rejoins else "0",
         }
-
-    def _in_child(self, parent: int) -> None:
-        """Between fork and exec: a launcher that is killed takes its ranks along."""
-        self._libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
-            os._exit(128 + signal.SIGKILL)  # it died before the request was in place
-
-    def _spawn(self, variables: dict[str, str], spare: bool = False) -> subprocess.Popen:
-        python = [sys.executable, *([SPARE_SCRIPT] if spare else [])]
-        if (isinstance(self._rendezvous, FounderJob) or "PYTHONPATH" in variables) and not spare:
-            python += [SPARE_SCRIPT, "--now"]
-        script = [*(["-m"] if self.options.module else []), self.options.script]
-        parent = os.getpid()
-        return subprocess.Popen(
-            python + script + self.options.arguments + ([] if spare else self._resume_arguments),
-            env=self._shared | variables,
-            stdin=subprocess.PIPE if spare else subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            bufsize=0,
-            # A group of its own: Ctrl-C on the terminal reaches it through us only, once.
-            start_new_session=True,
-            preexec_fn=lambda: self._in_child(parent),
-        )
-
-    def _start(self, rank: int, rejoins: bool = False, restarts: int | None = None) -> None:
-        if restarts is None:
-            restarts = self.children[rank].restarts + 1
-        variables = self._variables_of(rank, restarts, rejoins)
-        is_restart = rank in self.children
-        earlier_code = self._first_code.variables() if self._first_code and is_restart else {}
-        try:
-            # A spare has started without the earlier code.
-            process = None if earlier_code else self._spares.take(variables, self._resume_arguments)
-            process = process or self._spawn(variables | earlier_code)
-        except (OSError, subprocess.SubprocessError) as error:
-            raise CannotStart(f"rank {rank} cannot be started: {error}") from None
-        child = _Child(rank, process, time.monotonic(), restarts)
-        self.children[rank] = child
-        for file, sink in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
-            assert file is not None
-            os.set_blocking(file.fileno(), False)
-            pipe = Pipe(rank, file, sink)
-            child.pipes.append(pipe)
-            self._selector.register(file, selectors.EVENT_READ, pipe)
+        variables |= self._cluster.place_variables() if self._cluster else {}
+        variables |= self._supervisor.variables if self._supervisor else {}
+        arguments = self._supervisor.arguments if self._supervisor else []
+        generation = self._cluster.generation if self._cluster else 0
+        self._processes.start(rank, restarts, generation, variables, arguments)
 
     def _start_all(self) -> None:
         rendezvous = self._rendezvous
         self._restarts = Restarts(rendezvous.ranks, self.options.restarts, rendezvous.has_all_ranks)
-        self._kill_at = None
+        self._stopping.reset()
         for rank in rendezvous.ranks:
             self._start(rank, restarts=self._supervisor.restarts if self._supervisor else 0)
-        self._spares.fill()
+        self._processes.spares.fill()
         pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
         say(f"{rendezvous.summary}, ranks {', '.join(pids)}")
 
-    def _running(self) -> list:
-        return [child for child in self.children.values() if child.ended is None]
-
-    def _close(self, pipe: Pipe) -> None:
-        self._selector.unregister(pipe.file)
-        pipe.file.close()
-
-    def _bury(self, child: _Child) -> None:
-        child.ended = time.monotonic()
-        child.signal(signal.SIGKILL)  # what it left running would hold devices and pipes
-        child.process.wait()
-        # Its last words come before the news of its end.
-        for pipe in child.pipes:
-            if pipe.file.closed:
-                continue
-            while ready(pipe.file) and pipe.read():
-                pass
-            self._close(pipe)
-
     def _read_notes(self) -> None:
-        for rank, note in self._inbox.take():
+        for rank, note in self._processes.inbox.take():
             self._notes.add(note)
-            self.children[rank].refused |= note is Note.REFUSED
+            self.children[rank].notes.add(note)
             if self.children[rank].ended is None:
                 self._restarts.on_note(rank, note)
                 if self._supervisor:
                     self._supervisor.on_note(rank, note)
 
-    def _reap(self, child: _Child) -> None:
-        status = child.process.poll()
+    def _reap(self, child: Child) -> None:
+        status = child.poll()
         if status is None:
             return
         self._read_notes()
-        self._bury(child)
-        refused = status == EXIT_REFUSED or (child.refused and status != 0)
+        self._processes.bury(child)
+        refused = status == EXIT_REFUSED or (Note.REFUSED in child.notes and status != 0)
         if refused and isinstance(self._rendezvous, InvitedJob):
             return say(f"rank {child.rank} is not restarted, because the job refuses it")
-        lifetime = time.monotonic() - child.started
+        lifetime = clock.now() - child.started
         self._rendezvous.on_rank_ended(child.rank)
         restart = self._restarts.on_exit(child.rank, status, lifetime, time.monotonic())
         if self._supervisor:
@@ -204,7 +141,7 @@ class Launcher:
         supervisor = self._active_supervisor
         if status == 0 or (supervisor and supervisor.is_stopping):
             return
-        if self._signals.stops:
+        if self._is_leaving:
             what = "; as told"
         elif supervisor:
             what = ""
@@ -222,16 +159,20 @@ class Launcher:
     def _supervise(self, supervisor: Supervisor) -> None:
         running = self._running()
         match supervisor.look({child.rank: child.process.pid for child in running}):
-            case Action.START:
+            case Action.START if not self._is_leaving:
                 self._start_all()
             case Action.TERMINATE:
-                self._kill_at = time.monotonic() + self._grace
-                for child in running:
-                    child.signal(signal.SIGTERM)
-                    child.signal(signal.SIGCONT)
+                self._dump_stacks(supervisor.stalled_for)
+                self._stopping.terminate()
             case Action.KILL:
-                for child in running:
-                    child.signal(signal.SIGKILL)
+                self._stopping.kill()
+
+    def _dump_stacks(self, stalled_for: float) -> None:
+        """If a collective has probably timed out, one of the remaining ranks has caused that."""
+        late = [child for child in self._running() if stalled_for > 0.75 * child.record.timeout]
+        if [child for child in late if child.dump_stacks()]:
+            say(f"no step has ended for {stalled_for:.0f} s; the remaining ranks' stacks follow")
+            time.sleep(DUMP_TIME)
 
     def _restart(self) -> None:
         if self._restarts.job_must_restart(bool(self._running())):
@@ -240,8 +181,7 @@ class Launcher:
                 "no running rank has the job's state, so all ranks start again; they resume from "
                 "the newest checkpoint if the script has one"
             )
-            for child in self._running():
-                self._bury(child)
+            self._processes.kill_all()
             self._supervisor.on_job_restart()
             self._restarts.restart_job(time.monotonic())
         if due := self._restarts.take_due(time.monotonic()):
@@ -249,132 +189,139 @@ class Launcher:
                 return say(f"rank {', '.join(map(str, due))} is not restarted, because {why}")
             for rank, rejoins in due.items():
                 self._start(rank, rejoins)
-            self._spares.fill()
+            self._processes.spares.fill()
+
+    def _find_hangs(self) -> None:
+        children = list(self.children.values())
+        running = self._running()
+        audible = {c.rank for c in children if c.ended is not None or not c.watch.is_silent}
+        is_silent_elsewhere = self._rendezvous.has_all_ranks or (
+            bool(self._other_nodes) and all(Condition.SILENT in node for node in self._other_nodes)
+        )
+        supervisor = self._supervisor
+        have_failed = bool(supervisor and supervisor.has_losses)
+        is_last = len(running) == 1 < len(children) and self._rendezvous.has_all_ranks
+        have_ended = is_last or bool(supervisor and supervisor.is_ending)
+        for child in running:
+            are_silent = is_silent_elsewhere and audible <= {child.rank}
+            child.look(Others(are_silent, have_failed, have_ended))
 
     @property
-    def _grace(self) -> float:
-        if self.options.grace is not None:
-            return self.options.grace
-        is_ctrl_c = self._signals.stops[:1] == [signal.SIGINT]
-        return GRACE_TO_SAVE if is_ctrl_c and isinstance(self._rendezvous, InvitedJob) else GRACE
+    def _is_saving(self) -> bool:
+        supervisor = self._active_supervisor
+        return self._stopping.is_saving or bool(supervisor and supervisor.is_saving)
 
-    def _stop_ranks(self) -> None:
-        """Forwards the first signal; the second one kills."""
-        running, stops = self._running(), self._signals.stops
-        received = signal.Signals(stops[-1])
-        sent = signal.Signals(signals.for_ranks(received)) if len(stops) == 1 else signal.SIGKILL
-        if len(stops) > 1:
-            say(f"received {received.name} again, killing {len(running)} ranks")
-        else:
-            form = "" if sent == received else f" as {sent.name}"
-            say(
-                f"received {received.name}, passed on to {len(running)} ranks{form}; any rank "
-                f"still running after {self._grace:g} s (--grace), or at a second signal, "
-                "is killed"
-            )
-        for child in running:
-            child.signal(sent)
-            child.signal(signal.SIGCONT)
+    def _condition(self) -> Condition:
+        running = self._running()
+        members = [child for child in running if Note.MEMBER in child.notes]
+        lacks_rank = self._restarts.has_given_up and Note.RECOVERS in self._notes
+        facts = {
+            Condition.COMPLETE: len(members) == len(self._rendezvous.ranks),
+            Condition.OUT_OF_RESTARTS: lacks_rank,
+            Condition.SILENT: running and all(child.watch.is_silent for child in running),
+            Condition.SAVING: self._is_saving,
+            Condition.LEAVING: self._is_leaving,
+        }
+        return Condition(sum(flag for flag, holds in facts.items() if holds))
 
-    def _forward_notices(self) -> None:
-        """A rank without a handler would die of the signal, and so would its helper processes."""
-        while self._signals.notices:
-            number, running = self._signals.notices.pop(0), self._running()
-            handlers = [one for one in running if signals.is_handled(one.process.pid, number)]
-            for child in handlers:
-                child.process.send_signal(number)
-            say(
-                f"received {signal.Signals(number).name}, passed on to the {len(handlers)} of "
-                f"{len(running)} ranks that handle it"
-            )
+    def _follow_nodes(self, cluster: Rendezvous) -> None:
+        self._other_nodes = cluster.exchange_conditions(self._condition())
+        if cluster.store != self._store:
+            self._store = cluster.store
+            self._move_ranks(*self._store)
+        if self._is_leaving:
+            return
+        if cluster.should_make_way:
+            say("a rank is out of restarts, so this node ends its others and makes way for a spare")
+            self._makes_way = True
+            self._stopping.terminate()
+        has_trained = self._notes & {Note.MEMBER, Note.OTHER_BACKEND}
+        if cluster.generation and not has_trained and cluster.is_over:
+            say("the job has ended before the ranks of this spare node could enter it")
+            self._came_too_late = True
+            self._processes.kill_all()
 
-    def _await_event(self, until: float | None) -> None:
-        left = None if until is None else max(0.0, until - time.monotonic())
-        for key, _ in self._selector.select(left):
-            if key.fileobj is self._inbox:
-                self._read_notes()
-            elif key.data is None:
-                os.read(key.fd, 4096)  # a signal arrived
-            elif not key.data.read():
-                self._close(key.data)
+    def _move_ranks(self, host: str, port: int) -> None:
+        say(f"a spare has replaced the first node, so the store is now at {host}:{port}")
+        for child in self._running():
+            child.record.store = f"{host} {port}".encode()
+            # torch would call the old address until its timeout.
+            if not (child.notes or self._active_supervisor or self._is_leaving):
+                self._processes.bury(child)
+                self._start(child.rank, restarts=child.restarts)
+
+    def _leave(self) -> None:
+        """An unmodified script that SIGTERM would simply kill may first reach a checkpoint."""
+        stops = self._signals.stops
+        supervisor = self._active_supervisor
+        self._stopping.begin()
+        if supervisor and not self._has_left and stops == [signal.SIGTERM]:
+            saves_itself = any(child.handles_sigterm for child in self._running())
+            if not saves_itself and supervisor.postpones_stop(self._stopping.grace):
+                return self._supervise(supervisor)
+        if self._supervisor:
+            self._supervisor.leave([child.process.pid for child in self._running()])
+        self._has_left = True
+        self._stopping.forward_stops()
 
     def _has_work(self) -> bool:
-        if self._running() or self._signals.stops:
+        if self._running() or self._is_leaving:
             return bool(self._running())
         if supervisor := self._active_supervisor:
             return supervisor.status is None
         return self._restarts.next_due is not None
 
-    def _next_due(self) -> float | None:
-        times = [self._kill_at]
-        if not self._signals.stops:
-            times.append(self._supervisor.next_look if self._supervisor else None)
-            times.append(None if self._active_supervisor else self._restarts.next_due)
-        return min((due for due in times if due is not None), default=None)
+    def _next_due(self) -> float:
+        times = [self._supervisor.next_look if self._supervisor and not self._has_left else None]
+        if not (self._is_leaving or self._active_supervisor):
+            times.append(self._restarts.next_due)
+        return min(due for due in [self._next_check, *times] if due is not None)
 
     def _watch(self) -> None:
         """Until all ranks have ended."""
-        handled = 0
-        stops = self._signals.stops
         while self._has_work():
-            self._await_event(self._next_due())
-            self._spares.reap()
+            self._processes.await_event(self._next_due() - time.monotonic())
+            if self._cluster:
+                self._cluster.require_place()
+            self._read_notes()
             for child in self._running():
                 self._reap(child)
-            self._forward_notices()
-            if not stops and self._supervisor:
+            self._stopping.forward_notices()
+            if time.monotonic() >= self._next_check:
+                self._next_check = time.monotonic() + _LOOK
+                self._find_hangs()
+                if self._cluster:
+                    self._follow_nodes(self._cluster)
+            if self._is_leaving:
+                self._leave()
+            elif self._supervisor:
                 self._supervise(self._supervisor)
-            if not stops and not self._active_supervisor:
+            if not (self._is_leaving or self._active_supervisor):
                 self._restart()
-            if len(stops) > handled:
-                handled = len(stops)
-                if self._supervisor:
-                    self._supervisor.leave()
-                self._stop_ranks()
-                if handled == 1:
-                    self._kill_at = time.monotonic() + self._grace
-            if self._kill_at is not None and time.monotonic() >= self._kill_at:
-                self._kill_stragglers()
-
-    def _kill_stragglers(self) -> None:
-        self._kill_at = None
-        if running := self._running():
-            names = ", ".join(str(child.rank) for child in running)
-            say(
-                f"ranks still running after {self._grace:g} s, killed: {names} "
-                "(--grace gives them longer)"
-            )
-        for child in running:
-            child.signal(signal.SIGKILL)
+            saves_elsewhere = any(Condition.SAVING in node for node in self._other_nodes)
+            self._stopping.kill_stragglers(self._is_saving or saves_elsewhere)
 
     def run(self) -> int:
         supervisor = self._supervisor
         stops = self._signals.stops
         with contextlib.ExitStack() as stack:
-            wakeup = stack.enter_context(self._signals.caught())
-            stack.enter_context(self._selector).register(wakeup, selectors.EVENT_READ)
-            self._selector.register(stack.enter_context(self._inbox), selectors.EVENT_READ)
             if supervisor:
                 stack.callback(supervisor.close)
-            if self._first_code:
-                stack.callback(self._first_code.close)
-            try:
-                starts = supervisor.begin(lambda: stops) if supervisor else True
-                self._shared |= supervisor.variables if supervisor else {}
-                if starts:
-                    self._start_all()
-                self._watch()
-            finally:
-                for child in self._running():
-                    child.signal(signal.SIGKILL)
-                    child.process.wait()
-                self._spares.close()
+            stack.callback(self._processes.kill_all)
+            if not supervisor or supervisor.begin(lambda: stops):
+                self._start_all()
+            self._watch()
+            if self._came_too_late:  # what rank 0 does after the training has then not been done
+                return EXIT_SOME_FAILED if 0 in self._rendezvous.ranks else 0
+            self._processes.spares.close()
             status = self._summary()
             if supervisor:
                 supervisor.finish(status, was_stopped=bool(stops))
             # A node that fails by itself exits at once, so that its scheduler can restart it.
             if status == 0 or (supervisor and supervisor.status is not None):
-                self._rendezvous.finish(self._grace, lambda: stops)
+                self._rendezvous.finish(self._stopping.grace, lambda: stops)
+            elif stops and self._cluster:
+                self._cluster.outstay_leaving_nodes(lambda: stops[1:])
         return status
 
     def _summary(self) -> int:
@@ -393,7 +340,8 @@ class Launcher:
             return 128 + self._signals.stops[0]
         if self._supervisor and self._supervisor.status is not None:
             return self._supervisor.status
-        if failed == 0 or (self.options.keep_going and failed < len(self.children)):
+        keeps_going = self.options.keep_going and not self._makes_way
+        if failed == 0 or (keeps_going and failed < len(self.children)):
             if isinstance(self._rendezvous, InvitedJob) and Note.FINISHED in self._notes:
                 self._rendezvous.announce_end(has_checkpoints=Note.CHECKPOINTS in self._notes)
             return 0

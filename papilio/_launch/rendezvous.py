@@ -6,6 +6,7 @@ The ranks themselves find out whether the job is running, because they must do s
 import contextlib
 import ipaddress
 import os
+import secrets
 import socket
 import threading
 import time
@@ -16,6 +17,10 @@ import torch.distributed as dist
 from papilio._backend.runtime import _local_job
 from papilio._backend.runtime._job_size import MAX_RANKS
 from papilio._backend.runtime._status import CannotStart
+from papilio._launch import clock
+from papilio._launch.nodes import network
+from papilio._launch.nodes.messages import Address, Condition
+from papilio._launch.nodes.rules import Places
 from papilio._launch.output import say
 from papilio._launch.placement import Placement
 from papilio._membership.store import keys
@@ -44,6 +49,21 @@ def _is_local(address: str) -> bool:
     return False
 
 
+def _own_host_towards(store: Address) -> str:
+    """Connecting a datagram socket only looks up the route."""
+    with contextlib.suppress(OSError):
+        for family, kind, _, _, where in socket.getaddrinfo(*store, type=socket.SOCK_DGRAM):
+            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(where)
+                host = socket.getnameinfo(probe.getsockname(), socket.NI_NUMERICHOST)[0]
+                return store[0] if _is_loopback(host) else host
+    return socket.gethostname()
+
+
+class Replaced(Exception):
+    """A spare has taken this node's place."""
+
+
 class Rendezvous(contextlib.ExitStack):
     """Call ``join()`` first. The store ends with the context."""
 
@@ -52,12 +72,16 @@ class Rendezvous(contextlib.ExitStack):
         self._placement = placement
         self._node_rank = placement.node_rank or 0
         self._store: dist.TCPStore | None = None
-        self.port = placement.port
+        self._network: network.Network | None = None  # if there are other nodes
+        self._arrived = 0  # launchers without a node rank
+        self.generation = 0  # with which it holds its place; it is not 0 for a former spare
+        self.port = placement.port  # of the store that it hosts
         self.callback(setattr, self, "_store", None)
 
     @property
     def ranks(self) -> range:
-        return self.nodes[self._node_rank]
+        nproc = self._placement.nproc
+        return range(self._node_rank * nproc, (self._node_rank + 1) * nproc)
 
     @property
     def nodes(self) -> list[range]:
@@ -67,16 +91,39 @@ class Rendezvous(contextlib.ExitStack):
 
     @property
     def summary(self) -> str:
-        return f"store on port {self.port}"
+        return f"store on port {self.store[1]}"
 
     @property
     def has_all_ranks(self) -> bool:
         return self._placement.nodes == 1
 
+    @property
+    def store(self) -> Address:
+        """The job's store moves when a spare replaces the first node."""
+        if self._network is None:
+            return self._placement.address, self.port
+        with self._places() as places:
+            return places.store
+
+    def _places(self) -> contextlib.AbstractContextManager[Places]:
+        assert self._network is not None
+        return self._network.places()
+
     def renew(self) -> None:
-        """Replaces the store with an empty one on the same port. Raises CannotStart."""
-        self._store = None
-        self._open_store()
+        """Empties the store for a new start of all ranks. Raises CannotStart."""
+        if self.has_all_ranks:
+            self._store = None
+            self._open_store()
+        else:  # the other launchers stay connected
+            self._clear_store(kept=keys.LAUNCH)
+
+    def _clear_store(self, kept: str) -> None:
+        assert self._store is not None
+        for key in self._store.list_keys():
+            if key != keys.LAUNCH and not key.startswith(kept):
+                self._store.delete_key(key)
+        for node in range(self._placement.nodes):
+            self._store.delete_key(keys.done(node))
 
     def on_rank_ended(self, rank: int) -> None:
         """The other ranks find that out by themselves."""
@@ -97,12 +144,120 @@ class Rendezvous(contextlib.ExitStack):
         if self._store is None:
             self._find_store(timeout)
         if placement.nodes > 1:
-            say(f"node {self._node_rank} of {placement.description}")
+            self._meet_launchers(timeout)
+            if not self.is_spare:
+                say(f"node {self._node_rank} of {placement.description}")
             if _local_job.secret_environment():
                 say(
                     "the job's secret will be readable in the store; set the same PAPILIO_SECRET "
                     "or PAPILIO_SECRET_FILE on all nodes to prevent that"
                 )
+
+    def _meet_launchers(self, timeout: float) -> None:
+        placement = self._placement
+        place = self._node_rank if self._node_rank < placement.nodes else None
+        name = secrets.token_hex(8)
+        places = Places(name, place, placement.nodes, self.store, placement.node_timeout)
+        places.own_store = None if self._store is None else self.store
+        self._network = network.Network(places, placement.description)
+        self._network.own_store = self._store
+        self.callback(self._network.close)
+        self.callback(self._add_condition, Condition.LEFT)
+        while place:
+            with self._places():
+                # Kubernetes starts a pod's replacement while the pod is still saving.
+                is_occupied = Condition.LEAVING in places.conditions().get(place, Condition.NONE)
+                if places.place is None or (places.has_heard(0) and not is_occupied):
+                    return
+                if places.silence > max(timeout, _SILENCE):
+                    raise CannotStart("the first node does not answer; run the same Papilio on all")
+            time.sleep(_POLL / 4)
+
+    def _add_condition(self, condition: Condition) -> None:
+        with self._places() as places:
+            places.condition |= condition
+
+    def exchange_conditions(self, own: Condition) -> list[Condition]:
+        """Returns those of the other nodes that run."""
+        with self._places() as places:
+            places.condition = own
+        return list(self._other_nodes().values())
+
+    def generation_of(self, node: int) -> int:
+        with self._places() as places:
+            return self.generation if node == self._node_rank else places.holder(node).generation
+
+    @property
+    def is_spare(self) -> bool:
+        if self._network is None:
+            return False
+        with self._places() as places:
+            generation = places.holder(self._node_rank).generation
+            return (places.place, generation) != (self._node_rank, self.generation)
+
+    def require_place(self) -> None:
+        if self.is_spare:
+            raise Replaced
+
+    def confirm_first_place(self) -> None:
+        """Gives a spare that has replaced this first node the time to say so. Raises Replaced."""
+        deadline = clock.now() + _SILENCE
+        while self._network and not self._other_nodes() and clock.now() < deadline:
+            time.sleep(_POLL / 4)
+            self.require_place()
+        self.require_place()
+
+    def _other_nodes(self) -> dict[int, Condition]:
+        with self._places() as places:
+            return {
+                node: bits for node, bits in places.conditions().items() if node != places.place
+            }
+
+    @property
+    def is_over(self) -> bool:
+        with self._places() as places:
+            return places.is_over
+
+    @property
+    def should_make_way(self) -> bool:
+        with self._places() as places:
+            return places.should_make_way
+
+    def become_spare(self) -> None:
+        """A spare hosts a store, in case it has to replace the first node. Raises CannotStart."""
+        assert self._network is not None
+        placement = self._placement
+        if self._node_rank < placement.nodes:
+            say(f"a spare has taken the place of node {self._node_rank}, which was this node's")
+        if self._store is not None:
+            self._clear_store(kept=network.PREFIX)
+        elif not _is_local(placement.address):  # there, the port belongs to the first node
+            with contextlib.suppress(CannotStart):
+                self._open_store()
+        if self._store is None:
+            self.port = 0
+            self._open_store()
+        self._network.own_store = self._store
+        host = _own_host_towards(self.store)
+        with self._places() as places:
+            places.own_store = places.own_store or (host, self.port)
+            places.condition = Condition.NONE
+        say(f"this node waits as a spare node of {placement.description}")
+
+    def take_place(self, timeout: float) -> bool:
+        """Returns False while this spare has none. Raises CannotStart."""
+        with self._places() as places:
+            if places.place is None:
+                if places.silence > timeout + self._placement.node_timeout:
+                    raise CannotStart(
+                        f"no node of the job has answered this spare for {places.silence:.0f} s; "
+                        "check whether the job still runs, and the network"
+                    )
+                return False
+            self._node_rank = places.place
+            self.generation = places.holder(places.place).generation
+        say(f"this spare takes the place of node {self._node_rank}")
+        return True
 
     def _open_store(self) -> None:
         placement = self._placement
@@ -124,13 +279,19 @@ class Rendezvous(contextlib.ExitStack):
         self.port = self._store.port
 
     def connect(self) -> Client:
-        return Client(self._placement.address, self.port)
+        store = self.store
+        return Client(*store, has_moved=lambda: self.store != store)
 
     def _find_store(self, timeout: float) -> None:
         name = self._reserve_name() if self._placement.node_rank is None else None
-        began, reported = time.monotonic(), False
+        began = clock.now()
+        reported = False
+        arrived = 0
         while awaited := self._register(name):
-            waited = time.monotonic() - began
+            if self._arrived > arrived:
+                arrived = self._arrived
+                began = clock.now()
+            waited = clock.now() - began
             if waited > timeout:
                 raise CannotStart(
                     f"timed out after {timeout:g} s of waiting for {awaited}; start all nodes with "
@@ -154,7 +315,9 @@ class Rendezvous(contextlib.ExitStack):
                         "separate jobs different ports. Give the nodes of one job the same sizes, "
                         "and the same --rdzv-id if their scripts or arguments differ"
                     )
-                return "the other nodes" if name and not self._take_rank(client, name) else None
+                if name and not self._take_rank(client, name):
+                    return f"the other nodes ({self._placement.nodes - 1 - self._arrived} missing)"
+                return None
         except Unreachable as error:
             return f"the store of the first node ({error})"
 
@@ -172,13 +335,17 @@ class Rendezvous(contextlib.ExitStack):
             if name not in client.text(_ARRIVED).split():
                 client.call("append", _ARRIVED, name + "\n")
             arrived = sorted(set(client.text(_ARRIVED).split()))
+            self._arrived = len(arrived)
             if len(arrived) < self._placement.nodes - 1:
                 return False
             order = client.claim(_ORDER, " ".join(arrived[: self._placement.nodes - 1]))
         if name not in order.split():
+            if self._placement.spare_nodes:
+                self._node_rank = self._placement.nodes
+                return True
             raise CannotStart(
                 f"the job already has its nodes (from node 1 on: {order}), and {name} is not one "
-                "of them; to replace a node, pass its --node-rank"
+                "of them; to replace a node, pass its --node-rank, or --spare-node"
             )
         self._node_rank = 1 + order.split().index(name)
         ended = threading.Event()
@@ -198,15 +365,18 @@ class Rendezvous(contextlib.ExitStack):
             if client.text(keys.LAUNCH) == self._placement.description:
                 client.claim(key, value)
 
+    def place_variables(self) -> dict[str, str]:
+        """Those that change when a spare takes a place."""
+        host, port = self.store
+        return {"MASTER_ADDR": host, "MASTER_PORT": str(port), "GROUP_RANK": str(self._node_rank)}
+
     def environment(self) -> dict[str, str]:
         """Returns the variables that all ranks of this node share. Call it once."""
         placement = self._placement
-        variables = os.environ | {
-            "MASTER_ADDR": placement.address,
-            "MASTER_PORT": str(self.port),
+        variables = os.environ | self.place_variables()
+        variables |= {
             # Makes env:// rendezvous a client of our store even on rank 0.
             "TORCHELASTIC_USE_AGENT_STORE": "True",
-            "GROUP_RANK": str(self._node_rank),
             "GROUP_WORLD_SIZE": str(placement.nodes),
             "WORLD_SIZE": str(placement.nodes * placement.nproc),
             "LOCAL_WORLD_SIZE": str(placement.nproc),
@@ -221,11 +391,26 @@ class Rendezvous(contextlib.ExitStack):
         }
 
     def finish(self, limit: float, interrupted: Callable[[], object]) -> None:
-        """The first node keeps the store for up to ``limit`` seconds while others are running."""
-        done = [keys.done(node) for node in range(self._placement.nodes)]
-        if self._store is None:
-            return self._publish(done[self._node_rank], "1")
-        self._store.set(done[0], "1")
-        deadline = time.monotonic() + limit
-        while not self._store.check(done) and time.monotonic() < deadline and not interrupted():
+        """The first node keeps the store while others run, and ``limit`` seconds for those that
+        have not started yet."""
+        if self._network is None:
+            return
+        self._publish(keys.done(self._node_rank), "1")
+        self._add_condition(Condition.FINISHED)
+        deadline = clock.now() + limit
+        while self._node_rank == 0 and self._store is not None and not interrupted():
+            awaited = set(self._other_nodes())
+            if clock.now() < deadline:
+                with self._places() as places:
+                    awaited |= {n for n in range(1, places.count) if not places.has_heard(n)}
+            if self._store.check([keys.done(node) for node in {0} | awaited]) or not awaited:
+                return
+            time.sleep(_POLL)
+
+    def outstay_leaving_nodes(self, interrupted: Callable[[], object]) -> None:
+        """The first node keeps the store for the nodes that are saving after the same signal."""
+        self.exchange_conditions(Condition.LEAVING)
+        while self._node_rank == 0 and not interrupted():
+            if not any(Condition.LEAVING in bits for bits in self._other_nodes().values()):
+                return
             time.sleep(_POLL)

@@ -6,6 +6,7 @@ import dataclasses
 from papilio._backend.runtime._notes import Note
 
 _QUICK = 60.0  # seconds; an error that ends a rank sooner will probably repeat
+_TERMINATED = 143  # the status of a rank that has handled SIGTERM
 _LONGEST_PAUSE = 30.0
 _FORGIVEN = 3600.0  # seconds after which a member's earlier failures no longer count
 
@@ -29,6 +30,7 @@ class _Rank:
 class Restarts:
     def __init__(self, ranks: range, limit: int, whole_job: bool) -> None:
         """``whole_job`` says that no other launcher has ranks of this job."""
+        self.has_given_up = False  # on a rank
         self._ranks = {rank: _Rank() for rank in ranks}
         self._limit = limit
         self._job_restarts_left = limit if whole_job else 0
@@ -53,8 +55,10 @@ class Restarts:
             state.used = 0
         self._came_too_late |= not was_member and self._any_finished
         if state.used >= self._limit:
+            self.has_given_up = True
             return None
-        state.quick_errors = state.quick_errors + 1 if status > 0 and lifetime < _QUICK else 0
+        is_error = status > 0 and status != _TERMINATED
+        state.quick_errors = state.quick_errors + 1 if is_error and lifetime < _QUICK else 0
         doublings = min(state.quick_errors - 2, 10)
         pause = min(2.0**doublings, _LONGEST_PAUSE) if doublings >= 0 else 0.0
         state.used, state.owed, state.due = state.used + 1, True, now + pause
@@ -80,6 +84,7 @@ class Restarts:
         for state in self._ranks.values():
             state.member, state.finished, state.owed, state.due = True, False, False, due
         self._job_restarts_left -= 1
+        self.has_given_up = False
         self._came_too_late = False
 
     @property

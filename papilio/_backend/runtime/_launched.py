@@ -1,7 +1,9 @@
 """What ``papilio run`` asks of a script that may know nothing of Papilio: to use its backend, and
 to show how far it has trained."""
 
+import atexit
 import functools
+import math
 import os
 import time
 import weakref
@@ -15,8 +17,8 @@ from torch.optim.optimizer import (
 )
 
 from papilio import _environment, _native, _torch_compat
-from papilio._backend.group.group import OWN_GROUPS
-from papilio._backend.runtime import _notes, _step_table
+from papilio._backend.group.group import OWN_GROUPS, Group
+from papilio._backend.runtime import _heartbeat, _notes, _step_table, _supervisor
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._step_table import StepTable
 from papilio._options import Options, log
@@ -111,6 +113,33 @@ class _StepCounter:
                 time.sleep(_POLL)
 
 
+def _show_waits(record: _heartbeat.Record) -> None:
+    """Tells the launcher whether other ranks wait for this one in a collective."""
+    if _notes.has_told(Note.RECOVERS):
+        record.awaited_timeout = 0.0
+        if not record.limit:
+            record.limit = math.inf
+        return
+    if not _native.load.cache_info().currsize:
+        return
+    found = map(Group.if_papilio, list(torch.distributed.distributed_c10d._world.pg_map))
+    groups = [group for group in found if group and not group.is_shut_down]
+    timeouts = [group.timeout for group in groups if group.is_evicted or group.is_awaited()]
+    if timeouts:
+        counters = (item for group in groups for item in group.stats().items())
+        record.collectives = int(sum(n for name, n in counters if name.startswith("rounds.")))
+    record.awaited_timeout = min(timeouts, default=0.0)
+
+
+@functools.cache
+def _start_heartbeat() -> _heartbeat.Record | None:
+    if record := _heartbeat.start():
+        check = functools.partial(_show_waits, record)
+        _supervisor.add(check)
+        atexit.register(_supervisor.remove, check)
+    return record
+
+
 @functools.cache
 def _count_steps(path: str) -> None:
     rank = int(os.environ["RANK"])
@@ -131,6 +160,9 @@ def _on_new_group(given: dict[str, Any]) -> None:
         given["backend"] = torch.distributed.Backend("papilio")
         if not isinstance(given.get("backend_options"), Options):
             given["backend_options"] = None
+    if _environment.text(_step_table.VARIABLE) and (record := _start_heartbeat()):
+        timeout = given.get("timeout") or torch.distributed.default_pg_timeout
+        record.timeout = max(record.timeout, timeout.total_seconds())
     is_default = not given["global_ranks_in_group"]
     if is_default and (path := _environment.text(_step_table.VARIABLE)):
         _count_steps(path)

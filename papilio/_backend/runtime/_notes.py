@@ -70,7 +70,7 @@ class Inbox(socket.socket):
         self.bind(f"\0{self._name}")
         self.setblocking(False)
 
-    def variables_for(self, rank: int, record: str = "") -> dict[str, str]:
+    def variables_for(self, rank: int, record: str) -> dict[str, str]:
         """Call it for each new process. Notes of the rank's earlier processes are then ignored."""
         self._tokens[rank] = secrets.token_hex(16)
         return {VARIABLE: f"{self._name} {self._tokens[rank]} {record}"}

@@ -16,6 +16,7 @@ from typing import NamedTuple
 # A background thread may still be adding files, so some folders must also stay unchanged.
 _QUIET = 2.0  # seconds, if no earlier checkpoint shows which files belong to the folder
 _QUIET_IF_SMALLER = 30.0  # if it lacks files of the previous checkpoint
+_STALLED = 30.0  # seconds without a change after which a save no longer advances
 
 
 class Content(enum.Enum):
@@ -101,6 +102,15 @@ class Catalog:
     @property
     def has_unconfirmed(self) -> bool:
         return not all(record.is_confirmed for record in self._records.values())
+
+    @property
+    def next_expected(self) -> float:
+        """When the next checkpoint will probably be complete, or -inf if that is unknown."""
+        return self._confirmed_at + self.interval if self.interval else -math.inf
+
+    def is_saving(self, now: float) -> bool:
+        unconfirmed = (record for record in self._records.values() if not record.is_confirmed)
+        return any(now - record.changed < _STALLED for record in unconfirmed)
 
     def observe(
         self, now: float, found: Mapping[str, Files], writing: set[str], tick: int, is_paused: bool

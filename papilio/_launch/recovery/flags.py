@@ -36,6 +36,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         help=f"how long the survivors may take to reach a checkpoint ({CHECKPOINT_WAIT:.0f}, or "
         "twice the time between the last two)",
     )
+    group.add_argument(
+        "--hang-timeout",
+        type=float,
+        metavar="SECONDS",
+        help="kill a rank that keeps the others waiting for so long while it neither computes nor "
+        "writes (default: the timeout of the process group)",
+    )
 
 
 def joined(parser: argparse.ArgumentParser, words: list[str]) -> list[str]:
@@ -51,6 +58,11 @@ def joined(parser: argparse.ArgumentParser, words: list[str]) -> list[str]:
 
 
 def check(parser: argparse.ArgumentParser, options: argparse.Namespace, invited: bool) -> None:
+    if options.hang_timeout is not None:
+        if not 1 <= options.hang_timeout <= 1e9:
+            parser.error(f"--hang-timeout {options.hang_timeout:g}: must be 1 to 1e9 seconds")
+        if invited or not options.restarts:
+            parser.error("--hang-timeout needs --restarts, and cannot go with --start or --join")
     if options.checkpoints is None:
         if options.resume is not None or options.checkpoint_wait is not None:
             parser.error("--resume and --checkpoint-wait need --checkpoints, the script's files")

@@ -65,6 +65,8 @@ class Order(NamedTuple):
     script: Script = Script.UNKNOWN
     has_trained: bool = False  # in this attempt, so a node that returns cannot join it
     status: int = 0  # at the end
+    is_ending: bool = False  # rank 0 has finished, or only one rank is left
+    is_leaving: bool = False  # the first node stops at the next checkpoint, after SIGTERM
 
 
 class Absence(NamedTuple):
@@ -97,8 +99,11 @@ class Coordinator:
         self.awaits_checkpoint = False
         self.may_begin = True  # no rank runs, and the next attempt is due
         self.failed_to_resume = False  # from a checkpoint that was written without some ranks
+        self.is_saving = False  # the caller says whether a checkpoint's files are growing
         self._nodes = nodes
+        self._stepped_at = 0.0
         self._limits = limits
+        self._fewest_missing = len(nodes)
         self._used = 0
         self._step = 0
         self._steps_of_nodes: dict[int, int] = {}
@@ -154,7 +159,9 @@ class Coordinator:
         if self.order.phase is Phase.END or not (script.needs_recovery and self._limits.restarts):
             return
         silent = sorted(reports.keys() - heard.keys())
+        step = self._step
         self._count(current, silent)
+        self._stepped_at = now if self._step != step else self._stepped_at
         launcher = self.order.attempt.launcher
         if any(r.attempt.launcher != launcher and r.script.needs_recovery for r in heard.values()):
             self._say("other nodes have trained on without rank 0, so all ranks restart")
@@ -162,10 +169,27 @@ class Coordinator:
         running = {rank for report in current.values() for rank in report.running}
         has_ended = not running and len(current) + len(silent) == len(self._nodes)
         has_finished = 0 not in running and 0 not in self.lost
+        is_alone = len(running) == 1 < self._nodes[-1].stop and len(reports) == len(self._nodes)
+        self.order = self.order._replace(is_ending=has_finished or is_alone)
         if has_finished and has_ended:
             self._end(EXIT_SOME_FAILED if self._has_errors and not self._limits.keep_going else 0)
+        elif self.order.is_leaving:
+            self._leave(now, at_checkpoint)
         elif self.lost and not has_finished:
             self._recover(now, silent, has_ended, at_checkpoint, interval)
+
+    def leave_at_checkpoint(self) -> None:
+        self.order = self.order._replace(is_leaving=True)
+
+    def _leave(self, now: float, at_checkpoint: bool) -> None:
+        if at_checkpoint:
+            self._say("the checkpoint is complete, so the ranks stop")
+            self._note_absences(self._step - 1)
+            self._stop(now, Phase.KILL)
+        elif 0 in self.lost:
+            self._stop(now, Phase.TERMINATE)
+        else:
+            self.awaits_checkpoint = True
 
     def _count(self, current: Mapping[int, Report], silent: list[int]) -> None:
         steps = self._steps_of_nodes
@@ -222,7 +246,9 @@ class Coordinator:
             )
         elif silent:
             self._waiting_since = None
-            self._say(f"{lost}; the others train on until node {silent[0]} is started again")
+            self._say(
+                f"{lost}; the others train on until node {silent[0]} is started again or replaced"
+            )
         elif at_checkpoint:
             self._restart(now, Phase.KILL, "the checkpoint is complete, so all ranks restart")
         else:
@@ -238,10 +264,12 @@ class Coordinator:
                 f"{lost}; the others train on for up to {limit:.0f} s, until the script has "
                 f"written its next checkpoint to {self._limits.pattern}"
             )
-        if now - self._waiting_since < limit:
+        if now - self._waiting_since < limit or self.is_saving:
             self.awaits_checkpoint = True
         else:
             cause = f"no checkpoint came within {limit:.0f} s (--checkpoint-wait)"
+            if now - self._stepped_at > limit / 2 > 0:
+                cause += f", and no step has ended for {now - self._stepped_at:.0f} s"
             self._restart(now, Phase.TERMINATE, f"{cause}, so all ranks restart")
 
     def _restart(self, now: float, phase: Phase, text: str) -> None:
@@ -251,13 +279,17 @@ class Coordinator:
 
     def _stop(self, now: float, phase: Phase) -> None:
         self.order = self.order._replace(phase=phase)
+        self._fewest_missing = len(self._nodes)
         self._waiting_since = now
 
     def _await_stop(self, now: float, current: Mapping[int, Report]) -> None:
         """A node that has not stopped its ranks could take the new store for its own."""
-        if any(report.running for report in current.values()):
+        if self.order.is_leaving or any(report.running for report in current.values()):
             return
         missing = [node for node in range(len(self._nodes)) if node not in current]
+        if len(missing) < self._fewest_missing:  # the limit counts from the latest arrival
+            self._fewest_missing = len(missing)
+            self._waiting_since = now
         waited = now - (self._waiting_since or 0.0)
         if self._gives_up:
             self._end(EXIT_ALL_FAILED, is_result=False)

@@ -9,6 +9,7 @@ from papilio._backend.runtime import _step_table
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._status import EXIT_ALL_FAILED, CannotStart
 from papilio._backend.runtime._step_table import StepTable
+from papilio._launch import clock
 from papilio._launch.output import say
 from papilio._launch.recovery import flags
 from papilio._launch.recovery.exchange import POLL, Exchange
@@ -23,6 +24,7 @@ from papilio._launch.recovery.rules import (
 )
 from papilio._launch.rendezvous import Rendezvous
 
+_NEWS = 2.0  # seconds in which news from another node arrives
 _SHOWN_BY = {Note.RECOVERS: Script.RECOVERS, Note.OTHER_BACKEND: Script.OTHER_BACKEND}
 
 
@@ -49,8 +51,11 @@ class Supervisor:
         self._first = FirstNode(options, rendezvous, self._table) if 0 in self._ranks else None
         self._exchange: Exchange | None = None
         if len(rendezvous.nodes) > 1:
-            node = rendezvous.nodes.index(self._ranks)
-            self._exchange = Exchange(rendezvous.connect, node, rendezvous.nodes)
+            self._exchange = Exchange(rendezvous, options.node_timeout)
+        self._rendezvous = rendezvous
+        self._step = 0
+        self._stepped_at = clock.now()
+        self._signalled_at: float | None = None
 
     def begin(self, interrupted: Callable[[], object]) -> bool:
         """Returns whether this node's ranks start now. Raises CannotStart."""
@@ -61,16 +66,27 @@ class Supervisor:
             exchange.order = self._first.coordinator.order if self._first else None
             exchange.start()
         while (order := self._newest_order()) is None:
+            self._rendezvous.require_place()
             if interrupted():
                 raise KeyboardInterrupt
             if self._has_lost_first_node():
                 raise CannotStart("the first node does not answer; run the same Papilio on all")
             time.sleep(POLL)
         self._enter(order)
+        if self._first is not None and self._rendezvous.generation:
+            self._script = self._script_of_others()
+            return not self.is_active  # otherwise, the others must first stop their ranks
         if self.is_active and (order.has_trained or order.phase is not Phase.TRAIN):
             self._lost = dict.fromkeys(self._ranks, Loss(None, 0))
             say("the job has trained on without this node, whose ranks wait for the next restart")
         return not self._lost
+
+    def _script_of_others(self) -> Script:
+        assert self._exchange is not None
+        deadline = clock.now() + _NEWS
+        while not (reports := self._exchange.reports()) and clock.now() < deadline:
+            time.sleep(POLL / 4)
+        return max((report.script for report in reports.values() if report), default=Script.UNKNOWN)
 
     def _newest_order(self) -> Order | None:
         if self._first is not None:
@@ -80,7 +96,7 @@ class Supervisor:
     def _has_lost_first_node(self) -> bool:
         if self._first is not None or self._exchange is None:
             return False
-        return time.monotonic() - self._exchange.heard_at > self._options.join_timeout
+        return clock.now() - self._exchange.heard_at > self._options.join_timeout
 
     def _enter(self, order: Order) -> None:
         if order.checkpoint and not flags.matches(self._options.checkpoints, order.checkpoint):
@@ -94,6 +110,7 @@ class Supervisor:
         self._phase = Phase.TRAIN
         self._lost = {}
         self._outside = set()
+        self._stepped_at = clock.now()
         self._table.clear()
 
     @property
@@ -120,6 +137,23 @@ class Supervisor:
     @property
     def is_stopping(self) -> bool:
         return self._phase is not Phase.TRAIN
+
+    @property
+    def is_ending(self) -> bool:
+        return self._order.is_ending
+
+    @property
+    def has_losses(self) -> bool:
+        return bool(self._lost or (self._first and self._first.coordinator.lost))
+
+    @property
+    def is_saving(self) -> bool:
+        return bool(self._first and self._first.watcher and self._first.watcher.is_saving)
+
+    @property
+    def stalled_for(self) -> float:
+        """The seconds since a rank of this node has begun an optimizer step."""
+        return clock.now() - self._stepped_at
 
     @property
     def status(self) -> int | None:
@@ -156,6 +190,9 @@ class Supervisor:
     def look(self, pids: Mapping[int, int]) -> Action | None:
         """``pids`` has the running ranks. Raises CannotStart."""
         step = max(self._table.tick(rank) for rank in self._ranks) // 2
+        if step != self._step:
+            self._step = step
+            self._stepped_at = clock.now()
         report = Report(self._attempt, self._known_script, step, tuple(pids), dict(self._lost))
         exchange = self._exchange
         if self._first is not None:
@@ -189,12 +226,26 @@ class Supervisor:
         self._first.begin()
         self._enter(self._first.coordinator.order)
 
-    def leave(self) -> None:
+    def postpones_stop(self, grace: float) -> bool:
+        """Whether the ranks train on after SIGTERM, because the steps since the last checkpoint
+        would be lost. They are not lost if only a node other than the first one stops."""
+        if not self._options.checkpoints or not self._order.has_trained:
+            return False
+        if self._signalled_at is None:
+            self._signalled_at = clock.now()
+            if self._first is not None and not self.is_stopping:
+                self._first.leave_at_checkpoint(grace)
+        order = self._newest_order() or self._order
+        return order.is_leaving or (not self._first and clock.now() - self._signalled_at < _NEWS)
+
+    def leave(self, pids: list[int]) -> None:
         """The launcher was told to stop, so the other nodes must not count on this one."""
         self._table.wants_pauses = False
         self._table.release()
         if self._exchange is not None:
             self._exchange.report = None
+        if self._first is not None and self._first.watcher is not None:
+            self._first.watcher.follow_save(pids)
 
     def finish(self, status: int, was_stopped: bool) -> None:
         if self._first is not None:

@@ -13,6 +13,7 @@ from papilio._launch.recovery.catalog import Answer, Catalog, Choice, Files, mod
 from papilio._launch.recovery.copies import Copier, copy_of, set_aside
 
 _SHORTEST_POLL = 0.01  # seconds
+_SCAN = 1.0  # seconds
 _SHARE_OF_TIME = 0.02  # that looking at the files may take, unless rank 0 has paused
 
 
@@ -25,6 +26,7 @@ class Watcher:
         self._copied: Files = {}  # the newest checkpoint that has been considered for a copy
         self._of_survivors: set[str] = set()  # the checkpoints that were saved without some ranks
         self._tick = -1
+        self._next_scan = 0.0
         found = files.find(pattern)
         copies = {path: files.files_of(str(copy_of(path))) for path in found}
         copies = {path: copy for path, copy in copies.items() if copy}
@@ -35,6 +37,20 @@ class Watcher:
     def interval(self) -> float:
         """The seconds between the last two checkpoints, or 0."""
         return self._catalog.interval
+
+    @property
+    def is_saving(self) -> bool:
+        return self._catalog.is_saving(time.monotonic())
+
+    def may_save_within(self, seconds: float) -> bool:
+        return self.is_saving or self._catalog.next_expected < time.monotonic() + seconds
+
+    def follow_save(self, pids: Collection[int]) -> None:
+        """Keeps ``is_saving`` current while no step ends."""
+        began = time.monotonic()
+        if began >= self._next_scan:
+            self._observe(pids, self._table.is_paused)
+            self._next_scan = began + max(_SCAN, (time.monotonic() - began) / _SHARE_OF_TIME)
 
     def look(self, pids: Collection[int], all_present: bool) -> bool:
         """Returns True if rank 0 has paused at the first step after a complete checkpoint."""

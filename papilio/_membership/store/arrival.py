@@ -34,6 +34,7 @@ class _Arrival:
         self._timeout = timeout
         self._began = time.monotonic()
         self._reported = False
+        self._fewest_missing = node.world_size
 
     def decide(self) -> bool:
         launch = self._node.launch
@@ -108,6 +109,12 @@ class _Arrival:
         if waited > self._timeout or (waited > _SILENCE and not self._reported):
             self._reported = True
             missing = [str(r) for r, key in enumerate(everybody) if not self._client.text(key)]
+            # The timeout applies anew as long as further ranks arrive.
+            has_advanced = len(missing) < self._fewest_missing < self._node.world_size
+            self._fewest_missing = min(self._fewest_missing, len(missing))
+            if has_advanced:
+                self._began = time.monotonic()
+                return
             text = (
                 f"has waited {waited:.0f} s for rank {', '.join(missing)} to start, or for a "
                 "running job that has called papilio.attach()"

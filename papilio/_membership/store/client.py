@@ -8,12 +8,13 @@ import concurrent.futures
 import queue
 import socket
 import threading
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 
-_LIMIT = 10.0  # seconds for one call
+_LIMIT = 10.0  # seconds without a reply to any call
 _SLICE = 0.25  # the limit is counted in slices, so that a suspended process does not exceed it
 _PROBE = 2.0  # seconds for a TCP handshake
 
@@ -26,9 +27,15 @@ class Client:
     """Thread-safe. Calls run in order, and after one has failed, all raise Unreachable.
 
     A client with ``workers`` counts as one of the workers that a starting server waits for.
+    Calls also fail once ``has_moved()`` says that the job has another store.
     """
 
-    def __init__(self, host: str, port: int, workers: int | None = None) -> None:
+    def __init__(
+        self, host: str, port: int, workers: int | None = None, has_moved: Callable[[], bool] = bool
+    ) -> None:
+        self.is_refused = False  # the host has answered that nothing listens there
+        self._has_moved = has_moved
+        self._replies = 0
         self._address = host, port
         self._failure: str | None = None
         self._calls: queue.SimpleQueue = queue.SimpleQueue()
@@ -53,7 +60,9 @@ class Client:
             while (call := self._calls.get()) and not self._failure:
                 result, method, arguments = call
                 result.set_result(getattr(store, method)(*arguments))
-        except (OSError, RuntimeError) as error:
+                self._replies += 1
+        except (OSError, RuntimeError, UnicodeError) as error:
+            self.is_refused = isinstance(error, ConnectionRefusedError)
             self.close(str(error).partition("\n")[0])
 
     def post(self, method: str, *arguments: Any) -> concurrent.futures.Future:
@@ -65,11 +74,16 @@ class Client:
 
     def call(self, method: str, *arguments: Any) -> Any:
         result = self.post(method, *arguments)
-        for _ in range(int(_LIMIT / _SLICE)):
+        silence = 0.0
+        while silence < _LIMIT:
+            if self._has_moved():
+                self.close("the store has moved to a spare node")
             if self._failure:
                 break
+            replies = self._replies
             if concurrent.futures.wait([result], _SLICE).done:
                 return result.result()
+            silence = silence + _SLICE if replies == self._replies else 0.0
         self.close(f"no reply within {_LIMIT:g} s")
         host, port = self._address
         raise Unreachable(f"{host}:{port}: {self._failure}")

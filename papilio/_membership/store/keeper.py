@@ -3,12 +3,14 @@
 import concurrent.futures
 import contextlib
 import os
+import signal
 import sys
 import threading
 from typing import Any
 
 from papilio import _environment
 from papilio._backend.group.group import Group
+from papilio._backend.runtime import _heartbeat
 from papilio._membership.store import arrival, keys
 from papilio._membership.store.agents import Agents
 from papilio._membership.store.client import Client, Unreachable
@@ -29,7 +31,7 @@ class _Keeper(threading.Thread):
     def __init__(self, node: Node, group: Group) -> None:
         super().__init__(name="papilio-keeper", daemon=True)
         self.node = node
-        self.link = Link(Client(*node.store))
+        self.link = Link(self._connect(), before_join=self._exit_if_replaced)
         self.attached: list[Group] = []
         self._group = group
         self._linked: bool = group.has_links
@@ -40,6 +42,22 @@ class _Keeper(threading.Thread):
         if not group.is_alone:
             self.link.set(keys.command(self._job, node.rank), node.command)
             self.link.set(keys.JOB, self._job)
+
+    def _address(self) -> tuple[str, int]:
+        record = _heartbeat.record()
+        host, _, port = (record.store.decode() if record else "").partition(" ")
+        return (host, int(port)) if port.isdecimal() else self.node.store
+
+    def _connect(self) -> Client:
+        address = self._address()
+        return Client(*address, has_moved=lambda: self._address() != address)
+
+    def _exit_if_replaced(self, client: Client) -> None:
+        """A rank that wakes up before its launcher must not displace the rank of the spare."""
+        record = _heartbeat.record()
+        if record and client.call("add", keys.generation(self.node.index), 0) > record.generation:
+            self.node.say("exits, because a spare has taken the place of its node")
+            os.kill(os.getpid(), signal.SIGKILL)
 
     def _is_member(self) -> bool:
         return any(group.is_member for group in self.attached or [self._group])
@@ -62,6 +80,7 @@ class _Keeper(threading.Thread):
 
     def _beat(self, client: Client) -> None:
         node = self.node
+        self._exit_if_replaced(client)
         client.call("add", keys.alive(self._job, node.rank), 1)
         if not node.launch and self._agents is None:
             self._agents = Agents(node, client)
@@ -77,11 +96,12 @@ class _Keeper(threading.Thread):
             self._mirror = Mirror(node)  # the copy would become outdated
 
     def _reconnect(self) -> None:
-        client = Client(*self.node.store)
+        client = self._connect()
         with contextlib.suppress(Unreachable):
             while self._pause():
                 job = client.text(keys.JOB)
                 if job == self._job:
+                    self._exit_if_replaced(client)
                     return self.link.move_to(client, self._is_member())
                 if not job and self._claim(client):
                     return self._restore(client)

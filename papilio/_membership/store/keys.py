@@ -29,6 +29,11 @@ def ended(job: str) -> str:
     return f"{job}/ended"
 
 
+def generation(node: int) -> str:
+    """A number that grows whenever a spare takes the place of that node."""
+    return f"{LAUNCH}/generation/{node}"
+
+
 def done(node: int) -> str:
     """Exists once all ranks of that node have exited with status 0."""
     return f"{LAUNCH}/done/{node}"

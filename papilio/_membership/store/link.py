@@ -2,6 +2,7 @@
 
 import re
 import threading
+from collections.abc import Callable
 
 from papilio._membership.store import keys
 from papilio._membership.store.client import Client
@@ -17,7 +18,8 @@ class Link:
     methods raise Unreachable while there is no store.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, before_join: Callable[[Client], object] = id) -> None:
+        self._before_join = before_join
         self.client = client
         self.generation = 0  # counts the reconnections
         self._lock = threading.Lock()
@@ -46,6 +48,8 @@ class Link:
         return self.client.call("check", names)
 
     def add(self, key: str, amount: int) -> int:
+        if amount and key.endswith("/joins"):
+            self._before_join(self.client)
         return self.client.call("add", key, amount)
 
     def delete_key(self, key: str) -> bool:

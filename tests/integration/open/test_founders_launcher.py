@@ -9,7 +9,7 @@ from open_jobs import write
 
 from bench.bed.ports import reserved_port
 from papilio import run
-from papilio._launch import open_job, ranks, signals
+from papilio._launch import open_job, signals, stopping
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -102,7 +102,7 @@ print("saved, with pending signals:", len(signal.sigpending()))
 
 @pytest.mark.parametrize("is_echo", [True, False])
 def test_ctrl_c_leaves_time_to_save_until_it_is_pressed_again(found, monkeypatch, is_echo):
-    monkeypatch.setattr(ranks, "GRACE", 0.0)
+    monkeypatch.setattr(stopping, "GRACE", 0.0)
     monkeypatch.setattr(signals, "_REPEAT_OF_CTRL_C", 600.0 * is_echo)
     status, said = found(f"is_echo = {is_echo}{PRESSES_TWICE}")
     assert status == 128 + signal.SIGINT and "still running after 1800 s" in said

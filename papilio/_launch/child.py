@@ -1,0 +1,125 @@
+"""One process of a rank: its signals, its heartbeat and its end."""
+
+import contextlib
+import math
+import os
+import signal
+import subprocess
+
+from papilio._backend.runtime._heartbeat import DUMP_SIGNAL, Record
+from papilio._backend.runtime._notes import Note
+from papilio._launch import activity, clock, signals
+from papilio._launch.hang_rules import Others, Sample, Watch
+from papilio._launch.output import Pipe, say
+
+_LOOK = 0.5  # seconds between two samples
+DUMP_TIME = 0.5  # seconds
+_UNKILLABLE = 120.0  # seconds after SIGKILL, in which the kernel has freed even a large memory
+
+
+class Child:
+    def __init__(
+        self, rank: int, process: subprocess.Popen, record: Record, restarts: int, watch: Watch
+    ) -> None:
+        self.rank = rank
+        self.process = process
+        self.record = record
+        self.restarts = restarts
+        self.watch = watch
+        self.pipes: list[Pipe] = []
+        self.notes: set[Note] = set()
+        self.started = clock.now()
+        self.ended: float | None = None
+        self.saved_at = -math.inf  # when a save last advanced
+        self._saved = 0
+        self._work = 0.0
+        self._sampled_at = self.started
+        self._kill_at = math.inf
+        self._is_hung = False
+
+    @property
+    def _beating_pid(self) -> int | None:
+        """The script may be a wrapper that trains in a process of its own."""
+        pid = self.record.pid
+        return pid if activity.is_in_session(pid, self.process.pid) else None
+
+    def signal(self, number: int) -> None:
+        """To the rank and to the processes it started (they share its process group)."""
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.process.pid, number)
+
+    @property
+    def handles_sigterm(self) -> bool:
+        return signals.is_handled(self.process.pid, signal.SIGTERM)
+
+    def ask_to_end(self, number: int) -> None:
+        """A rank that finishes its step after SIGTERM still needs the workers of its loader."""
+        if number == signal.SIGTERM and self.handles_sigterm:
+            for pid in {self.process.pid, self._beating_pid or self.process.pid}:
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.kill(pid, number)
+        else:
+            self.signal(number)
+        self.signal(signal.SIGCONT)
+
+    def kill(self) -> None:
+        self._kill_at = min(self._kill_at, clock.now())
+        self.signal(signal.SIGKILL)
+
+    def dump_stacks(self) -> bool:
+        """Returns whether the process will write them to its stderr."""
+        pid = self._beating_pid
+        if pid is None or self._is_hung or not signals.is_handled(pid, DUMP_SIGNAL):
+            return False
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, DUMP_SIGNAL)
+            os.kill(pid, signal.SIGCONT)
+        return True
+
+    def poll(self) -> int | None:
+        """Returns the exit status, which is negative for a signal."""
+        if self.process.poll() is None and clock.now() >= self._kill_at:
+            self.signal(signal.SIGKILL)
+            if clock.now() > self._kill_at + _UNKILLABLE:
+                say(
+                    f"rank {self.rank} (pid {self.process.pid}) cannot be killed, and is left "
+                    "behind; check the GPU driver and the file systems of this host"
+                )
+                self.process.returncode = -signal.SIGKILL
+        # A stopped rank that was continued for its stacks may fail before it is killed.
+        status = self.process.returncode
+        return -signal.SIGKILL if status and self._is_hung else status
+
+    def look(self, others: Others) -> None:
+        """Kills the process if it hangs."""
+        now = clock.now()
+        elapsed = now - self._sampled_at
+        if elapsed < _LOOK or self._kill_at < math.inf:
+            return
+        self._sampled_at = now
+        if self.record.saved != self._saved:
+            self._saved = self.record.saved
+            self.saved_at = now
+        if why := self.watch.look(elapsed, self._sample(elapsed, others), others):
+            stacks = "; the stacks of its threads follow" if self.dump_stacks() else ""
+            say(f"rank {self.rank} {why}, so it is killed{stacks}")
+            self._is_hung = True
+            self._kill_at = now + DUMP_TIME
+
+    def _sample(self, elapsed: float, others: Others) -> Sample:
+        record = self.record
+        pid = self._beating_pid
+        has_worked = True
+        if record.awaited_timeout or self.watch.is_silent or others.have_ended:
+            before = self._work
+            self._work = activity.work_of(self.process.pid)
+            has_worked = abs(self._work - before) > elapsed
+        return Sample(
+            record.beats if pid else None,
+            record.limit,
+            record.timeout,
+            record.awaited_timeout if pid else 0.0,
+            record.collectives,
+            activity.is_stopped(pid or self.process.pid),
+            has_worked,
+        )
