@@ -100,6 +100,7 @@ LAYERS = [
     "_miners.client", "_miners.status",
     "_diloco_api",
     "_internet", "admission", "_internet.open",
+    "_launch.clock", "_launch.nodes",
     "_launch.output", "_launch.placement", "_launch.rendezvous", "_launch.recovery", "_launch",
     "_api", "__init__", "integrations._bittensor", "integrations", "bench", "doctor", "invite",
     "pardon", "revoke", "run", "scores", "top", "integrations._bittensor.command", "__main__",
@@ -123,7 +124,8 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_job.audits.evidence", "_job.audits.outcomes", "_job.audits.trail",
     "_diloco.records", "_diloco.rules", "_miners.rules",
     "_internet.founding", "_internet.open.limits",
-    "_launch.recovery.catalog", "_launch.recovery.rules",
+    "_launch.recovery.catalog", "_launch.recovery.rules", "_launch.hang_rules",
+    "_launch.nodes.messages", "_launch.nodes.rules", "_job.upkeep.hang_rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",

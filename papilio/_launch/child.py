@@ -110,7 +110,7 @@ class Child:
         record = self.record
         pid = self._beating_pid
         has_worked = True
-        if record.awaited_timeout or self.watch.is_silent or others.have_ended:
+        if others.are_waiting or self.watch.is_silent or others.have_ended:
             before = self._work
             self._work = activity.work_of(self.process.pid)
             has_worked = abs(self._work - before) > elapsed
@@ -118,8 +118,8 @@ class Child:
             record.beats if pid else None,
             record.limit,
             record.timeout,
-            record.awaited_timeout if pid else 0.0,
             record.collectives,
+            record.is_in_collective,
             activity.is_stopped(pid or self.process.pid),
             has_worked,
         )

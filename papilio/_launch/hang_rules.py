@@ -18,8 +18,8 @@ class Sample(NamedTuple):
     beats: int | None  # None if it has no heartbeat
     limit: float
     timeout: float
-    awaited_timeout: float
     collectives: int
+    is_in_collective: bool
     is_stopped: bool
     has_worked: bool  # it has computed, read or written since the previous sample
 
@@ -28,12 +28,18 @@ class Others(NamedTuple):
     """What the other ranks of the job do."""
 
     are_silent: bool = False  # all of them
+    are_waiting: bool = False  # any of them, in a collective that does not end
     have_failed: bool = False  # any of them
     have_ended: bool = False  # all of them, or rank 0 with status 0
 
 
+def _shortly_before(timeout: float) -> float:
+    return timeout - min(_MARGIN, timeout / 2)
+
+
 class Watch:
     def __init__(self, rank: int, hang_timeout: float | None, watches_scripts: bool) -> None:
+        self.is_waiting = False
         self._rank = rank
         self._hang_timeout = hang_timeout or math.inf
         self._watches_scripts = watches_scripts
@@ -58,10 +64,15 @@ class Watch:
         else:
             counted = elapsed
         is_silent = sample.is_stopped if sample.beats is None else sample.beats == last.beats
-        is_awaited = sample.awaited_timeout and sample.collectives == last.collectives
+        is_stalled = bool(sample.timeout) and sample.collectives == last.collectives
+        self.is_waiting = is_stalled and sample.is_in_collective and not is_silent
+        # The others cease to wait when their collective times out.
+        is_overdue = self._awaited > _shortly_before(sample.timeout)
+        is_needed = others.are_waiting or is_overdue
+        is_awaited = is_needed and is_stalled and not sample.is_in_collective
         self._since_beat = self._since_beat + elapsed if is_silent else 0.0
         self._silent = self._silent + counted if is_silent else 0.0
-        self._awaited = self._awaited + counted if is_awaited and last.awaited_timeout else 0.0
+        self._awaited = self._awaited + counted if is_awaited else 0.0
         self._idle = 0.0 if sample.has_worked else self._idle + counted
         self._alone = self._alone + counted if others.have_ended else 0.0
         if sample.limit:
@@ -75,21 +86,18 @@ class Watch:
         )
         return f"has {what} for {self._silent:.0f} s"
 
-    def _share_of(self, timeout: float) -> float:
-        """The survivors can do nothing without rank 0, so it gets all of the time."""
-        return timeout - min(_MARGIN, timeout / 3) if self._rank else timeout
-
     def _judge_script(self, sample: Sample, others: Others) -> str | None:
+        limit = _shortly_before(sample.timeout or _DEFAULT_TIMEOUT)
+        # The others cannot go on without rank 0, and nobody may be waiting for its final export.
+        if self._rank == 0 and not sample.is_stopped:
+            limit = (sample.timeout or _DEFAULT_TIMEOUT) if others.have_failed else math.inf
         waiting = f"has kept the other ranks waiting for {self._awaited:.0f} s"
-        if self._awaited > self._share_of(sample.awaited_timeout):
+        if self._awaited > limit:
             return f"{waiting} (the timeout of init_process_group)"
         if min(self._awaited, self._idle) > self._hang_timeout:
             return f"{waiting}, without computing or writing (--hang-timeout)"
         if min(self._silent, self._idle) > self._hang_timeout:
             return f"{self._silence(sample)} (--hang-timeout)"
-        # Nobody may be waiting for a rank 0 that exports or uploads the final model.
-        is_exempt = self._rank == 0 and not (others.have_failed or sample.is_stopped)
-        limit = math.inf if is_exempt else self._share_of(sample.timeout or _DEFAULT_TIMEOUT)
         if self._silent > limit:
             return f"{self._silence(sample)} (the timeout of init_process_group)"
         is_independent = not (sample.timeout or others.have_failed)

@@ -202,9 +202,11 @@ class Launcher:
         have_failed = bool(supervisor and supervisor.has_losses)
         is_last = len(running) == 1 < len(children) and self._rendezvous.has_all_ranks
         have_ended = is_last or bool(supervisor and supervisor.is_ending)
+        nodes = [self._condition(), *self._other_nodes]
+        are_waiting = any(Condition.WAITING in node for node in nodes)
         for child in running:
             are_silent = is_silent_elsewhere and audible <= {child.rank}
-            child.look(Others(are_silent, have_failed, have_ended))
+            child.look(Others(are_silent, are_waiting, have_failed, have_ended))
 
     @property
     def _is_saving(self) -> bool:
@@ -220,6 +222,7 @@ class Launcher:
             Condition.OUT_OF_RESTARTS: lacks_rank,
             Condition.SILENT: running and all(child.watch.is_silent for child in running),
             Condition.SAVING: self._is_saving,
+            Condition.WAITING: any(child.watch.is_waiting for child in running),
             Condition.LEAVING: self._is_leaving,
         }
         return Condition(sum(flag for flag, holds in facts.items() if holds))

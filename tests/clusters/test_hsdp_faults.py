@@ -78,7 +78,7 @@ def test_a_short_report_history_does_not_hide_a_mixed_step(tmp_path):
 
 def test_the_next_replica_saves_if_a_writer_dies(tmp_path):
     options = {"checkpoint": str(tmp_path / "saved")}
-    faults = ((1, 0, "FileSystemWriter", "SIGKILL"),)
+    faults = ((1, 0, "Draft", "SIGKILL"),)
     first = run(Program(faults=faults, length=2, restarts=False, options=options), tmp_path)
     assert sorted(first.results) == [2, 3]
     assert [path.name for path in (tmp_path / "saved").iterdir()] == ["000002-step-2"]

@@ -29,8 +29,8 @@ class Record(ctypes.Structure):
         ("saved", ctypes.c_int64),  # changes while a save advances
         ("limit", ctypes.c_double),  # on its silence; 0 if the script is unmodified
         ("timeout", ctypes.c_double),  # the longest of its process groups
-        ("awaited_timeout", ctypes.c_double),  # of the collective that lacks this rank, or 0
-        ("collectives", ctypes.c_int64),  # that it had completed when it was last awaited
+        ("collectives", ctypes.c_int64),  # changes when it begins or completes one
+        ("is_in_collective", ctypes.c_bool),
         # The launcher writes these.
         ("generation", ctypes.c_int64),  # with which this node holds its place
         ("store", ctypes.c_char * 320),  # "HOST PORT" once the store has moved

@@ -113,10 +113,14 @@ class _StepCounter:
                 time.sleep(_POLL)
 
 
+def _completed_by(group: Group) -> int:
+    return int(sum(count for name, count in group.stats().items() if name.startswith("rounds.")))
+
+
 def _show_waits(record: _heartbeat.Record) -> None:
-    """Tells the launcher whether other ranks wait for this one in a collective."""
+    """Tells the launcher whether this rank waits for others."""
     if _notes.has_told(Note.RECOVERS):
-        record.awaited_timeout = 0.0
+        record.is_in_collective = False
         if not record.limit:
             record.limit = math.inf
         return
@@ -124,11 +128,9 @@ def _show_waits(record: _heartbeat.Record) -> None:
         return
     found = map(Group.if_papilio, list(torch.distributed.distributed_c10d._world.pg_map))
     groups = [group for group in found if group and not group.is_shut_down]
-    timeouts = [group.timeout for group in groups if group.is_evicted or group.is_awaited()]
-    if timeouts:
-        counters = (item for group in groups for item in group.stats().items())
-        record.collectives = int(sum(n for name, n in counters if name.startswith("rounds.")))
-    record.awaited_timeout = min(timeouts, default=0.0)
+    counts = [(group.calls, _completed_by(group)) for group in groups]
+    record.collectives = sum(map(sum, counts))
+    record.is_in_collective = any(begun > completed for begun, completed in counts)
 
 
 @functools.cache

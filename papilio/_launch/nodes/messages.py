@@ -17,9 +17,10 @@ class Condition(enum.IntFlag):
     OUT_OF_RESTARTS = 2  # for at least one rank
     SILENT = 4  # none of its ranks runs Python
     SAVING = 8
-    LEAVING = 16  # its ranks were told to end
-    LEFT = 32
-    FINISHED = 64  # it has left because the job has ended
+    WAITING = 16  # a rank of an unmodified script is in a collective that does not end
+    LEAVING = 32  # its ranks were told to end
+    LEFT = 64
+    FINISHED = 128  # it has left because the job has ended
 
 
 class Holder(NamedTuple):
@@ -87,7 +88,7 @@ def decode(text: str | bytes, places: int) -> Message | None:
             str(name),
             _time(sent),
             None if place is None else _below(places, place),
-            Condition(_below(128, condition)),
+            Condition(_below(256, condition)),
             {
                 _below(places, key): Holder(_below(1 << 62, number), str(holder), _address(where))
                 for key, (number, holder, where) in holders.items()
@@ -96,7 +97,7 @@ def decode(text: str | bytes, places: int) -> Message | None:
             Vote(_below(1 << 62, vote[0]), str(vote[1]), _time(vote[2])),
             bool(misses_first),
             tuple(map(_address, spares[:MOST_SPARES])),
-            {_below(places, key): Condition(_below(128, bits)) for key, bits in conditions.items()},
+            {_below(places, key): Condition(_below(256, bits)) for key, bits in conditions.items()},
         )
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
         return None

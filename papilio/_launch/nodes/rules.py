@@ -155,10 +155,10 @@ class Places:
             return
         is_first_contact = not self._heard and self.place != 0
         self._heard[message.name] = _Heard(self._awake, message)
-        if self.place is None and message.place == 0 and not message.has_left:
-            # A spare may outlive a job, and must not carry its holders into the next start.
-            if self.misses_first or self._holds_place(message):
-                self._holders = {}
+        # A spare may outlive a job, and must not carry its holders into the next start.
+        is_first = message.place == 0 and (self.misses_first or self._holds_place(message))
+        if self.place is None and is_first and not message.has_left:
+            self._holders = {}
         if message.place is not None or is_first_contact:
             for place, holder in message.holders.items():
                 if holder > self.holder(place):

@@ -6,6 +6,8 @@ therefore show how many steps were applied, and how many of them included each r
 
 import argparse
 import contextlib
+import ctypes
+import datetime
 import glob
 import io
 import json
@@ -26,6 +28,8 @@ parser.add_argument("--resume")
 parser.add_argument("--kill", default="", help="RANK:STEP, in the first start")
 parser.add_argument("--kill-while-saving", type=int, help="rank 0, at this step")
 parser.add_argument("--hold", type=int, help="the step after which it waits for the file `go`")
+parser.add_argument("--fault", default="kill", help="what --kill does instead")
+parser.add_argument("--timeout", type=float, default=600)
 parser.add_argument("--every", type=int, default=10)
 parser.add_argument("--steps", type=int, default=40)
 parser.add_argument("--device", default="cpu")
@@ -35,10 +39,25 @@ parser.add_argument("--closure", action="store_true")
 args = parser.parse_args()
 
 
+def evaluate():
+    for _ in range(100):
+        pathlib.Path("predictions").write_bytes(bytes(1 << 20))
+        time.sleep(0.05)  # input: the duration of a batch
+
+
+FAULTS = {
+    "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
+    "block": lambda: threading.Event().wait(),
+    "keep-gil": lambda: [ctypes.PyDLL(None).pause() for _ in range(2)],
+    "evaluate": evaluate,
+}
+
+
 def die_once():
     with contextlib.suppress(FileExistsError):
         pathlib.Path("killed").touch(exist_ok=False)
-        os.kill(os.getpid(), signal.SIGKILL)
+        FAULTS[args.fault]()
 
 
 def write(state, path, step):
@@ -88,13 +107,14 @@ def backward():
     model(torch.eye(size, device=device)[rank]).sum().backward()
 
 
-init_process_group(args.backend)
+timeout = datetime.timedelta(seconds=args.timeout)
+init_process_group(args.backend, timeout=timeout)
 rank = dist.get_rank()
 size = dist.get_world_size()
 device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if args.device == "cuda" else "cpu"
 if args.device == "cuda":
     torch.cuda.set_device(device)
-side_group = dist.new_group(backend="gloo")
+side_group = dist.new_group(backend="gloo", timeout=timeout)
 os.makedirs("out", exist_ok=True)
 plain = torch.nn.Linear(size, 1, device=device)
 torch.nn.init.zeros_(plain.weight)
