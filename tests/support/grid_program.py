@@ -34,9 +34,9 @@ def fire(folder):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def cluster(size):
+def cluster(size, patience=60):
     Zygote.get().load("grid_program")
-    return Cluster(size, environment={"PAPILIO_PATIENCE": "60"})
+    return Cluster(size, environment={"PAPILIO_PATIENCE": str(patience)})
 
 
 def run(ranks, call, restarts=False, timeout=60):

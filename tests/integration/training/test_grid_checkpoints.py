@@ -116,3 +116,23 @@ def test_each_position_has_a_checksum(two, tmp_path):
     file.write_text(file.read_text().replace('"lr", 0.1', '"lr", 0.2'))
     for text in call(two, tmp_path, "other names", ONE_PIPELINE, "refusal"):
         assert "the contents of position-1 do not match their checksum" in text
+
+
+def with_statistics(ranks, folder, **options):
+    sizes = {"replicate": 1, "shard": 2}
+    return call(ranks, folder, "statistics", sizes, declares=False, **options)
+
+
+@pytest.mark.quick
+def test_a_checkpoint_of_format_7_resumes(two, tmp_path):
+    shutil.copytree(SAMPLE.with_name("format-7"), tmp_path, dirs_exist_ok=True)
+    assert with_statistics(two, tmp_path) == json.loads((tmp_path / "saved.json").read_text())
+
+
+@pytest.mark.parametrize("name", ["structure.json", "receipt-1.json", "position-1/position.json"])
+def test_each_description_of_format_7_has_a_checksum(name, two, tmp_path):
+    shutil.copytree(SAMPLE.with_name("format-7"), tmp_path, dirs_exist_ok=True)
+    file = tmp_path / "000001-step-2" / name
+    file.write_text(file.read_text() + " ")
+    for text in with_statistics(two, tmp_path, function="refusal"):
+        assert "do not match" in text
