@@ -200,7 +200,7 @@ class Job:
             self.accounts.ledger.close()
         if self.prefetch:
             self.prefetch.close()
-        self.hangs.close()
+        self.hangs.on_loop_end()
         self.termination.release()
         self.membership.close(well and not self.termination.has_left)
         if not self._is_closed:
@@ -209,6 +209,7 @@ class Job:
         # After an error, the write ends at the interpreter's exit, when nobody waits for this rank.
         if self.checkpoints and not hasattr(sys, "last_value"):
             self.checkpoints.close()
+        self.hangs.close()
 
     def _report_goodput(self) -> None:
         membership = self.membership

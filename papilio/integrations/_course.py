@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple, cast
 
 from papilio._elastic.loops import SyncLoops
+from papilio._elastic.training import SyncTraining
 from papilio._job.attachment import Attachment
 from papilio._job.data.order import Order
 from papilio._job.data.wrappers import is_indexed
@@ -45,6 +46,10 @@ class Course:
     def stop(self) -> None:
         """Ends the training after this step. A rank that is outside the job has no say."""
         self._stops |= self.job.joined
+
+    def save_at_exit(self, save: Callable[[], str | None]) -> None:
+        """``save`` is the collective that saves after SIGTERM. It returns the checkpoint's path."""
+        cast(SyncTraining, self.job._training).departures.save = save
 
     def cut_epoch(self) -> None:
         self._cuts |= self.job.joined

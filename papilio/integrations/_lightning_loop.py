@@ -2,6 +2,8 @@
 
 import contextlib
 import math
+import signal
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -31,6 +33,18 @@ def plan_of(trainer: Any, ranks: int) -> Plan:
     batches = None if math.isinf(trainer.num_training_batches) else trainer.num_training_batches
     epochs, steps = (None if one == -1 else one for one in (trainer.max_epochs, trainer.max_steps))
     return Plan(batches, ranks, epochs, steps)
+
+
+def _give_up_sigterm(trainer: Any) -> None:
+    """Lightning's handler saves nothing, and begins a collective in the middle of a step.
+
+    It stays if it calls a handler of the script, or must signal processes that it has started.
+    """
+    of_script = trainer._signal_connector._original_handlers.get(signal.SIGTERM)
+    is_lightnings = type(signal.getsignal(signal.SIGTERM)).__name__ == "_HandlersCompose"
+    is_needed = of_script != signal.SIG_DFL or getattr(trainer.strategy.launcher, "procs", None)
+    if is_lightnings and not is_needed and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 class _Fetcher:
@@ -72,6 +86,7 @@ class LightningLoop:
     def _run_all_epochs(self, begin_epoch: Callable) -> NoReturn:
         """Lightning calls it for its first epoch. Only the job knows which epochs follow."""
         fit, course = self._fit, self._course
+        _give_up_sigterm(self._trainer)
         try:
             with contextlib.closing(course.epochs()) as epochs:
                 for epoch in epochs:

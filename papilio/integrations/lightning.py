@@ -4,6 +4,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, cast
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -114,6 +115,20 @@ def _is_split_by_lightning(loader: Any) -> bool:
     return type(sampler).__name__ in ("DistributedSampler", "DistributedSamplerWrapper")
 
 
+def _save_at_exit(trainer: Any) -> str | None:
+    """Writes the file from which ``ckpt_path="last"`` resumes."""
+    savers = [saver for saver in trainer.checkpoint_callbacks if hasattr(saver, "save_last")]
+    if not savers:
+        return None
+    saver = max(savers, key=lambda saver: bool(saver.save_last))
+    candidates = saver._monitor_candidates(trainer)
+    if saver.save_last == "link":  # writing through the link would replace an earlier checkpoint
+        saver._save_checkpoint(trainer, saver.format_checkpoint_name(candidates))
+    with mock.patch.object(saver, "save_last", saver.save_last or True):
+        saver._save_last_checkpoint(trainer, candidates)
+    return saver.last_model_path
+
+
 class PapilioCallback(AttachingCallback, Callback):
     """Attaches the training, and deals its data to the members that are present.
 
@@ -170,6 +185,7 @@ class PapilioCallback(AttachingCallback, Callback):
                 batches = trainer.fit_loop.epoch_loop.batch_progress.current.processed
             place = course.place_at(epochs.processed, batches, loader, accumulate)
         course.resume(place)
+        course.save_at_exit(functools.partial(_save_at_exit, trainer))
         LightningLoop(trainer, course)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:

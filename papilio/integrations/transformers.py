@@ -137,6 +137,16 @@ def _save_as_leader(save: Callable, *args: Any, **kwargs: Any) -> None:
             save(*args, **kwargs)
 
 
+def _save_at_exit(trainer: Any) -> str | None:
+    strategy = trainer.args.save_strategy
+    step = trainer.state.global_step
+    if strategy == "no" or not step:
+        return None
+    if strategy != "steps" or step % trainer.state.save_steps:  # or else it has just saved
+        trainer._save_checkpoint(trainer.model_wrapped, None)
+    return os.path.join(trainer.args.output_dir, f"checkpoint-{step}")
+
+
 class PapilioCallback(AttachingCallback, TrainerCallback):
     """Attaches the training, and deals its data to the members that are present.
 
@@ -177,6 +187,7 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
                 place = {"epoch": place["epoch"], "pace": place["pace"]}
             course.resume(place)
         TrainerLoop(trainer, course, loader)
+        course.save_at_exit(functools.partial(_save_at_exit, trainer))
         wrap(trainer, "evaluation_loop", functools.partial(_evaluate_all, trainer))
         wrap(trainer, "_save_checkpoint", functools.partial(self._save_place, trainer, course))
         wrap(trainer, "_get_num_items_in_batch", functools.partial(_count_tokens, trainer))

@@ -7,6 +7,7 @@ divided by their number. Rank 0 is killed once, and the job goes on until it has
 import json
 import os
 import pathlib
+import signal
 
 import lightning
 import torch
@@ -54,6 +55,20 @@ class Tally(torch.nn.Module):
         return {"loss": -self.weights[labels].mean()}
 
 
+class PreemptedTally(torch.nn.Module):
+    def __init__(self, is_preempted):
+        super().__init__()
+        self.weights = torch.nn.Parameter(torch.zeros(SAMPLES))
+        self._is_preempted = is_preempted
+        self.steps = 0
+
+    def forward(self, labels):
+        self.steps += 1
+        if self._is_preempted and self.steps == STEPS_BEFORE_DEATH:
+            signal.raise_signal(signal.SIGTERM)
+        return {"loss": -self.weights[labels].mean()}
+
+
 class Module(lightning.LightningModule):
     def __init__(self, tally):
         super().__init__()
@@ -66,7 +81,7 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), 1.0)
 
 
-def _fit_with_lightning(tally, callback, folder):
+def _fit_with_lightning(tally, callback, folder, saves=False, resumes=False):
     distributed = {}
     if isinstance(callback, for_lightning.PapilioCallback):
         environment = TorchElasticEnvironment()
@@ -78,14 +93,15 @@ def _fit_with_lightning(tally, callback, folder):
         max_epochs=1,
         callbacks=[callback],
         default_root_dir=folder,
-        enable_checkpointing=False,
+        enable_checkpointing=saves,
         logger=False,
         **distributed,
     )
-    trainer.fit(Module(tally), torch.utils.data.DataLoader(range(SAMPLES), BATCH, shuffle=True))
+    loader = torch.utils.data.DataLoader(range(SAMPLES), BATCH, shuffle=True)
+    trainer.fit(Module(tally), loader, ckpt_path="last" if resumes else None)
 
 
-def _fit_with_transformers(tally, callback, folder):
+def _fit_with_transformers(tally, callback, folder, saves=False, resumes=False):
     arguments = TrainingArguments(
         folder,
         use_cpu=True,
@@ -95,14 +111,17 @@ def _fit_with_transformers(tally, callback, folder):
         learning_rate=1.0,
         lr_scheduler_type="constant",
         max_grad_norm=0,
-        save_strategy="no",
+        save_strategy="steps" if saves else "no",
     )
     data = [{"labels": sample} for sample in range(SAMPLES)]
-    Trainer(tally, arguments, train_dataset=data, callbacks=[callback]).train()
+    Trainer(tally, arguments, train_dataset=data, callbacks=[callback]).train(resumes)
 
 
-def train(framework, diloco, folder):
-    """Returns the final weights, and the samples that each rank had in each round of DiLoCo."""
+def train(framework, diloco, folder, start=None):
+    """Returns the final weights, and the samples that each rank had in each round of DiLoCo.
+
+    ``start`` is "preempted" or "resumed" for a job in which all ranks get SIGTERM instead.
+    """
     callbacks, fit = {
         "lightning": (for_lightning, _fit_with_lightning),
         "transformers": (for_transformers, _fit_with_transformers),
@@ -113,6 +132,7 @@ def train(framework, diloco, folder):
         callback = callbacks.DiLoCoCallback(on_round=rounds.append, **PLAIN_AVERAGE)
     else:
         callback = callbacks.PapilioCallback()
-    tally = Tally(folder, callback)
-    fit(tally, callback, folder)
-    return {"weights": tally.weights.tolist(), "rounds": [entry.samples for entry in rounds]}
+    tally = PreemptedTally(start == "preempted") if start else Tally(folder, callback)
+    fit(tally, callback, folder, saves=bool(start), resumes=start == "resumed" and not diloco)
+    result = {"weights": tally.weights.tolist(), "rounds": [entry.samples for entry in rounds]}
+    return result | ({"steps": tally.steps} if start else {})

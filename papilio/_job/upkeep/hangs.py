@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from papilio._backend.group.group import Group
-from papilio._backend.runtime import _notes, _progress, _supervisor
+from papilio._backend.runtime import _heartbeat, _notes, _progress, _supervisor
 from papilio._job.upkeep.hang_rules import Standstill, Verdict
 from papilio._job.upkeep.script_signs import ScriptSigns
 from papilio._membership.discovery.discovery import Discovery, connect
@@ -37,6 +37,7 @@ class HangWatch:
         self._activity = "training"
         self._looked_at = time.monotonic()
         self._is_excused = False
+        self._is_running = False
         self._lock = threading.Lock()  # no excuse may follow its revocation
         self._discovery: Discovery | None = None
 
@@ -46,9 +47,15 @@ class HangWatch:
 
     def start(self) -> None:
         _supervisor.add(self._look)
+        _heartbeat.begin(self._limit + self._patience)
+        self._is_running = True
 
     def close(self) -> None:
+        if not self._is_running:
+            return
+        self._is_running = False
         _supervisor.remove(self._look)
+        _heartbeat.end()
         self._signs.reset()
         self._discovery = None
 

@@ -17,17 +17,17 @@ pytestmark = [
 SOURCE = """
 import contextlib, sys, framework_tallies
 with contextlib.redirect_stdout(sys.stderr):
-    result = framework_tallies.train({!r}, {}, {!r})
+    result = framework_tallies.train({!r}, {}, {!r}, {!r})
 """
+SHARED = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "HF_HUB_OFFLINE": "1"}
+HOSTS = [SHARED | {"GROUP_RANK": str(rank)} for rank in range(2)]
 
 
 def train_with_restart(framework, diloco, folder):
     """Returns the result of the rank that never died, and the batches that the model has logged."""
     Zygote.get().load("framework_tallies")
-    source = SOURCE.format(framework, diloco, str(folder))
-    shared = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "HF_HUB_OFFLINE": "1"}
-    hosts = [shared | {"GROUP_RANK": str(rank)} for rank in range(2)]
-    with Cluster(2, patience=LONG_PATIENCE, environments=hosts) as ranks:
+    source = SOURCE.format(framework, diloco, str(folder), None)
+    with Cluster(2, patience=LONG_PATIENCE, environments=HOSTS) as ranks:
         for rank in ranks:
             rank.send("collective", source=source)
         assert ranks[0].wait(90) == -signal.SIGKILL
@@ -68,3 +68,18 @@ def test_diloco_counts_each_sample_once_with_the_share_of_its_member(framework, 
     # A sample that rank 0 trained on but did not deliver appears twice.
     uses = collections.Counter(sample for batch in batches for sample in batch["samples"])
     assert sorted(uses) == list(range(len(expected))) and max(uses.values()) <= 2
+
+
+@pytest.mark.parametrize("diloco", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_sigterm_saves_and_the_resumed_training_repeats_no_step(framework, diloco, tmp_path):
+    Zygote.get().load("framework_tallies")
+    with Cluster(2, patience=LONG_PATIENCE, environments=HOSTS) as ranks:
+        source = SOURCE.format(framework, diloco, str(tmp_path), "preempted")
+        answers = ranks.all("collective", source=source)
+        assert all("leaving" in answer for answer in answers), answers
+        assert [rank.wait(60) for rank in ranks] == [143, 143]
+    with Cluster(2, patience=LONG_PATIENCE, environments=HOSTS) as ranks:
+        first, second = ranks.run(SOURCE.format(framework, diloco, str(tmp_path), "resumed"))
+    assert first["weights"] == second["weights"] and min(first["weights"]) > 1e-3
+    assert first["steps"] + second["steps"] == 120 - 2 * 6
+    assert diloco or first["weights"] == [0.25] * 240
