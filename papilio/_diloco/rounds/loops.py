@@ -70,7 +70,7 @@ class DiLoCoLoops:
             self._replica.totals.batch = min(sizes.values())
         self._loop.in_place = self._job.boundary(self._loop.place)
         if self._loop.saver.due:
-            self._loop.saver.save_or_log()
+            self._loop.saver.save_or_log(waits=False)
         self._start()
 
     def _start(self) -> None:

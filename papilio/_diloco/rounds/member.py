@@ -252,8 +252,9 @@ class Member:
 
     def _pause(self, outcome: Outcome) -> None:
         if outcome == Outcome.SAVE:
+            is_wanted = self.handoff.saves
             self.handoff.want_save(False)
-            self._training.loop.saver.save_or_log()
+            self._training.loop.saver.save_or_log(waits=is_wanted)
         if self.host.regroup(trains=not self.handoff.waits):
             self.handoff.forget_progress()
         self._lend_group()

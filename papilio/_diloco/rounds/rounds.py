@@ -99,6 +99,7 @@ class Rounds(threading.Thread):
         if meeting.needs_round():
             if (result := self._round()) is None:
                 return Outcome.OUTSIDE
+            training.loop.saver.review()
             outcome = meeting.after_round(result.last, training.loop.saver.due)
             if outcome == Outcome.SETTLED:
                 handoff.want_save(meeting.anybody.saves)

@@ -4,6 +4,7 @@ The use of a processor is no sign, because NCCL and a loop that retries spin whi
 """
 
 import contextlib
+import os
 import pathlib
 import sys
 import threading
@@ -21,8 +22,10 @@ _COMPILER = "torch._dynamo.convert_frame"
 
 
 def _bytes_moved(thread: threading.Thread) -> int:
+    # In a forked process, the main thread's native_id is still that of the parent.
+    task = os.getpid() if thread is threading.main_thread() else thread.native_id
     with contextlib.suppress(OSError, ValueError):
-        text = pathlib.Path(f"/proc/self/task/{thread.native_id}/io").read_text()
+        text = pathlib.Path(f"/proc/self/task/{task}/io").read_text()
         lines = (line for line in text.splitlines() if line.startswith(("rchar:", "wchar:")))
         return sum(int(line.split()[1]) for line in lines)
     return 0

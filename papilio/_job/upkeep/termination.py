@@ -7,6 +7,10 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
+from torch.utils.data._utils import signal_handling
+
+from papilio import _native
+
 EXIT_STATUS = 128 + signal.SIGTERM
 
 
@@ -56,6 +60,16 @@ class Termination:
 def _after_fork() -> None:
     if isinstance(signal.getsignal(signal.SIGTERM), Termination):
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if not _native.load.cache_info().currsize:
+        return
+    set_handlers = signal_handling._set_worker_signal_handlers
+
+    def set_worker_handlers() -> None:
+        """SLURM signals all processes, but a rank needs its loader's workers for its last step."""
+        set_handlers()
+        _native.load().ignore_foreign_sigterm()
+
+    signal_handling._set_worker_signal_handlers = set_worker_handlers  # type: ignore[assignment]
 
 
 os.register_at_fork(after_in_child=_after_fork)
