@@ -1,4 +1,4 @@
-"""Computes a day's goodput from the ranks' records. Nothing here depends on the system."""
+"""Computes a day's goodput from the ranks' records. It is the same for every system."""
 
 import itertools
 import math
@@ -88,3 +88,13 @@ def summarize(records: list[Record], faults: list[Record]) -> dict[str, Any]:
         "counted": counted,
         "faults": [(fault["at"] - begin, fault["kind"]) for fault in faults],
     }
+
+
+def compare_report(records: list[Record], until: float) -> tuple[float, float]:
+    """The goodput by papilio.stats() and by the records, from the first update to that time."""
+    report = [record for record in of_kind(records, "report") if record["at"] < until][-1]
+    seconds = report["seconds"]
+    reported = seconds["training"] / (sum(seconds.values()) - seconds["starting"])
+    first, *updates = history(records)
+    batches = sum(len(update["batches"]) for update in updates if update["at"] < until)
+    return reported, batches * usual_step(updates) / (RANKS * (report["at"] - first["at"]))

@@ -46,6 +46,9 @@ def measure(name: str, settings: Settings, folder: pathlib.Path) -> None:
         shutil.rmtree(checkpoints.FOLDER, ignore_errors=True)
         os.chdir(ROOT)
     result = accounts.summarize(cluster.records, faults)
+    if name == "attach":  # Its own account begins anew after the preemption.
+        reported, measured = accounts.compare_report(cluster.records, until=faults[-1]["at"])
+        print(f"  goodput until then: {measured:.1%}; papilio.stats() reported {reported:.1%}")
     steps = [update["batches"] for update in accounts.history(cluster.records)]
     error = replay.check(torch.load(folder / "final.pt").values(), steps, settings.width)
     (folder / "final.pt").unlink()

@@ -21,12 +21,13 @@ def main() -> None:
         busy_timeout=model.settings.timeout,
     )
     for batch in job.batches(DataLoader(range(workload.BATCHES))):
+        model.record("report", seconds=papilio.stats()["goodput"]["seconds"])
         optimizer.zero_grad()
         replica(int(batch)).backward()
         optimizer.step()
         if model.day_is_over:
             break
-    model.hand_in(reported=papilio.stats().get("goodput"))
+    model.hand_in()
     dist.destroy_process_group()
 
 
