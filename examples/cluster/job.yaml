@@ -24,6 +24,17 @@ spec:
             matchLabels:
               batch.kubernetes.io/job-name: train
 ---
+# Drains evict one pod at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: train
+spec:
+  minAvailable: 2  # one less than completions
+  selector:
+    matchLabels:
+      batch.kubernetes.io/job-name: train
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -32,12 +43,12 @@ spec:
   completionMode: Indexed
   completions: 3  # equal to parallelism and --nnodes
   parallelism: 3
-  backoffLimitPerIndex: 5  # a pod that keeps failing does not end the others
+  backoffLimitPerIndex: 20  # evictions count too; a pod that keeps failing ends no other
   template:
     spec:
       subdomain: train
       restartPolicy: Never
-      terminationGracePeriodSeconds: 40  # longer than the launcher's --grace
+      terminationGracePeriodSeconds: 300  # for one step and a checkpoint
       tolerations:  # replaces the pod of a lost machine after 30 s instead of 300 s
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}

@@ -60,7 +60,7 @@ def main(kind, folder):
     add_ballast(layer)
     model, row = parallelize(kind, layer)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=MOMENTUM)
-    job = papilio.attach(model, optimizer)
+    job = papilio.attach(model, optimizer, checkpoint=os.environ.get("CHECKPOINT"))
 
     def log(**fields):
         if job.joined:

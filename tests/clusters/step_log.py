@@ -1,12 +1,25 @@
 """Follows the log of logged_training.py, and checks it against an independent computation."""
 
 import collections
+import contextlib
 import itertools
 import json
+import pathlib
 
 import logged_training as training
 import torch
 from cluster import wait_until
+
+from bench.bed.processes import children
+
+
+def launchers_below(pid):
+    for child in children(pid):
+        with contextlib.suppress(OSError):
+            words = pathlib.Path(f"/proc/{child}/cmdline").read_bytes()
+            if b"/papilio\0run\0" in words:
+                yield child
+        yield from launchers_below(child)
 
 
 class Steps:
@@ -43,22 +56,23 @@ class Steps:
         draft.write_text(str(self._last))
         draft.rename(draft.with_name("last"))
 
-    def verify(self, restarts):
+    def verify(self, restarts, starts=1):
         """``restarts`` says for each rank how often its process must have been replaced."""
         assert self.newest() == self._last and self.ended[self._last].keys() == restarts.keys()
         for rank, count in restarts.items():
             processes = {ranks[rank]["process"] for ranks in self.ended.values() if rank in ranks}
             assert len(processes) == 1 + count
-        replay(self)
+        replay(self, starts)
 
 
-def replay(steps):
+def replay(steps, starts=1):
     """Repeats the training without autograd or collectives, and compares every logged weight.
 
     A rank that began a step and did not end it may or may not have contributed to an element. With
     shards, all elements must have the same contributors, unless the step was discarded.
     """
-    (seed,) = {entry["seed"] for ranks in steps.begun.values() for entry in ranks.values()}
+    seeds = {entry["seed"] for ranks in steps.begun.values() for entry in ranks.values()}
+    assert len(seeds) == starts
     weight = training.initial_weight()
     sharded = any(entry["row"] for entry in steps.ended[0].values())
     velocity = torch.zeros_like(weight)
@@ -74,6 +88,7 @@ def replay(steps):
         interrupted = steps.begun[step].keys() != steps.ended[step].keys()
         if sharded and interrupted and (weight - logged).abs().max() < 1e-9:
             continue
+        (seed,) = {entry["seed"] for entry in steps.begun[step].values()}
         gradients = {}
         for rank in steps.begun[step]:
             inputs, targets = training.sample(seed, step, rank)

@@ -6,15 +6,17 @@ variables, on an emulated host, and reports how it ended.
 
 import base64
 import json
+import os
 import pathlib
 import re
 import shutil
+import signal
 import subprocess
 
 import logged_training as training
 import pytest
 from cluster import REPOSITORY, wait_until
-from step_log import Steps
+from step_log import Steps, launchers_below
 
 from bench.bed.machines import Machines
 
@@ -30,8 +32,8 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 \
   --service-account-signing-key-file accounts.key --disable-admission-plugins ServiceAccount &
 until kubectl --kubeconfig kubeconfig get --raw /readyz; do sleep 2; done  # poll: the server starts
 touch ready
-kube-controller-manager --kubeconfig kubeconfig --controllers job --leader-elect=false \
-  --secure-port 0
+kube-controller-manager --kubeconfig kubeconfig --controllers job,disruption \
+  --leader-elect=false --secure-port 0
 """
 KUBECONFIG = """
 apiVersion: v1
@@ -96,15 +98,35 @@ class Kubelet:
         command = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], w) for w in words]
         self._machines.start(host, command, **variables)
         self.pods.append(pod["metadata"]["name"])
+        binding = {"kind": "Binding", "target": {"name": f"node{host}"}}
+        self._create({"kind": "Node"}, f"node{host}")
+        self._create(binding, self.pods[host])
+        self._set_status(host, phase="Running", conditions=[{"type": "Ready", "status": "True"}])
+
+    def _create(self, fields, name):
+        text = json.dumps(fields | {"apiVersion": "v1", "metadata": {"name": name}})
+        (self._machines.folder / "object.json").write_text(text)
+        self.kubectl("create", "-f", "object.json")
+
+    def _set_status(self, host, **status):
+        patch = json.dumps({"status": status})
+        self.kubectl("patch", "pod", self.pods[host], "--subresource=status", "-p", patch)
+
+    def drain(self, host):
+        self.kubectl("drain", f"node{host}", "--skip-wait-for-delete-timeout=1", "--grace-period=1")
+        assert self.get("pod", self.pods[host])["metadata"]["deletionTimestamp"]
+        assert self.get("pdb", "train")["status"]["disruptionsAllowed"] == 0
+        os.kill(*launchers_below(self._machines.processes[host].pid), signal.SIGTERM)
+        assert self._machines.processes[host].wait(120) == 128 + signal.SIGTERM
 
     def report(self, host):
         phase = "Failed" if self._machines.processes[host].wait(120) else "Succeeded"
-        status = json.dumps({"status": {"phase": phase}})
-        self.kubectl("patch", "pod", self.pods[host], "--subresource=status", "-p", status)
+        self._set_status(host, phase=phase)
 
 
 @pytest.mark.timeout(900)
-def test_the_first_pod_is_replaced_at_another_address(tmp_path):
+@pytest.mark.parametrize("fault", ["power", "drain"])
+def test_the_first_pod_is_replaced_at_another_address(tmp_path, fault):
     shutil.copy(training.__file__, tmp_path)
     script = "import logged_training, pathlib; logged_training.main('ddp', pathlib.Path())"
     (tmp_path / "train.py").write_text(script)
@@ -117,7 +139,7 @@ def test_the_first_pod_is_replaced_at_another_address(tmp_path):
         for index in range(3):
             kubelet.start(index)
         steps.await_training(ranks)
-        machines.power_off(0)
+        machines.power_off(0) if fault == "power" else kubelet.drain(0)
         kubelet.report(0)
         steps.await_training(ranks - {0, 1})
         kubelet.start(0)

@@ -54,7 +54,7 @@ class Message(NamedTuple):
 
     @property
     def has_left(self) -> bool:
-        return bool(self.condition & (Condition.LEFT | Condition.FINISHED))
+        return self.condition >= Condition.LEFT
 
 
 def encode(message: Message) -> str:

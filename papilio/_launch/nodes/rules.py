@@ -68,6 +68,8 @@ class Places:
 
     def _departed(self) -> set[int | None]:
         """A second launcher that was given the same node rank may leave while the first runs."""
+        if not any(message.has_left for _, message in self._heard.values()):
+            return set()
         left = {place for place, message in self._latest().items() if message.has_left}
         return left - {message.place for message in self._running() if self._holds_place(message)}
 
@@ -153,13 +155,13 @@ class Places:
         known = self._heard.get(message.name)
         if message.name == self.name or (known and message.sent <= known.message.sent):
             return
-        is_first_contact = not self._heard and self.place != 0
+        seeks_job = self.misses_first or (not self._heard and self.place != 0)
         self._heard[message.name] = _Heard(self._awake, message)
         # A spare may outlive a job, and must not carry its holders into the next start.
         is_first = message.place == 0 and (self.misses_first or self._holds_place(message))
         if self.place is None and is_first and not message.has_left:
             self._holders = {}
-        if message.place is not None or is_first_contact:
+        if message.place is not None or seeks_job:
             for place, holder in message.holders.items():
                 if holder > self.holder(place):
                     self._install(place, holder)

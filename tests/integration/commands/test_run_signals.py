@@ -5,10 +5,16 @@ import resource
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
+import tiers
 from cluster import REPOSITORY, wait_until
 from test_run import HEAD, launch  # noqa: F401
+
+from bench.bed import forked
+from papilio import run
+from papilio._backend.runtime import _heartbeat, _progress
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -117,3 +123,34 @@ def test_the_launcher_raises_its_limit_on_descriptors(launch):  # noqa: F811
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
     assert out == f"[rank 0] {min(before[1], 1 << 19)}\n"
+
+
+def save_slowly():
+    """A rank with a helper process, whose save advances for 6 s and then stalls."""
+    _heartbeat.begin(600)
+    helper = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+    received = []
+    signal.signal(signal.SIGTERM, lambda *_: received.append(True))
+    os.kill(os.getppid(), signal.SIGTERM)
+    wait_until(lambda: received)
+    for _ in range(60):
+        _progress.advance("writing a checkpoint")
+        time.sleep(0.1)  # input: a slow disk
+    print("has saved; the helper's status is", helper.poll())
+    signal.pause()
+
+
+@pytest.mark.parametrize("flags", tiers.cases(["-n1", "-n1 --grace=1"], ci=["-n1"]))
+def test_only_the_default_grace_follows_a_save(flags, monkeypatch, capsys):
+    monkeypatch.setattr("papilio._launch.stopping.GRACE", 3.0)
+    forked.Popen.server()  # it must not fork itself
+    monkeypatch.setattr(subprocess, "Popen", forked.Popen)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    assert run.main([*flags.split(), __file__]) == 128 + signal.SIGTERM
+    out, err = capsys.readouterr()
+    assert ("has saved; the helper's status is None" in out) == (flags == "-n1"), err
+    assert "killed: 0" in err
+
+
+if __name__ == "__main__":
+    save_slowly()

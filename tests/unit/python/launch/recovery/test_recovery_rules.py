@@ -125,3 +125,12 @@ def test_a_node_reports_only_on_its_own_ranks():
     assert parsed == report._replace(running=(2,), lost={3: Loss(None, 2)})
     order = begun().order
     assert parse_order(json.loads(json.dumps(order))) == order
+
+
+def test_a_save_that_advances_outlasts_the_wait_for_a_checkpoint():
+    coordinator = begun(wait=10.0)
+    for now, phase in ((0.0, Phase.TRAIN), (500.0, Phase.TRAIN), (501.0, Phase.TERMINATE)):
+        coordinator.is_saving = now == 500
+        coordinator.look(now, reports(coordinator, {2: Loss(KILLED, 13)}))
+        assert coordinator.order.phase is phase
+    assert "no step has ended for 501 s" in coordinator.messages[-1]
