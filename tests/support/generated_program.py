@@ -183,7 +183,7 @@ class Rank(Model):
             pause(seconds, why="stands for a job that outlasts the restart")
         factor = float("nan") if self.strike("forward") and program.fault == "nan" else 1.0
         if job.counts:
-            self.log("batch", ids=ids, epoch=epoch)
+            self.log("batch", ids=ids, epoch=epoch, size=dist.get_world_size())
         self.batches += 1
         last = self.batches % program.accumulate == 0
         with contextlib.nullcontext() if last else self.ddp.no_sync():
@@ -192,8 +192,7 @@ class Rank(Model):
             return
         if job.joined:
             (ranks,) = {chunk.contributors for chunk in papilio.last_report().chunks}
-            more = {"by": papilio.last_report().algorithm, "schedule": self.scheduler.last_epoch}
-            self.log("average", ranks=ranks, epoch=epoch, **more)
+            self.log("average", ranks=ranks, epoch=epoch, by=papilio.last_report().algorithm)
         self.strike("optimizer")
         self.optimizer.step()
         self.optimizer.zero_grad()

@@ -23,6 +23,7 @@ from generated_program import (
 )
 from gpu_ranks import Gpus, emulated, preload
 from patience import LONG_PATIENCE
+from planned_steps import Step, waiting_steps
 from scripts import await_line
 
 
@@ -110,6 +111,20 @@ def history(program, folder):
     return kept
 
 
+def steps_without_schedule(program, log):
+    if program.loop != "epochs":
+        return set()
+    steps = {}
+    for entry in (entry for entry in log if entry["kind"] == "batch"):
+        planned = entry["size"] * BATCH * program.accumulate
+        step = steps.get(entry["step"], Step(entry["epoch"], 0, planned))
+        steps[entry["step"]] = step._replace(samples=step.samples + len(entry["ids"]))
+    # The epoch's last batch may have been lost with its rank, while the others had placeholders.
+    for entry in (entry for entry in log if entry["kind"] == "average"):
+        steps.setdefault(entry["step"], Step(entry["epoch"], 0, 0))
+    return waiting_steps([steps[number] for number in range(len(steps))], SAMPLES)
+
+
 def replay(program, log):
     """Returns the model, its loss after each step, and the samples that counted in each epoch."""
     model, losses, counted = Model(program.width), {}, collections.defaultdict(list)
@@ -117,6 +132,7 @@ def replay(program, log):
         model.average()
     averages = {entry["step"]: entry for entry in log if entry["kind"] == "average"}
     spoiled = [e["step"] for e in log if e["kind"] == "fault" and program.fault in ("nan", "flip")]
+    waiting = steps_without_schedule(program, log)
     for step in range(len(averages)):
         ranks = averages[step]["ranks"]
         for entry in log if step not in spoiled else []:
@@ -128,8 +144,7 @@ def replay(program, log):
         ends_epoch = (step + 1) % (STEPS // EPOCHS) == 0
         if program.loop == "epochs":
             ends_epoch = averages.get(step + 1, {}).get("epoch") != averages[step]["epoch"]
-        is_held = averages.get(step + 1, {}).get("schedule") == averages[step]["schedule"]
-        if (program.scheduler == "step" and not is_held) or (
+        if (program.scheduler == "step" and step not in waiting) or (
             program.scheduler == "epoch" and ends_epoch
         ):
             model.scheduler.step()
@@ -153,7 +168,7 @@ def check_schedule(program, steps, count):
         assert count == steps
     elif program.fault != "outage":  # it continues with another number of ranks
         planned = EPOCHS * math.ceil(SAMPLES / (program.ranks * BATCH * program.accumulate))
-        assert abs(count - planned) <= EPOCHS
+        assert count == planned
 
 
 def check(program, folder):

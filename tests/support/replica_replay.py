@@ -9,6 +9,7 @@ import itertools
 import math
 
 import torch
+from planned_steps import Step, waiting_steps
 from replica_models import batch_of, loss_of, network, optimizers_of, scheduler_of
 from replica_plans import BATCH, EPOCHS
 
@@ -65,6 +66,20 @@ def backward(plan, model, parameters, counted, step, discarded):
             (weight * loss_of(model(inputs), targets)).backward(inputs=parameters)
 
 
+def steps_without_schedule(plan, batches):
+    if plan.loop != "batches":
+        return set()
+    by_step = collections.defaultdict(list)
+    for entry in batches:
+        by_step[entry["step"]].append(entry)
+    steps = []
+    for _, entries in sorted(by_step.items()):
+        samples = {sample for entry in entries for sample in entry["ids"]}
+        planned = plan.readers(entries[0]["replicas"]) * BATCH * plan.accumulate
+        steps.append(Step(entries[0]["epoch"], len(samples), planned))
+    return waiting_steps(steps, plan.samples)
+
+
 def replay(plan, batches, outcome):
     model = network(plan)
     kind = "adamw_foreach" if plan.optimizer == "adamw_fused" else plan.optimizer
@@ -76,16 +91,14 @@ def replay(plan, batches, outcome):
         first_block, _, last_block = model[0]
         more = counted_batches(plan, batches, outcome._replace(passes=outcome.last_block_passes))
         parts = [(list(first_block.parameters()), counted), (list(last_block.parameters()), more)]
+    waiting = steps_without_schedule(plan, batches)
     for step in range(max(counted)[0] + 1):
         for parameters, entries in parts:
             backward(plan, model, parameters, entries, step, outcome.discarded)
         for optimizer in optimizers:
             optimizer.step()
         model.zero_grad()
-        # In job.batches(), the schedule waits in some of the steps that lack a replica.
-        following = [entry["schedule"] for entry in counted.get((step + 1, 0), {}).values()]
-        may_wait = plan.loop == "batches" and plan.failing_ranks
-        if not (may_wait and following and max(following) == scheduler.last_epoch):
+        if step not in waiting:
             scheduler.step()
     return model
 

@@ -201,7 +201,7 @@ class Script:
         harness.pass_index = pass_index
         if job.joined:
             place = {"step": job.step, "pass": pass_index, "reader": self.reader}
-            place["schedule"] = self.scheduler.last_epoch
+            place["replicas"] = self.mesh["replicate"].size()
             harness.log("batch", **place, epoch=job.epoch, ids=ids if job.counts else [])
         harness.outlast_restart()
         harness.on_phase("before")
