@@ -1,10 +1,12 @@
 """Loads this rank's batch of each round."""
 
 import json
+import os
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from papilio._backend.group.table import Table
+from papilio._elastic.lost_batches import LostBatches, Turn
 from papilio._job.data import marks, shard_rules, turns
 from papilio._job.data.data import Indexed, copy_of
 from papilio._job.data.order import Order
@@ -19,6 +21,7 @@ from papilio._state import rng
 from papilio._state.records import Position
 
 _SHARED_MARKS = 4 * marks.EVERY  # batches between two exchanges of them
+_PLACEHOLDERS = 8  # batches at the start of an epoch
 
 
 class Dealt(NamedTuple):
@@ -72,6 +75,8 @@ class Dealer:
         self._sizes: dict[int, Size] = {}
         self._view, self._joins = -1, job.joins
         self._marks: dict[int, Any] = {}  # the newest of each shard that this rank reads
+        self._lost = LostBatches(job.membership.say)
+        self._lost_since = job.joins
 
     def next(self, excluded: Collection[int]) -> Dealt | None:
         """Returns None at the end of the epoch. It is sometimes a collective."""
@@ -87,14 +92,19 @@ class Dealer:
     def _next(self, excluded: Collection[int]) -> Dealt | None:
         order, membership, position = self._order, self._membership, self._position
         order.follow(membership.joined)
+        if self._lost_since != self._job.joins:  # its latest step is not the job's
+            self._lost_since = self._job.joins
+            self._lost = LostBatches(membership.say)
         self.tasks = {}
         self.takers = 0
         if membership.joined and self._view != self._job.views:
             self._agree_on_sizes()
         if not membership.joined:
             source = order.source if order.reader is None else order.reader
-            return Dealt(source.placeholder(), 0)
+            return Dealt(source.placeholder(self._choose_placeholder()), 0)
         index = position.rounds % order.accumulate
+        if index == 0:
+            self._lost.end_step(order.source, membership.members)
         if index == 0 and order.exhausted():
             return None
         workers = turns.workers(membership.members, excluded)
@@ -109,6 +119,13 @@ class Dealer:
             batch, weight = self._by_step(takers, index, last)
         alike = len({one.accumulate for one in self._sizes.values()}) == 1
         return Dealt(batch, weight, alike or last)
+
+    def _choose_placeholder(self) -> int:
+        """The epoch's first batch may have killed this rank. Ranks that share batches cannot
+        choose by their restarts, because their launchers count separately."""
+        restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
+        is_free = restarts.isdecimal() and not self._order.readers.share_batches
+        return int(restarts) % _PLACEHOLDERS if is_free else 0
 
     def _agree_on_sizes(self) -> None:
         order, reader, membership = self._order, self._order.reader, self._membership
@@ -148,8 +165,10 @@ class Dealer:
         if self._lists_tasks:
             batch = self._list_tasks(items, own, strides)
         else:
+            batches = {rank: range(item, item + source.unit) for rank, item in items.items()}
+            self._lost.add(Turn(batches, strides[0]))
             batch = source.load(own, strides)
-        return batch, self._taker in items and source.has(own)
+        return batch, self._taker in items and source.gives(own)
 
     def _by_step(self, takers: dict[int, Size], index: int, last: bool) -> tuple[Any, float]:
         source, rank, first = self._order.source, self._taker, self._position.cursor
@@ -158,7 +177,10 @@ class Dealer:
         jump = sum(one.step for one in takers.values()) - size.step + size.batch
         strides = (*[size.batch] * (size.accumulate - 1), max(jump, 1))
         batch = source.load(item, (*strides[index:], *strides[:index]))
-        counts = rank in takers and source.has(item)
+        if last:
+            steps = {r: range(start, start + takers[r].step) for r, start in starts.items()}
+            self._lost.add(Turn(steps, self._position.cursor - first))
+        counts = rank in takers and source.gives(item)
         return batch, counts and turns.weight(rank, takers, len(takers))
 
     def _from_shards(
@@ -194,8 +216,9 @@ class Dealer:
         membership = self._membership
         skipped = shard_rules.skip_deadly(self._position, membership.members, step)
         for shard, samples in skipped.items():
+            last = "the end" if samples.stop == shard_rules.ENDLESS else samples[-1]
             membership.say(
-                f"the samples {samples[0]} to {samples[-1]} of shard "
+                f"the samples {samples[0]} to {last} of shard "
                 f"{reader.shards.index_of(shard)} are skipped, because two ranks were lost while "
                 "they were next; check these records"
             )

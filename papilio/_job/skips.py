@@ -3,14 +3,17 @@
 import dis
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import FrameType
 
 import torch
 
 from papilio import _fsdp_compat
 from papilio._job.job import Job
+from papilio._state import finite
 
+TOO_LATE = -1  # job.skip() has followed the backward pass
+_BITS = 50  # that a number in a row holds exactly
 _PREFETCH = (
     "papilio: job.batches() was asked for a batch before the backward pass of the previous one, so "
     "samples would be lost. Prefetch with the loader's num_workers, and evaluate with a plain "
@@ -39,7 +42,10 @@ class Skips:
         self.on_step: Callable[[bool], None] = lambda is_late: None  # it was skipped
         self.is_declared = False  # the script has called job.skip() for the current batch
         self.steps = 0  # since the last update
+        self.batches = 0  # a bit for each one that is skipped in this step, or TOO_LATE
         self._job = job
+        self._is_pending = False  # no backward pass has followed job.skip() yet
+        self._has_passed = False  # a backward pass, since the batch began or since an update
         self._parameters: list[torch.Tensor] = []
         self._has_gradients = False  # from the current batch
         self._has_updated = False  # with the current batch, if only with one of several optimizers
@@ -73,7 +79,39 @@ class Skips:
             )
         self._declared_batches += not self.is_declared
         self.is_declared = True
+        self.batches |= 1 << self._batches % _BITS
+        self._is_pending = True
         self._has_reason = True
+
+    def begin_fetched_batch(self) -> bool:
+        """For a framework that has fetched the whole step. Returns whether a hook has skipped the
+        batch on which it trains next."""
+        self.is_declared = self._is_pending
+        return self.is_declared
+
+    def _end_passes(self) -> None:
+        if self._is_pending and self._has_passed and not self._lacks_gradients():
+            self.batches = TOO_LATE
+        self._is_pending = False
+        self._has_passed = False
+
+    def costs_step(self, batches: Mapping[int, int], readers: Mapping[int, int]) -> bool:
+        """Takes each rank's ``batches``. Returns whether a skipped one is in the gradients."""
+        if TOO_LATE in batches.values():
+            cause = "job.skip() has followed the backward pass"
+        elif any(batches.get(readers.get(rank, rank), own) != own for rank, own in batches.items()):
+            cause = "only some of the ranks that share a batch have called job.skip()"
+        else:
+            return False
+        self._job.replica.say_once(f"{cause}, so the whole step is skipped in such cases")
+        return True
+
+    def _clear_statistics(self) -> None:
+        """The forward pass of a skipped batch has changed them all the same."""
+        if finite.reset_ruined_statistics(self._job.replica.model):
+            self._job.membership.say(
+                "a skipped batch has ruined the running statistics, so they begin anew"
+            )
 
     def begin_loop(self) -> None:
         self._parameters = self._job.replica.parameters()
@@ -83,6 +121,7 @@ class Skips:
         self._end_step()
 
     def begin_batch(self) -> None:
+        self._end_passes()
         self.is_declared = False
         self._has_gradients = False
         self._has_updated = False
@@ -97,7 +136,11 @@ class Skips:
         if self._left_gradients and self._lacks_gradients():
             self._skip_step(is_late=True)
             self._batches = 1
+            self._declared_batches = int(self.is_declared)
+            self.batches = self._declared_batches << 1
         self._left_gradients = False
+        self._is_pending = False
+        self._has_passed = True
 
     def on_backward_end(self, looks: int = _LOOKS) -> None:
         if self._job.order is None:
@@ -107,16 +150,21 @@ class Skips:
             _fsdp_compat.after_backward(lambda: self.on_backward_end(looks - 1))
 
     def on_update(self) -> None:
+        self._end_passes()
         self._has_reason = True
         self._has_updated = True
         self._left_gradients = False
 
     def after_update(self) -> None:
+        if self.batches or self.steps:
+            self._clear_statistics()
         self.steps = 0
         self._longest = max(self._longest, self._batches)
         self._end_step()
 
     def _end_step(self) -> None:
+        self.batches = 0
+        self._is_pending = False
         self._batches = 0
         self._declared_batches = 0
 
@@ -159,6 +207,8 @@ class Skips:
         """Guards against a loop that has consumed its data by mistake."""
         if self._has_skipped and not self._has_reason:
             raise RuntimeError(_PREFETCH)
+        if self.steps:
+            self._clear_statistics()
         if self._batches > 2 * max(self._longest, self._accumulate) and self._longest:
             self._job.replica.say_once(
                 f"the last {self._batches} batches of this epoch had no optimizer step. job.step "

@@ -18,6 +18,7 @@ from papilio._diloco.model.member_link import MemberLink
 from papilio._state import dtensors, tree
 
 _TOLERANCE = 1e-3  # relative to the norm; GPUs do not always give copies the same gradients
+_SAMPLED = 4096  # elements of a replicated DTensor
 _DIFFERENT_COPIES = (
     "Ranks that hold a tensor of the same name must start with equal values and apply equal "
     "gradients, so give the ranks of a tensor-parallel group the same seed and the same batch. If "
@@ -36,6 +37,7 @@ class _Entry(NamedTuple):
     is_matrix: bool = False
     spread: int = 1  # the ranks of a DTensor's mesh
     tied_to: str = ""  # an earlier name of the same tensor
+    is_replicated: bool = False  # a DTensor, along a dimension of its mesh
 
 
 class _Holders(NamedTuple):
@@ -65,6 +67,7 @@ def _describe(model: torch.nn.Module, state: dict[str, Any]) -> dict[str, _Entry
             id(value) in matrices,
             value.device_mesh.size() if dtensors.is_sharded(value) else 1,
             first_names.get(id(value), ""),
+            dtensors.is_sharded(value) and any(place.is_replicate() for place in value.placements),
         )
         first_names.setdefault(id(value), name)
     return entries
@@ -220,7 +223,7 @@ class MemberTensors:
         else:
             values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
         dist.broadcast(values.view(-1).view(torch.uint8), held.ranks[0], self.grid.inside)
-        if own is None or len(held.ranks) == held.entry.spread:
+        if own is None or (len(held.ranks) == held.entry.spread and not held.entry.is_replicated):
             return values, True
         return values, _are_close(own.cpu(), values)
 
@@ -228,9 +231,19 @@ class MemberTensors:
         """Returns its whole values. If this rank's copy has others, it adds the name."""
         held = self._by_id.get(id(parameter))
         values, is_equal = self._gather(parameter, held)
+        is_uncompared = held and held.entry.is_replicated and held.entry.spread == len(self.ranks)
+        if held and is_uncompared and self.grid.is_declared and values.numel():
+            is_equal = self._has_equal_sample(values, held)
         if held and not is_equal:
             different.append(held.name)
         return values
+
+    def _has_equal_sample(self, whole: torch.Tensor, held: _Holders) -> bool:
+        """A DTensor only assumes that its replicas are equal, as for a row-parallel bias."""
+        own = whole.reshape(-1)[:: 1 + whole.numel() // _SAMPLED].cpu()
+        first = own.clone(memory_format=torch.contiguous_format)
+        dist.broadcast(first.view(torch.uint8), held.ranks[0], self.grid.inside)
+        return _are_close(own, first)
 
     def gather_buffers(self) -> None:
         for name, buffer in self.buffers().items() if self.is_staged else ():

@@ -1,7 +1,6 @@
 """The ranks of a member that need the same batch. Only the first of them, the reader, gets units
 of data and counts samples. The others load what it has taken."""
 
-from collections.abc import Callable
 from typing import Any
 
 from papilio._diloco.model.member_link import MemberLink
@@ -9,7 +8,6 @@ from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._job.data import samples, shared_batches
 from papilio._job.data.order import Order
 from papilio._job.data.readers import UNDECLARED, context_needs_same
-from papilio._job.data.shared_batches import SharedBatches
 from papilio._state import roles
 
 
@@ -17,13 +15,13 @@ class BatchGroup:
     """The methods are collectives of the whole member."""
 
     def __init__(
-        self, link: MemberLink, rank: int, groups: list[list[int]], say: Callable[[str], None]
+        self, link: MemberLink, rank: int, groups: list[list[int]], training: DiLoCoTraining
     ) -> None:
         reader = next(ranks[0] for ranks in groups if rank in ranks)
         self.is_reader = rank == reader
         self._groups = groups
-        self._say = say
-        self._shared = SharedBatches()
+        self._say = training.replica.say_once
+        self._shared = training.shared_batches
         self._link = link
         self._rank = rank
         self._reader = reader
@@ -57,6 +55,7 @@ def open_batch_group(training: DiLoCoTraining, same: list[list[int]] | None) -> 
     job = training.job
     rank = job.membership.rank
     tensors = training.replica.tensors
+    training.bad_steps.readers = {}
     if same is None:
         if tensors and tensors.grid.is_declared and len(tensors.ranks) > 1:
             raise ValueError(UNDECLARED)
@@ -83,4 +82,5 @@ def open_batch_group(training: DiLoCoTraining, same: list[list[int]] | None) -> 
             "member's model with fully_shard() alone"
         )
     distinct = [ranks for first, ranks in groups.items() if first == ranks[0]]
-    return BatchGroup(tensors.link, rank, distinct, training.replica.say_once)
+    training.bad_steps.readers = {member: ranks[0] for member, ranks in groups.items()}
+    return BatchGroup(tensors.link, rank, distinct, training)

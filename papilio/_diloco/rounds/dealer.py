@@ -8,8 +8,11 @@ from typing import Any
 
 from papilio._diloco.rounds.batch_group import BatchGroup
 from papilio._diloco.rounds.handoff import Handoff
+from papilio._diloco.rounds.rounds import AHEAD
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Waits
+from papilio._diloco.rules.spans import Spans
+from papilio._diloco.rules.suspects import Attempt
 from papilio._job.data import shard_rules, splitting
 from papilio._job.data.data import Indexed
 from papilio._job.data.order import Order
@@ -53,6 +56,26 @@ class UnitDealer:
         self._is_replayed = _is_replayed(training)
         if self._is_replayed and isinstance(self._source, Indexed):
             self._source.repeatable = True
+        self._deadly_data = training.deadly_data
+        if isinstance(self._source, Indexed):
+            self._source.may_prefetch = self._may_prefetch
+
+    def _may_prefetch(self, item: int) -> bool:
+        """A worker that died in advance would put the blame on another batch."""
+        size = self._shares.size
+        units = range(item // size, (item + self._source.unit - 1) // size + 1)
+        return not any(map(self._deadly_data.is_suspect, units))
+
+    def _items_of(self, units: list[int]) -> list[int]:
+        size = self._shares.size
+        return [item for unit in units for item in range(unit * size, (unit + 1) * size)]
+
+    def _announce(self) -> None:
+        attempt = None
+        if any(map(self._deadly_data.is_suspect, self._units)):
+            items = [item for item in self._items_of(self._units) if self._source.has(item, 1)]
+            attempt = Attempt(self._source.name_of(items), self._units)
+        self._deadly_data.announce(self._handoff, attempt)
 
     def look_ahead(self, unit: int) -> None:
         if isinstance(self._source, Indexed):
@@ -110,8 +133,8 @@ class UnitDealer:
     def batches(self) -> Iterator[tuple[Any, int]]:
         """Yields the units' batches with their numbers of samples, which is 0 for placeholders."""
         source, size = self._source, self._shares.size
-        units = self._same.of_reader(self._units) if self._same else self._units
-        items = [item for unit in units for item in range(unit * size, (unit + 1) * size)]
+        self._announce()
+        items = self._items_of(self._same.of_reader(self._units) if self._same else self._units)
         for index, start in enumerate(range(0, self._wanted * size, source.unit)):
             some = items[start : start + source.unit]
             if some and source.has(some[0]):
@@ -122,7 +145,8 @@ class UnitDealer:
             elif index % self._accumulate or not index or self._replica.in_lockstep:
                 yield self._alike(source.placeholder, 0), 0
             else:  # only the ranks that share their gradients need equally many steps
-                return
+                break
+        self._handoff.data.set_attempt(None)
 
     def _alike(self, load: Callable[[], Any], item: int) -> Any:
         """Gives the ranks that share a batch the same random augmentation."""
@@ -162,7 +186,10 @@ class ShardDealer:
         self._resets = -1
         self._before: shard_rules.Places = {}
         self._has_closed = False  # since the last batch
-        self._opened: list[tuple[int, int]] = []  # the shards since then, with their first samples
+        self._opened: list[tuple[int, int, Spans]] = []  # shards since then: first sample and gaps
+        self._training = training
+        self._deadly_data = training.deadly_data
+        self._suspect_until: dict[int, int] = {}  # a sample, by shard
         self._is_replayed = _is_replayed(training)
         reader.shards.repeatable = bool(training.job.settings.audit)
         handoff.data.end_at(reader.shards.count)
@@ -186,11 +213,34 @@ class ShardDealer:
                 handoff.data.use(1)
             if self._is_replayed:  # a mark skips samples without drawing their random numbers
                 start = start._replace(mark=None)
-            reader.add(shard, start, handoff.data.places)
-            self._opened.append((shard, start.done))
+            self._open(shard, start)
         if len(reader):
             handoff.wait(Waits.NO)
         return self.has_batches
+
+    def _open(self, shard: int, start: shard_rules.Place) -> None:
+        waits = self._handoff.waits
+        if self._deadly_data.is_suspect(shard):
+            # Its lost readers cannot have come further without a round in which they counted.
+            steps = AHEAD * max(self._training.every, self._training.replica.totals.longest)
+            samples = steps * self._order.accumulate * self._reader.shards.unit
+            self._suspect_until[shard] = start.done + samples
+            self._handoff.wait(Waits.NO)  # a member that waits announces nothing
+        self._announce((shard, start.done))
+        gaps = self._deadly_data.gaps_in(shard)
+        self._reader.add(shard, start, self._handoff.data.places, gaps)
+        self._opened.append((shard, start.done, gaps))
+        if waits != self._handoff.waits and not len(self._reader):
+            self._handoff.wait(waits)
+
+    def _announce(self, place: tuple[int, int] | None) -> None:
+        attempt = None
+        if place and place[1] < self._suspect_until.get(place[0], 0):
+            shard, done = place
+            shards = self._reader.shards
+            stop = done + (1 + shards.ahead) * shards.unit
+            attempt = Attempt(f"shard {shards.index_of(shard)}", [shard], done, stop)
+        self._deadly_data.announce(self._handoff, attempt)
 
     @property
     def has_batches(self) -> bool:
@@ -204,12 +254,14 @@ class ShardDealer:
             if index:
                 self.take()
             self._before = dict(self._handoff.data.places)
+            self._announce(self._reader.upcoming)
             self._follow_reader()
             places = {} if self._handoff.data.follows else self._handoff.data.places
             loaded = self._reader.next(places)
             if self._is_replayed:
                 rng.seed_global(step_seed(self._order, *self._reader.latest))
             yield loaded
+        self._handoff.data.set_attempt(None)
 
     def _follow_reader(self) -> None:
         """The ranks that share batches open and close the same shards as their reader."""
@@ -221,10 +273,11 @@ class ShardDealer:
             return
         if has_closed:
             self._reader.close()
-        for shard, done in opened:
+        for shard, done, gaps in opened:
             with self._handoff.changed:
                 known = shard_rules.place_in(self._position, shard)
-            self._reader.add(shard, known if known.done == done else shard_rules.Place(done), {})
+            start = known if known.done == done else shard_rules.Place(done)
+            self._reader.add(shard, start, {}, gaps)
 
 
 def open_dealer(
@@ -241,6 +294,7 @@ def open_dealer(
             shares.begin(position.epoch, size, position.cursor)
     elif size != shares.size and not position.shards:
         shares.resize(size)
+    training.deadly_data.open()
     by_shard = order.reader is not None
     step = 1 if by_shard else order.source.unit * order.accumulate
     stride = math.lcm(step, shares.size) // shares.size

@@ -7,6 +7,7 @@ from typing import Any, TypeVar, cast
 
 from papilio._diloco.rules.shares import ENDLESS
 from papilio._diloco.rules.spans import Spans
+from papilio._diloco.rules.suspects import Attempt
 from papilio._job.data.shard_rules import Places
 
 _Method = TypeVar("_Method", bound=Callable)
@@ -40,6 +41,8 @@ class DataState:
         self.resets = 0  # how often the progress was discarded
         self.yields = False  # this member leaves its shards to others
         self.audited: Spans = []  # the units that an audit may need
+        self.attempt: Attempt | None = None
+        self.announced: Attempt | None = None  # as the other members know it
 
     @property
     def has_unit(self) -> bool:
@@ -76,7 +79,17 @@ class DataState:
         self.places = {}
         self.resets += 1
 
+    @locked
+    def set_attempt(self, attempt: Attempt | None) -> None:
+        self.attempt = attempt
+
     # The background thread calls these.
+
+    @locked
+    def on_announced(self, attempt: Attempt | None) -> None:
+        if attempt != self.announced:
+            self.announced = attempt
+            self.changed.notify_all()
 
     @locked
     def allow(self, usable: int, yields: bool) -> None:

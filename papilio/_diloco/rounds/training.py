@@ -11,10 +11,12 @@ from papilio._diloco.model.repeatable import Repeatable
 from papilio._diloco.model.replica import OuterReplica
 from papilio._diloco.records import Rule
 from papilio._diloco.rounds.catch_up import CatchUp
+from papilio._diloco.rounds.deadly_data import DeadlyData
 from papilio._diloco.rounds.miners import OTHERS
 from papilio._diloco.rules import outer_rules
 from papilio._job.checks.gradients import Gradients
 from papilio._job.checks.judge import Judge
+from papilio._job.data.shared_batches import SharedBatches
 from papilio._job.definition.definition_rules import Section
 from papilio._job.job import Job
 from papilio._job.loop import Loop
@@ -49,6 +51,8 @@ class DiLoCoTraining:
         replica.open(rule.momentum)
         self.repeatable = Repeatable(replica, bool(job.settings.audit))
         replica.runtime["judge"] = self.judge
+        self.deadly_data = DeadlyData(job, replica.shares, replica.totals)
+        self.shared_batches = SharedBatches()
         trained = sum(parameter.numel() for parameter in replica.weights.parameters)
         job.definition.setup[Section.RULES] |= {
             "the kind of job": "DiLoCo",
@@ -59,7 +63,7 @@ class DiLoCoTraining:
         if (links := job.membership.links) and not job.is_miner:
             job.prefetch = self.catch_up = CatchUp(links, replica, job.settings.wait)
         self._host_checks = HostChecks(job.membership, replica)
-        self._bad_steps = BadSteps(job.membership, replica)
+        self.bad_steps = BadSteps(job.membership, replica, self.loop.skips)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
         self.prior = SecondMomentPrior(replica.optimizers, lambda: replica.samples > 0)
 
@@ -133,13 +137,16 @@ class DiLoCoTraining:
         is_last = optimizer is self.replica.optimizers[-1]
         self.loop.on_update(is_last)
         is_discarded = self._host_checks.before_update()
-        is_discarded |= self.loop.skips.has_no_data and not self.replica.in_lockstep
+        is_deferred = self.skips(optimizer)
+        if not self.job.group.is_shut_down:
+            is_discarded = self.bad_steps.before_update(
+                optimizer, scaler, self.loop.counts, is_discarded or is_deferred
+            )
         if is_last:
             self.loop.skips.after_update()
-        if self.skips(optimizer) or is_discarded:
-            return True
-        is_running = not self.job.group.is_shut_down
-        return is_running and self._bad_steps.before_update(optimizer, scaler, self.loop.counts)
+        if is_discarded:
+            self.job.goodput.discard_step()
+        return is_discarded or is_deferred
 
     def on_local_step(self) -> None:
         self.loop.attempted = False

@@ -12,9 +12,10 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from papilio._diloco.rules.spans import Spans, below, length, merged, split, units, without
+from papilio._job.data import shard_rules
 from papilio._state.records import Record
 
-ENDLESS = 1 << 50  # the end of an epoch whose length is not known yet
+ENDLESS = shard_rules.ENDLESS  # the end of an epoch whose length is not known yet
 
 
 class Claim(NamedTuple):

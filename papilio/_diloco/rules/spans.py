@@ -51,3 +51,8 @@ def without(spans: Spans, others: Spans) -> Spans:
             gaps.pop()
         result += [(start, stop)] if start < stop else []
     return result
+
+
+def common(spans: Spans, others: Spans) -> Spans:
+    """The result is sorted."""
+    return without(spans, without(spans, others))

@@ -113,6 +113,7 @@ class Check:
         self._bans = _OwnBans()
         self._windows: _Windows | None = None
         self._resync = self._lacks = self._diverged = self._is_suspect = False
+        self._has_overflow = False  # on any rank, since the last repair
         self._repairs: list[int] = []  # the steps at which this rank had diverged
         replica.runtime |= {"judge": self.judge, "bans": self._bans}
 
@@ -153,6 +154,7 @@ class Check:
             scaler._scale.fill_(verdict.scale)
         self._update_bans()
         self._resync |= verdict.resync
+        self._has_overflow |= any(row.norm == math.inf for row in rows.values())
         self._lacks |= membership.rank in layout.expand(verdict.repair)
         self._diverged |= membership.rank in layout.expand(verdict.diverged)
         self._is_suspect |= membership.rank in layout.expand(verdict.culprits)
@@ -178,6 +180,11 @@ class Check:
         resync, lacks, diverged = self._resync, self._lacks, self._diverged
         is_suspect = self._is_suspect
         self._resync = self._lacks = self._diverged = self._is_suspect = False
+        has_overflow, self._has_overflow = self._has_overflow, False
+        # A GradScaler or an exclusion deals with the gradient, but not with the running statistics.
+        if has_overflow and not resync and self._membership.joined:
+            has_nan = finite.buffers_have_nan(self._replica.model)
+            resync = any(self._membership.group.gather(has_nan).validators.values())
         if not resync or not self._membership.joined:
             return False
         before = self._inventory() if diverged else {}

@@ -111,7 +111,9 @@ class Judge(Record):
         scale = trusted[min(trusted)].scale
         verdict.skip |= spoiled and not (scale or clipped)  # a GradScaler skips by itself
         is_bad = spoiled and scale <= 1 and (verdict.skip or not clipped)
-        self.bad_steps = self.bad_steps + 1 if is_bad else 0
+        # A second optimizer may step without a backward pass of its own.
+        if any(row.norm >= 0 for row in trusted.values()) or is_bad:
+            self.bad_steps = self.bad_steps + 1 if is_bad else 0
         if not verdict.skip:
             self.peak = max(self.peak, peak)
         verdict.repair |= verdict.diverged

@@ -4,6 +4,7 @@ import copy
 import functools
 import itertools
 import random
+import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from papilio._state.snapshot import Snapshot
 _FINGERPRINTED = 64  # indices
 _DRAWN_AT_ONCE = 4096  # indices
 _END = object()
+_NAMED = 1000  # characters of the indices in a message
 _PROBED = 16  # pairs of samples; a collate function may need an even number
 
 
@@ -118,6 +120,8 @@ class Indexed:
         self._most_batches = None if wrap is unchanged else length_or_none(loader)
         self._iterator: Iterator = iter(())
         self._loaded = 0  # batches since the feed's indices were replaced
+        self.ahead = loader.num_workers * (loader.prefetch_factor or 0)  # prefetched batches
+        self.may_prefetch: Callable[[int], bool] = lambda item: True
 
     @functools.cached_property
     def length(self) -> int | None:
@@ -132,6 +136,8 @@ class Indexed:
             self._source = iter(for_all_ranks(self._sampler, epoch, self.unit, self._interleaves))
         self._order: list = []
         self._expected: tuple = ()
+        self.skipped: set[int] = set()  # items whose batches are replaced with a placeholder
+        self._harmless: int | None = None  # the first whole batch that this rank has loaded
         self.has(0)
         size = len(self._loader.dataset) if hasattr(self._loader.dataset, "__len__") else None
         dataset = self._loader.dataset
@@ -175,8 +181,20 @@ class Indexed:
     def samples(self, item: int, batch: Any) -> int:
         return length_of(batch) if self._batches is None else len(self._indices(item))
 
+    def name_of(self, items: list[int]) -> str:
+        keys = ", ".join(str(self._order[item]) for item in items)
+        return f"the samples {textwrap.shorten(keys, _NAMED)} of the dataset"
+
+    def skip(self, items: set[int]) -> None:
+        self.skipped |= items
+        self._expected = ()
+
+    def gives(self, item: int) -> bool:
+        """Whether ``load()`` returns that batch, and not a placeholder."""
+        return self.has(item) and self.skipped.isdisjoint(range(item, item + self.unit))
+
     def _indices(self, item: int) -> Any:
-        item = item if self.has(item) else 0
+        item = item if self.gives(item) else self._harmless or 0
         return self._order[item : item + self.unit] if self.by_sample else self._order[item]
 
     def _request(self, item: int) -> Any:
@@ -199,14 +217,19 @@ class Indexed:
         return variant_of(self._loader, num_workers=workers, **attributes)
 
     def load(self, item: int, strides: tuple[int, ...]) -> Any:
-        """The batch that begins at ``item``, or the first batch if there is none.
+        """The batch that begins at ``item``, or a placeholder if there is none.
 
         The loader's workers prefetch the batches that follow at these distances, in turn.
         """
+        if self._harmless is None and self.gives(item) and self.has(item, self.unit):
+            self._harmless = item
         is_expected = (item, strides) == self._expected
         batch = next(self._iterator, _END) if is_expected else _END
         if batch is _END:  # a wrapper may also stop after len(loader) batches
-            items = itertools.accumulate(itertools.cycle(strides), initial=item)
+            items = itertools.takewhile(
+                lambda later: later == item or not self.ahead or self.may_prefetch(later),
+                itertools.accumulate(itertools.cycle(strides), initial=item),
+            )
             # The feed must end, because a wrapper may read all of it.
             self._feed.replace(map(self._request, itertools.islice(items, self._most_batches)))
             self._loader.generator.manual_seed(self._seed + item)
@@ -244,8 +267,11 @@ class Indexed:
 
         return iter(self._wrap(self._loader_of(map(request, lists))))
 
-    def placeholder(self) -> Any:
-        return self.load(0, (0,))
+    def placeholder(self, choice: int = 0) -> Any:
+        """Until this rank has had a batch of its own, it takes the one with that number."""
+        if self._harmless is None and self.has(choice * self.unit, self.unit):
+            self._harmless = choice * self.unit
+        return self.load(self._harmless or 0, (0,))
 
     def close(self) -> None:
         self._iterator, self._expected = iter(()), ()

@@ -11,6 +11,8 @@ from papilio._state.records import Mark, Position
 
 MOST_LANES = 8  # shards that a member reads in turn
 _DEADLY = 2  # readers that were lost at the same place
+_IMPASSABLE = 4  # such readers; a stream is also read where its samples are skipped
+ENDLESS = 1 << 50  # an end that is not known yet
 
 
 class Place(NamedTuple):
@@ -63,6 +65,10 @@ def skip_deadly(position: Position, members: Collection[int], step: int) -> dict
         done = position.begun[shard]
         place, count = position.deaths.get(shard, (done, 0))
         count = count + 1 if place == done else 1
+        if count >= _IMPASSABLE:
+            skipped[shard] = range(done, ENDLESS)
+            commit(position, shard, Place(done, ended=True))
+            continue
         if count >= _DEADLY:
             skipped[shard] = range(done, done + step)
             position.begun[shard] = done + step

@@ -4,19 +4,21 @@ import collections
 import contextlib
 import itertools
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from torch.utils import data
 
 from papilio._job.data import marks, samples, splitting
 from papilio._job.data.data import copy_of, length_of, unchanged
-from papilio._job.data.shard_rules import MOST_LANES, Place, Places
+from papilio._job.data.shard_rules import ENDLESS, MOST_LANES, Place, Places
 from papilio._job.definition.definition_rules import Fields
 from papilio._state import rng, tree
 
 _PROBED = 2  # samples, of the first and the last shard
 _OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor")
+
+Gaps = Sequence[tuple[int, int]]  # the samples of a shard that are skipped, from start to stop
 
 
 class Read(NamedTuple):
@@ -31,6 +33,7 @@ class _Batches(data.IterableDataset):
     def __init__(
         self, shard: Any, start: Place, stateful: bool, loader: Any, size: int, seed: int | None
     ) -> None:
+        self.gaps: Gaps = ()
         self._seed = seed  # of the collate function, unless it shares the dataset's generators
         self._shard, self._start = shard, start
         self._stateful = stateful and tree.is_stateful(shard)
@@ -41,17 +44,28 @@ class _Batches(data.IterableDataset):
         if mark and self._stateful:
             skipped = mark[0]
             self._shard.load_state_dict(marks.values_of(mark[1])["state"])
-        source = itertools.islice(self._shard, done - skipped, None)
+        end = min((start for start, stop in self.gaps if stop >= ENDLESS), default=ENDLESS)
+        if done >= end:
+            return
+        source: Iterator = enumerate(
+            itertools.islice(self._shard, done - skipped, end - skipped), done
+        )
+        if self.gaps:
+            source = (pair for pair in source if not self._is_in_gap(pair[0]))
         for count in itertools.count(1):
-            items = list(itertools.islice(source, self._size or 1))
+            numbered = dict(itertools.islice(source, self._size or 1))
+            items = list(numbered.values())
             if not items or (self._drops and len(items) < self._size):
                 return
-            done, state = done + len(items), b""
+            done, state = max(numbered) + 1, b""
             if self._stateful and count % marks.EVERY == 0:
                 state = marks.pack(state=self._shard.state_dict())
             with self._generators_at(done):
                 batch = self._collate(items if self._size else items[0])
             yield batch, len(items) if self._size else length_of(batch), done, state
+
+    def _is_in_gap(self, sample: int) -> bool:
+        return any(start <= sample < stop for start, stop in self.gaps)
 
     def _generators_at(self, done: int) -> contextlib.AbstractContextManager:
         """Skipped samples are not collated, so shared generators would depend on the start."""
@@ -70,6 +84,7 @@ class Shards:
         self.drops_last: bool = loader.drop_last
         self.is_batched = bool(loader.batch_size)
         self.workers: int = loader.num_workers
+        self.ahead: int = 1 + (loader.prefetch_factor or 0)  # batches that are loaded in advance
         self.has_marks = split.has_exact_state and tree.is_stateful(loader.dataset)
         self.repeatable = False  # a batch does not depend on where the reading has begun
         self._loader, self._split = loader, split
@@ -97,14 +112,14 @@ class Shards:
         return loads
 
     def read(
-        self, shard: int, start: Place, size: int | None = None, salt: int = 0
+        self, shard: int, start: Place, size: int | None = None, salt: int = 0, gaps: Gaps = ()
     ) -> Iterator[Read]:
         """A ``salt`` gives the collate function of repeatable shards other random numbers."""
         collate_seed = rng.derive(self._seed, shard, salt) if self.repeatable else None
-        return self._read(shard, start, size, collate_seed)
+        return self._read(shard, start, size, collate_seed, gaps)
 
     def _read(
-        self, shard: int, start: Place, size: int | None, collate_seed: int | None
+        self, shard: int, start: Place, size: int | None, collate_seed: int | None, gaps: Gaps = ()
     ) -> Iterator[Read]:
         """The generators depend only on the shard, so every member finds the same order in it."""
         loader, seed = self._loader, rng.derive(self._seed, shard)
@@ -112,9 +127,11 @@ class Shards:
         size = (loader.batch_size or 0) if size is None else size
         with sandbox.active():
             dataset = self._split.shard(self._order[shard], self._epoch, seed)
+            batches = _Batches(dataset, start, self.has_marks, loader, size, collate_seed)
+            batches.gaps = gaps
             source = iter(
                 data.DataLoader(
-                    _Batches(dataset, start, self.has_marks, loader, size, collate_seed),
+                    batches,
                     batch_size=None,
                     num_workers=min(loader.num_workers, 1),
                     collate_fn=unchanged,
@@ -168,9 +185,17 @@ class Reader:
     def __contains__(self, shard: int) -> bool:
         return any(lane.shard == shard for lane in self._lanes)
 
-    def add(self, shard: int, start: Place, places: Places) -> None:
+    @property
+    def upcoming(self) -> tuple[int, int] | None:
+        """The shard of the next batch, and its samples before that batch."""
+        if not self._lanes:
+            return None
+        shard, _, read = self._lanes[0]
+        return shard, read.place.done - (read.samples if self.shards.is_batched else 1)
+
+    def add(self, shard: int, start: Place, places: Places, gaps: Gaps = ()) -> None:
         """``places`` collects the progress that the caller has to report."""
-        source = self.shards.read(shard, start)
+        source = self.shards.read(shard, start, gaps=gaps)
         if ahead := next(source, None):
             self._lanes.append(_Lane(shard, source, ahead))
         else:
@@ -191,11 +216,13 @@ class Reader:
         self._placeholder = self._placeholder or read._replace(batch=copy_of(read.batch))
         return read.batch, read.samples
 
-    def placeholder(self) -> Any:
+    def placeholder(self, choice: int = 0) -> Any:
+        """Until this reader has had a batch of its own, it takes the one with that number."""
         reads = (
             read for one in range(self.shards.count) for read in self.shards.read(one, Place(0))
         )
-        self._placeholder = self._placeholder or next(reads, None)
+        for read in () if self._placeholder else itertools.islice(reads, choice + 1):
+            self._placeholder = read
         if self._placeholder is None:
             raise ValueError("papilio: the loader of job.batches() has no batch")
         return copy_of(self._placeholder.batch)

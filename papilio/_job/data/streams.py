@@ -61,6 +61,7 @@ class Streamed:
         self._restart()
         self.has(0)
         self._first = copy.deepcopy(self._batch)
+        self._harmless: Any = _END  # the first batch that this rank has loaded
         return Snapshot(self._first).stored_digest()
 
     def _restart(self, state: Any = None) -> None:
@@ -161,9 +162,21 @@ class Streamed:
     def reloader(self, item: int) -> Callable[[], tuple]:
         return functools.partial(copy_of, (copy_of(self.load(item, (1,))),))
 
+    def name_of(self, items: list[int]) -> str:
+        return f"the batches {', '.join(map(str, items))} of the stream"
+
+    def gives(self, item: int) -> bool:
+        return self.has(item)
+
     def load(self, item: int, strides: tuple[int, ...]) -> Any:
         if not self.has(item):
             return self.placeholder()
+        batch = self._load(item)
+        if self._harmless is _END and length_of(batch) >= min(2, length_of(self._first)):
+            self._harmless = copy_of(batch)  # BatchNorm refuses a single sample
+        return batch
+
+    def _load(self, item: int) -> Any:
         if item in self._stash:
             return self._stash.get(item)
         if item < self._index:
@@ -171,8 +184,11 @@ class Streamed:
             self.has(item)
         return self._batch
 
-    def placeholder(self) -> Any:
-        return copy.deepcopy(self._first)
+    def placeholder(self, choice: int = 0) -> Any:
+        """Until this rank has had a batch of its own, it takes the one with that number."""
+        if self._harmless is _END and choice > self._index:
+            self.load(choice, (1,))
+        return copy.deepcopy(self._first if self._harmless is _END else self._harmless)
 
     def drain(self) -> None:
         """Others may have taken the last batches, but this dataset must end its epoch too."""

@@ -8,6 +8,7 @@ from virtual_time import Scheduler
 
 from papilio._diloco.records import Totals
 from papilio._diloco.rules.shares import Shares
+from papilio._diloco.rules.spans import units, without
 from papilio._errors import PeerFailed
 from papilio._job.data.data import Indexed
 from papilio._job.data.shard_rules import Place
@@ -24,6 +25,8 @@ class Stream:
     """The samples 0 to size - 1."""
 
     least = 1
+    ahead = 0
+    skipped = frozenset()
 
     def __init__(self, size, unit):
         self._size, self.unit = size, unit
@@ -43,6 +46,9 @@ class Stream:
 
     def samples(self, item, batch):
         return len(batch)
+
+    def name_of(self, items):
+        return f"the samples {items}"
 
     def reloader(self, item):
         return tuple
@@ -67,6 +73,8 @@ class Shards(Dataset):
 
     workers, has_marks = 2, False
     drops_last = False
+    is_batched = True
+    ahead = 1
 
     def __init__(self, size, unit):
         super().__init__(size, unit)
@@ -75,12 +83,14 @@ class Shards(Dataset):
     def index_of(self, shard):
         return shard
 
-    def read(self, shard, start, size=0, salt=0):
+    def read(self, shard, start, size=0, salt=0, gaps=()):
         size = size or self.unit
         items = range(self._size)[4 * shard : 4 * shard + 4]
-        for done in range(start.done, len(items), size):
-            batch = self.load_items(items[done : done + size])
-            yield Read(batch, len(batch), Place(done + len(batch)))
+        kept = units(without([(start.done, len(items))], list(gaps)))
+        for first in range(0, len(kept), size):
+            places = kept[first : first + size]
+            batch = self.load_items(items[place] for place in places)
+            yield Read(batch, len(batch), Place(places[-1] + 1))
 
 
 class Weights:
