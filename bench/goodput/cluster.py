@@ -12,7 +12,7 @@ from bench.bed.network import Network
 from bench.bed.processes import START_DELAY, Host, Program, server_with
 from bench.goodput.accounts import Record
 from bench.goodput.plan import FAULTS, RANKS, SETTINGS_VARIABLE, Fault, Invalid, Settings
-from bench.goodput.systems import Node, System, service_command
+from bench.goodput.systems import COMMON_IMPORTS, Node, System, service_command
 
 _SERVICE_HOST = RANKS + 1
 
@@ -23,7 +23,7 @@ def _address(host: int) -> str:
 
 class Cluster:
     def __init__(self, system: System, settings: Settings) -> None:
-        server_with("bench.goodput.workload", *system.imports)
+        server_with(*COMMON_IMPORTS, *system.imports)
         self.records: list[Record] = []
         self._system = system
         self._settings = settings

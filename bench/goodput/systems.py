@@ -11,6 +11,14 @@ FOLDER = pathlib.Path(__file__).resolve().parent
 TORCHFT = FOLDER.parents[1] / "build" / "peers" / "torchft"
 _PORT = 29500  # Each host has a network of its own.
 _TORCHRUN = [str(FOLDER / "forking_torchrun.py"), "--max-restarts=20"]
+# The fixed wait of a new process stands for these imports too.
+COMMON_IMPORTS = (
+    "bench.goodput.workload",
+    "papilio._launch.arguments",
+    "papilio._launch.open_job",
+    "papilio._launch.ranks",
+    "torch.distributed.run",
+)
 
 Command = tuple[list[str], dict[str, str]]  # with its environment
 
