@@ -110,8 +110,9 @@ class DeadlyData:
         self._is_idle = False
         if self._withholds:
             self._shares.end_at(meeting.end)
-            with self._suspects.withheld(self._shares):
-                meeting.deal(*terms)
+            withheld = self._suspects.withhold(self._shares)
+            meeting.deal(*terms)
+            self._shares.deal_again(withheld)
             if not (meeting.takers and meeting.all_wait and self._shares.free):
                 return
             if self._awaits_return:

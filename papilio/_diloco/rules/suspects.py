@@ -5,9 +5,8 @@ units are dealt again. A member announces each step on units that two lost membe
 is lost too, the data of that step is skipped.
 """
 
-import contextlib
 import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from papilio._diloco.rules.shares import ENDLESS, Shares
@@ -74,12 +73,8 @@ class Suspects(Record):
         last = "the end" if is_impassable else stop - 1
         return f"the samples {attempt.start} to {last} of {attempt.name}"
 
-    @contextlib.contextmanager
-    def withheld(self, shares: Shares) -> Iterator[None]:
-        """Within it, the units of lost members are not dealt."""
+    def withhold(self, shares: Shares) -> Spans:
+        """Takes the units of lost members from the free ones. The caller must put them back."""
         spans = common(shares.free, self.once)
         shares.free = without(shares.free, spans)
-        try:
-            yield
-        finally:
-            shares.deal_again(spans)
+        return spans
