@@ -46,6 +46,7 @@ nav:
       - Save and resume: checkpoints.md
       - Check replicas: check.md
       - Handle bad data: bad-data.md
+      - Leave a run unattended: long-runs.md
       - Use a framework: frameworks.md
       - Use any parallelism: hsdp.md
       - Train on GPUs: gpu.md

@@ -55,7 +55,7 @@ def attach(
         others: generators, and objects with ``state_dict()`` and ``load_state_dict()``.
         group: the process group (None: the default one).
         hook: False if you call ``step_boundary()`` yourself, once per step on every rank.
-        wait: seconds that a restarted rank waits to be let in.
+        wait: seconds that a restarted rank waits to be let in while the members make no progress.
         local: like ``others``, but each rank keeps its own state of these.
         checkpoint: a folder for checkpoints. The job resumes from the newest one there.
         save_every: the number of steps between checkpoints in a job-driven loop.
@@ -65,7 +65,8 @@ def attach(
             loops are checked.
         norm_limit: a step is skipped if a rank's gradient norm exceeds the largest one so far by
             this factor. With None, the check only warns.
-        busy_timeout: seconds that the others wait for a rank that evaluates, saves or compiles.
+        busy_timeout: seconds without progress that the others wait for a rank that evaluates,
+            saves or compiles. An evicted rank that makes no progress for as long exits.
         audit: a function that returns any member's loss: ``audit(model, batch)`` in
             ``job.batches()``, and ``audit(model, rank, step)`` in ``job.steps()``. With it,
             gradients are clipped and audited, and members that fail the audits are convicted.
