@@ -46,6 +46,7 @@ class _StepRow(NamedTuple):
     batch: BatchRow | None
     skipped_steps: int  # since the last update
     has_no_data: bool  # the script has skipped its batches
+    skipped_batches: int
     terminates: bool
 
 
@@ -234,6 +235,7 @@ class SyncTraining:
             self.batch_check.row() if self._replicas else None,
             self.loop.skips.steps,
             self.loop.skips.has_no_data,
+            self.loop.skips.batches,
             timed and self.job.termination.is_requested,
         )
         leaves = timed and stragglers.too_slow and not self._per_rank.needs_everyone
@@ -251,6 +253,9 @@ class SyncTraining:
             self.progress.commit(table.map(lambda one: one.shards))
         self._require_equal_skips(table.map(lambda one: one.skipped_steps).validators)
         skips = all(one.has_no_data for one in table.everyone.values())
+        batches = {rank: row.skipped_batches for rank, row in table.validators.items()}
+        if not skips and self.job.order and any(batches.values()):
+            skips = self.loop.skips.costs_step(batches, self.job.order.readers.of)
         if self._replicas:
             contributors = table.map(lambda one: one.contributors)
             skips |= self._replicas.averages.decide(contributors, self.job.position.step)

@@ -58,6 +58,8 @@ class Course:
         """Call it before the backward pass, if the framework has fetched further batches."""
         self._loop._weigh(batch.weight)
         self._loop.counts = batch.counts
+        if self._loop.skips.begin_fetched_batch():
+            self._loop.skip()
         rng.restore_global(batch.generators)
 
     def _generators(self) -> dict[str, Any]:

@@ -94,6 +94,9 @@ class Rounds(threading.Thread):
         if meeting.anybody.finishes:
             handoff.finish()
         if meeting.anybody.deals:
+            training.deadly_data.attend(handoff, {*table.validators, *self._miners.limits()[0]})
+            if not self._membership.joined:
+                return Outcome.OUTSIDE
             self._deal(meeting)
         self._miners.conclude(meeting)
         if meeting.needs_round():
@@ -107,6 +110,7 @@ class Rounds(threading.Thread):
                 with contextlib.suppress(Evicted):  # the ledger must have all work that is saved
                     self._job.accounts.close_window()
             if outcome:
+                training.deadly_data.on_pause(handoff)
                 return outcome
             handoff.release()
             if meeting.repeats:
@@ -134,11 +138,12 @@ class Rounds(threading.Thread):
             miners, most = self._miners.limits()
             if self._job.position.shards:
                 ahead = _SHARDS_AHEAD + meeting.most_used
-                meeting.deal({*training.excluded, *self._shares.outpaced}, ahead, miners)
+                unfit = {*training.excluded, *self._shares.outpaced}
+                training.deadly_data.deal(meeting, unfit, ahead, miners)
                 meeting.relieve(training.replica.totals.work)
                 yields = not (self._membership.rank in meeting.takers or handoff.replays)
             else:
-                meeting.deal(training.excluded, ahead, miners, most)
+                training.deadly_data.deal(meeting, training.excluded, ahead, miners, most)
                 yields = False
             handoff.data.allow(self._shares.count(self._membership.rank), yields)
             handoff.changed.notify_all()

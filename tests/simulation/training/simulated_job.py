@@ -12,6 +12,7 @@ import copy
 import dataclasses
 import functools
 import random
+import re
 import sys
 import traceback
 import types
@@ -147,7 +148,26 @@ class World:
         self.require(len(twice) <= repeats, "the samples %s have counted twice", twice)
         if not plan.liars and not losses:
             everything = {(e, sample) for e in range(plan.epochs) for sample in range(plan.samples)}
-            self.require(counted.keys() == everything, "%s never counted", everything - {*counted})
+            missing = everything - counted.keys()
+            named = self._skipped_samples()
+            is_named = collections.Counter(sample for _, sample in missing) <= named
+            self.require(counted.keys() <= everything and is_named, "%s never counted", missing)
+
+    def _skipped_samples(self):
+        """From the third loss on, each one may cost the step at which the member was lost."""
+        prefix = f"validator {self.plan.anchor}.0: the samples "
+        lines = (text for _, text in self.log if text.startswith(prefix))
+        names = [text.removeprefix(prefix).partition(" are skipped")[0] for text in lines]
+        losses = sum(self.counts[kind] for kind in ("deaths", "evictions", "departures"))
+        self.require(len(names) <= max(0, losses - 2), "%d losses have cost %s", losses, names)
+        named = collections.Counter()
+        for name in names:
+            samples = list(map(int, re.findall(r"\d+", name.replace("the end", "3"))))
+            if "shard" in name:
+                first, last, shard = samples
+                samples = range(4 * shard, 4 * shard + 4)[first : last + 1]
+            named.update(samples)
+        return named
 
 
 class Process(virtual_time.Host):
