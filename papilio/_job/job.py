@@ -141,6 +141,9 @@ class Job:
         self.hangs = HangWatch(membership, settings.busy_timeout, settings.wait)
         self.hangs.is_client = lambda: self.follows
         self.termination = Termination(lambda: self.group.is_member and not self.follows)
+        if self.checkpoints:
+            self.termination.is_writing = lambda: bool(self.position.pending)
+            self.termination.finish_write = self.checkpoints.close
         self._is_closed = False
         self._planner = Planner(membership)
         self._schedule_watch = ScheduleWatch(membership, replica)

@@ -82,6 +82,7 @@ class DiLoCoLoops:
                     order, self._training, self._member.handoff, ahead, self._same
                 )
             self._member.start(self._loop.place)
+            self._job.hangs.on_step()
 
     def rejoin(self) -> None:
         """Does nothing while the rounds' thread runs, which notices an eviction by itself."""

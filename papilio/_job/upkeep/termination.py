@@ -25,18 +25,27 @@ class Termination:
         self.is_requested = False
         self.has_left = False
         self.close_job: Callable[[], None] = lambda: None
+        self.is_writing: Callable[[], bool] = lambda: False  # a checkpoint in the background
+        self.finish_write: Callable[[], None] = lambda: None
         self._is_joined = is_joined
+        self._is_in_loop = False
 
     def __call__(self, *_: object) -> None:
         """The handler. A repeated signal is normal, because schedulers and launchers both send."""
-        if not (self.is_requested or self._is_joined()):
-            _die()  # this rank has nothing to save
+        is_first = not self.is_requested
         self.is_requested = True
+        if is_first and not (self._is_in_loop and self._is_joined()):
+            self.finish_write()
+            _die()
 
     @contextlib.contextmanager
     def caught(self) -> Iterator[None]:
         """A handler of the script has precedence, whether it is installed earlier or later."""
-        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        self._is_in_loop = True
+        handler = signal.getsignal(signal.SIGTERM)
+        if isinstance(handler, Termination):  # of an earlier loop or job
+            self.is_requested |= handler.is_requested and not handler.has_left
+        if handler == signal.SIG_DFL or isinstance(handler, Termination):
             with contextlib.suppress(ValueError):  # only the main thread may install one
                 signal.signal(signal.SIGTERM, self)
         try:
@@ -46,7 +55,9 @@ class Termination:
                 self.release()
 
     def release(self) -> None:
-        if signal.getsignal(signal.SIGTERM) is self and not self.is_requested:
+        self._is_in_loop = False
+        is_needed = self.is_requested or self.is_writing()
+        if signal.getsignal(signal.SIGTERM) is self and not is_needed:
             with contextlib.suppress(ValueError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
