@@ -113,16 +113,29 @@ class Memory:
         self.extents = extents(state)
         self._tensors = state.tensors
 
-    def view(self, start: int, stop: int) -> torch.Tensor | None:
-        """None unless the range is large and lies within one contiguous CPU tensor."""
-        index = bisect.bisect_right(self.extents, start, key=lambda extent: extent.stop)
-        extent = self.extents[index]
-        if stop - start < SIZE or stop > extent.stop:
-            return None
-        tensor = dtensors.local(self._tensors[index])
-        if not (tensor.is_cpu and tensor.is_contiguous()):
-            return None
-        return bytes_of(tensor)[start - extent.start : stop - extent.start]
+    def messages(self, part: range) -> Iterator[tuple[range, torch.Tensor | None]]:
+        """Divides a range in the same way on all ranks. Small tensors share a message.
+
+        The tensor is the message's memory, or None if its bytes have to be copied.
+        """
+        done = part.start
+        first = bisect.bisect_right(self.extents, part.start, key=lambda extent: extent.stop)
+        end = bisect.bisect_left(self.extents, part.stop, key=lambda extent: extent.start)
+        for index in range(first, end):
+            extent = self.extents[index]
+            within = range(max(part.start, extent.start), min(part.stop, extent.stop))
+            if len(within) < SIZE:
+                continue
+            if done < within.start:
+                yield range(done, within.start), None
+            done = within.stop
+            tensor = dtensors.local(self._tensors[index])
+            if tensor.is_cpu and tensor.is_contiguous():
+                yield within, bytes_of(tensor)[within.start - extent.start : done - extent.start]
+            else:
+                yield within, None
+        if done < part.stop:
+            yield range(done, part.stop), None
 
 
 class Selection:

@@ -32,7 +32,8 @@ from papilio._state import dtensors
 from papilio._state.snapshot import Received, Snapshot
 from papilio._state.tree import as_tensor
 
-_PIECE = 8 << 20  # bytes
+_PIECE = 24 << 20  # bytes of a request
+_LINK_PIECE = 8 << 20
 _TURNS = 4  # requests per donor at least, where links may differ in speed
 _LARGEST_SKELETON = 256 << 20  # bytes; a model with 100,000 tensors needs about 20 MiB
 _REQUEST, _ANSWER = 0, 1  # channels
@@ -115,7 +116,7 @@ class Donor:
         elif kind == _FINGERPRINT and 0 <= start < len(extents) and extents[start]:
             self._send(self._hashes.get(kind, start, self._fingerprint_of))
         elif kind == _RANGE and 0 <= start < stop <= min(size, start + _PIECE):
-            self._send(self._read(start, stop))
+            self._send_range(range(start, stop))
             self._unsent -= stop - start
             if self._unsent >= 0:  # a receiver that asks for ever makes no progress
                 _progress.advance("sending the state")
@@ -138,11 +139,13 @@ class Donor:
     def _fingerprint_of(self, index: int) -> torch.Tensor:
         return fingerprints.of(self._state.tensors[index])
 
-    def _read(self, start: int, stop: int) -> torch.Tensor:
+    def _send_range(self, part: range) -> None:
         if self._selected:
-            return self._selected.read(start, stop)
-        view = self._memory.view(start, stop)
-        return self._state.read(start, stop) if view is None else view
+            return self._send(self._selected.read(part.start, part.stop))
+        with contextlib.ExitStack() as waits:
+            for within, view in self._memory.messages(part):
+                data = self._state.read(within.start, within.stop) if view is None else view
+                waits.callback(self._group.send_state(data, self._receiver, _ANSWER).wait)
 
 
 def _ask(group: Group, donor: int, kind: int, start: int = 0, stop: int = 0) -> None:
@@ -210,29 +213,18 @@ def fetch(parts: Iterable, donors: list, take: Callable[[Any, Any], None]) -> No
         missing.clear()  # after Ctrl-C, the exit would wait for the whole download
 
 
-def _take(
-    group: Group,
-    target: Received | pieces.Selection,
-    memory: pieces.Memory | None,
-    donor: int,
-    part: range,
-) -> None:
-    view = memory.view(part.start, part.stop) if memory else None
-    data = torch.empty(len(part), dtype=torch.uint8) if view is None else view
-    _ask(group, donor, _RANGE, part.start, part.stop)
-    group.receive_state(data, donor, _ANSWER).wait()
-    if view is None:
-        target.write(part.start, data)
-
-
 def _divided(extent: range, step: int) -> Iterator[range]:
     return (extent[at : at + step] for at in range(0, len(extent), step))
 
 
 def _fill(group: Group, donors: list[int], target: pieces.Selection, step: int) -> None:
-    fetch(
-        _divided(range(target.nbytes), step), donors, functools.partial(_take, group, target, None)
-    )
+    def take(donor: int, part: range) -> None:
+        data = torch.empty(len(part), dtype=torch.uint8)
+        _ask(group, donor, _RANGE, part.start, part.stop)
+        group.receive_state(data, donor, _ANSWER).wait()
+        target.write(part.start, data)
+
+    fetch(_divided(range(target.nbytes), step), donors, take)
 
 
 def _keep_equal(group: Group, donors: list[int], received: Received, own: Snapshot) -> set[int]:
@@ -281,19 +273,28 @@ def _keep_equal(group: Group, donors: list[int], received: Received, own: Snapsh
 
 
 def _fill_tensors(group: Group, donors: list[int], received: Received, skipped: set[int]) -> None:
-    """Small neighbours share a request. A large tensor has its own ones, which need no copy."""
     memory = pieces.Memory(received)
-    runs: list[range] = []
-    follows_small = False
-    for index, extent in enumerate(memory.extents):
-        is_small = index not in skipped and len(extent) < _PIECE // 8
-        if is_small and follows_small:
-            runs[-1] = range(runs[-1].start, extent.stop)
-        elif index not in skipped:
-            runs.append(extent)
-        follows_small = is_small
-    parts = (part for run in runs for part in _divided(run, _PIECE))
-    fetch(parts, donors, functools.partial(_take, group, received, memory))
+
+    def take(donor: int, part: range) -> None:
+        messages = dict(memory.messages(part))
+        targets = {
+            within: torch.empty(len(within), dtype=torch.uint8) if view is None else view
+            for within, view in messages.items()
+        }
+        _ask(group, donor, _RANGE, part.start, part.stop)
+        with contextlib.ExitStack() as waits:  # also after an error, none may still be written
+            for data in targets.values():
+                waits.callback(group.receive_state(data, donor, _ANSWER).wait)
+        for within, view in messages.items():
+            if view is None:
+                received.write(within.start, targets[within])
+
+    gaps = [memory.extents[index] for index in sorted(skipped)]
+    starts = [0, *(gap.stop for gap in gaps)]
+    stops = [*(gap.start for gap in gaps), received.nbytes]
+    fetch(
+        (part for run in map(range, starts, stops) for part in _divided(run, _PIECE)), donors, take
+    )
 
 
 def _names_of(group: Group, donor: int, count: int) -> torch.Tensor:
@@ -385,7 +386,7 @@ def receive(
             else:
                 rest = _select(group, alike, received, own, early)
                 step = max(rest.nbytes // (_TURNS * len(alike)), pieces.SIZE)
-                _fill(group, alike, rest, min(step, _PIECE))
+                _fill(group, alike, rest, min(step, _LINK_PIECE))
         return received
     finally:
         for donor in donors:

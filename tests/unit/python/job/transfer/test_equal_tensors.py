@@ -3,6 +3,7 @@
 import collections
 import queue
 import random
+import threading
 import types
 
 import pytest
@@ -10,7 +11,7 @@ import torch
 
 from papilio._backend.runtime import _progress
 from papilio._errors import PeerFailed
-from papilio._job.transfer import fingerprints, transfer
+from papilio._job.transfer import fingerprints, pieces, transfer
 from papilio._state.checksum import bytes_of
 from papilio._state.snapshot import Snapshot
 
@@ -37,8 +38,9 @@ class End:
 
     def receive_state(self, tensor, source, channel):
         self.received += tensor.nbytes
-        messages = self.queues[source, self.rank]
-        return types.SimpleNamespace(wait=lambda: tensor.copy_(messages.get(timeout=60)))
+        message = self.queues[source, self.rank].get(timeout=60)
+        assert message.shape == tensor.shape
+        return types.SimpleNamespace(wait=lambda: tensor.copy_(message))
 
 
 def take_over(theirs, ours, early=None, fatal_request=None):
@@ -84,14 +86,23 @@ def test_a_tensor_with_one_other_bit_is_sent(seed):
     assert len(data) < take_over(weights(), ours).received < len(data) + 8000
 
 
-def test_trained_tensors_get_no_fingerprint(monkeypatch):
+@pytest.mark.parametrize("request_size", [70_001, 1_200_000, 1 << 24])
+def test_trained_tensors_arrive_without_a_fingerprint(request_size, monkeypatch):
+    monkeypatch.setattr(transfer, "_PIECE", request_size)
+    monkeypatch.setattr(pieces, "SIZE", 50_000)
     monkeypatch.setattr(fingerprints, "of", None)
     take_over(weights(), {name: tensor + 1 for name, tensor in weights().items()})
 
 
-def test_another_donor_compares_if_one_dies():
-    ends = [take_over(weights(), weights(), None, transfer._SAMPLES) for _ in range(5)]
-    assert any(end.dead for end in ends) and all(end.received < 8000 for end in ends)
+def test_another_donor_compares_if_one_dies(monkeypatch):
+    def in_turn(thread, start=threading.Thread.start):
+        start(thread)
+        if not thread.daemon and "take_from" in thread.name:
+            thread.join()  # so the first donor gets the first request
+
+    monkeypatch.setattr(threading.Thread, "start", in_turn)
+    end = take_over(weights(), weights(), None, transfer._SAMPLES)
+    assert end.dead == {0} and end.received < 8000
 
 
 def test_changes_that_cancel_in_a_plain_sum_change_the_fingerprint():
