@@ -53,7 +53,7 @@ def train(kind, folder, signalled_steps, epochs=1, handler=None, workers=0):
         for epoch in job.epochs(epochs):
             for batch in job.batches(loader):
                 result["samples"] += batch.tolist() * job.counts
-                if len(result["samples"]) == signalled_steps[dist.get_rank()]:
+                if job.counts and len(result["samples"]) == signalled_steps[dist.get_rank()]:
                     for worker in multiprocessing.active_children():
                         os.system(f"kill -TERM {worker.pid}")  # the sender is not its parent
                         worker.join(0.5)  # input: time in which it could die
@@ -105,6 +105,7 @@ def test_a_preempted_job_resumes_with_each_sample_counted_once(kind, signalled_s
     before = run(kind, tmp_path, signalled_steps)
     assert set(statuses(before)) == {143}
     after = run(kind, tmp_path, [0] * len(signalled_steps))
+    assert set(statuses(after)) == {0}
     assert trained(before, after) == list(range(SAMPLES))
     assert all(result["weights"] == after[0]["weights"] for result in after)
     assert min(after[0]["weights"]) > 0.01 and after[0]["has_default_handler"]
@@ -143,10 +144,12 @@ def test_the_workers_of_the_loader_outlast_a_signal_to_all_processes(tmp_path):
 
 def save_a_step_apart(folder):
     model, optimizer, job = open_job("hsdp", folder)
-    for step in job.steps(10):
+    # Without optimizer state, the job compares more at each step, which raises SchemaMismatch.
+    optimizer.param_groups[0]["momentum"] = 0.5
+    for step in job.steps(20):
         model(torch.ones(1, SAMPLES)).sum().backward()
         optimizer.step()
-        if step == 4 + dist.get_rank() // 2:
+        if step == 10 + dist.get_rank() // 2:
             return job.save().name
 
 
@@ -154,5 +157,5 @@ def test_a_save_on_only_one_replica_ends_that_replica_with_the_remedy(tmp_path):
     with Cluster(4) as ranks:
         for rank in ranks:
             rank.begin(save_a_step_apart, str(tmp_path))
-        assert ranks[2].result() == ranks[3].result() == "000001-step-6"
+        assert ranks[2].result() == ranks[3].result() == "000001-step-12"
         wait_until(lambda: "job.request_exit()" in "".join(ranks[0].errors + ranks[1].errors))

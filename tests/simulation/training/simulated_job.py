@@ -158,7 +158,7 @@ class World:
         prefix = f"validator {self.plan.anchor}.0: the samples "
         lines = (text for _, text in self.log if text.startswith(prefix))
         names = [text.removeprefix(prefix).partition(" are skipped")[0] for text in lines]
-        losses = sum(self.counts[kind] for kind in ("deaths", "evictions", "departures"))
+        losses = sum(self.counts[kind] for kind in ("deaths", "evictions"))
         self.require(len(names) <= max(0, losses - 2), "%d losses have cost %s", losses, names)
         named = collections.Counter()
         for name in names:
