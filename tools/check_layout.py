@@ -126,6 +126,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_internet.founding", "_internet.open.limits",
     "_launch.recovery.catalog", "_launch.recovery.rules", "_launch.hang_rules",
     "_launch.nodes.messages", "_launch.nodes.rules", "_job.upkeep.hang_rules",
+    "_job.checkpoints.write_rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",

@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 
-from papilio._backend.runtime._heartbeat import DUMP_SIGNAL, Record
+from papilio._backend.runtime._heartbeat import DUMP_SIGNAL, FATAL_DUMP_SIGNAL, Record
 from papilio._backend.runtime._notes import Note
 from papilio._launch import activity, clock, signals
 from papilio._launch.hang_rules import Others, Sample, Watch
@@ -14,6 +14,7 @@ from papilio._launch.output import Pipe, say
 
 _LOOK = 0.5  # seconds between two samples
 DUMP_TIME = 0.5  # seconds
+_LONGEST_DUMP = 3.0  # seconds
 _UNKILLABLE = 120.0  # seconds after SIGKILL, in which the kernel has freed even a large memory
 
 
@@ -66,13 +67,13 @@ class Child:
         self._kill_at = min(self._kill_at, clock.now())
         self.signal(signal.SIGKILL)
 
-    def dump_stacks(self) -> bool:
+    def dump_stacks(self, number: int = DUMP_SIGNAL) -> bool:
         """Returns whether the process will write them to its stderr."""
         pid = self._beating_pid
-        if pid is None or self._is_hung or not signals.is_handled(pid, DUMP_SIGNAL):
+        if pid is None or self._is_hung or not signals.is_handled(pid, number):
             return False
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, DUMP_SIGNAL)
+            os.kill(pid, number)
             os.kill(pid, signal.SIGCONT)
         return True
 
@@ -86,9 +87,9 @@ class Child:
                     "behind; check the GPU driver and the file systems of this host"
                 )
                 self.process.returncode = -signal.SIGKILL
-        # A stopped rank that was continued for its stacks may fail before it is killed.
-        status = self.process.returncode
-        return -signal.SIGKILL if status and self._is_hung else status
+        if self._is_hung and self.process.returncode:  # whichever signal has ended it
+            self.process.returncode = -signal.SIGKILL
+        return self.process.returncode
 
     def look(self, others: Others) -> None:
         """Kills the process if it hangs."""
@@ -101,10 +102,11 @@ class Child:
             self._saved = self.record.saved
             self.saved_at = now
         if why := self.watch.look(elapsed, self._sample(elapsed, others), others):
-            stacks = "; the stacks of its threads follow" if self.dump_stacks() else ""
+            dumps = self.dump_stacks(FATAL_DUMP_SIGNAL)
+            stacks = "; the stacks of its threads follow" if dumps else ""
             say(f"rank {self.rank} {why}, so it is killed{stacks}")
             self._is_hung = True
-            self._kill_at = now + DUMP_TIME
+            self._kill_at = now + (_LONGEST_DUMP if dumps else 0.0)
 
     def _sample(self, elapsed: float, others: Others) -> Sample:
         record = self.record

@@ -75,6 +75,9 @@ class Watch:
         self._awaited = self._awaited + counted if is_awaited else 0.0
         self._idle = 0.0 if sample.has_worked else self._idle + counted
         self._alone = self._alone + counted if others.have_ended else 0.0
+        is_forgotten = sample.is_stopped and min(self._alone, self._silent) > _DEFAULT_TIMEOUT
+        if is_forgotten and self._watches_scripts:
+            return f"{self._silence(sample)}, and the others have ended"
         if sample.limit:
             is_late = self.is_silent and self._silent > sample.limit
             return f"{self._silence(sample)} (busy_timeout)" if is_late else None

@@ -202,6 +202,7 @@ class Launcher:
         have_failed = bool(supervisor and supervisor.has_losses)
         is_last = len(running) == 1 < len(children) and self._rendezvous.has_all_ranks
         have_ended = is_last or bool(supervisor and supervisor.is_ending)
+        have_ended |= bool(self._cluster and self._cluster.is_over)
         nodes = [self._condition(), *self._other_nodes]
         are_waiting = any(Condition.WAITING in node for node in nodes)
         for child in running:

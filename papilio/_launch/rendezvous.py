@@ -397,14 +397,18 @@ class Rendezvous(contextlib.ExitStack):
             return
         self._publish(keys.done(self._node_rank), "1")
         self._add_condition(Condition.FINISHED)
-        deadline = clock.now() + limit
+        began = clock.now()
+        reported = False
         while self._node_rank == 0 and self._store is not None and not interrupted():
             awaited = set(self._other_nodes())
-            if clock.now() < deadline:
+            if clock.now() < began + limit:
                 with self._places() as places:
                     awaited |= {n for n in range(1, places.count) if not places.has_heard(n)}
             if self._store.check([keys.done(node) for node in {0} | awaited]) or not awaited:
                 return
+            if clock.now() > began + _SILENCE and not reported:
+                reported = True
+                say(f"the store stays open until node {min(awaited)} has ended too")
             time.sleep(_POLL)
 
     def outstay_leaving_nodes(self, interrupted: Callable[[], object]) -> None:

@@ -17,6 +17,7 @@ import signal
 from papilio._backend.runtime import _notes, _progress, _supervisor
 
 DUMP_SIGNAL = signal.SIGRTMIN + 9  # scripts and schedulers use SIGUSR1 and SIGUSR2
+FATAL_DUMP_SIGNAL = DUMP_SIGNAL + 1  # a stopped process must not go on to write outdated files
 
 
 class Record(ctypes.Structure):
@@ -24,7 +25,7 @@ class Record(ctypes.Structure):
 
     _fields_ = (
         # The rank writes these.
-        ("pid", ctypes.c_int64),  # of the process that beats, which handles DUMP_SIGNAL
+        ("pid", ctypes.c_int64),  # of the process that beats, which handles the signals above
         ("beats", ctypes.c_int64),
         ("saved", ctypes.c_int64),  # changes while a save advances
         ("limit", ctypes.c_double),  # on its silence; 0 if the script is unmodified
@@ -68,6 +69,7 @@ def start() -> Record | None:
             shared.pid = 0
 
     faulthandler.register(DUMP_SIGNAL, file=2)
+    faulthandler.register(FATAL_DUMP_SIGNAL, file=2, chain=True)
     shared.pid = os.getpid()
     _supervisor.add(beat)
     atexit.register(stop)

@@ -63,18 +63,22 @@ class Network:
             with self.places() as places:
                 places.on_time(time.monotonic(), int(time.time()))
                 addresses = places.addresses()
-                message = places.message(time.monotonic())
             if store is not None:
-                entries = {
-                    keys.generation(p): str(h.generation) for p, h in message.holders.items()
-                }
                 with contextlib.suppress(RuntimeError):
-                    store.multi_set([*entries, _HOST], [*entries.values(), encode(message)])
+                    self._write_own(store)
             for address in addresses:
                 if address not in self._callers or not self._callers[address].is_alive():
                     thread = threading.Thread(target=self._call, args=[address], daemon=True)
                     self._callers[address] = thread
                     thread.start()
+
+    def _write_own(self, store: dist.Store) -> None:
+        """The generations come first, so that they stop a former holder's ranks in time."""
+        with self.places() as places:
+            nodes = range(places.count)
+            entries = {keys.generation(node): str(places.holder(node).generation) for node in nodes}
+            entries[_HOST] = self._outgoing()
+        store.multi_set(list(entries), list(entries.values()))
 
     def _read_callers(self, store: dist.Store) -> None:
         if not store.check([_CALLERS]):

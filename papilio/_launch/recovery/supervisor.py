@@ -229,11 +229,11 @@ class Supervisor:
     def postpones_stop(self, grace: float) -> bool:
         """Whether the ranks train on after SIGTERM, because the steps since the last checkpoint
         would be lost. They are not lost if only a node other than the first one stops."""
-        if not self._options.checkpoints or not self._order.has_trained:
+        if not self._options.checkpoints:
             return False
         if self._signalled_at is None:
             self._signalled_at = clock.now()
-            if self._first is not None and not self.is_stopping:
+            if self._first is not None and self._order.has_trained and not self.is_stopping:
                 self._first.leave_at_checkpoint(grace)
         order = self._newest_order() or self._order
         return order.is_leaving or (not self._first and clock.now() - self._signalled_at < _NEWS)

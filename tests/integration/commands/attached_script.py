@@ -56,6 +56,8 @@ def main(kind):
             if end.exists() and step >= int(end.read_text()):
                 break
         time.sleep(0.1)  # input: the duration of a step
+    if kind == "diloco":
+        job.finish()
     weight = layer.weight.to_local() if kind == "hsdp" else layer.weight
     pathlib.Path(f"result-{rank}").write_text(str(weight.mean().item()))
     dist.destroy_process_group()

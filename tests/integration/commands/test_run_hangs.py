@@ -4,7 +4,7 @@ import pathlib
 
 import pytest
 import tiers
-from cluster import wait_until
+from cluster import STAND_IN, wait_until
 from test_run_recovery import ALL_STEPS, SCRIPT, check_weights, flags_for, launch, steps
 from test_run_spare_nodes import ATTACHED, Job, in_own_folder  # noqa: F401
 
@@ -13,7 +13,8 @@ pytestmark = pytest.mark.timeout(300)
 
 @pytest.mark.parametrize("fault", tiers.cases(["keep-gil", "SIGSTOP"], ci=["keep-gil"]))
 def test_an_attached_rank_whose_python_does_not_run_is_restarted(fault, monkeypatch):
-    monkeypatch.setenv("BUSY_TIMEOUT", "6")
+    monkeypatch.setenv("BUSY_TIMEOUT", "4")
+    monkeypatch.setenv("PAPILIO_PATIENCE", "4")
     with Job(1, "-n2", "--restarts=1", ATTACHED, "ddp") as job:
         first = job.await_training(1, 0)
         pathlib.Path("fault-1").write_text(fault)
@@ -29,6 +30,14 @@ def test_a_hung_rank_of_an_unmodified_script_counts_as_lost(fault):
     assert "(--hang-timeout), so it is killed" in log and "in die_once" in log, log
     assert steps() == ALL_STEPS, log
     check_weights(lacking=7, absent=(1,), ranks=2)
+
+
+@pytest.mark.nightly
+def test_a_hang_is_found_on_the_stand_in_for_cuda(monkeypatch):
+    monkeypatch.setenv("LD_PRELOAD", STAND_IN)
+    flags = [*flags_for("file"), "--hang-timeout=6"]
+    log = launch(flags, "--device=cuda", "--kill=1:13", "--fault=block", ranks=2)
+    assert "in die_once" in log and steps() == ALL_STEPS, log
 
 
 @pytest.mark.nightly

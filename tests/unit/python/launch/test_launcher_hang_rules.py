@@ -18,6 +18,7 @@ STOPPED = {"beats": 0, "is_stopped": True}
         (1, None, {"limit": 50, "beats": 0}, Others(are_silent=True), 50),
         (1, None, {"limit": 50} | STOPPED, Others(), 50),
         (1, None, {"limit": 50} | STOPPED, Others(are_silent=True), None),
+        (0, None, {"limit": float("inf")} | STOPPED, Others(have_ended=True), 1800),
         (1, 10, {"limit": 50}, WAITING, None),
         (1, None, {}, WAITING, 585),
         (1, 10, {}, WAITING, 10),
