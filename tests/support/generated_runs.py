@@ -168,7 +168,8 @@ def check_schedule(program, steps, count):
         assert count == steps
     elif program.fault != "outage":  # it continues with another number of ranks
         planned = EPOCHS * math.ceil(SAMPLES / (program.ranks * BATCH * program.accumulate))
-        assert count == planned
+        # The last step of an epoch may end two planned ones, and the script advances only once.
+        assert planned - EPOCHS <= count <= planned
 
 
 def check(program, folder):
