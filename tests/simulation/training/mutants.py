@@ -6,6 +6,7 @@ import itertools
 import pkgutil
 import textwrap
 
+import deadly_job
 import mined_job
 import simulated_job
 import unfreezing_job
@@ -203,3 +204,11 @@ def unfreezings_with_and_without_growth(seeds):
         with _disabled("_job.checks.judge:Judge.follow_unfreezing", "trained > 0", "trained < 0"):
             without = unfreezing_job.simulate(seeds)
         return unfreezing_job.simulate(seeds), without
+
+
+def deadly_samples_with_and_without_skips(seeds):
+    """Returns the failures of these jobs, and that of the first one if nothing is skipped."""
+    with simulated_job.fakes():
+        with _disabled("_diloco.rules.suspects:Suspects.on_attempts", "if attempt:", "if False:"):
+            without = deadly_job.simulate(seeds[:1])
+        return deadly_job.simulate(seeds), without
