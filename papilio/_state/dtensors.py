@@ -5,6 +5,8 @@ from typing import Any
 
 import torch
 
+from papilio._backend.runtime import _progress
+
 _MODULE = "torch.distributed.tensor"
 
 
@@ -30,7 +32,9 @@ def full(tensor: Any) -> torch.Tensor:
     """A collective within the replica. An offloaded tensor first returns to the mesh's device."""
     if not is_sharded(tensor):
         return tensor
-    return tensor.to(tensor.device_mesh.device_type).full_tensor()
+    whole = tensor.to(tensor.device_mesh.device_type).full_tensor()
+    _progress.advance("gathering shards")
+    return whole
 
 
 def _chunk(indices: torch.Tensor, count: int, index: int) -> torch.Tensor:

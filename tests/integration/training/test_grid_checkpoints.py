@@ -1,11 +1,17 @@
 """A replica saves by position unless one state with full tensors describes all of its ranks."""
 
 import json
+import pathlib
 import shutil
 
 import pytest
-from grid_program import cluster, run
+import torch
+from grid_program import cluster, mesh_of, run
 from paths import TESTS
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor.placement_types import _StridedShard
+
+from papilio._job.checkpoints import tensor_files
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -116,6 +122,20 @@ def test_each_position_has_a_checksum(two, tmp_path):
     file.write_text(file.read_text().replace('"lr", 0.1', '"lr", 0.2'))
     for text in call(two, tmp_path, "other names", ONE_PIPELINE, "refusal"):
         assert "the contents of position-1 do not match their checksum" in text
+
+
+def read_interleaved_rows(folder):
+    folder = pathlib.Path(folder)
+    whole = tensor_files.shard_of(torch.arange(8.0), ["x"])
+    index = tensor_files.write(folder, torch.distributed.get_rank(), [whole], lambda: None)
+    placements = [_StridedShard(0, split_factor=2)]
+    tensor = DTensor.from_local(torch.zeros(4), mesh_of(tp=2), placements, shape=(8,), stride=(1,))
+    tensor_files.read(folder, index, {"x": tensor})
+    return tensor.to_local().tolist()
+
+
+def test_a_shard_that_is_no_box_is_read(two, tmp_path):
+    assert two.apply(read_interleaved_rows, str(tmp_path)) == [[0, 1, 4, 5], [2, 3, 6, 7]]
 
 
 def with_statistics(ranks, folder, **options):
