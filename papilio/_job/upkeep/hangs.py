@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 from papilio._backend.group.group import Group
 from papilio._backend.runtime import _heartbeat, _notes, _progress, _supervisor
-from papilio._job.upkeep.hang_rules import Standstill, Verdict
+from papilio._job.upkeep.hang_rules import Standing, Standstill, Verdict
 from papilio._job.upkeep.script_signs import ScriptSigns
 from papilio._membership.discovery.discovery import Discovery, connect
 from papilio._membership.membership import Membership
@@ -115,9 +115,9 @@ class HangWatch:
             self._group.say(f"{self._describe()}. Its threads are at:\n{_supervisor.stacks()}")
         if thread and verdict is Verdict.END and self._may_exit():
             return (
-                f"{_supervisor.stacks()}\npapilio: {self._describe()}, and the job has gone on "
-                "without it, so it exits. The stacks above show where it is stuck; `papilio run "
-                "--restarts K` replaces it. If that work is healthy, raise busy_timeout"
+                f"{_supervisor.stacks()}\npapilio: {self._describe()}, so it exits. The stacks "
+                "above show where it is stuck; `papilio run --restarts K` replaces it. If that "
+                "work is healthy, raise busy_timeout"
             )
         return None
 
@@ -134,17 +134,20 @@ class HangWatch:
         membership = self._membership
         # The first steps of a process also fill its caches and its shuffle buffers.
         limit = self._limit if membership.was_member else max(self._limit, self._wait)
-        is_outside = self._standstill.seconds > self._patience / 2 and self._is_outside()
         # An evicted rank of a replica cannot return without a restart, so waiting gains nothing.
         grace = _EVICTION * self._patience if membership.layout.sharded else limit
-        return self._standstill.look(elapsed, is_outside, limit, grace)
+        return self._standstill.look(elapsed, self._standing(), limit, grace)
 
-    def _is_outside(self) -> bool:
-        """A group counts as evicted only after its next call, but its engine knows at once."""
-        if self.is_client():
-            return False
+    def _standing(self) -> Standing:
+        if self.is_client() or self._standstill.seconds < self._patience / 2:
+            return Standing.MEMBER
+        # A group counts as evicted only after its next call, but its engine knows at once.
         groups = (self._group, *self.averaging_groups())
-        return any(not group.is_member or group.stats().get("evicted") for group in groups)
+        if any(not group.is_member or group.stats().get("evicted") for group in groups):
+            return Standing.OUTSIDE
+        if self._group.miners() or self._waits_for_members():  # a miner could feign its wait
+            return Standing.MEMBER
+        return Standing.AWAITED if any(group.is_awaited() for group in groups) else Standing.MEMBER
 
     def _describe(self) -> str:
         return (

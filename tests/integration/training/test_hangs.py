@@ -57,22 +57,26 @@ def blocked_loader():
     threading.Event().wait()
 
 
-def hang_on_rank_one(kind):
+def hang_on_rank_one(kind, hanging_step=5):
     model, optimizer, job = open_job(kind)
     dist.barrier()
     for step in job.steps(STEPS):
-        if dist.get_rank() == 1 and (step == 5 or kind == "diloco"):
+        if dist.get_rank() == 1 and step == hanging_step:
             blocked_loader()
         step_once(model, optimizer)
     job.close(well=True)
     return first_weight(model)
 
 
-@pytest.mark.parametrize("kind", tiers.cases(["ddp", "hsdp", "diloco"], ci=["ddp"]))
-def test_a_stuck_rank_logs_its_stack_and_exits_while_the_others_finish(kind):
+# Nobody is evicted in the first step.
+HANGS = [("ddp", 5), ("ddp", 0), ("hsdp", 5), ("hsdp", 0), ("diloco", 0)]
+
+
+@pytest.mark.parametrize(("kind", "step"), tiers.cases(HANGS, ci=HANGS[:2]))
+def test_a_stuck_rank_logs_its_stack_and_exits_while_the_others_finish(kind, step):
     with Cluster(4 if kind == "hsdp" else 2, patience=2) as ranks:
         for rank in ranks:
-            rank.begin(hang_on_rank_one, kind)
+            rank.begin(hang_on_rank_one, kind, step)
         assert ranks[1].wait(120) == 1
         wait_until(lambda: "in blocked_loader" in "".join(ranks[1].errors))
         assert ranks[2 if kind == "hsdp" else 0].result(120) == pytest.approx(STEPS)
