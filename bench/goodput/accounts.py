@@ -62,8 +62,26 @@ def usual_step(updates: list[Record]) -> float:
     )
 
 
+def losses(records: list[Record], faults: list[Record], step: float) -> dict[str, float]:
+    """By kind, the seconds from a fault to the next one, less the model's progress in that time."""
+    updates = of_kind(records, "update")
+    progress: dict[str, float] = {}  # the seconds of training that each state contains
+    for update in updates:
+        gain = step * len(update["batches"]) / RANKS
+        progress[update["after"]] = progress.get(update["before"], 0) + gain
+
+    def delay(moment: float) -> float:
+        last = [update for update in updates if update["at"] < moment][-1]
+        return last["at"] - progress[last["after"]]
+
+    lost = dict.fromkeys((fault["kind"] for fault in faults), 0.0)
+    for fault, following in itertools.pairwise([*faults, {"at": math.inf}]):
+        lost[fault["kind"]] += delay(following["at"]) - delay(fault["at"])
+    return lost
+
+
 def summarize(records: list[Record], faults: list[Record]) -> dict[str, Any]:
-    """Times count from the first update, and a loss is in seconds of the whole job."""
+    """Times count from the first update."""
     for fault in faults:
         check_fault(fault, records)
     updates = history(records)
@@ -72,19 +90,12 @@ def summarize(records: list[Record], faults: list[Record]) -> dict[str, Any]:
     counted = [(update["at"] - begin, len(update["batches"])) for update in updates[1:]]
     day = counted[-1][0]
     batches = sum(count for _, count in counted)
-    # The time that an update is late belongs to the last fault before it.
-    lost = dict.fromkeys((fault["kind"] for fault in faults), 0.0)
-    for fault, following in zip(faults, [*faults[1:], {"at": math.inf}], strict=True):
-        for previous, update in itertools.pairwise(updates):
-            if fault["at"] < update["at"] <= following["at"]:
-                useful = step * len(update["batches"]) / RANKS
-                lost[fault["kind"]] += update["at"] - previous["at"] - useful
     return {
         "goodput": batches * step / (RANKS * day),
         "day": day,
         "step": step,
         "batches": batches,
-        "lost": lost,
+        "lost": losses(records, faults, step),
         "counted": counted,
         "faults": [(fault["at"] - begin, fault["kind"]) for fault in faults],
     }

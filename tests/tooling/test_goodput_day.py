@@ -45,6 +45,12 @@ def test_only_the_batches_of_the_final_model_count():
     assert result["lost"] == {"kill": pytest.approx(10 + 2 / 3)}
 
 
+def test_a_rollback_is_charged_to_the_fault_that_caused_it():
+    records = [update(0, 0, "old"), update(7, 1, "old"), update(20, 1, "new")]
+    faults = [record("hang", 1), record("kill", 8)]
+    assert accounts.losses(records, faults, step=2) == {"hang": 5, "kill": 13}
+
+
 @pytest.mark.parametrize(
     ("index", "change", "error"),
     [
