@@ -97,6 +97,9 @@ void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   if (const auto* word = std::get_if<msg::Next>(&body)) return views_.onWord(from, *word);
   if (const auto* m = std::get_if<msg::Huddle>(&body)) return huddles_.onMemory(from, *m);
   if (const auto* want = std::get_if<msg::Want>(&body)) group_.shared->onBegun(want->seq);
+  // A late rank to which the collective sends nothing hears of it only when the others stall.
+  if (const auto* ask = std::get_if<msg::Ask>(&body)) group_.shared->onBegun(ask->about);
+  if (const auto* status = std::get_if<msg::Status>(&body)) group_.shared->onBegun(status->stuck);
   const auto* leave = std::get_if<msg::Leave>(&body);
   if (leave != nullptr && leave->for_next_view) views_.onAhead(from);
   if (leave != nullptr && !leave->for_next_view) reportToMiners(from, Reason::left);
