@@ -113,7 +113,8 @@ class Kubelet:
         self.kubectl("patch", "pod", self.pods[host], "--subresource=status", "-p", patch)
 
     def drain(self, host):
-        self.kubectl("drain", f"node{host}", "--skip-wait-for-delete-timeout=1", "--grace-period=1")
+        without_waiting = ["--skip-wait-for-delete-timeout=1", "--grace-period=1"]
+        self.kubectl("drain", f"node{host}", "--delete-emptydir-data", *without_waiting)
         assert self.get("pod", self.pods[host])["metadata"]["deletionTimestamp"]
         assert self.get("pdb", "train")["status"]["disruptionsAllowed"] == 0
         os.kill(*launchers_below(self._machines.processes[host].pid), signal.SIGTERM)

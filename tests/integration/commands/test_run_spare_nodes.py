@@ -162,3 +162,18 @@ def test_a_spare_replaces_a_node_of_an_unmodified_script(victim):
         assert not victim or "TCPStore" not in job.log(0) + job.log("a")
     assert unmodified.steps() == [*range(1, 14), *range(14 if victim else 11, 41)]
     unmodified.check_weights(lacking=7 * victim, absent=(1,), ranks=2)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("victim", [0, 1])
+def test_an_unmodified_script_loses_no_step_if_one_node_gets_sigterm(victim):
+    flags = ["-n1", "--node-timeout=600", "--grace=100", *unmodified.flags_for("file")]
+    with Job(2, *flags, unmodified.SCRIPT, "--hold=13") as job:
+        job.start_spare("a")
+        wait_until(lambda: 13 in unmodified.steps(), 120, "step 13")
+        job.launchers[victim].terminate()
+        job.await_line(0, "train on for up to" if victim else "until the next checkpoint")
+        pathlib.Path("go").touch()
+        assert job.statuses(1 - victim, "a") == {0} and job.statuses(victim) == {143}
+    assert unmodified.steps() == unmodified.ALL_STEPS
+    unmodified.check_weights(lacking=7 * victim, absent=(1,), ranks=2)
