@@ -41,8 +41,9 @@ two bad batches, two kills (one of rank 0), a hang, a dead host and a preemption
 A fault waits until the job has recovered from the previous one, which can lengthen the day.
 Nobody intervenes, except that a scheduler requeues the job once its preempted launchers have ended.
 
-*Goodput* is the number of batches in the final model, relative to a day of the system's own median
-steps. The model itself records which batches each update has averaged. A day counts only if these
+*Goodput* is the share of the ranks' time that went into batches of the final model. A step counts
+from its forward pass to its update, but for no longer than the system's median, its *usual*
+step. The model itself records which batches each update has averaged. A day counts only if these
 records show every fault, all ranks end with equal weights, and a single process arrives at these
 weights with the same batches.
 
@@ -51,7 +52,8 @@ work, and each launcher, rank and spare process is forked and waits {_DAY.import
 importing torch. Gradients, state transfers and checkpoints have their real size.
 
 Every limit that detects a fault is {_DAY.timeout} s. That is the default of `patience` and of
-torchft's heartbeat timeout, and far below the defaults for hangs.
+torchft's heartbeat timeout, and far below the defaults for hangs. Without `attach()`, Papilio also
+has a [fixed limit](guarantees.md) of 15 s for a silent host.
 
 - **`attach()`** runs under `papilio run` with `--spares 1` and a spare node, and saves every
   {plan.SAVE_FOR_PREEMPTION} steps. Its limits are `patience`, `busy_timeout` and `--node-timeout`.

@@ -54,12 +54,14 @@ def check_fault(fault: Record, records: list[Record]) -> None:
 
 
 def usual_step(updates: list[Record]) -> float:
-    """The median time between two updates that lack no rank."""
-    return statistics.median(
-        second["at"] - first["at"]
-        for first, second in itertools.pairwise(updates)
-        if len(first["batches"]) == len(second["batches"]) == RANKS
-    )
+    """The median time from the forward pass to the update, in steps that lack no rank."""
+    complete = [update for update in updates if len(update["batches"]) == RANKS]
+    return statistics.median(update["seconds"] for update in complete)
+
+
+def useful_seconds(update: Record, step: float) -> float:
+    """Fewer ranks make faster steps on shared processors, which must not count as a gain."""
+    return min(update["seconds"], step) * len(update["batches"]) / RANKS
 
 
 def losses(records: list[Record], faults: list[Record], step: float) -> dict[str, float]:
@@ -67,7 +69,7 @@ def losses(records: list[Record], faults: list[Record], step: float) -> dict[str
     updates = of_kind(records, "update")
     progress: dict[str, float] = {}  # the seconds of training that each state contains
     for update in updates:
-        gain = step * len(update["batches"]) / RANKS
+        gain = useful_seconds(update, step)
         progress[update["after"]] = progress.get(update["before"], 0) + gain
 
     def delay(moment: float) -> float:
@@ -87,11 +89,14 @@ def summarize(records: list[Record], faults: list[Record]) -> dict[str, Any]:
     updates = history(records)
     begin = of_kind(records, "update")[0]["at"]
     step = usual_step(updates)
-    counted = [(update["at"] - begin, len(update["batches"])) for update in updates[1:]]
+    counted = [
+        (update["at"] - begin, min(update["seconds"], step), len(update["batches"]))
+        for update in updates[1:]
+    ]
     day = counted[-1][0]
-    batches = sum(count for _, count in counted)
+    batches = sum(count for *_, count in counted)
     return {
-        "goodput": batches * step / (RANKS * day),
+        "goodput": sum(useful_seconds(update, step) for update in updates[1:]) / day,
         "day": day,
         "step": step,
         "batches": batches,
@@ -107,5 +112,6 @@ def compare_report(records: list[Record], until: float) -> tuple[float, float]:
     seconds = report["seconds"]
     reported = seconds["training"] / (sum(seconds.values()) - seconds["starting"])
     first, *updates = history(records)
-    batches = sum(len(update["batches"]) for update in updates if update["at"] < until)
-    return reported, batches * usual_step(updates) / (RANKS * (report["at"] - first["at"]))
+    step = usual_step(updates)
+    useful = sum(useful_seconds(update, step) for update in updates if update["at"] < until)
+    return reported, useful / (report["at"] - first["at"])

@@ -1,5 +1,6 @@
 """The table and the plot of the days, from the results by the name of their system."""
 
+import numpy
 from matplotlib.figure import Figure
 
 from bench.goodput.plan import FAULTS, RANKS
@@ -31,9 +32,9 @@ def plot(results: dict[str, dict]) -> Figure:
     figure = Figure(figsize=(10, 0.7 + 1.6 * len(results)), layout="constrained")
     panels = figure.subplots(len(results), sharex=True, squeeze=False)[:, 0]
     for axes, (name, result) in zip(panels, results.items(), strict=True):
-        ends, counts = zip(*result["counted"], strict=True)
+        ends, seconds, counts = numpy.transpose(result["counted"])
         colour = COLOURS[list(SYSTEMS).index(name)]
-        axes.bar(ends, counts, -result["step"], align="edge", color=colour, ec="white", lw=0.4)
+        axes.bar(ends, counts, -seconds, align="edge", color=colour, ec="white", lw=0.4)
         for at, kind in result["faults"]:
             top = RANKS + (0.8 if kind == "bad batch" else 0.2)  # It is close to the next fault.
             axes.plot([at, at], [0, top], color="black", linewidth=1)

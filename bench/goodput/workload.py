@@ -67,6 +67,7 @@ class Model(torch.nn.Module):
         self.day_is_over = False
         self._process = os.urandom(4).hex()  # Pids repeat on the emulated hosts.
         self._before = ""
+        self._step_began = 0.0
         self.record("start", state=digest(self.tally))
 
     def record(self, kind: str, **fields: object) -> None:
@@ -76,6 +77,7 @@ class Model(torch.nn.Module):
             file.write(json.dumps(record) + "\n")
 
     def forward(self, batch: int) -> torch.Tensor:
+        self._step_began = time.monotonic()
         self.record("batch", batch=batch)
         time.sleep(self.settings.wait)
         samples = read(batch, self.settings.width)
@@ -108,7 +110,9 @@ class Model(torch.nn.Module):
     def _after_update(self, *_: object) -> None:
         if self.tally.grad is not None:
             batches = self.tally.grad[:_END].nonzero().flatten().tolist()
-            self.record("update", before=self._before, after=digest(self.tally), batches=batches)
+            states = {"before": self._before, "after": digest(self.tally)}
+            seconds = time.monotonic() - self._step_began
+            self.record("update", batches=batches, seconds=seconds, **states)
             self.day_is_over = bool(self.tally.grad[_END])
 
     def hand_in(self, **fields: object) -> None:

@@ -22,7 +22,7 @@ def record(kind, at, process="new", **fields):
 
 def update(at, step, process, ranks=RANKS):
     batches = [step * RANKS + rank for rank in range(ranks)]
-    return record("update", at, process, before=step, after=step + 1, batches=batches)
+    return record("update", at, process, before=step, after=step + 1, batches=batches, seconds=2)
 
 
 def day_with_a_rollback():
@@ -40,9 +40,14 @@ def day_with_a_rollback():
 
 def test_only_the_batches_of_the_final_model_count():
     result = accounts.summarize(day_with_a_rollback(), [record("kill", 17, "old", complete=17)])
-    assert result["counted"] == [(2, 3), (4, 3), (16, 3), (18, 3), (20, 2)]
+    assert result["counted"] == [(2, 2, 3), (4, 2, 3), (16, 2, 3), (18, 2, 3), (20, 2, 2)]
     assert result["goodput"] == pytest.approx(14 / 30)
     assert result["lost"] == {"kill": pytest.approx(10 + 2 / 3)}
+
+
+@pytest.mark.parametrize(("seconds", "useful"), [(1.5, 1), (30, 2)])
+def test_a_step_counts_for_at_most_its_own_time_and_the_usual_one(seconds, useful):
+    assert accounts.useful_seconds({"seconds": seconds, "batches": [0, 1]}, step=3) == useful
 
 
 def test_a_rollback_is_charged_to_the_fault_that_caused_it():
@@ -73,6 +78,7 @@ def test_a_fault_that_has_not_fired_gives_no_figure(kind):
         accounts.summarize(day_with_a_rollback(), [record(kind, 11, "old", complete=11)])
 
 
+@pytest.mark.nightly
 def test_the_replay_notices_one_missing_batch_in_the_last_step():
     steps = [[RANKS * step + rank for rank in range(RANKS)] for step in range(90)]
     final = replay.train(steps, 64)
