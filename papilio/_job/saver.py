@@ -59,7 +59,7 @@ class Saver:
     ) -> pathlib.Path | None:
         job = self._job
         with job.replica.saving(writes=job.group.rank not in job.group.miners()):
-            return checkpoints.save(position, None if waits else _STALL * job.settings.busy_timeout)
+            return checkpoints.save(position, None if waits else _STALL * job.hangs.limit)
 
     def save_or_log(self, waits: bool = True) -> None:
         try:

@@ -27,7 +27,7 @@ class HangWatch:
         self._membership = membership
         self._group = membership.group
         self._patience = self._group.option("patience")
-        self._limit = max(busy_timeout or _DEFAULT_LIMIT, self._patience)
+        self.limit = max(busy_timeout or _DEFAULT_LIMIT, self._patience)
         self._wait = wait
         self._excuses = bool(busy_timeout) and self._group.option("mode") != "bounded"
         self._standstill = Standstill()
@@ -43,11 +43,11 @@ class HangWatch:
 
     @property
     def is_stalled(self) -> bool:
-        return self._thread is not None and self._standstill.seconds >= self._limit
+        return self._thread is not None and self._standstill.seconds >= self.limit
 
     def start(self) -> None:
         _supervisor.add(self._look)
-        _heartbeat.begin(self._limit + self._patience)
+        _heartbeat.begin(self.limit + self._patience)
         self._is_running = True
 
     def close(self) -> None:
@@ -107,7 +107,7 @@ class HangWatch:
             self._follow_progress()
             thread = self._thread
             verdict = self._judge(elapsed)
-        if self._standstill.seconds < self._limit / 4:
+        if self._standstill.seconds < self.limit / 4:
             self._signs.reset()
         elif thread or any(group.is_awaited() for group in self._groups()):
             self._signs.look(thread or threading.main_thread())
@@ -128,12 +128,12 @@ class HangWatch:
             self._activity = mark.activity
             self._standstill.on_progress()
             if self._excuses:
-                self._excuse(self._limit)
+                self._excuse(self.limit)
 
     def _judge(self, elapsed: float) -> Verdict:
         membership = self._membership
         # The first steps of a process also fill its caches and its shuffle buffers.
-        limit = self._limit if membership.was_member else max(self._limit, self._wait)
+        limit = self.limit if membership.was_member else max(self.limit, self._wait)
         # An evicted rank of a replica cannot return without a restart, so waiting gains nothing.
         grace = _EVICTION * self._patience if membership.layout.sharded else limit
         return self._standstill.look(elapsed, self._standing(), limit, grace)
