@@ -135,8 +135,9 @@ _WEAKNESSES = """## Where Papilio is slower
   the backward pass.
 - **Strict calls.** [Strict all-reduces](#strict-all-reduces) of several MiB are slower than
   tolerant ones, because an extra copy leaves the tensor unchanged on failure.
-- **Restarts.** A restarted rank runs two steps alone before it joins, whereas torchft's
-  [hot spare](#goodput) already has the state.
+- **Hangs and dead hosts.** The job lacks a rank until its successor has started and run two steps
+  alone, whereas torchft's [hot spare](#goodput) already has the state. An unmodified script waits
+  longer for a dead host than it does under torchrun with short timeouts.
 - **Memory.** A rank needs [more memory](#all-reduce-on-one-host) than with Gloo.
 """
 
