@@ -12,6 +12,7 @@ TOLERANCE = 1e-3  # One batch less in the last step of a day makes a difference 
 
 
 def train(steps: list[list[int]], width: int) -> torch.nn.ParameterList:
+    torch.set_num_threads(1)  # On a busy machine, several threads mostly wait for each other.
     layers = workload.new_layers(width)
     optimizer = workload.new_optimizer(layers)
     for batches in steps:
