@@ -69,6 +69,7 @@ class _Record:
     step: int  # at which it was first seen
     due: float  # the step whose beginning shows that the save has ended
     changed: float  # the time at which it was last seen to change
+    is_awaited: bool = False  # it has appeared after rank 0's first pause
     has_ended: bool = False  # a further change probably belongs to the next save
     is_confirmed: bool = False
 
@@ -86,6 +87,7 @@ class Catalog:
         self._reference: Files = {}  # the files of the newest one
         self._confirmed_at = math.inf
         self._tick = 0
+        self._has_paused = False
         for path in sorted(found, key=lambda path: (modified(found[path]), path)):
             record = self._records[path] = _Record(found[path], 0, 0, 0, -math.inf)
             if path in copies and copies[path] != found[path]:
@@ -124,7 +126,7 @@ class Catalog:
             record = self._records.get(path)
             has_changed = record is None or record.files != found[path]
             if record is None or (has_changed and record.has_ended):
-                record = _Record(found[path], self._tick // 2, step, due, now)
+                record = _Record(found[path], self._tick // 2, step, due, now, self._has_paused)
                 self._records[path] = record
             elif has_changed or (path in writing and not record.has_ended):
                 # A pause waits for the slower writers of the save that has just been seen.
@@ -138,6 +140,7 @@ class Catalog:
             if is_at_rest and is_quiet and step >= record.due and not record.is_confirmed:
                 self._confirm(path, now)
         self._tick = tick
+        self._has_paused |= is_paused
 
     def _confirm(self, path: str, now: float) -> None:
         record = self._records[path]
@@ -161,11 +164,13 @@ class Catalog:
 
     def answer(self, now: float, writing: set[str]) -> Answer:
         """Call it after ``observe()``. A restart is due if it would repeat no finished step, or
-        one step if the checkpoint has appeared during that step."""
+        one step if the checkpoint has appeared during that step. Only the pauses can tell such a
+        checkpoint from one that was seen late."""
         step = self._tick // 2
         answer = Answer.RELEASE
         for path, record in self._records.items():
-            if record.due != step or record.earliest_step < step - 2:
+            oldest = step - 2 if record.is_awaited else step - 1
+            if record.due != step or record.earliest_step < oldest:
                 continue
             if record.is_confirmed and path == self.newest:
                 return Answer.RESTART

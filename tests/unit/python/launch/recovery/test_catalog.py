@@ -69,6 +69,15 @@ def test_a_checkpoint_that_is_seen_late_does_not_restart_the_job():
         assert catalog.answer(0.0, set()) is Answer.RELEASE
 
 
+def test_a_checkpoint_from_before_the_loss_repeats_no_finished_step():
+    catalog = Catalog({}, {})
+    found = {"a": {"": file(1, Content.WHOLE)}}
+    catalog.observe(0.0, {}, set(), tick=6, is_paused=False)
+    catalog.observe(1.0, found, set(), tick=7, is_paused=False)  # saved after step 3
+    catalog.observe(2.0, found, set(), tick=10, is_paused=True)
+    assert catalog.answer(2.0, set()) is Answer.RELEASE
+
+
 def test_a_pause_waits_for_a_slower_rank_that_still_writes():
     catalog = Catalog({}, {})
     catalog.observe(0.0, {}, set(), tick=20, is_paused=True)
