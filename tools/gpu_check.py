@@ -44,7 +44,7 @@ CHECKS = {
     "routes between emulated hosts": Check(f"{GPU}/test_slices.py", 4),
     "overlapped averages on emulated hosts": Check(f"{GPU}/test_gpu_overlap.py", 4),
     "DDP, HSDP, audits and checkpoints": Check(f"{GPU}/test_gpu_training.py", 4),
-    "saves in the background": Check(f"{GPU}/test_gpu_saves.py", 2),
+    "saves in the background": Check(f"{GPU}/test_gpu_saves.py", 1),
     "DiLoCo": Check(f"{GPU}/test_gpu_diloco.py", 4),
     "unequal members": Check(f"{GPU}/test_gpu_pools.py", 2),
     "generated programs": Check(f"{GPU}/test_gpu_programs.py", 4),

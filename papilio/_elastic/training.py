@@ -355,7 +355,9 @@ class SyncTraining:
     def compare_objects(self) -> None:
         """A collective. The check covers only the model and the optimizers."""
         is_equal = self._per_rank.likeness == Likeness.EQUAL
-        if self.gradients.measures and is_equal and self._membership.joined:
+        # An EMA that precedes DDP's broadcast differs until its first update.
+        has_trained = self.job.position.step > 0
+        if self.gradients.measures and is_equal and has_trained and self._membership.joined:
             report_drift(self.job)
 
     def _equalize(self) -> None:
