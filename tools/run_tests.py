@@ -151,9 +151,9 @@ def main() -> int:
     parser.add_argument("--only", choices=("cpp", "python"))
     parser.add_argument("--tier", choices=TIERS, default="all")
     parser.add_argument("--timeout", type=float, default=7200, help="seconds per program")
-    # Many tests mostly wait, so one more than there are processors keeps these busy.
+    # Many tests mostly wait, so two more than there are processors keep these busy.
     processors = len(os.sched_getaffinity(0))
-    parser.add_argument("--jobs", type=int, default=min(processors + 1, 6), help="tests at a time")
+    parser.add_argument("--jobs", type=int, default=min(processors + 2, 6), help="tests at a time")
     options = parser.parse_args()
     tier = TIERS[options.tier]
     out = ROOT / "build" / options.preset / "test-results" / options.tier

@@ -39,7 +39,7 @@ class Zygote(Server):
         if stand_in:
             assert os.path.exists(STAND_IN), "`make build` has not built the stand-in for CUDA"
             environment["LD_PRELOAD"] = STAND_IN
-        modules = ["exit_time", "torch._dynamo", "worker"] + ["stand_in"] * stand_in
+        modules = ["exit_time", "torch._dynamo", "pytest", "worker"] + ["stand_in"] * stand_in
         super().__init__(modules, environment)
 
     @classmethod
