@@ -120,12 +120,17 @@ def _is_alone(group: dict) -> bool:
     return group["stats"].get("views") == 0
 
 
+def _is_evicted(group: dict) -> bool:
+    """Such a rank still has the old view, which the others have left."""
+    return bool(group["stats"].get("evicted"))
+
+
 def _opinions(group_name: str, processes: list) -> dict:
     """rank -> what the other members say of it, in this group."""
     out: dict = {}
     for process in processes:
         for group in process.groups:
-            if group["name"] == group_name and not _is_alone(group):
+            if group["name"] == group_name and not (_is_alone(group) or _is_evicted(group)):
                 for peer in group["peers"]:
                     if peer["state"] != "self":
                         out.setdefault(peer["rank"], []).append(peer)
@@ -208,6 +213,9 @@ class View:
                 notes += _blacklist_notes(rank, group)
                 # A miner of DiLoCo takes part in the rounds from outside the group.
                 state = "joining" if _is_alone(group) and not process.rounds else state
+                if _is_evicted(group):
+                    state = "evicted"
+                    notes.append(f"!! rank {rank} has been evicted, and is still busy or hangs")
             elif name == "world" and rank in silent:
                 pid = str(silent[rank].pid)
                 kernel = _kernel_state(silent[rank].pid)

@@ -83,6 +83,20 @@ def test_a_stuck_rank_logs_its_stack_and_exits_while_the_others_finish(kind, ste
 
 
 @pytest.mark.nightly
+def test_top_marks_the_rank_that_hangs():
+    with Cluster(2, patience=2) as ranks:
+        for rank in ranks:
+            rank.begin(hang_on_rank_one, "ddp")
+
+        def marked_table():
+            lines = top.View().lines(top.look(f"127.0.0.1:{ranks.port}"))
+            return any(line.startswith("!! rank 1 has been evicted") for line in lines) and lines
+
+        rows = [line.split() for line in wait_until(marked_table)]
+        assert [row[2] for row in rows if row[:1] in (["0"], ["1"])] == ["live", "evicted"]
+
+
+@pytest.mark.nightly
 def test_under_torchrun_a_stuck_rank_exits_once_the_others_have_finished():
     with Cluster(2, patience=2, environment={"TORCHELASTIC_RUN_ID": "job"}) as ranks:
         for rank in ranks:
