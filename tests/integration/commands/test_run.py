@@ -381,6 +381,9 @@ def test_a_rank_restarted_in_mid_run_ends_at_once(launch_forked):
     body = """
     import torch, torch.distributed as dist
     dist.init_process_group("papilio")
+    mark(f"pid{rank}")
+    if os.environ["PAPILIO_REJOIN"] == "1":  # while rank 0 runs, its error would restart the job
+        wait_for(lambda: not os.path.exists(f"/proc/{(here / 'pid0').read_text()}"))
     for step in range(10):
         if rank == 1 and step == 5: os._exit(9)
         dist.all_reduce(torch.ones(100))

@@ -190,7 +190,10 @@ def test_a_failed_self_test_means_staging(fault, why):
         # A kernel's first launch waits for the one that hangs.
         assert ranks.run("result = torch.zeros(1, device='cuda').cosh().item()") == [1, 1]
         require_staging_with_one_line(ranks, 1, why)
-        await_line(ranks[1], "through host memory from now on")
+        # A hang spoils the test of both ranks, and the one that notices it first decides.
+        speakers = list(ranks) if fault == "hang" else [ranks[1]]
+        verdict = "through host memory from now on"
+        wait_until(lambda: any(verdict in "".join(rank.errors) for rank in speakers), what=verdict)
         ranks.run("dist.destroy_process_group()")
 
 
