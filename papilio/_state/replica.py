@@ -140,9 +140,10 @@ class Replica:
             copies = []
         found = [*companions.forgotten(self.optimizers, self.things.values(), among), *copies]
         # A scheduler that reads the job's counters can only be created after the job.
-        for kind in (
-            type(one).__name__ for one in found if first or not isinstance(one, LRScheduler)
-        ):
+        for thing in (one for one in found if first or not isinstance(one, LRScheduler)):
+            kind = type(thing).__name__
+            if any(thing is copy for copy in copies):
+                kind += " copy (such as an EMA)"
             self._say(
                 f"this job was not given the {kind} of this training; a restarted rank gets its "
                 "state all the same. To silence this line, pass that object to attach() or "
