@@ -154,6 +154,7 @@ COLLECTIVES = {
 @pytest.fixture(scope="module", params=["fake", DEVICE])
 def three(request):
     with Devices(3, environment={"DEVICE_UNDER_TEST": request.param}) as ranks:
+        ranks.say("seen(filled(0))")  # A worker's first test may be one that uses no device memory.
         yield ranks
 
 
