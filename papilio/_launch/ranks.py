@@ -150,7 +150,7 @@ class Launcher:
             what += f" in {restart.pause:g} s" if restart.pause else ""
         else:
             others = len(self._running())
-            what = f"; the other {others} go on" if others else "; it was the last one"
+            what = f"; the other {others} go on" if others else "; no other rank runs"
         say(
             f"rank {child.rank} (pid {child.process.pid}): {describe_exit(status)} after "
             f"{lifetime:.1f} s{what}"

@@ -328,8 +328,8 @@ def end(group: Group, why: str) -> NoReturn:
     if group.rank == 0:
         error = Evicted(
             f"papilio: {why}, so rank 0 cannot finish its loop, and the code after it has "
-            "not run on it. Save on papilio.leader(), or loop to the end of job.steps() or "
-            "job.epochs() without `break`, which waits for running ranks"
+            "not run on it. Nothing is lost if that code saves on papilio.leader(). The others "
+            "wait for a running rank only at the end of job.steps() or job.epochs(), not at `break`"
         )
         error.ranks, error.reason = (0,), "left"
         raise error
