@@ -196,7 +196,7 @@ def test_all_nodes_restart_together(victim):
         check_weights(ranks=4)
 
 
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.nightly)])
 def test_a_node_that_dies_with_its_launcher_returns(victim):
     with Nodes("--hold=13") as nodes:
         nodes.start(0)

@@ -9,6 +9,7 @@ from bench.bed.processes import server_with
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.nightly
 def test_sharded_members_found_a_job_join_it_and_return(tmp_path):
     server_with("torch.distributed.fsdp", "pytest")  # Each of the seven ranks imports them.
     script = ["--restarts", 1, SCRIPT.with_name("sharded_script.py"), tmp_path / "stop"]

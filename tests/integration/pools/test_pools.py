@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 # In CI, a synchronous and a DiLoCo pool each have a late member, stop and resume.
-@pytest.mark.parametrize("seed", tiers.cases([0, 2, 18, 19], ci=[0, 18]))
+@pytest.mark.parametrize("seed", tiers.cases([0, 2, 18, 19], ci=[18]))
 def test_a_generated_pool(seed, tmp_path):
     run(draw_plan(seed), tmp_path)
 

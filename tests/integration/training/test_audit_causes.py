@@ -121,6 +121,7 @@ def test_the_batches_of_a_convicted_member_are_trained_by_the_others():
     assert [counts[index] for index in range(4, 600)] == [1] * 596  # batch 0 also fills a round
 
 
+@pytest.mark.nightly
 def test_a_pardon_lifts_the_ban_in_a_checkpoint_but_not_a_later_one(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PAPILIO_HOME", str(tmp_path))
     ledger = tmp_path / "ledger"

@@ -105,6 +105,7 @@ result = record(job)
 """
 
 
+@pytest.mark.nightly
 def test_a_member_with_other_dropout_masks_leaves_unbanned(tmp_path, monkeypatch):
     monkeypatch.setenv("PAPILIO_HOME", str(tmp_path))
     # With fewer ranks, its two failed controls would dismiss the audit.

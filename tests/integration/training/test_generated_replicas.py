@@ -6,7 +6,7 @@ import tiers
 from replica_plans import Plan
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.filterwarnings("ignore:Detected call of")]
-IN_CI = [6, 8, 15]
+IN_CI = [6, 8]
 
 
 @pytest.mark.parametrize("seed", tiers.cases([*range(10), 11, 14, 15], ci=IN_CI))
@@ -16,6 +16,7 @@ def test_a_program_matches_its_replay(seed, tmp_path):
     replica_runs.check(plan, tmp_path)
 
 
+@pytest.mark.nightly
 def test_whole_optimizer_state_of_sharded_parameters_stays_whole(tmp_path):
     """It reaches a restarted replica, and a resumed one whose mesh has a single row."""
     plan = Plan("hsdp", declares=False, optimizer="muon_within", resumed_replicas=1, resumed_step=9)

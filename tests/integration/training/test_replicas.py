@@ -47,7 +47,7 @@ def test_a_replica_returns_after_a_kill(kind, size, replica, tmp_path):
     [
         pytest.param("attach", 39, 39),
         pytest.param("attach", 35, 32, marks=pytest.mark.nightly),
-        pytest.param("attach", 0, 0),
+        pytest.param("attach", 0, 0, marks=pytest.mark.nightly),
         pytest.param("DiLoCo", 39, 39),
     ],
 )

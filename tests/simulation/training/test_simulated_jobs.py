@@ -15,7 +15,7 @@ IMPORT = f"import sys; sys.path.insert(0, {str(TESTS / 'simulation/training')!r}
 
 
 @pytest.mark.timeout(900 if SOAK else 300)
-@pytest.mark.parametrize("seeds", tiers.cases(SEEDS, quick=SEEDS[:1], ci=SEEDS[1:2]), ids=str)
+@pytest.mark.parametrize("seeds", tiers.cases(SEEDS, quick=SEEDS[:1]), ids=str)
 def test_survivors_decide_alike_count_each_sample_once_and_end(seeds):
     source = f"""
 import simulated_job
