@@ -82,7 +82,9 @@ if(PAPILIO_TESTS)
   papilio_tests(linked ROOMS engine control shm_transport)
   if(PAPILIO_UCX)
     papilio_tests(ucx_transport ROOMS ucx_transport)
-    target_link_libraries(ucx_transport_test PRIVATE papilio_ucx_libs)  # for the mock of a fabric
+    foreach(target ucx_transport_test ucx_transport_cases)  # they replace functions of UCX
+      target_link_libraries(${target} PRIVATE papilio_ucx_libs)
+    endforeach()
   endif()
   # Lives through a trace that PAPILIO_TRACE left: tests/simulation/replay/main.cpp.
   set(replay tests/simulation/replay/replay.cpp tests/simulation/replay/story.cpp

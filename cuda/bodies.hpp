@@ -12,15 +12,17 @@ namespace papilio::cuda {
 
 inline constexpr unsigned kMaxSources = 256;
 inline constexpr unsigned kBlockThreads = 256;
+inline constexpr unsigned kLoadsInFlight = 4;  // per thread
 
-// Each thread of a block has its own slot, so that atomic additions rarely collide.
+// The threads of a warp have different slots, so that atomic additions rarely collide.
+inline constexpr unsigned kCounterSlots = 128;
 struct Counters {
   // The checksums of the contributions made, minus those of the contributions averaged.
-  unsigned long long balance[kBlockThreads];
-  unsigned long long result[kBlockThreads];
-  unsigned long long nonfinite[kBlockThreads];
-  double drift[kBlockThreads];
-  double magnitude[kBlockThreads];
+  unsigned long long balance[kCounterSlots];
+  unsigned long long result[kCounterSlots];
+  unsigned long long nonfinite[kCounterSlots];
+  double drift[kCounterSlots];
+  double magnitude[kCounterSlots];
 };
 
 struct Packs {
@@ -48,19 +50,43 @@ struct ChecksumArguments {
 };
 inline constexpr unsigned kResult = kMaxSources;
 
-struct NarrowArguments {
-  const void* sums;  // float32
+struct ContributeArguments {
+  const void* sums;  // float32, or float64 for float64
   Scale scale;
-  std::uint64_t packs;  // of the output
+  Packs packs;         // of the output
+  std::uint64_t used;  // so many of them are averaged, and the others are padding
+  std::uint64_t seed;
+  unsigned source;
   void* out;
+  Counters* counters;
 };
 
 struct ProjectArguments {
   const void* data;
   Packs packs;
-  bool is_sum;  // the data is the output of the sum that is being checked
   Counters* counters;
 };
+
+// Calls `use` with the index and the value of each of this thread's items. The main loop issues its
+// loads together. An unrolled loop would have a branch after each, and so only one in flight.
+template <class Item, class Use>
+PAPILIO_HOST_DEVICE void forEachItem(const void* data, std::uint64_t count, std::uint64_t thread,
+                                     std::uint64_t threads, Use use) {
+  constexpr unsigned kItems = kLoadsInFlight * kPackBytes / sizeof(Item);
+  const auto* items = static_cast<const Item*>(data);
+  std::uint64_t index = thread;
+  for (; index + (kItems - 1) * threads < count; index += kItems * threads) {
+    Item loaded[kItems];
+    PAPILIO_UNROLL
+    for (unsigned turn = 0; turn < kItems; ++turn) loaded[turn] = items[index + turn * threads];
+    PAPILIO_UNROLL
+    for (unsigned turn = 0; turn < kItems; ++turn) use(index + turn * threads, loaded[turn]);
+  }
+  for (; index < count; index += threads) {
+    const Item item = items[index];
+    use(index, item);
+  }
+}
 
 // A bijection with good avalanche (the finalizer of MurmurHash3, which is in the public domain).
 PAPILIO_HOST_DEVICE std::uint64_t scramble(std::uint64_t value) {
@@ -122,60 +148,81 @@ PAPILIO_HOST_DEVICE Inspection inspectPacks(const ChecksumArguments& arguments,
   using Bits = typename Element<T>::Bits;
   constexpr Bits kExponent = Element<T>::kExponent;
   constexpr unsigned kWidth = kPackBytes / sizeof(T);
+  using Values = Pack<Bits, kWidth>;
   Inspection found = {0, false};
-  PAPILIO_UNROLL
-  for (std::uint64_t index = thread; index < arguments.packs.count; index += threads) {
-    const auto values = static_cast<const Pack<Bits, kWidth>*>(arguments.data)[index];
+  const auto inspect = [&](std::uint64_t index, const Values& values) {
     found.checksum +=
         hashPack(values, arguments.seed, arguments.source, arguments.packs.first + index);
     for (unsigned lane = 0; lane < kWidth; ++lane) {
       found.nonfinite |= (values.v[lane] & kExponent) == kExponent;
     }
-  }
+  };
+  forEachItem<Values>(arguments.data, arguments.packs.count, thread, threads, inspect);
   return found;
 }
 
-template <class T>
-PAPILIO_HOST_DEVICE void narrowPacks(const NarrowArguments& arguments, std::uint64_t thread,
-                                     std::uint64_t threads) {
-  constexpr unsigned kWidth = kPackBytes / sizeof(T);
-  constexpr unsigned kFloats = kPackBytes / sizeof(float);
-  const auto* sums = static_cast<const Pack<float, kFloats>*>(arguments.sums);
-  for (std::uint64_t index = thread; index < arguments.packs; index += threads) {
-    Pack<T, kWidth> result;
-    for (unsigned part = 0; part < kWidth / kFloats; ++part) {
-      const auto values = sums[index * (kWidth / kFloats) + part];
-      for (unsigned lane = 0; lane < kFloats; ++lane) {
-        result.v[part * kFloats + lane] =
-            Element<T>::store(scaled(values.v[lane], arguments.scale));
-      }
-    }
-    static_cast<Pack<T, kWidth>*>(arguments.out)[index] = result;
-  }
-}
-
+// Adds elements with signs that depend on their positions. That is linear, so the projection of a
+// sum equals the sum of its terms' projections, up to rounding.
 struct Projection {
   double sum;
   double magnitude;
+
+  template <class T, unsigned kWidth>
+  PAPILIO_HOST_DEVICE void add(const Pack<T, kWidth>& values, std::uint64_t position) {
+    const std::uint64_t signs = scramble(position);
+    for (unsigned lane = 0; lane < kWidth; ++lane) {
+      const auto bits = bitsAs<std::uint64_t>(static_cast<double>(values.v[lane]));
+      sum += bitsAs<double>(bits ^ (signs >> lane << 63));
+      magnitude += bitsAs<double>(bits << 1 >> 1);
+    }
+  }
 };
 
-// Adds the elements with signs that depend on their positions. That is linear, so the projection of
-// a sum equals the sum of its terms' projections, up to rounding.
 template <class T>
 PAPILIO_HOST_DEVICE Projection projectPacks(const ProjectArguments& arguments, std::uint64_t thread,
                                             std::uint64_t threads) {
-  constexpr unsigned kWidth = kPackBytes / sizeof(T);
+  using Values = Pack<T, kPackBytes / sizeof(T)>;
   Projection found = {0, 0};
-  PAPILIO_UNROLL
-  for (std::uint64_t index = thread; index < arguments.packs.count; index += threads) {
-    const auto values = static_cast<const Pack<T, kWidth>*>(arguments.data)[index];
-    const std::uint64_t signs = scramble(arguments.packs.first + index);
-    for (unsigned lane = 0; lane < kWidth; ++lane) {
-      const auto bits = bitsAs<std::uint64_t>(static_cast<double>(values.v[lane]));
-      found.sum += bitsAs<double>(bits ^ (signs >> lane << 63));
-      found.magnitude += bitsAs<double>(bits << 1 >> 1);
+  const auto project = [&](std::uint64_t index, const Values& values) {
+    found.add(values, arguments.packs.first + index);
+  };
+  forEachItem<Values>(arguments.data, arguments.packs.count, thread, threads, project);
+  return found;
+}
+
+struct Contribution {
+  Projection of_sums;
+  std::uint64_t checksum;
+};
+
+// Projects the sums, scales and rounds them to the output, and hashes that, all in one pass.
+template <class T>
+PAPILIO_HOST_DEVICE Contribution contributePacks(const ContributeArguments& arguments,
+                                                 std::uint64_t thread, std::uint64_t threads) {
+  using Sum = typename Element<T>::Sum;
+  constexpr unsigned kLanes = kPackBytes / sizeof(Sum);
+  constexpr unsigned kParts = sizeof(Sum) / sizeof(T);
+  using Values = Pack<T, kParts * kLanes>;
+  struct Sums {
+    Pack<Sum, kLanes> parts[kParts];
+  };
+  Contribution found = {{0, 0}, 0};
+  const auto contribute = [&](std::uint64_t index, const Sums& sums) {
+    const std::uint64_t position = arguments.packs.first + index;
+    Values values;
+    for (unsigned part = 0; part < kParts; ++part) {
+      found.of_sums.add(sums.parts[part], position * kParts + part);
+      for (unsigned lane = 0; lane < kLanes; ++lane) {
+        const Sum sum = sums.parts[part].v[lane];
+        values.v[part * kLanes + lane] =
+            Element<T>::store(kParts == 1 ? sum : scaled(sum, arguments.scale));
+      }
     }
-  }
+    static_cast<Values*>(arguments.out)[index] = values;
+    const std::uint64_t hash = hashPack(values, arguments.seed, arguments.source, position);
+    found.checksum += index < arguments.used ? hash : 0;
+  };
+  forEachItem<Sums>(arguments.sums, arguments.packs.count, thread, threads, contribute);
   return found;
 }
 

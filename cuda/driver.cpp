@@ -37,6 +37,8 @@ void require(int result, const char* what) {
       std::string(what) + ": " + (text != nullptr ? text : "CUDA error " + std::to_string(result));
   constexpr int kOutOfMemory = 2;
   if (result == kOutOfMemory) throw slices::OutOfMemory(message);
+  constexpr int kDeviceUnavailable = 46;  // another process has it in an exclusive compute mode
+  if (result == kDeviceUnavailable) throw slices::DeviceUnavailable(message);
   throw slices::DeviceError(message);
 }
 

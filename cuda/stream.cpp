@@ -14,10 +14,8 @@ namespace {
 
 using slices::Elements;
 
-// The network is far slower than these threads, and a small grid leaves the GPU to the backward
-// pass.
+// Each thread gets a full turn of its main loop. The largest grid has 2 MiB in flight.
 constexpr std::uint64_t kMostBlocks = 128;
-constexpr std::uint64_t kPacksPerThread = 4;
 
 Packs packsOf(const Elements& elements) {
   const std::uint64_t width = kPackBytes / elementSize(elements.dtype);
@@ -62,8 +60,17 @@ class CudaStream final : public slices::Stream {
     launch(kernels_.average, out, arguments);
   }
 
-  void narrow(const std::byte* sums, double over, const Elements& out) override {
-    launch(kernels_.narrow, out, NarrowArguments{sums, {1.0, over}, packsOf(out).count, out.data});
+  void contribute(const slices::NodeSum& sum, const Elements& out) override {
+    const std::uint64_t used = sum.used / (kPackBytes / elementSize(out.dtype));
+    launch(kernels_.contribute, out,
+           ContributeArguments{sum.data,
+                               {1.0, sum.weight},
+                               packsOf(out),
+                               used,
+                               sum.seed,
+                               sum.source,
+                               out.data,
+                               counters()});
   }
 
   void checksumContribution(const Elements& contribution, std::uint64_t seed,
@@ -77,11 +84,7 @@ class CudaStream final : public slices::Stream {
   }
 
   void projectTerm(const Elements& term) override {
-    launch(kernels_.project, term, ProjectArguments{term.data, packsOf(term), false, counters()});
-  }
-
-  void projectSum(const Elements& sum) override {
-    launch(kernels_.project, sum, ProjectArguments{sum.data, packsOf(sum), true, counters()});
+    launch(kernels_.project, term, ProjectArguments{term.data, packsOf(term), counters()});
   }
 
   Mark mark() override {
@@ -119,7 +122,7 @@ class CudaStream final : public slices::Stream {
   slices::Totals totals() const override {
     const auto& slots = *reinterpret_cast<const Counters*>(fetched_->data);
     slices::Totals totals;
-    for (unsigned slot = 0; slot < kBlockThreads; ++slot) {
+    for (unsigned slot = 0; slot < kCounterSlots; ++slot) {
       totals.balance += slots.balance[slot];
       totals.result += slots.result[slot];
       totals.nonfinite = totals.nonfinite || slots.nonfinite[slot] != 0;
@@ -141,7 +144,7 @@ class CudaStream final : public slices::Stream {
     const std::uint64_t packs = packsOf(elements).count;
     if (packs == 0) return;
     const auto blocks = static_cast<unsigned>(
-        std::clamp<std::uint64_t>(packs / (kPacksPerThread * kBlockThreads), 1, kMostBlocks));
+        std::clamp<std::uint64_t>(packs / (kLoadsInFlight * kBlockThreads), 1, kMostBlocks));
     void* parameter = &arguments;
     require(driver().cuLaunchKernel(kernel.at(elements.dtype), blocks, 1, 1, kBlockThreads, 1, 1, 0,
                                     stream_, &parameter, nullptr),
@@ -173,7 +176,8 @@ Kernels loadKernels(const std::string& image) {
   using enum DType;
   return {find("average", {float16, bfloat16, float32, float64}),
           find("checksum", {float16, bfloat16, float32, float64}),
-          find("narrow", {float16, bfloat16}), find("project", {float32, float64})};
+          find("contribute", {float16, bfloat16, float32, float64}),
+          find("project", {float32, float64})};
 }
 
 std::unique_ptr<slices::Stream> makeStream(const Kernels& kernels, slices::Blocks& blocks) {

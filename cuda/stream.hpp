@@ -13,7 +13,7 @@ namespace papilio::cuda {
 struct Kernels {
   std::map<DType, void*> average;
   std::map<DType, void*> checksum;
-  std::map<DType, void*> narrow;
+  std::map<DType, void*> contribute;
   std::map<DType, void*> project;
 };
 

@@ -178,6 +178,8 @@ def _create(dist_options, pg_options):
     settings = _settings_of(pg_options, native)
     name = dist_options.group_id or "world"
     invited, reconfigures = _member.is_invited(), _torch_compat.reconfigures(dist_options)
+    if not invited:
+        _gpus.before_group(settings.gpu_direct)
     if invited and not dist.is_initialized():
         _interrupts.install()
     node = None

@@ -156,6 +156,7 @@ ALLOWED = {
         "sleep_for(",
     ): "disturbs the order of what is not ordered",
     ("tests/cuda_stand_in/nccl.cpp", "sleep_for("): "an abort takes time",
+    ("tests/cuda_stand_in/machine.cpp", "sleep_for("): "a kernel waits for multiprocessors",
     ("tests/cuda_stand_in/launches.cpp", "sleep_for("): "the kernel of torch.cuda._sleep()",
 }
 

@@ -22,18 +22,20 @@ bool allBallots(const Votes& votes, const ContributorSet& ranks, Predicate holds
   return all;
 }
 
-// A route is as slow as its slowest rank.
+// A route is as slow as its slowest rank. The self-test runs beside the training, so a route that
+// needs more copies must win by a margin that noise does not give it.
 std::optional<GpuRoute> fastestRoute(const Votes& votes, const ContributorSet& members) {
+  constexpr std::array<double, kGpuRoutes> kHandicaps{3.0, 1.5, 1.0};
   std::optional<GpuRoute> fastest;
-  std::uint16_t best = std::numeric_limits<std::uint16_t>::max();
+  double best = std::numeric_limits<double>::infinity();
   for (std::size_t route = 0; route < kGpuRoutes; ++route) {
     std::uint16_t slowest = 0;
     const bool usable = allBallots(votes, members, [&](const HostBallot& ballot) {
       slowest = std::max(slowest, ballot.route_times[route]);
       return ballot.route_times[route] != 0;
     });
-    if (!usable || slowest > best) continue;
-    best = slowest;
+    if (!usable || slowest * kHandicaps[route] > best) continue;
+    best = slowest * kHandicaps[route];
     fastest = static_cast<GpuRoute>(route);
   }
   return fastest;
@@ -66,7 +68,7 @@ std::size_t commonCalls(const Votes& votes, const ContributorSet& members) {
   const auto has_next = [&](const HostBallot& ballot) {
     return ballot.ready > count && ballot.calls[count] == first.calls[count];
   };
-  while (count < kMaxBatch && allBallots(votes, members, has_next)) ++count;
+  while (count < kMaxOpenCalls && allBallots(votes, members, has_next)) ++count;
   return count;
 }
 
@@ -152,6 +154,22 @@ AttemptPlan planAttempt(const Votes& votes, const GpuRules& rules) {
     plan.calls = commonCalls(votes, plan.members());
   }
   return plan;
+}
+
+std::vector<std::size_t> divideIntoBatches(std::span<const std::uint64_t> numels,
+                                           std::size_t most) {
+  std::vector<std::size_t> sizes;
+  std::uint64_t elements = 0;
+  for (const std::uint64_t numel : numels) {
+    elements += numel;
+    if (sizes.empty() || sizes.back() == kMaxBatch || elements > kMostBatchElements) {
+      if (sizes.size() == most) break;
+      sizes.push_back(0);
+      elements = numel;
+    }
+    ++sizes.back();
+  }
+  return sizes;
 }
 
 AttemptVerdict judgeAttempt(const Votes& votes, const AttemptPlan& plan, bool drops_nonfinite) {

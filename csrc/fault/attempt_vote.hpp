@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cstdint>
+#include <span>
 #include <vector>
 
 #include "fault/host_vote.hpp"
@@ -47,7 +48,7 @@ struct AttemptPlan {
   Network network = Network::close;
   std::uint8_t offers = 0;  // the routes to test with `connect`
   GpuRoute route = GpuRoute::tcp;
-  std::size_t calls = 0;  // of the batch; 0 if there is no attempt
+  std::size_t calls = 0;  // that the vote opens; 0 if there is no attempt
 
   ContributorSet members() const;
   double weight() const;
@@ -55,6 +56,13 @@ struct AttemptPlan {
 
 // The vote must be complete.
 AttemptPlan planAttempt(const Votes& votes, const GpuRules& rules);
+
+// Each call needs a copy on the device. Larger tensors overlap their own stripes well enough.
+inline constexpr std::uint64_t kMostBatchElements = 32 << 20;
+
+// Divides consecutive calls with these numbers of elements into batches, and returns the sizes of
+// the first `most`. Omitting the last calls does not change the batches of the others.
+std::vector<std::size_t> divideIntoBatches(std::span<const std::uint64_t> numels, std::size_t most);
 
 struct AttemptVerdict {
   bool accepted = false;

@@ -15,11 +15,14 @@
 namespace papilio::fault {
 
 inline constexpr std::size_t kMaxBatch = 4;
+// One batch runs while the ranks vote on its predecessor.
+inline constexpr std::size_t kOpenBatches = 2;
+inline constexpr std::size_t kMaxOpenCalls = kOpenBatches * kMaxBatch;
 inline constexpr std::size_t kGpuRoutes = 3;
 
 // Names a communicator or a set of connections. It is zero if the rank has none.
 struct Instance {
-  std::uint32_t vote = 0;     // that started it
+  std::uint32_t vote = 0;     // a digest of the vote that started it
   std::uint32_t members = 0;  // a digest
   bool operator==(const Instance&) const = default;
 };
@@ -45,7 +48,7 @@ struct HostBallot {
   std::uint32_t unused = 0;
   Instance communicator{};
   Instance network{};
-  std::array<std::uint32_t, kMaxBatch> calls{};  // digests of the shapes of the ready calls
+  std::array<std::uint16_t, kMaxOpenCalls> calls{};  // digests of the shapes of the ready calls
   // What the kernels have found; see slices::Totals.
   std::uint64_t balance = 0;
   std::uint64_t result = 0;

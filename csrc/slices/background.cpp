@@ -18,7 +18,6 @@ struct Background {
   std::condition_variable ended;
   int threads = 0;
   std::atomic<pid_t> owner{0};  // a forked child has none of the threads
-  std::atomic<bool> finishing{false};
 };
 
 Background& background() {
@@ -48,11 +47,7 @@ void finishBackground(Duration limit) {
   Background& state = background();
   if (state.owner != getpid()) return;
   std::unique_lock lock(state.mutex);
-  state.finishing = true;
   state.ended.wait_for(lock, limit, [&] { return state.threads == 0; });
-  state.finishing = false;
 }
-
-bool isFinishing() { return background().finishing; }
 
 }  // namespace papilio::slices

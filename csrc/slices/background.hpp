@@ -12,7 +12,5 @@ namespace papilio::slices {
 void runInBackground(const char* name, std::function<void()> work);
 // Waits until all have ended, at most for `limit`.
 void finishBackground(Duration limit);
-// Whether finishBackground() is waiting, so that work that takes long should be given up.
-bool isFinishing();
 
 }  // namespace papilio::slices

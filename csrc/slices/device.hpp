@@ -20,8 +20,12 @@ struct DeviceError : std::runtime_error {
 };
 
 // It may pass, and says nothing about the hardware.
-struct OutOfMemory : DeviceError {
+struct DeviceUnavailable : DeviceError {
   using DeviceError::DeviceError;
+};
+
+struct OutOfMemory : DeviceUnavailable {
+  using DeviceUnavailable::DeviceUnavailable;
 };
 
 // Ranges begin and end at multiples of so many elements.
@@ -37,6 +41,15 @@ struct Elements {
 struct Source {
   const std::byte* data;
   float weight;
+};
+
+// One slice of the sum of a node's ranks, in float32, or in float64 for float64.
+struct NodeSum {
+  const std::byte* data;
+  double weight;       // divides it for a type of two bytes
+  std::uint64_t used;  // so many elements are averaged, and the others are padding
+  std::uint64_t seed;
+  std::uint32_t source;  // the index that it will have in an average
 };
 
 // What the kernels of a stream have found.
@@ -60,15 +73,13 @@ class Stream {
   // out = times / over * the weighted sum of the sources, with the bits of the CPU's average.
   virtual void average(std::span<const Source> sources, double times, double over,
                        std::uint64_t seed, const Elements& out) = 0;
-  // Divides float32 sums, and rounds them to a type of two bytes.
-  virtual void narrow(const std::byte* sums, double over, const Elements& out) = 0;
+  // Writes the sum to `out` as a contribution, and adds its checksum and its projection.
+  virtual void contribute(const NodeSum& sum, const Elements& out) = 0;
   // `source` is the index that the contribution will have in an average.
   virtual void checksumContribution(const Elements& contribution, std::uint64_t seed,
                                     std::uint32_t source) = 0;
   virtual void checksumResult(const Elements& result, std::uint64_t seed) = 0;
-  // These two take float32 and float64.
-  virtual void projectTerm(const Elements& term) = 0;
-  virtual void projectSum(const Elements& sum) = 0;
+  virtual void projectTerm(const Elements& term) = 0;  // in float32 or float64
 
   // Marks increase, and begin with 1.
   virtual Mark mark() = 0;

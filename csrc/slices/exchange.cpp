@@ -33,12 +33,7 @@ Exchange::Exchange(const Plan& plan, std::vector<Tensor> tensors, Means means)
   }
 }
 
-void Exchange::release() {
-  const Tensor& tensor = tensors_[released_.size()];
-  means_.outgoing.checksumContribution(tensor.at(plan_.usedSlice(tensor.numel)), tensor.seed,
-                                       static_cast<std::uint32_t>(plan_.node()));
-  released_.push_back(means_.outgoing.mark());
-}
+void Exchange::release() { released_.push_back(means_.outgoing.mark()); }
 
 bool Exchange::advance() {
   bool moved = collect();

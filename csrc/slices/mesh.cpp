@@ -80,13 +80,14 @@ void Mesh::watch(int socket, std::uint32_t events, Rank rank) {
   }
 }
 
-std::map<Rank, Mesh::Bytes> Mesh::swap(const Bytes& message, const Interrupt& interrupt) {
+std::map<Rank, Mesh::Bytes> Mesh::swap(const std::function<Bytes(Rank peer)>& message_for,
+                                       const Interrupt& interrupt) {
   const auto bytesOfSize = [](std::uint32_t& size) {
     return std::as_writable_bytes(std::span(&size, 1));
   };
-  Bytes own = message;
-  auto own_size = static_cast<std::uint32_t>(own.size());
   for (const auto& [rank, sockets] : peers_) {
+    Bytes own = message_for(rank);
+    auto own_size = static_cast<std::uint32_t>(own.size());
     transferAll(rank, sockets[0].get(), true, bytesOfSize(own_size), interrupt);
     transferAll(rank, sockets[0].get(), true, own, interrupt);
   }

@@ -30,9 +30,10 @@ class Mesh final : public NodeBarrier {
   Mesh(const Plan& plan, const OpenSocket& open, const Interrupt& interrupt);
 
   const std::map<Rank, std::array<Descriptor, kChannels>>& peers() const { return peers_; }
-  // Sends a short message to every peer, and blocks until it has theirs. The TCP route must not
-  // exist yet.
-  std::map<Rank, Bytes> swap(const Bytes& message, const Interrupt& interrupt);
+  // Sends each peer a short message, and blocks until it has theirs. The TCP route must not exist
+  // yet.
+  std::map<Rank, Bytes> swap(const std::function<Bytes(Rank peer)>& message_for,
+                             const Interrupt& interrupt);
 
   // Becomes readable when a sibling has written, or a peer has closed a connection.
   int events() const { return events_.get(); }

@@ -6,6 +6,7 @@
 #include <atomic>
 #include <bit>
 #include <condition_variable>
+#include <deque>
 #include <mutex>
 
 #include "slices/background.hpp"
@@ -29,10 +30,11 @@ class Network::Worker {
 
   std::future<Outcome> post(Batch batch) {
     const std::lock_guard lock(mutex_);
-    job_.emplace(std::move(batch), std::promise<Outcome>());
-    auto outcome = job_->second.get_future();
-    if (ended_) job_.reset();  // breaks the promise
-    changed_.notify_one();
+    posted_.emplace_back(std::move(batch), std::promise<Outcome>());
+    auto outcome = posted_.back().second.get_future();
+    if (ended_) posted_.clear();  // breaks the promise
+    has_posted_ = true;
+    is_idle_ ? changed_.notify_one() : wakeup_->signal();
     return outcome;
   }
 
@@ -51,16 +53,10 @@ class Network::Worker {
       started_.set_exception(std::current_exception());
       return end();
     }
-    while (auto job = nextJob()) {
-      try {
-        const Outcome outcome = attempt(job->first);
-        job->first.slab.reset();
-        job->second.set_value(outcome);
-      } catch (const std::exception&) {
-        job->first.slab.reset();
-        job->second.set_exception(std::current_exception());
-        break;
-      }
+    try {
+      while (awaitJob()) drive();
+    } catch (const std::exception&) {
+      giveUp(std::current_exception());
     }
     end();
   }
@@ -68,16 +64,21 @@ class Network::Worker {
  private:
   using Job = std::pair<Batch, std::promise<Outcome>>;
 
-  std::optional<Job> nextJob() {
-    const auto is_wanted = [&] { return job_ || cancelled_; };
+  // Returns false if the network has been cancelled instead.
+  bool awaitJob() {
+    const auto is_wanted = [&] { return !posted_.empty() || cancelled_; };
     const auto idle_since = Clock::now();
-    while (serveIdleRoutes()) {
-      std::unique_lock lock(mutex_);
-      if (changed_.wait_for(lock, pauseAfter(Clock::now() - idle_since + 2ms), is_wanted)) break;
-    }
     std::unique_lock lock(mutex_);
-    changed_.wait(lock, is_wanted);
-    return std::exchange(job_, std::nullopt);
+    is_idle_ = true;
+    while (!is_wanted()) {
+      lock.unlock();
+      const bool must_poll = serveIdleRoutes();
+      lock.lock();
+      if (!must_poll) changed_.wait(lock, is_wanted);
+      changed_.wait_for(lock, pauseAfter(Clock::now() - idle_since + 2ms), is_wanted);
+    }
+    is_idle_ = false;
+    return !posted_.empty();
   }
 
   // UCX can report a send as ended while its last bytes still wait for the next poll. Returns false
@@ -100,13 +101,13 @@ class Network::Worker {
   // UCX and CUDA are closed on the thread that has used them.
   void end() {
     if (mesh_) mesh_->quit();
+    pipeline_.reset();
     routes_ = {};
     mesh_.reset();
-    outgoing_.reset();
-    incoming_.reset();
+    streams_ = {};
     const std::lock_guard lock(mutex_);
     ended_ = true;
-    job_.reset();
+    posted_.clear();
   }
 
   void requireUncancelled() {
@@ -131,13 +132,17 @@ class Network::Worker {
   Tests start() {
     config_.device.attachThread();
     mesh_.emplace(config_.plan, config_.open_socket, whileConnecting());
-    outgoing_ = config_.device.newStream();
-    incoming_ = config_.device.newStream();
+    for (auto& stream : streams_) stream = config_.device.newStream();
+    pipeline_.emplace(
+        Pipeline::Streams{*streams_[0], *streams_[1], {streams_[2].get(), streams_[3].get()}},
+        *mesh_);
     Tests tests;
+    const std::map<Rank, Rail> rails = agreeOnRails();
     for (const GpuRoute route : {GpuRoute::direct, GpuRoute::rdma}) {
-      if ((config_.routes & bitOf(route)) != 0) tests[indexOf(route)] = tryAddressed(route);
+      if ((config_.routes & bitOf(route)) != 0) tests[indexOf(route)] = tryAddressed(route, rails);
     }
-    mesh_->swap({}, whileConnecting());  // a peer may still be waiting for a route that has failed
+    // A peer may still be waiting for a route that has failed.
+    mesh_->swap([](Rank) { return Mesh::Bytes{}; }, whileConnecting());
     constexpr std::uint32_t kFewRanks = 2;  // their slices are large, and cores are left
     routes_[indexOf(GpuRoute::tcp)] = makeTcpRoute(*mesh_, config_.plan.nodeSize() <= kFewRanks);
     tests[indexOf(GpuRoute::tcp)] = test(*routes_[indexOf(GpuRoute::tcp)]);
@@ -150,8 +155,20 @@ class Network::Worker {
     return {true, testRoute(config_.plan, config_.device, route, measures, interrupt), ""};
   }
 
-  Tested tryAddressed(GpuRoute kind) {
-    std::unique_ptr<AddressedRoute> route;
+  std::map<Rank, Rail> agreeOnRails() {
+    const auto own = [&](Rank) { return Mesh::Bytes{std::byte{config_.rail}}; };
+    std::map<Rank, Rail> common;
+    for (const auto& [peer, rail] : mesh_->swap(own, whileConnecting())) {
+      if (rail.size() != sizeof(Rail)) {
+        throw std::runtime_error("rank " + std::to_string(peer.value) + " has named no rail");
+      }
+      common[peer] = commonRail(config_.plan, config_.rail, peer, static_cast<Rail>(rail.front()));
+    }
+    return common;
+  }
+
+  Tested tryAddressed(GpuRoute kind, const std::map<Rank, Rail>& rails) {
+    std::unique_ptr<RailRoutes> route;
     Tested tested;
     const auto noting = [&](const auto& step) {
       try {
@@ -160,15 +177,20 @@ class Network::Worker {
         tested.problem = error.what();
       }
     };
-    noting([&] { route = config_.open_route(kind, mesh_->peers().begin()->second[0].get()); });
-    const auto addresses = mesh_->swap(route ? route->address() : Mesh::Bytes{}, whileConnecting());
+    const auto open = [&, socket = mesh_->peers().begin()->second[0].get()](Rail rail) {
+      return config_.open_route(kind, rail, socket);
+    };
+    noting([&] { route = std::make_unique<RailRoutes>(rails, open); });
+    const auto addresses =
+        mesh_->swap([&](Rank peer) { return route ? route->to(peer).address() : Mesh::Bytes{}; },
+                    whileConnecting());
     if (!route) return tested;
     noting([&] {
       for (const auto& [rank, address] : addresses) {
         if (address.empty()) {
           throw std::runtime_error("rank " + std::to_string(rank.value) + " could not open it");
         }
-        route->connect(rank, address);
+        route->to(rank).connect(rank, address);
       }
       tested = test(*route);
       routes_[indexOf(kind)] = std::move(route);
@@ -176,36 +198,40 @@ class Network::Worker {
     return tested;
   }
 
-  Outcome attempt(const Batch& batch) {
-    const Plan plan(batch.nodes, config_.plan.me());
-    Route& route = *routes_.at(indexOf(batch.route));
-    Attempt attempt(plan, batch.entries, {*outgoing_, *incoming_, route, batch.slab},
-                    *batch.collectives, *mesh_);
-    try {
-      drive(attempt, route);
-    } catch (const std::exception&) {
-      giveUp(attempt);
-      throw;
+  void admitPosted() {
+    if (!has_posted_.exchange(false)) return;
+    const std::lock_guard lock(mutex_);
+    for (auto& [batch, promise] : std::exchange(posted_, {})) {
+      Route& route = *routes_.at(indexOf(batch.route));
+      promises_.push_back(std::move(promise));
+      pipeline_->add({Plan(std::move(batch.nodes), config_.plan.me()), std::move(batch.entries),
+                      route, std::move(batch.slab), *batch.collectives});
     }
-    return {*attempt.totals(), attempt.traffic()};
   }
 
-  void drive(Attempt& attempt, Route& route) {
-    std::uint64_t bytes = route.progress();
-    for (auto moved = Clock::now(); !attempt.totals();) {
+  // Returns when no attempt is left.
+  void drive() {
+    std::uint64_t bytes = 0;
+    auto moved = Clock::now();
+    for (admitPosted(); !pipeline_->empty(); admitPosted()) {
       requireUncancelled();
-      if (attempt.advance()) {
+      if (pipeline_->advance()) {
         moved = Clock::now();
         ++progress_;
+        while (const auto outcome = pipeline_->takeFinished()) {
+          promises_.front().set_value(*outcome);
+          promises_.pop_front();
+        }
         continue;
       }
+      Route& route = pipeline_->route();
       if (const std::uint64_t now = route.progress(); std::exchange(bytes, now) != now) ++progress_;
       const int events = route.arm();
       if (events < 0) continue;
       // Other stripes keep the network busy meanwhile, so these pauses may grow three times as
       // fast.
-      const Duration pause = attempt.waitsForStreams() ? pauseAfter(3 * (Clock::now() - moved))
-                                                       : progressPeriod(config_.patience);
+      const Duration pause = pipeline_->waitsForStreams() ? pauseAfter(3 * (Clock::now() - moved))
+                                                          : progressPeriod(config_.patience);
       const unsigned readable =
           awaitReadable({mesh_->events(), wakeup_->descriptor(), events}, pause);
       if ((readable & 1) != 0) mesh_->receive();
@@ -213,15 +239,20 @@ class Network::Worker {
     }
   }
 
-  void giveUp(Attempt& attempt) {
+  void giveUp(std::exception_ptr error) {
     mesh_->quit();
-    // A healthy sibling answers at once. The others must not wait long for this rank's ballot.
-    const auto deadline = Clock::now() + config_.patience / 8;
-    while (!attempt.windDown() && Clock::now() < deadline) {
-      if (awaitReadable({mesh_->events()}, kLongestSleep) != 0) mesh_->receive();
+    try {
+      // A healthy sibling answers at once. The others must not wait long for this rank's ballot.
+      const auto deadline = Clock::now() + config_.patience / 8;
+      while (!pipeline_->empty() && !pipeline_->windDown() && Clock::now() < deadline) {
+        if (awaitReadable({mesh_->events()}, kLongestSleep) != 0) mesh_->receive();
+      }
+      for (const auto& stream : streams_) drain(*stream);
+    } catch (const std::exception&) {
+      error = std::current_exception();
     }
-    drain(*outgoing_);
-    drain(*incoming_);
+    pipeline_.reset();
+    for (std::promise<Outcome>& promise : promises_) promise.set_exception(error);
   }
 
   static std::size_t indexOf(GpuRoute route) { return static_cast<std::size_t>(route); }
@@ -233,12 +264,15 @@ class Network::Worker {
   // Only the thread uses these.
   std::optional<Mesh> mesh_;
   std::array<std::unique_ptr<Route>, fault::kGpuRoutes> routes_;
-  std::unique_ptr<Stream> outgoing_;
-  std::unique_ptr<Stream> incoming_;
+  std::array<std::unique_ptr<Stream>, 4> streams_;
+  std::optional<Pipeline> pipeline_;
+  std::deque<std::promise<Outcome>> promises_;  // of the attempts in the pipeline
 
   std::mutex mutex_;
   std::condition_variable changed_;
-  std::optional<Job> job_;
+  std::vector<Job> posted_;
+  std::atomic<bool> has_posted_{false};
+  bool is_idle_ = true;
   bool ended_ = false;
   std::atomic<bool> cancelled_{false};
   std::string why_cancelled_;

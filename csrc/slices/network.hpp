@@ -8,8 +8,9 @@
 #include <memory>
 #include <string>
 
-#include "slices/attempt.hpp"
 #include "slices/mesh.hpp"
+#include "slices/pipeline.hpp"
+#include "slices/rails.hpp"
 
 namespace papilio::slices {
 
@@ -20,9 +21,11 @@ class Network {
     Device& device;
     std::uint8_t routes;  // to test; see fault::bitOf()
     Duration patience;
+    Rail rail;  // of this rank's GPU
     Mesh::OpenSocket open_socket;
     // `socket` is connected to a peer. Throws if the route is not available.
-    std::function<std::unique_ptr<AddressedRoute>(fault::GpuRoute route, int socket)> open_route;
+    std::function<std::unique_ptr<AddressedRoute>(fault::GpuRoute route, Rail rail, int socket)>
+        open_route;
   };
   struct Tested {
     bool passed = false;
@@ -37,10 +40,7 @@ class Network {
     Lease slab;
     NodeCollectives* collectives;
   };
-  struct Outcome {
-    Totals totals;
-    Traffic traffic;
-  };
+  using Outcome = Pipeline::Outcome;
 
   explicit Network(Config config);
   ~Network();  // cancels
@@ -49,8 +49,8 @@ class Network {
 
   const Plan& plan() const;
   const std::shared_future<Tests>& started() const { return started_; }
-  // The future holds a DeviceError if the GPU has failed. Once it is ready, no stream of the
-  // network uses the batch's memory any more.
+  // The batch follows those that are under way. The future holds a DeviceError if the GPU has
+  // failed. Once it is ready, no stream of the network uses the batch's memory any more.
   std::future<Outcome> run(Batch batch);
   // Any thread must call the returned function when one of the batch's collectives has ended.
   std::function<void()> waker() const;

@@ -49,8 +49,8 @@ std::uint64_t Plan::alignedSize(std::uint64_t numel) {
   return (numel + kAlignment - 1) / kAlignment * kAlignment;
 }
 
-std::uint64_t Plan::paddedSize(std::uint64_t numel) const {
-  return nodeSize() * partSize(numel, nodeSize());
+std::uint64_t Plan::paddedSize(std::uint64_t numel, std::uint32_t node_size) {
+  return node_size * partSize(numel, node_size);
 }
 
 ElementRange Plan::slice(std::uint64_t numel) const {

@@ -35,7 +35,8 @@ class Plan {
   // The elements that are averaged: the tensor's, and zeros up to the alignment.
   static std::uint64_t alignedSize(std::uint64_t numel);
   // All slices of this node together. They have further zeros, because NCCL needs equal sizes.
-  std::uint64_t paddedSize(std::uint64_t numel) const;
+  static std::uint64_t paddedSize(std::uint64_t numel, std::uint32_t node_size);
+  std::uint64_t paddedSize(std::uint64_t numel) const { return paddedSize(numel, nodeSize()); }
   ElementRange slice(std::uint64_t numel) const;
   // The part of the slice that is averaged. It may be empty.
   ElementRange usedSlice(std::uint64_t numel) const;

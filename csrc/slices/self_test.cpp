@@ -103,26 +103,33 @@ void testAverage(const Workbench& bench, DType dtype) {
       "a checksum in " + type + " is wrong");
 }
 
-void testNarrowing(const Workbench& bench, DType dtype) {
-  constexpr std::uint16_t kTwo = 0x4000;  // in both types
-  constexpr ElementRange kRange{0, 64 * kAlignment};
-  std::fill_n(reinterpret_cast<float*>(bench.host->data), kRange.size(), 6.0F);
-  bench.outgoing->narrow(bench.host->data, 3.0, {dtype, kRange, bench.device->data});
-  bench.copy(bench.host->data, bench.device->data, kRange.size() * sizeof(kTwo));
-  const std::span narrowed(reinterpret_cast<const std::uint16_t*>(bench.host->data), kRange.size());
-  requireThat(std::ranges::count(narrowed, kTwo) == std::ssize(narrowed),
-              "a conversion to " + std::string(name(dtype)) + " is wrong");
-}
+// The sum is its only term, so their projections cancel. The last part of the slice is padding.
+template <class Sum>
+void testContribution(const Workbench& bench, DType dtype) {
+  constexpr ElementRange kSlice{kAlignment, 257 * kAlignment};
+  constexpr ElementRange kUsed{kAlignment, 200 * kAlignment};
+  constexpr std::uint64_t kSeed = 7;
+  const std::string type(name(dtype));
+  const bool narrows = elementSize(dtype) == 2;
+  const DType wide = narrows ? DType::float32 : dtype;
+  std::byte* const sums = bench.host->data;
+  std::byte* const written = sums + kStripeBytes;
+  std::fill_n(reinterpret_cast<Sum*>(sums), kSlice.size(), Sum{6});
+  bench.outgoing->projectTerm({wide, kSlice, sums});
+  bench.outgoing->contribute({sums, 3.0, kUsed.size(), kSeed, 1},
+                             {dtype, kSlice, bench.device->data});
+  bench.copy(written, bench.device->data, kSlice.size() * elementSize(dtype));
+  const Totals fused = bench.totals();
+  bench.outgoing->checksumContribution({dtype, kUsed, written}, kSeed, 1);
 
-template <class T>
-void testProjection(const Workbench& bench, DType dtype) {
-  const Elements ones{dtype, {0, 64 * kAlignment}, bench.host->data};
-  std::fill_n(reinterpret_cast<T*>(ones.data), ones.range.size(), T{1});
-  bench.outgoing->projectTerm(ones);
-  bench.outgoing->projectSum(ones);
-  const Totals totals = bench.totals();
-  requireThat(totals.drift == 0 && totals.magnitude == static_cast<double>(ones.range.size()),
-              "a projection in " + std::string(name(dtype)) + " is wrong");
+  constexpr std::uint16_t kTwo = 0x4000;  // in both types of two bytes
+  const std::span narrowed(reinterpret_cast<const std::uint16_t*>(written), kSlice.size());
+  const bool is_written = narrows ? std::ranges::count(narrowed, kTwo) == std::ssize(narrowed)
+                                  : std::memcmp(written, sums, kSlice.size() * sizeof(Sum)) == 0;
+  requireThat(is_written && fused.balance == bench.totals().balance,
+              "a contribution in " + type + " is wrong");
+  requireThat(fused.drift == 0 && fused.magnitude == 6.0 * kSlice.size(),
+              "a projection in " + type + " is wrong");
 }
 
 // Sums of these are exact. The period is odd, so a misplaced piece has other values.
@@ -130,40 +137,44 @@ float patternAt(std::uint64_t position, std::uint32_t turn) {
   return static_cast<float>((position + 77 * turn) % 1021 + 1);
 }
 
-// Returns its duration.
-Duration averagePattern(const Plan& plan, const Workbench& bench, Route& route,
-                        std::uint64_t stripe_bytes, std::uint64_t slice_bytes, std::uint32_t turn,
-                        const Interrupt& interrupt) {
+// A float32 tensor of which only this rank's slice has memory. Every node has the weight 1, and the
+// result is their sum.
+Tensor tensorWith(const Plan& plan, const Workbench& bench, std::uint64_t slice_bytes) {
   std::uint64_t smallest_node = kMaxRanks;
   for (const fault::Node& node : plan.nodes())
     smallest_node = std::min<std::uint64_t>(smallest_node, node.ranks.count());
   const std::uint64_t numel = smallest_node * slice_bytes / sizeof(float);
-  const ElementRange own = plan.usedSlice(numel);
+  std::byte* origin = reinterpret_cast<std::byte*>(  // NOLINT(performance-no-int-to-ptr)
+      reinterpret_cast<std::uintptr_t>(bench.device->data) -
+      plan.usedSlice(numel).start * sizeof(float));
+  return {DType::float32, numel, static_cast<double>(plan.nodes().size()), 0, origin};
+}
+
+void exchangeOnce(const Plan& plan, const Tensor& tensor, const Exchange::Means& means,
+                  const Interrupt& interrupt) {
+  Exchange exchange(plan, {tensor}, means);
+  exchange.release();
+  for (auto moved = Clock::now(); exchange.finished() == 0;) {
+    interrupt();
+    if (exchange.advance()) {
+      moved = Clock::now();
+    } else if (const int events = means.route.arm(); events >= 0) {
+      awaitReadable({events},
+                    exchange.waitsForDevice() ? pauseAfter(Clock::now() - moved) : kLongestSleep);
+    }
+  }
+}
+
+void averagePattern(const Plan& plan, const Workbench& bench, const Exchange::Means& means,
+                    std::uint64_t slice_bytes, std::uint32_t turn, const Interrupt& interrupt) {
+  const Tensor tensor = tensorWith(plan, bench, slice_bytes);
+  const ElementRange own = plan.usedSlice(tensor.numel);
   const std::span values(reinterpret_cast<float*>(bench.host->data), own.size());
   for (std::size_t index = 0; index < values.size(); ++index) {
     values[index] = patternAt(own.start + index, turn) * static_cast<float>(plan.node() % 7 + 1);
   }
   bench.copy(bench.device->data, bench.host->data, values.size_bytes());
-
-  // Every node has the weight 1, and the result is their sum. Only the slice has memory.
-  const auto nodes = static_cast<double>(plan.nodes().size());
-  std::byte* origin = reinterpret_cast<std::byte*>(  // NOLINT(performance-no-int-to-ptr)
-      reinterpret_cast<std::uintptr_t>(bench.device->data) - own.start * sizeof(float));
-  const auto began = Clock::now();
-  Exchange exchange(plan, {{DType::float32, numel, nodes, turn, origin}},
-                    {*bench.outgoing, *bench.incoming, route, bench.slab, stripe_bytes});
-  exchange.release();
-  for (auto moved = began; exchange.finished() == 0;) {
-    interrupt();
-    if (exchange.advance()) {
-      moved = Clock::now();
-    } else if (const int events = route.arm(); events >= 0) {
-      awaitReadable({events},
-                    exchange.waitsForDevice() ? pauseAfter(Clock::now() - moved) : kLongestSleep);
-    }
-  }
-  const Duration elapsed = Clock::now() - began;
-
+  exchangeOnce(plan, tensor, means, interrupt);
   bench.copy(bench.host->data, bench.device->data, values.size_bytes());
   float factor = 0;
   for (std::size_t node = 0; node < plan.nodes().size(); ++node)
@@ -173,7 +184,22 @@ Duration averagePattern(const Plan& plan, const Workbench& bench, Route& route,
     right &= values[index] == patternAt(own.start + index, turn) * factor;
   }
   requireThat(right, "its self-test gave a wrong average");
-  return elapsed;
+}
+
+// The first exchange brings the ranks into step, and no work of the CPU lies between the others.
+// The program's work on the GPU can still delay any one of them, so the fastest counts.
+Duration timeExchanges(const Plan& plan, const Workbench& bench, const Exchange::Means& means,
+                       const Interrupt& interrupt) {
+  constexpr int kTimedTurns = 4;
+  const Tensor tensor = tensorWith(plan, bench, kTestBytes);
+  exchangeOnce(plan, tensor, means, interrupt);
+  Duration best = Duration::max();
+  for (int turn = 0; turn < kTimedTurns; ++turn) {
+    const auto began = Clock::now();
+    exchangeOnce(plan, tensor, means, interrupt);
+    best = std::min<Duration>(best, Clock::now() - began);
+  }
+  return best;
 }
 
 }  // namespace
@@ -182,33 +208,26 @@ void testKernels(Device& device) {
   const Workbench bench(device);
   using enum DType;
   for (const DType dtype : {float16, bfloat16, float32, float64}) testAverage(bench, dtype);
-  testNarrowing(bench, float16);
-  testNarrowing(bench, bfloat16);
-  testProjection<float>(bench, float32);
-  testProjection<double>(bench, float64);
+  for (const DType dtype : {float16, bfloat16, float32}) testContribution<float>(bench, dtype);
+  testContribution<double>(bench, float64);
 }
 
 Duration testRoute(const Plan& plan, Device& device, Route& route, bool measures,
                    const Interrupt& interrupt) {
   constexpr std::uint64_t kSmallStripe = 128 << 10;
-  constexpr std::uint32_t kTimedTurns = 3;
   fault::Nodes nodes = plan.nodes();
   for (fault::Node& node : nodes) node.weight = 1;
   const Plan unweighted(std::move(nodes), plan.me());
   Workbench bench(device);
   bench.slab = Workbench::leaseOf(device, kSlabBytes, route.place());
-  std::uint32_t turn = 0;
-  for (; turn < 2; ++turn) {
-    averagePattern(unweighted, bench, route, kSmallStripe, (kSlots + 1) * kSmallStripe, turn,
-                   interrupt);
+  Exchange::Means means{*bench.outgoing, *bench.incoming, route, bench.slab, kSmallStripe};
+  for (std::uint32_t turn = 0; turn < 2; ++turn) {
+    averagePattern(unweighted, bench, means, (kSlots + 1) * kSmallStripe, turn, interrupt);
   }
   if (!measures) return {};
-  Duration best = Duration::max();  // the program's work on the GPU can delay any one turn
-  for (const std::uint32_t end = turn + kTimedTurns; turn < end; ++turn) {
-    best = std::min(
-        best, averagePattern(unweighted, bench, route, kStripeBytes, kTestBytes, turn, interrupt));
-  }
-  return best;
+  means.stripe_bytes = kStripeBytes;
+  averagePattern(unweighted, bench, means, kTestBytes, 2, interrupt);
+  return timeExchanges(unweighted, bench, means, interrupt);
 }
 
 void testLoopback(Device& device, AddressedRoute& sender, AddressedRoute& receiver,

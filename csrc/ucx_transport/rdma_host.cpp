@@ -17,6 +17,7 @@ namespace {
 
 // UCX pins its buffers only when a port is first used, which is too late for a clear message.
 constexpr std::size_t kLockedMibPerPort = 128;
+constexpr const char* kPciDevices = "/sys/bus/pci/devices/";
 
 std::set<std::string> namesIn(const std::string& folder) {
   std::set<std::string> out;
@@ -32,10 +33,10 @@ std::string resolvedPlace(const std::string& link) {
   return std::filesystem::canonical(link, missing);
 }
 
-std::string numaNodeOf(const std::string& place) {
-  std::string node;
-  std::ifstream(place + "/numa_node") >> node;
-  return node;
+std::string attributeOf(const std::string& place, const char* name) {
+  std::string value;
+  std::ifstream(place + "/" + name) >> value;
+  return value;
 }
 
 // The folders of a device's place are the bridges above it. The NUMA node decides between devices
@@ -43,7 +44,8 @@ std::string numaNodeOf(const std::string& place) {
 std::pair<std::ptrdiff_t, bool> closeness(const std::filesystem::path& card,
                                           const std::filesystem::path& gpu) {
   const auto parting = std::mismatch(card.begin(), card.end(), gpu.begin(), gpu.end()).first;
-  return {std::distance(card.begin(), parting), numaNodeOf(card) == numaNodeOf(gpu)};
+  return {std::distance(card.begin(), parting),
+          attributeOf(card, "numa_node") == attributeOf(gpu, "numa_node")};
 }
 
 // The kernel applies the same limit and capability as for a card, but allocates no pages.
@@ -71,7 +73,54 @@ void keepChosen(RdmaHost& host, const std::string& list) {
       others, [](const std::string& name) { return name.find(':') != std::string::npos; });
 }
 
+// `list` has NCCL's syntax: prefixes of cards, each with an optional port. A leading "^" selects
+// all others, and then a "=" asks for whole names.
+void keepChosenForNccl(RdmaHost& host, std::string_view list) {
+  const bool negated = list.starts_with('^');
+  list.remove_prefix(negated ? 1 : 0);
+  const bool exact = list.starts_with('=');
+  list.remove_prefix(exact ? 1 : 0);
+  std::vector<std::string> named;
+  std::istringstream items{std::string(list)};
+  for (std::string item; std::getline(items, item, ',');) {
+    if (!item.empty()) named.push_back(item);
+  }
+  std::erase_if(host.ports, [&](const RdmaHost::Port& port) {
+    const std::size_t colon = port.name.rfind(':');
+    const auto names_it = [&](const std::string& item) {
+      const std::string card = item.substr(0, item.find(':'));
+      const std::string number = item.substr(card.size());
+      return (exact ? port.name.substr(0, colon) == card : port.name.starts_with(card)) &&
+             (number.empty() || number == port.name.substr(colon));
+    };
+    return !named.empty() && std::ranges::any_of(named, names_it) == negated;
+  });
+}
+
+std::vector<std::string> nearestPorts(const RdmaHost& host, const std::string& address,
+                                      const std::string& root) {
+  const std::string gpu = resolvedPlace(root + kPciDevices + address);
+  std::map<std::pair<std::ptrdiff_t, bool>, std::vector<std::string>> by_closeness;
+  for (const RdmaHost::Port& port : host.ports) {
+    if (port.state == "ACTIVE") by_closeness[closeness(port.place, gpu)].push_back(port.name);
+  }
+  return by_closeness.rbegin()->second;
+}
+
 }  // namespace
+
+std::vector<std::string> devicesLike(const std::string& address, const std::string& root) {
+  const std::string folder = root + kPciDevices;
+  const auto kindOf = [&](const std::string& device) {
+    return attributeOf(folder + device, "vendor") + " " + attributeOf(folder + device, "class");
+  };
+  const std::set<std::string> devices = namesIn(folder);
+  if (!devices.contains(address)) return {};
+  std::vector<std::string> alike;
+  std::ranges::copy_if(devices, std::back_inserter(alike),
+                       [&, kind = kindOf(address)](auto& other) { return kindOf(other) == kind; });
+  return alike;
+}
 
 std::vector<std::string> RdmaHost::activePorts() const {
   std::vector<std::string> out;
@@ -83,20 +132,23 @@ std::vector<std::string> RdmaHost::activePorts() const {
 
 std::vector<std::string> RdmaHost::portsNear(const std::string& address,
                                              const std::string& root) const {
-  const std::string gpu = resolvedPlace(root + "/sys/bus/pci/devices/" + address);
-  if (gpu.empty()) return activePorts();
-  std::map<std::pair<std::ptrdiff_t, bool>, std::vector<std::string>> by_closeness;
-  for (const Port& port : ports) {
-    if (port.state == "ACTIVE") by_closeness[closeness(port.place, gpu)].push_back(port.name);
-  }
-  return by_closeness.empty() ? activePorts() : by_closeness.rbegin()->second;
+  std::vector<std::string> rivals = devicesLike(address, root);
+  if (rivals.empty() || activePorts().empty()) return activePorts();
+  const std::vector<std::string> nearest = nearestPorts(*this, address, root);
+  // Virtual machines hide the bridges, and UCX would take the same two ports for all these GPUs.
+  std::erase_if(rivals, [&](auto& other) { return nearestPorts(*this, other, root) != nearest; });
+  const std::ptrdiff_t position = std::ranges::find(rivals, address) - rivals.begin();
+  const std::ptrdiff_t first = position * std::ssize(nearest) / std::ssize(rivals);
+  const std::ptrdiff_t next = (position + 1) * std::ssize(nearest) / std::ssize(rivals);
+  return {nearest.begin() + first, nearest.begin() + std::max(next, first + 1)};
 }
 
 std::string RdmaHost::obstacle() const {
   if (ports.empty()) {
-    return std::getenv("PAPILIO_UCX_NET_DEVICES") != nullptr
-               ? "PAPILIO_UCX_NET_DEVICES selects no RDMA port of this host"
-               : "this host has no InfiniBand or RoCE device (/sys/class/infiniband)";
+    for (const std::string variable : {"PAPILIO_UCX_NET_DEVICES", "NCCL_IB_HCA"}) {
+      if (std::getenv(variable.c_str())) return variable + " selects no RDMA port of this host";
+    }
+    return "this host has no InfiniBand or RoCE device (/sys/class/infiniband)";
   }
   const std::size_t active = activePorts().size();
   if (active == 0) {
@@ -123,7 +175,11 @@ RdmaHost inspectRdmaHost(const std::string& root) {
       out.ports.push_back({card + ":" + port, state, resolvedPlace(cards + card + "/device")});
     }
   }
-  if (const char* list = std::getenv("PAPILIO_UCX_NET_DEVICES")) keepChosen(out, list);
+  if (const char* list = std::getenv("PAPILIO_UCX_NET_DEVICES")) {
+    keepChosen(out, list);
+  } else if (const char* for_nccl = std::getenv("NCCL_IB_HCA")) {
+    keepChosenForNccl(out, for_nccl);
+  }
   const std::string devices = root + "/dev/infiniband/";
   out.has_device_files = std::ranges::any_of(namesIn(devices), [&](const std::string& name) {
     return name.starts_with("uverbs") && access((devices + name).c_str(), R_OK | W_OK) == 0;

@@ -3,6 +3,7 @@
 #include <poll.h>
 #include <sys/epoll.h>
 
+#include <algorithm>
 #include <chrono>
 #include <list>
 #include <map>
@@ -20,6 +21,11 @@ namespace {
 using slices::Lease;
 using slices::Transfer;
 
+std::string gpuOnRail(const RendezvousConfig& config) {
+  const std::vector<std::string> gpus = devicesLike(config.gpu);
+  return config.rail < gpus.size() ? gpus[config.rail] : config.gpu;
+}
+
 // A context and the registrations of the slabs. Both live as long as the process, like the slabs.
 class SlabContext {
  public:
@@ -27,15 +33,16 @@ class SlabContext {
     static std::mutex mutex;
     static auto* contexts =
         new std::map<std::tuple<std::string, slices::Place, std::string>, SlabContext>;
-    const std::string network = config.over_tcp ? "tcp " + config.over_tcp->address : "";
+    const std::string network =
+        config.over_tcp ? "tcp " + config.over_tcp->address : gpuOnRail(config);
     const std::lock_guard lock(mutex);
     return contexts->try_emplace({config.gpu, config.place, network}, config).first->second;
   }
 
   explicit SlabContext(const RendezvousConfig& config)
       : type_(config.place == slices::Place::device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST),
-        context_(
-            openRendezvousContext(config.gpu, type_ == UCS_MEMORY_TYPE_CUDA, config.over_tcp)) {
+        context_(openRendezvousContext(gpuOnRail(config), type_ == UCS_MEMORY_TYPE_CUDA,
+                                       config.over_tcp)) {
     ucp_context_attr_t attributes{};
     attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
     check(library.ucp_context_query(get(), &attributes), "querying a context");
@@ -275,6 +282,16 @@ class RendezvousRoute final : public slices::AddressedRoute {
 
 std::unique_ptr<slices::AddressedRoute> makeRendezvousRoute(const RendezvousConfig& config) {
   return std::make_unique<RendezvousRoute>(config);
+}
+
+std::uint8_t railOf(const std::string& gpu) {
+  const std::vector<std::string> gpus = devicesLike(gpu);
+  return static_cast<std::uint8_t>(std::ranges::find(gpus, gpu) - gpus.begin());
+}
+
+bool hasWantedCard() {
+  const RdmaConfig rdma = rdmaOfThisProcess();
+  return rdma.use != RdmaUse::off && !rdma.host.activePorts().empty();
 }
 
 bool userHasChosenInterfaces() { return userHasSetDevices(inspectRdmaHost()); }

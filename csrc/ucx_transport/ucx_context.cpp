@@ -3,7 +3,9 @@
 #include <fcntl.h>
 #include <unistd.h>
 
+#include <cctype>
 #include <chrono>
+#include <cstdlib>
 #include <thread>
 #include <vector>
 
@@ -23,7 +25,7 @@ std::vector<Setting> rdmaSettingsFor(const std::vector<std::string>& chosen) {
   for (const std::string& port : chosen) {
     ports += (ports.empty() ? "" : ",") + port;
   }
-  return {
+  std::vector<Setting> settings{
       {"TLS", "rc"},
       {.name = "NET_DEVICES", .value = ports, .fixed = true},
       {"ZCOPY_THRESH", "inf"},
@@ -35,6 +37,15 @@ std::vector<Setting> rdmaSettingsFor(const std::vector<std::string>& chosen) {
       {"RNDV_SCHEME", "get_zcopy"},
       {"KEEPALIVE_INTERVAL", "inf"},
   };
+  // A cluster's administrators describe its fabric to NCCL. A negative value is NCCL's default.
+  for (const auto& [of_nccl, name] : {std::pair{"NCCL_IB_GID_INDEX", "IB_GID_INDEX"},
+                                      {"NCCL_IB_TC", "IB_TRAFFIC_CLASS"},
+                                      {"NCCL_IB_SL", "IB_SL"}}) {
+    const char* value = std::getenv(of_nccl);
+    if (value == nullptr || std::isdigit(static_cast<unsigned char>(*value)) == 0) continue;
+    settings.push_back({name, value, /*optional=*/true});
+  }
+  return settings;
 }
 
 // Why each: TCP eager is what survives kill -9 without leftovers; segments of one message avoid
@@ -184,7 +195,17 @@ ContextPtr openRendezvousContext(const std::string& gpu, bool device_memory,
     if (setting.name == "RNDV_THRESH") setting.value = "0";
     if (setting.name == "ZCOPY_THRESH") setting.value = "auto";  // the slabs are registered
   }
-  return contextWith(settings, true);
+  if (over_tcp || !device_memory) return contextWith(settings, true);
+  // Otherwise UCX would copy through the host where the card cannot access the GPU.
+  settings.push_back({"IB_GPU_DIRECT_RDMA", "yes", /*optional=*/true});
+  try {
+    return contextWith(settings, true);
+  } catch (const std::runtime_error& error) {
+    throw std::runtime_error(
+        "the card cannot access the GPU; load nvidia_peermem, or use a driver "
+        "with DMA-BUF (" +
+        std::string(error.what()) + ")");
+  }
 }
 
 Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {

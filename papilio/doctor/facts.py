@@ -281,6 +281,8 @@ def _gpus(cuda) -> list:
 
 def _lanes_of_gpus(cuda) -> list:
     """The way of a CUDA tensor to other GPUs here and to other hosts, and why no faster one."""
+    from papilio._backend.runtime._gpus import shared_queue
+
     pairs: dict = {True: [], False: []}
     for one, other in itertools.combinations(range(cuda.device_count()), 2):
         pairs[bool(cuda.can_device_access_peer(one, other))].append(f"{one}-{other}")
@@ -296,6 +298,8 @@ def _lanes_of_gpus(cuda) -> list:
         out.append(
             f"GPUs without peer access: {', '.join(pairs[False])}; NCCL goes through the host"
         )
+    if problem := shared_queue():
+        out.append(problem)
     obstacle = _native.load().obstacle_to_gpu_direct()
     if obstacle:
         out.append(

@@ -26,6 +26,7 @@ MODULES = (
     "dummy",
     "veth",
     "bridge",
+    "sch_tbf",
 )
 
 INIT = """#!/busybox sh

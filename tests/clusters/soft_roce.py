@@ -9,7 +9,7 @@ import sys
 import threading
 
 import pytest
-from cluster import Cluster, Zygote, wait_until
+from cluster import STAND_IN, Cluster, Zygote, wait_until
 from timing import pause
 
 from bench.bed import fork_server
@@ -185,33 +185,61 @@ def test_each_rank_says_why_it_uses_tcp():
             assert why in line and lanes(rank) == [TCP, TCP]
 
 
-def test_gpu_slices_cross_the_fabric_by_pinned_rdma():
-    source = f"""
-x = oracle.tensor(rank, 1, {NUMEL}).cuda()
-dist.all_reduce(x)
-assert torch.equal(x.cpu(), oracle.tensor(0, 1, {NUMEL}) + oracle.tensor(1, 1, {NUMEL}))
-result = papilio.last_report().algorithm
-"""
-    # Soft-RoCE is slower than TCP, so the self-test would not choose it.
-    on_gpu = {"DEVICE_UNDER_TEST": "stand-in", "PAPILIO_GPU_ROUTE": "rdma", "PAPILIO_LOG": "info"}
+def average_on_gpu():
+    import oracle
+    import torch
+    import torch.distributed as dist
 
-    def averages_on_gpus():
-        return ranks.run(source, timeout=120) == ["gpu_butterfly"] * 2
+    import papilio
+
+    tensor = oracle.tensor(dist.get_rank(), 1, NUMEL).cuda()
+    dist.all_reduce(tensor)
+    assert torch.equal(tensor.cpu(), oracle.tensor(0, 1, NUMEL) + oracle.tensor(1, 1, NUMEL))
+    return papilio.last_report().algorithm
+
+
+def await_kernels(ranks):
+    """Returns the line in which rank 0 names its route."""
 
     def has_started():
         pause(5, why="leaves the emulated processor to the compiler")
-        return averages_on_gpus()
+        return ranks.apply(average_on_gpu, timeout=120) == ["gpu_butterfly"] * 2
 
-    def average():
-        assert averages_on_gpus()
+    wait_until(has_started, 400, "the kernels and the connections")
+    (line,) = [line for line in ranks[0].errors if "cross the network" in line]
+    print(line)
+    return line
 
+
+def limit_lan(rate):
+    for port in ("lan0", "lan1"):
+        change = ["replace", "dev", port, "root", "tbf", "rate", rate, "burst", "64k"]
+        arguments = [*change, "latency", "1s"] if rate else ["delete", "dev", port, "root"]
+        subprocess.run(["tc", "qdisc", *arguments], check=True)
+
+
+def test_gpu_slices_choose_pinned_rdma_by_themselves():
+    """The LAN is slower than the fabric, as in a cluster. The cards cannot access a GPU."""
+    on_gpu = {"DEVICE_UNDER_TEST": "stand-in", "LD_PRELOAD": STAND_IN}
+    limit_lan("40mbit")
+    try:
+        with hosts(2, on_gpu, on_gpu, init=False) as ranks:
+            options = f"pg_options=papilio.Options(patience={2 * PATIENCE})"
+            ranks.run(f"dist.init_process_group('papilio', {options})", timeout=400)
+            line = await_kernels(ranks)
+            assert "by pinned RDMA; not by GPU-direct (its trial" in line
+            require_verbs(lambda: ranks.apply(average_on_gpu, timeout=120))
+            for calls in ranks.run("result = papilio.stats()['gpu']['calls']"):
+                assert calls["rdma"] >= 2 and calls["tcp"] == 0, calls
+    finally:
+        limit_lan("")
+
+
+def test_gpu_slices_say_that_a_ucx_without_verbs_keeps_them_on_tcp():
+    on_gpu = {"DEVICE_UNDER_TEST": "stand-in", "RAPIDS_LIBUCX_PREFER_SYSTEM_LIBRARY": "false"}
     with hosts(2, on_gpu, on_gpu) as ranks:
-        wait_until(has_started, 300, "the kernels and the connections")
-        require_verbs(average)
-        for calls in ranks.run("result = papilio.stats()['gpu']['calls']"):
-            assert calls["rdma"] >= 2 and calls["tcp"] == 0, calls
-        (line,) = [line for line in ranks[0].errors if "cross the network" in line]
-        assert "by pinned RDMA" in line and "over UCX's TCP" not in line
+        line = await_kernels(ranks)
+        assert "by pinned TCP" in line and "has no verbs support; install" in line
 
 
 def test_a_rank_is_killed_during_an_all_reduce_and_replaced():

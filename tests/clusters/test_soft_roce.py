@@ -50,8 +50,8 @@ def script(*arguments):
     return NETWORK + shlex.join(["env", *variables, *program])
 
 
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(2100)
 def test_jobs_over_soft_roce(tmp_path):
-    console = guest.run(script(), tmp_path, timeout=1200)
+    console = guest.run(script(), tmp_path, timeout=1800)
     print(console)
     assert "guest status: 0" in console

@@ -41,6 +41,9 @@ class Communicator {
 
   std::atomic<int> error{0};  // an ncclResult_t
   const int device;
+  bool is_blocking = true;
+  std::atomic<int> launching{0};  // calls that another thread has yet to launch
+  std::atomic<int> queued{0};     // kernels that have not ended
   // The real library would have freed the object. This one stays, so that a use can be counted.
   std::atomic<bool> freed{false};
 

@@ -26,6 +26,10 @@ void standInLoadOperators() {
 
 void standInFail(int error) { machine().fail(static_cast<cudaError_t>(error)); }
 
+void standInSetKernelWait(double seconds) {
+  machine().kernel_wait = std::chrono::duration<double>(seconds);
+}
+
 const char* standInStats() {
   thread_local std::string text;
   text = machine().statsAsJson();

@@ -17,6 +17,8 @@ const char* standInStats();
 void standInSetMemory(std::size_t bytes);
 // Each later start of NCCL takes so long, instead of 0.1 s.
 void standInSetNcclStart(double seconds);
+// Each later kernel of Papilio or NCCL waits so long before it runs.
+void standInSetKernelWait(double seconds);
 
 // These return a cudaError_t.
 int standInLaunch(void* stream, int device, std::function<void()>* kernel);

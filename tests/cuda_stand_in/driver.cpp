@@ -6,6 +6,7 @@
 #include <cstdio>
 #include <utility>
 
+#include "faults.hpp"
 #include "memory.hpp"
 
 using stand_in::asResult;
@@ -26,6 +27,7 @@ const char* textOf(CUresult error) {
     case CUDA_SUCCESS: return "no error";
     case CUDA_ERROR_INVALID_VALUE: return "invalid argument";
     case CUDA_ERROR_OUT_OF_MEMORY: return "out of memory";
+    case CUDA_ERROR_DEVICE_UNAVAILABLE: return "the device is busy or unavailable";
     case CUDA_ERROR_INVALID_DEVICE: return "there is no such device";
     case CUDA_ERROR_INVALID_IMAGE: return "the image is neither a cubin nor PTX";
     case CUDA_ERROR_INVALID_CONTEXT: return "this thread has no current context";
@@ -99,6 +101,12 @@ CUresult cuDeviceTotalMem_v2(size_t* out, CUdevice /*device*/) {
 
 CUresult cuDevicePrimaryCtxRetain(CUcontext* out, CUdevice device) {
   if (!deviceExists(device)) return CUDA_ERROR_INVALID_DEVICE;
+  if (stand_in::environmentHas("PAPILIO_GPU_TRIAL", "1")) {
+    if (stand_in::environmentHas("STAND_IN_DIRECT_TRIAL", "full")) return CUDA_ERROR_OUT_OF_MEMORY;
+    if (stand_in::environmentHas("STAND_IN_DIRECT_TRIAL", "exclusive")) {
+      return CUDA_ERROR_DEVICE_UNAVAILABLE;
+    }
+  }
   machine().createContext(device, __func__);
   *out = stand_in::contextOf(device);
   return CUDA_SUCCESS;

@@ -18,7 +18,8 @@ struct Kernel {
   const char* function;  // "average"
   std::size_t element_bytes;
   std::variant<RunGrid<papilio::cuda::AverageArguments>, RunGrid<papilio::cuda::ChecksumArguments>,
-               RunGrid<papilio::cuda::NarrowArguments>, RunGrid<papilio::cuda::ProjectArguments>>
+               RunGrid<papilio::cuda::ContributeArguments>,
+               RunGrid<papilio::cuda::ProjectArguments>>
       run;
 };
 

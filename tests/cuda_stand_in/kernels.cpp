@@ -13,8 +13,8 @@ namespace {
 
 using papilio::cuda::AverageArguments;
 using papilio::cuda::ChecksumArguments;
+using papilio::cuda::ContributeArguments;
 using papilio::cuda::kPackBytes;
-using papilio::cuda::NarrowArguments;
 using papilio::cuda::ProjectArguments;
 
 // Checks the pointers of one launch, and replaces them by those that the CPU can reach.
@@ -50,6 +50,7 @@ class Buffers {
     error_ = error;
   }
 
+  std::size_t elementBytes() const { return kernel_.element_bytes; }
   cudaError_t error() const { return error_; }
 
  private:
@@ -92,10 +93,12 @@ Launch prepare(ChecksumArguments& arguments, Buffers& buffers) {
   return {arguments.packs.count, fault};
 }
 
-Launch prepare(NarrowArguments& arguments, Buffers& buffers) {
-  buffers.translate("sums", arguments.sums, 2 * arguments.packs);
-  buffers.translate("out", arguments.out, arguments.packs);
-  return {arguments.packs, takeFault("narrow")};
+Launch prepare(ContributeArguments& arguments, Buffers& buffers) {
+  const std::uint64_t packs = arguments.packs.count;
+  buffers.translate("sums", arguments.sums, buffers.elementBytes() == 2 ? 2 * packs : packs);
+  buffers.translate("out", arguments.out, packs);
+  buffers.translate(arguments.counters);
+  return {packs, takeFault("contribute")};
 }
 
 Launch prepare(ProjectArguments& arguments, Buffers& buffers) {
@@ -137,7 +140,7 @@ void launchKernel(const Kernel& kernel, const void* arguments, unsigned blocks,
                   CUstream_st& stream) {
   machine().count(std::string("kernels.") + kernel.function);
   const auto step = [&](auto run) { return stepOf(kernel, run, arguments, blocks, stream.device); };
-  machine().push(stream, std::visit(step, kernel.run));
+  machine().pushKernel(stream, std::visit(step, kernel.run));
 }
 
 }  // namespace stand_in

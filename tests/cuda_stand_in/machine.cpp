@@ -8,6 +8,8 @@
 #include <sstream>
 #include <thread>
 
+#include "faults.hpp"
+
 namespace stand_in {
 
 std::vector<int> visibleDevices() {
@@ -44,6 +46,7 @@ Machine::Machine() {
 void Machine::createContext(int device, const char* call) {
   const std::lock_guard lock(mutex_);
   if (contexts_.contains(device)) return;
+  has_one_queue_ = environmentHas("CUDA_DEVICE_MAX_CONNECTIONS", "1");
   std::array<char, 16> thread{};
   pthread_getname_np(pthread_self(), thread.data(), thread.size());
   contexts_[device] = std::string(call) + " on thread " + thread.data();
@@ -98,9 +101,25 @@ std::uint64_t Machine::push(CUstream_st& stream, Step step) {
     used_streams_.push_back(&stream);
     std::thread([this, &stream] { serve(stream); }).detach();
   }
+  // In one queue, work cannot begin before all work that was submitted earlier has begun.
+  CUstream_st& program = default_streams_[stream.device];
+  if (has_one_queue_ && &stream != &program && program.pushed > program.done + 1) {
+    step = [this, &program, position = program.pushed - 1, work = std::move(step)] {
+      await(std::make_shared<Mark>(Mark{&program, position, {}}));
+      work();
+    };
+  }
   stream.steps.push_back(std::move(step));
   stream.more.notify_one();
   return stream.pushed;
+}
+
+void Machine::pushKernel(CUstream_st& stream, Step step) {
+  if (stream.priority == 0) count("kernels_without_priority");
+  push(stream, [wait = kernel_wait.load(), kernel = std::move(step)] {
+    std::this_thread::sleep_for(wait);
+    kernel();
+  });
 }
 
 void Machine::destroy(CUstream_st& stream) {
@@ -185,6 +204,11 @@ cudaError_t Machine::await(const std::shared_ptr<const Mark>& mark) {
 void Machine::count(const std::string& what, std::int64_t by) {
   const std::lock_guard lock(mutex_);
   counts_[what] += by;
+}
+
+void Machine::countAtLeast(const std::string& what, std::int64_t value) {
+  const std::lock_guard lock(mutex_);
+  counts_[what] = std::max(counts_[what], value);
 }
 
 std::string Machine::statsAsJson() {

@@ -84,6 +84,9 @@ class Machine {
   CUstream_st& resolve(cudaStream_t stream, int device = currentDevice());
   // Returns the position of the step in the stream.
   std::uint64_t push(CUstream_st& stream, Step step);
+  // For Papilio's and NCCL's kernels, which first wait so long for free multiprocessors.
+  void pushKernel(CUstream_st& stream, Step step);
+  std::atomic<std::chrono::duration<double>> kernel_wait{};
   // The stream's thread ends after its last step. The object stays, because marks refer to it.
   void destroy(CUstream_st& stream);
   bool isIdle(const CUstream_st& stream);
@@ -96,6 +99,7 @@ class Machine {
   cudaError_t await(const std::shared_ptr<const Mark>& mark);
 
   void count(const std::string& what, std::int64_t by = 1);
+  void countAtLeast(const std::string& what, std::int64_t value);
   std::string statsAsJson();
 
  private:
@@ -110,6 +114,7 @@ class Machine {
   std::vector<CUstream_st*> used_streams_;
   std::map<int, std::string> contexts_;  // the call and the thread that created each
   std::map<std::string, std::int64_t> counts_;
+  bool has_one_queue_ = false;
   std::atomic<cudaError_t> sticky_{cudaSuccess};
 };
 

@@ -1,6 +1,7 @@
 // NCCL's functions.
 #include <unistd.h>
 
+#include <algorithm>
 #include <cstdio>
 #include <cstring>
 #include <filesystem>
@@ -11,6 +12,7 @@
 #include "collectives.hpp"
 #include "communicator.hpp"
 #include "controls.hpp"
+#include "faults.hpp"
 #include "machine.hpp"
 #include "memory.hpp"
 #include "nccl_faults.hpp"
@@ -38,15 +40,58 @@ Result usedAfterAbort(const char* call) {
   return kInvalidUsage;
 }
 
+// The calls of a group are launched at its end, and the receives go last.
+struct Launch {
+  Communicator* communicator;
+  CUstream_st* stream;
+  stand_in::Step kernel;
+  bool receives;
+};
+thread_local int group_depth = 0;
+thread_local std::vector<Launch> grouped;
+
+void launchAll(const std::vector<Launch>& launches) {
+  for (const Launch& launch : launches) {
+    Communicator& communicator = *launch.communicator;
+    machine().admit();
+    machine().countAtLeast("nccl_most_queued", ++communicator.queued);
+    machine().pushKernel(*launch.stream,
+                         [&communicator, kernel = communicator.inLaunchOrder(launch.kernel)] {
+                           kernel();
+                           --communicator.queued;
+                         });
+    --communicator.launching;
+  }
+}
+
+// A communicator that does not block launches from a new thread, after the call has returned.
+Result endGroup() {
+  if (--group_depth > 0) return kSuccess;
+  std::vector<Launch> launches = std::exchange(grouped, {});
+  std::ranges::stable_sort(launches, {}, &Launch::receives);
+  for (const Launch& launch : launches) ++launch.communicator->launching;
+  if (launches.empty() || launches.front().communicator->is_blocking) {
+    launchAll(launches);
+    return kSuccess;
+  }
+  std::thread([launches = std::move(launches)] {
+    pthread_setname_np(pthread_self(), "gpu-stream");
+    launchAll(launches);
+  }).detach();
+  return kInProgress;
+}
+
 // `call` is the name by which a fault selects it.
 Result launch(const char* call, const Output& output, Communicator* communicator,
               cudaStream_t stream, stand_in::Step kernel) {
   if (communicator->freed) return usedAfterAbort("a collective");
   if (machine().enter("a kernel of NCCL") != cudaSuccess) return kSystemError;
   machine().count("nccl_calls");
-  stand_in::Step spoiled = withNextFault(call, output, *communicator, std::move(kernel));
-  machine().push(machine().resolve(stream), communicator->inLaunchOrder(std::move(spoiled)));
-  return kSuccess;
+  ++group_depth;
+  grouped.push_back({communicator, &machine().resolve(stream),
+                     withNextFault(call, output, *communicator, std::move(kernel)),
+                     std::strcmp(call, "receive") == 0});
+  return endGroup();
 }
 
 // In one pass around a ring, each rank sends all parts of the tensor but one.
@@ -54,10 +99,6 @@ void countRing(const Communicator& communicator, std::size_t tensor_bytes, int p
   const auto bytes = static_cast<std::int64_t>(tensor_bytes);
   machine().count("nccl_bytes", passes * bytes * (communicator.size() - 1) / communicator.size());
 }
-
-// In a group, the sends go first.
-thread_local int group_depth = 0;
-thread_local std::vector<std::function<void()>> deferred_receives;
 
 }  // namespace
 
@@ -76,9 +117,9 @@ Result ncclGetUniqueId(UniqueId* id) {
 
 Result ncclCommGetAsyncError(Communicator* communicator, int* out) {
   if (communicator->freed) return usedAfterAbort(__func__);
-  *out = !communicator->hasStarted() ? kInProgress
-         : communicator->sharesGpu() ? kInvalidUsage
-                                     : communicator->error.load();
+  *out = !communicator->hasStarted() || communicator->launching != 0 ? kInProgress
+         : communicator->sharesGpu()                                 ? kInvalidUsage
+                                                                     : communicator->error.load();
   return kSuccess;
 }
 
@@ -95,7 +136,8 @@ Result ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int ran
   machine().count("nccl_communicators");
   const int gpu = stand_in::visibleDevices().at(stand_in::currentDevice());
   *out = new Communicator(id.path, rank, size, gpu, std::chrono::duration<double>(start_seconds));
-  if (config != nullptr && config->blocking == 0) return kInProgress;
+  (*out)->is_blocking = config == nullptr || config->blocking != 0;
+  if (!(*out)->is_blocking) return kInProgress;
   (*out)->awaitStart();
   return (*out)->sharesGpu() ? kInvalidUsage : kSuccess;
 }
@@ -119,6 +161,7 @@ Result ncclCommAbort(Communicator* communicator) {
   machine().count("nccl_aborts");
   communicator->abort();
   std::this_thread::sleep_for(kAbortTime);
+  if (nextAbortHangs()) stand_in::fireFault("hang");
   stand_in::returnMemory(communicator->device, kCommunicatorBytes);
   return kSuccess;
 }
@@ -203,11 +246,7 @@ Result ncclGroupStart() {
   return kSuccess;
 }
 
-Result ncclGroupEnd() {
-  if (--group_depth > 0) return kSuccess;
-  for (const auto& receive : std::exchange(deferred_receives, {})) receive();
-  return kSuccess;
-}
+Result ncclGroupEnd() { return endGroup(); }
 
 Result ncclSend(const std::byte* data, size_t count, Type type, int peer,
                 Communicator* communicator, cudaStream_t stream) {
@@ -219,12 +258,8 @@ Result ncclSend(const std::byte* data, size_t count, Type type, int peer,
 Result ncclRecv(std::byte* data, size_t count, Type type, int peer, Communicator* communicator,
                 cudaStream_t stream) {
   const Output output{reachable(data), count * widthOf(type), type};
-  ncclGroupStart();
-  deferred_receives.emplace_back([=] {
-    launch("receive", output, communicator, stream,
-           [=] { communicator->receive(peer, output.data, output.bytes); });
-  });
-  return ncclGroupEnd();
+  return launch("receive", output, communicator, stream,
+                [=] { communicator->receive(peer, output.data, output.bytes); });
 }
 
 // The real library would take these with a communicator of the stand-in.

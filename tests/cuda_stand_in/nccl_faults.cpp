@@ -67,6 +67,8 @@ void sufferAfterKernel(const std::string& fault, const Output& output, Communica
 
 bool nextStartFails() { return !next_fault.take("start").empty(); }
 
+bool nextAbortHangs() { return !takeFault("abort").empty(); }
+
 Step withNextFault(const char* call, const Output& output, Communicator& communicator,
                    Step kernel) {
   const std::string fault = next_fault.take(call);

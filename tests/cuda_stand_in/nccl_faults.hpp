@@ -20,6 +20,7 @@ struct Output {
 };
 
 bool nextStartFails();
+bool nextAbortHangs();
 // Adds the armed fault to the kernel if it is due at this call.
 Step withNextFault(const char* call, const Output& output, Communicator& communicator, Step kernel);
 

@@ -66,7 +66,7 @@ class OnDevice:
     """For a Cluster of ranks that begin with the text ``_begin``."""
 
     def __enter__(self):
-        self.run(self._begin)
+        self.run(self._begin, timeout=3 * LIMIT)  # the trial of GPU-direct imports torch
         return self
 
     def begin_again(self, rank: int) -> None:

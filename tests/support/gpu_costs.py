@@ -111,7 +111,8 @@ def synchronizations():
 def diloco():
     pinned, pageable = map(max, zip(*_run(DILOCO_ROUNDS), strict=True))
     return [
-        Cost("DiLoCo's pinned copies, bytes per parameter and round", pinned, 8),
+        # Each step also fetches the few bytes that say whether its gradients are finite.
+        Cost("DiLoCo's pinned copies, bytes per parameter and round", pinned, 8.001),
         Cost("DiLoCo's pageable copies, bytes per parameter and round", pageable, 0),
     ]
 

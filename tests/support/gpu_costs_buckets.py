@@ -76,6 +76,9 @@ def baseline_server(checkout):
         "LD_PRELOAD": STAND_IN,
         "PYTHONPATH": f"{REPOSITORY}:{HERE}",
     }
+    # Earlier versions add these from a background thread, which the stand-in forbids.
+    names = ("NCCL_NVLS_ENABLE", "TORCH_NCCL_NAN_CHECK", "TORCH_NCCL_BLOCKING_WAIT")
+    environment |= dict.fromkeys((*names, "TORCH_NCCL_ASYNC_ERROR_HANDLING"), "0")
     return Server(["gpu_costs_baseline", "torch._dynamo", "worker", "stand_in"], environment)
 
 

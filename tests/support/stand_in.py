@@ -41,7 +41,7 @@ def spoil_nccl(fault, skipped=0, only=None):
 
 def spoil_kernel(name, fault, skipped=0):
     """Arms one fault for this kernel. ``skipped`` launches pass before it."""
-    assert name in ("average", "checksum", "checksum_result", "narrow", "project"), name
+    assert name in ("average", "checksum", "checksum_result", "contribute", "project"), name
     assert fault in _STREAM_FAULTS or (name == "average" and fault in ("flip", "wrong")), fault
     _library.standInSpoil(name.encode(), fault.encode(), skipped)
 
@@ -51,6 +51,16 @@ def spoil_copy(direction, fault, skipped=0):
     assert direction in ("to_slab", "from_slab"), direction
     assert fault in (*_STREAM_FAULTS, "flip"), fault
     _library.standInSpoil(direction.encode(), fault.encode(), skipped)
+
+
+def hang_in_next_abort():
+    """NCCL's next abort ends its kernels, but never returns."""
+    _library.standInSpoil(b"abort", b"hang", 0)
+
+
+def set_kernel_wait(seconds):
+    """Each kernel of Papilio or NCCL then waits so long, as it does for free multiprocessors."""
+    _library.standInSetKernelWait(ctypes.c_double(seconds))
 
 
 def set_memory(mebibytes):

@@ -98,8 +98,7 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
   }
   if (runsOnGpus(algorithm)) {
     request.algorithm = selectAllreduce(shape, false, active.topology).algorithm;
-    issue.gpu_call = std::make_shared<GpuCall>(
-        GpuCall{active.averager, shape, active.averager->identify(tensor.device())});
+    issue.gpu_call = GpuAverager::issue(active.averager, tensor, shape);
   }
   return submitter_.submit(std::move(issue), request);
 }

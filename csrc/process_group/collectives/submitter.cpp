@@ -75,8 +75,6 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
   if (issue.gpu_call) {
     issue.gpu_call->op = on_device;
     issue.gpu_call->recorded = first_entry.has_value();
-    std::lock_guard lock(queue_mutex_);
-    averager_ = issue.gpu_call->averager;
   }
   auto watched = issue.watch ? std::optional(context) : std::nullopt;
   const bool recorded = at::hasCallbacks() && !coalescing_.inOneCall();
@@ -253,12 +251,12 @@ void Submitter::shutdown() {
   }
   std::unique_lock lock(queue_mutex_);
   const auto queues = std::exchange(device_queues_, {});
-  const auto averager = std::exchange(averager_, {}).lock();
   lock.unlock();
   for (const auto& queue : queues) {
     if (queue) queue->stop();
   }
-  if (averager) averager->shutdown();
+  const auto active = members_.current();
+  if (active && active->averager) active->averager->shutdown();
 }
 
 }  // namespace papilio::pg

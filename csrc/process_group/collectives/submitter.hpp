@@ -95,7 +95,6 @@ class Submitter {
   mutable std::mutex queue_mutex_;
   // For collectives and for messages. A vote waits for peers, which may first need a message.
   std::array<std::shared_ptr<DeviceQueue>, 2> device_queues_;
-  std::weak_ptr<GpuAverager> averager_;  // the last one used, for shutdown()
 };
 
 }  // namespace papilio::pg

@@ -45,6 +45,7 @@ class Ballots {
   // but they get almost no time.
   Duration remaining() const;
   bool isOverdue() const { return Clock::now() - began_ > terms_.timeout; }
+  bool hasExpired() const { return isOverdue() || group_.aborted(); }
 
  private:
   using Clock = std::chrono::steady_clock;

@@ -1,159 +1,231 @@
 #include "process_group/device/communicator.hpp"
 
 #include <c10/core/StreamGuard.h>
-#include <c10/core/thread_pool.h>
 #include <pthread.h>
 
+#include <algorithm>
 #include <atomic>
+#include <condition_variable>
+#include <deque>
 #include <mutex>
 #include <thread>
 
+#include "process_group/device/host_self_test.hpp"
 #include "process_group/device/streams.hpp"
 #include "process_group/torch_compat.hpp"
 #include "slices/waiting.hpp"
 
 namespace papilio::pg {
 
-struct Communicator::State {
-  static constexpr std::int64_t kLargestSelfTest = 8 << 20;  // elements; DDP's buckets have fewer
-  static constexpr Duration kLongestCall = 500ms;  // a call that takes longer waits for a peer
-
+class Communicator::State {
+ public:
+  using Clock = slices::Clock;
   using Tensors = std::vector<at::Tensor>;
-  using Collective = c10::intrusive_ptr<c10d::Work> (*)(c10d::Backend&, Tensors&);
-  static auto allReduce(c10d::Backend& backend, Tensors& tensors) {
-    return backend.allreduce(tensors);
-  }
-  static auto reduceScatter(c10d::Backend& backend, Tensors& tensors) {
-    return compat::reduceScatterSingle(backend, tensors[0], tensors[1]);
-  }
-  static auto allGather(c10d::Backend& backend, Tensors& tensors) {
-    return compat::allGatherSingle(backend, tensors[0], tensors[1]);
-  }
 
-  explicit State(c10::Device place) : device(place) {}
+  explicit State(Config config) : config_(std::move(config)) {}
 
-  std::shared_future<void> post(std::function<void()> job, OnEnd on_end = {}) {
-    const auto task = std::make_shared<std::packaged_task<void()>>([this, job = std::move(job)] {
-      adoptDevice(device);
-      const c10::StreamGuard guard(inboundStream(device));
-      job();
-    });
-    auto future = task->get_future().share();
-    worker->run([task, on_end = std::move(on_end)] {
-      (*task)();
-      if (on_end) on_end();
-    });
+  c10::Device device() const { return config_.device; }
+  std::future<void> ended() { return ended_.get_future(); }
+
+  // The start is the first call, and has no tensors.
+  std::shared_future<void> post(HostCollective collective, Tensors tensors, OnEnd on_end = {}) {
+    const std::lock_guard lock(mutex_);
+    std::promise<void> promise;
+    auto future = promise.get_future().share();
+    if (error_) {
+      promise.set_exception(error_);
+      return future;
+    }
+    waiters_.push_back({std::move(promise), std::move(on_end)});
+    if (!tensors.empty()) queued_.push_back({collective, std::move(tensors)});
+    has_work_.notify_one();
     return future;
   }
 
-  std::shared_future<void> post(Collective collective, Tensors tensors, OnEnd on_end = {}) {
-    return post(
-        [this, collective, tensors = std::move(tensors)] { await(*launch(collective, tensors)); },
-        std::move(on_end));
-  }
-
-  void connect(const Make& make, const SelfTest& test) {
-    auto made = make();
-    {
-      std::lock_guard lock(mutex);
-      backend = std::move(made);
-    }
-    // NCCL connects each algorithm at its first use, which may take longer than a sum is allowed.
-    for (auto numel = std::min(test.numel, kLargestSelfTest); numel >= 1024; numel /= 8) {
-      selfTest(numel / backend->getSize(), test);
+  void fail(const std::exception_ptr& error) {
+    std::unique_lock lock(mutex_);
+    if (error_) return;
+    error_ = error;
+    closed_ = true;
+    std::deque<Waiter> waiters = std::exchange(waiters_, {});
+    lock.unlock();
+    has_work_.notify_one();
+    needs_watching_.notify_one();
+    for (Waiter& waiter : waiters) {
+      waiter.promise.set_exception(error);
+      if (waiter.on_end) waiter.on_end();
     }
   }
 
-  // Broken peer-to-peer access between GPUs hangs, or gives wrong values without an error.
-  void selfTest(std::int64_t each, const SelfTest& test) {
-    const int size = backend->getSize();
-    const at::Tensor pattern = at::arange(each * size, at::TensorOptions(device).dtype(at::kInt))
-                                   .remainder_(251)
-                                   .to(at::kFloat);
-    const at::Tensor values = pattern + backend->getRank();
-    const auto requireSum = [&, expected = pattern.mul(size).add_(size * (size - 1) / 2)] {
-      if (!values.equal(expected)) throw SelfTestFailed("its self-test gave a wrong sum");
-    };
-    runWatched(test, &allReduce, {values});
-    requireSum();
-    if (!test.slices) return;
-    const at::Tensor own = values.narrow(0, backend->getRank() * each, each);
-    const at::Tensor sum = at::empty_like(own);
-    runWatched(test, &reduceScatter, {sum, pattern.add_(backend->getRank())});
-    values.zero_();
-    own.copy_(sum);
-    runWatched(test, &allGather, {values.view(at::kByte), own.view(at::kByte)});
-    requireSum();
-  }
-
-  // A kernel that hangs can block the CUDA calls of this thread and of the program, so another
-  // thread has to abort it. The launch has no time limit, because it may have to connect.
-  void runWatched(const SelfTest& test, Collective collective, const Tensors& tensors) {
-    std::atomic deadline{slices::Clock::time_point::max()};
-    std::promise<void> finished;
-    auto watcher = std::async(std::launch::async, [&, end = finished.get_future()] {
-      try {
-        while (end.wait_for(kPeerCheckPeriod) != std::future_status::ready && !closed) {
-          if (slices::Clock::now() > deadline.load()) {
-            throw SelfTestFailed(c10::str("a sum of its self-test did not end within ",
-                                          toSeconds(test.limit), " s"));
-          }
-          test.require_peers();
-        }
-      } catch (const std::exception&) {
-        abortOnce();
-        throw;
-      }
-    });
-    std::exception_ptr error;
+  // The whole life of the second thread, which owns the first.
+  void watch() {
+    pthread_setname_np(pthread_self(), "papilio-abort");
+    std::thread worker([this] { work(); });
     try {
-      const auto work = launch(collective, tensors);
-      deadline = slices::Clock::now() + test.limit;
-      await(*work);
+      // Short pauses at first notice a lost rank quickly, and longer ones cost a long call little.
+      for (Duration pause = kPeerCheckPeriod; const auto wait = nextLongWait(pause);) {
+        const Duration waited = Clock::now() - wait->since;
+        const Duration left = config_.supervise(waited, wait->phase);
+        pause = std::clamp(std::min(2 * waited, left), kPeerCheckPeriod, kLongestPause);
+      }
     } catch (const std::exception&) {
-      error = std::current_exception();
+      fail(std::current_exception());
     }
-    finished.set_value();
-    watcher.get();
-    if (error) std::rethrow_exception(error);
+    abortOnce();  // releases a worker that is blocked in the backend
+    worker.join();
+    abortOnce();  // the worker may have been creating the backend
+    finalize();
+    backend_.reset();
+    if (stuck_) new std::deque<Call>(launched_);  // the device may still write to their tensors
+    launched_.clear();
+    queued_.clear();
+    ended_.set_value();
+  }
+
+ private:
+  static constexpr Duration kLongestCall = 500ms;  // a call that takes longer waits for a peer
+  static constexpr Duration kLongestPause = 250ms;
+
+  struct Call {
+    HostCollective collective;
+    Tensors tensors;
+    c10::intrusive_ptr<c10d::Work> work{};
+  };
+  struct Waiter {
+    std::promise<void> promise;
+    OnEnd on_end;
+  };
+  // For the first unfinished call.
+  struct Wait {
+    Clock::time_point since;
+    Phase phase;
+  };
+
+  // Returns nothing once the communicator is closed.
+  std::optional<Wait> nextLongWait(Duration pause) {
+    std::unique_lock lock(mutex_);
+    do {
+      watcher_sleeps_ = true;
+      needs_watching_.wait(lock, [&] { return closed_ || wait_; });
+      watcher_sleeps_ = false;
+      if (needs_watching_.wait_for(lock, std::exchange(pause, kPeerCheckPeriod),
+                                   [&] { return closed_.load(); })) {
+        return std::nullopt;
+      }
+    } while (!wait_ || Clock::now() - wait_->since < kPeerCheckPeriod);
+    return wait_;
+  }
+
+  void setWait(const std::optional<Wait>& wait) {
+    const std::lock_guard lock(mutex_);
+    wait_ = wait;
+    if (watcher_sleeps_) needs_watching_.notify_one();
+  }
+
+  void work() {
+    pthread_setname_np(pthread_self(), "papilio-nccl");
+    try {
+      adoptDevice(config_.device);
+      const c10::StreamGuard guard(inboundStream(config_.device));
+      connect();
+      completeFirst();
+      while (!closed_) serve();
+    } catch (const std::exception&) {
+      fail(std::current_exception());
+    }
+  }
+
+  void connect() {
+    auto made = config_.make();
+    {
+      const std::lock_guard lock(creating_);
+      backend_ = std::move(made);
+    }
+    Phase launching = Phase::first_launch;
+    const auto run = [&](HostCollective collective, Tensors tensors) {
+      setWait(Wait{Clock::now(), std::exchange(launching, Phase::test_launch)});
+      launch({collective, std::move(tensors)});
+      const auto began = Clock::now();
+      setWait(Wait{began, Phase::test_call});
+      while (!retireFirst()) std::this_thread::sleep_for(slices::pauseAfter(Clock::now() - began));
+      setWait(std::nullopt);
+    };
+    const HostSelfTest test{config_.device, backend_->getRank(), backend_->getSize(),
+                            config_.numel,  config_.slices,      run};
+    if (!test.givesRightSums()) throw SelfTestFailed("its self-test gave a wrong sum", true);
+  }
+
+  // Launches a queued call, completes the first launched one, or waits for either.
+  void serve() {
+    std::unique_lock lock(mutex_);
+    const auto has_news = [&] { return closed_ || !queued_.empty(); };
+    if (launched_.empty()) has_work_.wait(lock, has_news);
+    if (closed_) return;
+    std::optional<Call> next;
+    if (!queued_.empty()) {
+      next = std::move(queued_.front());
+      queued_.pop_front();
+    }
+    lock.unlock();
+    if (launched_.empty()) setWait(Wait{Clock::now(), Phase::call});
+    if (next) launch(std::move(*next));
+    if (retireFirst()) {
+      setWait(launched_.empty() ? std::nullopt : std::optional(Wait{Clock::now(), Phase::call}));
+      return completeFirst();
+    }
+    lock.lock();
+    has_work_.wait_for(lock, slices::pauseAfter(Clock::now() - wait_->since), has_news);
+  }
+
+  void completeFirst() {
+    std::unique_lock lock(mutex_);
+    if (closed_) return;
+    Waiter waiter = std::move(waiters_.front());
+    waiters_.pop_front();
+    lock.unlock();
+    waiter.promise.set_value();
+    if (waiter.on_end) waiter.on_end();
   }
 
   // NCCL frees a communicator in its abort, and forbids any other call from then on. That includes
   // Work::wait(), which aborts the communicator itself when it finds an error.
-  template <class Call>
-  auto whileOpen(Call call) {
-    const std::lock_guard lock(calling);
-    TORCH_CHECK(!closed, "the communicator was closed");
-    return call();
+  std::unique_lock<std::timed_mutex> whileOpen() {
+    std::unique_lock lock(calling_);
+    TORCH_CHECK(!closed_, "the communicator was closed");
+    return lock;
   }
 
-  c10::intrusive_ptr<c10d::Work> launch(Collective collective, const Tensors& tensors) {
-    return whileOpen([&] {
-      in_use = tensors;
-      return collective(*backend, in_use);
-    });
-  }
-
-  void await(c10d::Work& work) {
-    const auto began = slices::Clock::now();
-    while (!whileOpen([&] { return work.isCompleted(); })) {
-      std::this_thread::sleep_for(slices::pauseAfter(slices::Clock::now() - began));
+  void launch(Call given) {
+    const auto open = whileOpen();
+    auto& [collective, tensors, work] = launched_.emplace_back(std::move(given));
+    if (collective == HostCollective::all_reduce) {
+      work = backend_->allreduce(tensors);
+    } else if (collective == HostCollective::reduce_scatter) {
+      work = compat::reduceScatterSingle(*backend_, tensors[0], tensors[1]);
+    } else {
+      work = compat::allGatherSingle(*backend_, tensors[0], tensors[1]);
     }
-    whileOpen([&] { work.wait(); });  // throws its error, or orders the current stream after it
-    in_use.clear();
+  }
+
+  // Returns whether the first launched call has ended, and then releases its tensors.
+  bool retireFirst() {
+    const auto open = whileOpen();
+    if (!launched_.front().work->isCompleted()) return false;
+    launched_.front().work->wait();  // throws its error, or orders the current stream after it
+    launched_.pop_front();
+    return true;
   }
 
   void abortOnce() {
-    closed = true;
-    std::lock_guard lock(mutex);
-    if (!backend || std::exchange(aborted, true)) return;
+    const std::lock_guard lock(creating_);
+    if (!backend_ || std::exchange(aborted_, true)) return;
     // Only the abort can end a call that is blocked, so it does not wait for such a call.
-    const std::unique_lock idle(calling, kLongestCall);
+    const std::unique_lock idle(calling_, kLongestCall);
     try {
-      adoptDevice(device);
-      backend->abort();
+      adoptDevice(config_.device);
+      backend_->abort();
     } catch (const std::exception& error) {
-      stuck = true;
+      stuck_ = true;
       TORCH_WARN("papilio: host_backend could not be shut down: ", error.what());
     }
   }
@@ -161,63 +233,61 @@ struct Communicator::State {
   // torch warns of an aborted backend that is not shut down, and at more length if that finds an
   // unfinished sum.
   void finalize() {
-    if (!backend || stuck || !in_use.empty()) return;
+    if (!backend_ || stuck_ || !launched_.empty()) return;
     try {
-      backend->shutdown();
+      backend_->shutdown();
     } catch (const std::exception& error) {
       TORCH_WARN("papilio: host_backend could not be shut down: ", error.what());
     }
   }
 
-  void end() {
-    abortOnce();  // releases a worker that is blocked in the backend
-    worker.reset();
-    abortOnce();  // the worker may have been creating the backend
-    finalize();
-    backend.reset();
-    if (stuck) new std::vector<at::Tensor>(in_use);  // the device may still write to it
-    in_use.clear();
-    ended.set_value();
-  }
+  const Config config_;
+  std::promise<void> ended_;
 
-  const c10::Device device;
-  std::atomic<bool> closed{false};
-  std::timed_mutex calling;  // held during each call of the worker
-  std::mutex mutex;          // orders the creation of the backend and its abort
-  c10::intrusive_ptr<c10d::Backend> backend;
-  bool aborted = false;
-  bool stuck = false;              // the abort failed
-  std::vector<at::Tensor> in_use;  // an unfinished sum writes here until the abort
-  std::promise<void> ended;
-  std::optional<c10::ThreadPool> worker;
+  std::mutex mutex_;  // guards these
+  std::condition_variable has_work_;
+  std::condition_variable needs_watching_;
+  std::deque<Waiter> waiters_;
+  std::deque<Call> queued_;
+  std::optional<Wait> wait_;
+  bool watcher_sleeps_ = false;
+  std::exception_ptr error_;
+  std::atomic<bool> closed_{false};
+
+  std::timed_mutex calling_;  // held during each call of the worker
+  std::mutex creating_;       // orders the creation of the backend and its abort
+  c10::intrusive_ptr<c10d::Backend> backend_;
+  std::deque<Call> launched_;  // an unfinished call writes to its tensors until the abort
+  bool aborted_ = false;
+  bool stuck_ = false;  // the abort failed
 };
 
-Communicator::Communicator(Make make, c10::Device device, const SelfTest& test)
-    : state_(std::make_unique<State>(device)), ended_(state_->ended.get_future()) {
-  state_->worker.emplace(1, -1, [] { pthread_setname_np(pthread_self(), "papilio-nccl"); });
-  started_ = state_->post(
-      [state = state_.get(), make = std::move(make), test] { state->connect(make, test); });
+Communicator::Communicator(Config config)
+    : state_(std::make_shared<State>(std::move(config))),
+      started_(state_->post({}, {})),
+      ended_(state_->ended()) {
+  std::thread([state = state_] { state->watch(); }).detach();
 }
 
-Communicator::~Communicator() {
-  state_->closed = true;
-  std::thread([state = std::move(state_)] { state->end(); }).detach();
+void Communicator::close() {
+  state_->fail(std::make_exception_ptr(std::runtime_error("the communicator was closed")));
 }
 
-c10::Device Communicator::device() const { return state_->device; }
+c10::Device Communicator::device() const { return state_->device(); }
 
 std::shared_future<void> Communicator::sum(at::Tensor values) {
-  return state_->post(&State::allReduce, {std::move(values)});
+  return state_->post(HostCollective::all_reduce, {std::move(values)});
 }
 
 std::shared_future<void> Communicator::reduceScatter(at::Tensor slice, at::Tensor values,
                                                      OnEnd on_end) {
-  return state_->post(&State::reduceScatter, {std::move(slice), std::move(values)},
+  return state_->post(HostCollective::reduce_scatter, {std::move(slice), std::move(values)},
                       std::move(on_end));
 }
 
 std::shared_future<void> Communicator::allGather(at::Tensor whole, at::Tensor slice, OnEnd on_end) {
-  return state_->post(&State::allGather, {std::move(whole), std::move(slice)}, std::move(on_end));
+  return state_->post(HostCollective::all_gather, {std::move(whole), std::move(slice)},
+                      std::move(on_end));
 }
 
 }  // namespace papilio::pg

@@ -1,5 +1,6 @@
-// One instance of the host backend. Any call into NCCL can hang when a peer dies, so all calls run
-// on background threads, and no method blocks.
+// One instance of the host backend. Any call into NCCL can hang when a peer dies, and a kernel that
+// hangs can block the CUDA calls of all threads. One thread therefore makes the calls, a second one
+// aborts them, and no method blocks. Thread-safe.
 #pragma once
 
 #include <ATen/ATen.h>
@@ -14,47 +15,50 @@
 
 namespace papilio::pg {
 
-// A sum of the self-test was wrong or did not end. Other errors of a start, such as a lack of
-// memory, say nothing about the hardware.
+// Other errors of a start, such as a lack of memory, say nothing about the hardware.
 struct SelfTestFailed : std::runtime_error {
-  using std::runtime_error::runtime_error;
+  SelfTestFailed(const std::string& what, bool wrong) : runtime_error(what), is_wrong(wrong) {}
+  bool is_wrong;  // a sum was wrong; otherwise it did not end
 };
 
 inline constexpr Duration kPeerCheckPeriod = 20ms;
 
 class Communicator {
  public:
-  // Runs with the communicator's device as the current one. May take the GIL, block and throw.
-  using Make = std::function<c10::intrusive_ptr<c10d::Backend>()>;
-
-  struct SelfTest {
-    std::int64_t numel;  // of the largest call
-    bool slices;         // it includes reduce-scatters and all-gathers
-    Duration limit;      // for each call
-    // Throws if a rank is gone. A background thread calls it while a call waits.
-    std::function<void()> require_peers;
+  // A launch of the self-test may have to connect an algorithm, and the first one starts NCCL.
+  enum class Phase : std::uint8_t { first_launch, test_launch, test_call, call };
+  struct Config {
+    // Runs with the communicator's device as the current one. May take the GIL, block and throw.
+    std::function<c10::intrusive_ptr<c10d::Backend>()> make;
+    c10::Device device;
+    std::int64_t numel;  // of the self-test's largest call
+    bool slices;         // the self-test includes reduce-scatters and all-gathers
+    // Runs now and then while a call waits, and returns how much longer it may wait. If it throws,
+    // all open calls fail with that error.
+    std::function<Duration(Duration waited, Phase phase)> supervise;
   };
 
   // Starts to connect, and then to test.
-  Communicator(Make make, c10::Device device, const SelfTest& test);
-  ~Communicator();  // aborts the backend
+  explicit Communicator(Config config);
+  ~Communicator() { close(); }
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;
 
   c10::Device device() const;
   const std::shared_future<void>& started() const { return started_; }
-  // These run one after the other, and after the work in the device's inbound stream. `on_end` runs
-  // when the future is ready.
+  // These are queued on the device in order, after the work in its inbound stream. `on_end` runs
+  // when the future is ready. The tensors of a call that fails may be written until ended().
   using OnEnd = std::function<void()>;
   std::shared_future<void> sum(at::Tensor values);
   std::shared_future<void> reduceScatter(at::Tensor slice, at::Tensor values, OnEnd on_end);
   std::shared_future<void> allGather(at::Tensor whole, at::Tensor slice, OnEnd on_end);
-  // Becomes ready when the backend has ended, after this object's destruction.
+  // Fails all open and later calls, and aborts the backend. So does the failure of any call.
+  void close();
   const std::shared_future<void>& ended() const { return ended_; }
 
  private:
-  struct State;
-  std::unique_ptr<State> state_;
+  class State;
+  std::shared_ptr<State> state_;
   std::shared_future<void> started_;
   std::shared_future<void> ended_;
 };

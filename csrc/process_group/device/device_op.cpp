@@ -4,7 +4,10 @@
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
+#include <thread>
+
 #include "process_group/device/streams.hpp"
+#include "slices/waiting.hpp"
 
 namespace papilio::pg {
 
@@ -55,7 +58,9 @@ void DeviceOp::awaitEnqueued(const char* what) const {
   guard(what, [&] {
     c10::Event end(device().type());
     end.record(inboundStream(device()));
-    awaitEvent(end, [] { return false; });
+    for (const auto began = slices::Clock::now(); !end.query();) {
+      std::this_thread::sleep_for(slices::pauseAfter(slices::Clock::now() - began));
+    }
   });
 }
 

@@ -1,11 +1,14 @@
 #include "process_group/device/gpu_averager.hpp"
 
+#include <c10/util/ScopeExit.h>
+
 #include <algorithm>
 #include <atomic>
+#include <numeric>
 #include <ranges>
 
+#include "core/hash.hpp"
 #include "process_group/device/device_queue.hpp"
-#include "process_group/device/gpu_batch.hpp"
 #include "process_group/device/gpu_hooks.hpp"
 #include "process_group/device/pending_writes.hpp"
 #include "process_group/device/relayed_average.hpp"
@@ -14,8 +17,19 @@ namespace papilio::pg {
 
 namespace {
 
-// Each call needs a copy on the device. Larger tensors overlap their own stripes well enough.
-constexpr std::uint64_t kMostBatchElements = 32 << 20;
+std::vector<std::size_t> batchSizes(std::span<const std::shared_ptr<GpuCall>> calls,
+                                    std::size_t most) {
+  std::vector<std::uint64_t> numels;
+  for (const auto& call : calls) numels.push_back(call->shape.numel);
+  return fault::divideIntoBatches(numels, most);
+}
+
+GpuBuffers::Layout layoutOf(const fault::Nodes& nodes, Rank me) {
+  for (const fault::Node& node : nodes) {
+    if (nodes.size() > 1 && node.ranks.contains(me)) return node.ranks.count();
+  }
+  return GpuBuffers::kWithinHost;
+}
 
 Algorithm algorithmOf(const fault::AttemptPlan& plan) {
   if (plan.nodes.size() > 1 && plan.route == fault::GpuRoute::direct) return Algorithm::gpu_direct;
@@ -35,14 +49,41 @@ fault::Report reportOf(fault::Report vote, const RoundShape& shape,
 
 }  // namespace
 
-GpuAverager::GpuAverager(Config config)
+GpuAverager::GpuAverager(Config config, const GpuAverager* previous)
     : config_(std::move(config)),
       me_(config_.host.me),
       local_(config_.rules.hosts.with(me_)),
       only_host_(local_.count() + config_.rules.hosts.absent.count() == size()),
-      host_(config_.host),
+      host_(previous != nullptr ? previous->host_ : std::make_shared<HostLink>()),
       network_(config_.network),
-      live_(ContributorSet::firstN(size()) - config_.rules.hosts.absent) {}
+      live_(ContributorSet::firstN(size()) - config_.rules.hosts.absent),
+      layout_(!config_.uses_nccl ? 1
+              : only_host_       ? GpuBuffers::kWithinHost
+                                 : local_.count()) {}
+
+std::shared_ptr<GpuCall> GpuAverager::issue(const std::shared_ptr<GpuAverager>& averager,
+                                            const at::Tensor& tensor, const RoundShape& shape) {
+  auto call =
+      std::make_shared<GpuCall>(GpuCall{averager, shape, averager->identify(tensor.device())});
+  if (!tensor.is_cpu()) call->memory = averager->reserveMemory(tensor, *call);
+  return call;
+}
+
+// If the next vote shows other nodes than the last one, this call may have to be staged.
+std::shared_ptr<CallMemory> GpuAverager::reserveMemory(const at::Tensor& tensor,
+                                                       const GpuCall& call) {
+  if (!wants_memory_ || (relays(call) && call.gpu == 0)) return nullptr;
+  const std::int64_t bytes =
+      GpuBuffers::bytesFor(tensor, relays(call) ? GpuBuffers::kRelayed : layout_.load());
+  auto memory = buffers_.reserve(tensor, bytes);
+  static std::atomic<bool> said{false};
+  if (memory || said.exchange(true)) return memory;
+  config_.host.warn(c10::str(
+      tensor.device(), " has no room for a copy of ", (bytes >> 20) + 1,
+      " MiB, so such all-reduces go through host memory, which is slower; free some GPU memory, or "
+      "lower DDP's bucket_cap_mb"));
+  return nullptr;
+}
 
 std::uint32_t GpuAverager::identify(c10::Device device) const {
   if (!config_.uses_nccl || !device.is_cuda() || local_.count() < 2) return 0;
@@ -57,26 +98,37 @@ bool GpuAverager::skipsVote() {
 }
 
 std::optional<engine::Completion> GpuAverager::run(const Turn& turn) {
-  GpuCall& call = *turn.call;
-  if (call.ended) return call.ended;
-  if (opened_) return runBatch(turn, *std::exchange(opened_, std::nullopt));
+  const auto released = c10::make_scope_exit([&] {
+    turn.call->memory.reset();
+    if (batches_.empty()) reservation_ = {};
+  });
+  if (turn.call->ended) return turn.call->ended;
+  try {
+    return average(turn);
+  } catch (const std::exception&) {
+    discardBatches(turn.ballots, true);
+    throw;
+  }
+}
+
+std::optional<engine::Completion> GpuAverager::average(const Turn& turn) {
+  if (!batches_.empty()) return closeBatch(turn);
   if (skipsVote()) return std::nullopt;
+  const GpuCall& call = *turn.call;
+  host_->enter(config_.host, turn.group);
   if (relays(call)) return runRelayed(turn);
 
-  Opened opened;
   fault::HostBallot ballot = describe(call);
-  if (call.op && !std::exchange(stages_next_, false)) {
-    offer(turn, candidates(turn), 0, ballot, opened.reservation);
-  }
+  if (call.op && !std::exchange(stages_next_, false)) offer(turn, ballot);
   const fault::GpuRules rules = rulesFor(call);
   if (const auto votes = open(turn, ballot)) {
-    opened.plan = fault::planAttempt(*votes, rules);
-    opened.vote = turn.ballots.last().seq;
-    if (rules.kernels) network_.follow(opened.plan, opened.vote, turn.group);
+    const fault::AttemptPlan plan = fault::planAttempt(*votes, rules);
+    layout_ = layoutOf(plan.nodes, me_);
+    if (rules.kernels) network_.follow(plan, turn.ballots.last().seq, turn.group);
+    openBatches(turn, plan);
   }
-  if (opened.plan.calls != 0) return runBatch(turn, std::move(opened));
-  opened.reservation = {};
-  call.buffers.reset();
+  if (!batches_.empty()) return closeBatch(turn);
+  reservation_ = {};
   if (*worth_ && call.op) turn.ballots.exchange({});
   return std::nullopt;
 }
@@ -91,10 +143,10 @@ bool GpuAverager::relays(const GpuCall& call) const {
   return !only_host_ && !rulesFor(call).kernels;
 }
 
-// The head of the queue, and the calls right behind it that could share its batch or open the next.
+// The head of the queue, and the calls right behind it that could be in an open batch or the next.
 GpuCalls GpuAverager::candidates(const Turn& turn) const {
   GpuCalls calls{turn.call};
-  for (auto& next : turn.queue.following(2 * fault::kMaxBatch - 1)) {
+  for (auto& next : turn.queue.following(fault::kMaxOpenCalls + fault::kMaxBatch - 1)) {
     const bool matches = next->averager.get() == this && next->op && next->gpu == turn.call->gpu &&
                          next->op->device() == turn.call->op->device() &&
                          next->shape.codec == turn.call->shape.codec;
@@ -110,7 +162,7 @@ fault::HostBallot GpuAverager::describe(const GpuCall& call) {
   ballot.lacks_kernels = lacks_kernels_;
   if (!call.op) return ballot;
   ballot.on_device = 1;
-  host_.describe(ballot, call.op->device());
+  host_->describe(ballot, call.op->device());
   if (rulesFor(call).kernels) network_.describe(ballot, call.op->device());
   return ballot;
 }
@@ -121,36 +173,43 @@ bool GpuAverager::isHindered(const Turn& turn) {
   return std::ranges::any_of(bans, [&](const auto& ban) { return live_.contains(ban.entry.rank); });
 }
 
-// Enters the calls from `first` on that this rank can begin now, and reserves what they need.
-void GpuAverager::offer(const Turn& turn, const GpuCalls& calls, std::size_t first,
-                        fault::HostBallot& ballot, Reservation& reservation) {
-  const slices::Network* network = network_.network();
-  const slices::Plan* plan = network != nullptr ? &network->plan() : nullptr;
-  if (first == calls.size() || (plan == nullptr && network_.exists())) return;
-  const bool needs_nccl = plan == nullptr || plan->nodeSize() > 1;
-  if (needs_nccl && (ballot.has_nccl == 0 || ballot.gpu == 0 || !reservation.nccl.take())) return;
+std::size_t GpuAverager::openCalls() const {
+  std::size_t count = 0;
+  for (const GpuBatch& batch : batches_) count += batch.calls().size();
+  return count;
+}
+
+// Enters the calls that this rank can begin after the vote, and reserves what they need. If there
+// are open batches, that vote closes the first.
+void GpuAverager::offer(const Turn& turn, fault::HostBallot& ballot) {
+  const GpuCalls calls = candidates(turn);
+  const std::size_t first = openCalls();
+  if (first == calls.size() || (network_.network() == nullptr && network_.exists())) return;
+  const GpuBuffers::Layout layout = network_.layout();
+  if (layout != 1 && (ballot.has_nccl == 0 || ballot.gpu == 0 || !reservation_.nccl.take())) return;
   if (isHindered(turn)) return;
+  const std::size_t closed = batches_.empty() ? 0 : batches_.front().calls().size();
+  const std::size_t room = fault::kOpenBatches - (first == closed ? 0 : batches_.size() - 1);
+  const std::vector<std::size_t> sizes = batchSizes(std::span(calls).subspan(first), room);
   const auto is_ready = [&](std::size_t index) {
-    DeviceOp& op = *calls[index]->op;
-    if (calls[index]->recorded) return false;
+    const GpuCall& call = *calls[index];
+    if (call.recorded || !call.hasMemoryFor(layout)) return false;
     if (index == 0) return true;
-    const auto feeds_it = [&](const auto& earlier) { return writesTo(*earlier->op, op); };
-    return op.hasInputs() && !turn.writes.affect(op) &&
-           std::ranges::none_of(std::span(calls).first(index), feeds_it);
+    const auto earlier = std::span(calls).first(index);
+    const auto feeds_it = [&](const auto& other) { return writesTo(*other->op, *call.op); };
+    const auto has_its_memory = [&](const auto& other) {
+      return other->memory->sharesBufferWith(*call.memory);
+    };
+    return call.op->hasInputs() && !turn.writes.affect(*call.op) &&
+           std::ranges::none_of(earlier, feeds_it) &&
+           std::ranges::none_of(earlier.subspan(closed), has_its_memory);
   };
-  turn.call->op->enqueue("the allocation of a collective's buffers", [&] {
-    if (plan != nullptr) network_.reserve(ballot, reservation.slabs);
-    std::uint64_t elements = 0;
-    for (std::size_t index = first; index < std::min(calls.size(), first + fault::kMaxBatch);
-         ++index) {
-      GpuCall& call = *calls[index];
-      elements += call.shape.numel;
-      if ((index > first && elements > kMostBatchElements) || !is_ready(index)) break;
-      if (!call.buffers || !call.buffers->suits(plan)) {
-        call.buffers = GpuBuffers::allocate(call.op->staged().onDevice(), plan);
-      }
-      if (!call.buffers) break;
-      ballot.calls[ballot.ready++] = static_cast<std::uint32_t>(schemaOf(call.shape, {}, {}).value);
+  turn.call->op->guard("the preparation of a collective", [&] {
+    if (layout != GpuBuffers::kWithinHost) network_.reserve(ballot, reservation_.slabs);
+    const std::size_t end = std::accumulate(sizes.begin(), sizes.end(), first);
+    for (std::size_t index = first; index < end && is_ready(index); ++index) {
+      ballot.calls[ballot.ready++] =
+          static_cast<std::uint16_t>(schemaOf(calls[index]->shape, {}, {}).value);
     }
   });
 }
@@ -168,8 +227,9 @@ std::optional<fault::Votes> GpuAverager::open(const Turn& turn, const fault::Hos
     updateLive(votes, turn.ballots.group());
   }
   schedule_.onVote(*worth_);
+  if (fault::isComplete(votes)) wants_memory_ = *worth_;  // CPU tensors say nothing about that
   if (!fault::isComplete(votes) || !fault::votersOf(votes).contains(me_)) return std::nullopt;
-  host_.follow(fault::planHostSum(votes, local_), turn.ballots.last().seq, *call.op, turn.group);
+  host_->follow(fault::planHostSum(votes, local_), turn.ballots.last().seq, *call.op);
   return votes;
 }
 
@@ -180,7 +240,7 @@ std::optional<engine::Completion> GpuAverager::runRelayed(const Turn& turn) {
   std::optional<RelayedAverage> average;
   if (call.op) {
     average.emplace(RelayedAverage::Terms{me_, config_.rules.hosts, config_.options}, turn.ballots,
-                    host_, *call.op);
+                    *host_, call);
     ballot.ready = ballot.has_nccl != 0 && ballot.gpu != 0 && !call.recorded && nccl.take() &&
                    !isHindered(turn) && average->prepare();
   }
@@ -191,24 +251,34 @@ std::optional<engine::Completion> GpuAverager::runRelayed(const Turn& turn) {
   return average->run(plan, turn.request);
 }
 
-std::optional<engine::Completion> GpuAverager::runBatch(const Turn& turn, Opened opened) {
-  const fault::AttemptPlan& plan = opened.plan;
-  Ballots& ballots = turn.ballots;
-  GpuCalls calls = candidates(turn);
-  calls.resize(plan.calls);
+// The last vote has opened the plan's calls.
+void GpuAverager::openBatches(const Turn& turn, const fault::AttemptPlan& plan) {
+  if (plan.calls == 0) return;
   if (plan.nodes.size() > 1) network_.onChosen(plan.route);
-  GpuBatch batch(calls,
-                 {plan, config_.options, size(), opened.vote,
-                  NetworkLink::slabFor(plan.route, opened.reservation.slabs)},
-                 ballots, host_, network_);
-  const Time began = steadyNow();
-  fault::HostBallot ballot = describe(*turn.call);
-  ballot.confirms = batch.run(ballot);
-  // Only an ordinary round finds out which rank is slow.
-  stages_next_ = steadyNow() - began > config_.options.patience;
-  if (ballot.confirms != 0 && !stages_next_) {
-    offer(turn, candidates(turn), calls.size(), ballot, opened.reservation);
+  const GpuCalls calls = candidates(turn);
+  auto opened = std::span(calls).subspan(openCalls(), plan.calls);
+  for (const std::size_t count : batchSizes(opened, fault::kOpenBatches)) {
+    const std::uint64_t seed = hashCombine(turn.ballots.last().seq.value, opened.size());
+    batches_.emplace_back(GpuCalls(opened.begin(), opened.first(count).end()),
+                          GpuBatch::Terms{plan, config_.options, size(), seed,
+                                          NetworkLink::slabFor(plan.route, reservation_.slabs)},
+                          *host_, network_);
+    opened = opened.subspan(count);
   }
+}
+
+std::optional<engine::Completion> GpuAverager::closeBatch(const Turn& turn) {
+  Ballots& ballots = turn.ballots;
+  const Time began = steadyNow();
+  for (GpuBatch& open : batches_) open.start(ballots);
+  GpuBatch& batch = batches_.front();
+  const GpuCalls& calls = batch.calls();
+  const fault::AttemptPlan& plan = batch.plan();
+  fault::HostBallot ballot = describe(*turn.call);
+  ballot.confirms = batch.finish(ballot, ballots);
+  // Only an ordinary round finds out which rank is slow.
+  stages_next_ = stages_next_ || steadyNow() - began > config_.options.patience;
+  if (ballot.confirms != 0 && !stages_next_) offer(turn, ballot);
 
   fault::AttemptVerdict verdict;
   const bool drops_nonfinite = config_.options.nonfinite == fault::NonFinite::drop;
@@ -225,8 +295,10 @@ std::optional<engine::Completion> GpuAverager::runBatch(const Turn& turn, Opened
   if (ballot.confirms != 0) ballots.abortIfUnsure();
   if (!votes.empty()) updateLive(votes, ballots.group());
   if (!verdict.accepted) {
-    for (const auto& call : calls) call->buffers.reset();
-    onRejected(plan, verdict);
+    const fault::GpuRoute route = plan.route;
+    // If all ranks are well, the next batch soon ends, and the connections then need no restart.
+    discardBatches(ballots, !fault::allConfirm(votes, plan.members()));
+    onRejected(route, verdict);
     return std::nullopt;
   }
   batch.deliver();
@@ -234,21 +306,22 @@ std::optional<engine::Completion> GpuAverager::runBatch(const Turn& turn, Opened
     call->ended = ballots.last();
     call->ended->report = reportOf(ballots.last().report, call->shape, plan);
   }
-  if (fault::isComplete(votes)) {
-    fault::AttemptPlan next = fault::planAttempt(votes, rulesFor(*turn.call));
-    if (next.calls != 0) {
-      opened_ = {std::move(next), ballots.last().seq, std::move(opened.reservation)};
-    }
-  }
+  if (fault::isComplete(votes)) openBatches(turn, fault::planAttempt(votes, rulesFor(*turn.call)));
+  batches_.pop_front();
   return turn.call->ended;
 }
 
-void GpuAverager::onRejected(const fault::AttemptPlan& plan, const fault::AttemptVerdict& verdict) {
+void GpuAverager::discardBatches(const Ballots& ballots, bool cancels) {
+  for (GpuBatch& batch : batches_) batch.discard(ballots, cancels);
+  batches_.clear();
+}
+
+void GpuAverager::onRejected(fault::GpuRoute route, const fault::AttemptVerdict& verdict) {
   ++gpuCounters().repeated;
   if (verdict.route_is_corrupt || !verdict.nccl_is_corrupt.empty()) ++gpuCounters().corrupt;
-  if (verdict.route_is_corrupt) network_.onCorrupt(plan.route);
+  if (verdict.route_is_corrupt) network_.onCorrupt(route);
   if (verdict.nccl_is_corrupt.contains(me_))
-    host_.fail("a checksum has shown a wrong result", false);
+    host_->fail("a checksum has shown a wrong result", false);
 }
 
 // Asking the engine is worthwhile only when the voters have changed.
@@ -266,9 +339,8 @@ void GpuAverager::sayIfShared(const fault::Votes& votes) const {
 }
 
 void GpuAverager::shutdown() {
-  opened_.reset();
   network_.close();
-  host_.shutdown();
+  host_->shutdown();
 }
 
 }  // namespace papilio::pg

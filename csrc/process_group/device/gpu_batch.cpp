@@ -1,5 +1,7 @@
 #include "process_group/device/gpu_batch.hpp"
 
+#include <algorithm>
+
 #include "core/hash.hpp"
 #include "core/kinds.hpp"
 #include "slices/waiting.hpp"
@@ -12,72 +14,98 @@ constexpr Duration kSupervisionPeriod = 20ms;
 
 }  // namespace
 
-bool GpuBatch::run(fault::HostBallot& ballot) {
+void GpuBatch::start(const Ballots& ballots) {
+  if (!buffers_.empty()) return;
+  const GpuBuffers::Layout layout = network_.layout();
+  for (const auto& call : calls_) {
+    TORCH_CHECK(call->memory->awaitTurn([&] { return ballots.hasExpired(); }),
+                "the result of an earlier all-reduce has not reached its tensor in time");
+    buffers_.emplace_back(call->memory, call->op->staged().onDevice(), layout);
+  }
   op().enqueue("the copy of a collective's input", [&] {
-    for (const auto& call : calls_) call->buffers->fill(terms_.options.weight);
+    for (GpuBuffers& buffers : buffers_) buffers.fill(terms_.options.weight);
   });
-  return terms_.plan.nodes.size() == 1 ? sumWithinHost(ballot) : averageBetweenNodes(ballot);
+  if (!isWithinHost()) return startBetweenNodes();
+  host_calls_.emplace(host_.communicator());
+  for (const GpuBuffers& buffers : buffers_) host_calls_->sum(buffers.values());
 }
 
-bool GpuBatch::sumWithinHost(fault::HostBallot& ballot) {
-  HostCalls sums(host_.communicator());
-  for (const auto& call : calls_) sums.sum(call->buffers->values());
-  if (!host_.await(sums, ballots_.group())) return false;
-  if (terms_.options.nonfinite != fault::NonFinite::drop) return true;
-  op().enqueue("the scan of a sum", [&] {
-    try {
-      for (const auto& call : calls_) {
-        ballot.nonfinite |= !at::isfinite(call->buffers->values()).all().item<bool>();
-      }
-    } catch (const c10::OutOfMemoryError&) {
-      ballot.nonfinite = 1;  // a staged round needs no device memory to tell
-    }
-  });
-  return true;
-}
-
-bool GpuBatch::averageBetweenNodes(fault::HostBallot& ballot) {
+void GpuBatch::startBetweenNodes() {
   slices::Network& network = *network_.network();
   const slices::Plan& plan = network.plan();
-  const bool alone = plan.nodeSize() == 1;
-  if (alone) op().awaitEnqueued("the copy of a collective's input");
-  HostCalls collectives(alone ? nullptr : host_.communicator(), network.waker());
-  slices::Network::Batch batch{
-      terms_.plan.nodes, {}, terms_.plan.route, std::move(terms_.slab), &collectives};
+  std::vector<slices::BatchEntry> entries;
+  std::vector<HostCalls::Slices> slices;
   for (const auto& call : calls_) {
     const RoundShape& shape = call->shape;
-    const GpuBuffers& buffers = *call->buffers;
-    const std::uint64_t seed = hashCombine(
-        schemaOf(shape, {}, {}).value, terms_.vote.value * fault::kMaxBatch + batch.entries.size());
-    batch.entries.push_back(buffers.entry(shape.dtype, timesMean(shape, terms_.size), seed));
+    const GpuBuffers& buffers = buffers_[entries.size()];
+    const std::uint64_t seed =
+        hashCombine(schemaOf(shape, {}, {}).value, hashCombine(terms_.seed, entries.size()));
+    entries.push_back(buffers.entry(shape.dtype, timesMean(shape, terms_.size), seed));
     const ElementRange slice = plan.slice(shape.numel);
     const auto offsetOf = [&](std::uint64_t element) {
       return static_cast<std::int64_t>(element * elementSize(shape.dtype));
     };
     const at::Tensor whole = buffers.gathered();
-    collectives.scatter(buffers.values(), buffers.sum(), whole,
-                        whole.slice(0, offsetOf(slice.start), offsetOf(slice.stop)));
+    slices.push_back({buffers.values(), buffers.second(), whole,
+                      whole.slice(0, offsetOf(slice.start), offsetOf(slice.stop))});
   }
+  op().awaitEnqueued("the copy of a collective's input");
+  host_calls_.emplace(plan.nodeSize() == 1 ? nullptr : host_.communicator(), std::move(slices),
+                      network.waker());
+  outcome_ = network.run({terms_.plan.nodes, std::move(entries), terms_.plan.route,
+                          std::move(terms_.slab), &*host_calls_});
+}
 
-  auto future = network.run(std::move(batch));
-  const std::string why_cancelled = supervise(future, collectives);
+bool GpuBatch::finish(fault::HostBallot& ballot, const Ballots& ballots) {
+  const bool has_results = isWithinHost() || finishBetweenNodes(ballot, ballots);
+  if (!awaitHostCalls(ballots) || !has_results) return false;
+  if (!isWithinHost()) return true;
+  // The opening vote had only short digests. Between nodes, the checksums cover the shapes.
+  for (const auto& call : calls_) {
+    ballot.result = hashCombine(ballot.result, schemaOf(call->shape, {}, {}).value);
+  }
+  if (terms_.options.nonfinite != fault::NonFinite::drop) return true;
+  op().enqueue("the scan of a sum",
+               [&] { ballot.nonfinite = !std::ranges::all_of(buffers_, &GpuBuffers::isFinite); });
+  return true;
+}
+
+void GpuBatch::discard(const Ballots& ballots, bool cancels) {
+  if (!host_calls_) return;
+  if (outcome_.valid()) {
+    if (cancels && network_.network()) network_.network()->cancel("an earlier call has failed");
+    fault::HostBallot unused;
+    finishBetweenNodes(unused, ballots);
+  }
+  awaitHostCalls(ballots);
+}
+
+bool GpuBatch::awaitHostCalls(const Ballots& ballots) {
+  const bool have_ended = host_.await(*host_calls_, ballots.group());
+  host_calls_.reset();
+  if (have_ended) return true;
+  for (const GpuBuffers& buffers : buffers_) buffers.memory().spoil();
+  op().awaitEnqueued("the copy of a collective's input");
+  return false;
+}
+
+bool GpuBatch::finishBetweenNodes(fault::HostBallot& ballot, const Ballots& ballots) {
+  slices::Network* network = network_.network();  // the failure of an earlier batch has closed it
+  const std::string why_cancelled = network != nullptr ? supervise(*network, ballots) : "";
   std::optional<slices::Network::Outcome> outcome;
   std::string why_failed;
   op().guard("the average between the hosts", [&] {
-    while (future.wait_for(kSupervisionPeriod) != std::future_status::ready) {
-      host_.check(collectives, ballots_.group());
-    }
     try {
-      outcome = future.get();
+      outcome = outcome_.get();
     } catch (const slices::DeviceError&) {
       throw;
     } catch (const std::exception& error) {
       why_failed = error.what();
     }
   });
+  if (network == nullptr) return false;
   if (!outcome || !why_cancelled.empty()) {
     network_.fail(why_cancelled.empty() ? why_failed : why_cancelled, false);
-    host_.await(collectives, ballots_.group());
     return false;
   }
   ballot.balance = outcome->totals.balance;
@@ -92,9 +120,7 @@ bool GpuBatch::averageBetweenNodes(fault::HostBallot& ballot) {
 }
 
 // It counts periods, so the time in which the whole process was stopped does not count.
-std::string GpuBatch::supervise(const std::future<slices::Network::Outcome>& outcome,
-                                HostCalls& calls) {
-  slices::Network& network = *network_.network();
+std::string GpuBatch::supervise(slices::Network& network, const Ballots& ballots) {
   // The attempt must end before ranks that wait in the next vote consider this one late.
   const Duration limit = terms_.options.patience / 2;
   std::uint64_t progress = network.progress();
@@ -103,31 +129,30 @@ std::string GpuBatch::supervise(const std::future<slices::Network::Outcome>& out
   // Short periods at first notice a lost rank quickly, and longer ones cost a long attempt little.
   const Duration longest = slices::progressPeriod(terms_.options.patience);
   for (Duration period = std::min(kSupervisionPeriod, longest);
-       why.empty() && outcome.wait_for(period) != std::future_status::ready;
+       why.empty() && outcome_.wait_for(period) != std::future_status::ready;
        period = std::min(2 * period, longest)) {
     const std::uint64_t before = std::exchange(progress, network.progress());
     stalled = progress == before ? stalled + period : Duration{};
-    if (!host_.check(calls, ballots_.group())) why = "NCCL has failed";
+    if (!host_.check(*host_calls_, ballots.group())) why = "NCCL has failed";
     if (stalled > limit)
       why = "nothing has moved for half of patience (" + papilio::milliseconds(limit) + ")";
-    if (ballots_.isOverdue()) why = "the call has timed out";
-    if (ballots_.group().aborted()) why = "the group has ended";
+    if (ballots.isOverdue()) why = "the call has timed out";
+    if (ballots.group().aborted()) why = "the group has ended";
   }
   if (!why.empty()) network.cancel(why);
   return why;
 }
 
 void GpuBatch::deliver() {
-  for (const auto& call : calls_) {
-    call->op->deliver([buffers = std::move(*call->buffers),
-                       times = timesMean(call->shape, terms_.size),
-                       over = terms_.plan.weight()] { return buffers.result(times, over); });
-    call->buffers.reset();
+  for (std::size_t index = 0; index < calls_.size(); ++index) {
+    GpuCall& call = *calls_[index];
+    call.op->deliver([buffers = std::move(buffers_[index]),
+                      times = timesMean(call.shape, terms_.size),
+                      over = terms_.plan.weight()] { return buffers.result(times, over); });
   }
   GpuCounters& counters = gpuCounters();
-  const bool within_host = terms_.plan.nodes.size() == 1;
-  (within_host ? counters.calls_within_host
-               : counters.calls[static_cast<std::size_t>(terms_.plan.route)]) += calls_.size();
+  (isWithinHost() ? counters.calls_within_host
+                  : counters.calls[static_cast<std::size_t>(terms_.plan.route)]) += calls_.size();
   ++counters.batches;
   if (calls_.size() > counters.largest_batch) counters.largest_batch = calls_.size();
 }

@@ -1,6 +1,5 @@
-// Runs one attempt on the device thread, between its two votes. That thread makes no CUDA call
-// while NCCL runs, because a kernel that waits for a dead peer can block such calls until it is
-// aborted.
+// One attempt, from the vote that opens it to the vote that closes it. Only the device thread uses
+// it. The network and the communicator do its work meanwhile.
 #pragma once
 
 #include "process_group/device/ballots.hpp"
@@ -13,38 +12,45 @@ namespace papilio::pg {
 class GpuBatch {
  public:
   struct Terms {
-    const fault::AttemptPlan& plan;
+    fault::AttemptPlan plan;
     const fault::GroupOptions& options;
     std::uint32_t size;  // of the group
-    Seq vote;            // that has opened it
+    std::uint64_t seed;  // all ranks have the same, and no two batches do
     slices::Lease slab;
   };
 
-  // Every call has its buffers.
-  GpuBatch(GpuCalls calls, Terms terms, Ballots& ballots, HostLink& host, NetworkLink& network)
-      : calls_(std::move(calls)),
-        terms_(std::move(terms)),
-        ballots_(ballots),
-        host_(host),
-        network_(network) {}
+  // Every call has its memory.
+  GpuBatch(GpuCalls calls, Terms terms, HostLink& host, NetworkLink& network)
+      : calls_(std::move(calls)), terms_(std::move(terms)), host_(host), network_(network) {}
 
+  const GpuCalls& calls() const { return calls_; }
+  const fault::AttemptPlan& plan() const { return terms_.plan; }
+
+  // Does nothing the second time. The earlier calls that had its memory must have ended.
+  void start(const Ballots& ballots);
   // Returns whether this rank has all results, and enters what the kernels have found.
-  bool run(fault::HostBallot& ballot);
+  bool finish(fault::HostBallot& ballot, const Ballots& ballots);
+  // An earlier batch has failed. Returns when no thread uses this one any more.
+  void discard(const Ballots& ballots, bool cancels);
   // The vote has accepted the results.
   void deliver();
 
  private:
-  bool sumWithinHost(fault::HostBallot& ballot);
-  bool averageBetweenNodes(fault::HostBallot& ballot);
+  void startBetweenNodes();
+  bool finishBetweenNodes(fault::HostBallot& ballot, const Ballots& ballots);
   // Returns why it has cancelled the attempt, or an empty string if that has ended by itself.
-  std::string supervise(const std::future<slices::Network::Outcome>& outcome, HostCalls& calls);
+  std::string supervise(slices::Network& network, const Ballots& ballots);
+  bool awaitHostCalls(const Ballots& ballots);
+  bool isWithinHost() const { return terms_.plan.nodes.size() == 1; }
   DeviceOp& op() const { return *calls_.front()->op; }
 
   const GpuCalls calls_;
   Terms terms_;
-  Ballots& ballots_;
   HostLink& host_;
   NetworkLink& network_;
+  std::vector<GpuBuffers> buffers_;
+  std::optional<HostCalls> host_calls_;  // from the start until the end of its work
+  std::future<slices::Network::Outcome> outcome_;
 };
 
 }  // namespace papilio::pg

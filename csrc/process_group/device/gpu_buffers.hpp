@@ -1,44 +1,46 @@
-// The device memory of one call in an attempt. The attempt works on this copy, so the program's
-// tensor is intact if it fails. All methods enqueue their work in the current stream.
+// The layout of one call's device memory. An attempt works on this copy, so the program's tensor is
+// intact if it fails. All methods enqueue their work in the current stream.
 #pragma once
 
 #include <ATen/ATen.h>
 
-#include <optional>
-
+#include "process_group/device/call_memory.hpp"
 #include "slices/attempt.hpp"
 
 namespace papilio::pg {
 
 class GpuBuffers {
  public:
-  // Without a plan, the buffers are for an all-reduce within a single node. Returns nothing if the
-  // device has no memory for them.
-  static std::optional<GpuBuffers> allocate(const at::Tensor& input, const slices::Plan* plan);
-  bool suits(const slices::Plan* plan) const { return node_size_ == sizeOf(plan); }
+  // The size of the node, if slices cross the network.
+  using Layout = std::uint32_t;
+  static constexpr Layout kWithinHost = 0;  // NCCL all-reduces the copy
+  static constexpr Layout kRelayed = ~0U;   // the same, with room to convert the sum for a round
 
+  static std::int64_t bytesFor(const at::Tensor& input, Layout layout);
+  GpuBuffers(std::shared_ptr<CallMemory> memory, const at::Tensor& input, Layout layout);
+
+  CallMemory& memory() const { return *memory_; }
   // NCCL adds weighted copies, whereas the kernel applies the weight of a single rank itself.
   void fill(float weight);
   const at::Tensor& values() const { return values_; }  // flat
-  const at::Tensor& sum() const { return sum_; }        // the output of the reduce-scatter
+  // The output of the reduce-scatter, or the room for a conversion.
+  const at::Tensor& second() const { return second_; }
   // The bytes of all slices of the result, in the memory of the values.
   at::Tensor gathered() const;
   slices::BatchEntry entry(DType dtype, double times, std::uint64_t seed) const;
+  bool isFinite() const;  // waits for the stream
+  // Multiplies the values and then divides them, as the CPU does.
+  void scale(double times, double over) const;
   // Returns the result in the input's shape. A single node's sum still needs the given factor.
   at::Tensor result(double times, double over) const;
 
  private:
-  static std::uint32_t sizeOf(const slices::Plan* plan) {
-    return plan != nullptr ? plan->nodeSize() : 0;
-  }
-
+  std::shared_ptr<CallMemory> memory_;
   at::Tensor input_;
+  Layout layout_;
+  at::Tensor divisor_;
   at::Tensor values_;
-  at::Tensor sum_;
-  std::uint32_t node_size_ = 0;
+  at::Tensor second_;
 };
-
-// Multiplies and then divides in place, as the CPU does.
-void scaleSum(const at::Tensor& values, double times, double over);
 
 }  // namespace papilio::pg

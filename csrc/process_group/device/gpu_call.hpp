@@ -15,11 +15,16 @@ class GpuAverager;
 struct GpuCall {
   std::shared_ptr<GpuAverager> averager;
   RoundShape shape;
-  std::uint32_t gpu = 0;           // see fault::HostBallot
-  std::shared_ptr<DeviceOp> op{};  // null for a CPU tensor
-  bool recorded = false;           // the result must pass through host memory
-  std::optional<GpuBuffers> buffers{};
+  std::uint32_t gpu = 0;                 // see fault::HostBallot
+  std::shared_ptr<CallMemory> memory{};  // without it, the call is staged
+  std::shared_ptr<DeviceOp> op{};        // null for a CPU tensor
+  bool recorded = false;                 // the result must pass through host memory
   std::optional<engine::Completion> ended{};
+
+  bool hasMemoryFor(GpuBuffers::Layout layout) const {
+    return memory && !memory->isSpoiled() &&
+           memory->bytes().numel() >= GpuBuffers::bytesFor(op->staged().onDevice(), layout);
+  }
 };
 
 using GpuCalls = std::vector<std::shared_ptr<GpuCall>>;

@@ -8,7 +8,6 @@
 #include <cstdint>
 #include <functional>
 #include <string>
-#include <vector>
 
 #include "cuda/compiler.hpp"
 
@@ -22,8 +21,6 @@ struct GpuHooks {
   std::function<double()> nccl_timeout;
   std::function<void()> before_exit;
   cuda::CompilerSettings compiler;
-  // Calls tryGpuDirect() in a new process, with the GPU's index and "forced" or "auto" appended.
-  std::vector<std::string> trial_command;
   std::string route;  // PAPILIO_GPU_ROUTE
 };
 

@@ -12,7 +12,6 @@
 #include "process_group/device/streams.hpp"
 #include "slices/background.hpp"
 #include "slices/self_test.hpp"
-#include "slices/trial.hpp"
 #include "slices/waiting.hpp"
 #include "ucx_transport/rendezvous_route.hpp"
 
@@ -41,19 +40,26 @@ engine::Route localEndOf(int socket) {
   return {};
 }
 
+struct Trial {
+  std::mutex mutex;
+  std::string obstacle =
+      "the job began on one host, so it was not tried; gpu_direct='on' tries it at any start";
+};
+
+Trial& trial() {
+  static auto* state = new Trial;
+  return *state;
+}
+
 // Returns why the route is not worth testing, or an empty string.
-std::string obstacleTo(GpuRoute route, int index, const RouteChoice& choice) {
+std::string obstacleTo(GpuRoute route, const RouteChoice& choice) {
   if (route == GpuRoute::tcp) return "";
   if (route == GpuRoute::direct && !choice.allows_direct) return "gpu_direct is off";
   if (choice.forced.value_or(route) != route) return "another route was asked for";
   std::string obstacle = choice.forced ? "" : ucx::obstacleToRendezvous();
   if (route != GpuRoute::direct || !obstacle.empty()) return obstacle;
-  // A driver or a PCIe switch that cannot do this may crash or hang the process that tries it.
-  std::vector<std::string> command = gpuHooks().trial_command;
-  command.push_back(std::to_string(index));
-  command.emplace_back(choice.forced ? "forced" : "auto");
-  obstacle = slices::runTrial(command, 180s);
-  return obstacle.empty() ? "" : "its trial in a child process has failed: " + obstacle;
+  const std::lock_guard lock(trial().mutex);
+  return trial().obstacle;
 }
 
 slices::Device& testedDeviceAt(int index) {
@@ -68,10 +74,11 @@ slices::Device& testedDeviceAt(int index) {
 }
 
 GpuSupport findSupport(int index, const RouteChoice& choice) {
-  GpuSupport support{&testedDeviceAt(index)};
+  slices::Device& device = testedDeviceAt(index);
+  GpuSupport support{&device, ucx::railOf(device.pciAddress()), ucx::hasWantedCard()};
   for (const GpuRoute route : {GpuRoute::tcp, GpuRoute::rdma, GpuRoute::direct}) {
     std::string& obstacle = support.obstacles[static_cast<std::size_t>(route)];
-    obstacle = obstacleTo(route, index, choice);
+    obstacle = obstacleTo(route, choice);
     if (obstacle.empty()) support.routes |= bitOf(route);
   }
   return support;
@@ -114,23 +121,35 @@ std::shared_future<GpuSupport> gpuSupport(int index, const RouteChoice& choice) 
 
 std::unique_ptr<slices::AddressedRoute> openGpuRoute(slices::Device& device, GpuRoute route,
                                                      const RouteChoice& choice, Rank me,
-                                                     int socket) {
+                                                     slices::Rail rail, int socket) {
   ucx::RendezvousConfig config{
       me, route == GpuRoute::direct ? slices::Place::device : slices::Place::pinned,
       device.pciAddress()};
+  config.rail = rail;
   if (choice.forced && !ucx::obstacleToRendezvous().empty()) config.over_tcp = localEndOf(socket);
   return ucx::makeRendezvousRoute(config);
 }
 
-void tryGpuDirect(int index, bool forced) {
-  slices::Device& device = deviceAt(index);
+std::string tryGpuDirect(int index, bool forced) {
   RouteChoice choice;
   if (forced) choice.forced = GpuRoute::direct;
-  const auto sender = openGpuRoute(device, GpuRoute::direct, choice, Rank{0}, -1);
-  const auto receiver = openGpuRoute(device, GpuRoute::direct, choice, Rank{1}, -1);
-  slices::testLoopback(device, *sender, *receiver, [deadline = slices::Clock::now() + 30s] {
-    if (slices::Clock::now() > deadline) throw std::runtime_error("a transfer did not end");
-  });
+  try {
+    slices::Device& device = deviceAt(index);
+    const slices::Rail rail = ucx::railOf(device.pciAddress());
+    const auto sender = openGpuRoute(device, GpuRoute::direct, choice, Rank{0}, rail, -1);
+    const auto receiver = openGpuRoute(device, GpuRoute::direct, choice, Rank{1}, rail, -1);
+    slices::testLoopback(device, *sender, *receiver, [deadline = slices::Clock::now() + 30s] {
+      if (slices::Clock::now() > deadline) throw std::runtime_error("a transfer did not end");
+    });
+    return "";
+  } catch (const slices::DeviceUnavailable& error) {
+    return error.what();
+  }
+}
+
+void setObstacleOfTrial(const std::string& obstacle) {
+  const std::lock_guard lock(trial().mutex);
+  trial().obstacle = obstacle;
 }
 
 std::string obstacleToGpuDirect() { return ucx::obstacleToRendezvous(); }

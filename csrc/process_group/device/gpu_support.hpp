@@ -11,7 +11,7 @@
 #include "engine/engine.hpp"
 #include "fault/attempt_vote.hpp"
 #include "slices/device.hpp"
-#include "slices/route.hpp"
+#include "slices/rails.hpp"
 
 namespace papilio::pg {
 
@@ -26,6 +26,8 @@ RouteChoice routeChoiceOf(const std::string& gpu_direct);
 
 struct GpuSupport {
   slices::Device* device = nullptr;
+  slices::Rail rail = 0;
+  bool has_card = false;  // that the user has not ruled out, whether it works or not
   std::uint8_t routes = 0;
   std::array<std::string, fault::kGpuRoutes> obstacles{};  // of the other routes
 };
@@ -36,10 +38,13 @@ std::shared_future<GpuSupport> gpuSupport(int index, const RouteChoice& choice);
 // `socket` tells the network interface for a forced route without a card; -1 stands for loopback.
 std::unique_ptr<slices::AddressedRoute> openGpuRoute(slices::Device& device, fault::GpuRoute route,
                                                      const RouteChoice& choice, Rank me,
-                                                     int socket);
+                                                     slices::Rail rail, int socket);
 
-// Runs in the child process that tries GPU-direct first. Throws if it does not work.
-void tryGpuDirect(int index, bool forced);
+// Runs in the child process that tries GPU-direct first. Throws if it does not work. Returns why
+// the GPU was not available for the trial, or an empty string.
+std::string tryGpuDirect(int index, bool forced);
+// Why the trial forbids GPU-direct in this process, or an empty string if it does not.
+void setObstacleOfTrial(const std::string& obstacle);
 // Why GPU-direct cannot work on this host, or an empty string. It does not touch a GPU.
 std::string obstacleToGpuDirect();
 

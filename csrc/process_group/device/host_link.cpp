@@ -4,7 +4,10 @@
 
 #include <algorithm>
 #include <atomic>
+#include <mutex>
 #include <utility>
+
+#include "core/hash.hpp"
 
 namespace papilio::pg {
 
@@ -20,11 +23,9 @@ constexpr Duration kShutdownLimit = 5s;
 enum class SelfTest : std::uint8_t { open, passed, failed };
 std::atomic<SelfTest> self_test{SelfTest::open};
 
-void requirePeers(engine::Group* group, const ContributorSet& peers) {
-  TORCH_CHECK(group != nullptr && !group->aborted(), "the group has ended");
-  const auto lost = peers - liveRanks(*group);
-  TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
-}
+std::atomic<int> self_test_timeouts{0};
+// A GPU that is busy with the program's work also makes a self-test time out.
+constexpr int kMostSelfTestTimeouts = 3;
 
 }  // namespace
 
@@ -40,13 +41,66 @@ ContributorSet liveRanks(engine::Group& group) {
   return out;
 }
 
+// Decides on the communicator's second thread when a call has waited too long.
+class HostLink::Limits {
+ public:
+  void enter(const std::weak_ptr<engine::Group>& group, Duration patience) {
+    const std::lock_guard lock(mutex_);
+    group_ = group;
+    patience_ = patience;
+  }
+
+  // A sum that hangs can block the whole GPU, so it is aborted before the watchdog ends the rank.
+  void setGpuLimit(Duration limit) { blocking_limit_ = limit / 2; }
+
+  Duration require(const ContributorSet& peers, Duration waited, Communicator::Phase phase) {
+    std::unique_lock lock(mutex_);
+    const auto group = group_.lock();
+    const Duration patience = patience_;
+    lock.unlock();
+    const Duration blocking_limit = blocking_limit_;
+    if (group && !group->aborted()) {  // otherwise the next view may still take the communicator
+      const auto lost = peers - liveRanks(*group);
+      TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
+    }
+    if (phase == Communicator::Phase::first_launch) return kLeastStartLimit;  // see pollStarted()
+    if (phase != Communicator::Phase::call) {
+      const Duration limit =
+          phase == Communicator::Phase::test_launch
+              ? blocking_limit
+              : std::min(std::max(kLeastSelfTestLimit, patience), blocking_limit);
+      if (waited < limit) return limit - waited;
+      throw SelfTestFailed(
+          c10::str("a sum of its self-test did not end within ", toSeconds(limit), " s"), false);
+    }
+    // A call must end before ranks that wait in the next vote consider this one late.
+    TORCH_CHECK(waited < patience / 2, "a sum took more than half of patience (",
+                toSeconds(patience / 2), " s); raise patience if no rank was frozen");
+    TORCH_CHECK(waited < blocking_limit, "a sum took more than ", toSeconds(blocking_limit),
+                " s; raise gpu_timeout and the group's timeout if no rank was frozen");
+    return std::min(patience / 2, blocking_limit) - waited;
+  }
+
+ private:
+  std::mutex mutex_;
+  std::weak_ptr<engine::Group> group_;
+  Duration patience_{};
+  std::atomic<Duration> blocking_limit_{};
+};
+
+HostLink::HostLink() : limits_(std::make_shared<Limits>()) {}
+
+void HostLink::enter(const Config& config, const std::weak_ptr<engine::Group>& group) {
+  if (config.key == config_.key) return;
+  if (config.me != config_.me || (config.slices && !has_tested_slices_)) close();
+  config_ = config;
+  limits_->enter(group, config.patience);
+}
+
 void HostLink::describe(fault::HostBallot& ballot, c10::Device device) {
   ballot.has_nccl = pollStarted() && communicator_->device() == device;
   if (config_.name == "auto" && self_test == SelfTest::failed) ballot.gpu = 0;
-  if (communicator_) {
-    ballot.communicator = {static_cast<std::uint32_t>(started_by_.value),
-                           fault::digestOf(connected_)};
-  }
+  if (communicator_) ballot.communicator = instance_;
   ballot.may_start_nccl = backoff_.allows(steadyNow());
 }
 
@@ -62,73 +116,74 @@ bool HostLink::pollStarted() {
     TORCH_CHECK(steadyNow() < started_at_ + limit, "it did not start within ", toSeconds(limit),
                 " s");
   } catch (const SelfTestFailed& error) {
-    failed_test_ = error.what();
+    failed_test_ = error;
   } catch (const std::exception& error) {
     fail(error.what(), false);
   }
   return false;
 }
 
-void HostLink::follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op,
-                      const std::weak_ptr<engine::Group>& group) {
-  // A sum that hangs can block the whole GPU, so it is aborted before the watchdog ends the rank.
-  blocking_limit_ = op.limit() / 2;
-  if (!failed_test_.empty()) {
-    // A peer that dies or gives up its start also spoils the test. If all ranks still have this
-    // communicator, the hardware is at fault.
-    const bool undisturbed = plan.step == fault::HostPlan::Step::keep;
-    fail(std::exchange(failed_test_, {}),
-         undisturbed && config_.name == "auto" && self_test == SelfTest::open);
-  }
-  if (plan.step == fault::HostPlan::Step::close) communicator_.reset();
-  if (plan.step != fault::HostPlan::Step::start) return;
-  started_by_ = vote;
-  started_at_ = steadyNow();
-  connected_ = plan.ranks;
-  const auto rank = (connected_ & ContributorSet::firstN(config_.me.value)).count();
-  communicator_.emplace(
-      [make = config_.make, name = config_.name,
-       key = config_.key + "-" + std::to_string(vote.value), rank, size = connected_.count()] {
-        return make(name, key, static_cast<int>(rank), static_cast<int>(size));
-      },
-      op.device(),
-      Communicator::SelfTest{
-          op.staged().onDevice().numel(), config_.slices,
-          std::min(std::max(kLeastSelfTestLimit, config_.patience), blocking_limit_),
-          [group, peers = connected_] { requirePeers(group.lock().get(), peers); }});
+void HostLink::judgeSelfTest(bool undisturbed) {
+  const SelfTestFailed error = *failed_test_;
+  const bool blames_hardware =
+      undisturbed && (error.is_wrong || ++self_test_timeouts >= kMostSelfTestTimeouts);
+  fail(error.what(), blames_hardware && config_.name == "auto" && self_test == SelfTest::open);
 }
 
-bool HostLink::check(HostCalls& calls, engine::Group& group) {
-  if (calls.isAbandoned()) return false;
-  // A call must end before ranks that wait in the next vote consider this one late.
-  const Duration limit = config_.patience / 2;
+void HostLink::follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op) {
+  limits_->setGpuLimit(op.limit());
+  // A peer that dies or gives up its start also spoils the test. Not all ranks have this
+  // communicator then.
+  if (failed_test_) judgeSelfTest(plan.step == fault::HostPlan::Step::keep);
+  if (plan.step == fault::HostPlan::Step::close) close();
+  if (plan.step != fault::HostPlan::Step::start) return;
+  close();
+  const std::string key = config_.key + "-" + std::to_string(vote.value);
+  instance_ = {static_cast<std::uint32_t>(hashBytes(key)), fault::digestOf(plan.ranks)};
+  started_at_ = steadyNow();
+  has_tested_slices_ = config_.slices;
+  const auto rank = (plan.ranks & ContributorSet::firstN(config_.me.value)).count();
+  communicator_ = std::make_shared<Communicator>(Communicator::Config{
+      [make = config_.make, name = config_.name, key, rank, size = plan.ranks.count()] {
+        return make(name, key, static_cast<int>(rank), static_cast<int>(size));
+      },
+      op.device(), op.staged().onDevice().numel(), config_.slices,
+      [limits = limits_, peers = plan.ranks](Duration waited, Communicator::Phase phase) {
+        return limits->require(peers, waited, phase);
+      }});
+}
+
+std::shared_ptr<Communicator> HostLink::communicator() const {
+  TORCH_CHECK(communicator_, "NCCL has ended between a vote and its sum");
+  return communicator_;
+}
+
+std::optional<bool> HostLink::poll(HostCalls& calls, engine::Group& group, Duration limit) {
+  if (calls.communicator() && calls.communicator() != communicator_) return std::nullopt;
   try {
-    const std::optional<Duration> pending = calls.pending();
-    if (!pending || *pending < kPeerCheckPeriod) return true;
-    requirePeers(&group, connected_);
-    TORCH_CHECK(*pending < limit, "a sum took more than half of patience (", toSeconds(limit),
-                " s); raise patience if no rank was frozen");
-    TORCH_CHECK(*pending < blocking_limit_, "a sum took more than ", toSeconds(blocking_limit_),
-                " s; raise gpu_timeout and the group's timeout if no rank was frozen");
-    return true;
+    const bool have_ended = calls.await(limit);
+    TORCH_CHECK(have_ended || !group.aborted(), "the group has ended");
+    return have_ended;
   } catch (const std::exception& error) {
-    calls.abandon();
     fail(error.what(), false);
-    return false;
+    return std::nullopt;
   }
 }
 
 bool HostLink::await(HostCalls& calls, engine::Group& group) {
-  for (bool ended = false; !ended;) {
-    ended = calls.await(kPeerCheckPeriod);
-    if (!check(calls, group)) return false;
-  }
-  last_warning_.clear();
-  return true;
+  std::optional<bool> have_ended = false;
+  while (have_ended == false) have_ended = poll(calls, group, kPeerCheckPeriod);
+  if (have_ended) last_warning_.clear();
+  return have_ended.has_value();
+}
+
+void HostLink::close() {
+  failed_test_.reset();
+  if (communicator_) std::exchange(communicator_, nullptr)->close();
 }
 
 void HostLink::fail(const std::string& why, bool for_good) {
-  communicator_.reset();
+  close();
   backoff_.onFailure(steadyNow());
   if (for_good) self_test = SelfTest::failed;
   const std::string warning =
@@ -143,7 +198,7 @@ void HostLink::fail(const std::string& why, bool for_good) {
 void HostLink::shutdown() {
   if (!communicator_) return;
   const auto ended = communicator_->ended();
-  communicator_.reset();
+  close();
   ended.wait_for(kShutdownLimit);
 }
 

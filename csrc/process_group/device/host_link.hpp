@@ -1,5 +1,5 @@
 // The communicator between the ranks of one host over its lifetime: starts, time limits, failures
-// and restarts. Only the device thread uses it.
+// and restarts. It passes from one view of a group to the next. Only the device thread uses it.
 #pragma once
 
 #include <optional>
@@ -29,17 +29,19 @@ class HostLink {
     Make make;
     std::function<void(const std::string&)> warn;
   };
-  explicit HostLink(Config config) : config_(std::move(config)) {}
+  HostLink();
 
+  // Precedes the other calls of a view. The votes keep the communicator while the same processes
+  // have the same ranks.
+  void enter(const Config& config, const std::weak_ptr<engine::Group>& group);
   // Fills in what the ballot says about the communicator and the GPU.
   void describe(fault::HostBallot& ballot, c10::Device device);
   // Starts or closes the communicator, as the plan says.
-  void follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op,
-              const std::weak_ptr<engine::Group>& group);
-  Communicator* communicator() { return communicator_ ? &*communicator_ : nullptr; }
-  // Ends the communicator if one of the calls has failed or cannot finish. Returns false after such
-  // a failure, and their tensors must then not be used again.
-  bool check(HostCalls& calls, engine::Group& group);
+  void follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op);
+  std::shared_ptr<Communicator> communicator() const;  // throws if there is none
+  // Ends the communicator if one of the calls has failed. Returns false after such a failure, and
+  // their tensors must then not be used again.
+  bool check(HostCalls& calls, engine::Group& group) { return poll(calls, group, {}).has_value(); }
   // The same, until all calls have ended.
   bool await(HostCalls& calls, engine::Group& group);
   void fail(const std::string& why, bool for_good);
@@ -47,16 +49,22 @@ class HostLink {
   void shutdown();
 
  private:
-  bool pollStarted();
+  class Limits;
 
-  const Config config_;
-  std::optional<Communicator> communicator_;
-  Seq started_by_;
+  bool pollStarted();
+  void judgeSelfTest(bool undisturbed);
+  // Returns whether the calls have ended, or nothing if they have failed.
+  std::optional<bool> poll(HostCalls& calls, engine::Group& group, Duration limit);
+  void close();
+
+  Config config_{};
+  const std::shared_ptr<Limits> limits_;
+  std::shared_ptr<Communicator> communicator_;
+  fault::Instance instance_;
   Time started_at_{};
-  Duration blocking_limit_{};
-  ContributorSet connected_;
+  bool has_tested_slices_ = false;
   fault::RestartBackoff backoff_;
-  std::string failed_test_;  // why the communicator's self-test has failed; the next vote judges it
+  std::optional<SelfTestFailed> failed_test_;  // the next vote judges it
   std::string last_warning_;
 };
 

@@ -1,7 +1,5 @@
 #include "process_group/device/host_sum.hpp"
 
-#include "process_group/device/gpu_buffers.hpp"
-
 namespace papilio::pg {
 
 namespace {
@@ -16,41 +14,38 @@ at::Tensor sliceOf(const at::Tensor& tensor, const fault::ReportChunk& slice) {
 bool HostSum::prepare(float weight, bool scans) {
   bool usable = false;
   op_.run("the preparation of a sum", [&] {
-    const auto type = input_.scalar_type() == at::kDouble ? at::kDouble : at::kFloat;
-    try {
-      values_ = at::empty({input_.numel()}, at::TensorOptions(input_.device()).dtype(type));
-      values_.view(input_.sizes()).copy_(input_, /*non_blocking=*/true);
-      if (weight != 1.0F) values_.mul_(weight);
-      usable = !scans || at::isfinite(values_).all().item<bool>();
-    } catch (const c10::OutOfMemoryError&) {
-      // Staging needs no device memory.
-    }
+    buffers_.fill(weight);
+    usable = !scans || buffers_.isFinite();
   });
   return usable;
 }
 
 void HostSum::scale(double times, double over) {
-  op_.enqueue("the scaling of a sum", [&] { scaleSum(values_, times, over); });
+  op_.enqueue("the scaling of a sum", [&] { buffers_.scale(times, over); });
 }
 
 void HostSum::stage(const Slices& slices) {
   op_.run("the copy of a sum to the host", [&] {
     const at::Tensor& host = op_.staged().onHost();
+    const at::Tensor& converted = buffers_.second();
     for (const auto& slice : slices) {
-      sliceOf(host, slice).copy_(sliceOf(values_, slice).to(host.dtype()), /*non_blocking=*/true);
+      at::Tensor source = sliceOf(values(), slice);
+      if (converted.defined()) source = sliceOf(converted, slice).copy_(source);
+      sliceOf(host, slice).copy_(source, /*non_blocking=*/true);
     }
   });
 }
 
 at::Tensor HostSum::spread(const Slices& slices) {
-  values_ = values_.view(input_.scalar_type()).slice(0, 0, input_.numel());
+  const at::Tensor bytes = buffers_.gathered();
   op_.run("the copy of a result from the host", [&] {
-    values_.zero_();
+    const at::Tensor& host = op_.staged().onHost();
+    const at::Tensor result = bytes.view(host.scalar_type()).zero_();
     for (const auto& slice : slices) {
-      sliceOf(values_, slice).copy_(sliceOf(op_.staged().onHost(), slice), /*non_blocking=*/true);
+      sliceOf(result, slice).copy_(sliceOf(host, slice), /*non_blocking=*/true);
     }
   });
-  return values_.view(at::kByte);
+  return bytes;
 }
 
 }  // namespace papilio::pg

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "fault/report.hpp"
-#include "process_group/device/device_op.hpp"
+#include "process_group/device/gpu_call.hpp"
 
 namespace papilio::pg {
 
@@ -15,14 +15,17 @@ class HostSum {
  public:
   using Slices = std::vector<fault::ReportChunk>;
 
-  explicit HostSum(DeviceOp& op) : op_(op), input_(op.staged().onDevice().detach()) {}
+  // The call has memory, and it is that call's turn.
+  explicit HostSum(const GpuCall& call)
+      : op_(*call.op), buffers_(call.memory, op_.staged().onDevice(), GpuBuffers::kRelayed) {}
 
-  // Makes the copy. Returns false if there is no memory for it, or if `scans` finds NaN or Inf.
+  // Makes the copy. Returns false if `scans` finds NaN or Inf.
   bool prepare(float weight, bool scans);
-  const at::Tensor& values() const { return values_; }  // weighted, in float32 or float64
+  const at::Tensor& values() const { return buffers_.values(); }  // weighted, in float32 or float64
+  CallMemory& memory() const { return buffers_.memory(); }
   void scale(double times, double over);
   void deliver() {
-    op_.deliver([result = values_.view(input_.sizes())] { return result; });
+    op_.deliver([buffers = buffers_] { return buffers.result(1, 1); });
   }
 
   // Only these slices of the values go to host memory.
@@ -33,8 +36,7 @@ class HostSum {
 
  private:
   DeviceOp& op_;
-  const at::Tensor input_;
-  at::Tensor values_;  // flat
+  GpuBuffers buffers_;
 };
 
 }  // namespace papilio::pg

@@ -4,6 +4,8 @@
 
 #include <algorithm>
 #include <limits>
+#include <mutex>
+#include <set>
 
 #include "core/hash.hpp"
 #include "process_group/device/host_link.hpp"
@@ -32,6 +34,14 @@ const char* titleOfRoute(fault::GpuRoute route) {
 
 std::string firstLineOf(const std::string& text) { return text.substr(0, text.find('\n')); }
 
+// Each view and each group has its own link, but the hardware is the same.
+bool isNewToThisProcess(const std::string& line) {
+  static std::mutex mutex;
+  static auto* said = new std::set<std::string>;
+  const std::lock_guard lock(mutex);
+  return said->insert(line).second;
+}
+
 }  // namespace
 
 void NetworkLink::describe(fault::HostBallot& ballot, c10::Device device) {
@@ -56,7 +66,7 @@ const GpuSupport* NetworkLink::pollSupport(c10::Device device) {
   if (support_.wait_for(0s) != std::future_status::ready) return nullptr;
   try {
     return &support_.get();
-  } catch (const slices::OutOfMemory& error) {
+  } catch (const slices::DeviceUnavailable& error) {
     device_.reset();
     fail(error.what(), true);
     return nullptr;
@@ -90,10 +100,10 @@ void NetworkLink::reserve(fault::HostBallot& ballot, Slabs& slabs) {
     slices::Lease& slab = slabs[static_cast<std::size_t>(placeOf(route))];
     if (!slab) slab = support_.get().device->blocks().lease(slices::kSlabBytes, placeOf(route));
     if (!slab) continue;
-    const auto time = std::clamp<std::int64_t>(tested.time / 20us, 1, kSlowest - 1);
-    const bool gives_way = config_.choice.forced.value_or(route) != route;
-    ballot.route_times[indexOfRoute(route)] =
-        gives_way ? kSlowest : static_cast<std::uint16_t>(time);
+    auto time =
+        static_cast<std::uint16_t>(std::clamp<std::int64_t>(tested.time / 20us, 1, kSlowest));
+    if (config_.choice.forced) time = config_.choice.forced == route ? 1 : kSlowest;
+    ballot.route_times[indexOfRoute(route)] = time;
   }
 }
 
@@ -113,19 +123,30 @@ void NetworkLink::follow(const fault::AttemptPlan& plan, Seq vote,
     if (!alive) throw std::runtime_error("the group has ended");
     return alive->openSocket(peer, hashCombine(vote.value, number) | 1);
   };
-  const auto open_route = [&device, choice = config_.choice, me = config_.me](fault::GpuRoute route,
-                                                                              int socket) {
-    return openGpuRoute(device, route, choice, me, socket);
+  const auto open_route = [&device, choice = config_.choice, me = config_.me](
+                              fault::GpuRoute route, slices::Rail rail, int socket) {
+    return openGpuRoute(device, route, choice, me, rail, socket);
   };
-  network_.emplace(slices::Network::Config{
-      {plan.nodes, config_.me}, device, plan.offers, config_.patience, open_socket, open_route});
+  network_.emplace(slices::Network::Config{{plan.nodes, config_.me},
+                                           device,
+                                           plan.offers,
+                                           config_.patience,
+                                           support_.get().rail,
+                                           open_socket,
+                                           open_route});
+}
+
+fault::GpuRoute NetworkLink::expectedRoute() const {
+  if (config_.choice.forced) return *config_.choice.forced;
+  if (!support_.get().has_card) return fault::GpuRoute::tcp;
+  return config_.choice.allows_direct ? fault::GpuRoute::direct : fault::GpuRoute::rdma;
 }
 
 std::string NetworkLink::obstacleTo(fault::GpuRoute route) const {
   const std::size_t index = indexOfRoute(route);
   const slices::Network::Tested& tested = (*tests_)[index];
   if ((gpuCounters().demoted & bitOf(route)) != 0) return "it has corrupted data";
-  if (tested.passed) return "it is slower, or has failed on another rank";
+  if (tested.passed) return "it was slower in the self-test, or has failed on another rank";
   if (!tested.problem.empty()) return firstLineOf(tested.problem);
   const std::string& obstacle = support_.get().obstacles[index];
   return obstacle.empty() ? "another rank lacks it" : firstLineOf(obstacle);
@@ -138,13 +159,17 @@ void NetworkLink::onChosen(fault::GpuRoute route) {
   if (route != fault::GpuRoute::tcp && !obstacleToGpuDirect().empty()) {
     line += ", but over UCX's TCP, because there is no RDMA card";
   }
-  bool is_unexpected = config_.choice.forced.value_or(route) != route;
+  std::string last_obstacle;
   for (const fault::GpuRoute other : kAllRoutes) {
     if (other == route) break;
-    line += c10::str("; not by ", titleOfRoute(other), " (", obstacleTo(other), ")");
-    is_unexpected = is_unexpected || !(*tests_)[indexOfRoute(other)].problem.empty();
+    const std::string obstacle = obstacleTo(other);
+    const bool is_new = std::exchange(last_obstacle, obstacle) != obstacle;
+    line += c10::str("; not by ", titleOfRoute(other), " (", is_new ? obstacle : "likewise", ")");
   }
-  is_unexpected ? config_.warn(line) : config_.inform(line);
+  if (route == expectedRoute()) return config_.inform(line);
+  line += c10::str(". `papilio doctor` checks a host's cards, and PAPILIO_GPU_ROUTE=", name(route),
+                   " selects this route without a warning");
+  isNewToThisProcess(line) ? config_.warn(line) : config_.inform(line);
 }
 
 void NetworkLink::fail(const std::string& why, bool warns) {

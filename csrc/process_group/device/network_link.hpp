@@ -6,6 +6,7 @@
 
 #include <optional>
 
+#include "process_group/device/gpu_buffers.hpp"
 #include "process_group/device/gpu_support.hpp"
 #include "slices/network.hpp"
 
@@ -28,6 +29,10 @@ class NetworkLink {
   void describe(fault::HostBallot& ballot, c10::Device device);
   // Null unless the network has passed its self-test.
   slices::Network* network() { return tests_ ? &*network_ : nullptr; }
+  // That of the calls which a vote can open now.
+  GpuBuffers::Layout layout() const {
+    return network_ ? network_->plan().nodeSize() : GpuBuffers::kWithinHost;
+  }
   bool exists() const { return network_.has_value(); }
   // Completes the slabs that the tested routes need, and enters the routes that have one.
   void reserve(fault::HostBallot& ballot, Slabs& slabs);
@@ -35,7 +40,7 @@ class NetworkLink {
 
   // Starts or closes the network, as the plan says.
   void follow(const fault::AttemptPlan& plan, Seq vote, const std::weak_ptr<engine::Group>& group);
-  // Logs the route at its first use.
+  // Logs the route at its first use, as a warning if the hardware offers a faster one.
   void onChosen(fault::GpuRoute route);
   // A fault of a peer is expected to be reported by the next collective, and so needs no warning.
   void fail(const std::string& why, bool warns);
@@ -46,6 +51,7 @@ class NetworkLink {
   const GpuSupport* pollSupport(c10::Device device);
   void pollStarted();
   std::string obstacleTo(fault::GpuRoute route) const;
+  fault::GpuRoute expectedRoute() const;
 
   const Config config_;
   std::optional<c10::Device> device_;

@@ -16,8 +16,8 @@ class RelayedAverage {
     const fault::GroupOptions& options;
   };
 
-  RelayedAverage(Terms terms, Ballots& ballots, HostLink& host, DeviceOp& op)
-      : terms_(terms), ballots_(ballots), host_(host), op_(op), sum_(op) {}
+  RelayedAverage(Terms terms, Ballots& ballots, HostLink& host, const GpuCall& call)
+      : terms_(terms), ballots_(ballots), host_(host), call_(call), op_(*call.op) {}
 
   // Before the first vote. Returns whether NCCL can take this rank's tensor.
   bool prepare();
@@ -31,8 +31,9 @@ class RelayedAverage {
   const Terms terms_;
   Ballots& ballots_;
   HostLink& host_;
+  const GpuCall& call_;
   DeviceOp& op_;
-  HostSum sum_;
+  std::optional<HostSum> sum_;
 };
 
 }  // namespace papilio::pg

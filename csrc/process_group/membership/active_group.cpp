@@ -18,7 +18,7 @@ constexpr std::uint64_t kLeastKernelBytes = 1 << 20;
 // Decides how the group averages device tensors. On the internet the links take far longer than
 // staging, and each vote would cost a round trip.
 void chooseGpuPath(const Process& process, const GroupSpec& spec, const engine::GroupConfig& group,
-                   ActiveGroup& active) {
+                   const ActiveGroup* previous, ActiveGroup& active) {
   const Settings& settings = spec.settings;
   if (group.places.empty() || !group.options.miners.empty() || group.options.internet) return;
   fault::GpuRules rules{{group.places, group.absent}};
@@ -60,7 +60,8 @@ void chooseGpuPath(const Process& process, const GroupSpec& spec, const engine::
                            logger(engine::LogLevel::info), logger(engine::LogLevel::warn)},
                           uses_nccl,
                           rules,
-                          group.options});
+                          group.options},
+      previous != nullptr ? previous->averager.get() : nullptr);
 }
 
 engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Meeting& met,
@@ -118,7 +119,7 @@ bool gainsFromHierarchy(const Meeting& met, Rank rank) {
 }  // namespace
 
 ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& met, Rank rank,
-                      Millis timeout) {
+                      Millis timeout, const ActiveGroup* previous) {
   const Settings& settings = spec.settings;
   auto config = configFor(process, spec, met, rank, timeout);
   // A reducer must see what each miner has sent.
@@ -134,7 +135,7 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& me
                   .hierarchical = config.options.hierarchical,
                   .codec = settings.group.codec,
                   .weight = settings.group.weight};
-  chooseGpuPath(process, spec, config, out);
+  chooseGpuPath(process, spec, config, previous, out);
   out.group = process.engine().createGroup(std::move(config));
   return out;
 }

@@ -43,8 +43,8 @@ struct ActiveGroup {
   std::shared_ptr<engine::Group> group;
 };
 
-// The members need not be connected yet.
+// The members need not be connected yet. `previous` may be null.
 ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& met, Rank rank,
-                      Millis timeout);
+                      Millis timeout, const ActiveGroup* previous);
 
 }  // namespace papilio::pg

@@ -72,9 +72,9 @@ bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Pre
     opened.id = hashed(hashCombine(own, ++times_alone_));
     opened.records.assign(met.records.size(), "");
   }
-  const auto next =
-      std::make_shared<const ActiveGroup>(openGroup(*process(), spec_, opened, rank, timeout));
   const auto before = current();
+  const auto next = std::make_shared<const ActiveGroup>(
+      openGroup(*process(), spec_, opened, rank, timeout, before.get()));
   {
     std::lock_guard lock(state_mutex_);
     forming_ = next->group;

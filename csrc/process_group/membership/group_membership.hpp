@@ -69,6 +69,7 @@ class GroupMembership {
   const std::shared_ptr<std::atomic<Standing>>& sharedStanding() const { return standing_; }
   // Throws DistBackendError if the collective `op` cannot be issued.
   std::shared_ptr<const ActiveGroup> active(const char* op) const;
+  std::shared_ptr<const ActiveGroup> current() const;  // may be null
   // Also answers after shutdown(). Throws in a forked child and when there are no members.
   std::shared_ptr<engine::Group> group() const;
   std::shared_ptr<Process> process() const;  // throws after shutdown()
@@ -102,7 +103,6 @@ class GroupMembership {
   bool replace(const Meeting& met, Rank rank, Millis timeout, Previous previous,
                const Await& await);
   void beAlone(Meeting met);
-  std::shared_ptr<const ActiveGroup> current() const;  // may be null
   std::string label() const;
 
   const GroupSpec spec_;

@@ -61,7 +61,7 @@ std::vector<std::vector<at::Tensor>> bucketParameters(const c10d::Reducer& reduc
 
 // The hooks live as long as the process, and so does their module.
 void setGpuHooks(bool sees_gpu, py::handle module, std::vector<std::string> nvrtc,
-                 std::string cache, std::vector<std::string> trial_command, std::string route) {
+                 std::string cache, std::string route) {
   gpuHooks() = {
       sees_gpu,
       [module](const std::string& backend, c10::Device device) {
@@ -77,7 +77,6 @@ void setGpuHooks(bool sees_gpu, py::handle module, std::vector<std::string> nvrt
         module.attr("before_exit")();
       },
       {std::move(nvrtc), std::move(cache)},
-      std::move(trial_command),
       std::move(route),
   };
 }
@@ -97,6 +96,7 @@ void bindTraining(
   m.def("substitutes_in_losses", &substitutesInLosses);
   m.def("set_gpu_hooks", &setGpuHooks);
   m.def("try_gpu_direct", &tryGpuDirect, Unlocked());
+  m.def("set_obstacle_of_trial", &setObstacleOfTrial);
   m.def("obstacle_to_gpu_direct", &obstacleToGpuDirect, Unlocked());
   m.def("exit_for_device", &exitForDevice, Unlocked());
   m.def("device_caught_up", [] { return toSeconds(deviceCaughtUp().load().time_since_epoch()); });

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from papilio import _native
 from papilio._backend.group.group import Group
-from papilio._backend.runtime import _gpu_trial, _kernels, _nccl_groups
+from papilio._backend.runtime import _gpu_trial, _kernels, _nccl_environment, _nccl_groups
 from papilio._log import logger
 from papilio._options import log
 
@@ -29,8 +29,28 @@ def install() -> None:
         sys.modules[__name__],
         _kernels.nvrtc_libraries() if sees_gpu else [],
         _kernels.cache_folder() if sees_gpu else "",
-        _gpu_trial.command(),
         _forced_route(),
+    )
+    if sees_gpu:
+        _nccl_environment.add_variables()
+
+
+def before_group(gpu_direct: str) -> None:
+    """Call it for each group whose tensors could take the GPUs' own path."""
+    if torch.cuda.device_count() == 0:
+        return
+    if problem := shared_queue():
+        _say_once(problem)
+    _gpu_trial.prepare(gpu_direct, _forced_route())
+
+
+def shared_queue() -> str | None:
+    """Papilio submits its work when a bucket is ready, which is behind the queued backward pass."""
+    if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS", "").strip() != "1":
+        return None
+    return (
+        "CUDA_DEVICE_MAX_CONNECTIONS=1 gives all streams of a GPU one queue, so Papilio's "
+        "all-reduces cannot overlap with the backward pass; unset it, or set it to 8"
     )
 
 

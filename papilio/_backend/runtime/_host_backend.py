@@ -1,65 +1,37 @@
 """The backend that adds up tensors on devices within a host (Options.host_backend)."""
 
-import contextlib
 import datetime
 import os
 import stat
 import tempfile
-import threading
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from papilio import _torch_compat
+from papilio._backend.runtime import _nccl_environment
 from papilio._options import UNNAMED_HOST_BACKENDS
 
 # Papilio has its own limits. This one only frees the thread of a start that it has given up.
 _TIMEOUT = datetime.timedelta(seconds=120)
 
-# torch has no options for these settings, but reads them in the constructor of each NCCL group.
-_NCCL_ENVIRONMENT = {
-    "TORCH_NCCL_BLOCKING_WAIT": "1",  # starts no watchdog thread
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # never ends the process
-    "TORCH_NCCL_NAN_CHECK": "0",  # GradScaler expects NaN and Inf to propagate
-}
-_environment_lock = threading.Lock()
-
-
-@contextlib.contextmanager
-def _nccl_environment() -> Iterator[None]:
-    """Restores the variables afterwards, so the program's own NCCL groups keep their watchdog."""
-    with _environment_lock:
-        before = {name: os.environ.get(name) for name in _NCCL_ENVIRONMENT}
-        os.environ.update(_NCCL_ENVIRONMENT)
-        try:
-            yield
-        finally:
-            for name, value in before.items():
-                if value is None:
-                    del os.environ[name]
-                else:
-                    os.environ[name] = value
-
 
 def _nccl(store: dist.Store, rank: int, size: int, timeout: datetime.timedelta, group: str) -> Any:
     """Returns a group on the current device that connects in its first collective."""
-    # NVIDIA does not support an abort and restart with NVLink SHARP. NCCL reads this variable once
-    # per process, at a moment of its own choice, so it stays set.
-    os.environ.setdefault("NCCL_NVLS_ENABLE", "0")
     torch.cuda.empty_cache()  # NCCL allocates outside this cache, which may hold the whole GPU.
     kind: Any = dist.ProcessGroupNCCL
     options = kind.Options()
     options._timeout = timeout
     options.group_name = group
+    options.is_high_priority_stream = True  # its kernels wait less for those of the backward pass
     options.config.blocking = 0  # a blocking communicator cannot be aborted during a call
     arguments = [store, rank, size, options]
     if kind is getattr(dist, "ProcessGroupNCCL2", None):
         # torch's own factory would guess the device from LOCAL_RANK and connect immediately.
         options.lazy_init = True
         arguments.append(torch.device("cuda", torch.cuda.current_device()))
-    with _nccl_environment():
+    with _nccl_environment.for_papilio():
         return kind(*arguments)
 
 

@@ -154,6 +154,12 @@ def test_routes_to_other_hosts(obstacle, says, monkeypatch):
     assert says in line
 
 
+def test_one_queue_for_all_streams_is_named(monkeypatch):
+    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", "1")
+    line, _ = facts._lanes_of_gpus(SimpleNamespace(device_count=lambda: 1))
+    assert "cannot overlap with the backward pass" in line
+
+
 def test_it_says_whether_nvrtc_was_found(monkeypatch):
     assert re.match(r"CUDA kernels: NVRTC 1\d\.\d+ compiles", facts.versions()[1].text)
     monkeypatch.setattr(_kernels, "nvrtc_libraries", lambda: ["libmissing.so", "libc.so.6"])

@@ -2,6 +2,7 @@
 
 import os
 import stat
+import subprocess
 import tempfile
 import types
 
@@ -9,7 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from papilio._backend.runtime import _host_backend
+from papilio._backend.runtime import _host_backend, _nccl_environment
 
 
 @pytest.fixture(autouse=True)
@@ -43,6 +44,11 @@ def test_one_rank_meets_itself(tmp_path):
     assert isinstance(backend, dist.ProcessGroupGloo) and backend.size() == 1
 
 
+def environment_in_c():
+    entries = subprocess.check_output(["env", "-0"], text=True).split("\0")
+    return dict(entry.partition("=")[::2] for entry in entries)
+
+
 @pytest.mark.parametrize("nccl2", [False, True])
 def test_nccl_is_made_nonblocking_and_without_a_watchdog(monkeypatch, nccl2):
     class Recorder:
@@ -51,7 +57,7 @@ def test_nccl_is_made_nonblocking_and_without_a_watchdog(monkeypatch, nccl2):
             return types.SimpleNamespace(config=types.SimpleNamespace(), lazy_init=False)
 
         def __init__(self, store, rank, size, options, device=None):
-            self.options, self.device, self.environment = options, device, dict(os.environ)
+            self.options, self.device, self.environment = options, device, environment_in_c()
 
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     monkeypatch.setattr(dist, "ProcessGroupNCCL", Recorder, raising=False)
@@ -59,10 +65,12 @@ def test_nccl_is_made_nonblocking_and_without_a_watchdog(monkeypatch, nccl2):
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun does
     monkeypatch.setenv("NCCL_NVLS_ENABLE", "1")  # the user's choice stays
-    before = dict(os.environ)
+    _nccl_environment.add_variables()
+    before = environment_in_c()
     made = _host_backend.maker({"host_backend": "nccl", "patience": 5.0})("nccl", "key", 0, 1)
     assert made.options.config.blocking == 0 and made.options.lazy_init == nccl2
     assert made.device == (torch.device("cuda", 3) if nccl2 else None)
     assert made.environment["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     assert made.environment["TORCH_NCCL_BLOCKING_WAIT"] == "1"
-    assert dict(os.environ) == before
+    assert made.environment.keys() == before.keys() and environment_in_c() == before
+    assert made.options.is_high_priority_stream

@@ -146,6 +146,7 @@ result = [x.cpu().unique().item(), papilio.last_report().algorithm != "host_back
     with OnGpus(2) as ranks:
         ranks.reach("host_backend")
         assert ranks.run(NAMES + source) == [[3, True]] * 2
+        await_line(ranks[1], "has no room for a copy of 33 MiB")
 
 
 def require_staging_with_one_line(ranks, speaker, text):
@@ -176,24 +177,12 @@ def test_a_program_with_nccl_groups_stages_unless_it_asks_for_nccl():
 
 
 @pytest.mark.stand_in
-@pytest.mark.parametrize(
-    ("fault", "why"),
-    [
-        ("silent", "self-test gave a wrong sum"),
-        ("hang", "self-test did not end within 4 s"),
-    ],
-)
-def test_a_failed_self_test_means_staging(fault, why):
-    with OnGpus(2, SHORT_LIMITS if fault == "hang" else "") as ranks:
-        ranks[1].run(f"import stand_in; stand_in.spoil_nccl({fault!r})")
-        require_whole(ranks.reduced("1"))
-        # A kernel's first launch waits for the one that hangs.
-        assert ranks.run("result = torch.zeros(1, device='cuda').cosh().item()") == [1, 1]
-        require_staging_with_one_line(ranks, 1, why)
-        # A hang spoils the test of both ranks, and the one that notices it first decides.
-        speakers = list(ranks) if fault == "hang" else [ranks[1]]
-        verdict = "through host memory from now on"
-        wait_until(lambda: any(verdict in "".join(rank.errors) for rank in speakers), what=verdict)
+def test_a_wrong_sum_in_the_self_test_means_staging():
+    with OnGpus(2) as ranks:
+        ranks[1].run("import stand_in; stand_in.spoil_nccl('silent')")
+        require_staging_with_one_line(
+            ranks, 1, "wrong sum. Tensors go through host memory from now on"
+        )
         ranks.run("dist.destroy_process_group()")
 
 

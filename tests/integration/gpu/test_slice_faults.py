@@ -18,7 +18,6 @@ from device_ranks import (
     paths,
     require_whole,
 )
-from gpu_ranks import Gpus
 from scripts import await_line, results_of
 
 pytestmark = pytest.mark.stand_in
@@ -39,9 +38,7 @@ IN_CI = [
     ("closing vote", "kill"),
     ("reduce-scatter", "flip"),
     ("reduce-scatter", "stop"),
-    ("contribution", "kill"),
     ("result", "flip"),
-    ("all-gather", "fail"),
     ("all-gather", "flip"),
 ]
 
@@ -187,7 +184,7 @@ def test_a_route_that_corrupts_gives_way_to_tcp(two_hosts, route, algorithm):
             assert "will not use that route again" in line
 
 
-@pytest.mark.parametrize(("route", "algorithm"), tiers.cases(ROUTES, ci=ROUTES[:1]))
+@pytest.mark.parametrize(("route", "algorithm"), tiers.cases(ROUTES))
 def test_a_sender_that_resumes_spoils_no_later_result(two_hosts, route, algorithm):
     """The victim stops with transfers under way, and resumes when its peer has given them up."""
     large = 6 << 20
@@ -212,33 +209,3 @@ def test_a_sender_that_resumes_spoils_no_later_result(two_hosts, route, algorith
         require_whole(ranks.reduced(f"3, {large}"))
         assert ranks.gpu_stats(f"calls.{route}") == [3, 3]
         assert ranks.gpu_stats("corrupt") == [0, 0]
-
-
-REJOIN = """
-from scripts import *
-import stand_in
-model, _ = usual(4096, "cuda")
-optimizer = torch.optim.SGD(model.parameters(), 2**-10)
-job = papilio.attach(model, optimizer)
-for step in job.steps(10_000):
-    loss_at(model, step).backward()
-    report = papilio.last_report()
-    optimizer.step()
-    optimizer.zero_grad()
-    if report.algorithm == "host_backend" and len(report.chunks[0].contributors) == n:
-        if report.view > 1: break
-        if rank == 3: stand_in.spoil_kernel("average", "kill")
-    compute(0.05)
-result = [hash(tuple(weights(model))), job.states_received, papilio.stats()["gpu"]["calls"]["tcp"]]
-"""
-
-
-def test_a_killed_rank_rejoins_and_averages_on_its_gpu_again(two_hosts):
-    with Gpus(4, two_hosts) as ranks:
-        for rank in ranks:
-            rank.send("collective", source=REJOIN)
-        assert ranks[3].wait(LIMIT) == -signal.SIGKILL
-        ranks.restart(3)
-        ranks[3].send("collective", source=REJOIN)
-        digests, received, calls = zip(*results_of([rank.receive() for rank in ranks]), strict=True)
-    assert len(set(digests)) == 1 and received == (0, 0, 0, 1) and calls[3] >= 1

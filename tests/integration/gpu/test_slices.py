@@ -19,8 +19,6 @@ from device_ranks import (
 from gpu_ranks import Gpus, emulated, if_emulated
 from timing import check_duration, pause
 
-from bench.bed.processes import children
-
 MIB = 1 << 18  # elements; hosts with one GPU stage smaller tensors
 CPU_OPTIONS = ["encryption='on'", "codec='int8'"]
 
@@ -318,13 +316,13 @@ def test_broken_kernels_of_one_rank_leave_the_average_to_the_cpu(two_hosts, why)
 @pytest.mark.stand_in
 @pytest.mark.parametrize(
     ("fault", "why"),
-    tiers.cases(
-        [("crash", "it crashed"), ("corrupt", "was corrupted")], ci=[("crash", "it crashed")]
-    ),
+    tiers.cases([("crash", "it crashed"), ("corrupt", "was corrupted")]),
 )
-def test_a_failed_trial_of_gpu_direct_leaves_the_job_on_tcp(two_hosts, fault, why):
+def test_a_failed_trial_of_gpu_direct_leaves_the_job_on_tcp(two_hosts, tmp_path, fault, why):
     environment = {"PAPILIO_GPU_ROUTE": "direct", "STAND_IN_DIRECT_TRIAL": fault}
-    with OnGpus(2, net=two_hosts, environment=environment) as ranks:
+    ranks = OnGpus(2, net=two_hosts, environment=environment)
+    ranks.run(f"import tempfile; tempfile.tempdir = {str(tmp_path)!r}")  # has no earlier success
+    with ranks:
         ranks.reach("gpu_butterfly", numel=MIB, interval=0.5)
         require_whole(ranks.reduced(f"1, {MIB}"))
         assert ranks.gpu_stats("calls.tcp") == [2, 2]
@@ -369,18 +367,15 @@ def test_an_attempt_that_outlasts_the_patience_stages_the_next_call(two_hosts):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("moment", tiers.cases(["compiling", "trying", "idle"], ci=["compiling"]))
+@pytest.mark.parametrize("moment", tiers.cases(["compiling", "idle"], ci=["compiling"]))
 def test_a_script_exits_cleanly_without_destroying_its_group(two_hosts, tmp_path, moment):
     average = f"dist.all_reduce(torch.ones({MIB}).cuda()); result = papilio.last_report().algorithm"
-    route = "direct" if moment == "trying" else "rdma"
-    with Gpus(2, two_hosts, {"PAPILIO_GPU_ROUTE": route}, init=False) as ranks:
+    with Gpus(2, two_hosts, {"PAPILIO_GPU_ROUTE": "rdma"}, init=False) as ranks:
         if moment == "compiling":  # The cache of the kernels is in the temporary folder.
             ranks.run(f"import tempfile; tempfile.tempdir = {str(tmp_path)!r}")
         ranks.start()
         while ranks.run(average) != ["gpu_butterfly"] * 2 and moment == "idle":
             pause(0.1, why="the interval of a poll")
-        if moment == "trying":
-            wait_until(lambda: all(children(rank.pid) for rank in ranks), LIMIT, "the trials")
         for footprint in ranks.all("footprint"):
             assert ("papilio-prepare" in footprint["threads"].values()) == (moment != "idle")
         answers = ranks.all("leave")

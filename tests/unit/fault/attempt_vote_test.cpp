@@ -40,7 +40,7 @@ struct AttemptVote : testing::Test {
                        .weight = 1,
                        .gpu = 100 + rank,
                        .communicator = {7, digestOf(rules.hosts.with(Rank{rank}))},
-                       .calls = {11, 12, 13, 14},
+                       .calls = {11, 12, 13, 14, 15, 16, 17, 18},
                        .result = 99});
     }
     connect();
@@ -180,7 +180,7 @@ TEST_F(AttemptVote, TheLastHostClosesItsConnectionsBeforeItSums) {
 TEST_F(AttemptVote, TheRouteWhoseSlowestRankIsFastestWins) {
   for (HostBallot& ballot : votes) ballot.route_times = {30, 20, 10};
   EXPECT_EQ(plan().route, GpuRoute::direct);
-  votes[4].route_times = {30, 20, 21};
+  votes[4].route_times = {30, 20, 31};
   EXPECT_EQ(plan().route, GpuRoute::rdma);
   votes[1].route_times = {30, 0, 0};
   EXPECT_EQ(plan().route, GpuRoute::tcp);
@@ -191,9 +191,27 @@ TEST_F(AttemptVote, TheRouteWhoseSlowestRankIsFastestWins) {
   EXPECT_EQ(plan().network, Network::keep);
 }
 
+TEST_F(AttemptVote, ARouteWithMoreCopiesMustWinClearly) {
+  for (HostBallot& ballot : votes) ballot.route_times = {10, 20, 29};
+  EXPECT_EQ(plan().route, GpuRoute::direct);
+  for (HostBallot& ballot : votes) ballot.route_times = {10, 19, 29};
+  EXPECT_EQ(plan().route, GpuRoute::rdma);
+  for (HostBallot& ballot : votes) ballot.route_times = {9, 19, 29};
+  EXPECT_EQ(plan().route, GpuRoute::tcp);
+}
+
+TEST(Batches, EndAfterFourCallsOrBeforeTooManyElements) {
+  using Sizes = std::vector<std::size_t>;
+  constexpr std::uint64_t kHalf = kMostBatchElements / 2;
+  const std::vector<std::uint64_t> numels{1, 1, 1, 1, kHalf, kHalf, 1, 4 * kHalf, 1, 1};
+  EXPECT_EQ(divideIntoBatches(numels, 9), (Sizes{4, 2, 1, 1, 2}));
+  EXPECT_EQ(divideIntoBatches(numels, 2), (Sizes{4, 2}));
+  EXPECT_EQ(divideIntoBatches(std::span(numels).first(5), 2), (Sizes{4, 1}));
+}
+
 TEST_F(AttemptVote, ABatchHasTheCallsThatAllHaveReadyWithEqualShapes) {
   for (HostBallot& ballot : votes) ballot.ready = 255;
-  EXPECT_EQ(plan().calls, kMaxBatch);
+  EXPECT_EQ(plan().calls, kMaxOpenCalls);
   votes[5].ready = 3;
   EXPECT_EQ(plan().calls, 3U);
   votes[3].calls[1] = 77;

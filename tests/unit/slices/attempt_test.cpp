@@ -44,11 +44,15 @@ struct Scenario {
   }
 
   fault::AttemptVerdict runAndJudge(bool drops_nonfinite = false) {
-    outcomes = simulation.run(*workload);
+    outcomes = simulation.run({&*workload});
+    return judgeBatch(0, drops_nonfinite);
+  }
+
+  fault::AttemptVerdict judgeBatch(std::size_t index, bool drops_nonfinite = false) const {
     std::vector<Totals> totals;
     for (const auto& outcome : outcomes) {
       if (outcome.state != State::finished) throw std::logic_error("a rank has not finished");
-      totals.push_back(outcome.totals);
+      totals.push_back(outcome.batches[index].totals);
     }
     return judge(simulation.cluster, totals, drops_nonfinite);
   }
@@ -97,7 +101,7 @@ void expectButterflyTraffic(const Scenario& scenario) {
       most +=
           2 * (nodes - 1) * plan.slice(call.numel).size() * element / nodes + rounding * element;
     }
-    const Traffic& traffic = scenario.outcomes[rank.value].traffic;
+    const Traffic& traffic = scenario.outcomes[rank.value].batches.front().traffic;
     EXPECT_LE(traffic.sent, most) << "rank " << rank.value;
     total.sent += traffic.sent;
     total.received += traffic.received;
@@ -117,7 +121,7 @@ void averageTwoBatches(const NodeSizes& sizes, std::uint64_t seed, Values values
     EXPECT_EQ(workload.findWrongResult(), "");
     expectButterflyTraffic(scenario);
     for (const Rank rank : scenario.simulation.cluster.ranks) {
-      sent[rank.value] += scenario.outcomes[rank.value].traffic.sent;
+      sent[rank.value] += scenario.outcomes[rank.value].batches.front().traffic.sent;
       EXPECT_EQ(scenario.simulation.fabric.bytesSentBy(rank), sent[rank.value]);
     }
   }
@@ -148,9 +152,42 @@ TEST(SlowAttempt, FullStripesFitTheirSlots) {
   Simulation simulation(NodeSizes(3, 1), 1, kStripeBytes);
   const std::uint64_t numel = (kSlots + 1) * kStripeBytes / sizeof(double);
   Workload workload(simulation.cluster, {{DType::float64, numel}}, Values::random, 1);
-  EXPECT_THAT(simulation.run(workload),
+  EXPECT_THAT(simulation.run({&workload}),
               ::testing::Each(::testing::Field(&Simulation::Outcome::state, State::finished)));
   EXPECT_EQ(workload.findWrongResult(), "");
+}
+
+// One piece of one batch is corrupted, which must show in the totals of no other.
+TEST(Pipeline, BatchesOverlapAndKeepTheirOwnTotals) {
+  constexpr std::size_t kBatches = 4;
+  std::size_t overlaps = 0;
+  forEachSeed(smallClusters(), 8, [&](const NodeSizes& sizes, std::uint64_t seed) {
+    Scenario scenario(sizes, seed);
+    Cluster& cluster = scenario.simulation.cluster;
+    std::deque<Workload> workloads;
+    std::vector<Workload*> batches;
+    while (batches.size() < kBatches) {
+      batches.push_back(&workloads.emplace_back(cluster, randomCalls(scenario.random),
+                                                Values::integers, scenario.random()));
+    }
+    std::uint64_t pieces = scenario.random() % 8 + 1;
+    scenario.simulation.fabric.tamper = [&](Channel, std::span<std::byte> piece, auto) {
+      if (pieces != 0 && --pieces == 0) piece.front() ^= std::byte{1};
+    };
+    scenario.outcomes = scenario.simulation.run(batches);
+    std::size_t rejected = 0;
+    for (std::size_t index = 0; index < kBatches; ++index) {
+      const bool accepted = scenario.judgeBatch(index).accepted;
+      rejected += accepted ? 0 : 1;
+      EXPECT_EQ(accepted ? batches[index]->findWrongResult() : "", "");
+    }
+    EXPECT_EQ(rejected, 1U);
+    for (const Rank rank : cluster.ranks) {
+      EXPECT_EQ(cluster.launches[rank.value], cluster.launches.front());
+    }
+    overlaps += std::ranges::count(scenario.outcomes, true, &Simulation::Outcome::overlapped);
+  });
+  EXPECT_GT(overlaps, 40U);
 }
 
 TEST(Attempt, CorrectSumsAreAlwaysPlausible) {
@@ -282,29 +319,30 @@ TEST(Attempt, AFlippedBitInAnAllGatherBlamesNccl) {
   });
 }
 
-// Lets a rank give up at a random moment, and returns how many all-gathers it has launched.
+// Lets a rank give up at a random moment in two batches, and returns how often it has launched.
 std::size_t giveUp(const NodeSizes& sizes, std::uint64_t seed, bool freezes_network) {
-  const std::vector<Call> calls{
-      {DType::float32, 700}, {DType::bfloat16, 130}, {DType::float64, 900}, {DType::float16, 1}};
+  const auto run = [](Scenario& scenario, std::optional<Simulation::Resignation> resignation) {
+    Cluster& cluster = scenario.simulation.cluster;
+    Workload first(cluster, {{DType::float32, 700}, {DType::bfloat16, 130}}, Values::integers, 1);
+    Workload second(cluster, {{DType::float64, 900}, {DType::float16, 1}}, Values::integers, 2);
+    return scenario.simulation.run({&first, &second}, resignation);
+  };
   Scenario undisturbed(sizes, seed);
-  undisturbed.prepare(calls, Values::integers);
-  undisturbed.runAndJudge();
   Scenario scenario(sizes, seed);
-  Workload& workload = scenario.prepare(calls, Values::integers);
-  const auto& ranks = scenario.simulation.cluster.ranks;
-  const Rank quitter = ranks[scenario.random() % ranks.size()];
-  const std::size_t moves = scenario.random() % undisturbed.outcomes[quitter.value].moves;
+  const Cluster& cluster = scenario.simulation.cluster;
+  const Rank quitter = cluster.ranks[scenario.random() % cluster.ranks.size()];
+  const std::size_t moves = scenario.random() % run(undisturbed, {})[quitter.value].moves;
 
-  const Outcomes outcomes = scenario.simulation.run(workload, {{quitter, moves, freezes_network}});
+  const Outcomes outcomes = run(scenario, {{quitter, moves, freezes_network}});
   EXPECT_EQ(outcomes[quitter.value].state, State::gave_up);
-  for (const Rank rank : freezes_network ? scenario.nodeOf(quitter).ranks() : ranks) {
+  for (const Rank rank : freezes_network ? scenario.nodeOf(quitter).ranks() : cluster.ranks) {
     EXPECT_THAT(outcomes[rank.value].state, ::testing::AnyOf(State::gave_up, State::finished))
         << "rank " << rank.value;
-    EXPECT_EQ(workload.gathersLaunchedBy(rank),
-              workload.gathersLaunchedBy(lowest(scenario.nodeOf(rank), rank)))
+    EXPECT_EQ(cluster.launches[rank.value].size(),
+              cluster.launches[lowest(scenario.nodeOf(rank), rank).value].size())
         << "rank " << rank.value;
   }
-  return workload.gathersLaunchedBy(quitter);
+  return cluster.launches[quitter.value].size();
 }
 
 void giveUpAtAllStages(std::uint64_t seeds, bool freezes_network) {
@@ -313,16 +351,18 @@ void giveUpAtAllStages(std::uint64_t seeds, bool freezes_network) {
     launched.insert(giveUp(sizes, seed, freezes_network));
   });
   if (!::testing::Test::HasFailure()) {
-    EXPECT_THAT(launched, ::testing::ElementsAre(0, 1, 2, 3, 4));
+    EXPECT_THAT(launched, ::testing::ElementsAre(0, 1, 2, 3, 4, 5, 6));
   }
 }
 
-TEST(Attempt, SiblingsLaunchEquallyManyAllGathersWhenARankGivesUp) { giveUpAtAllStages(40, false); }
+TEST(Attempt, SiblingsLaunchEquallyManyCollectivesWhenARankGivesUp) {
+  giveUpAtAllStages(40, false);
+}
 
 // A rank waits only briefly for its siblings, so their answer must not depend on their peers.
 TEST(Attempt, SiblingsFollowARankThatGivesUpWithoutTheNetwork) { giveUpAtAllStages(40, true); }
 
-TEST(SlowAttempt, SiblingsLaunchEquallyManyAllGathersWhenARankGivesUp) {
+TEST(SlowAttempt, SiblingsLaunchEquallyManyCollectivesWhenARankGivesUp) {
   giveUpAtAllStages(100, false);
   giveUpAtAllStages(100, true);
 }

@@ -146,10 +146,18 @@ void FakeStream::average(std::span<const Source> sources, double times, double o
   if (packs.count != 0) enqueue(launch(out.dtype, device_.grid, arguments));
 }
 
-void FakeStream::narrow(const std::byte* sums, double over, const Elements& out) {
-  device_.requireOwn(sums, out.range.size() * sizeof(float));
-  const std::uint64_t packs = packsOf(out, Kernel::narrow).count;
-  enqueue(launch(out.dtype, device_.grid, cuda::NarrowArguments{sums, {1, over}, packs, out.data}));
+void FakeStream::contribute(const NodeSum& sum, const Elements& out) {
+  const std::size_t element = elementSize(out.dtype);
+  device_.requireOwn(sum.data, out.range.size() * std::max(element, sizeof(float)));
+  enqueue(launch(out.dtype, device_.grid,
+                 cuda::ContributeArguments{sum.data,
+                                           {1, sum.weight},
+                                           packsOf(out, Kernel::contribute),
+                                           sum.used * element / cuda::kPackBytes,
+                                           sum.seed,
+                                           sum.source,
+                                           out.data,
+                                           &counters_}));
 }
 
 void FakeStream::checksumContribution(const Elements& contribution, std::uint64_t seed,
@@ -163,10 +171,9 @@ void FakeStream::checksumResult(const Elements& result, std::uint64_t seed) {
   checksumContribution(result, seed, cuda::kResult);
 }
 
-void FakeStream::project(const Elements& elements, bool is_sum) {
-  const cuda::Packs packs = packsOf(elements, Kernel::project);
-  enqueue(launch(elements.dtype, device_.grid,
-                 cuda::ProjectArguments{elements.data, packs, is_sum, &counters_}));
+void FakeStream::projectTerm(const Elements& term) {
+  const cuda::Packs packs = packsOf(term, Kernel::project);
+  enqueue(launch(term.dtype, device_.grid, cuda::ProjectArguments{term.data, packs, &counters_}));
 }
 
 Stream::Mark FakeStream::mark() {
@@ -177,7 +184,7 @@ Stream::Mark FakeStream::mark() {
 Stream::Mark FakeStream::fetchTotals() {
   enqueue([this] {
     totals_ = {};
-    for (unsigned slot = 0; slot < cuda::kBlockThreads; ++slot) {
+    for (unsigned slot = 0; slot < cuda::kCounterSlots; ++slot) {
       totals_.balance += counters_.balance[slot];
       totals_.result += counters_.result[slot];
       totals_.nonfinite = totals_.nonfinite || counters_.nonfinite[slot] != 0;

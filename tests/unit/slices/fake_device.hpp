@@ -15,7 +15,7 @@ namespace papilio::slices::testing {
 // Deferred work waits until the test runs it. Immediate work is thread-safe.
 enum class Timing : std::uint8_t { immediate, deferred };
 
-enum class Kernel : std::uint8_t { none, average, narrow, checksum, project };
+enum class Kernel : std::uint8_t { none, average, contribute, checksum, project };
 
 class FakeDevice final : public Device {
  public:
@@ -51,12 +51,11 @@ class FakeStream final : public Stream {
   void copy(std::byte* to, const std::byte* from, std::size_t bytes) override;
   void average(std::span<const Source> sources, double times, double over, std::uint64_t seed,
                const Elements& out) override;
-  void narrow(const std::byte* sums, double over, const Elements& out) override;
+  void contribute(const NodeSum& sum, const Elements& out) override;
   void checksumContribution(const Elements& contribution, std::uint64_t seed,
                             std::uint32_t source) override;
   void checksumResult(const Elements& result, std::uint64_t seed) override;
-  void projectTerm(const Elements& term) override { project(term, false); }
-  void projectSum(const Elements& sum) override { project(sum, true); }
+  void projectTerm(const Elements& term) override;
   Mark mark() override;
   Mark reached() override { return reached_; }
   Mark fetchTotals() override;
@@ -64,7 +63,6 @@ class FakeStream final : public Stream {
 
  private:
   void enqueue(std::function<void()> work);
-  void project(const Elements& elements, bool is_sum);
   cuda::Packs packsOf(const Elements& elements, Kernel kernel) const;
 
   const FakeDevice& device_;

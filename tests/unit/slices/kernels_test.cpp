@@ -152,22 +152,28 @@ TEST(Kernels, FloatsAreRoundedToHalvesAsOnTheCpu) {
   }
 }
 
-TEST(Kernels, NarrowingDividesAndRounds) {
-  constexpr std::uint64_t kNumel = 101 * kAlignment;
-  const Bytes sums = randomFloating(DType::float32, kNumel, 5, true);
-  for (const DType dtype : {DType::float16, DType::bfloat16}) {
+// The sizes give the threads full turns of their main loops, and a rest.
+TEST(Kernels, AContributionIsRoundedAndHasTheChecksumOfItsUsedPart) {
+  constexpr std::uint64_t kNumel = 301 * kAlignment;
+  constexpr std::uint64_t kUsed = 290 * kAlignment;
+  for (const DType dtype : kFloatingTypes) {
+    const DType wide = dtype == DType::float64 ? dtype : DType::float32;
+    const Bytes sums = randomFloating(wide, kNumel, 5, true);
     for (const unsigned grid : kGrids) {
       const double weight = grid;
       Bytes expected(kNumel * elementSize(dtype));
       Bench bench(grid);
-      const Elements out = bench.upload(dtype, expected);
-      bench.stream.narrow(bench.upload(DType::float32, sums).data, weight, out);
+      const Elements out = bench.upload(dtype, expected, kAlignment);
+      bench.stream.contribute({bench.upload(wide, sums).data, weight, kUsed, kSeed, 3}, out);
       for (std::uint64_t index = 0; index < kNumel; ++index) {
         storeFloating(dtype, expected.data(), index,
-                      loadFloating(DType::float32, sums.data(), index) / weight);
+                      loadFloating(wide, sums.data(), index) / (dtype == wide ? 1 : weight));
       }
       EXPECT_EQ(firstDifference(dtype, out.data, expected.data(), kNumel), kNumel) << name(dtype);
       EXPECT_TRUE(Bench::hasIntactMargins(out));
+      const std::uint64_t checksum = bench.totals().balance;
+      bench.stream.checksumContribution(partOf(out, {kAlignment, kAlignment + kUsed}), kSeed, 3);
+      EXPECT_EQ(bench.totals().balance, checksum) << name(dtype);
     }
   }
 }
@@ -243,7 +249,8 @@ TEST(Kernels, AProjectionIsLinearAndDependsOnPositions) {
         Bench bench(grid);
         bench.stream.projectTerm(bench.upload(dtype, term));
         bench.stream.projectTerm(bench.upload(dtype, term));
-        bench.stream.projectSum(bench.upload(dtype, sum, shift));
+        const Elements out = bench.upload(dtype, sum, shift);
+        bench.stream.contribute({bench.upload(dtype, sum).data, 1, kNumel, kSeed, 0}, out);
         const Totals totals = bench.totals();
         EXPECT_EQ(totals.drift == 0, shift == 0);
         EXPECT_EQ(totals.magnitude, magnitude);
@@ -259,9 +266,9 @@ TEST(KernelSelfTest, PassesWithCorrectKernels) {
 
 TEST(KernelSelfTest, NamesAWrongKernel) {
   for (const auto& [kernel, problem] : {std::pair{Kernel::average, "an average in float16"},
-                                        {Kernel::narrow, "a conversion to float16"},
+                                        {Kernel::contribute, "a contribution in float16"},
                                         {Kernel::checksum, "a checksum in float16"},
-                                        {Kernel::project, "a projection in float32"}}) {
+                                        {Kernel::project, "a projection in float16"}}) {
     FakeDevice device;
     device.faulty = kernel;
     EXPECT_THAT([&] { testKernels(device); },

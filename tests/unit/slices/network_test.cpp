@@ -59,13 +59,13 @@ struct Job {
   }
 
   void launch(Rank rank, std::uint8_t routes, Mesh::OpenSocket open_socket) {
-    const auto open_route = [this, rank](GpuRoute route, int) {
+    const auto open_route = [this, rank](GpuRoute route, Rail rail, int) {
       if (route == GpuRoute::direct || rank == lacks_card) throw std::runtime_error("no card");
-      return fabric.open(rank);
+      return (rail == 0 ? fabric : other_rails.at(rail - 1)).open(rank);
     };
-    networks[rank.value] = std::make_unique<Network>(
-        Network::Config{Plan(cluster.nodes, rank), cluster.devices[rank.value], routes, kPatience,
-                        std::move(open_socket), open_route});
+    networks[rank.value] = std::make_unique<Network>(Network::Config{
+        Plan(cluster.nodes, rank), cluster.devices[rank.value], routes, kPatience,
+        rails.empty() ? Rail{0} : rails[rank.value], std::move(open_socket), open_route});
   }
 
   std::vector<Network::Tests> start(std::uint8_t routes = kOnlyTcp) {
@@ -102,6 +102,8 @@ struct Job {
 
   Cluster cluster;
   FakeFabric fabric;
+  std::deque<FakeFabric> other_rails;  // nothing passes from one to another
+  std::vector<Rail> rails;             // by rank
   Switchboard switchboard{Switchboard::Kind::loopback_tcp};
   std::optional<Rank> lacks_card;
   std::deque<Workload> workloads;
@@ -124,6 +126,44 @@ TEST(Network, StartsAndAveragesOverTcp) {
     job.expectAverage(mixedBatch());
     job.expectAverage({{DType::float16, 1}});
     EXPECT_NE(job.networks.front()->progress(), progress);
+  }
+}
+
+TEST(Network, ABatchMayFollowOneThatIsUnderWay) {
+  Job job({2, 1});
+  job.start();
+  std::vector<std::vector<std::future<Network::Outcome>>> batches;
+  for (int count = 0; count < 3; ++count) {
+    job.prepare(mixedBatch());
+    batches.push_back(job.runAll());
+  }
+  for (std::size_t index = 0; index < batches.size(); ++index) {
+    std::vector<Totals> totals;
+    for (auto& outcome : batches[index]) totals.push_back(outcome.get().totals);
+    EXPECT_TRUE(judge(job.cluster, totals).accepted);
+    EXPECT_EQ(job.workloads[index].findWrongResult(), "");
+  }
+}
+
+// Three hosts had three GPUs each. The second has lost its first rank, and the third its second.
+TEST(SlowNetwork, RanksMeetOnACommonRailAfterALoss) {
+  Job job({3, 2, 2});
+  job.rails.resize(job.cluster.ranks.size());
+  const std::vector<Rail> by_node[] = {{0, 1, 2}, {1, 2}, {0, 2}};
+  for (std::size_t node = 0; node < job.cluster.nodes.size(); ++node) {
+    auto rail = by_node[node].begin();
+    job.cluster.nodes[node].ranks.forEach([&](Rank rank) { job.rails[rank.value] = *rail++; });
+  }
+  for (int rail = 1; rail < 3; ++rail) {
+    job.other_rails.emplace_back(job.cluster.ranks.size(), Timing::immediate);
+  }
+  for (const Network::Tests& tests : job.start(kOnlyTcp | bitOf(GpuRoute::rdma))) {
+    EXPECT_EQ(resultOf(tests, GpuRoute::rdma).problem, "");
+  }
+  job.expectAverage(mixedBatch(), GpuRoute::rdma);
+  for (const Rank rank : job.cluster.nodes.front().ranks.ranks()) {
+    EXPECT_EQ(job.fabric.bytesSentBy(rank) != 0, job.rails[rank.value] == 0);
+    EXPECT_EQ(job.other_rails[0].bytesSentBy(rank) != 0, job.rails[rank.value] == 1);
   }
 }
 

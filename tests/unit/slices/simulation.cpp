@@ -11,6 +11,7 @@ struct Simulation::Process {
       : plan(cluster.nodes, rank),
         outgoing(cluster.devices[rank.value]),
         incoming(cluster.devices[rank.value]),
+        checks{FakeStream(cluster.devices[rank.value]), FakeStream(cluster.devices[rank.value])},
         slab(cluster.devices[rank.value].blocks().lease(kSlabBytes, Place::pinned)),
         route(fabric.open(rank)) {
     const Plan own_node({plan.nodes()[plan.node()]}, rank);
@@ -20,10 +21,13 @@ struct Simulation::Process {
   const Plan plan;
   FakeStream outgoing;
   FakeStream incoming;
+  std::array<FakeStream, 2> checks;
   const Lease slab;
   std::unique_ptr<Route> route;
   std::optional<Mesh> mesh;
-  std::optional<Attempt> attempt;
+  std::optional<Pipeline> pipeline;
+  std::vector<Workload*> batches;
+  std::size_t added = 0;
   Outcome outcome;
   bool sleeps = false;  // only the route or the mesh would wake the real thread
 };
@@ -41,21 +45,27 @@ Simulation::Simulation(const NodeSizes& sizes, std::uint64_t seed, std::uint64_t
 
 Simulation::~Simulation() = default;
 
-std::vector<Simulation::Outcome> Simulation::run(Workload& workload,
+std::vector<Simulation::Outcome> Simulation::run(const std::vector<Workload*>& batches,
                                                  std::optional<Resignation> resignation) {
   resignation_ = resignation;
   std::vector<std::function<bool()>> actors{[this] { return fabric.deliverSome(random_); }};
   for (const auto& process : processes_) {
     const Rank rank = process->plan.me();
-    const Exchange::Means means{process->outgoing, process->incoming, *process->route,
-                                process->slab, stripe_bytes_};
-    process->attempt.emplace(process->plan, workload.entries(rank), means,
-                             workload.collectives(rank), *process->mesh);
+    const Pipeline::Streams streams{
+        process->outgoing, process->incoming, {&process->checks[0], &process->checks[1]}};
+    process->pipeline.emplace(streams, *process->mesh, stripe_bytes_);
+    process->batches = batches;
+    process->added = 0;
     process->outcome = {};
+    actors.emplace_back([&] { return addBatch(*process); });
     actors.emplace_back([&] { return step(*process); });
-    actors.emplace_back([&] { return process->outgoing.runNext(); });
-    actors.emplace_back([&] { return process->incoming.runNext(); });
-    actors.emplace_back([&workload, rank] { return workload.finishCollective(rank); });
+    for (FakeStream* stream :
+         {&process->outgoing, &process->incoming, &process->checks[0], &process->checks[1]}) {
+      actors.emplace_back([stream] { return stream->runNext(); });
+    }
+    for (Workload* batch : batches) {
+      actors.emplace_back([batch, rank] { return batch->finishCollective(rank); });
+    }
   }
   interleave(actors);
   std::vector<Outcome> outcomes;
@@ -82,10 +92,22 @@ void Simulation::interleave(const std::vector<std::function<bool()>>& actors) {
   }
 }
 
-// These three follow the thread of a Network.
+// These follow the thread of a Network.
+bool Simulation::addBatch(Process& process) {
+  if (process.outcome.state != State::running || process.added == process.batches.size()) {
+    return false;
+  }
+  Workload& batch = *process.batches[process.added++];
+  const Rank rank = process.plan.me();
+  process.pipeline->add(
+      {process.plan, batch.entries(rank), *process.route, process.slab, batch.collectives(rank)});
+  process.sleeps = false;
+  return true;
+}
+
 bool Simulation::step(Process& process) {
   if (process.outcome.state == State::winding_down) return windDown(process);
-  if (process.outcome.state != State::running) return false;
+  if (process.outcome.state != State::running || process.pipeline->empty()) return false;
   try {
     return drive(process);
   } catch (const std::runtime_error&) {
@@ -104,24 +126,27 @@ bool Simulation::drive(Process& process) {
     throw std::runtime_error("it was cancelled");
   }
   const bool is_awake = !process.sleeps || fabric.hasNews(rank);
-  if (!process.attempt->advance()) {
+  if (!process.pipeline->advance()) {
     const bool has_received = receiveFromSiblings(process);
-    process.sleeps = !has_received && !process.attempt->waitsForDevice();
+    process.sleeps = !has_received && !process.pipeline->waitsForDevice();
     return has_received;
   }
   if (!is_awake) throw std::logic_error("a rank has work, but nothing would have woken it");
   process.sleeps = false;
   ++outcome.moves;
-  if (const auto& totals = process.attempt->totals()) {
-    outcome = {State::finished, outcome.moves, *totals, process.attempt->traffic()};
+  while (const auto finished = process.pipeline->takeFinished()) {
+    const Workload* batch = process.batches[outcome.batches.size()];
+    outcome.overlapped = outcome.overlapped || cluster.launches[rank.value].back().first != batch;
+    outcome.batches.push_back(*finished);
   }
+  if (outcome.batches.size() == process.batches.size()) outcome.state = State::finished;
   return true;
 }
 
 bool Simulation::windDown(Process& process) {
-  if (!process.attempt->windDown()) return receiveFromSiblings(process);
+  if (!process.pipeline->windDown()) return receiveFromSiblings(process);
   process.outcome.state = State::gave_up;
-  process.attempt.reset();
+  process.pipeline.reset();
   process.mesh.reset();
   return true;
 }

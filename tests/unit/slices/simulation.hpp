@@ -1,10 +1,11 @@
-// Runs the real Attempt on all ranks in one thread, with the real Mesh as the barrier of each node.
-// A seed decides how the ranks, their streams, NCCL and the network interleave.
+// Runs the real Pipeline on all ranks in one thread, with the real Mesh as the barrier of each
+// node. A seed decides how the ranks, their streams, NCCL and the network interleave.
 #pragma once
 
 #include <optional>
 
 #include "slices/fake_fabric.hpp"
+#include "slices/pipeline.hpp"
 #include "slices/switchboard.hpp"
 #include "slices/workload.hpp"
 
@@ -15,9 +16,9 @@ class Simulation {
   enum class State : std::uint8_t { running, winding_down, gave_up, finished };
   struct Outcome {
     State state = State::running;
-    std::size_t moves = 0;  // calls of advance() that did something
-    Totals totals;
-    Traffic traffic;
+    std::size_t moves = 0;                   // calls of advance() that did something
+    std::vector<Pipeline::Outcome> batches;  // that have finished
+    bool overlapped = false;  // it has launched a batch before the previous one had finished
   };
   struct Resignation {
     Rank rank;
@@ -30,7 +31,9 @@ class Simulation {
 
   // Returns the outcomes by rank when nothing can move any more. If all ranks have finished, it can
   // be called again. Throws std::logic_error if a rank would sleep although it has work.
-  std::vector<Outcome> run(Workload& workload, std::optional<Resignation> resignation = {});
+  // Each rank adds the batches to its pipeline at its own times.
+  std::vector<Outcome> run(const std::vector<Workload*>& batches,
+                           std::optional<Resignation> resignation = {});
 
   Cluster cluster;
   FakeFabric fabric;
@@ -38,6 +41,7 @@ class Simulation {
  private:
   struct Process;
 
+  static bool addBatch(Process& process);
   bool step(Process& process);
   bool drive(Process& process);
   bool windDown(Process& process);

@@ -64,6 +64,7 @@ Cluster::Cluster(const NodeSizes& sizes, std::uint64_t seed, Timing when)
     : timing(when), nodes(nodesWith(sizes, seed % 2 == 1)) {
   constexpr float kWeights[] = {1, 0.5F, 2, 3, 1.5F};
   ranks = fault::AttemptPlan{nodes}.members().ranks();
+  launches.resize(ranks.size());
   for (const Rank rank : ranks) {
     weights.push_back(seed % 3 == 0 ? 1 : kWeights[hashCombine(seed, rank.value) % 5]);
     devices.emplace_back(timing, 1 + rank.value % 2);
@@ -80,7 +81,14 @@ struct Workload::Member final : NodeCollectives {
       : workload(owner),
         plan(owner.cluster_.nodes, rank),
         node(plan.nodes()[plan.node()].ranks.ranks()),
+        launches(owner.cluster_.launches[rank.value]),
         scatter_limit(owner.calls_.size()) {}
+
+  void scatterAll() override {
+    const std::lock_guard lock(workload.mutex_);
+    has_scattered = true;
+    launches.push_back({&workload, 0});
+  }
 
   std::size_t scattered() override {
     const std::lock_guard lock(workload.mutex_);
@@ -93,6 +101,7 @@ struct Workload::Member final : NodeCollectives {
     const Tensor& tensor = entries.at(slices.size()).tensor;
     const Elements own = tensor.at(plan.slice(tensor.numel));
     slices.emplace_back(own.data, own.data + own.range.size() * elementSize(own.dtype));
+    launches.push_back({&workload, slices.size()});
     workload.launched_.notify_all();
   }
 
@@ -110,7 +119,9 @@ struct Workload::Member final : NodeCollectives {
   Workload& workload;
   const Plan plan;
   const std::vector<Rank> node;
+  std::vector<Launch>& launches;
   std::size_t scatter_limit;
+  bool has_scattered = false;
   std::size_t scatters_ended = 0;
   std::size_t gathers_ended = 0;
   // These are by call.
@@ -143,6 +154,7 @@ void Workload::addCall(Member& member, const Call& call, Values values) {
   entry.tensor = {call.dtype, call.numel, times, seed, device.allocate(copy.size())};
   if (alone) {
     std::ranges::copy(input, copy.begin());
+    std::ranges::copy(copy, entry.tensor.values);
     return;
   }
   for (std::uint64_t index = 0; index < call.numel; ++index) {
@@ -181,6 +193,9 @@ bool Workload::awaitGathers(Rank rank, std::size_t count, Duration limit) {
 }
 
 bool Workload::finish(Member& member) {
+  for (const Rank rank : member.node) {
+    if (!members_[rank.value]->has_scattered) return false;
+  }
   if (member.scatters_ended < member.scatter_limit) {
     scatter(member, member.scatters_ended++);
     return true;
@@ -195,10 +210,7 @@ bool Workload::finish(Member& member) {
 void Workload::scatter(Member& member, std::size_t call) {
   const BatchEntry& entry = member.entries[call];
   const Bytes& copy = member.copies[call];
-  if (member.node.size() == 1) {
-    std::ranges::copy(copy, entry.tensor.values);
-    return;
-  }
+  if (member.node.size() == 1) return;
   if (std::memcmp(copy.data(), entry.tensor.values, copy.size()) != 0) {
     throw std::logic_error("the input of an unfinished reduce-scatter has changed");
   }

@@ -19,6 +19,10 @@ inline constexpr DType kFloatingTypes[] = {DType::float16, DType::bfloat16, DTyp
 // Interleaved ranks are dealt out to the nodes in turn. All weights are 1.
 fault::Nodes nodesWith(const NodeSizes& sizes, bool interleaved = false);
 
+class Workload;
+// The reduce-scatters of a batch have the number 0, and its all-gathers follow.
+using Launch = std::pair<const Workload*, std::size_t>;
+
 struct Cluster {
   // The seed decides whether the ranks are interleaved, and which weights they have.
   Cluster(const NodeSizes& sizes, std::uint64_t seed, Timing timing);
@@ -28,6 +32,7 @@ struct Cluster {
   std::vector<Rank> ranks;
   std::vector<float> weights;  // by rank; small integers and halves of them
   std::deque<FakeDevice> devices;
+  std::vector<std::vector<Launch>> launches;  // by rank
 };
 
 struct Call {

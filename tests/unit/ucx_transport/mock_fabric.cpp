@@ -27,6 +27,7 @@ struct {
 
 ucs_status_t mockModify(ucp_config_t* config, const char* name, const char* value) {
   const std::string_view setting(name);
+  if (setting == "IB_TRAFFIC_CLASS") mock.fabric->traffic_class = value;
   if (setting == "TLS") {
     mock.opens_rdma = std::string_view(value) == "rc";
     if (mock.opens_rdma) value = "tcp";

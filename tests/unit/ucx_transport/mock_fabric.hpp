@@ -24,6 +24,7 @@ struct MockFabric {
   bool resolves_addresses = true;  // otherwise creating an endpoint blocks and then fails
   int timeouts = 0;
   std::string devices;  // what UCX was last given for RDMA
+  std::string traffic_class;
 };
 
 }  // namespace papilio::ucx::testing

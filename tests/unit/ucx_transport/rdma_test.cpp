@@ -33,7 +33,8 @@ class Rdma : public ::testing::Test {
   }
   ~Rdma() override {
     std::filesystem::remove_all(root);
-    for (const char* name : {"PAPILIO_RDMA", "PAPILIO_UCX_TLS", "PAPILIO_UCX_NET_DEVICES"}) {
+    for (const char* name : {"PAPILIO_RDMA", "PAPILIO_UCX_TLS", "PAPILIO_UCX_NET_DEVICES",
+                             "NCCL_IB_HCA", "NCCL_IB_TC"}) {
       unsetenv(name);
     }
   }
@@ -41,6 +42,12 @@ class Rdma : public ::testing::Test {
   void write(const std::string& path, const std::string& text) const {
     std::filesystem::create_directories((root / path).parent_path());
     std::ofstream(root / path) << text << '\n';
+  }
+
+  void plug(const std::string& link, const std::string& place, int numa_node) const {
+    write("sys/devices/" + place + "/numa_node", std::to_string(numa_node));
+    std::filesystem::create_directories((root / link).parent_path());
+    std::filesystem::create_directory_symlink(root / "sys/devices" / place, root / link);
   }
 
   Config config(std::uint64_t rank) {
@@ -138,12 +145,8 @@ TEST_F(Rdma, AListOfCardsAppliesToTheProbeAndLeavesTcpAlone) {
 
 // Two root complexes belong to NUMA node 0 and one to node 1. Cards 0 and 1 share a PCIe switch.
 TEST_F(Rdma, AGpuGetsTheActivePortsWithTheFewestBridgesInBetween) {
-  const auto plug = [&](const std::string& link, const std::string& place, int numa_node) {
-    write("sys/devices/" + place + "/numa_node", std::to_string(numa_node));
-    std::filesystem::create_directories((root / link).parent_path());
-    std::filesystem::create_directory_symlink(root / "sys/devices" / place, root / link);
-  };
   const auto portsNear = [&](const std::string& bridges, const std::string& gpu, int numa_node) {
+    std::filesystem::remove_all(root / "sys/bus");
     plug("sys/bus/pci/devices/" + gpu, bridges + "/" + gpu, numa_node);
     return inspectRdmaHost(root).portsNear(gpu, root);
   };
@@ -163,9 +166,57 @@ TEST_F(Rdma, AGpuGetsTheActivePortsWithTheFewestBridgesInBetween) {
               ElementsAre("card0:1", "card1:1", "card2:1"));
 
   write("sys/class/infiniband/card0/ports/1/state", "1: DOWN");
-  EXPECT_THAT(inspectRdmaHost(root).portsNear("0000:04:00.0", root), ElementsAre("card1:1"));
+  EXPECT_THAT(portsNear(pcie_switch + "/0000:02:00.0", "0000:04:00.0", 0), ElementsAre("card1:1"));
   setenv("PAPILIO_UCX_NET_DEVICES", "card2", 1);
   EXPECT_THAT(inspectRdmaHost(root).portsNear("0000:04:00.0", root), ElementsAre("card2:1"));
+}
+
+// A virtual machine shows no bridges. Its disk is another kind of device, and takes no card.
+TEST_F(Rdma, GpusWithTheSameNearestPortsDivideThem) {
+  const auto addGpu = [&](const std::string& name) {
+    plug("sys/bus/pci/devices/" + name, "bus/" + name, 0);
+    write("sys/devices/bus/" + name + "/class", "0x030200");
+  };
+  const auto portsOf = [&](const char* gpu) { return inspectRdmaHost(root).portsNear(gpu, root); };
+  plug("sys/class/infiniband/card0/device", "bus/card0", 0);
+  plug("sys/class/infiniband/card1/device", "bus/card1", 0);
+  plug("sys/bus/pci/devices/disk", "bus/disk", 0);
+  addGpu("gpu0");
+  EXPECT_THAT(portsOf("gpu0"), ElementsAre("card0:1", "card1:1"));
+  addGpu("gpu1");
+  EXPECT_THAT(portsOf("gpu0"), ElementsAre("card0:1"));
+  EXPECT_THAT(portsOf("gpu1"), ElementsAre("card1:1"));
+  addGpu("gpu2");
+  addGpu("gpu3");
+  EXPECT_THAT(portsOf("gpu1"), ElementsAre("card0:1"));
+  EXPECT_THAT(portsOf("gpu2"), ElementsAre("card1:1"));
+  EXPECT_THAT(devicesLike("gpu2", root), ElementsAre("gpu0", "gpu1", "gpu2", "gpu3"));
+}
+
+TEST_F(Rdma, TheCardsOfNcclAreTheDefault) {
+  write("sys/class/infiniband/card10/ports/1/state", "4: ACTIVE");
+  const auto portsWith = [&](const char* list) {
+    setenv("NCCL_IB_HCA", list, 1);
+    return inspectRdmaHost(root).activePorts();
+  };
+  EXPECT_THAT(portsWith("card1"), ElementsAre("card1:1", "card10:1"));
+  EXPECT_THAT(portsWith("=card1,card0:2"), ElementsAre("card1:1"));
+  EXPECT_THAT(portsWith("^card1"), ElementsAre("card0:1"));
+  EXPECT_THAT(portsWith("^=card1:1"), ElementsAre("card0:1", "card10:1"));
+  EXPECT_THAT(portsWith(""), ElementsAre("card0:1", "card1:1", "card10:1"));
+  EXPECT_THAT(portsWith("other"), IsEmpty());
+  EXPECT_THAT(inspectRdmaHost(root).obstacle(), HasSubstr("NCCL_IB_HCA selects no RDMA port"));
+  setenv("PAPILIO_UCX_NET_DEVICES", "card0", 1);
+  EXPECT_THAT(portsWith("card1"), ElementsAre("card0:1"));
+}
+
+TEST_F(Rdma, TheTrafficClassOfNcclIsTheDefault) {
+  for (const std::string value : {"106", "-1"}) {
+    setenv("NCCL_IB_TC", value.c_str(), 1);
+    fabric->traffic_class.clear();
+    probeRdma(config(1));
+    EXPECT_EQ(fabric->traffic_class, value == "-1" ? "" : value);
+  }
 }
 
 TEST_F(Rdma, AHostWithoutCardsIsNotWarned) {

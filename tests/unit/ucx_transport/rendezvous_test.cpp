@@ -11,6 +11,7 @@
 
 #include "core/hash.hpp"
 #include "timing.hpp"
+#include "ucx_transport/library.hpp"
 #include "ucx_transport/rendezvous_route.hpp"
 
 namespace papilio::ucx::testing {
@@ -213,6 +214,22 @@ TEST_F(Rendezvous, ASenderThatLeavesInMidTransferFailsItsReceiver) {
 TEST_F(Rendezvous, ASenderThatResumesInMidTransferChangesNoReleasedSlab) {
   ASSERT_NO_FATAL_FAILURE(beginLongTransfer());
   expectQuarantineOrSilence();
+}
+
+// A card completes a read in its own time, whereas UCX's TCP ends every request of a closed
+// endpoint at once. This test therefore holds the completions back.
+TEST_F(Rendezvous, ASlabStaysInQuarantineUntilItsTransferHasEnded) {
+  ASSERT_NO_FATAL_FAILURE(beginLongTransfer());
+  const auto real =
+      std::exchange(library.ucp_request_check_status, [](void*) { return UCS_INPROGRESS; });
+  receiver.route.reset();
+  openRoute(Rank{2});
+  library.ucp_request_check_status = real;
+  EXPECT_GT(receiver.slab.use_count(), 1);
+  EXPECT_TRUE(pollUntil({&sender}, [&] {
+    openRoute(Rank{2});
+    return receiver.slab.use_count() == 1;
+  }));
 }
 
 TEST_F(Rendezvous, ASenderThatResumesAfterTheHandshakeChangesNoReleasedSlab) {
