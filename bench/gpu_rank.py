@@ -4,6 +4,7 @@ The agent of the first host gets the argument "loopback" or "public", and listen
 """
 
 import collections
+import contextlib
 import datetime
 import functools
 import os
@@ -15,6 +16,7 @@ from collections.abc import Callable
 import remote_ranks
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 import papilio
 from papilio import _native
@@ -24,6 +26,7 @@ WARM_UP = 3
 CALLS = 11
 WIDTH = 1024  # of the model's layers, so each has 4 MiB
 BATCH = 64
+HEADROOM = 6 << 20  # bytes of a nearly full GPU
 
 
 def describe(listener: socket.socket | None) -> dict:
@@ -78,24 +81,46 @@ def _time_all_reduce(nbytes: int) -> dict:
     )
 
 
-def _time_ddp(megabytes: int) -> dict:
+class _Training:
     """With identity matrices as weights, each gradient is the sum of the inputs."""
-    layers = [torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(max(1, megabytes // 4))]
-    for layer in layers:
-        torch.nn.init.eye_(layer.weight)
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers).cuda())
-    batch = torch.empty(BATCH, WIDTH, device="cuda")
 
-    def prepare(number: int) -> None:
-        model.zero_grad()
-        batch.fill_(dist.get_rank() + 1 + number)
+    def __init__(self, megabytes: int) -> None:
+        count = max(1, megabytes // 4)
+        self._layers = [torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(count)]
+        for layer in self._layers:
+            torch.nn.init.eye_(layer.weight)
+        self._model = DistributedDataParallel(torch.nn.Sequential(*self._layers).cuda())
 
-    def check(number: int) -> bool:
-        expected = BATCH * ((dist.get_world_size() + 1) / 2 + number)
-        errors = [(layer.weight.grad / expected - 1).abs().max().item() for layer in layers]
-        return all(error < 1e-5 for error in errors)
+    def time(self, rows: int, averages: bool = True, activation_bytes: int = 0) -> dict:
+        batch = torch.empty(rows, WIDTH, device="cuda")
+        factor = (dist.get_world_size() + 1) / 2 if averages else dist.get_rank() + 1
 
-    return _time(prepare, lambda: model(batch).sum().backward(), check)
+        def prepare(number: int) -> None:
+            self._model.zero_grad(set_to_none=False)
+            batch.fill_(dist.get_rank() + 1 + number)
+
+        def step() -> None:
+            torch.empty(activation_bytes, dtype=torch.uint8, device="cuda")
+            with contextlib.nullcontext() if averages else self._model.no_sync():
+                self._model(batch).sum().backward()
+
+        def check(number: int) -> bool:
+            expected = rows * (factor + number)
+            errors = [(layer.weight.grad / expected - 1).abs().max() for layer in self._layers]
+            return all(error.item() < 1e-5 for error in errors)
+
+        return _time(prepare, step, check)
+
+    def time_when_full(self, activation_bytes: int) -> dict:
+        """torch's cache may hold these activations and little more, as if they filled the GPU."""
+        torch.cuda.empty_cache()
+        allowed = torch.cuda.memory_reserved() + activation_bytes + HEADROOM
+        torch.cuda.set_per_process_memory_fraction(allowed / torch.cuda.mem_get_info()[1])
+        torch.empty(activation_bytes, dtype=torch.uint8, device="cuda")
+        before = torch.cuda.memory_stats()["num_alloc_retries"]
+        times = self.time(BATCH, activation_bytes=activation_bytes)
+        torch.cuda.set_per_process_memory_fraction(1.0)
+        return times | {"cache_releases": torch.cuda.memory_stats()["num_alloc_retries"] - before}
 
 
 def _await_gpu_path(nbytes: int, limit: float) -> None:
@@ -115,6 +140,7 @@ def measure(
     variables: dict[str, str],
     sizes: list[int],
     start_limit: float,
+    large_batch: int,
 ) -> dict:
     """``variables`` include those that torchrun would set. ``sizes`` are bytes, and ascend."""
     os.environ.update(variables)
@@ -136,7 +162,11 @@ def measure(
     times = [_time_all_reduce(nbytes) for nbytes in sizes]
     reports = papilio.reports(last=4) if backend == "papilio" else []
     path = max(reports, key=lambda report: report.nbytes).algorithm if reports else "-"
-    times.append(_time_ddp(sizes[-1] >> 20))
+    training = _Training(sizes[-1] >> 20)
+    times.append(training.time(BATCH))
+    times.append(training.time(large_batch, averages=False))
+    times.append(training.time(large_batch))
+    times.append(training.time_when_full(max(4 * sizes[-1], 64 << 20)))
     dist.destroy_process_group()
     return {"path": path, "times": times}
 

@@ -5,7 +5,7 @@
 
 Each variant gets new processes, because Papilio stages its tensors beside another NCCL group.
 Prints one table and writes bench.json. The exit status is 1 if a result is wrong, a host fails, or
-Papilio does not use the GPUs. `make gpu-check` runs it.
+Papilio does not use the GPUs or disturbs a nearly full one. `make gpu-check` runs it.
 """
 
 import argparse
@@ -30,6 +30,9 @@ ROUTES = {
     "within_host": "NCCL",
     "staged": "staged",
 }
+COMPUTE = "a large batch, without all-reduces"
+OVERLAPPED = "a large batch"
+FULL = "the small batch, on a nearly full GPU"
 
 
 class Variant(NamedTuple):
@@ -77,6 +80,7 @@ def combine(variant: Variant, results: list[dict], sizes: list[int]) -> dict:
     ranks = len(results)
     names = [f"all-reduce of {_size_name(nbytes)}" for nbytes in sizes]
     names.append(f"DDP step with {max(4, sizes[-1] >> 22 << 2)} MiB")
+    names += [COMPUTE, OVERLAPPED, FULL]
     measurements = []
     for index, name in enumerate(names):
         times = [result["times"][index] for result in results]
@@ -89,9 +93,17 @@ def combine(variant: Variant, results: list[dict], sizes: list[int]) -> dict:
             "routes": sorted(routes) if variant.backend == "papilio" else [],
             "correct": all(time["correct"] for time in times),
         }
+        if name == COMPUTE:
+            measurement["routes"] = []
+        if name == FULL:
+            measurement["cache_releases"] = max(time["cache_releases"] for time in times)
         if index < len(sizes):  # as nccl-tests defines it
             measurement["bus_bytes_per_second"] = sizes[index] * 2 * (ranks - 1) / ranks / seconds
         measurements.append(measurement)
+    # A step with the small batch is nearly all communication.
+    communication, compute, both = (row["milliseconds"] for row in measurements[-4:-1])
+    hidden = (communication + compute - both) / min(communication, compute)
+    measurements[-2]["overlap"] = min(max(hidden, 0.0), 1.0)
     return {"path": results[0]["path"], "measurements": measurements}
 
 
@@ -106,7 +118,8 @@ class Report:
         for measurement in found["measurements"]:
             if not measurement["correct"]:
                 self.problems.append(f"{variant.name}: the {measurement['name']} was wrong")
-        routes = found["measurements"][-2]["routes"]  # of the largest all-reduce
+        largest, _, _, overlapped, full = found["measurements"][-5:]
+        routes = largest["routes"]
         if variant.route in ("rdma", "direct") and variant.route not in routes:
             self.notes.append(
                 f"{ROUTES[variant.route]} does not work between these hosts; the log says why"
@@ -114,6 +127,15 @@ class Report:
             return
         if variant.uses_gpu_path and routes == ["staged"]:
             self.problems.append(f"{variant.name}: all calls were staged; the log says why")
+        elif variant.uses_gpu_path and (full["cache_releases"] or full["routes"] != routes):
+            self.problems.append(
+                f"{variant.name}: a nearly full GPU has released torch's cache or staged its calls"
+            )
+        self.notes.append(
+            f"{variant.name}: the backward pass and its all-reduces overlap by "
+            f"{overlapped['overlap']:.0%}, and a nearly full GPU has released torch's cache "
+            f"{full['cache_releases']} times"
+        )
         self.times[variant.name] = found
 
     def table(self) -> list[list[str]]:
@@ -170,6 +192,7 @@ def calls_of(
         "backend": variant.backend,
         "sizes": sizes_of(options.megabytes),
         "start_limit": options.timeout / 2 if variant.uses_gpu_path else 0,
+        "large_batch": 128 if options.stand_in else 16384,
     }
     places = [(host, local) for host, count in ranks.items() for local in range(count)]
     calls: dict[str, list[dict]] = {host: [] for host in ranks}

@@ -46,8 +46,10 @@ def test_emulated_hosts_are_measured_beside_nccl(tmp_path, count):
     assert "cannot use an RDMA card: PAPILIO_RDMA is off" in done.stdout
     for name, times in report["times"].items():
         assert all(row["correct"] and row["milliseconds"] > 0 for row in times["measurements"])
-        largest, step = times["measurements"][-2:]
-        assert largest["routes"] == step["routes"] == ([] if name == "nccl" else ["tcp"])
+        largest, step, _, overlapped, full = times["measurements"][-5:]
+        for row in (largest, step, overlapped, full):
+            assert row["routes"] == ([] if name == "nccl" else ["tcp"])
+        assert full["cache_releases"] == 0 and 0 <= overlapped["overlap"] <= 1
 
 
 @pytest.mark.nightly
@@ -70,12 +72,13 @@ def test_rdma_is_measured_only_if_every_host_has_a_card(obstacle, routes):
     assert ["b cannot use an RDMA card" in note for note in notes] == [True] * bool(obstacle)
 
 
-def report_of(variant, route, correct=True):
-    """Two ranks time an all-reduce of 1 MiB and a step. Only the second rank can be wrong."""
-    results = [
-        {"path": "-", "times": [{"seconds": seconds, "routes": [route], "correct": right}] * 2}
-        for seconds, right in (([0.001, 0.004, 0.001], True), ([0.002, 0.001, 0.001], correct))
-    ]
+def report_of(variant, route, correct=True, releases=0):
+    """Two ranks time an all-reduce of 1 MiB and the steps. Only the second rank can be wrong."""
+    results = []
+    for seconds, right in (([0.001, 0.004, 0.001], True), ([0.002, 0.001, 0.001], correct)):
+        row = {"seconds": seconds, "routes": [route], "correct": right, "cache_releases": releases}
+        compute, both = row | {"seconds": [0.01] * 3}, row | {"seconds": [0.0105] * 3}
+        results.append({"path": "-", "times": [row, row, compute, both, row]})
     report = gpu_times.Report()
     report.add(variant, gpu_times.combine(variant, results, [1 << 20]))
     return report
@@ -85,6 +88,12 @@ def test_the_table_has_the_median_of_the_slowest_rank():
     report = report_of(Variant("papilio"), "direct")
     row = ["all-reduce of 1 MiB", "papilio", "GPU-direct", "2.000", "1.00", "0.52", "correct"]
     assert report.table()[1] == row and not report.problems
+
+
+def test_the_overlap_and_a_released_cache_are_reported():
+    report = report_of(Variant("papilio", uses_gpu_path=True), "tcp", releases=3)
+    (note,), (problem,) = report.notes, report.problems
+    assert "overlap by 75%" in note and "cache 3 times" in note and "nearly full" in problem
 
 
 def test_a_wrong_result_on_one_rank_is_a_problem():
