@@ -201,7 +201,7 @@ PAPILIO_HOST_DEVICE Contribution contributePacks(const ContributeArguments& argu
                                                  std::uint64_t thread, std::uint64_t threads) {
   using Sum = typename Element<T>::Sum;
   constexpr unsigned kLanes = kPackBytes / sizeof(Sum);
-  constexpr unsigned kParts = sizeof(Sum) / sizeof(T);
+  constexpr unsigned kParts = sizeof(T) == 2 ? 2 : 1;  // packs of sums for one of the output
   using Values = Pack<T, kParts * kLanes>;
   struct Sums {
     Pack<Sum, kLanes> parts[kParts];

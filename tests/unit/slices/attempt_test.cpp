@@ -170,9 +170,10 @@ TEST(Pipeline, BatchesOverlapAndKeepTheirOwnTotals) {
       batches.push_back(&workloads.emplace_back(cluster, randomCalls(scenario.random),
                                                 Values::integers, scenario.random()));
     }
-    std::uint64_t pieces = scenario.random() % 8 + 1;
+    const std::uint64_t spoiled = scenario.random() % 8;
+    std::uint64_t pieces = 0;
     scenario.simulation.fabric.tamper = [&](Channel, std::span<std::byte> piece, auto) {
-      if (pieces != 0 && --pieces == 0) piece.front() ^= std::byte{1};
+      if (pieces++ == spoiled) piece.front() ^= std::byte{1};
     };
     scenario.outcomes = scenario.simulation.run(batches);
     std::size_t rejected = 0;
