@@ -40,6 +40,8 @@ def test_it_runs_every_program_of_the_stand_in_but_the_counts():
     left = set((ROOT / "tests/integration/gpu").glob("test_*.py")) - listed
     assert {path.name for path in left} == {
         "test_gpu_costs.py",
+        "test_gpu_pipeline.py",
+        "test_real_gpus.py",
         "test_slice_faults.py",
         "test_nccl_recovery.py",
     }
