@@ -1,7 +1,8 @@
 """Tries GPU-direct in a child process, because broken hardware can crash or hang who tries it.
 
 The child needs its own CUDA context, so it runs while a group is created, before the script has
-filled the GPU. A success is remembered until the host reboots.
+filled the GPU. A success holds until the host reboots. Any other verdict holds only for the restarts
+of a rank, which the trial would delay.
 """
 
 import contextlib
@@ -19,7 +20,7 @@ from collections.abc import Sequence
 
 import torch
 
-from papilio import _native
+from papilio import _environment, _native
 from papilio._backend.runtime import _kernels
 
 _LIMIT = 180.0  # seconds; the child has to import torch
@@ -54,9 +55,11 @@ def obstacle_after(verdict: str, forced: bool) -> str:
 @functools.cache
 def _verdict(forced: bool) -> str:
     index = _likely_gpu()
-    record = _record_of_success(index, forced)
-    if record is not None and record.exists():
-        return _PASSED
+    record = _record_of(index, forced)
+    with contextlib.suppress(OSError):
+        earlier = record.read_text() if record else ""
+        if earlier == _PASSED or (earlier and _is_restart()):
+            return earlier
     program = (
         "import json, sys; sys.path[:] = json.loads(sys.argv[1]); "
         "from papilio._backend.runtime import _gpu_trial; _gpu_trial.main(*sys.argv[2:])"
@@ -64,10 +67,15 @@ def _verdict(forced: bool) -> str:
     path = json.dumps([str(entry) for entry in sys.path])
     mode = "forced" if forced else "auto"
     verdict = last_line_of([sys.executable, "-c", program, path, str(index), mode], _LIMIT)
-    if verdict == _PASSED and record is not None:
+    if record is not None:
         with contextlib.suppress(OSError):
-            record.touch()
+            record.write_text(verdict)
     return verdict
+
+
+def _is_restart() -> bool:
+    restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    return restarts != "0" or _environment.switch("PAPILIO_REJOIN")
 
 
 def _likely_gpu() -> int:
@@ -77,7 +85,7 @@ def _likely_gpu() -> int:
     return int(local_rank) % torch.cuda.device_count() if local_rank.isdecimal() else 0
 
 
-def _record_of_success(index: int, forced: bool) -> pathlib.Path | None:
+def _record_of(index: int, forced: bool) -> pathlib.Path | None:
     folder = _kernels.cache_folder()
     if not folder:
         return None

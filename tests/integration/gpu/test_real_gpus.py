@@ -188,7 +188,8 @@ def test_a_trial_without_a_context_does_not_disable_a_forced_gpu_direct(two_host
     ranks.apply(use_temporary_folder, str(tmp_path))
     with ranks:
         ranks.reach("gpu_direct", numel=MIB // 4)
-    assert not list(tmp_path.rglob("gpu-direct-*"))
+    verdicts = [record.read_text() for record in tmp_path.rglob("gpu-direct-*")]
+    assert [verdict.startswith("inconclusive") for verdict in verdicts] == [True, True]
 
 
 def test_one_queue_for_all_streams_is_reported_once_per_host():

@@ -32,3 +32,15 @@ def test_only_a_forced_route_does_without_a_conclusive_trial():
     assert _gpu_trial.obstacle_after("inconclusive: out of memory", True) == ""
     obstacle = _gpu_trial.obstacle_after("inconclusive: out of memory", False)
     assert "out of memory; call init_process_group() before" in obstacle
+
+
+def test_a_failure_is_tried_again_at_a_new_start_but_not_at_a_restart(tmp_path, monkeypatch):
+    verdicts = ["it crashed", "passed"]
+    monkeypatch.setattr(_gpu_trial, "last_line_of", lambda *_: verdicts.pop(0))
+    monkeypatch.setattr(_gpu_trial, "_likely_gpu", lambda: 0)
+    monkeypatch.setattr(_gpu_trial._kernels, "cache_folder", lambda: str(tmp_path))
+    seen = []
+    for restarts in ("0", "1", "0", "0"):
+        monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", restarts)
+        seen.append(_gpu_trial._verdict.__wrapped__(False))
+    assert seen == ["it crashed", "it crashed", "passed", "passed"]
