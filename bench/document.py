@@ -81,6 +81,9 @@ Two ranks train with DDP and `attach()` over TCP, and have 12 bytes of state per
 AdamW. A save *blocks* for the elapsed time between two steps on the slower rank. Processor times
 cover all threads of both ranks. The floors move the state once into mapped memory: by a *copy*, by
 a *read* from the page cache, or by a *send* through a loopback socket.
+
+A later save spends a third of its time on the copy, a third on comparing the replicas, and a fifth
+on the search for NaN. The first one also has to map the memory for its copy.
 """,
     "scale": """## Many ranks
 
@@ -138,6 +141,8 @@ _WEAKNESSES = """## Where Papilio is slower
 - **Hangs and dead hosts.** The job lacks a rank until its successor has started and run two steps
   alone, whereas torchft's [hot spare](#goodput) already has the state. An unmodified script waits
   longer for a dead host than it does under torchrun with short timeouts.
+- **A preemption of all nodes.** With `attach()`, it loses no step. But if a script saves every few
+  seconds, as in [our day of faults](#goodput), repeating those steps takes less time.
 - **Memory.** A rank needs [more memory](#all-reduce-on-one-host) than with Gloo.
 """
 
