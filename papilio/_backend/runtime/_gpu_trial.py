@@ -1,8 +1,8 @@
 """Tries GPU-direct in a child process, because broken hardware can crash or hang who tries it.
 
 The child needs its own CUDA context, so it runs while a group is created, before the script has
-filled the GPU. A success holds until the host reboots. Any other verdict holds only for the restarts
-of a rank, which the trial would delay.
+filled the GPU. A success holds until the host reboots. Any other verdict holds only for the
+restarts of a rank, which the trial would delay.
 """
 
 import contextlib
