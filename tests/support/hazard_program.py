@@ -302,4 +302,7 @@ def main(fields, run, folder):
             training.loop()
             return training.result()
         except papilio.PapilioError as error:
+            is_victim = not run and dist.get_rank() >= program.size_of(0) - program.width_of(0)
+            if is_victim and "drops out with its replica" in str(error):
+                raise SystemExit(1) from error  # the other rank of its replica died first
             return {"error": f"{type(error).__name__}: {error}"}
