@@ -37,7 +37,8 @@ class Values(MutableMapping):
         self._job = job
         self._changes: Changes = {}
         self._joins = 0
-        self._members: tuple = (0, job.group.size)  # at the last look for changes of a lost member
+        # At the last look for the changes of a lost member.
+        self._members: tuple = (0, job.group.size, 0)
 
     @property
     def has_changes(self) -> bool:
@@ -54,7 +55,7 @@ class Values(MutableMapping):
     def _changes_of_lost_member(self) -> Changes:
         """A leader may save a model, note its loss, and die before the next step."""
         job = self._job
-        members = (job.views, len(job.membership.members))
+        members = (job.views, len(job.membership.members), job.membership.named_leader)
         if members == self._members or not (job.joined and job.membership.watch.reachable):
             return {}
         self._members = members

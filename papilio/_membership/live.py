@@ -50,8 +50,10 @@ def leader(group=None) -> int:
         return 0
     handle = Group.of(group)
     lowest = _lowest_live_rank(handle)
-    if lowest == handle.rank and (membership := handle.find(Membership)):
-        membership.on_leading()
+    if membership := handle.find(Membership):
+        membership.named_leader = lowest
+        if lowest == handle.rank:
+            membership.on_leading()
     return lowest
 
 

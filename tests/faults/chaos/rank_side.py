@@ -12,6 +12,8 @@ import worker
 
 import papilio
 
+_leaving = threading.Thread(target=dist.destroy_process_group)
+
 
 def one_round(numel, salt, dtype="float32", compute=0.0, bad=None, then=None) -> dict:
     """``bad``: as in nonfinite.py. ``then`` gets the tensor that came back."""
@@ -58,6 +60,9 @@ def series(rounds: list, stop_at_error: bool = False) -> list:
     results = []
     for number in rounds:
         results.append(one_round(**number))
+        # torch crashes if a call begins while destroy_process_group() removes the group's hooks.
+        if _leaving.ident is not None:
+            _leaving.join()
         if stop_at_error and not results[-1]["ok"]:
             break
     return results
@@ -75,14 +80,12 @@ def obey(path: str) -> None:
         if word == "exit":
             os._exit(7)
         if word == "leave":
-            leaving = threading.Thread(target=dist.destroy_process_group)
-            leaving.start()
+            _leaving.start()
             # It waits for the progress thread, which is held, once it has asked it to leave.
-            worker.wait_until_blocked(leaving)
-            ASKED_TO_LEAVE.append(leaving.is_alive())
+            worker.wait_until_blocked(_leaving)
+            ASKED_TO_LEAVE.append(_leaving.is_alive())
             with open(path + ".go", "w") as go:
                 go.write(".")
-            leaving.join()
 
     threading.Thread(target=listen, daemon=True).start()
 

@@ -94,7 +94,9 @@ def test_killed_in_a_strict_call(tmp_path):
         (tmp_path / "end").touch()
         ranks[1].kill()
         got = ranks[0].receive()["result"]
-        assert (got["error"], got["runs"]) == ("PeerFailed", [[NUMEL, 1]])
+        assert got["runs"] == [[NUMEL, 1]]
+        # The call begins again after the fast path, and may know of the death by then.
+        assert got["error"] == "PeerFailed" or got["told"] == [[NUMEL, [0]]], got
 
 
 def test_stopped_until_the_other_has_gone_on(tmp_path):

@@ -118,6 +118,8 @@ def keep_the_best(folder, death):
     saved = []
     for _ in job.steps(13):
         train_on(model, optimizer)
+        if job.step == death and dist.get_rank():  # no step has shown the loss yet
+            wait_until(lambda: papilio.leader() == 1, what="a new leader")
         evaluates = job.step in losses and dist.get_rank() == papilio.leader()
         if evaluates and losses[job.step] < job.values.get("best", math.inf):
             saved.append(job.step)
