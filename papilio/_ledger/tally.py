@@ -2,7 +2,6 @@
 
 import bisect
 import collections
-import copy
 import dataclasses
 import itertools
 import statistics
@@ -109,15 +108,6 @@ class Account:
     has_home: bool = False  # it is a miner of DiLoCo
     always_measured: bool = False  # since format 4, a home measures the link with every upload
     first_window: int = 0  # with samples
-    # Each window that still has pending samples, with the account's samples up to its end.
-    waiting: collections.deque[tuple[int, int]] = dataclasses.field(
-        default_factory=collections.deque
-    )
-
-    @property
-    def pending_windows(self) -> int:
-        """The length of the period in which it has done the work that awaits an audit."""
-        return self.waiting[-1][0] - self.waiting[0][0] + 1 if self.waiting else 0
 
     def add_samples(self, samples: int, window: int) -> None:
         self.samples += samples
@@ -192,16 +182,6 @@ class Tally:
     def convicted(self) -> dict[str, str]:
         return {k: one.reason for k, one in self.accounts.items() if one.convicted_at is not None}
 
-    def since(self, earlier: "Tally") -> "Tally":
-        """For scores of the samples that were verified after an earlier state of this tally."""
-        recent = copy.deepcopy(self)
-        for member, account in recent.accounts.items():
-            # Not its `earned`, with which a pardon would make old work count as new.
-            old = earlier.accounts.get(member, Account())
-            account.samples = max(0, account.earned - old.verified)
-            account.pending = account.failed = 0
-        return recent
-
     def add(self, line: Line) -> None:
         self.windows += 1
         is_reviewed = line["format"] >= 4  # every signer has checked all reports
@@ -242,8 +222,6 @@ class Tally:
                 _settle(account, seen)
             else:
                 _settle_format_3(account, seen)
-            while account.waiting and account.waiting[0][1] <= account.samples - account.pending:
-                account.waiting.popleft()
         self._honour_decisions()  # also for the new accounts
 
     def _add_miner(self, report: Report, seen: dict) -> None:
@@ -253,8 +231,6 @@ class Tally:
         account.name = seen["name"] or account.name
         account.ranks.add(seen["rank"])
         account.add_samples(seen["samples"], self.windows)
-        if seen["samples"]:
-            account.waiting.append((self.windows, account.samples))
         account.pending += seen["samples"]
         account.trials += len(seen.get("trials", ()))
         account.failed_trials += sum(not trial["passed"] for trial in seen.get("trials", ()))

@@ -18,10 +18,14 @@ from papilio.integrations._bittensor.submissions import Submission, take_decided
 from papilio.integrations._bittensor.subnet import ChainFailure, State, Subnet
 
 _EXIT_INTERRUPTED = 130
-_WINDOWS = 600  # a miner's work is verified in lumps, by default of 80 rounds
+_WINDOWS = 600  # enough for several audits of each miner
 _RETRY_SECONDS = 300
 _NEWCOMER_HOURS = 6  # for a download, a trial and 60 rounds of five minutes
 _NOT_STORED = "they pay nobody; check the hotkey's stake and permit, and --version-key"
+_NOT_REPLACED = (
+    "Earlier weights stay in force until the subnet's activity cutoff; wait for more work, or "
+    "raise --windows"
+)
 _STATUSES: dict[int | str, str] = {
     0: "the proof or the shares were printed, and any weights were submitted",
     1: "the ledger or another input is refused, or the call to the chain failed",
@@ -59,7 +63,7 @@ def build_parser() -> Parser:
     add("--netuid", type=int, metavar="N", help="the number of the subnet")
     add("--dry-run", action="store_true", help="only print the shares; needs no wallet")
     add("--repeat", action="store_true", help="repeat once per tempo, and retry after failures")
-    text = "count the work that the last N windows have verified (default: %(default)s)"
+    text = "count the work of the last N windows (default: %(default)s)"
     add("--windows", type=int, default=_WINDOWS, metavar="N", help=text)
     text = "the version key of the weights, which a subnet may require (default: %(default)s)"
     add("--version-key", type=int, default=0, metavar="N", help=text)
@@ -121,11 +125,30 @@ def _payable(one: Share, state: State) -> Share:
     return one._replace(points=0, note="not registered")
 
 
+def _weights_without_points(state: State, address: str) -> dict[int, float]:
+    """Without a submission, earlier weights would pay on until the activity cutoff, and then the
+    validator would count as inactive."""
+    if state.owner_uid is None:
+        obstacle = "the subnet owner's hotkey is not registered"
+    elif state.fewest_weights > 1 and state.uids.get(address) != state.owner_uid:
+        obstacle = f"the subnet needs weights for at least {state.fewest_weights} hotkeys"
+    else:
+        _print(
+            f"no registered hotkey has points, so all weight goes to UID {state.owner_uid}, the "
+            "subnet owner's, whose emission the chain withholds"
+        )
+        return {state.owner_uid: 1.0}
+    raise ValueError(
+        "no registered hotkey has points, and the weight cannot go to the subnet's owner instead, "
+        f"because {obstacle}. {_NOT_REPLACED}"
+    )
+
+
 def _check_limits(points: list[float], state: State) -> None:
-    if len(points) < (fewest := max(1, state.fewest_weights)):
+    if len(points) < state.fewest_weights:
         raise ValueError(
-            f"the subnet needs weights for at least {fewest} of its hotkeys, and the ledger gives "
-            f"{len(points)}. Earlier weights stay in force; wait for more work, or raise --windows"
+            f"the subnet needs weights for at least {state.fewest_weights} of its hotkeys, and the "
+            f"ledger gives {len(points)}. {_NOT_REPLACED}"
         )
     if max(points) > state.largest_share * sum(points):
         _say(f"the subnet limits a share to {state.largest_share:.3f}, so the SDK flattens these")
@@ -139,6 +162,13 @@ def _check_validator(address: str, version_key: int, state: State) -> None:
             f"that you score as its owner requires, and pass --version-key {state.version_key}"
         )
     if address in state.uids and address not in state.permitted:
+        if state.has_null_consensus:
+            raise ValueError(
+                f"the hotkey {address} has no validator permit. Under the subnet's Null consensus, "
+                "only the hotkey with the most stake has one, and the owner is no exception. "
+                "Select that hotkey with --wallet and --hotkey, or add stake and wait for the next "
+                "tempo"
+            )
         raise ValueError(
             f"the hotkey {address} has no validator permit, so the subnet discards its weights. "
             "Add stake and wait for the next tempo, or pass another --wallet or --hotkey"
@@ -177,7 +207,10 @@ def _set_weights(
     _print_shares(accounts, state.uids)
     # To meet a subnet's maximum weight, the SDK may raise a zero to an equal share.
     weights = {state.uids[one.name]: one.points for one in accounts if one.points}
-    _check_limits(list(weights.values()), state)
+    if weights:
+        _check_limits(list(weights.values()), state)
+    else:
+        weights = _weights_without_points(state, address)
     _check_immunity(state)
     _check_validator(address, options.version_key, state)
     submission = Submission(subnet.as_stored(weights, state), state)

@@ -21,6 +21,13 @@ def _message(job: str, key: str) -> bytes:
 
 
 def make(hotkey: Any, job: str, key: str) -> str:
+    """Raises ValueError for a kind of hotkey that a job cannot verify."""
+    if hotkey.crypto_type not in range(len(_SCHEMES)):
+        raise ValueError(
+            f"the hotkey has the crypto type {hotkey.crypto_type}, but a job can verify only plain "
+            "sr25519 and Ed25519 hotkeys, and no hashed or post-quantum ones. Register a plain "
+            "hotkey on the subnet, and select it with --wallet and --hotkey"
+        )
     signature = bytes(hotkey.sign(_message(job, key)))
     return f"hotkey{FORMAT}.{_SCHEMES[hotkey.crypto_type]}.{hotkey.ss58_address}.{signature.hex()}"
 

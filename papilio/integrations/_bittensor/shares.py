@@ -1,6 +1,7 @@
 """Turns a ledger's recent scores into rates by account name, which invitations may share."""
 
 import collections
+import copy
 from typing import NamedTuple
 
 from papilio._ledger.chain import Chain
@@ -17,25 +18,44 @@ class Share(NamedTuple):
     is_revoked: bool
 
 
+def _recent_samples(account: Account, earlier: Account) -> int:
+    """Returns the samples that deserve a weight, of those since the account's earlier state."""
+    # Not the earlier `earned`, with which a pardon would make old work count as new.
+    verified = max(0, account.earned - earlier.verified)
+    has_passed_audit = account.audits > account.failed_audits
+    if not (account.has_home and account.earned and has_passed_audit):
+        return verified
+    # Pending samples count too, so that a weight follows the work and not the times of the audits.
+    # The record is the recent one if possible, because a long history would hide new failures.
+    failed = max(0, account.failed - earlier.failed)
+    if not (verified or failed):
+        verified, failed = account.verified, account.failed
+    return round((account.samples - earlier.samples) * verified / (verified + failed))
+
+
+def _recent_tally(now: Tally, earlier: Tally) -> Tally:
+    """Returns a copy whose scores cover only the recent samples."""
+    tally = copy.deepcopy(now)
+    for member, account in tally.accounts.items():
+        account.samples = _recent_samples(account, earlier.accounts.get(member, Account()))
+        account.pending = account.failed = 0
+    return tally
+
+
 def _period(members: list[str], earlier: Tally, now: Tally) -> int:
-    """Returns the windows in which these invitations could do the work that was decided since.
+    """Returns the recent windows in which these invitations could work.
 
-    A newcomer must reach a veteran's weight before its immunity ends. The time before its arrival
-    therefore does not count, and neither does that of the work which awaits an audit.
+    A newcomer must reach a veteran's weight before its immunity ends, so the time before its
+    arrival does not count.
     """
-
-    def decided_until(tally: Tally) -> int:
-        accounts = (tally.accounts.get(member, Account()) for member in members)
-        return tally.windows - max(account.pending_windows for account in accounts)
-
     arrival = min(now.accounts[member].first_window or now.windows for member in members)
-    return decided_until(now) - max(decided_until(earlier), arrival - 1)
+    return now.windows - max(earlier.windows, arrival - 1)
 
 
 def recent(chain: Chain, windows: int) -> list[Share]:
     """Returns every account, the largest share first."""
     earlier = chain.tally_after(max(0, len(chain) - windows))
-    tally = chain.tally.since(earlier)
+    tally = _recent_tally(chain.tally, earlier)
     invitations = collections.defaultdict(list)
     for member, account in tally.accounts.items():
         invitations[account.name or member].append(member)

@@ -1,6 +1,7 @@
 """The only module that connects to a chain."""
 
 import asyncio
+import contextlib
 import re
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
@@ -10,6 +11,7 @@ from papilio.integrations._bittensor import sdk
 _U16 = 65535
 _READ_SECONDS = 15  # an admission function has 20
 _SUBMIT_SECONDS = 300  # includes the wait for finalization
+_NULL_CONSENSUS = ("Null", {"Null": None}, 1)  # the forms that the SDK accepts
 _Result = TypeVar("_Result")
 
 
@@ -27,6 +29,8 @@ class State(NamedTuple):
     fewest_weights: int
     largest_share: float
     version_key: int  # the lowest that the subnet accepts
+    has_null_consensus: bool  # one validator alone sets the weights
+    owner_uid: int | None  # of the subnet owner's hotkey, if that is registered
     permitted: set[str]  # the hotkeys that may set weights
     own_weights: dict[int, int]  # by UID, of the validator that read() was given
 
@@ -83,6 +87,13 @@ class Subnet:
         fewest, largest, version_key, permits, immunity, commits, reveal_epochs = values
         uids = {neuron.hotkey: neuron.uid for neuron in graph.neurons}
         holders = {uid for uid, permit in enumerate(permits or ()) if permit}
+        permitted = {hotkey for hotkey, uid in uids.items() if uid in holders}
+        consensus = None
+        with contextlib.suppress(ValueError):  # an older runtime lacks the item, and has only Yuma
+            consensus = await client.query(storage.SubnetEpochConsensus, [self.netuid])
+        has_null_consensus = consensus in _NULL_CONSENSUS
+        if not has_null_consensus:
+            permitted.add(graph.owner_hotkey)
         stored = None
         if validator in uids:
             stored = await client.query(storage.Weights, [self.netuid, uids[validator]])
@@ -96,7 +107,9 @@ class Subnet:
             fewest_weights=fewest or 0,
             largest_share=(largest or _U16) / _U16,
             version_key=version_key or 0,
-            permitted={graph.owner_hotkey, *(key for key, uid in uids.items() if uid in holders)},
+            has_null_consensus=has_null_consensus,
+            owner_uid=uids.get(graph.owner_hotkey),
+            permitted=permitted,
             own_weights={int(uid): int(weight) for uid, weight in stored or ()},
         )
 

@@ -5,6 +5,7 @@ import concurrent.futures
 import shlex
 import subprocess
 import sys
+import types
 from unittest import mock
 
 import bittensor
@@ -14,15 +15,18 @@ import pytest
 
 from bench.bed.chain import ENDPOINT, NETUID, MemoryChain, make_wallet
 from papilio import _native
+from papilio._ledger.tally import Tally
 from papilio._membership.invitations.folder import JobFolder
 from papilio._membership.invitations.join_code import JoinCode
 from papilio.admission import Applicant, Proven, Refused
 from papilio.integrations import bittensor as adapter
-from papilio.integrations._bittensor import command, subnet
+from papilio.integrations._bittensor import command, sdk, shares, subnet
 
 CODE = JoinCode(_native.keys().public_key(ledgers.OWNER), ("192.0.2.1:29400",))
 KEY = "ab" * 32
 NODE = (f"--endpoint={ENDPOINT}", f"--netuid={NETUID}")
+PASSED = [{"step": 1, "error_ppm": 0, "passed": True}]
+FAILED = [PASSED[0] | {"passed": False}]
 # Miners keep their proofs, so later versions must accept this one of anna's.
 FORMAT_1 = (
     "hotkey1.sr25519.5HGgqjxwGmV3peVN1L5ZLqthFGZuXeCijEMFGANB1Y1SHNut."
@@ -104,6 +108,13 @@ def test_a_registered_hotkey_is_admitted(chain, run, tmp_path, scheme):
     admit = adapter.registered_hotkeys(ENDPOINT, NETUID)
     for name in admit(applicant(remote)), admit(applicant(local, key=key)):
         assert isinstance(name, Proven) and name == address
+
+
+@pytest.mark.parametrize("crypto_type", [2, 4, 9])
+def test_other_kinds_of_hotkeys_are_refused_before_they_sign(run, monkeypatch, crypto_type):
+    hotkey = types.SimpleNamespace(crypto_type=crypto_type)
+    monkeypatch.setattr(sdk, "read_hotkey", lambda *_: hotkey)
+    assert "Register a plain hotkey" in run("prove", CODE, "--key", KEY, status=1)
 
 
 @pytest.mark.parametrize("text", [FORMAT_1, f"“{FORMAT_1[:72]}\r\n> {FORMAT_1[72:]}”"])
@@ -222,23 +233,137 @@ def test_commit_reveal(chain, run, ledger):
     assert chain.submitted[0].params["commit"]
 
 
-@pytest.mark.parametrize("age", [35, 59, 139])
-def test_a_newcomer_has_a_veterans_weight_and_pending_claims_add_nothing(chain, run, ledger, age):
+class UnsignedChain:
+    """Spares the signatures, so that a test can ask for the shares after every window."""
+
+    def __init__(self):
+        self.tally, self.lines = Tally(), []
+
+    def __len__(self):
+        return len(self.lines)
+
+    def add(self, *entries):
+        report = {"id": "invitation 0", "step": len(self), "members": [], "miners": entries}
+        self.lines.append({"format": 4, "reports": [report]})
+        self.tally.add(self.lines[-1])
+
+    def tally_after(self, windows):
+        tally = Tally()
+        for line in self.lines[:windows]:
+            tally.add(line)
+        return tally
+
+    def relative_weights(self, windows=600):
+        """Returns each weight as a fraction of that of the miner named "steady"."""
+        points = {share.name: share.points for share in shares.recent(self, windows)}
+        return {name: value / points["steady"] for name, value in points.items()}
+
+
+def audited(serial, name, samples=100, verified=0, failed=0):
+    audits = PASSED if verified else FAILED if failed else []
+    fields = {"name": name, "verified": verified, "failed": failed, "audits": audits}
+    return ledgers.mined(serial, samples, **fields)
+
+
+@pytest.mark.parametrize(("age", "first_audit"), [(30, 1), (60, 60), (139, 1)])
+def test_a_newcomer_soon_has_a_veterans_weight(chain, run, ledger, age, first_audit):
     _, veteran, newcomer, leaver = chain.hotkeys
-    early_audits = {4: 400, 12: 800, 28: 1600, 60: 3200}
-    last_audit = max(rounds for rounds in early_audits if rounds <= age)
     windows = []
     for number in range(1, 301):
-        entries = [ledgers.mined(1, name=veteran, verified=0 if number % 80 else 8000)]
+        entries = [audited(1, veteran, verified=0 if number % 80 else 8000)]
         if (rounds := number - 300 + age) > 0:
-            samples = 100 if rounds <= last_audit else 10_000
-            verified = early_audits.get(rounds, 0)
-            entries.append(ledgers.mined(2, samples, name=newcomer, verified=verified))
+            entries.append(audited(2, newcomer, verified=100 * rounds * (rounds == first_audit)))
         if number <= 140:
-            entries.append(ledgers.mined(3, name=leaver, verified=100))
+            entries.append(audited(3, leaver, verified=100))
         windows.append([ledgers.home_report(*entries)])
     run(*ledger(*windows), *NODE, "--windows=200")
     assert submitted(chain) == [{1: 65535, 2: 65535, 3: 65535 // 5}]
+
+
+def test_an_idle_miner_earns_little_more_than_by_leaving():
+    chain, names = UnsignedChain(), ("steady", "idle", "gone")
+    earned = dict.fromkeys(names, 0)
+    for number in range(1, 509):
+        if number <= 28:
+            verified = {4: 400, 12: 800, 28: 1600}.get(number, 0)
+            chain.add(*(audited(*miner, verified=verified) for miner in enumerate(names, 1)))
+        else:
+            trickle = [audited(2, "idle", 25)] if number % 16 == 13 else []
+            chain.add(audited(1, "steady", verified=8000 * (number % 80 == 28)), *trickle)
+        if number > 60:
+            for name, weight in chain.relative_weights().items():
+                earned[name] += weight
+    assert earned["gone"] < earned["idle"] < 1.2 * earned["gone"]
+
+
+@pytest.mark.parametrize(
+    ("first_window", "weight"),
+    [
+        ({}, 0),
+        ({"trials": PASSED}, 0),
+        ({"audits": FAILED, "failed": 100}, 0),
+        ({"verified": 100}, 0.1),
+        ({"audits": PASSED, "verified": 100}, 1),
+        ({"audits": PASSED + FAILED, "verified": 75, "failed": 25}, 0.75),
+        ({"audits": PASSED + FAILED, "verified": 9, "failed": 91}, 0),
+        ({"audits": PASSED, "verified": 100, "convicted": "cheated"}, 0),
+    ],
+)
+def test_pending_samples_count_at_the_record_after_a_passed_audit(first_window, weight):
+    chain = UnsignedChain()
+    chain.add(audited(1, "steady", verified=100), audited(2, "miner") | first_window)
+    for _ in range(9):
+        chain.add(audited(1, "steady", verified=100), audited(2, "miner"))
+    assert chain.relative_weights()["miner"] == pytest.approx(weight)
+
+
+def test_an_old_record_counts_only_until_recent_samples_are_decided():
+    chain = UnsignedChain()
+    for number in range(1, 121):
+        is_honest = number <= 100
+        chain.add(
+            audited(1, "steady", verified=100),
+            audited(2, "unaudited", verified=100 * is_honest),
+            audited(3, "cheater", verified=100 * is_honest, failed=100 * (not is_honest)),
+        )
+    assert chain.relative_weights(20) == pytest.approx({"steady": 1, "unaudited": 1, "cheater": 0})
+    assert chain.relative_weights(40)["cheater"] == pytest.approx(0.5)
+
+
+@pytest.mark.parametrize("consensus", ["Null", {"Null": None}, 1])
+def test_under_null_consensus_the_owner_needs_the_permit(chain, run, ledger, tmp_path, consensus):
+    weights = *ledger(window(work(1, chain.hotkeys[1]))), *NODE
+    chain.owner = chain.hotkeys[0]
+    chain.storage |= {"SubnetEpochConsensus": consensus, "ValidatorPermit": [False, False, True]}
+    assert "the most stake" in run(*weights, status=1)
+    hotkey = sdk.read_hotkey("default", "default", str(tmp_path))
+    with pytest.raises(subnet.ChainFailure, match="sole Null validator"):  # the SDK agrees
+        subnet.Subnet(ENDPOINT, NETUID).set_weights({1: 1.0}, hotkey, 0)
+    run(*weights, "--wallet=ben")
+    assert list(chain.weights) == [2]
+
+
+def test_a_runtime_without_a_choice_of_consensus_still_admits(chain):
+    query = chain.query
+
+    async def query_old_runtime(module, item, params, **options):
+        if item == "SubnetEpochConsensus":
+            raise bittensor._transport.errors.StorageFunctionNotFound(item)
+        return await query(module, item, params, **options)
+
+    chain.query = query_old_runtime
+    assert adapter.registered_hotkeys(ENDPOINT, NETUID)(applicant())
+
+
+def test_without_points_the_weight_goes_to_the_subnets_owner(chain, run, ledger):
+    _, anna, _, chain.owner = chain.hotkeys
+    weights = *ledger(window(work(1, anna, convicted="cheated"), work(2, "Zoë"))), *NODE
+    assert "all weight goes to UID 3" in run(*weights, "--dry-run") and not chain.submitted
+    assert "all weight goes to UID 3" in run(*weights)
+    chain.storage |= {"MinAllowedWeights": 2, "ValidatorPermit": [True] * 4}
+    assert "at least 2" in run(*weights, "--wallet=ben", status=1)
+    run(*weights, "--wallet=cleo")  # a weight for oneself is exempt from the minimum
+    assert submitted(chain) == [{3: 65535}] * 2
 
 
 def test_weights_that_the_chain_would_discard_are_not_submitted(chain, run, ledger):
