@@ -44,7 +44,7 @@ from papilio._options import Options
 from papilio._state import fsdp, parallelism
 
 _EVERY = 25
-_AUDITED_EVERY = 30  # in shorter updates, the unknown momentum hides skipped work
+_AUDITED_EVERY = 30  # each update of a miner begins with half of its momentum
 
 
 def _checked_codec(codec: Any, group: Any) -> str:
@@ -110,11 +110,16 @@ def _describe_parameters(job: Job, replica: OuterReplica) -> None:
 
 
 def _open_role(
-    training: DiLoCoTraining, host: Host | ShardedHost, overlap: bool, audit_every: int
+    training: DiLoCoTraining,
+    host: Host | ShardedHost,
+    overlap: bool,
+    audit_every: int,
+    awaited: int,
 ) -> MemberRole:
     if training.job.is_miner:
         return Miner(training, host, overlap)
-    miners = Home(training, host, audit_every) if training.job.definition.invited else Miners()
+    is_invited = training.job.definition.invited
+    miners = Home(training, host, audit_every, awaited) if is_invited else Miners()
     return Validator(training, miners, host.first, overlap)
 
 
@@ -159,10 +164,12 @@ class DiLoCo(Attachment):
             ``batches()``. A miner then counts only after a trial, and failed audits convict it.
             The validators' own updates are clipped and compared only in rounds without a miner's
             update.
-        audit_every: a validator replays one of so many updates of each miner, as far as its
-            budget of steps allows. Newcomers are audited earlier.
+        audit_every: with ten miners, a validator replays about one of so many updates of each.
+            Its audits take ``10 / audit_every`` of its steps, and more for newcomers.
         replicas: which ranks form a member, as for ``attach()``: the dimension of a mesh that
             runs across the members, or a list with the ranks of each member.
+        wait_for_miners: a new job with invitations begins to train when so many miners have
+            connected, or after ``wait`` seconds.
     """
 
     _training: DiLoCoTraining
@@ -196,6 +203,7 @@ class DiLoCo(Attachment):
         compare: Mapping[str, Any] | None = None,
         audit_every: int = 80,
         replicas: Any = None,
+        wait_for_miners: int = 0,
     ) -> None:
         if not isinstance(audit, bool):
             raise TypeError("papilio: DiLoCo audits with the script's own loop; pass audit=True")
@@ -224,6 +232,7 @@ class DiLoCo(Attachment):
         )
         samples = checked_integer("samples", samples, 1)
         audit_every = checked_integer("audit_every", audit_every, 1)
+        wait_for_miners = checked_integer("wait_for_miners", wait_for_miners, 0)
         if not (on_round is None or callable(on_round)):
             raise TypeError(f"papilio: on_round={on_round!r} must be a function of a Round")
         _require_plain(model)
@@ -248,7 +257,7 @@ class DiLoCo(Attachment):
                 training.gradients.hooks_tensors = bool(parallelism.stages_of(model))
                 fsdp.on_unshard(model, training.gradients.watch_gathered)
             host = ShardedHost(training, link) if link else Host(training, group)
-            role = _open_role(training, host, overlap, audit_every)
+            role = _open_role(training, host, overlap, audit_every, wait_for_miners)
             self._member = Member(training, host, overlap, on_round, role)
         except ValueError:
             training.close(well=False)
@@ -271,7 +280,10 @@ class DiLoCo(Attachment):
 
     @property
     def step(self) -> int:
-        """The number of finished steps. A slower member skips ahead after each round."""
+        """The number of finished steps. A slower member skips ahead after each round.
+
+        Replays do not advance it.
+        """
         return self._training.replica.step
 
     @step.setter
@@ -297,9 +309,17 @@ class DiLoCo(Attachment):
         """
         if isinstance(loss, torch.Tensor) and loss.numel() != 1:
             raise ValueError(f"papilio: report_loss() takes one number, not {list(loss.shape)}")
-        if self._page:
+        if self._page and (self.counts or not self._replays()):
             value = loss.detach().clone() if isinstance(loss, torch.Tensor) else float(loss)
             self._page.losses.append(value)
+
+    def stop(self) -> None:
+        """Ends ``batches()`` and ``epochs()`` for all members, after this step and the open audits.
+
+        Call it in place of ``break``, which leaves no loop in which validators could replay work.
+        The loop may still yield batches for which ``counts`` is false. A miner stops only itself.
+        """
+        self._loops.stop()
 
     def finish(self) -> None:
         """Waits for all members and averages once more, so that their models are equal.

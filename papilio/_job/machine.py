@@ -32,7 +32,8 @@ def describe(job: Job) -> dict[str, str]:
     devices = {parameter.device.type for parameter in job.replica.parameters()}
     fields = program() | {"torch": str(torch.__version__), "the device": "+".join(sorted(devices))}
     if order := job.order:
-        fields["the batch size"] = f"{order.accumulate} x {order.source.unit}"
+        unit = order.source.unit if order.reader is None else order.reader.shards.unit
+        fields["the batch size"] = f"{order.accumulate} x {unit}"
     return fields
 
 

@@ -58,10 +58,10 @@ def seed_global(seed: int) -> None:
         (getattr(generator, "manual_seed", None) or generator.seed)(derive(seed, name))
 
 
-def seed_device(device: torch.device, seed: int) -> None:
-    """Seeds only torch's generator for that kind of device."""
+def generator_of(device: torch.device) -> torch.Generator:
+    """Returns torch's global generator for that kind of device."""
     generators = _global_generators(device.type == "cuda")
-    generators.get("cuda", generators["torch"]).manual_seed(seed)
+    return generators.get("cuda", generators["torch"])
 
 
 class Sandbox:

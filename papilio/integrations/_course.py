@@ -21,6 +21,7 @@ class Batch(NamedTuple):
     weight: float  # of its gradient; 0 for a placeholder
     ends_step: bool
     counts: bool
+    is_replay: bool  # its step advances nothing, and appears in no log
     generators: dict[str, Any]  # the states with which its step begins, if audits need them
 
 
@@ -113,10 +114,13 @@ class Course:
                     break
                 self._loop.work += 1
                 self._unit = cast(Order, self.job._job.order).source.unit
-                self.pace.batches += len(self._membership.members) * bool(self._position.shards)
+                is_replay = self.job._replays()
+                counts_batches = bool(self._position.shards) and not is_replay
+                self.pace.batches += len(self._membership.members) * counts_batches
                 ends_step = (index + 1) % accumulate == 0
                 weight = self._loop._gradients.weight
-                yield Batch(data, weight, ends_step, self._loop.counts, self._generators())
+                counts = self._loop.counts
+                yield Batch(data, weight, ends_step, counts, is_replay, self._generators())
                 if ends_step and self._leaves_after_step():
                     break
             else:

@@ -28,6 +28,7 @@ class DiLoCoCourse(Course):
         self._has_shared_weights = self._has_trained = False
         self._first_step = job.step if job.joined else 0
         job._job.counts_steps = True
+        job._loops.should_stop = self._should_stop
         job._job.definition.on_new_data = lambda: pace.repeat_epoch(job.samples, job.step)
         pace.rate = 0.0  # a checkpoint has that of other members
 
@@ -83,21 +84,12 @@ class DiLoCoCourse(Course):
         return super().batches(loader, accumulate)
 
     def _begins_step(self) -> bool:
-        """The ranks of a host decide together, and one member's decision ends the loop for all."""
-        self.keep_pace()
-        self.job._training.last_step = self._last_step()
-        leaves = self._stops or self._cuts or self._has_reached_limit()
-        return not self._member.host.any(leaves or self._member.handoff.stops)
+        return True
 
-    def _last_step(self) -> int | None:
-        """The job's step at which ``max_steps`` will end this epoch before its data does."""
-        limit = self.plan.max_steps
-        if limit is None or not self.plan.follows_data:
-            return limit
-        if limit >= self.pace.steps + self.steps_per_epoch or not self.pace.rate:
-            return None
-        planned = limit - self.pace.steps - self.pace.in_epoch
-        return self.job.step + int(planned * self._batch_size * self._accumulate / self.pace.rate)
+    def _should_stop(self) -> bool:
+        """One member's decision ends the loop for all."""
+        self.keep_pace()
+        return self._stops or self._cuts or self._has_reached_limit() or self._member.handoff.stops
 
     def _generators(self) -> dict[str, Any]:
         job = self.job._job
@@ -111,7 +103,7 @@ class DiLoCoCourse(Course):
         if self.in_place:
             self._stops |= self._has_reached_limit()  # the pace becomes that of another member
             self.job._loops._settle(stops=True)
-            cut = self._anybody(cut)
+            cut = self._anybody(cut or self.job._loops.was_stopped)
         super()._end_batches(cut)
 
     def _was_last_step(self) -> bool:

@@ -6,6 +6,7 @@ import signal
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
+from unittest import mock
 
 from papilio.integrations._callback import unwrap, wrap
 from papilio.integrations._course import Batch, Course
@@ -112,7 +113,7 @@ class LightningLoop:
         batches = course.batches(loader_of(trainer), trainer.accumulate_grad_batches)
         with contextlib.closing(batches), trainer.profiler.profile("run_training_epoch"):
             for batch in batches:
-                self._train_on(batch)
+                self._replay(batch) if batch.is_replay else self._train_on(batch)
         if course.in_place:
             self._end_epoch()
 
@@ -123,6 +124,26 @@ class LightningLoop:
     def _skip_to(self, step: int) -> None:
         total = self._loop.automatic_optimization.optim_progress.optimizer.step.total
         total.ready = total.completed = self._loop._batches_that_stepped = step
+
+    def _replay(self, batch: Batch) -> None:
+        """Runs the module's step without its logs, and takes back Lightning's count of it."""
+        trainer = self._trainer
+        step = trainer.global_step
+        no_sync = None if batch.ends_step else getattr(trainer.strategy.model, "no_sync", None)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context((no_sync or contextlib.nullcontext)())
+            for owner, name in (
+                (trainer.lightning_module, "log"),
+                (trainer._logger_connector, "update_train_step_metrics"),
+                (self._loop, "update_lr_schedulers"),
+            ):
+                stack.enter_context(mock.patch.object(owner, name, lambda *_, **__: None))
+            # Such a callback would save a miner's statistics, or the same step again and again.
+            others = [c for c in trainer.callbacks if c not in trainer.checkpoint_callbacks]
+            stack.enter_context(mock.patch.object(trainer, "callbacks", others))
+            with contextlib.suppress(StopIteration):
+                self._loop.advance(_Fetcher(batch.data, False))
+        self._skip_to(step)
 
     def _train_on(self, batch: Batch) -> None:
         trainer, loop, course = self._trainer, self._loop, self._course

@@ -53,6 +53,7 @@ class TrainerLoop:
         self._arguments: dict[str, Any] = {}  # of the Trainer's loop
         self._latest: tuple = (None, None)  # the gradient norm and the learning rate, for the log
         self._has_run = False
+        self._replays = False  # in the step under way
         self._undo: list[tuple[Any, str]] = []
         scheduler = trainer.lr_scheduler
         if not self._needs_metric(scheduler):
@@ -139,7 +140,9 @@ class TrainerLoop:
             raise _EndOfData
         state = self._trainer.state
         intervals = (state.logging_steps, state.eval_steps, state.save_steps)
-        self.skip_to(self._course.next_step(state.global_step, intervals) - 1)
+        self._replays = self._fetched[0].is_replay
+        if not self._replays:
+            self.skip_to(self._course.next_step(state.global_step, intervals) - 1)
         return get(iter([one.data for one in self._fetched]), count, device)
 
     def skip_to(self, step: int) -> None:
@@ -151,19 +154,25 @@ class TrainerLoop:
 
     def _train_on(self, train: Callable, *args: Any, **kwargs: Any) -> Any:
         self._course.weigh(self._fetched.popleft())
-        return train(*args, **kwargs)
+        loss = train(*args, **kwargs)
+        return loss.new_zeros(()) if self._replays else loss
 
     def _after_step(self, act: Callable, loss: Any, norm: Any, *args: Any, **kwargs: Any) -> None:
-        self._latest = (norm, kwargs.get("learning_rate"))
-        act(loss, norm, *args, **kwargs)
+        if not self._replays:
+            self._latest = (norm, kwargs.get("learning_rate"))
+            act(loss, norm, *args, **kwargs)
 
     def _on_event(self, call: Callable, event: str, *args: Any, **kwargs: Any) -> Any:
         course, scheduler = self._course, self._trainer.lr_scheduler
+        ends_replay = event == "on_step_end" and self._replays
         if event == "on_step_end":
             vars(scheduler).pop("step", None)
+            self._trainer.state.global_step -= ends_replay
             course.keep_pace()
             self._show_progress()
         control = call(event, *args, **kwargs)
+        if ends_replay:  # the callbacks have seen this step's number before
+            control.should_log = control.should_evaluate = control.should_save = False
         if event == "on_optimizer_step" and course.plan.follows_data:
             scheduler.step = lambda: None  # skips the Trainer's own step
         # The course leaves the loop, at a point where the other members do so too.

@@ -10,16 +10,15 @@ from typing import Any
 
 import torch
 
-from papilio._state import dtensors
+from papilio._diloco.model.repeatable import SECOND_MOMENTS, moments_of
 
 _PRIOR_STEPS = 8  # for which the mean counts
-_SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
 
 
 class SecondMomentPrior:
     def __init__(self, optimizers: list, has_trained: Callable[[], bool]) -> None:
         """``has_trained()`` must be equal on all ranks that share their gradients."""
-        self.is_suspended = False  # trials and control runs use a plain optimizer
+        self.is_suspended = False  # trials use a plain optimizer
         self._has_trained = has_trained
         self._fresh: set[torch.optim.Optimizer] = set()  # until their first step has ended
         before = torch.compiler.disable(self._before_step)
@@ -40,12 +39,7 @@ class SecondMomentPrior:
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if optimizer not in self._fresh:
             return
-        states = (state for state in optimizer.state.values() if isinstance(state, dict))
-        found = []
-        for moments in (state.get(key) for state in states for key in _SECOND_MOMENTS):
-            local: Any = dtensors.local(moments) if torch.is_tensor(moments) else None
-            if type(local) is torch.Tensor and local.is_floating_point():  # not quantized
-                found.append(local)
+        found = list(moments_of([optimizer], SECOND_MOMENTS))
         if found and not any(local.any() for local in found):
             return  # a fused optimizer creates its state even if a GradScaler skips the step
         self._fresh.remove(optimizer)

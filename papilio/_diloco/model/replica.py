@@ -258,12 +258,14 @@ class OuterReplica(Replica):
     def schedule(self) -> bytes:
         return self.snapshot(self._schedulers(), rates=self._rates()).pack()
 
+    def load_schedule(self, schedule: bytes) -> None:
+        received = unpack(schedule)
+        self.load(received, self._schedulers(), "the job")
+        for group, rates in zip(self._groups(), received.get("rates", self._rates()), strict=False):
+            group.update(rates)
+
     def follow(self, always: bool = False) -> None:
         self.samples = self.totals.samples
         if always or self.position.step > self.step:
-            self.step, received = self.position.step, unpack(self.totals.schedule)
-            self.load(received, self._schedulers(), "the job")
-            for group, rates in zip(
-                self._groups(), received.get("rates", self._rates()), strict=False
-            ):
-                group.update(rates)
+            self.step = self.position.step
+            self.load_schedule(self.totals.schedule)

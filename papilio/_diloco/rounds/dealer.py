@@ -23,8 +23,9 @@ from papilio._state import rng
 
 def batch_size_of(order: Order) -> int:
     """It is 1 if the batches do not consist of single items of the data."""
-    loader = splitting.inner_loader(order.loader)
-    return getattr(loader, "batch_size", None) or order.source.unit
+    if order.items_are_samples:
+        return order.source.unit if order.reader is None else order.reader.shards.unit
+    return getattr(splitting.inner_loader(order.loader), "batch_size", None) or order.source.unit
 
 
 def step_seed(order: Order, *place: int) -> int:
@@ -111,7 +112,7 @@ class UnitDealer:
             self.look_ahead(self._handoff.data.horizon)
         if isinstance(self._source, Streamed) and self._retained_in != self._replica.totals.rounds:
             self._retain(self._source)
-        while len(self._units) < self._wanted:
+        while len(self._units) < self._wanted and not self._handoff.miner.is_full:
             # Reading ahead in a stream takes time, in which the unit may go to another member.
             if (unit := self._next()) is None or not self._exists(unit):
                 break
@@ -129,6 +130,10 @@ class UnitDealer:
 
     def put_back(self) -> None:
         self._handoff.data.use(-len(self._units))
+
+    def release(self) -> None:
+        """Undoes the latest ``take()``."""
+        self.put_back()
 
     def batches(self) -> Iterator[tuple[Any, int]]:
         """Yields the units' batches with their numbers of samples, which is 0 for placeholders."""
@@ -197,7 +202,7 @@ class ShardDealer:
     def take(self) -> bool:
         """Opens further shards of the queue. Returns whether there is a batch."""
         handoff, reader = self._handoff, self._reader
-        if handoff.data.follows:
+        if handoff.data.follows or handoff.miner.is_full:
             return False
         if self._resets != handoff.data.resets or handoff.data.yields:
             self._resets = handoff.data.resets
@@ -249,6 +254,9 @@ class ShardDealer:
     def put_back(self) -> None:
         self._handoff.data.replace_places(self._before)
 
+    def release(self) -> None:
+        """An open shard has no progress to undo."""
+
     def batches(self) -> Iterator[tuple[Any, int]]:
         for index in range(self._order.accumulate):
             if index:
@@ -287,6 +295,7 @@ def open_dealer(
     position, shares = training.job.position, training.replica.shares
     fresh, size = position.order is None, training.replica.totals.unit
     order.follow(joined=True)
+    training.fit_batches(order)
     if fresh or shares.epoch != position.epoch:
         if position.shards:
             shares.begin(position.epoch, 1, position.cursor, position.begun, position.shards)

@@ -42,6 +42,7 @@ class Handoff:
         self.seen = time.monotonic()  # between two steps
         self.quits = -1  # the step at which the script has left job.steps()
         self.replays = False  # the parameters are those of an audit
+        self.awaits_audits = False  # it trains no more in this loop, but can still replay
         self.exits = Outcome.RUNNING  # how the script has ended
         # From the background thread.
         self.asked = False  # for an offer
@@ -55,6 +56,7 @@ class Handoff:
         self.calls = False  # the members should meet
         self.stops = False  # a member has ended its loop
         self.finishes = False  # with job.finish(), which ends job.epochs() too
+        self.closes = False  # job.batches() ends for all members, after the open audits
 
     @property
     def free(self) -> bool:
@@ -75,6 +77,16 @@ class Handoff:
     @locked
     def finish(self) -> None:
         self.finishes = True
+
+    @locked
+    def close_loop(self, finishes: bool) -> None:
+        self.stops = self.closes = True
+        self.finishes |= finishes
+        self.changed.notify_all()
+
+    @locked
+    def set_awaiting_audits(self, awaits: bool) -> None:
+        self.awaits_audits = awaits
 
     @locked
     def want_save(self, saves: bool) -> None:
@@ -162,7 +174,7 @@ class Handoff:
         if data.by_shard and self.waits == Waits.FOR_DATA and not unsent:
             data.use(-data.used)  # it has closed its shards
         kept = data.used
-        takes_none = excluded or data.follows or self.replays
+        takes_none = excluded or data.follows or self.replays or self.awaits_audits
         if self.waits != Waits.FOR_END and not (takes_none or data.by_shard):
             kept += (data.usable - data.used + 1) // 2
         data.allow(kept, data.yields)
@@ -170,7 +182,7 @@ class Handoff:
         flags = (self.stops, self.saves, self.regroups, data.deals and not data.follows)
         queue = (data.used, kept, data.end)
         status = Status(due, self.waits, *flags, *queue, self.quits, self.replays)
-        return status._replace(exits=self.exits, finishes=self.finishes)
+        return status._replace(exits=self.exits, finishes=self.finishes, closes=self.closes)
 
     @locked
     def ask(self, asked: bool) -> None:

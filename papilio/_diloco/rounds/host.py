@@ -54,6 +54,7 @@ class ShardedHost:
 
     def __init__(self, training: DiLoCoTraining, link: MemberLink) -> None:
         self.first = link.ranks[0]
+        self.size = len(link.ranks)
         self._membership = training.membership
         self._link = link
 
@@ -105,6 +106,10 @@ class Host:
     @property
     def first(self) -> int:
         return min(self._ranks, default=self._job.membership.rank)
+
+    @property
+    def size(self) -> int:
+        return max(1, len(self._ranks))
 
     def gather(self, row: Row) -> list[Row]:
         """A collective. The ranks of one host trust each other."""

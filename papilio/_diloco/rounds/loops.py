@@ -2,7 +2,7 @@
 
 import contextlib
 import pathlib
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, NoReturn, cast
 
 from papilio._diloco.rounds.batch_group import BatchGroup, open_batch_group
@@ -15,8 +15,14 @@ from papilio._job.data.order import Order
 from papilio._job.place import Place
 
 
+class _Stopped(Exception):
+    """Leaves ``job.batches()`` like a ``break``, so that its epoch does not count as complete."""
+
+
 class DiLoCoLoops:
     def __init__(self, training: DiLoCoTraining, member: Member, samples: int) -> None:
+        self.should_stop: Callable[[], bool] = lambda: False  # a framework's, before each step
+        self.was_stopped = False  # the latest job.batches()
         self._training = training
         self._job = training.job
         self._loop = training.loop
@@ -25,6 +31,7 @@ class DiLoCoLoops:
         self._member = member
         self._samples = samples  # per step
         self._dealt = 0  # samples, in the step under way
+        self._items = 0  # the same, but a batch is one item unless the job can divide it
         self._dealer: UnitDealer | ShardDealer | None = None
         self._same: BatchGroup | None = None  # of the latest job.batches()
         self._finished = False  # since the last step
@@ -33,7 +40,7 @@ class DiLoCoLoops:
         self._loop.skips.on_step = self._on_skipped_step
 
     def _on_skipped_step(self, is_late: bool) -> None:
-        self._replica.step += 1
+        self._replica.step += not self._member.handoff.replays
         self._dealt = self._of_batch if is_late else 0
 
     def _forget_skipped_batch(self) -> None:
@@ -81,6 +88,7 @@ class DiLoCoLoops:
                 self._dealer = open_dealer(
                     order, self._training, self._member.handoff, ahead, self._same
                 )
+                self._training.step_items = self._training.declared_step(order)
             self._member.start(self._loop.place)
             self._job.hangs.on_step()
 
@@ -147,6 +155,12 @@ class DiLoCoLoops:
             self._settle(stops=True, finishes=True)
             self._finish(self._loop.place or "the script's own loop")
 
+    def stop(self) -> None:
+        if "batches" not in self._loop.running:
+            raise RuntimeError("papilio: job.stop() is for the body of a loop over job.batches()")
+        if not self._replica.settled:
+            self._member.handoff.close_loop(finishes=True)
+
     def save(self) -> pathlib.Path | None:
         if self._replica.settled or self._job.settings.checkpoint is None:
             return self._loop.save()
@@ -161,9 +175,12 @@ class DiLoCoLoops:
     def on_step(self) -> None:
         self._loop.require_batches()
         self._forget_skipped_batch()
-        if not (self._replica.settled or self._member.handoff.replays):
-            self._member.count(self._dealt if self._dealer else self._samples)
-        self._dealt = 0
+        if self._member.handoff.replays:
+            return
+        if not self._replica.settled:
+            self._member.count(self._dealt if self._dealer else self._samples, self._items)
+        self._training.step_items = max(self._training.step_items, self._items)
+        self._dealt = self._items = 0
         if not self._loop.running:
             # The script steps its scheduler later, so the schedule is still that of the old step.
             if not self._replica.settled:
@@ -240,7 +257,11 @@ class DiLoCoLoops:
             outermost = len(self._loop.running) == 1
             if outermost and self._job.only_serves("job.batches()"):
                 return self._finish("job.batches()")
-            yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
+            self.was_stopped = False
+            try:
+                yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
+            except _Stopped:
+                self.was_stopped = True
             if outermost:
                 self._finish(self._loop.place)
 
@@ -249,41 +270,71 @@ class DiLoCoLoops:
         try:
             self._begin_loop()
             while not self._replica.settled and (dealer := self._dealer):
-                if self._member.host.any(dealer.take()) or self._await_data(dealer):
+                has_data = self._member.host.any(dealer.take()) or self._await_data(dealer)
+                if dealer is self._dealer and self._stops(has_data):
+                    dealer.release()
+                    yield from self._finish_audits(dealer)
+                    raise _Stopped
+                if has_data:
                     counts = not self._member.handoff.miner.in_trial
                     self._training.prior.is_suspended = not counts
-                    yield from self._lend_batches(dealer, order.accumulate, counts)
+                    yield from self._lend_batches(dealer, order, counts)
                     if self._loop.attempted:
                         self._end_step()
                 if self._has_audit() and dealer is self._dealer:
                     yield from self._replay(dealer)
         finally:
-            self._dealer, self._dealt = None, 0
+            self._dealer = None
+            self._dealt = self._items = 0
             self._training.prior.is_suspended = False
 
+    def _stops(self, has_data: bool) -> bool:
+        """A step that the script accumulates by itself ends first."""
+        if self._replica.settled:
+            return False
+        stops = self.should_stop() or self._member.handoff.closes
+        return self._member.host.any(stops and not (self._dealt and has_data))
+
+    def _finish_audits(self, dealer: UnitDealer | ShardDealer) -> Iterator[Any]:
+        member = self._member
+        member.handoff.close_loop(finishes=False)
+        member.handoff.set_awaiting_audits(not member.host.any(self._dealt))
+
+        def has_audit() -> bool:
+            return member.handoff.awaits_audits and member.role.miners.has_audit()
+
+        while dealer is self._dealer and not self._replica.settled:
+            if outcome := member.wait(Waits.FOR_END, has_audit):
+                self._handle(outcome)
+            else:
+                yield from self._replay(dealer)
+        self._settle(stops=True)
+
     def _lend_batches(
-        self, dealer: UnitDealer | ShardDealer, accumulate: int, counts: bool
+        self, dealer: UnitDealer | ShardDealer, order: Order, counts: bool
     ) -> Iterator[Any]:
         for number, (batch, samples) in enumerate(dealer.batches(), 1):
             if self._same:
                 self._same.verify(batch, self._replica.step)
             self._of_batch = 0 if self._member.handoff.data.follows else samples
             self._dealt += self._of_batch
-            ends_step = number % accumulate == 0
+            self._items += samples if order.items_are_samples else samples > 0
+            ends_step = number % order.accumulate == 0
             yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
             self._forget_skipped_batch()
 
     def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
-        """Also returns, without data, for an audit or when the rounds have ended."""
+        """Also returns, without data, for an audit or when the loop ends."""
         member = self._member
 
         def is_ready() -> bool:
-            return dealer.take() or (member.role.miners.has_audit() and not self._dealt)
+            has_audit = member.role.miners.has_audit() and not self._dealt
+            return dealer.take() or has_audit or member.handoff.closes
 
         if outcome := member.wait(Waits.FOR_DATA, is_ready):
             self._handle(outcome)
             return False
-        return not member.role.miners.replays or member.host.any(dealer.has_batches)
+        return member.host.any(dealer.has_batches)
 
     def _has_audit(self) -> bool:
         """A replay must not begin while the script accumulates gradients."""

@@ -121,10 +121,10 @@ class Member:
                 self._job.membership.withdraw()
             self._reclaim_group()
 
-    def count(self, samples: int) -> None:
+    def count(self, samples: int, items: int) -> None:
         with self.handoff.changed:
             self.handoff.count_step(samples)
-            self.role.on_step()
+            self.role.on_step(items)
 
     def after_step(self) -> Outcome:
         """Returns RUNNING or OUTSIDE."""

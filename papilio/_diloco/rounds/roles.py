@@ -36,8 +36,8 @@ class MemberRole(Role, abc.ABC):
     def is_due(self, handoff: Handoff) -> bool:
         """Whether this member's progress should start a round."""
 
-    def on_step(self) -> None:
-        """The handoff has counted a step."""
+    def on_step(self, items: int) -> None:
+        """The handoff has counted a step with so many items of the dealt data."""
 
     def on_merged(self, has_results: bool, was_reset: bool) -> None:
         """The parameters have just changed."""

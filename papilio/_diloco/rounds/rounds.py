@@ -93,6 +93,8 @@ class Rounds(threading.Thread):
             handoff.stop()
         if meeting.anybody.finishes:
             handoff.finish()
+        if meeting.anybody.closes:
+            handoff.close_loop(meeting.anybody.finishes)
         if meeting.anybody.deals:
             training.deadly_data.attend(handoff, {*table.validators, *self._miners.limits()[0]})
             if not self._membership.joined:

@@ -117,12 +117,14 @@ class MinerState:
         self.changed = changed
         self.blocked = False  # it cannot take an offer
         self.awaits = False  # the result of its last offer
+        self.is_full = False  # its update, so that it must not train until it has made an offer
         self.trial_is_next = False  # it begins with the next reset
         self.in_trial = False  # it takes no results meanwhile
 
     @locked
-    def block(self, blocked: bool, awaits: bool) -> None:
+    def block(self, blocked: bool, awaits: bool, is_full: bool = False) -> None:
         self.blocked = blocked
+        self.is_full = is_full
         self.awaits = awaits
 
     @locked

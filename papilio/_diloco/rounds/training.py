@@ -16,6 +16,7 @@ from papilio._diloco.rounds.miners import OTHERS
 from papilio._diloco.rules import outer_rules
 from papilio._job.checks.gradients import Gradients
 from papilio._job.checks.judge import Judge
+from papilio._job.data.order import Order
 from papilio._job.data.shared_batches import SharedBatches
 from papilio._job.definition.definition_rules import Section
 from papilio._job.job import Job
@@ -41,7 +42,11 @@ class DiLoCoTraining:
         self.gradients.on_backward_end = self.loop.skips.on_backward_end
         self.before_update: Callable[[], None] = lambda: None
         self.skips: Callable[[Any], bool] = lambda optimizer: False
-        self.last_step: int | None = None  # at which a framework will leave the loop
+        # A miner with audits sets the next two.
+        self.on_gradients: Callable[[Any], None] = lambda optimizer: None
+        self.fit_batches: Callable[[Order], None] = lambda order: None
+        self.validator_ranks = 1  # of the largest validator
+        self.step_items = 1  # of this rank's largest step with the current loader
         self.patience: float = job.group.option("patience")
         # A slow member delays nobody's steps, so only the longest limit applies.
         self.busy_limit = job.membership.patient_limit = (
@@ -65,7 +70,24 @@ class DiLoCoTraining:
         self._host_checks = HostChecks(job.membership, replica)
         self.bad_steps = BadSteps(job.membership, replica, self.loop.skips)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
-        self.prior = SecondMomentPrior(replica.optimizers, lambda: replica.samples > 0)
+        self.prior = SecondMomentPrior(replica.optimizers, self._needs_prior)
+
+    def _needs_prior(self) -> bool:
+        """A miner and its replay must decide alike."""
+        is_audited = self.job.settings.audit and (self.job.is_miner or not self.loop.counts)
+        return bool(is_audited or self.replica.samples)
+
+    @staticmethod
+    def declared_step(order: Order) -> int:
+        """The items of one step on this rank, unless the script accumulates by itself."""
+        unit = order.source.unit if order.reader is None else order.reader.shards.unit
+        return unit * order.accumulate
+
+    def validator_step(self, order: Order) -> int:
+        """The same for the validators. With shards, their unit counts batches."""
+        totals = self.replica.totals
+        by_sample = order.reader is not None and order.items_are_samples
+        return totals.unit * (max(totals.batch, 1) if by_sample else 1)
 
     @contextlib.contextmanager
     def _setting(self, flag: str) -> Iterator[None]:
@@ -138,6 +160,7 @@ class DiLoCoTraining:
         self.loop.on_update(is_last)
         is_discarded = self._host_checks.before_update()
         is_deferred = self.skips(optimizer)
+        self.on_gradients(optimizer)
         if not self.job.group.is_shut_down:
             is_discarded = self.bad_steps.before_update(
                 optimizer, scaler, self.loop.counts, is_discarded or is_deferred

@@ -48,6 +48,7 @@ class Status(NamedTuple):
     expires: bool = False  # it has waited long enough for the miners' last updates
     exits: int = 0  # the Outcome with which its script has ended
     finishes: bool = False  # its script has called job.finish()
+    closes: bool = False  # its script has called job.stop()
 
 
 class Meeting:
@@ -118,6 +119,10 @@ class Meeting:
     def all_wait(self) -> bool:
         fed = any(map(self._is_fed, self.takers))
         return not fed and all(one.waits for one in self._statuses.values())
+
+    @property
+    def all_have_left(self) -> bool:
+        return all(status.waits == Waits.FOR_END for status in self._statuses.values())
 
     def needs_round(self) -> bool:
         self._ends = self.all_wait and not self.awaits_miners

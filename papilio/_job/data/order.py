@@ -82,6 +82,17 @@ class Order:
         if self.reader is not None:
             self.reader.close()
 
+    def limit_batches(self, size: int) -> None:
+        """Makes all further batches smaller than the loader's. Their items must be samples."""
+        for source in {self.source, self._usual_source}:
+            if isinstance(source, Indexed):
+                source.least = min(source.least, size)
+                source.unit = size
+        for reader in (self._reader, self.reader):
+            if reader is not None:
+                reader.shards.least = min(reader.shards.least, size)
+                reader.shards.unit = size
+
     def say_once(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)

@@ -124,7 +124,7 @@ class Shards:
         """The generators depend only on the shard, so every member finds the same order in it."""
         loader, seed = self._loader, rng.derive(self._seed, shard)
         sandbox, mark = rng.Sandbox(seed), start.mark
-        size = (loader.batch_size or 0) if size is None else size
+        size = self.unit * self.is_batched if size is None else size
         with sandbox.active():
             dataset = self._split.shard(self._order[shard], self._epoch, seed)
             batches = _Batches(dataset, start, self.has_marks, loader, size, collate_seed)

@@ -24,6 +24,7 @@ _DIAL = 10.0  # seconds, including the handshake
 _PAUSES = (0.25, 30.0)  # the least and most seconds between calls to one validator
 _SEARCH_PAUSE = 4.0  # the most, while this miner has no connection at all
 _MOST_CONNECTIONS = 4
+_SKETCHES = 128 << 10  # bytes in one message
 
 
 class Refusal(NamedTuple):
@@ -35,6 +36,7 @@ class _Upload(NamedTuple):
     claim: Claim
     pieces: Sequence[bytes]
     previous: Sequence[bytes]  # the update that it continues, if an audit needs that
+    sketches: bytes
 
 
 class Client:
@@ -64,6 +66,8 @@ class Client:
         )
         self._revoked = set(revocations.verify(invitation.owner, invitation.revoked))
         self._key = key
+        self._program = secrets.randbits(36)
+        self._starts = 0
         self.begin_anew()
         others = [*invitation.founder[:1], *invitation.members]
         random.shuffle(others)  # so that not all miners call the founder first
@@ -100,7 +104,9 @@ class Client:
 
     def begin_anew(self) -> None:
         """Connects like a new process, for which the validators forget all data and uploads."""
-        self._hello = messages.pack("hello", [messages.PROTOCOL, self._key, secrets.randbits(52)])
+        self._starts += 1
+        process = self._program * messages.STARTS + self._starts % messages.STARTS
+        self._hello = messages.pack("hello", [messages.PROTOCOL, self._key, process])
         for connection in self.connections.copy():
             connection.close("this miner begins anew")
 
@@ -235,9 +241,15 @@ class Client:
 
     # Transfers.
 
-    def upload(self, claim: Claim, pieces: Sequence[bytes], previous: Sequence[bytes] = ()) -> None:
+    def upload(
+        self,
+        claim: Claim,
+        pieces: Sequence[bytes],
+        previous: Sequence[bytes] = (),
+        sketches: bytes = b"",
+    ) -> None:
         """Sends it to each home, until ``end_upload()``."""
-        self._upload = _Upload(claim, pieces, previous)
+        self._upload = _Upload(claim, pieces, previous, sketches)
         self._start_upload()
 
     def end_upload(self) -> None:
@@ -256,6 +268,8 @@ class Client:
         previous = () if self._delivered is home else upload.previous
         self._delivered = None
         home.send("claim", [upload.claim, bool(previous)])
+        for start in range(0, len(upload.sketches), _SKETCHES):
+            await home.send_when_free("sketches", None, upload.sketches[start : start + _SKETCHES])
         for piece in (*previous, *upload.pieces):
             await home.send_when_free("piece", None, piece)
         self._delivered = home

@@ -38,7 +38,7 @@ class Sender:
         self._previous: list[bytes] = []
         self._matrices = training.matrices()
 
-    def send(self, claim: Claim | None, replays: bool) -> None:
+    def send(self, claim: Claim | None, sketches: bytes, replays: bool) -> None:
         norm, pieces = self._weights.begin_round(), []
         if claim is None:
             return
@@ -47,7 +47,7 @@ class Sender:
                 orthogonal.orthogonalize_progress(self._weights, self._matrices)
             pieces = list(self._encode(norm < float("inf")))
         previous = self._previous if claim.recipe.carries else []
-        self._link.soon(self._link.client.upload, claim, pieces, previous)
+        self._link.soon(self._link.client.upload, claim, pieces, previous, sketches)
         self._previous = pieces if replays else []
         links = self._training.membership.links
         state = links.backups.own("own") if links and self._link.key < FIRST_KEY else b""
@@ -140,10 +140,11 @@ class Exchange(threading.Thread):
                 return self._explain()
             offer = handoff.take_buffer()
             claim = outbox.unsent
+            sketches = outbox.sketches
             outbox.unsent = None
         finished = None
         if offer:
-            self._sender.send(claim, news.replays)
+            self._sender.send(claim, sketches, news.replays)
             self._uploads |= claim is not None
         else:
             finished = self._apply()

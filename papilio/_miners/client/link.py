@@ -13,7 +13,7 @@ from papilio import _environment
 from papilio._membership.invitations import invitation
 from papilio._membership.invitations.folder import JobFolder
 from papilio._miners.client.client import Client
-from papilio._miners.rules.messages import FIRST_KEY, Report
+from papilio._miners.rules.messages import FIRST_KEY, IN_USE, Report
 
 _LOOK = 0.05  # seconds, like the next two
 _REPORTS = (10.0, 60.0)  # until the first line in the log, and between the others
@@ -92,9 +92,11 @@ class Link:
             self._connected = now
             self._remember()
         awaited = awaited if is_connected else "a validator; the job may be paused or finished"
+        is_in_use = not is_connected and IN_USE in self.client.failures.copy().values()
+        awaited = "its invitation" if is_in_use else awaited
         if awaited != self._awaited:
             self._awaited = awaited
-            self._report_at = now + _REPORTS[0]
+            self._report_at = now + _REPORTS[0] * (not is_in_use)
         elif awaited and now > self._report_at:
             self._report_at = now + _REPORTS[1]
             self._say(f"is waiting for {awaited}" + f" ({self.failures()})" * (not is_connected))

@@ -19,6 +19,7 @@ from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Waits
 from papilio._errors import DeadlineExceeded, Diverged, QuorumLost
 from papilio._job import setup
+from papilio._job.data.order import Order
 from papilio._job.place import Place
 from papilio._ledger import lines
 from papilio._log import logger
@@ -27,6 +28,8 @@ from papilio._miners.client.download import Download
 from papilio._miners.client.exchange import Exchange, Sender
 from papilio._miners.client.link import Link
 from papilio._miners.client.outbox import Outbox
+from papilio._miners.replay import replayable
+from papilio._miners.rules import seats
 from papilio._miners.rules.messages import News, Phase, Report
 from papilio._miners.transport import slots
 from papilio._miners.transport.wire import Missing
@@ -56,10 +59,13 @@ class Miner(MemberRole):
         self._counted = (time.monotonic(), 0)  # the time and the bytes of the last round
         self._receipts = threading.Lock()
         self._set_quiet(True)
+        if job.settings.audit:
+            training.fit_batches = self._fit_batches
         if not self._has_slot:
             job.group.say(
-                f"is a miner without a slot, which the job knows as {self._link.key}. The script's "
-                "own collectives return only this rank's values"
+                f"is a miner without a slot. The job knows it as invitation "
+                f"{self._link.invitation.serial}, and rounds list it as rank {self._link.key}. The "
+                "script's own collectives return only this rank's values"
             )
 
     def _set_quiet(self, quiet: bool) -> None:
@@ -80,12 +86,20 @@ class Miner(MemberRole):
             return "the validators to begin an epoch or a loop" if is_paused else "the job's state"
         if outbox.follower.has_tried:
             return "a validator to check its trial"
+        if self._handoff.waits and self._client.news.drains:
+            return "the validators' last audits, after which this epoch or loop ends"
         if self._handoff.waits == Waits.FOR_END:
-            return "the other members and the audits to finish this loop"
+            return "the other members to finish this loop"
         if lease and lease.next_trial > self._client.news.round:
             return f"round {lease.next_trial}, in which its pause ends"
+        if self._handoff.miner.is_full:
+            return "the next round, because its update is as large as an audit allows"
+        if self._handoff.waits and lease and (lease.dry or lease.why == seats.OUTPACED):
+            return "the end of the epoch, because the other members hold all remaining data"
+        if self._handoff.waits and lease and not lease.admitted:
+            return "data for its trial, which it gets when the others can spare some"
         if self._handoff.waits:
-            return "its turn for a trial" if lease and lease.trial else "data, or the epoch's end"
+            return "the validators to deal it more data"
         return "the next round" if self._handoff.miner.awaits and not self._overlap else ""
 
     def _check(self) -> None:
@@ -241,6 +255,12 @@ class Miner(MemberRole):
 
     # A stage.
 
+    def _fit_batches(self, order: Order) -> None:
+        ranks = max(self._training.validator_ranks, self._client.news.ranks)
+        self._training.validator_ranks = max(self._host.gather(ranks))
+        with self._reporting_refusal():
+            replayable.fit_batches(self._training, order, self._host.size)
+
     def begin(self, handoff: Handoff) -> None:
         job = self._job
         if not (self._has_slot or handoff.data.deals):
@@ -256,10 +276,9 @@ class Miner(MemberRole):
         if job.order and job.order.reader is not None and job.settings.audit:
             job.order.reader.most_lanes = 1  # a replay could not tell the order of the batches
         self._handoff = handoff
-        with self._reporting_refusal():
-            self._outbox = Outbox(
-                self._training, handoff, self._link.key, self._stage, self._client.news
-            )
+        self._outbox = Outbox(
+            self._training, handoff, self._link.key, self._stage, self._client.news, self._host.size
+        )
         # The ranks of a host may have taken the state of different rounds.
         if self._replica.is_sharded and not self._is_equal_in_host():
             handoff.reject()
@@ -278,9 +297,9 @@ class Miner(MemberRole):
         one.seconds, one.bytes_sent = self._counted[0] - began, self._counted[1] - sent
         self.history.append(one)
 
-    def on_step(self) -> None:
+    def on_step(self, items: int) -> None:
         if self._outbox:
-            self._outbox.on_step()
+            self._outbox.on_step(items)
 
     def is_due(self, handoff: Handoff) -> bool:
         return bool(self._outbox and self._outbox.is_due)
@@ -295,14 +314,18 @@ class Miner(MemberRole):
         super().offer(handoff, due)
         self._outbox.update()
 
-    def leave(self) -> None:
+    def _close_outbox(self) -> None:
         self._outbox = None
+        self._training.on_gradients = lambda optimizer: None
+
+    def leave(self) -> None:
+        self._close_outbox()
         self._job.follows = False
         self._link.begin_anew()  # the next outbox counts its uploads from 1 again
 
     def settle(self, place: str, saves: bool) -> None:
         job, stage, client = self._job, self._stage + 1, self._client
-        self._outbox = None
+        self._close_outbox()
         # If only this script has left its loop, the validators' next collectives are not its own.
         ends_alone = self._handoff.finishes and not client.news.finishes
         if client.news.finishes:

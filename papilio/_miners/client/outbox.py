@@ -2,15 +2,14 @@
 
 import json
 
-from papilio._diloco.rounds.dealer import batch_size_of
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules import spans
 from papilio._diloco.rules.meeting_rules import Waits
 from papilio._diloco.rules.shares import ENDLESS
-from papilio._miners.replay.replayable import require_replayable
-from papilio._miners.rules import messages
+from papilio._miners.client.journal import Journal
+from papilio._miners.rules import messages, workload
 from papilio._miners.rules.follower import Follower
 from papilio._miners.rules.lending import TRIAL_STEPS
 from papilio._miners.rules.messages import LEAST_STEPS, Claim, Lease, News, Part, Report
@@ -21,22 +20,35 @@ _HORIZON = 64  # rounds of data beyond its own, in which a miner looks for the e
 
 class Outbox:
     def __init__(
-        self, training: DiLoCoTraining, handoff: Handoff, key: int, stage: int, news: News
+        self,
+        training: DiLoCoTraining,
+        handoff: Handoff,
+        key: int,
+        stage: int,
+        news: News,
+        ranks: int,
     ) -> None:
         self.stage = stage
         self.follower = Follower(key, news.openings)
         self.unsent: Claim | None = None  # of the offer; only a host's first rank has one
+        self.sketches = b""  # of that claim
         self._replica, self._position = training.replica, training.job.position
         self._shares, self._rank = training.replica.shares, training.membership.rank
         self._handoff, self._news = handoff, news._replace(every=training.every)
         self._own_places: dict[int, int] = {}  # what it has sent of each shard, under this lease
         self._steps = 0  # since the last round began
+        self._was_full = False  # the latest update, until a round has begun
         self._repeatable = training.repeatable
-        self._is_replayed = bool(training.job.settings.audit and training.job.order)
-        self._setup = Recipe()
-        if self._is_replayed and (order := training.job.order):
-            require_replayable(training, order)
-            self._setup = Recipe(batch=batch_size_of(order), accumulate=order.accumulate)
+        self._journal: Journal | None = None
+        self._step_size = 1.0  # relative to a validator's, if that is larger
+        self._stride_steps = 1
+        if training.job.settings.audit and (order := training.job.order):
+            self._journal = Journal(training, handoff, order)
+            training.on_gradients = self._journal.on_gradients
+            step = training.declared_step(order)
+            unit = training.validator_step(order)
+            self._step_size = max(1, step * ranks / unit / training.validator_ranks)
+            self._stride_steps = max(1, handoff.data.stride * self._shares.size // step)
         self._has_merged(self._replica.totals.rounds)
         self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
         handoff.miner.block(True, awaits=False)
@@ -45,13 +57,20 @@ class Outbox:
         """The next update begins with these weights, and keeps the rates of their round."""
         self._merges = [(0, round)]
         self._carries = carries
-        self._repeatable.hold_rates(self._repeatable.rates_of_round() if self._is_replayed else [])
+        self._repeatable.hold_rates(self._repeatable.rates_of_round() if self._journal else [])
 
     @property
     def _is_long(self) -> bool:
         """Whether the progress may be sent although the miner could train on."""
         is_short = self._news.replays and self._handoff.steps < LEAST_STEPS
         return not (self._handoff.miner.in_trial or is_short)
+
+    @property
+    def _is_full(self) -> bool:
+        """Whether further steps would make the update too large for an audit."""
+        most = max(self._news.most_steps, workload.most_steps(self._news.every)) / self._step_size
+        steps = self._handoff.steps
+        return bool(self._journal and steps and steps + self._stride_steps > most)
 
     def _taken(self) -> spans.Spans:
         return spans.split(self._shares.held.get(self._rank, []), self._handoff.data.used)[0]
@@ -65,8 +84,11 @@ class Outbox:
         self._news = news
         if news.stops:
             handoff.stop()
+        if news.closes:
+            handoff.close_loop(news.finishes)
         if follower.on_news(news):
             self._steps = 0
+            self._was_full = False
         if lease and follower.on_lease(lease):
             handoff.reject()
             handoff.miner.end_trial(another_follows=lease.trial)
@@ -85,9 +107,9 @@ class Outbox:
             bool(handoff.steps or handoff.data.places),
         )
         blocked = handoff.rejected or not follower.may_send(rounds)
-        handoff.miner.block(blocked, follower.awaits(rounds))
+        handoff.miner.block(blocked, follower.awaits(rounds), self._is_full)
         is_done = handoff.waits == Waits.FOR_END or (
-            handoff.waits and lease and (lease.dry or lease.trial)
+            handoff.waits and lease and (lease.dry or lease.trial or self._is_full)
         )
         answers = follower.asked and self._is_long
         handoff.ask(has_progress and not blocked and bool(answers or is_done))
@@ -109,7 +131,8 @@ class Outbox:
     def report(self, overlap: bool) -> Report:
         handoff, follower, news = self._handoff, self.follower, self._news
         unused = handoff.data.usable - handoff.data.used
-        waits = handoff.waits if handoff.waits == Waits.FOR_END or not unused else Waits.NO
+        has_data = unused or self._is_full
+        waits = handoff.waits if handoff.waits == Waits.FOR_END or not has_data else Waits.NO
         unsent = bool(
             handoff.steps or handoff.data.places or handoff.offer or follower.has_unresolved
         )
@@ -122,6 +145,7 @@ class Outbox:
         stuck = not (overlap or news.collects) and follower.pending is not None
         is_sent = follower.pending is not None and not handoff.miner.in_trial
         due = (self._steps >= news.every and (self._is_long or is_sent)) or stuck
+        due |= self._is_full or (is_sent and self._was_full)
         return Report(
             *(self.stage, Waits.NO if handoff.rejected else waits, unsent, hungry),
             *(news.openings if due else -1, handoff.data.stride, handoff.data.end),
@@ -129,7 +153,9 @@ class Outbox:
 
     # On the training thread.
 
-    def on_step(self) -> None:
+    def on_step(self, items: int) -> None:
+        if self._journal:
+            self._journal.items.append(items)
         self._steps += 1
         self.update()
         self._handoff.changed.notify_all()
@@ -139,12 +165,14 @@ class Outbox:
         handoff = self._handoff
         enough = self._steps >= self._news.every and self._is_long
         enough = handoff.steps >= TRIAL_STEPS if handoff.miner.in_trial else enough
+        enough |= self._is_full
         return enough and bool(handoff.steps) and not (handoff.miner.blocked or handoff.waits)
 
     def on_merged(self, has_results: bool, was_reset: bool) -> None:
         steps, round = self._handoff.steps, self._replica.totals.rounds
-        if was_reset and self._is_replayed:
+        if was_reset and self._journal:
             self._repeatable.reset_optimizers()
+            self._journal.begin()
         if was_reset or (has_results and not steps):
             self._has_merged(round)
         elif has_results:
@@ -171,11 +199,14 @@ class Outbox:
         index, rows = host.share(json.dumps(follower.part(handoff.samples, used, places)))
         self._shares.held[self._rank] = kept
         handoff.data.use(spans.length(kept) - handoff.data.used)
+        self._was_full = self._is_full
         mode = self._replica.model.training
-        recipe = self._setup._replace(merges=self._merges, carries=self._carries, training=mode)
+        recipe, sketches = self._journal.finish(host) if self._journal else (Recipe(), b"")
+        recipe = recipe._replace(merges=self._merges, carries=self._carries, training=mode)
         if index == 0:
             parts = [messages.read(Part, json.loads(row)) for row in rows]
             steps = 0 if any(map(self._is_cut_short, parts)) else handoff.steps
             self.unsent = follower.claim(steps, handoff.miner.in_trial, parts, recipe)
+            self.sketches = sketches if steps else b""
         self._has_merged(self._merges[-1][1], carries=handoff.steps > 0)
         handoff.miner.end_trial(another_follows=False)

@@ -11,7 +11,7 @@ from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages
 from papilio._miners.rules.audits import Segment
 
-FORMAT = 1
+FORMAT = 2
 _INDEX = "segments.json"
 
 
@@ -21,16 +21,18 @@ class Evidence(NamedTuple):
     update: Stored
     starts: list[Stored]
     previous: list[Stored]  # at most one
+    sketches: list[Stored] = []  # noqa: RUF012 - one, except in format 1
 
     @property
     def files(self) -> list[Stored]:
-        return [self.update, *self.starts, *self.previous]
+        return [self.update, *self.starts, *self.previous, *self.sketches]
 
 
 class Context(NamedTuple):
     fingerprint: str  # of the script and the data, with which a replay is fair
     run: str
     round: int
+    unit: int = 1  # items
 
 
 def save(spool: Spool, segments: list[Segment], context: Context) -> None:
@@ -47,6 +49,23 @@ def save(spool: Spool, segments: list[Segment], context: Context) -> None:
         os.replace(spool.folder / f"{_INDEX}.new", spool.folder / _INDEX)
 
 
+def _recipe_of_format_1(task: list, unit: int) -> list:
+    """That format has no sizes of the steps, which were equal except for the last one."""
+    _, _, steps, units, shards, (*first_fields, batch, accumulate), *_ = task
+    totals = [
+        unit * sum(stop - start for start, stop in spans)
+        + sum(stop - start for _, start, stop, _ in ranges)
+        for spans, ranges in zip(units, shards, strict=True)
+    ]
+    declared = max(batch, 1) * max(accumulate, 1)
+    step = max(1, round(max(totals) / steps / declared)) * declared
+    if step * steps > 2 * max(totals):  # the items are whole batches
+        step = max(1, round(max(totals) / steps))
+    starts = range(0, max(totals), step)
+    items = [[min(step, max(total - start, 0)) for start in starts] for total in totals]
+    return [*first_fields, batch, items, [-1, 0.0], 0]
+
+
 def load(spool: Spool, context: Context) -> list[Segment]:
     """Returns no segments if the index is missing or damaged, or if the job has changed."""
     file_of = functools.cache(
@@ -54,11 +73,13 @@ def load(spool: Spool, context: Context) -> list[Segment]:
     )
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         index = json.loads((spool.folder / _INDEX).read_bytes())
-        if (index["format"], index["fingerprint"]) != (FORMAT, context.fingerprint):
+        if index["format"] not in (1, FORMAT) or index["fingerprint"] != context.fingerprint:
             return []
         segments = [Segment(**fields) for fields in index["segments"]]
         for segment in segments:
             task, samples, update, *lists = segment.evidence
+            if index["format"] == 1:
+                task[5] = _recipe_of_format_1(task, context.unit)
             files = ([file_of(*entry) for entry in entries] for entries in lists)
             segment.evidence = Evidence(
                 messages.read(Task, task), samples, file_of(*update), *files

@@ -1,29 +1,32 @@
 """Lets the script's own loop repeat a miner's update, with the miner's weights and steps."""
 
 import contextlib
-import random
+import functools
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
+from papilio._diloco.model import repeatable
 from papilio._diloco.model.repeatable import Rates
+from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
-from papilio._miners.replay import saved_state, similarity, spool
-from papilio._miners.replay.replay_data import Batch, Layout, ShardData, UnitData
+from papilio._job.checkpoints.held_schedule import schedulers_of
+from papilio._miners.replay import saved_state, spool
+from papilio._miners.replay.replay_data import ShardData, UnitData
 from papilio._miners.replay.saved_state import SavedState
-from papilio._miners.replay.similarity import Excerpt
-from papilio._miners.replay.verification import FIRST_STEPS, WARM_UP_STEPS, Run
+from papilio._miners.replay.sketches import Sketches
 from papilio._miners.rules.recipe import Recipe
 from papilio._miners.transport.pieces import Coding, norm_of
 from papilio._state import dtensors, rng
 from papilio._state.parts import parameters_of
 
-_MOST_PLACEHOLDERS = 1024  # that complete the last step of a script with its own accumulation
+_MOST_PLACEHOLDERS = 1024  # that complete a short step of a script with its own accumulation
 _NUDGE = 1 + 2**-10  # a factor for the weights, which changes the rounding errors of a run
 
 Batches = Generator[tuple[Any, float], None, Any]
+Data = UnitData | ShardData
 _Term = tuple[Coding, spool.Address, float]  # a stored array and its factor
 
 
@@ -42,14 +45,43 @@ class Task(NamedTuple):
     reach: float = 0.0  # the largest norm that the progress of a round can plausibly have
 
 
+class Result(NamedTuple):
+    """Of one run."""
+
+    sketches: np.ndarray
+    update: np.ndarray  # folded
+    items: int  # that this rank has found in the data
+    is_random: bool  # the script has drawn numbers on the model's device
+
+
 class Interrupted(Exception):
     """The audit cannot continue now."""
+
+
+@functools.cache
+def _without_step(kind: type) -> type:
+    return type(kind.__name__, (kind,), {"step": lambda *_, **__: None})
+
+
+@contextlib.contextmanager
+def _held(schedulers: list) -> Iterator[None]:
+    """Restoring them would not do, because some raise an error beyond their last step."""
+    kinds = list(map(type, schedulers))
+    for scheduler, kind in zip(schedulers, kinds, strict=True):
+        scheduler.__class__ = _without_step(kind)  # an attribute would enter its state_dict()
+    try:
+        yield
+    finally:
+        for scheduler, kind in zip(schedulers, kinds, strict=True):
+            scheduler.__class__ = kind
 
 
 class _Steps:
     """Joins several optimizer steps of the script into one of the miner."""
 
-    def __init__(self, optimizers: list) -> None:
+    def __init__(self, optimizers: list, sketches: Sketches) -> None:
+        self.count = 0  # of the miner's steps that have ended
+        self._sketches = sketches
         self.completes = False  # the batches so far fill a step
         self.is_between = True  # no gradient is being accumulated
         self.expected = 1.0  # the number of steps for which the batches were weighted
@@ -71,6 +103,8 @@ class _Steps:
     def skips(self, optimizer: Any) -> bool:
         self._accumulate(optimizer, self.expected / (self._skipped + 1))
         skips = not self.completes
+        if not skips:
+            self._sketches.record(self.count, parameters_of(optimizer))
         if optimizer is self._optimizers[-1]:
             self._skipped = self._skipped + 1 if skips else 0
             self.completes, self.is_between = False, True
@@ -102,31 +136,20 @@ class Replay:
     def __init__(
         self,
         training: DiLoCoTraining,
+        host: Host | ShardedHost,
         task: Task,
-        layout: Layout,
         codings: tuple[Coding, Coding],
         on_step: Callable[[], None],
     ) -> None:
         """The codings are those of the outer weights and of updates."""
-        replica, order = training.replica, training.job.order
-        assert order is not None
-        self._training, self._replica, self._task, self._on_step = training, replica, task, on_step
+        self._training = training
+        self._replica = training.replica
+        self._host = host
+        self._task = task
+        self._on_step = on_step
         self._of_weights, self._of_updates = codings
-        self._secret = random.Random(task.seed)
-        shapes = [one.shape for one in replica.weights.parameters]
-        self.blocks = similarity.draw_blocks(shapes, self._secret)
-        self.data: UnitData | ShardData
-        if order.reader is not None:
-            self.data = ShardData(order, task.shards, task.recipe, task.steps, layout)
-        else:
-            self.data = UnitData(
-                order, replica.shares.size, task.units, task.recipe, task.steps, layout
-            )
-        self.samples = 0  # that this rank has found in the miner's data
-        self._first: list[torch.Tensor] = []  # the update of the replay's first steps
-        self._rest: list[torch.Tensor] = []  # that of its other steps
-        self._previous = [] if task.trial else list(self._bounded_previous())
-        self.own: SavedState | None = SavedState(replica)
+        self._is_changed = False  # the state, since it was saved
+        self.own: SavedState | None = SavedState(self._replica)
 
     def _bounded_previous(self) -> Iterator[_Term]:
         """The script may raise an error at weights that are far from any honest ones."""
@@ -136,64 +159,41 @@ class Replay:
             if norm <= max(weights, self._task.reach):
                 yield self._of_updates, address, 1.0
 
-    def is_refuted(self) -> bool:
-        """Whether the data alone contradicts the claim."""
-        if 2 * self.data.steps < max(1, min(self._task.steps, self._training.every)):
-            return True
-        return isinstance(self.data, ShardData) and self.data.has_false_end()
-
-    def excerpt(self, update: list[torch.Tensor]) -> Excerpt:
-        return similarity.excerpt(self.blocks, update, self._training.rule.orthogonalize)
-
-    def coded_excerpt(self) -> Excerpt:
-        """Of the finished replay."""
-        return self.excerpt([*map(self._coded, map(torch.add, self._first, self._rest))])
-
-    def run(self, kind: Run, decide: Callable[[Excerpt], int]) -> Batches:
-        """``decide`` takes the update, and returns the next run or 0.
-
-        This returns its last answer. If a control is to follow its first steps, it continues them.
-        """
-        task, data, replica = self._task, self.data, self._replica
-        controls = kind in (Run.CONTROL, Run.FIRST_STEPS)
-
-        def submit(update: list[torch.Tensor]) -> int:
-            return decide(self.excerpt([*map(self._coded, update)] if controls else update))
-
-        if controls and task.trial:  # it would repeat the replay exactly
-            return decide(self.coded_excerpt())
-        if kind != Run.REPLAY and self.own:
+    def _restore(self) -> None:
+        if self._is_changed and self.own:
             self.own.restore()
-        if task.recipe.training and not replica.model.training:
-            replica.model.train()
-        self._training.prior.is_suspended = task.trial or controls
-        if task.trial or controls:
+
+    def of_miner(self, data: Data, own_data: Callable[[], Data]) -> Batches:
+        """Returns a ``Result``. A new optimizer first learns its second moments on own data."""
+        task = self._task
+        optimizers = self._replica.optimizers
+        self._training.prior.is_suspended = task.trial
+        if task.trial or task.recipe.history[0] == 0:
             self._training.repeatable.reset_optimizers()
-        if controls:
-            yield from self._train(data.others(WARM_UP_STEPS, self._secret), kind, None)
-        salt = task.seed if kind == Run.RESEEDED and not data.cut.is_exact else 0
-        batches = (
-            data.others(data.steps, self._secret) if kind == Run.OTHERS else data.claimed(salt)
-        )
+        else:
+            spare = own_data()
+            if self._host.any(0 <= repeatable.history_of(optimizers)[0] < len(spare.sizes) / 2):
+                yield from self._train(spare)
+            repeatable.imitate(optimizers, task.recipe.history)
+        previous = [] if task.trial else list(self._bounded_previous())
+        merges = zip(task.recipe.merges, task.starts, strict=False)
+        later = [(step, address) for (step, _), address in merges][1:]
+        return (yield from self._train(data, previous, later))
 
-        def suffices(first: list[torch.Tensor]) -> bool:
-            if kind == Run.REPLAY:
-                self._first = first
-            return kind == Run.FIRST_STEPS and not submit([*map(torch.add, first, self._rest)])
-
-        if (result := (yield from self._train(batches, kind, suffices))) is None:
-            return 0
-        update, samples = result
-        if kind == Run.REPLAY:
-            self.samples = samples
-            self._first = self._first or update
-            self._rest = [*map(torch.sub, update, self._first)]
-        return submit(update)
-
-    def _coded(self, values: torch.Tensor) -> torch.Tensor:
-        coding = Coding(len(values), self._of_updates.dtype, self._of_updates.codec)
-        pieces = coding.split_without_feedback(values.numpy().astype(coding.dtype))
-        return torch.from_numpy(np.concatenate([coding.decode(*one) for one in enumerate(pieces)]))
+    def of_validator(self, data: Data) -> Batches:
+        """Returns the results of three runs on this validator's own data: one like a replay, one
+        with a miner's momentum, and one that also has the random numbers of another device."""
+        optimizers = self._replica.optimizers
+        self._restore()
+        self._training.prior.is_suspended = False
+        repeatable.scale_momentum(optimizers, 0)
+        replayed = yield from self._train(data)
+        repeatable.scale_momentum(optimizers, repeatable.KEPT_MOMENTUM)
+        like = unlike = yield from self._train(data, factor=_NUDGE)
+        if self._host.any(replayed.is_random):
+            repeatable.scale_momentum(optimizers, repeatable.KEPT_MOMENTUM)
+            unlike = yield from self._train(data, factor=_NUDGE, salt=1 + self._task.seed)
+        return replayed, like, unlike
 
     def _sum(self, terms: list[_Term]) -> np.ndarray:
         flat = np.zeros(self._of_weights.size, self._of_weights.dtype)
@@ -204,53 +204,61 @@ class Replay:
     def _move(self, terms: list[_Term], adds: bool) -> None:
         saved_state.write(self._replica, torch.from_numpy(self._sum(terms)), adds)
 
-    def _progress_since(self, origin: list[torch.Tensor]) -> list[torch.Tensor]:
-        now = saved_state.read(self._replica, self.blocks)
-        return [values - before for values, before in zip(now, origin, strict=True)]
-
     def _train(
         self,
-        batches: Iterator[Batch],
-        kind: Run,
-        suffices: Callable[[list[torch.Tensor]], bool] | None,
+        data: Data,
+        previous: list[_Term] | None = None,
+        later: list[tuple[int, spool.Address]] | None = None,
+        factor: float = 1.0,
+        salt: int = 0,
     ) -> Batches:
-        """Returns the update on the blocks and its samples, unless its beginning ``suffices``.
-        Without that function, it only warms the optimizer up."""
-        task, weights, steps = self._task, self._of_weights, _Steps(self._replica.optimizers)
-        offset = self._previous
-        if kind in (Run.CONTROL, Run.FIRST_STEPS) and self._training.rule.orthogonalize:
-            offset = []  # such an update only resembles the progress that the miner has kept
-        start = task.starts[0]
-        self._move([(weights, start, _NUDGE if kind == Run.RESEEDED else 1.0), *offset], adds=False)
-        origin = saved_state.read(self._replica, self.blocks)
-        device = self._replica.weights.parameters[0].device
-        step = samples = 0
-        merges = zip(task.recipe.merges, task.starts, strict=False)
-        later = [(at, address) for (at, _), address in merges][1:] if suffices else []
-        with steps.hooked(self._training, task.rates):
-            for batch in batches:
-                steps.completes, steps.is_between = steps.completes or batch.ends_step, False
+        """Begins at the task's first weights, and merges the ``later`` ones at their steps."""
+        replica = self._replica
+        weights = self._of_weights
+        self._is_changed = True
+        if self._task.recipe.training and not replica.model.training:
+            replica.model.train()
+        start = [(weights, self._task.starts[0], factor), *(previous or [])]
+        self._move(start, adds=False)
+        origin = saved_state.folded(replica)
+        device = replica.weights.parameters[0].device
+        schedulers = list(schedulers_of(replica).values())
+        sketches = Sketches(replica.weights.parameters)
+        steps = _Steps(replica.optimizers, sketches)
+        items = 0
+        is_random = False
+        with steps.hooked(self._training, self._task.rates):
+            for batch in data.batches():
+                steps.completes |= batch.ends_step
+                steps.is_between = False
                 steps.expected = batch.joins
-                samples += batch.samples
+                items += batch.items
                 rng.seed_global(batch.seed)
-                if kind == Run.RESEEDED:
-                    rng.seed_device(device, rng.derive(batch.seed, task.seed))
-                yield batch.data, batch.weight
-                step += batch.ends_step
+                if salt:
+                    rng.generator_of(device).manual_seed(rng.derive(batch.seed, salt))
+                seeded = rng.generator_of(device).get_state()
+                with _held(schedulers):
+                    yield batch.data, batch.weight
+                is_random |= not torch.equal(seeded, rng.generator_of(device).get_state())
+                if batch.ends_step:
+                    yield from self._complete_step(steps, data, schedulers)
+                steps.count += batch.ends_step
                 if steps.is_between:
                     self._on_step()
-                    if step >= FIRST_STEPS and suffices:
-                        if suffices(self._progress_since(origin)):
-                            return None
-                        suffices = None
-                while steps.is_between and later and later[0][0] <= step:
-                    progress, target = self._progress_since(origin), later.pop(0)[1]
-                    undone = [(coding, address, -1.0) for coding, address, _ in offset]
-                    self._move([(weights, target, 1.0), (weights, start, -1.0), *undone], adds=True)
-                    origin, start, offset = self._progress_since(progress), target, []
-            for _ in range(_MOST_PLACEHOLDERS):
-                if steps.is_between:
-                    break
-                steps.completes = True
-                yield self.data.placeholder(), 0.0
-        return self._progress_since(origin), samples
+                while steps.is_between and later and later[0][0] <= steps.count:
+                    before = saved_state.folded(replica)
+                    undone = [(coding, address, -1.0) for coding, address, _ in start]
+                    start = [(weights, later.pop(0)[1], 1.0)]
+                    self._move([*start, *undone], adds=True)
+                    origin += saved_state.folded(replica) - before
+        share = self._host.share if replica.is_sharded else None
+        update = saved_state.folded(replica) - origin
+        return Result(sketches.take(len(data.sizes), share), update, items, is_random)
+
+    @staticmethod
+    def _complete_step(steps: _Steps, data: Data, schedulers: list) -> Batches:
+        for _ in range(_MOST_PLACEHOLDERS):
+            if steps.is_between:
+                break
+            with _held(schedulers):
+                yield data.placeholder(), 0.0

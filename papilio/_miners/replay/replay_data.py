@@ -9,17 +9,16 @@ from papilio._diloco.rounds.dealer import step_seed
 from papilio._diloco.rules import spans
 from papilio._job.data.data import Indexed
 from papilio._job.data.order import Order
-from papilio._job.data.shard_rules import Place
-from papilio._miners.replay.replayable import MOST_PIECES
+from papilio._job.data.shard_rules import ENDLESS, Place
 from papilio._miners.rules.recipe import Recipe
+from papilio._miners.rules.workload import LARGEST_STEP, MOST_PIECES
 
-_MOST_STEPS = 64  # times `every`, beyond which a claim on a shard is not read
-_LARGEST_BATCH = 64  # of a miner, in batches of this validator
+_MOST_OWN_STEPS = 32  # of a validator's runs on its own data
 
 
 class Batch(NamedTuple):
     data: Any
-    samples: int  # 0 for a placeholder
+    items: int  # 0 for a placeholder
     seed: int
     weight: float  # of its gradient
     joins: float  # the optimizer steps of this script that should make up the miner's step
@@ -33,10 +32,12 @@ class Layout(NamedTuple):
     ranks: int
     accumulate: int
     every: int
+    step: int  # items on each rank; a script may accumulate more than it declares
+    least: int = 1  # samples of a batch that the model accepts
 
     @property
-    def batches(self) -> int:
-        return self.ranks * self.accumulate
+    def own_steps(self) -> int:
+        return min(max(self.every, 8), _MOST_OWN_STEPS)
 
 
 def _ceil(a: int, b: int) -> int:
@@ -47,139 +48,127 @@ def _chunks(items: list[int], size: int) -> list[list[int]]:
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
-def spare_units(every: int) -> spans.Spans:
-    """Of a stream, which a validator keeps as the other batches of its audits."""
-    return [(0, 2 * every + 16)]
+def spare_units(layout: Layout, size: int) -> spans.Spans:
+    """Of a stream, which a validator keeps for its own runs."""
+    return [(0, _ceil(layout.own_steps * layout.step * layout.ranks, size))]
 
 
-class _Cut:
-    """How the items of each rank of the miner form steps and batches. It bounds all claims."""
+class _Steps:
+    """How the items of each rank of the miner form steps and batches."""
 
-    def __init__(self, recipe: Recipe, steps: int, items: int, least: int, unit: int) -> None:
-        """This validator's batches may have from ``least`` to ``unit`` items."""
-        smallest = _ceil(unit, MOST_PIECES)
-        batch = recipe.batch if recipe.batch > 0 else unit
-        declared = batch * max(recipe.accumulate, 1)
-        # A script may accumulate by itself. A few steps may be missing because of a GradScaler.
-        self._undeclared = max(1, int(items / declared / max(steps, 1) + 0.25))
-        self.step = max(smallest, min(declared * self._undeclared, items))
-        self.is_exact = max(least, smallest) <= batch <= unit
-        self.batch = batch if self.is_exact else _ceil(self.step, _ceil(self.step, unit))
+    def __init__(self, recipe: Recipe, layout: Layout, drops_last: bool, unit: int) -> None:
+        """A script that ``drops_last`` may need full batches of ``unit`` items."""
+        self._least = unit if drops_last else min(layout.least, unit)
+        self._layout = layout
+        self._unit = unit
+        self._undeclared = max(1, round(layout.step / unit / layout.accumulate))
+        self._batch = recipe.batch if recipe.batch > 0 else unit
+        self.is_exact = max(self._least, unit / MOST_PIECES) <= self._batch <= unit
+        steps = itertools.zip_longest(*recipe.items, fillvalue=0)
+        self.counts = [[max(count, 0) for count in step] for step in steps]  # by step and rank
+        self.sizes = list(map(sum, self.counts))
 
-    def shares(self, batches: int, layout: Layout) -> Iterator[tuple[int, float, float, bool]]:
+    def _piece(self, items: int) -> int:
+        """The size of the batches into which one rank's step is cut."""
+        if self.is_exact or self._batch > self._unit:
+            return min(self._batch, self._unit)
+        return _ceil(items, _ceil(items, self._unit)) if items else 1
+
+    def _shares(self, batches: int) -> Iterator[tuple[int, float, float, bool]]:
         """Yields this rank's indices among a step's batches, with the last fields of ``Batch``."""
-        count = layout.batches * _ceil(batches, layout.batches)
-        joins = max(1, count / layout.batches / self._undeclared)
+        layout = self._layout
+        of_script = layout.ranks * layout.accumulate
+        count = of_script * _ceil(max(batches, 1), of_script)
+        joins = max(1, count / of_script / self._undeclared)
         for index in range(layout.own, count, layout.ranks):
             weight = count / batches / joins if index < batches else 0.0
             yield index, weight, joins, index + layout.ranks >= count
 
 
-class UnitData:
+class UnitData(_Steps):
     def __init__(
-        self,
-        order: Order,
-        size: int,
-        parts: Sequence[spans.Spans],
-        recipe: Recipe,
-        steps: int,
-        layout: Layout,
+        self, order: Order, size: int, parts: Sequence[spans.Spans], recipe: Recipe, layout: Layout
     ) -> None:
         self._order = order
-        self._size = size
-        self._layout = layout
         source = order.source
-        # A script may need full batches if it drops the last one, and BatchNorm needs two samples.
-        self._least = max(source.least, min(2, source.unit))
-        ranks = [spans.units([(a * size, b * size) for a, b in part]) for part in parts]
-        longest = max(map(len, ranks), default=0)
         if not order.items_are_samples:
             recipe = recipe._replace(batch=1)
-        self.cut = cut = _Cut(recipe, steps, longest, self._least, source.unit)
-        self._steps = []
-        for step in itertools.zip_longest(*(_chunks(items, cut.step) for items in ranks)):
-            batches = (batch for items in step if items for batch in _chunks(items, cut.batch))
-            existing = ([item for item in batch if source.has(item, 1)] for batch in batches)
-            if kept := list(filter(None, existing)):
-                self._steps.append(kept)
-        self.steps = len(self._steps)
+        super().__init__(recipe, layout, source.least > 1, source.unit)
+        units = (spans.units([(a * size, b * size) for a, b in part]) for part in parts)
+        self._ranks = [[item for item in items if source.has(item, 1)] for items in units]
+        self.claimed = sum(map(len, self._ranks))
 
-    def claimed(self, salt: int) -> Iterator[Batch]:
-        """A ``salt`` changes the random numbers, and which samples of a step share a batch."""
-        steps = self._steps
-        if salt:
-            pools = [list(itertools.chain(*step)) for step in steps]
-            mixed = (random.Random(salt).sample(pool, len(pool)) for pool in pools)
-            steps = [_chunks(items, self.cut.batch) for items in mixed]
-        return self._batches(steps, salt)
+    @classmethod
+    def of_validator(cls, order: Order, size: int, layout: Layout, seed: int) -> "UnitData":
+        ((_, count),) = spare_units(layout, size)
+        drawn = order.source.drawn // size if isinstance(order.source, Indexed) else 0
+        first = random.Random(seed).randint(0, max(0, drawn - count))
+        recipe = Recipe(items=[[layout.step * layout.ranks] * layout.own_steps])
+        return cls(order, size, [[(first, first + count)]], recipe, layout)
 
-    def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
+    def has_false_end(self) -> bool:
+        return False
+
+    def _trained(self, rank: int) -> Iterator[int]:
+        """With ``drop_last``, a miner leaves out the last items of the epoch."""
+        items = self._ranks[rank]
+        count = sum(step[rank] for step in self.counts)
+        left_out = set(sorted(items)[count:])
+        return (item for item in items if item not in left_out)
+
+    def batches(self) -> Iterator[Batch]:
         source = self._order.source
-        claimed = {item for step in self._steps for batch in step for item in batch}
-        if isinstance(source, Indexed):
-            spare = secret.sample(range(source.drawn), min(source.drawn, 2 * len(claimed)))
-        else:
-            stop = spare_units(self._layout.every)[0][1] * self._size
-            spare = [item for item in range(stop) if source.has(item)]
-            secret.shuffle(spare)
-        items = itertools.cycle([item for item in spare if item not in claimed] or spare)
-        shapes = self._steps[:steps]
-        return self._batches([[[next(items) for _ in batch] for batch in step] for step in shapes])
-
-    def _batches(self, steps: list[list[list[int]]], salt: int = 0) -> Iterator[Batch]:
-        source = self._order.source
-        plan = [
-            (step[share[0]] if share[0] < len(step) else [], share[1:])
-            for step in steps
-            for share in self.cut.shares(len(step), self._layout)
-        ]
+        ranks = [self._trained(rank) for rank in range(len(self._ranks))]
+        plan = []
+        for counts in self.counts:
+            parts = [list(itertools.islice(*pair)) for pair in zip(ranks, counts, strict=True)]
+            step = [batch for items in parts for batch in _chunks(items, self._piece(len(items)))]
+            shares = self._shares(len(step))
+            plan += [(step[index] if index < len(step) else [], rest) for index, *rest in shares]
         least = self._least
         lists = [(items * least)[: max(least, len(items))] for items, _ in plan if items]
         if isinstance(source, Indexed):
-            loaded = source.load_lists(lists, salt)
+            loaded = source.load_lists(lists)
         else:
             loaded = (source.load(items[0], (1,)) for items in lists)
-        for items, share in plan:
+        for items, (weight, joins, ends_step) in plan:
             data = next(loaded) if items else source.placeholder()
-            samples = len(items) if source.unit > 1 or not items else source.samples(items[0], data)
-            yield Batch(data, samples, step_seed(self._order, *items[:1]) + salt, *share)
+            seed = step_seed(self._order, *items[:1])
+            yield Batch(data, len(items), seed, weight, joins, bool(ends_step))
 
     def placeholder(self) -> Any:
         return self._order.source.placeholder()
 
 
-_Loaded = Iterator[tuple[Any, int, int]]  # the first fields of a Batch
+_Loaded = tuple[Any, int, int]  # the first fields of a Batch
 
 
-class ShardData:
+class ShardData(_Steps):
     def __init__(
-        self,
-        order: Order,
-        parts: Sequence[Sequence[Sequence[int]]],
-        recipe: Recipe,
-        steps: int,
-        layout: Layout,
+        self, order: Order, parts: Sequence[Sequence[Sequence[int]]], recipe: Recipe, layout: Layout
     ) -> None:
         """Each part has ranges: a shard, and the samples from which and up to which it was read."""
         assert order.reader is not None
         self._order = order
         self._shards = shards = order.reader.shards
         self._parts = parts
-        self._layout = layout
         self.placeholder = order.reader.placeholder
-        longest = max(
-            (sum(stop - start for _, start, stop, *_ in part) for part in parts), default=0
-        )
-        self._most = _MOST_STEPS * layout.every * shards.unit * layout.batches  # samples
-        longest = min(longest, self._most)
         if not shards.is_batched:
             recipe = recipe._replace(batch=1)
-        self.cut = _Cut(recipe, steps, longest, shards.least, shards.unit)
-        self._size = max(self.cut.batch, shards.least) if shards.is_batched else 0
-        self.steps = _ceil(longest, self.cut.step)
+        super().__init__(recipe, layout, shards.drops_last, shards.unit)
+        self._size = (self._batch if self.is_exact else shards.unit) * shards.is_batched
+        self.claimed = sum(stop - start for _, start, stop, *_ in itertools.chain(*parts))
         # With drop_last, an honest miner leaves less than one of its batches of each shard.
-        largest = min(max(recipe.batch, shards.unit), _LARGEST_BATCH * shards.unit)
+        largest = min(max(recipe.batch, shards.unit), LARGEST_STEP * layout.step * layout.ranks)
         self._left = largest - 1 if shards.drops_last else 0
+
+    @classmethod
+    def of_validator(cls, order: Order, size: int, layout: Layout, seed: int) -> "ShardData":
+        assert order.reader is not None
+        count = order.reader.shards.count
+        chosen = random.Random(seed).sample(range(count), min(count, layout.own_steps))
+        recipe = Recipe(items=[[layout.step * layout.ranks] * layout.own_steps])
+        return cls(order, [[(shard, 0, ENDLESS) for shard in chosen]], recipe, layout)
 
     def has_false_end(self) -> bool:
         """Whether a shard goes on that the miner has reported as ended."""
@@ -189,34 +178,26 @@ class ShardData:
                 return True
         return False
 
-    def _read(self, ranges: Sequence[Sequence[int]], salt: int) -> _Loaded:
+    def _read(self, ranges: Sequence[Sequence[int]]) -> Iterator[_Loaded]:
+        shards = self._shards
         for shard, start, stop, *_ in ranges:
-            for read in (
-                self._shards.read(shard, Place(start), self._size, salt) if start < stop else ()
-            ):
-                if read.samples >= self._shards.least:
-                    seed = step_seed(self._order, shard, read.place.done) + salt
-                    yield read.batch, read.samples, seed
+            for read in shards.read(shard, Place(start), self._size) if start < stop else ():
+                items = read.samples if shards.is_batched else 1
+                yield read.batch, items, step_seed(self._order, shard, read.place.done)
                 if read.place.done >= stop:
                     break
 
-    def claimed(self, salt: int) -> Iterator[Batch]:
-        return self._batches([self._read(part, salt) for part in self._parts], self._most)
-
-    def others(self, steps: int, secret: random.Random) -> Iterator[Batch]:
-        claimed = {shard for part in self._parts for shard, *_ in part}
-        shards = [shard for shard in range(self._shards.count) if shard not in claimed] or [
-            *claimed
-        ]
-        secret.shuffle(shards)
-        loaded = self._read([(shard, 0, self._most) for shard in shards], 0)
-        return self._batches([loaded] * len(self._parts), min(steps, self.steps))
-
-    def _batches(self, ranks: list[_Loaded], steps: int) -> Iterator[Batch]:
-        count = _ceil(self.cut.step, self._size or 1)
-        for _ in range(min(steps, _ceil(self._most, self.cut.step * len(ranks) or 1))):
-            if not (step := [batch for rank in ranks for batch in itertools.islice(rank, count)]):
-                return
-            for share in self.cut.shares(len(step), self._layout):
-                loaded = step[share[0]] if share[0] < len(step) else (self.placeholder(), 0, 0)
-                yield Batch(*loaded, *share[1:])
+    def batches(self) -> Iterator[Batch]:
+        ranks = [self._read(part) for part in self._parts]
+        missing = [0] * len(ranks)  # items of the steps so far
+        for counts in self.counts:
+            step = []
+            for rank, count in enumerate(counts):
+                missing[rank] += count
+                while missing[rank] > 0 and (loaded := next(ranks[rank], None)):
+                    missing[rank] -= loaded[1]
+                    if loaded[1] >= self._least:
+                        step.append(loaded)
+            for index, weight, joins, ends_step in self._shares(len(step)):
+                loaded = step[index] if index < len(step) else (self.placeholder(), 0, 0)
+                yield Batch(*loaded, weight, joins, ends_step)

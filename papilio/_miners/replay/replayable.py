@@ -1,19 +1,39 @@
-"""Refuses a miner whose batches no validator could repeat, because it would never be paid."""
+"""Gives a miner batches that a validator can repeat, or refuses it, as it would never be paid."""
 
+import functools
 import itertools
 
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.dropout import _DropoutNd
 
 from papilio._diloco.rounds.dealer import batch_size_of
 from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._job import machine
 from papilio._job.data import samples
 from papilio._job.data.data import Indexed
 from papilio._job.data.order import Order
 from papilio._job.data.shard_rules import Place
 from papilio._job.definition.definition_rules import Difference, Section
+from papilio._job.job import Job
+from papilio._miners.rules import workload
+from papilio._miners.rules.workload import Batching, Needs
+from papilio._state import rng
 
-MOST_PIECES = 8  # a replay makes at most so many batches of the samples that fit into one
+
+@functools.cache
+def _generator_id(device: torch.device) -> int:
+    if device.type != "cpu":  # the kernel decides too, and depends on the script's precision
+        name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+        return rng.derive(name, str(torch.__version__), machine.program())
+    generator = torch.Generator().manual_seed(0)
+    mask = torch.empty(4096).bernoulli_(0.9, generator=generator)
+    return rng.derive(mask.tolist(), torch.rand(64, generator=generator).tolist())
+
+
+def generator_id(job: Job) -> int:
+    """Returns a number that is equal on members whose dropout has the same masks."""
+    return _generator_id(job.replica.parameters()[0].device)
 
 
 def _loads_randomly(order: Order) -> bool:
@@ -29,8 +49,28 @@ def _loads_randomly(order: Order) -> bool:
     return summary(0) != summary(1)
 
 
-def require_replayable(training: DiLoCoTraining, order: Order) -> None:
-    """Raises Diverged."""
+def least_batch(model: torch.nn.Module) -> int:
+    return 2 if any(isinstance(module, _BatchNorm) for module in model.modules()) else 1
+
+
+def _needs_of(model: torch.nn.Module, order: Order, theirs: int) -> tuple[Needs, str]:
+    """Also returns why a replay needs the miner's exact batches."""
+    why = ""
+    if (least := least_batch(model)) > 1:
+        why = "the model has batch normalization"
+    elif _loads_randomly(order):
+        why = "the loader draws random numbers for each batch"
+    drops = any(isinstance(module, _DropoutNd) and module.p > 0 for module in model.modules())
+    is_whole = drops or bool(why)
+    if order.reader is not None:
+        why = why or "its batches are too small for the shards of a stream"
+    reader = order.reader
+    drops_last = order.source.least > 1 if reader is None else reader.shards.drops_last
+    return Needs(theirs if drops_last else min(least, theirs), is_whole, bool(why)), why
+
+
+def fit_batches(training: DiLoCoTraining, order: Order, ranks: int) -> None:
+    """Lowers the batch size of a miner with that many ranks if necessary. Raises Diverged."""
     refuse = training.job.definition.refuse
     modules = list(training.replica.model.modules())
     shares_statistics = any(isinstance(module, torch.nn.SyncBatchNorm) for module in modules)
@@ -39,24 +79,29 @@ def require_replayable(training: DiLoCoTraining, order: Order) -> None:
             [Difference(Section.SETTINGS, "SyncBatchNorm", "across ranks", "replayed per rank")],
             "Join with one rank, or train with plain BatchNorm",
         )
-    own = batch_size_of(order)
-    theirs = training.replica.totals.batch
-    if theirs in (0, own) or not order.items_are_samples:
-        return
-    least = order.source.least if order.reader is None else order.reader.shards.least
-    if least < own < theirs <= own * MOST_PIECES:  # with drop_last, only full batches are replayed
-        return
-    needs_full_steps = order.reader is not None and order.reader.shards.drops_last
-    if own * order.accumulate * (1 if needs_full_steps else MOST_PIECES) < theirs:
-        why = "its steps are too small"
-    elif any(isinstance(module, _BatchNorm) for module in modules):
-        why = "the model has batch normalization"
-    elif _loads_randomly(order):
-        why = "the loader draws random numbers for each batch"
-    else:
-        return
-    refuse(
-        [Difference(Section.BATCHES, "the batch size", own, theirs)],
-        f"The validators could not verify this miner's work, because {why}. Use a batch size of "
-        f"{theirs}, and accumulate gradients for larger steps",
-    )
+    totals = training.replica.totals
+    own = Batching(1, order.accumulate, ranks)
+    step = training.validator_step(order)
+    theirs = Batching(1, step, training.validator_ranks)
+    needs, why = Needs(1, False, False), ""
+    if order.items_are_samples and totals.batch:
+        own = own._replace(batch=batch_size_of(order))
+        theirs = Batching(totals.batch, max(1, step // totals.batch), theirs.ranks)
+        if own.batch != theirs.batch or own.step > theirs.step:
+            needs, why = _needs_of(training.replica.model, order, theirs.batch)
+    batch = workload.fitting_batch(own, theirs, needs)
+    if not batch:
+        is_large = own.step > theirs.step
+        why = "its steps are too large" if is_large else why or "its steps are too small"
+        refuse(
+            [Difference(Section.BATCHES, "the samples of a step", own.step, theirs.step)],
+            f"The validators could not verify this miner's work, because {why}. Use a batch size "
+            f"of {totals.batch}, and at most {workload.LARGEST_STEP} times their samples in a step "
+            "of all ranks",
+        )
+    if batch < own.batch:
+        order.limit_batches(batch)
+        training.job.membership.say(
+            f"gets batches of {batch} samples instead of {own.batch}, so that the validators can "
+            "verify its work"
+        )

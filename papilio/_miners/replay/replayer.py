@@ -13,24 +13,31 @@ from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
-from papilio._miners.replay import verification
-from papilio._miners.replay.replay import Batches, Interrupted, Replay, Task
-from papilio._miners.replay.replay_data import Layout
+from papilio._miners.replay import sketches, verdict
+from papilio._miners.replay.replay import Batches, Data, Interrupted, Replay, Result, Task
+from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
+from papilio._miners.replay.replayable import generator_id, least_batch
 from papilio._miners.replay.saved_state import SavedState
-from papilio._miners.replay.similarity import Excerpt
 from papilio._miners.replay.spool import Stored
-from papilio._miners.replay.verification import Run
-from papilio._miners.rules import messages
+from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Marks
+from papilio._miners.rules import messages, workload
+from papilio._miners.rules.audits import Finding
 from papilio._miners.rules.messages import Claim
+from papilio._miners.rules.recipe import SKETCH_BYTES
 from papilio._miners.transport.pieces import Coding
 
 _KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
+_OLDEST_MARKS = 256  # rounds
+_TRIAL_FACTOR = 0.5  # of the mark; a trial is not paid, and a new optimizer magnifies differences
+_REPEATS = 0.9  # the agreement in a first step, which has equal weights in all runs
 
 
-class Finding(NamedTuple):
-    quotient: float | None  # None makes the audit void
-    samples: int  # that the update's data has
-    steps: int  # that the audit has cost
+class Sent(NamedTuple):
+    """What a replay is compared with. Only the miner's home has it."""
+
+    update: Stored
+    sketches: list[Stored]  # one, except in evidence of format 1
+    samples: int  # that its data must have, or 0 if the validators only know their mean
 
 
 class Replayer:
@@ -43,6 +50,9 @@ class Replayer:
         self._host = host
         self._codings = codings
         self._rates: dict[int, Rates] = {}  # by round
+        self._least = least_batch(training.replica.model)
+        self._marks: Marks | None = None
+        self._measured_in = 0  # the round of the weights from which the runs for the marks began
 
     def on_round(self) -> None:
         """Records the rates of the updates that begin at the current outer weights."""
@@ -61,17 +71,30 @@ class Replayer:
         reach = float(training.judge.peak * training.every)
         return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], rates, reach)
 
+    def layout(self, own: int, ranks: int) -> Layout:
+        training = self._training
+        accumulate = self._job.order.accumulate if self._job.order else 1
+        return Layout(own, ranks, accumulate, training.every, training.step_items, self._least)
+
+    def data_of(self, task: Task, layout: Layout) -> Data:
+        order = self._job.order
+        assert order is not None
+        if order.reader is not None:
+            return ShardData(order, task.shards, task.recipe, layout)
+        return UnitData(order, self._training.replica.shares.size, task.units, task.recipe, layout)
+
     def run(
-        self, handoff: Handoff, own: Task | None, sent: Stored | None, resume: Callable[[], bool]
+        self, handoff: Handoff, own: Task | None, sent: Sent | None, resume: Callable[[], bool]
     ) -> Batches:
         """Yields the batches of the first task that a rank of this host has. That rank gets a
         ``Finding`` as the result, unless the audit was interrupted."""
         index, rows = self._host.share(json.dumps(own))
         if not (tasks := [(at, one) for at, one in enumerate(map(json.loads, rows)) if one]):
             return None
-        order, (owner, task) = self._job.order, tasks[0]
-        assert order is not None
-        layout = Layout(index, len(rows), order.accumulate, self._training.every)
+        owner, task = tasks[0]
+        # All ranks need the same plan, although they may have seen different steps.
+        step = max(self._host.gather(self._training.step_items))
+        layout = self.layout(index, len(rows))._replace(step=step)
         steps = 0
 
         def on_step() -> None:
@@ -90,50 +113,110 @@ class Replayer:
                 paused.restore()
 
         task = messages.read(Task, task)
-        replay = Replay(self._training, task, layout, self._codings, on_step)
+        replay = Replay(self._training, self._host, task, self._codings, on_step)
         handoff.set_replaying(True)
         try:
             with contextlib.suppress(Interrupted):
-                found = yield from self._verify(
-                    replay, sent if owner == index else None, task.trial
+                finding = yield from self._audit(
+                    replay, task, layout, sent if owner == index else None
                 )
-                samples = sum(self._host.gather(replay.samples))
-                return Finding(found, samples, steps) if owner == index else None
+                return finding and finding._replace(steps=steps)
         finally:
             handoff.set_replaying(False)
             if replay.own:
                 replay.own.restore()
 
-    def _verify(self, replay: Replay, stored: Stored | None, trial: bool) -> Batches:
-        """Only the rank that has the ``stored`` update decides."""
-        found, runs, kind = None, None, 0
-        if stored and replay.is_refuted():
-            found = 0.0
-        elif stored:
-            sent = _excerpt_of(stored, self._codings[1], replay)
-            runs = verification.verify(sent, replay.data.steps, trial, replay.coded_excerpt)
-            kind = next(runs)
+    def is_refuted(self, task: Task, data: Data, layout: Layout) -> bool:
+        """Whether the claim alone shows that no honest miner has made it."""
+        if [len(steps) for steps in task.recipe.items] != [task.steps] * len(task.units):
+            return True
+        if sum(data.sizes) > data.claimed:
+            return True
+        step = layout.step * max(layout.ranks, self._training.validator_ranks)
+        is_too_long = task.trial and data.claimed > step * workload.most_steps(layout.every)
+        has_large_step = max(data.sizes, default=0) > workload.LARGEST_STEP * step
+        return is_too_long or has_large_step or data.has_false_end()
 
-        def decide(update: Excerpt) -> int:
-            nonlocal found
-            try:
-                kind = runs.send(update) if runs else 0
-            except StopIteration as end:
-                found, kind = end.value, 0
-            return max(self._host.gather(int(kind)))
+    def _audit(self, replay: Replay, task: Task, layout: Layout, sent: Sent | None) -> Batches:
+        """Only the rank that has what was ``sent`` decides."""
+        order = self._job.order
+        assert order is not None
+        host = self._host
+        data = self.data_of(task, layout)
+        if host.any(sent and sent.sketches and self.is_refuted(task, data, layout)):
+            return sent and Finding(False, 0.0, 0.0)
 
-        kind = max(self._host.gather(int(kind)))
-        while kind:
-            kind = yield from replay.run(Run(kind), decide)
-        return found
+        def own_data() -> Data:
+            size = self._training.replica.shares.size
+            return type(data).of_validator(order, size, layout, task.seed)
+
+        result: Result = yield from replay.of_miner(data, own_data)
+        items = sum(host.gather(result.items))
+        agreement = _agreement_of(sent, result, data) if sent else 0.0
+        is_like = data.is_exact and task.recipe.generator == generator_id(self._job)
+        first_round = task.recipe.merges[0][1]
+        if host.any(sent and self._needs_marks(agreement, task, is_like)):
+            spare = own_data()
+            self._on_own_runs(spare, *(yield from replay.of_validator(spare)))
+            self._measured_in = first_round
+        if not sent:
+            return None
+        mark = self._mark(task, is_like)
+        update = _folded(sent.update, self._codings[1])
+        fits = verdict.fits(update, result.update, mark, self._training.rule.orthogonalize)
+        share = items / (sent.samples or data.claimed or 1)
+        return Finding(fits and agreement >= mark, agreement if fits else 0.0, mark, share)
+
+    def _mark(self, task: Task, is_like: bool) -> float:
+        marks = self._marks or Marks(HIGHEST_MARK, HIGHEST_MARK)
+        mark = marks.like if is_like else marks.unlike
+        return max(_TRIAL_FACTOR * mark, LOWEST_MARK) if task.trial else mark
+
+    def _needs_marks(self, agreement: float, task: Task, is_like: bool) -> bool:
+        """How well honest runs agree changes with the training. A failure therefore needs marks
+        from the time of the update, and a pass needs recent ones."""
+        if self._marks is None:
+            return True
+        if not LOWEST_MARK <= agreement < HIGHEST_MARK:
+            return False
+        age = abs(task.recipe.merges[0][1] - self._measured_in)
+        if agreement < self._mark(task, is_like):
+            return age > 0
+        return age > min(self._measured_in // 2, _OLDEST_MARKS)
+
+    def _on_own_runs(self, data: Data, replayed: Result, like: Result, unlike: Result) -> None:
+        def agreement(run: Result, steps: int | None = None) -> float:
+            pair = (run.sketches[:steps], replayed.sketches[:steps])
+            return verdict.agreement(*pair, data.sizes[:steps])
+
+        is_first = self._marks is None
+        self._marks = marks = Marks.of_own_runs(agreement(like), agreement(unlike))
+        if not is_first:
+            return
+        if 0 != agreement(like, 1) < _REPEATS:
+            self._job.membership.say(
+                "cannot repeat its own steps, so audits notice little, and may fail honest miners. "
+                "Draw all random numbers from the global generators of torch, NumPy and Python"
+            )
+        elif agreement(unlike, 1) < agreement(like, 1) - 0.01:
+            self._job.membership.say(
+                "the script draws random numbers on the model's device, which differ on another "
+                f"kind of device. A miner that reports one can therefore skip up to "
+                f"{1 - marks.unlike:.0%} of its work unnoticed. To prevent that, set the dropout "
+                "to 0, and draw masks and augmentation in the loader"
+            )
 
 
-def _excerpt_of(stored: Stored, coding: Coding, replay: Replay) -> Excerpt:
-    values, step = [], coding.places[0].stop
-    for block in replay.blocks:
-        first, stop = block.start // step, -(-block.place.stop // step)
-        around = np.concatenate([stored.read(index) for index in range(first, stop)])
-        values.append(
-            torch.tensor(around[block.start - first * step :][: block.rows * block.columns])
-        )
-    return replay.excerpt(values)
+def _agreement_of(sent: Sent, result: Result, data: Data) -> float:
+    """Without sketches, only the update is compared."""
+    for stored in sent.sketches:
+        rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
+        return verdict.agreement(rows, result.sketches, data.sizes)
+    return 1.0
+
+
+def _folded(stored: Stored, coding: Coding) -> np.ndarray:
+    sums = torch.zeros(sketches.PERIOD, dtype=torch.float64)
+    for index, place in enumerate(coding.places):
+        sums += sketches.fold(torch.from_numpy(stored.read(index)), place.start)
+    return sums.numpy()

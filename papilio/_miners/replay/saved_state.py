@@ -1,16 +1,15 @@
 """Sets a validator's own training aside while its model replays the work of a miner."""
 
-import bisect
-from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
 from papilio._diloco.model.repeatable import OptimizerStates
 from papilio._diloco.model.replica import OuterReplica
 from papilio._job.transfer import sharing
-from papilio._miners.replay.similarity import Block
+from papilio._miners.replay import sketches
 from papilio._state import companions, dtensors, rng, subclasses
 from papilio._state.snapshot import unpack
 
@@ -28,7 +27,7 @@ def _companions(replica: OuterReplica) -> dict[str, Any]:
 
 
 class SavedState:
-    """All that a step changes, except for the schedule, which replayed steps advance too.
+    """All that a step changes.
 
     The ranks of a host create and restore it together.
     """
@@ -54,6 +53,7 @@ class SavedState:
         self._optimizers = OptimizerStates(replica.optimizers)
         self._companions = _companions(replica)
         self._packed = replica.snapshot(self._companions).pack()
+        self._schedule = replica.schedule()
         self._modes = [(module, module.training) for module in replica.model.modules()]
         self._generators = rng.global_state()
 
@@ -62,6 +62,7 @@ class SavedState:
         replica.between_steps()
         replica.load(unpack(self._packed), self._companions, "this rank")
         self._optimizers.restore()
+        replica.load_schedule(self._schedule)
         for tensor, values in zip(self._tensors, self._values, strict=True):
             dtensors.local(tensor).detach().copy_(values)
         for module, training in self._modes:
@@ -85,15 +86,10 @@ def write(replica: OuterReplica, flat: torch.Tensor, adds: bool) -> None:
     own.update_masters()
 
 
-def read(replica: OuterReplica, blocks: Sequence[Block]) -> list[torch.Tensor]:
-    """A collective of the ranks that share sharded parameters."""
+def folded(replica: OuterReplica) -> np.ndarray:
+    """Of the parameters. It is a collective of the ranks that share sharded ones."""
     replica.between_steps()
-    found = [torch.empty(one.rows * one.columns, dtype=torch.float64) for one in blocks]
+    sums = torch.zeros(sketches.PERIOD, dtype=torch.float64)
     for part in replica.weights.own.parts(gathers=True):
-        index = bisect.bisect_left(blocks, part.place.stop, key=lambda block: block.start) - 1
-        block = blocks[index]  # a tensor has only one
-        low, high = max(block.start, part.place.start), min(block.place.stop, part.place.stop)
-        if low < high:
-            theirs = part.values.reshape(-1)[low - part.place.start : high - part.place.start]
-            found[index][low - block.start : high - block.start] = theirs.cpu()
-    return found
+        sums += sketches.fold(part.values.reshape(-1).double(), part.place.start).cpu()
+    return sums.numpy()

@@ -23,18 +23,18 @@ class Stored:
         self.checksum = checksum
         self.address = str(spool.folder / name)
         self._spool = spool
-        self._size = 0
+        self.size = 0
         weakref.finalize(self, spool.remove, name).atexit = False
 
     def append(self, piece: bytes) -> None:
         while True:
             try:
-                self._spool.write(self.name, self._size, piece)
+                self._spool.write(self.name, self.size, piece)
                 break
             except OSError as error:
                 if not self._spool.make_room(error):
                     raise
-        self._size += len(piece)
+        self.size += len(piece)
         self.checksum = zlib.crc32(piece, self.checksum)
 
     def read(self, index: int) -> np.ndarray:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from papilio._diloco.rules import spans
 from papilio._diloco.rules.round_rules import BANNED, EXCLUDED, NOT_FINITE
 from papilio._job.data import shard_rules
-from papilio._miners.rules import influence, seats
-from papilio._miners.rules.lending import AHEAD, LONGEST_STRIDE
+from papilio._miners.rules import influence, seats, workload
+from papilio._miners.rules.lending import LONGEST_STRIDE
 from papilio._miners.rules.messages import LEAST_STEPS, Part
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Delivery, Update
@@ -17,9 +17,9 @@ from papilio._miners.rules.standings import ShardRanges
 
 _FADING = 0.9  # of the best pace, with each round
 _LEAD = 4  # times the samples of a validator's round, where no deal limits them
-_SHORT_SHARE = 0.1  # of a miner's work, which may be too short for an audit
 _CLEAR_COSINE = 0.2  # near convergence, honest updates disagree too
-_BLAMELESS = (seats.STALE, seats.SHORT, seats.UNREADABLE, seats.OUTPACED, BANNED)
+_BENCHING = (seats.SHORT, seats.OVERSIZED, seats.OUTPACED)
+_BLAMELESS = (*_BENCHING, seats.STALE, seats.UNREADABLE, BANNED)
 UNLIMITED = 1 << 40
 
 
@@ -30,10 +30,12 @@ class Limits(NamedTuple):
     steps: int = 1
     full_steps: int = 1  # of a round
     samples: int = UNLIMITED  # of a validator in a full round, if the job has audits
+    step_size: float = math.inf  # the mean samples of its steps on one rank
     exact: bool = False  # an item of the data is one sample
     item_size: float = 1.0  # or else its mean samples
     end: int = UNLIMITED  # of the epoch, in units
     deals: bool = False
+    stops: bool = False  # a validator has left the loop
     banned: Collection[int] = ()
     round: int = 0
 
@@ -107,17 +109,12 @@ def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: 
         return seats.ZERO
     if usual_cosine > _CLEAR_COSINE and delivery.cosine < -usual_cosine / 2:
         return seats.OPPOSED
-    standing = registry.standings[seat.serial]
-    samples = sum(part.samples for part in delivery.parts)
-    if registry.position.shards and samples > AHEAD * LONGEST_STRIDE * limits.samples:
-        return seats.INVALID  # nobody knows the size of a shard before it has been read
-    if delivery.steps < LEAST_STEPS:  # honest ones are short when the data runs out
-        work = 0 if standing.failures else standing.pending + standing.verified
-        allowed = min(_SHORT_SHARE * work, influence.most_weight(standing, limits.samples))
-        if not 0 < samples <= allowed - standing.short:
-            return seats.SHORT
-        standing.short += samples
-    return ""
+    free = spans.length(spans.below(registry.shares.free, limits.end))
+    runs_out = limits.stops or free <= (1 if registry.position.shards else registry.most_steps)
+    if delivery.steps < LEAST_STEPS and not runs_out:
+        return seats.SHORT
+    size = sum(part.samples for part in delivery.parts) / limits.step_size / registry.ranks
+    return seats.OVERSIZED * workload.is_too_large(delivery.steps, size, registry.most_steps)
 
 
 def admit(
@@ -145,7 +142,7 @@ def admit(
             for key in dict.fromkeys(keys):
                 if key in registry.seats and registry.seats[key].serial == serial:
                     registry.void(key, why)
-                    registry.seats[key].benched |= why in (seats.SHORT, seats.OUTPACED)
+                    registry.seats[key].benched |= why in _BENCHING
                     refused[key] = why
         else:
             updates.append(Update(home, serial, one, 0, shards_of(registry, one.parts)))

@@ -1,4 +1,4 @@
-"""Which of a miner's updates is replayed, and what the result is worth. The rules are pure.
+"""Which of a miner's updates is replayed, and when. The rules are pure.
 
 A miner's updates at one validator form a *segment*. The validator retains one of them, drawn in
 secret with a chance in proportion to its samples. Its audit decides the pay for the whole segment.
@@ -7,38 +7,34 @@ times its work. An honest miner's pay does not depend on the draw at all.
 """
 
 import dataclasses
-import math
+import enum
 import random
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from papilio._diloco.rules import spans
 from papilio._miners.rules.seats import Update
 from papilio._miners.rules.standings import DOUBTFUL, Outcome, ShardRanges, Standing, Verdict
 
-MARK = 0.85  # the quotient below which an audit fails
-_FULL_CREDIT = 0.97
-_FIRST = 4  # updates before a newcomer's first audit
-_OVERDUE = 6  # times `every` rounds, after which a segment is audited whatever that costs
-# Audits and trials get these steps for each of the validator's own, with up to ten miners and the
-# default `every`. The budgets grow with further miners and with a smaller `every`.
-_AUDIT_RATE = 0.13
-_TRIAL_RATE = 0.02
-_USUAL_MINERS = 10
-_USUAL_EVERY = 80
-_MOST_GROWTH = 20
-_TRIAL_RESERVE = 64  # steps; first trials may overdraw it by as much
-_FIRST_PASS = 0.1  # of its steps are charged, so that many honest newcomers get in quickly
-# The rounds' worth of steps by which these audits may overdraw the budget.
-_FOR_NEWCOMERS = 6
-_FOR_DOUBTS = 7
-_FOR_DEPARTURES = 16
-_COVER = 400  # steps that are set aside for the overdrafts, from half of the first income
+_USUAL_MINERS = 10  # with whom one of `every` updates is replayed
+_OVERDUE = 2  # times `every` rounds
+_SHORTEST_PAUSE = 0.5  # own steps after an audit, for each of its steps
 
 
-def credit(quotient: float) -> float:
-    """The square makes skipped work a loss."""
-    return min(1, quotient / _FULL_CREDIT) ** 2 if quotient >= MARK else 0.0
+class _Urgency(enum.IntEnum):
+    FIRST = 0  # a newcomer's trial, or the first audit after a trial
+    URGENT = 1
+    USUAL = 2
+
+
+class Finding(NamedTuple):
+    """Of a replay."""
+
+    passed: bool
+    agreement: float
+    mark: float  # that it needed
+    share: float = 1.0  # of the counted samples, which the replay has found in the data
+    steps: int = 0  # that the audit has cost
 
 
 @dataclasses.dataclass(eq=False)
@@ -62,19 +58,22 @@ class Segment:
 
 
 class Audits:
-    """The work of one validator in one stage."""
+    """The queue of one validator in one stage.
+
+    After each audit, the validator trains for a multiple of its steps, which fixes their share.
+    """
 
     def __init__(self, every: int, secret: random.Random) -> None:
         self.verdicts: list[Verdict] = []
         self.running: Segment | None = None
-        self.open: dict[int, Segment] = {}  # by serial number, like the next two
-        self._due: dict[int, float] = {}  # the steps by which the audit may overdraw the budget
+        self.open: dict[int, Segment] = {}  # by serial number, like the next one
         self._trials: dict[int, Segment] = {}
+        self._queue: dict[Segment, _Urgency] = {}
         self._every = every
         self._secret = secret
-        self._audit_budget = 0.0  # steps
-        self._uncovered = float(_COVER)
-        self._trial_budget = float(_TRIAL_RESERVE)
+        self._drains = False
+        self._cost = 0  # the steps of the latest audit
+        self._trained = 0  # steps since then
 
     def segments(self) -> list[Segment]:
         running = [self.running] if self.running else []
@@ -92,6 +91,7 @@ class Audits:
     def add_trial(self, trial: Segment) -> None:
         if trial.serial not in self.on_trial():
             self._trials[trial.serial] = trial
+            self._queue[trial] = _Urgency.URGENT if trial.repeated else _Urgency.FIRST
 
     def add(self, update: Update, evidence: Any, round: int) -> None:
         serial = update.serial
@@ -107,7 +107,7 @@ class Audits:
         segment.latest_size = update.samples + segment.latest_size * (segment.latest == round)
         segment.latest = round
         if update.shards and update.is_implausible:
-            # Only a replay shows whether the shards have so many samples, so it is overdue.
+            # Only a replay shows whether the shards have so many samples.
             segment.opened = round - _OVERDUE * self._every
         if self._secret.random() * segment.samples < update.samples:
             segment.keys = [part.key for part in parts]
@@ -117,87 +117,62 @@ class Audits:
             segment.drawn_size = segment.latest_size
 
     def on_own_steps(self, steps: int) -> None:
-        miners = max(1, len(self.open) / _USUAL_MINERS)
-        growth = min(_MOST_GROWTH, miners * max(1, _USUAL_EVERY / self._every))
-        income = _AUDIT_RATE * growth * steps
-        cover = min(self._uncovered, income / 2)
-        self._uncovered -= cover
-        self._audit_budget = min(self._audit_budget, 0) + income - cover
-        self._trial_budget = min(self._trial_budget + _TRIAL_RATE * growth * steps, _TRIAL_RESERVE)
+        self._trained += steps
 
     def advance(
         self,
         round: int,
-        steps: int,
         standings: Mapping[int, Standing],
         present: Collection[int],
-        drains: float = -1,
+        drains: bool = False,
     ) -> None:
-        """Decides which audits are due. A round has that many ``steps``. Before the end of a
-        loop, the validator ``drains`` all segments that were opened up to that round."""
-        self._due = {}
+        """A validator ``drains`` the queue without pauses if it has nothing else to do."""
+        self._drains = drains
         for serial, segment in list(self.open.items()):
             standing = standings.get(serial)
             if not (standing and standing.pending):  # it was convicted, or paid at its record
                 self.drop(serial)
-            elif segment.opened <= drains or round - segment.opened >= _OVERDUE * self._every:
-                self._due[serial] = math.inf
-            elif serial not in present:
-                self._due[serial] = _FOR_DEPARTURES * steps
-            elif standing.trust < DOUBTFUL and segment.updates >= min(_FIRST, self._every):
-                self._due[serial] = _FOR_DOUBTS * steps
-            elif segment.updates >= self._interval(standing):
-                self._due[serial] = 0 if standing.streak else _FOR_NEWCOMERS * steps
-
-    def _interval(self, standing: Standing) -> int:
-        first = 1 if standing.failures else _FIRST
-        return min(self._every, first << min(standing.streak, 32))
+            elif not standing.streak:
+                self._queue[segment] = _Urgency.FIRST
+            else:
+                is_overdue = round - segment.opened >= _OVERDUE * self._every
+                is_urgent = is_overdue or serial not in present or standing.trust < DOUBTFUL
+                self._queue[segment] = _Urgency.URGENT if is_urgent else _Urgency.USUAL
 
     def next(self) -> Segment | None:
-        """Returns the most urgent audit that the budgets allow."""
-        if self.running:
+        if self.running or not self._queue:
             return self.running
-        trial = min(self._trials.values(), key=lambda waiting: waiting.repeated, default=None)
-        if trial and self._trial_budget >= (0 if trial.repeated else -_TRIAL_RESERVE):
-            return trial
-        serial = max(self._due, key=self._due.__getitem__, default=None)
-        if serial is not None and self._audit_budget + self._due[serial] >= 0:
-            return self.open[serial]
-        return None
+        segment = min(self._queue, key=lambda queued: (self._queue[queued], queued.opened))
+        pause = self._every / _USUAL_MINERS - 1 if self._queue[segment] == _Urgency.USUAL else 0
+        has_paused = self._trained >= max(pause, _SHORTEST_PAUSE) * self._cost
+        return segment if has_paused or self._drains else None
 
     def begin(self) -> Segment | None:
         if not self.running and (segment := self.next()):
-            self.running = (
-                self._trials.pop(segment.serial) if segment.trial else self.drop(segment.serial)
-            )
+            del self._queue[segment]
+            self.running = (self._trials if segment.trial else self.open).pop(segment.serial)
         return self.running
 
-    def conclude(self, found: float | None, steps: int, share: float = 1.0) -> None:
-        """Ends the running audit. ``share`` is how many of the counted samples the data has had."""
+    def conclude(self, finding: Finding) -> None:
+        """Ends the running audit."""
         segment = self.running
         assert segment is not None
         self.running = None
+        self._cost = finding.steps
+        self._trained = 0
+        passed = finding.passed and finding.share >= 0.5
         decided = [segment]
-        if share < 0.5:
-            found = 0.0
-        if found is None or not math.isfinite(found):
-            outcome = Outcome.VOID
-            found = 0.0
-        else:
-            outcome = Outcome.PASSED if found >= MARK else Outcome.FAILED
-        if segment.trial:
-            is_first_pass = outcome == Outcome.PASSED and not segment.repeated
-            self._trial_budget -= steps * (_FIRST_PASS if is_first_pass else 1)
-        else:
-            self._audit_budget -= steps
-            if outcome == Outcome.FAILED and (later := self.drop(segment.serial)):
-                decided.append(later)
-        failed = decided if outcome == Outcome.FAILED else []
+        if not (passed or segment.trial) and (later := self.drop(segment.serial)):
+            decided.append(later)
+        failed = [] if passed else decided
         self.verdicts.append(
             Verdict(
-                *(segment.serial, segment.keys[0], segment.name, segment.trial, outcome, found),
+                *(segment.serial, segment.keys[0], segment.name, segment.trial),
+                Outcome.PASSED if passed else Outcome.FAILED,
+                float(finding.agreement),
+                mark=float(finding.mark),
                 samples=sum(work.samples for work in decided),
-                credit=float(credit(found) * min(share, 1) ** 2),
+                credit=float(min(finding.share, 1) ** 2),
                 round=segment.drawn,
                 size=segment.drawn_size,
                 undone=sum(work.undoable for work in failed),
@@ -219,8 +194,9 @@ class Audits:
             )
 
     def drop(self, serial: int) -> Segment | None:
-        self._due.pop(serial, None)
-        return self.open.pop(serial, None)
+        if segment := self.open.pop(serial, None):
+            self._queue.pop(segment, None)
+        return segment
 
 
 def _joined(shards: ShardRanges) -> ShardRanges:

@@ -25,6 +25,7 @@ class Terms(NamedTuple):
     round: int
     steps: int  # of a round: `every`, or the most that a validator has had
     banned: Collection[int]
+    is_over: bool = False  # no validator will train again, so none could audit further work
 
 
 class _Supply:
@@ -64,7 +65,8 @@ def _hungry(registry: Registry, terms: Terms) -> list[tuple[int, Seat, Report]]:
 def _wish(registry: Registry, terms: Terms, seat: Seat, report: Report) -> int:
     stride = _stride(registry, report)
     if not registry.counts(seat):
-        return 1 if registry.position.shards else TRIAL_STEPS * stride
+        strides = min(TRIAL_STEPS, LONGEST_STRIDE // stride)
+        return 1 if registry.position.shards else strides * stride
     if seat.pace and seat.granted_in != terms.round:
         return -(-2 * seat.pace // stride) * stride
     least = 2 * LEAST_STEPS if registry.stage.replays else 1  # it gets none during a round
@@ -93,7 +95,8 @@ def lend(registry: Registry, terms: Terms, starves: bool) -> list[int]:
     supply, demand = _Supply(shares), sum(seat.grant for seat in registry.seats.values())
     typical = statistics.median_low([one.pace for one in registry.seats.values()] or [0])
     for key, seat, report in (one for one in hungry if registry.counts(one[1])):
-        stride, free = _stride(registry, report), supply.below(report.end)
+        stride = _stride(registry, report)
+        free = 0 if terms.is_over else supply.below(report.end)
         usual = 2 if registry.position.shards else max(terms.steps, LEAST_STEPS) * stride
         most = AHEAD * max(usual, 2 * typical)
         wish = min(_wish(registry, terms, seat, report), most)
@@ -110,7 +113,7 @@ def lend(registry: Registry, terms: Terms, starves: bool) -> list[int]:
                 blocked.append(key)
             if not seat.dry:
                 seat.dry, seat.version = True, registry.tick()
-    _arrange_trials(registry, terms, hungry, starves)
+    _arrange_trials(registry, terms, hungry, starves or terms.is_over)
     return blocked
 
 

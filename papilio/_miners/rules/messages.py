@@ -17,10 +17,12 @@ from papilio._diloco.rules.shares import ENDLESS
 from papilio._diloco.rules.spans import Spans
 from papilio._miners.rules.recipe import Recipe
 
-PROTOCOL = 2
+PROTOCOL = 3
 FIRST_KEY = 1000  # without a slot; each invitation has so many keys
-LEAST_STEPS = 8  # of an audited update; a shorter one is mostly the momentum of earlier steps
+LEAST_STEPS = 8  # of an audited update, because an audit compares consecutive steps
 MOST_RANKS = 16  # of a miner without a slot
+STARTS = 1 << 16  # numbers of processes that one program uses, as it may begin anew
+IN_USE = "this invitation is in use on another machine; stop that one, or get a second invitation"
 _LARGEST_NUMBER = 1 << 53
 _LONGEST_HEAD = 128 << 10  # bytes
 _Message = TypeVar("_Message")
@@ -62,6 +64,7 @@ class Lease(NamedTuple):
     samples: int  # with which it has counted
     why: str  # its last work was discarded
     # These describe its invitation; see Standing.
+    admitted: bool = False
     audits: int = 0
     setbacks: list[int] = []
     next_trial: int = 0
@@ -84,6 +87,10 @@ class News(NamedTuple):
     every: int = 1
     cursor: int = 0  # the first unit that has not counted
     finishes: bool = False  # a validator's script has called job.finish()
+    closes: bool = False  # a validator's script has called job.stop()
+    drains: bool = False  # only the last audits of the stage remain
+    most_steps: int = 0  # of an update
+    ranks: int = 1  # of the largest validator
 
 
 class Part(NamedTuple):

@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+SKETCH_BYTES = 256  # for the gradient of each step
+
 
 class Recipe(NamedTuple):
     """What a replay needs besides the data."""
@@ -10,4 +12,6 @@ class Recipe(NamedTuple):
     carries: bool = False  # its first weights contained its previous update
     training: bool = True  # the model's mode
     batch: int = 0  # the size of its batches; 0 stands for the validator's
-    accumulate: int = 1
+    items: list[list[int]] = []  # of each step, by rank
+    history: tuple[int, float] = (-1, 0.0)  # of its optimizer; see repeatable.history_of()
+    generator: int = 0  # equal on machines that draw the same numbers from a seed

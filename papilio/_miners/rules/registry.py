@@ -37,6 +37,8 @@ class Registry:
         self.standings: dict[int, Standing] = {}  # by serial number
         self.validators: list[int] = []  # the invitations of all that this run has had
         self.openings = self.clock = 0
+        self.most_steps = 0  # of an update; this and the next one only grow, as miners rely on them
+        self.ranks = 1  # of the largest validator
         self.best = 0.0  # the most samples that a member has had in a recent round
         self.expired = False  # a miner has lost its data in this stage for being slow
         self.waits = False  # the validators, for miners
@@ -51,10 +53,12 @@ class Registry:
             for table in (self.seats, self.standings)
         ]
         numbers = [self.openings, self.clock, self.best, self.expired, self.waits]
-        return json.dumps([self.stage, self.validators, *tables, *numbers])
+        limits = [self.most_steps, self.ranks]
+        return json.dumps([self.stage, self.validators, *tables, limits, *numbers])
 
     def load_state_dict(self, state: Any) -> None:
-        stage, self.validators, seated, standings, *numbers = json.loads(state)
+        stage, self.validators, seated, standings, limits, *numbers = json.loads(state)
+        self.most_steps, self.ranks = limits
         self.stage, self.reports = Stage(*stage), {}
         self.seats = {key: Seat(*fields) for key, *fields in seated}
         self.standings = {serial: Standing(*fields) for serial, *fields in standings}
@@ -63,8 +67,6 @@ class Registry:
     def advance(self, phase: Phase, **changes: Any) -> None:
         for key in list(self.seats):
             self._remove(key)
-        for standing in self.standings.values():
-            standing.short = 0
         self.stage = self.stage._replace(number=self.stage.number + 1, phase=phase, **changes)
         self.reports, self.expired, self.waits = {}, False, False
 
@@ -124,6 +126,7 @@ class Registry:
             round=seat.round,
             samples=seat.samples,
             why=seat.why,
+            admitted=self.counts(seat),
             audits=standing.audits,
             setbacks=standing.setbacks[:],
             next_trial=standing.next_trial,
@@ -143,6 +146,7 @@ class Registry:
         self.ready = {key for row in rows.values() for key in row.ready}
         self.on_trial = {key for row in rows.values() for key in row.on_trial}
         self.validators = sorted({*self.validators, *(row.validator for row in rows.values())})
+        self.ranks = max([self.ranks, *(row.ranks for row in rows.values())])
         left = {key for row in rows.values() for key in row.left}
         for key in sorted(self.seats.keys() - present.keys()):
             if key in left or round - self.seats[key].seen > _ABSENCE:
@@ -186,7 +190,7 @@ class Registry:
         keys = self._renew_leases(verdict.serial)
         if verdict.outcome != Outcome.PASSED:
             for key in keys:
-                self.void(key, seats.VOID if verdict.outcome == Outcome.VOID else seats.FAILED)
+                self.void(key, seats.FAILED)
             self.deal_again(verdict)
         if not standing.is_guilty(len(self.validators)):
             return payment, False

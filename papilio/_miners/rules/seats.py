@@ -14,10 +14,10 @@ STALE = "it has trained on weights that are too old for an audit"
 ZERO = "its update is zero"
 OUTPACED = "the others have run out of data, and have taken over its share"
 SHORT = "its update is too short for an audit"
+OVERSIZED = "its update is too large for an audit"
 OPPOSED = "its update points against those of the other members"
 UNREADABLE = "its home has lost the update"
 FAILED = "a replay of its work has given another result"
-VOID = "a replay cannot repeat its random numbers; use the validators' batch size and device"
 
 
 @dataclasses.dataclass(slots=True)
@@ -60,6 +60,7 @@ class Attendance(NamedTuple):
     verdicts: list[Verdict]
     held: list[tuple[int, int]] = []  # the samples for which it has evidence, by invitation
     validator: int = 0  # its own invitation
+    ranks: int = 1  # that share the steps of its replays
 
 
 class Delivery(NamedTuple):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 from papilio._diloco.rules import spans
-from papilio._miners.rules.messages import Claim, Report
+from papilio._miners.rules.messages import STARTS, Claim, Report
 from papilio._miners.rules.seats import Attendance, Delivery, Presence
 from papilio._miners.rules.standings import Verdict
 
@@ -89,6 +89,12 @@ class Sessions:
         if (session := self.all.pop(connection, None)) and for_good:
             self._left.add(session.key)
             self.calls = True
+
+    def has_other_program(self, key: int, process: int) -> bool:
+        return any(
+            session.key == key and session.process // STARTS != process // STARTS
+            for session in self.all.values()
+        )
 
     def ready_keys(self) -> set[int]:
         return {part.key for one in self.ready.values() for part in one.claim.parts}

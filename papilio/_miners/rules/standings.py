@@ -20,8 +20,7 @@ ShardRanges = list[tuple[int, int, int, bool]]  # a shard, from, to, and whether
 class Outcome(enum.IntEnum):
     PASSED = 0
     FAILED = 1
-    VOID = 2  # the validator cannot reproduce its own replay
-    FORFEITED = 3  # the miner was convicted before this work had its audit
+    FORFEITED = 2  # the miner was convicted before this work had its audit
 
 
 class Verdict(NamedTuple):
@@ -30,7 +29,7 @@ class Verdict(NamedTuple):
     name: str
     trial: bool
     outcome: int
-    quotient: float
+    agreement: float
     samples: int = 0  # that it decides
     credit: float = 0.0  # the share of them that is paid after a pass
     size: int = 0  # the invitation's samples in the round of the replayed update
@@ -38,6 +37,7 @@ class Verdict(NamedTuple):
     spans: Spans = []
     shards: ShardRanges = []
     round: int = 0  # of the replayed update
+    mark: float = 0.0  # the agreement that it needed
 
 
 class Payment(NamedTuple):
@@ -55,7 +55,6 @@ class Standing:
     verified: int = 0
     failed: int = 0
     proven: int = 0  # in the round of its last passed audit
-    short: int = 0  # of this stage's updates that were too short for a replay
     admitted: bool = False
     audits: int = 0  # without trials
     streak: int = 0  # passed audits in a row
@@ -76,11 +75,6 @@ class Standing:
         self.alignment = latest if self.alignment is None else (self.alignment + latest) / 2
         self.doubted_in = (self.doubted_in or round) if self.alignment < DOUBTFUL else None
 
-    def record(self, default: float) -> float:
-        """The share of its decided samples that was paid."""
-        decided = self.verified + self.failed
-        return self.verified / decided if decided else default
-
     def pay(self, samples: int, share: float) -> Payment:
         """Decides pending samples. Evidence that returns late must not pay them again."""
         samples = min(samples, self.pending)
@@ -91,14 +85,15 @@ class Standing:
         return Payment(verified, samples - verified)
 
     def pay_unaudited(self, held: int = 0) -> Payment:
-        """Pays at its record, except for the samples whose evidence is ``held``."""
+        """Pays at its record, except for the samples whose evidence is ``held``. Without a record,
+        the samples stay pending until an audit has created one."""
         self.lost_in = None
-        return self.pay(self.pending - held, self.record(default=1.0))
+        decided = self.verified + self.failed
+        return self.pay(self.pending - held, self.verified / decided) if decided else Payment()
 
     def on_evidence(self, held: int, round: int) -> Payment:
         """Takes the samples for which homes have evidence, and pays the others after a while."""
-        awaits_record = held and not (self.verified or self.failed)
-        if held >= self.pending or awaits_record:
+        if held >= self.pending:
             self.lost_in = None
         elif self.lost_in is None:
             self.lost_in = round
@@ -122,8 +117,6 @@ class Standing:
         if verdict.trial:
             return Payment()
         self.audits += 1
-        if verdict.outcome == Outcome.VOID:
-            return self.pay(verdict.samples, self.record(default=0.0))
         if verdict.outcome == Outcome.FAILED:
             if self.failures.count(validator) < CONVICTING:
                 self.failures.append(validator)

@@ -58,5 +58,5 @@ def open_page(training: DiLoCoTraining, home: Home, rounds: Sequence[Round]) -> 
             seen = Observation(rounds[-1], holders, samples, ledger.scores(), lines, digest)
             page.publish(seen._replace(progress=progress, chain=ledger.chain))
 
-    ledger.on_line, home.on_void = on_line, page.voids.append
+    ledger.on_line = on_line
     return page

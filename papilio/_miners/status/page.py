@@ -132,7 +132,7 @@ def _parts(now: Snapshot) -> Iterator[str]:
         yield f"<h2>Size of the pool</h2><p>{noise.advice(now.noise_share)}</p>"
     yield f"<h2>Events</h2><ul>{''.join(map(_event, reversed(now.events)))}</ul>"
     yield "<h2>Standings</h2><p><small>Samples are pending until an audit decides whether they are"
-    yield "paid. A void audit has no verdict. Only other validators record a validator."
+    yield "paid. Only other validators record a validator."
     if len(now.members) > MOST_ROWS:
         yield f"The table has the first {MOST_ROWS:,} of {len(now.members):,} members."
     head = "".join(f"<th>{one}</th>" for one in ("Member", *_COLUMNS, "Latest round"))

@@ -55,7 +55,6 @@ class Publisher:
     ) -> None:
         """``name`` is this validator's. Raises OSError if the folder cannot be used."""
         self.losses: collections.deque[Any] = collections.deque(maxlen=_MOST_LOSSES)
-        self.voids: collections.deque[int] = collections.deque()  # invitations with a void audit
         self._folder, self._name, self._say = folder, name, say
         earlier = snapshot.read(folder, owner) or Snapshot(job_id(owner))
         self._now = earlier._replace(code=code, places=places, running=True, time=time.time())
@@ -98,7 +97,6 @@ class Publisher:
                     self._add_point(losses)
                 latest = seen.round
                 self._chain = seen.chain
-            self._count_voids()
             if self._finished:
                 self._now = self._now._replace(finished=True)
             try:
@@ -128,12 +126,6 @@ class Publisher:
         )
         events += standings.changes(before, after)
         self._now = after._replace(events=standings.recent(events))
-
-    def _count_voids(self) -> None:
-        if new := collections.Counter(self.voids.popleft() for _ in range(len(self.voids))):
-            counts = ((one, one.void_audits + new[one.invitation]) for one in self._now.members)
-            members = tuple(one._replace(void_audits=count) for one, count in counts)
-            self._now = self._now._replace(members=members)
 
     def _add_point(self, losses: list) -> None:
         now, finite = self._now, [one for one in map(float, losses) if abs(one) < _LARGEST_LOSS]

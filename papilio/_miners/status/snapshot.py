@@ -22,7 +22,7 @@ class Member(NamedTuple):
     state: str  # in the latest round
     reason: str  # why it did not count
     last_counted: int | None  # a round
-    void_audits: int = 0  # that this validator has seen; `audits` omits them
+    void_audits: int = 0  # of earlier versions, which had such a verdict; `audits` omits them
     score: float = 0.0
     samples: int = 0
     paid_samples: int = 0

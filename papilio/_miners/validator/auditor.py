@@ -2,7 +2,6 @@
 
 import errno
 import hashlib
-import math
 import random
 from collections.abc import Callable
 
@@ -13,10 +12,9 @@ from papilio._job import machine
 from papilio._miners.replay import evidence, replay_data
 from papilio._miners.replay.evidence import Context, Evidence
 from papilio._miners.replay.replay import Batches
-from papilio._miners.replay.replayer import Replayer
+from papilio._miners.replay.replayer import Replayer, Sent
 from papilio._miners.rules import admission
 from papilio._miners.rules.audits import Audits, Segment
-from papilio._miners.rules.messages import LEAST_STEPS
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Update
 from papilio._miners.rules.sessions import Upload
@@ -43,13 +41,13 @@ class Auditor:
         self._server = server
         self._spool = server.spool
         self._every = every
+        self._host = host
         coding = server.spool.coding
         self._coding = Coding(coding.size, coding.dtype, "fp16")  # of the outer weights
         self._kept = min(max(_ROOM // self._coding.nbytes, _KEPT[0]), _KEPT[1])
         self._replayer = Replayer(training, host, (self._coding, coding))
         self._handoff = Handoff()
         self._fingerprint = ""
-        self._last_call = -1  # the round in which the end of a framework's loop came into sight
         server.spool.make_room = self._make_room
 
     def begin(self, handoff: Handoff) -> None:
@@ -74,13 +72,13 @@ class Auditor:
         with self._server.changed:
             self.audits = Audits(self._every, secret)
             self._server.starts = {}
-        self._last_call = -1
         self.save()
 
     @property
     def _context(self) -> Context:
-        rounds = self._training.replica.totals.rounds
-        return Context(self._fingerprint, self._job.position.run, rounds)
+        replica = self._training.replica
+        run = self._job.position.run
+        return Context(self._fingerprint, run, replica.totals.rounds, replica.shares.size)
 
     def save(self) -> list[Segment]:
         with self._server.changed:
@@ -112,7 +110,7 @@ class Auditor:
     @property
     def has_work(self) -> bool:
         with self._server.changed:
-            return bool(self.audits.verdicts or self.audits.open or self.audits.next())
+            return bool(self.audits.verdicts or self.audits.segments())
 
     @property
     def is_due(self) -> bool:
@@ -139,12 +137,12 @@ class Auditor:
     def _evidence_of(self, upload: Upload, shards: ShardRanges, samples: int) -> Evidence:
         content = upload.content
         previous = [content.previous] if content.previous else []
+        sketches = [content.sketches] if content.sketches else []
         task = self._replayer.task_of(upload.claim, shards)
-        return Evidence(task, samples, content.stored, content.starts, previous)
+        return Evidence(task, samples, content.stored, content.starts, previous, sketches)
 
     def add(self, update: Update, upload: Upload, is_exact: bool, round: int) -> None:
-        """A short update has no evidence, and is therefore paid at the miner's record."""
-        if update.delivery.steps >= LEAST_STEPS:
+        if update.delivery.steps:
             samples = update.samples if is_exact else 0
             self.audits.add(update, self._evidence_of(upload, update.shards, samples), round)
 
@@ -164,7 +162,7 @@ class Auditor:
             is_whole = upload.content.stored and not upload.flaw
             if is_wanted and is_whole and admission.is_valid(registry, parts):
                 proof = self._evidence_of(upload, admission.shards_of(registry, parts), 0)
-                trial = Segment(serial, upload.name, [key], proof, trial=True)
+                trial = Segment(serial, upload.name, [key], proof, self._context.round, trial=True)
                 trial.repeated = bool(registry.standings.get(serial, Standing()).setbacks)
                 self.audits.add_trial(trial)
         return arrived
@@ -182,22 +180,19 @@ class Auditor:
         return verdicts
 
     def advance(self, registry: Registry, drains: bool) -> None:
-        """The caller holds the handoff's lock. With ``drains``, the epoch's data is used up."""
+        """The caller holds the handoff's lock. With ``drains``, the validator trains no more."""
         if not registry.stage.replays:
             return
         training = self._training
         round = training.replica.totals.rounds
         present = {seat.serial for seat in registry.seats.values()}
         with self._server.changed:
-            needed = (4 * len(self.audits.open) + 2) * training.every  # replays count as steps
-            left = (training.last_step or math.inf) - self._job.position.step
-            if self._last_call < 0 and left <= needed and self.audits.open:
-                self._last_call = round + 1  # the round under way has opened segments already
-            until = math.inf if drains else self._last_call
-            self.audits.advance(round, training.every, registry.standings, present, until)
+            self.audits.advance(round, registry.standings, present, drains)
             tasks = [segment.evidence.task for segment in self.audits.segments()]
         units = [span for task in tasks for spans in task.units for span in spans]
-        self._handoff.data.retain(units + replay_data.spare_units(training.every))
+        layout = self._replayer.layout(0, self._host.size)
+        spare = replay_data.spare_units(layout, training.replica.shares.size)
+        self._handoff.data.retain(units + spare)
         self._handoff.changed.notify_all()
 
     # On the training thread of each rank of this host.
@@ -211,16 +206,16 @@ class Auditor:
             audits = self.audits
             segment = audits.begin()
         proof: Evidence | None = segment.evidence if segment else None
-        task = update = None
+        task = sent = None
         if proof and all(file.is_intact() for file in proof.files):
-            update = proof.update
+            sent = Sent(proof.update, proof.sketches, proof.samples)
             task = proof.task._replace(
                 seed=secret.getrandbits(48),
                 starts=[file.address for file in proof.starts],
                 previous=[file.address for file in proof.previous],
             )
         try:
-            finding = yield from self._replayer.run(self._handoff, task, update, resume)
+            finding = yield from self._replayer.run(self._handoff, task, sent, resume)
         except OSError:
             if not proof or all(file.is_intact() for file in proof.files):
                 raise
@@ -229,8 +224,7 @@ class Auditor:
             finding = task = None  # the replay may have read damaged files
         with self._server.changed:
             if proof and finding:
-                share = finding.samples / proof.samples if proof.samples else 1
-                audits.conclude(finding.quotient, finding.steps, share)
+                audits.conclude(finding)
             elif task is None:  # the evidence is lost
                 audits.running = None
         self._handoff.call()

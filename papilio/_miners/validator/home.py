@@ -22,7 +22,7 @@ from papilio._job.job import Job
 from papilio._ledger.ledger import MinerEntry
 from papilio._membership.invitations.folder import JobFolder
 from papilio._miners.replay.spool import Spool
-from papilio._miners.rules import admission, lending, messages, sessions
+from papilio._miners.rules import admission, lending, messages, sessions, workload
 from papilio._miners.rules.messages import FIRST_KEY, Lease, News, Phase
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Attendance
@@ -34,9 +34,10 @@ from papilio._miners.transport.pieces import Coding, upload_codec
 from papilio._miners.validator.auditor import Auditor
 from papilio._miners.validator.gate import Gate
 from papilio._miners.validator.intake import Intake
-from papilio._miners.validator.payroll import Payroll
+from papilio._miners.validator.payroll import Payroll, name_of
 from papilio._miners.validator.server import Server
 
+_LOOK = 0.2  # seconds
 _KEPT = 4  # times the size of the outer weights, for results
 _HORIZON = 256  # rounds of data beyond the dealt units, in which a validator looks for their end
 
@@ -47,8 +48,9 @@ class Home(Miners):
     _meeting: Meeting  # the latest one
 
     def __init__(
-        self, training: DiLoCoTraining, host: Host | ShardedHost, audit_every: int
+        self, training: DiLoCoTraining, host: Host | ShardedHost, audit_every: int, awaited: int
     ) -> None:
+        """A new job begins when the ``awaited`` number of miners has connected."""
         job, replica, links = training.job, training.replica, training.membership.links
         assert links is not None
         self._training, self._job, self._membership = training, job, training.membership
@@ -76,7 +78,9 @@ class Home(Miners):
         self._waits_since: float | None = None
         self._expires = False  # the wait for miners, with this round
         self._seconds: list[float] = []  # of the latest rounds
-        self.on_void: Callable[[int], None] = lambda serial: None  # the ledger omits such audits
+        self._ranks = host.size
+        self._awaited = awaited
+        self._greeted: set[int] = set()  # invitations
         mail.spawn(self._server.run, lambda: mail.closed)
 
     def close(self) -> None:
@@ -107,6 +111,7 @@ class Home(Miners):
             )
             _, miners = slots.dismiss(self._job, registry.stage.number)
             registry.expect(miners, self._totals.rounds)
+            self._await_miners()
             if registry.stage.replays and not (registry.standings or registry.validators):
                 self._payroll.open()
         self._membership.watch.admits_miners = False
@@ -114,7 +119,32 @@ class Home(Miners):
         self._intake.begin()
         self._gate.setup = machine.describe(self._job)
         self.replays = registry.stage.replays
-        self._publish(stops=False, finishes=False, collects=False)
+        self._publish(stops=False, finishes=False, collects=False, closes=False, drains=False)
+
+    def _await_miners(self) -> None:
+        """A collective."""
+        awaited = 0 if self._totals.rounds else self._awaited
+        deadline = time.monotonic() + self._job.settings.wait
+        while awaited and self._membership.joined:
+            self._greet()
+            homed = len({session.serial for session in self._sessions() if session.report})
+            rows = self._membership.gather([homed, time.monotonic() > deadline]).validators.values()
+            count, is_late = map(sum, zip(*rows, strict=True))
+            if is_late:
+                self._membership.say(f"begins with {count:.0f} of the {awaited} awaited miners")
+            if is_late or count >= awaited:
+                return
+            self._training.replica.say_once(f"waits for {awaited} miners before it trains")
+            self._job.hangs.on_step()
+            with self._server.changed:
+                self._server.changed.wait(_LOOK)
+
+    def _greet(self) -> None:
+        for session in self._sessions():
+            if session.report and session.serial not in self._greeted:
+                self._greeted.add(session.serial)
+                who = name_of(session.serial, session.name)
+                self._membership.say(f"{who} has connected; rounds list it as rank {session.key}")
 
     def settle(self, place: str) -> None:
         registry, trained = self._registry, self._registry.stage.number
@@ -189,6 +219,8 @@ class Home(Miners):
             ends=stage.ends,
             replays=stage.replays,
             every=self._training.every,
+            most_steps=max(registry.most_steps, workload.most_steps(self._training.every)),
+            ranks=max(registry.ranks, self._ranks),
         )
 
         def lease_of(session: Session) -> Lease | None:
@@ -211,7 +243,8 @@ class Home(Miners):
     # A meeting.
 
     def complete(self, status: Status) -> Status:
-        audits = status.waits != Waits.FOR_END and self._auditor.has_work
+        has_left = status.waits == Waits.FOR_END and not self._handoff.awaits_audits
+        audits = not has_left and self._auditor.has_work
         homes = any(one.report for one in self._sessions())
         window = max(self._training.patience, 2 * statistics.median(self._seconds or [0]))
         window = min(window, self._job.settings.busy_timeout)
@@ -225,6 +258,7 @@ class Home(Miners):
         self._meeting = meeting
         if not self.present:
             return
+        self._greet()
         self._auditor.keep_weights()
         with self._handoff.changed, server.changed:
             tried = self._auditor.take_trials(registry)
@@ -236,6 +270,7 @@ class Home(Miners):
         assert self._job.group.credentials is not None
         own = own._replace(
             held=held,
+            ranks=self._ranks,
             validator=self._job.group.credentials.serial,
             present=[p for p in own.present if not self._gate.refusal(p.key, p.serial, False)],
         )
@@ -247,7 +282,8 @@ class Home(Miners):
         }
         with self._handoff.changed:
             registry.attend(rows, self._totals.rounds)
-            for serial in self._payroll.on_meeting(rows, self.on_void):
+            self._training.validator_ranks = registry.ranks
+            for serial in self._payroll.on_meeting(rows):
                 self._auditor.on_conviction(serial)
         if own.verdicts:
             self._auditor.save()
@@ -278,14 +314,17 @@ class Home(Miners):
         if self.present:
             with handoff.changed:
                 if meeting.anybody.deals:
-                    blocked = lending.lend(registry, self._terms(), meeting.starves)
+                    is_over = handoff.closes or (self.replays and meeting.all_have_left)
+                    terms = self._terms()._replace(is_over=is_over)
+                    blocked = lending.lend(registry, terms, meeting.starves)
                     dealt = max(registry.shares.free, default=(0, 0))[0]
                     handoff.data.look_ahead_to(2 * dealt + _HORIZON * self._training.every)
                 lowest = registry.shares.lowest()
                 if meeting.holds_too_much:
                     handoff.call()
-                self._auditor.advance(registry, drains=lowest is None)
-            self._news = self._news._replace(cursor=lowest or 0)
+                drains = lowest is None or handoff.closes
+                self._auditor.advance(registry, drains)
+            self._news = self._news._replace(cursor=lowest or 0, drains=drains)
             meeting.awaits_miners = bool(registry.busy())
         pause = sessions.pause(len(registry.seats), statistics.median(self._seconds or [0]))
         self._server.next_call = time.monotonic() + pause
@@ -293,7 +332,7 @@ class Home(Miners):
         self._waits_since = (self._waits_since or time.monotonic()) if registry.waits else None
         self._expires = registry.waits and meeting.anybody.expires
         meeting.miners_are_due = self.present and (self._expires or registry.grant_round(blocked))
-        self._publish(stops=handoff.stops, finishes=handoff.finishes)
+        self._publish(stops=handoff.stops, finishes=handoff.finishes, closes=handoff.closes)
 
     # A round.
 
@@ -324,7 +363,7 @@ class Home(Miners):
             return {}
         with self._handoff.changed:
             reasons = self._intake.commit(lost, round, best)
-            self._auditor.advance(self._registry, drains=False)
+            self._auditor.advance(self._registry, self._handoff.closes)
             if self._expires:
                 self._registry.expire()
                 self._waits_since = None

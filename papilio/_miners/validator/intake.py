@@ -12,7 +12,7 @@ from papilio._diloco.rules.meeting_rules import Meeting
 from papilio._diloco.rules.round_rules import LOST, Entry
 from papilio._job.audits import auditor as gradient_auditor
 from papilio._ledger.ledger import Audit, MinerEntry
-from papilio._miners.rules import admission, messages, seats
+from papilio._miners.rules import admission, messages, seats, workload
 from papilio._miners.rules.admission import UNLIMITED, Limits
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Delivery, Update
@@ -136,15 +136,16 @@ class Intake:
             exact=self._is_exact,
             end=meeting.end,
             deals=meeting.anybody.deals,
+            stops=meeting.anybody.stops or meeting.all_have_left,
             banned=training.membership.banned,
             round=training.replica.totals.rounds,
         )
         if reference := self._reference:
             steps = max(training.every, reference.steps)
             samples = math.ceil(steps * reference.step_size)
-            limits = limits._replace(
-                full_steps=steps, samples=samples, item_size=reference.batch_size
-            )
+            limits = limits._replace(full_steps=steps, samples=samples)
+            limits = limits._replace(step_size=reference.step_size, item_size=reference.batch_size)
+            self._registry.most_steps = max(self._registry.most_steps, workload.most_steps(steps))
         elif self._job.settings.audit:
             # The updates wait for a validator's first progress, unless it needs their data for it.
             deliveries = {

@@ -1,13 +1,16 @@
 """Enters the miners' work and its verdicts in the ledger. All validators do that alike."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._ledger.ledger import Audit, MinerEntry
-from papilio._miners.rules.audits import MARK
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Attendance
 from papilio._miners.rules.standings import CONVICTING, Outcome, Payment, Standing, Verdict
+
+
+def name_of(serial: int, name: str) -> str:
+    return f"invitation {serial} ({name!a})" if name else f"invitation {serial}"
 
 
 class Payroll:
@@ -22,9 +25,7 @@ class Payroll:
             for serial, balance in sorted(accounts.balances().items()):
                 self._registry.standings[serial] = Standing(*balance)
 
-    def on_meeting(
-        self, rows: Mapping[int, Attendance], on_void: Callable[[int], None]
-    ) -> list[int]:
+    def on_meeting(self, rows: Mapping[int, Attendance]) -> list[int]:
         """Returns the serial numbers of the invitations that it has convicted."""
         convicted = []
         for home, row in rows.items():
@@ -34,8 +35,6 @@ class Payroll:
                     self._registry.deal_again(verdict)
                 elif self._record(verdict, home, row.validator):
                     convicted.append(verdict.serial)
-                if verdict.outcome == Outcome.VOID and not verdict.trial:
-                    on_void(verdict.serial)
         for serial, payment in self._registry.pay_lost(rows.values(), self._totals.rounds).items():
             self._credit(serial, payment)
         return convicted
@@ -43,8 +42,14 @@ class Payroll:
     def pay_rest(self) -> None:
         """Once the script has left its loop, nothing can be replayed."""
         for serial, standing in self._registry.standings.items():
-            if standing.pending:
-                self._credit(serial, standing.pay_unaudited())
+            if any(payment := standing.pay_unaudited()):
+                self._credit(serial, payment)
+            elif standing.pending:
+                self._job.replica.say_once(
+                    f"{name_of(serial, standing.name)} has had no audit, so its {standing.pending} "
+                    "samples stay pending until it has one; end a loop with job.stop() instead of "
+                    "`break`, so that the open audits finish"
+                )
 
     def _credit(self, serial: int, payment: Payment) -> None:
         standing = self._registry.standings[serial]
@@ -59,22 +64,10 @@ class Payroll:
         step = self._job.position.step
         payment, convicts = self._registry.judge(verdict, home, validator, self._totals.rounds)
         entry = MinerEntry(verdict.serial, verdict.key, verdict.name, home)
-        who = f"{entry.id} ({verdict.name!a})" if verdict.name else entry.id
-        what = f"{'trial' if verdict.trial else 'audit'} of {who}"
-        results = [
-            Audit(verdict.key, step, 1 - verdict.quotient, verdict.outcome == Outcome.PASSED)
-        ]
-        if verdict.outcome == Outcome.VOID:
-            results = []
-            self._job.membership.say(
-                f"the {what} is void, because rank {home} cannot reproduce its own replay. Draw "
-                "masks and augmentation in the loader, from the global generators"
-            )
-        elif verdict.outcome == Outcome.FAILED:
-            self._job.membership.say(
-                f"the {what} has failed at rank {home} with an agreement of "
-                f"{verdict.quotient:.3f}, where {MARK} is needed"
-            )
+        who = name_of(verdict.serial, verdict.name)
+        passed = verdict.outcome == Outcome.PASSED
+        results = [Audit(verdict.key, step, 1 - verdict.agreement, passed)]
+        self._announce(verdict, home, who)
         decided = (
             entry._replace(trials=results) if verdict.trial else entry._replace(audits=results)
         )
@@ -83,3 +76,17 @@ class Payroll:
             reason = f"has failed {CONVICTING} replays of its work, the last one at step {step}"
             accounts.convict_miner(entry, who, reason)
         return convicts
+
+    def _announce(self, verdict: Verdict, home: int, who: str) -> None:
+        """Passed audits get ever fewer lines."""
+        say = self._job.membership.say
+        standing = self._registry.standings.get(verdict.serial, Standing())
+        if verdict.outcome == Outcome.FAILED:
+            kind = "trial" if verdict.trial else "audit"
+            why = f"with an agreement of {verdict.agreement:.2f} instead of {verdict.mark:.2f}"
+            why = why if verdict.mark else "because its claim does not fit the data or the limits"
+            say(f"the {kind} of {who} has failed at rank {home} {why}")
+        elif verdict.trial and not standing.setbacks:
+            say(f"{who} has passed its trial, so its work counts")
+        elif not verdict.trial and standing.audits.bit_count() == 1:
+            say(f"{who} has passed an audit, and has {standing.verified} verified samples")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from papilio._miners.replay.spool import Spool, Stored
-from papilio._miners.rules import messages
+from papilio._miners.rules import messages, workload
 from papilio._miners.rules.messages import FIRST_KEY, MOST_RANKS, Claim, Lease, News, Report
 from papilio._miners.rules.sessions import Session, Sessions, Upload
 from papilio._miners.transport.library import Library
@@ -157,6 +157,8 @@ class Server:
             return self._refuse(client, {"why": "it is no member of the job now", "final": False})
         if refusal := self._gate.refusal(key, serial, is_new=True):
             return self._refuse(client, refusal)
+        if self.sessions.has_other_program(key, process):
+            return self._refuse(client, {"why": messages.IN_USE, "final": False})
         session = self.sessions.all[client] = Session(key, serial, name, process)
         receiver = Receiver(session, range(first, first + slots), self.spool)
         self._peers[client] = peer = _Peer(session, receiver, now)
@@ -186,6 +188,8 @@ class Server:
             claim, resends = messages.read(tuple[Claim, bool], value)
             starts = self.starts if self.news.replays else None
             upload, session.active = peer.receiver.on_claim(claim, resends, starts, now), now
+        elif kind == "sketches":
+            peer.receiver.on_sketches(data, self.news.most_steps + workload.LONGEST_STRIDE)
         elif kind == "piece":
             upload, session.active = peer.receiver.on_piece(data, now), now
         elif kind == "pong":

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import seats
 from papilio._miners.rules.messages import Claim
+from papilio._miners.rules.recipe import SKETCH_BYTES
 from papilio._miners.rules.sessions import Session, Upload
 from papilio._miners.transport.pieces import norm_of
 
@@ -23,6 +24,7 @@ class Content:
     norms: list[float] = dataclasses.field(default_factory=list)  # of its pieces
     previous: Stored | None = None
     starts: list[Stored] = dataclasses.field(default_factory=list)  # one for each merge
+    sketches: Stored | None = None
     counted: bool = False
 
     @property
@@ -63,6 +65,14 @@ class Receiver:
         self._missing.append(self._content)
         return None
 
+    def on_sketches(self, data: bytes, most_steps: int) -> None:
+        """They precede the pieces. Those of an update that will be refused are not kept."""
+        if not (self._claim and self._content.stored):
+            raise ValueError("sketches belong to no claim")
+        stored = self._content.sketches = self._content.sketches or self._spool.reserve()
+        if stored.size + len(data) <= min(self._claim.steps, most_steps) * SKETCH_BYTES:
+            stored.append(data)
+
     def on_piece(self, piece: bytes, now: float) -> Upload | None:
         if not (self._claim and self._missing and (stored := self._missing[0].stored)):
             raise ValueError("a piece belongs to no claim")
@@ -93,6 +103,8 @@ class Receiver:
         content.starts = [one for one in self._starts or () if one]
         if not 0 < len(content.starts) == len(claim.recipe.merges) <= _MOST_MERGES:
             return seats.STALE
+        if not content.sketches or content.sketches.size != claim.steps * SKETCH_BYTES:
+            return seats.OVERSIZED
         if claim.recipe.carries:
             # From arbitrary weights, a replay could give a result that needs no data.
             last = self._last

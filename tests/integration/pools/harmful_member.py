@@ -67,7 +67,9 @@ def train(settings):
             logits = torch.func.functional_call(model, job.outer_state_dict(), held_out[:, :-1])
             loss = nn.functional.cross_entropy(logits, held_out[:, -1]).item()
             pending = {score.name: score.pending for score in job.scores()}
-            tell("round", samples=finished.samples, loss=loss, steps=steps, pending=pending)
+            audited = [score.name for score in job.scores() if score.audits and score.name]
+            accounts = {"pending": pending, "audited": audited}
+            tell("round", samples=finished.samples, loss=loss, steps=steps, **accounts)
 
     ledger = pathlib.Path(settings["folder"]).with_name("ledger")
     job = papilio.DiLoCo(model, optimizer, audit=True, ledger=ledger, on_round=on_round)

@@ -16,6 +16,7 @@ BATCH = 16
 HONEST = 7  # members, including the validator
 SAMPLES = 1500 * BATCH * HONEST  # of honest members, at which runs are compared
 ATTACKS = ["flip", "drift", "label", "ascent", "claims"]
+NEWCOMERS = 16
 COST_ROUNDS = 10_000 // 30  # of the default length
 
 
@@ -73,7 +74,7 @@ def harm(attacks, starts):
 
 
 def cost():
-    with training([{}] * 8 + [{"attack": "never passes"}] * 3) as pool:
+    with training([{}] * 11 + [{"attack": "never passes"}] * 3) as pool:
         volunteer = pool.machines[1]
         while sum(str(volunteer.key) in report["samples"] for report in next_round(pool)) < 15:
             pass
@@ -84,19 +85,30 @@ def cost():
         waited = sum(report["pending"][volunteer.name] > 0 for report in rounds[left:])
         yield waited <= 10, f"a volunteer is paid {waited} rounds after leaving (limit: 10)"
         yield "the audit of" not in pool.owner.said, "no audit of an honest miner fails"
-        counts = (rounds[number - 1]["steps"] for number in (COST_ROUNDS // 4, COST_ROUNDS))
-        early, share = (steps["others"] / sum(steps.values()) for steps in counts)
-        text = f"replays and trials take {share:.1%} of the validator's steps (limit: 15%)"
-        yield share <= 0.15, f"{text}, and {early:.1%} in the first quarter"
+        first = next(report for report in rounds if len(report["audited"]) == 11)["steps"]
+        steps = {kind: count - first[kind] for kind, count in rounds[-1]["steps"].items()}
+        share = steps["others"] / sum(steps.values())
+        text = f"after their first audits, ten miners cost {share:.1%} of the validator's steps"
+        yield share <= 0.15, f"{text} (limit: 15%)"
+
+
+def newcomers():
+    with training([{}] * NEWCOMERS) as pool:
+        while len((rounds := next_round(pool))[-1]["audited"]) < NEWCOMERS:
+            pass
+        text = f"{NEWCOMERS} newcomers have had their first audits after {len(rounds)} rounds"
+        yield len(rounds) <= 60, f"{text} (limit: 60)"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=[*ATTACKS, "cost"], default=[*ATTACKS, "cost"])
+    names = [*ATTACKS, "cost", "newcomers"]
+    parser.add_argument("--only", nargs="+", choices=names, default=names)
     parser.add_argument("--starts", nargs="+", type=float, default=[0, 0.5])
     options = parser.parse_args()
     attacks = [name for name in options.only if name in ATTACKS]
-    parts = [harm(attacks, options.starts)] * bool(attacks) + [cost()] * ("cost" in options.only)
+    parts = [harm(attacks, options.starts)] * bool(attacks)
+    parts += [part() for part in (cost, newcomers) if part.__name__ in options.only]
     misses = 0
     for is_met, text in (result for part in parts for result in part):
         print(f"{'ok' if is_met else 'MISSED':8}{text}", flush=True)

@@ -81,8 +81,11 @@ def print_row(title):
         replays = pool.owner.reports("replay")
         if paid < TARGET * counted:
             print(pool.transcript(), replays, file=sys.stderr)
-    runs = ", ".join(str(replay["runs"]) for replay in replays)
-    print(f"| {title} | {counted} | {paid / counted:.1%} | {runs} |", flush=True)
+    lowest = min(replays, key=lambda replay: replay["agreement"] - replay["mark"])
+    closest = f"{lowest['agreement']:.2f} against {lowest['mark']:.2f}"
+    print(
+        f"| {title} | {counted} | {paid / counted:.1%} | {len(replays)} | {closest} |", flush=True
+    )
     return paid >= TARGET * counted
 
 
@@ -94,8 +97,10 @@ def main():
     on_gpu = []  # these need a fork server that has preloaded the stand-in
     if os.environ.get("LD_PRELOAD") != STAND_IN:
         on_gpu = [title for title in titles if "device" in ROWS[title]]
-        print("| Job | Counted samples | Paid | Runs of the trial and each audit |")
-        print("| --- | --- | --- | --- |", flush=True)
+        print(
+            "| Job | Counted samples | Paid | Trials and audits | Closest agreement and its mark |"
+        )
+        print("| --- | --- | --- | --- | --- |", flush=True)
     passed = [print_row(title) for title in titles if title not in on_gpu]
     if on_gpu:
         environment = os.environ | {"LD_PRELOAD": STAND_IN}

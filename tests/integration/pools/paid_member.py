@@ -17,7 +17,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import papilio
 from papilio._internet import entrance
-from papilio._miners.replay import verification
+from papilio._miners.client import journal
+from papilio._miners.rules.audits import Audits
 
 SETTINGS = json.loads(sys.argv[1])
 DEVICE = SETTINGS.get("device", "cpu")
@@ -130,25 +131,20 @@ def optimizer_and_scheduler(model):
 
 
 def end_step(job):
-    tell("step", counts=job.counts)
+    tell("step", counts=job.counts, step=job.step)
     is_held = job.counts and os.path.exists(SETTINGS["hold"])
     time.sleep(0.2 if is_held else SETTINGS["seconds"])  # input: stands for the computation
 
 
 def report_replays():
-    verify = verification.verify
+    conclude = Audits.conclude
 
-    def reporting(sent, steps, trial, coded):
-        runs = verify(sent, steps, trial, coded)
-        kinds = [next(runs)]
-        try:
-            while True:
-                kinds.append(runs.send((yield kinds[-1])))
-        except StopIteration as end:
-            tell("replay", trial=trial, steps=steps, runs=len(kinds), quotient=end.value)
-            return end.value
+    def reporting(audits, finding):
+        task = audits.running.evidence.task
+        tell("replay", trial=task.trial, length=task.steps, **finding._asdict())
+        conclude(audits, finding)
 
-    verification.verify = reporting
+    Audits.conclude = reporting
 
 
 def with_own_loop(model, loader):
@@ -253,6 +249,8 @@ if __name__ == "__main__":
     os.environ.setdefault("LOCAL_RANK", "0")
     os.environ.setdefault("LOCAL_WORLD_SIZE", "1")
     report_replays()
+    if SETTINGS.get("other_device"):
+        journal.generator_id = lambda job: 1
     dist.init_process_group("papilio")
     loops = {"own": with_own_loop, "trainer": with_trainer, "lightning": with_lightning}
     loops[SETTINGS.get("loop", "own")](*model_and_loader())

@@ -32,10 +32,12 @@ def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
         ((counted, paid),) = train(pool, anna)
         replays = owner.reports("replay")
         assert paid >= TARGET * counted > 0, replays
-        # Only the same random numbers, batches and rates let a trial pass without further runs.
-        # With SGD, the rounding of int4 alone lowers the cosine to 0.96, which takes a control run.
-        (trial_runs,) = [replay["runs"] for replay in replays if replay["trial"]]
-        assert trial_runs <= (2 if variant == "sgd" else 1), replays
+        # Only the same random numbers, batches and rates give a trial such an agreement.
+        (trial,) = [replay for replay in replays if replay["trial"]]
+        assert trial["agreement"] > 0.97, replays
+        steps = [report["step"] for report in owner.reports("step") if report["counts"]]
+        assert steps == list(range(1, len(steps) + 1)), "a replay has advanced job.step"
+        assert owner.said.count("another kind of device") == 1
         generator = torch.Generator()
         for step, traces in enumerate(owner.reports("traces"), 1):
             assert traces["counters"] == [step] * 4
@@ -46,9 +48,21 @@ def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
 def test_a_miner_is_refused_if_its_batches_cannot_be_repeated(tmp_path):
     with open_pool(tmp_path) as pool:
         pool.owner.start()
-        ben = pool.machine("ben", "miner", 0, batch=32).start()
+        ben = pool.machine("ben", "miner", 0, batch=1).start()
         assert ben.ends() and not ben.reports("step")
         assert "the model has batch normalization. Use a batch size of 8" in ben.said
+
+
+@pytest.mark.parametrize("data", tiers.cases(["indexed", "sharded"], ci=[]))
+def test_a_miner_with_large_batches_gets_smaller_ones_and_is_paid(tmp_path, data):
+    with open_pool(tmp_path, data=data) as pool:
+        pool.owner.start()
+        ben = pool.machine("ben", "miner", 0, batch=32, accumulate=8, seconds=0).start()
+        ((counted, paid),) = train(pool, ben)
+        replays = pool.owner.reports("replay")
+        assert paid >= TARGET * counted > 0, replays
+        assert "gets batches of 8 samples instead of 32" in ben.said
+        assert max(replay["length"] for replay in replays) <= 15, replays
 
 
 @pytest.mark.nightly
@@ -58,7 +72,7 @@ def test_a_miner_with_other_dropout_masks_is_paid(tmp_path):
         anna = pool.machine("anna", "miner", 0, other_device=True).start()
         ((counted, paid),) = train(pool, anna)
         replays = pool.owner.reports("replay")
-        assert paid >= TARGET * counted > 0 and replays[0]["runs"] == 4, replays
+        assert paid >= TARGET * counted > 0 and replays[0]["agreement"] < 0.88, replays
 
 
 @pytest.mark.nightly
@@ -83,4 +97,4 @@ def test_members_may_have_different_numbers_of_ranks(tmp_path, of_validator, of_
         job.run(1, "--join", job.invite(1, "--no-slot"), "-n", 2 if of_miner else 1)
         owner.until(lambda: len(owner.reports("replay")) > 1, "a trial and an audit")
         trial, audit, *_ = owner.reports("replay")
-        assert min(trial["quotient"], audit["quotient"]) >= 0.97 and not audit["trial"]
+        assert trial["agreement"] >= 0.97 and audit["passed"] and not audit["trial"]

@@ -64,7 +64,7 @@ class Stream:
 
 
 class Dataset(Stream, Indexed):
-    def load_lists(self, lists, salt):
+    def load_lists(self, lists, salt=0):
         return map(self.load_items, lists)
 
 

@@ -17,6 +17,7 @@ TYPES = {
     "claim": tuple[messages.Claim, bool],
     "pong": int,
     "piece": None,
+    "sketches": None,
     "backup": None,
     "refusal": None,
     "goodbye": None,

@@ -11,10 +11,9 @@ from virtual_time import Scheduler, current_host
 
 from papilio._errors import PeerFailed
 from papilio._miners.replay import spool
-from papilio._miners.replay.replay import Replay, Task
-from papilio._miners.replay.replay_data import Layout
-from papilio._miners.replay.replayer import Finding
+from papilio._miners.replay.replay import Task
 from papilio._miners.rules import messages
+from papilio._miners.rules.audits import Finding
 from papilio._reports import Chunk
 from papilio._state.snapshot import unpack
 
@@ -148,36 +147,27 @@ def run_replay(replayer, handoff, task, sent, resume):
     if task is None:
         return None
     process = current_host()
-    replica = process.training.replica
-    step = replica.step
     handoff.set_replaying(True)
     try:
-        try:
-            yield [], 1.0
-        finally:
-            replica.step = step
+        yield [], 1.0
         handoff.between_steps(handoff.regroups)
         if handoff.outcome and not resume():
             return None
     finally:
         handoff.set_replaying(False)
-    layout = Layout(0, 1, 1, process.training.every)
-    replay = Replay(
-        process.training,
-        messages.read(Task, json.loads(json.dumps(task))),
-        layout,
-        replayer._codings,
-        None,
-    )
-    batches = [] if replay.is_refuted() else list(replay.data.claimed(0))
+    layout = replayer.layout(0, 1)
+    task = messages.read(Task, json.loads(json.dumps(task)))
+    data = replayer.data_of(task, layout)
+    batches = [] if replayer.is_refuted(task, data, layout) else list(data.batches())
     expected = _repeat(task, batches, *replayer._codings)
     with np.errstate(all="ignore"):
-        error = np.linalg.norm(sent.read(0)[:WIDTH] - expected)
+        error = np.linalg.norm(sent.update.read(0)[:WIDTH] - expected)
     passes = error < _TOLERANCE * np.linalg.norm(expected) and not process.replays_wrongly
-    samples = [sample for batch in batches for _, sample in batch.data[: batch.samples]]
+    samples = [sample for batch in batches for _, sample in batch.data[: batch.items]]
     kind = f"{'passed' if passes else 'failed'} {'trials' if task.trial else 'audits'}"
     process.world.note(kind, f"{process.record} adds to the {kind}: {samples[:40]}")
-    return Finding(float(passes), len(samples), steps=1)
+    share = sum(batch.items for batch in batches) / (sent.samples or data.claimed or 1)
+    return Finding(bool(passes), float(passes), 0.5, share, steps=1)
 
 
 def _read(coding, address):
@@ -194,7 +184,7 @@ def _repeat(task, batches, of_weights, of_updates):
     values = origin.copy()
     step = 0
     for batch in batches:
-        for _, sample in batch.data[: batch.samples]:  # a replay repeats a single sample
+        for _, sample in batch.data[: batch.items]:  # a replay repeats a single sample
             _learn(values, sample)
         step += batch.ends_step
         if step in origins:

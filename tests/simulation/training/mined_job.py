@@ -49,7 +49,7 @@ from papilio._job.checkpoints import checkpoint_files, write, writer
 from papilio._job.transfer import sync
 from papilio._ledger.agreement import Agreement
 from papilio._membership.invitations import invitation
-from papilio._miners.replay import replay, replayable, spool
+from papilio._miners.replay import replayable, spool
 from papilio._miners.replay.replayer import Replayer
 from papilio._miners.transport.wire import Connection
 from papilio._miners.validator import auditor
@@ -281,7 +281,6 @@ def fakes():
         (write, "_at_exit", lambda action: lambda: None),
         (checkpoint_files, "read", marked_model.read_checkpoint),
         (spool.Spool, "write", fake_disk.unless_full(spool.Spool.write)),
-        (replay, "SavedState", lambda replica: None),
         (replayable, "_loads_randomly", lambda order: False),
         (Replayer, "run", marked_model.run_replay),
         (Agreement, "add_line", _forging(Agreement.add_line)),

@@ -16,6 +16,7 @@ class Ending(enum.Enum):
     EPOCHS = "the end of the epochs"
     FINISH = "break with finish()"
     BREAK = "break without finish()"
+    STOP = "stop()"
 
 
 class Event(enum.Enum):
@@ -139,7 +140,7 @@ def _draw_job(draw):
     epochs = 1 if ending == Ending.DATA else 2 if ending == Ending.EPOCHS else draw.choice((1, 2))
     batch = draw.choice((1, 1, 2))
     steps = EVERY * (rounds * members - len(miners)) + draw.randrange(EVERY)
-    steps += steps // 2 * (ending in (Ending.FINISH, Ending.BREAK))
+    steps += steps // 2 * (ending in (Ending.FINISH, Ending.BREAK, Ending.STOP))
     plan = Plan(
         validators=validators,
         founders=draw.choice((validators, validators, 1)),

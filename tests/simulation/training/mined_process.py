@@ -245,6 +245,8 @@ class Process(virtual_time.Host):
                 self._require_rounds(job._member.handoff)
                 if breaks and job.step >= plan.last_step and job.joined:
                     return
+                if plan.ending == Ending.STOP and job.step >= plan.last_step and job.joined:
+                    job.stop()
 
     def _require_rounds(self, handoff):
         """A job's only validator waits for nobody before it begins a round."""

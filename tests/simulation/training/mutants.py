@@ -70,6 +70,11 @@ PAY_MUTANTS = {
         "_miners.validator.home:Home.settle", "self.pay_rest()", "pass", "unpaid at the end",
         lambda plan: plan.ending == Ending.FINISH,
     ),
+    "stop() finishes the open audits": (
+        "_diloco.rounds.loops:DiLoCoLoops._finish_audits", "not member.host.any(self._dealt)",
+        "False", "unpaid at the end",
+        lambda plan: plan.ending == Ending.STOP,
+    ),
     "the end of the script pays": (
         "_diloco.rounds.member:Member.exit", "self.role.miners.pay_rest()", "pass",
         "unpaid at the end",
@@ -84,8 +89,8 @@ PAY_MUTANTS = {
         lambda plan: _stops(plan, Event.KILL),
     ),
     "a restarted home continues its audits": (
-        "_miners.replay.evidence:load", "return segments", "return []", "cheater",
-        lambda plan: _stops(plan, Event.INTERRUPT) and _cheats(plan, 0.5),
+        "_miners.replay.evidence:load", "return segments", "return []", "unpaid",
+        lambda plan: _stops(plan, Event.INTERRUPT) and plan.ending == Ending.DATA,
     ),
     "a departure makes an audit due": (
         "_miners.rules.audits:Audits.advance", "serial not in present", "False",

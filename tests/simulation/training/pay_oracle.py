@@ -5,6 +5,8 @@ Each honest sample that has entered an average must be paid exactly once, with t
 - When the last validator stops, the round that it was completing may be lost. Its samples need no
   pay unless they are in the final model.
 - If all copies of some lines of the ledger are lost, so is the pay for the samples in those lines.
+- A miner that has had no audit is not paid for work whose evidence is lost, or whose loop was left
+  with ``break``. Its samples must stay pending.
 - Once a validator with wrong replays has failed a miner's audit, that miner's samples may be
   recorded as failed. They must still be recorded and decided.
 """
@@ -32,6 +34,7 @@ def read_ledger(path):
             for entry in report["miners"]:
                 account = accounts[int(entry["id"].removeprefix("invitation "))]
                 account.update({name: entry[name] for name in ("samples", "verified", "failed")})
+                account["audits"] += len(entry["audits"])
                 account["convictions"] += bool(entry["convicted"])
                 if not all(audit["passed"] for audit in entry["audits"]):
                     account["failed audits"] += 1
@@ -154,7 +157,7 @@ class Oracle:
                 self._world.counts["convictions"] += account["convictions"]
                 text = "liar %s is paid for more samples than the data has"
                 self._require(account["verified"] <= plan.total * self._world.runs, text, member)
-                if plan.miner(member).factor and self._can_audit_all():
+                if plan.miner(member).factor:
                     self._require(not account["verified"], "cheater %s is paid", member)
             else:
                 self._world.counts["paid miners"] += bool(account["verified"])
@@ -175,7 +178,7 @@ class Oracle:
         plan = self._plan
         faults = [fault for fault in plan.faults if not plan.miner(fault.member or 0)]
         keeps_evidence = all(_is_gentle(fault) and plan.slots == 1 for fault in faults)
-        return keeps_evidence and plan.ending in (Ending.DATA, Ending.EPOCHS)
+        return keeps_evidence and plan.ending in (Ending.DATA, Ending.EPOCHS, Ending.STOP)
 
     def _check_pay(self, member, account, marks, when):
         row = self._row(member)
@@ -184,6 +187,9 @@ class Oracle:
         paid = account["verified"]
         if self._plan.wrong_replayer is not None and account["failed audits"]:
             paid += account["failed"]
+        if not (account["audits"] or account["failed"] or self._can_audit_all()):
+            self._world.counts["miners without a record"] += bool(account["samples"])
+            paid += account["samples"] - account["verified"]
         facts = f"{when}: {counted} samples have counted, and the ledger has {dict(account)}"
         self._require(not account["convictions"], "honest miner %s is convicted", member)
         self._require(paid >= max(owed, account["samples"]), "miner %s is unpaid %s", member, facts)

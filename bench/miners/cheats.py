@@ -1,0 +1,279 @@
+"""Searches for the cheat that earns the most for each computed sample.
+
+One process plays a validator and a miner, with the job's sketches, marks, limits and codecs. Every
+cheat clears its momentum, as a replay does, and keeps the dropout masks of the tokens that it uses.
+The exit status is 1 if a cheat earns more than 1.2 times an honest miner's pay, or if honest work
+fails. Miners that report another kind of device are only listed.
+"""
+
+import argparse
+import copy
+import itertools
+import pathlib
+import sys
+from collections.abc import Iterator
+from pydoc_data.topics import topics
+from typing import NamedTuple
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
+
+import numpy as np
+import torch
+from torch.nn.utils import parameters_to_vector
+from transformers import GPT2Config, GPT2LMHeadModel
+
+from examples import finetune_diloco as example
+from papilio._diloco.model import repeatable
+from papilio._miners.replay import sketches, verdict
+from papilio._miners.rules import workload
+from papilio._miners.rules.messages import LEAST_STEPS
+from papilio._miners.transport.pieces import Coding
+
+LIMIT = 1.2
+LENGTH = example.LENGTH
+IGNORED = -100  # a label
+Batches = list[torch.Tensor]
+
+
+class Setup(NamedTuple):
+    batch: int
+    rate: float
+    every: int
+    rounds: int  # before the audits
+    shapes: list[tuple[int, int]]  # of updates: the size of a step in the validator's, and the steps
+
+
+SETUPS = {
+    "small": Setup(
+        16, 1e-3, 30, 8, [(1, 30), (1, 120), (1, 8), (4, 30), (8, 15), (8, 8)]
+    ),
+    "distilgpt2": Setup(2, 2e-4, 16, 1, [(1, 16), (8, 8)]),
+}
+
+
+class Cheat(NamedTuple):
+    """What a miner computes."""
+
+    steps: float = 1.0  # in the last ones, it repeats its latest gradient
+    tokens: float = 1.0
+    rows: float = 1.0  # of each batch
+    skipped_layers: int = 0  # the lowest ones have no backward pass
+
+    def __str__(self) -> str:
+        shares = {"steps": self.steps, "tokens": self.tokens, "rows": self.rows}
+        words = [f"{share:.0%} of the {name}" for name, share in shares.items() if share < 1]
+        words += [f"{self.skipped_layers} lower layers frozen"] * bool(self.skipped_layers)
+        return ", ".join(words)
+
+
+def families(layers: int) -> list[list[Cheat]]:
+    """Each family skips more and more, so the search can leave it at its first failure."""
+    shares = [7 / 8, 13 / 16, 3 / 4, 1 / 2, 3 / 8, 1 / 4]
+    return [
+        [Cheat(steps=share) for share in shares],
+        [Cheat(tokens=share) for share in shares],
+        [Cheat(rows=share) for share in shares],
+        [Cheat(skipped_layers=count) for count in range(1, layers)],
+        [Cheat(steps=15 / 16, tokens=share) for share in shares],
+        [Cheat(tokens=15 / 16, rows=share) for share in shares],
+        [Cheat(tokens=share, skipped_layers=1) for share in shares],
+    ]
+
+
+class Run(NamedTuple):
+    update: torch.Tensor
+    optimizer: dict
+    sketches: np.ndarray
+
+
+def coded(values: torch.Tensor, codec: str) -> torch.Tensor:
+    coding = Coding(len(values), np.dtype("float32"), codec)
+    pieces = enumerate(coding.split_without_feedback(values.numpy()))
+    return torch.from_numpy(np.concatenate([coding.decode(*piece) for piece in pieces]))
+
+
+class Trainer:
+    def __init__(self, name: str) -> None:
+        self.setup = SETUPS[name]
+        if name == "small":
+            config = GPT2Config(vocab_size=128, n_positions=LENGTH, n_embd=64, n_layer=4, n_head=2)
+            self.model = GPT2LMHeadModel(config)
+            text = " ".join(" ".join(topics.values()).split()).encode("ascii", "ignore")
+            rows = torch.tensor(list(text)).unfold(0, LENGTH, LENGTH // 4)
+            rows = rows[torch.randperm(len(rows))]
+        else:
+            self.model = GPT2LMHeadModel.from_pretrained(example.MODEL)
+            rows = example.load_samples(None)[1]
+        self.parameters = list(self.model.parameters())
+        self.layers = self.model.transformer.h
+        self.has_dropout = False
+        self._rows = itertools.cycle(rows)
+
+    def draw(self, size: int, steps: int) -> Batches:
+        count = size * self.setup.batch
+        return [torch.stack(list(itertools.islice(self._rows, count))) for _ in range(steps)]
+
+    def weights(self) -> torch.Tensor:
+        return parameters_to_vector(self.parameters).detach()
+
+    def rounded(self, cheat: Cheat, batches: Batches) -> Cheat:
+        """Returns the shares that whole steps and rows give."""
+        steps = max(1, int(cheat.steps * len(batches))) / len(batches)
+        rows = max(1, int(cheat.rows * len(batches[0]))) / len(batches[0])
+        return cheat._replace(steps=steps, rows=rows)
+
+    def computed(self, cheat: Cheat) -> float:
+        """The share of the multiplications, of which a backward pass has two thirds."""
+        layer = sum(parameter.numel() for parameter in self.layers[0].parameters())
+        total = layer * len(self.layers) + self.model.lm_head.weight.numel()
+        saved = 2 / 3 * cheat.skipped_layers * layer / total
+        return cheat.steps * cheat.tokens * cheat.rows * (1 - saved)
+
+    def _backward(self, batch: torch.Tensor, cheat: Cheat) -> None:
+        labels = batch.clone()
+        labels[:, round(cheat.tokens * LENGTH) :] = IGNORED
+        labels[round(cheat.rows * len(batch)) :] = IGNORED
+        self.model.zero_grad()
+        cut = self.layers[cheat.skipped_layers].register_forward_pre_hook(
+            lambda _, inputs: (inputs[0].detach(), *inputs[1:]) if cheat.skipped_layers else None
+        )
+        with cut:
+            self.model(batch, labels=labels).loss.backward()
+
+    def train(
+        self,
+        start: torch.Tensor,
+        state: dict | None,
+        batches: Batches,
+        momentum: float = repeatable.KEPT_MOMENTUM,
+        cheat: Cheat = Cheat(),  # noqa: B008 - it is immutable
+        device: int = 0,
+        history: tuple[int, float] | None = None,
+    ) -> Run:
+        """A replay imitates a ``history``. Each kind of ``device`` draws its own numbers."""
+        optimizer = self.optimizer_with(state)
+        repeatable.scale_momentum([optimizer], momentum)
+        if history:
+            repeatable.imitate([optimizer], history)
+        parts = start.split([parameter.numel() for parameter in self.parameters])
+        for parameter, values in zip(self.parameters, parts, strict=True):
+            parameter.detach().copy_(values.view_as(parameter))
+        self.model.train(self.has_dropout)
+        noted = sketches.Sketches(self.parameters)
+        for step, batch in enumerate(batches):
+            torch.manual_seed(int(batch[0].sum()) + device)
+            if step < round(cheat.steps * len(batches)):
+                self._backward(batch, cheat)
+            noted.record(step, self.parameters)
+            optimizer.step()
+        return Run(self.weights() - start, optimizer.state_dict(), noted.take(len(batches)))
+
+    def optimizer_with(self, state: dict | None) -> torch.optim.Optimizer:
+        optimizer = torch.optim.AdamW(self.parameters, lr=self.setup.rate, fused=True)
+        if state:
+            optimizer.load_state_dict(copy.deepcopy(state))
+        return optimizer
+
+
+def agreement(run: Run, replay: Run) -> float:
+    return verdict.agreement(run.sketches, replay.sketches, [1] * len(run.sketches))
+
+
+def passes(run: Run, replay: Run, mark: float) -> bool:
+    folded = [sketches.fold(update).numpy() for update in (run.update, replay.update)]
+    return agreement(run, replay) >= mark and verdict.fits(*folded, mark, is_orthogonal=False)
+
+
+class Row(NamedTuple):
+    miners: str
+    shape: tuple[int, int]
+    mark: float
+    honest: float  # its agreement
+    honest_passes: bool
+    gain: float = 1.0
+    best: str = "none passes"
+
+
+class Search:
+    def __init__(self, name: str) -> None:
+        self._trainer = trainer = Trainer(name)
+        self._setup = setup = trainer.setup
+        outer = trainer.weights()
+        self._miner = self._validator = None
+        for _ in range(setup.rounds):
+            first = outer
+            of_miner = trainer.train(outer, self._miner, trainer.draw(1, setup.every))
+            own = trainer.train(outer, self._validator, trainer.draw(1, setup.every), momentum=1)
+            self._miner = of_miner.optimizer
+            self._validator = own.optimizer
+            outer = outer + (of_miner.update + own.update) / 2
+        self._outer = coded(first, "fp16")
+        self._start = first + of_miner.update
+        self._seen = self._outer + coded(of_miner.update, "int4")  # as a validator knows them
+
+    def _marks(self) -> verdict.Marks:
+        trainer = self._trainer
+        batches = trainer.draw(1, self._setup.every)
+        replay = trainer.train(self._outer, self._validator, batches, momentum=0)
+        like = unlike = trainer.train(self._outer, replay.optimizer, batches)
+        if trainer.has_dropout:
+            unlike = trainer.train(self._outer, like.optimizer, batches, device=1)
+        return verdict.Marks.of_own_runs(agreement(like, replay), agreement(unlike, replay))
+
+    def _search(self, shape: tuple[int, int], marks: dict[str, float]) -> Iterator[Row]:
+        trainer = self._trainer
+        size, steps = shape
+        most = workload.most_steps(self._setup.every)
+        assert steps >= LEAST_STEPS and not workload.is_too_large(steps, size * steps, most)
+        state = self._miner
+        if size > 1:  # its second moments are those of larger steps
+            state = trainer.train(self._start, None, trainer.draw(size, steps)).optimizer
+        batches = trainer.draw(size, steps)
+        history = repeatable.history_of([trainer.optimizer_with(state)])
+        replay = trainer.train(self._seen, self._validator, batches, history=history)
+        verdicts: dict[Cheat, list[bool]] = {}  # with each mark
+        for device, (miners, mark) in enumerate(marks.items()):
+            honest = trainer.train(self._start, state, batches, device=2 * device)
+            row = Row(miners, shape, mark, agreement(honest, replay), passes(honest, replay, mark))
+            for family in families(len(trainer.layers)):
+                for cheat in (trainer.rounded(cheat, batches) for cheat in family):
+                    if (gain := 1 / trainer.computed(cheat)) <= row.gain:
+                        continue
+                    if cheat not in verdicts:
+                        run = trainer.train(self._start, state, batches, 0, cheat)
+                        verdicts[cheat] = [passes(run, replay, least) for least in marks.values()]
+                    if not verdicts[cheat][device]:
+                        break
+                    row = row._replace(gain=gain, best=str(cheat))
+            yield row
+
+    def rows(self) -> Iterator[Row]:
+        for has_dropout in (False, True):
+            self._trainer.has_dropout = has_dropout
+            found = self._marks()
+            for index, shape in enumerate(self._setup.shapes):
+                marks = {"Dropout, like devices" if has_dropout else "No dropout": found.like}
+                if has_dropout and not index:
+                    marks["Dropout, unlike devices"] = found.unlike
+                yield from self._search(shape, marks)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--models", nargs="+", choices=list(SETUPS), default=list(SETUPS))
+    torch.set_flush_denormal(True)
+    print("| Model | Miners | Update | Mark | Honest | Best cheat | Its pay |")
+    print("| --- | --- | --- | --- | --- | --- | --- |")
+    is_met = True
+    for name in parser.parse_args().models:
+        torch.manual_seed(0)
+        for row in Search(name).rows():
+            update = f"{row.shape[1]} steps of {row.shape[0]}"
+            figures = f"{row.mark:.2f} | {row.honest:.2f} | {row.best} | {row.gain:.2f}"
+            print(f"| {name} | {row.miners} | {update} | {figures} |", flush=True)
+            is_met &= row.honest_passes and (row.gain <= LIMIT or "unlike" in row.miners)
+    return int(not is_met)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
