@@ -36,6 +36,7 @@ jobs:
           - suite NAME=replay-soak
           - suite NAME=sim-miners
           - suite NAME=honest-pay
+          - suite NAME=cheats
           - suite NAME=harmful-miners
           - suite NAME=conformance
           - suite NAME=frameworks

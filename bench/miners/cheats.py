@@ -40,13 +40,13 @@ class Setup(NamedTuple):
     rate: float
     every: int
     rounds: int  # before the audits
-    shapes: list[tuple[int, int]]  # of updates: the size of a step in the validator's, and the steps
+    shapes: list[
+        tuple[int, int]
+    ]  # of updates: the size of a step in the validator's, and the steps
 
 
 SETUPS = {
-    "small": Setup(
-        16, 1e-3, 30, 8, [(1, 30), (1, 120), (1, 8), (4, 30), (8, 15), (8, 8)]
-    ),
+    "small": Setup(16, 1e-3, 30, 8, [(1, 30), (1, 120), (1, 8), (4, 30), (8, 15), (8, 8)]),
     "distilgpt2": Setup(2, 2e-4, 16, 1, [(1, 16), (8, 8)]),
 }
 
@@ -145,14 +145,15 @@ class Trainer:
         start: torch.Tensor,
         state: dict | None,
         batches: Batches,
-        momentum: float = repeatable.KEPT_MOMENTUM,
+        momentum: float | None = None,
         cheat: Cheat = Cheat(),  # noqa: B008 - it is immutable
         device: int = 0,
         history: tuple[int, float] | None = None,
     ) -> Run:
         """A replay imitates a ``history``. Each kind of ``device`` draws its own numbers."""
         optimizer = self.optimizer_with(state)
-        repeatable.scale_momentum([optimizer], momentum)
+        usual = repeatable.kept_momentum(len(batches[0]) / self.setup.batch)
+        repeatable.scale_momentum([optimizer], usual if momentum is None else momentum)
         if history:
             repeatable.imitate([optimizer], history)
         parts = start.split([parameter.numel() for parameter in self.parameters])

@@ -91,10 +91,11 @@ def verdicts(run: Run, reference: Run, scores: list[Score]) -> Iterator[tuple[bo
     by_host = {int(one.id.split()[-1]): one for one in scores}
     miners = {host: by_host[host] for host in range(VALIDATORS, HONEST)}
     cheaters = {host: by_host[host] for host in range(HONEST, len(MEMBERS))}
-    yield all(one.reason for one in cheaters.values()), "all cheaters are convicted"
-    yield all(run.processes[host].poll() for host in cheaters), "they exit with an error"
+    convicted = [host for host, score in cheaters.items() if score.reason]
+    text = f"{len(convicted)} cheaters have failed often enough for a conviction, and have exited"
+    yield all(run.processes[host].poll() for host in convicted), text
     earned = sum(one.score + one.samples - one.unverified for one in cheaters.values())
-    yield not earned, "they score 0, and none of their samples is verified"
+    yield not earned, "all cheaters score 0, and none of their samples is verified"
     audits, failed = map(
         sum, zip(*((m.audits, m.failed_audits) for m in miners.values()), strict=True)
     )

@@ -162,7 +162,7 @@ def flood(demo: Demo, count: int) -> Verdicts:
     for source in sources:
         demo.bed.run(FLOOD, f"ip addr add {source}/24 dev eth0")
     began = time.monotonic()
-    demo.wait(lambda: len(demo.steps(ANNA, began)) >= 45, 300, "undisturbed rounds")
+    demo.wait(lambda: len(demo.steps(ANNA, began)) >= 120, 600, "undisturbed rounds")
     usual, memory = demo.round_seconds(began, time.monotonic()), demo.memory()
     program = demo.bed.python(FLOOD, [str(HERE / "flood.py"), demo.code, str(count), *sources], {})
     # Only the random bytes reach the rank, which also keeps up to 64 MiB of its rounds' results.

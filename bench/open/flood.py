@@ -1,7 +1,8 @@
 """``flood.py CODE COUNT SOURCE ...`` loads the demo's founder from a host of the test bed.
 
 It applies COUNT times with new keys and a false proof. It then sends random bytes on as many
-connections, to the reception and to the rank. It prints the outcomes as JSON.
+connections, to the reception and to the rank. Each flood repeats until it has lasted long enough to
+time the rounds. It prints the outcomes as JSON.
 """
 
 import collections
@@ -18,6 +19,7 @@ from papilio._internet.open.caller import Caller, Unreachable
 from papilio._membership.invitations import addresses, join_code
 
 _CALLERS = 16
+_SHORTEST = 150  # seconds of each flood
 _LONGEST = 15  # seconds for which a connection with random bytes may stay open
 
 
@@ -66,8 +68,10 @@ def main() -> None:
     }
     for kind, call in kinds.items():
         began = time.monotonic()
+        outcomes: collections.Counter[str] = collections.Counter()
         with ThreadPoolExecutor(_CALLERS) as pool:
-            outcomes = collections.Counter(pool.map(call, range(count)))
+            while time.monotonic() < began + _SHORTEST:
+                outcomes.update(pool.map(call, range(count)))
         result = {"kind": kind, "outcomes": outcomes, "period": [began, time.monotonic()]}
         print(json.dumps(result), flush=True)
 

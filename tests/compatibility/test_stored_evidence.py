@@ -21,10 +21,21 @@ def spool(tmp_path):
 
 @pytest.mark.parametrize(("round", "units"), [(9, [(0, 16)]), (5, [])])
 def test_format_1_opens_and_an_older_checkpoint_deals_its_data_only_once(spool, round, units):
-    (segment,) = evidence.load(spool, Context("the job", "another run", round))
+    (segment,) = evidence.load(spool, Context("the job", "another run", round, unit=4))
     assert (segment.name, segment.samples, segment.units) == ("anna", 64, units)
     assert segment.evidence.task.units == [[(8, 16)]]
+    assert segment.evidence.task.recipe.items == [[4] * 8] and not segment.evidence.sketches
     assert segment.evidence.update.read(0).tolist() == [0, 1, 2, 3]
+    assert all(file.is_intact() for file in segment.evidence.files)
+
+
+def test_format_2_opens_with_its_sketches(tmp_path):
+    folder = shutil.copytree(SAMPLE.with_name("format-2"), tmp_path / "evidence")
+    spool = Spool(Coding(4, np.float32, "raw"), folder)
+    (segment,) = evidence.load(spool, Context("the job", "a run", 9))
+    recipe = segment.evidence.task.recipe
+    assert (recipe.items, recipe.history, recipe.generator) == ([[4] * 8], (30, -12.5), 7)
+    assert len(segment.evidence.sketches) == 1 and segment.samples == 64
     assert all(file.is_intact() for file in segment.evidence.files)
 
 

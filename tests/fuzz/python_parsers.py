@@ -101,6 +101,7 @@ def seeds():
     part, recipe = Part(1000, 1, 8, [(0, 8)], []), Recipe([(0, 1)])
     upload = [
         pack("claim", [Claim(1, 8, False, [part], recipe), False]),
+        pack("sketches", None, b"a" * 16),
         pack("piece", 0, b"a" * 16),
     ]
     start = [

@@ -15,8 +15,6 @@ _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _FIRST_RATE = 0.1  # of the full learning rate, where a warm-up begins at 0
 _MOMENTA = ("exp_avg", "momentum_buffer")
 SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
-# A replay cannot know a miner's momentum. Without any, miners would train measurably worse.
-KEPT_MOMENTUM = 0.5
 _MOST_CHANGE = 10.0  # of the logarithm of the second moments, for a replay
 _MOST_STEPS = 1 << 20  # after which an optimizer's bias correction is 1
 
@@ -80,6 +78,15 @@ def moments_of(optimizers: list, keys: tuple[str, ...]) -> Iterator[torch.Tensor
         local: Any = dtensors.local(moments) if torch.is_tensor(moments) else None
         if type(local) is torch.Tensor and local.is_floating_point():
             yield local
+
+
+def kept_momentum(step_size: float = 1.0) -> float:
+    """The share with which a miner begins an update. Its step is relative to a validator's.
+
+    A replay cannot know the momentum, but miners would train measurably worse without any. Larger
+    steps have less noise, so the same difference in the weights changes their gradients more.
+    """
+    return 0.5 / math.sqrt(max(step_size, 1))
 
 
 def scale_momentum(optimizers: list, factor: float) -> None:

@@ -17,10 +17,13 @@ from papilio._state.parts import parameters_of
 class Journal:
     """The training thread calls it."""
 
-    def __init__(self, training: DiLoCoTraining, handoff: Handoff, order: Order) -> None:
+    def __init__(
+        self, training: DiLoCoTraining, handoff: Handoff, order: Order, step_size: float
+    ) -> None:
         self.items: list[int] = []  # of each step
         self._replica = training.replica
         self._handoff = handoff
+        self._kept_momentum = repeatable.kept_momentum(step_size)
         self._sketches = Sketches(training.replica.weights.parameters)
         self._recipe = Recipe(batch=batch_size_of(order), generator=generator_id(training.job))
         self.begin()
@@ -30,7 +33,7 @@ class Journal:
         optimizers = self._replica.optimizers
         self.items = []
         self._sketches.clear()
-        repeatable.scale_momentum(optimizers, repeatable.KEPT_MOMENTUM)
+        repeatable.scale_momentum(optimizers, self._kept_momentum)
         self._recipe = self._recipe._replace(history=repeatable.history_of(optimizers))
 
     def on_gradients(self, optimizer: Any) -> None:

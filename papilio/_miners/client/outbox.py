@@ -43,12 +43,12 @@ class Outbox:
         self._step_size = 1.0  # relative to a validator's, if that is larger
         self._stride_steps = 1
         if training.job.settings.audit and (order := training.job.order):
-            self._journal = Journal(training, handoff, order)
-            training.on_gradients = self._journal.on_gradients
             step = training.declared_step(order)
             unit = training.validator_step(order)
             self._step_size = max(1, step * ranks / unit / training.validator_ranks)
             self._stride_steps = max(1, handoff.data.stride * self._shares.size // step)
+            self._journal = Journal(training, handoff, order, self._step_size)
+            training.on_gradients = self._journal.on_gradients
         self._has_merged(self._replica.totals.rounds)
         self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
         handoff.miner.block(True, awaits=False)

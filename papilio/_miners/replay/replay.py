@@ -188,10 +188,10 @@ class Replay:
         self._training.prior.is_suspended = False
         repeatable.scale_momentum(optimizers, 0)
         replayed = yield from self._train(data)
-        repeatable.scale_momentum(optimizers, repeatable.KEPT_MOMENTUM)
+        repeatable.scale_momentum(optimizers, repeatable.kept_momentum())
         like = unlike = yield from self._train(data, factor=_NUDGE)
         if self._host.any(replayed.is_random):
-            repeatable.scale_momentum(optimizers, repeatable.KEPT_MOMENTUM)
+            repeatable.scale_momentum(optimizers, repeatable.kept_momentum())
             unlike = yield from self._train(data, factor=_NUDGE, salt=1 + self._task.seed)
         return replayed, like, unlike
 

@@ -83,6 +83,7 @@ def train(settings):
         tell("round", number=one.number, samples=one.samples, steps=steps, sent=one.bytes_sent)
 
     options = {one: settings[one] for one in ("every", "codec", "audit_every") if settings[one]}
+    options["wait_for_miners"] = settings.get("awaited", 0)
     if settings.get("saves"):
         options["checkpoint"] = settings["folder"]
         del sys.argv[1:]  # The seed differs in each run, and other arguments discard the evidence.
@@ -112,7 +113,9 @@ def train(settings):
                 is_held = hold.exists() and job.counts
                 seconds = settings.get("held", 0.06) if is_held else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
-                if settings.get("ending") and not hold.exists():
+                if settings.get("ending") == "stop" and not hold.exists():
+                    job.stop()
+                elif settings.get("ending") and not hold.exists():
                     break
         else:
             continue
@@ -121,6 +124,7 @@ def train(settings):
         job.finish()
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     tell("end", weights=zlib.crc32(weights.numpy()), steps=steps, samples=job.samples)
+    tell("schedule", step=job.step, scheduler=scheduler.last_epoch)
 
 
 if __name__ == "__main__":

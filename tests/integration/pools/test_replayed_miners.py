@@ -96,7 +96,8 @@ def test_work_before_ctrl_c_is_saved_and_paid_after_the_restart(tmp_path, capsys
     with open_pool(tmp_path, audit_every=None, saves=True, seconds=0) as pool:
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0).start()
-        has_counted(anna, owner)
+        owner.wait(lambda: "has passed an audit" in owner.said, "a record")
+        has_counted(anna, owner, 2)
         owner.leave()
         anna.runs[-1].kill()
         before = scores_of(pool, capsys)[0]["anna"]
@@ -116,14 +117,33 @@ def test_work_before_ctrl_c_is_saved_and_paid_after_the_restart(tmp_path, capsys
 
 
 @pytest.mark.parametrize("ending", tiers.cases(["break", "finish"], ci=["break"]))
-def test_work_is_paid_if_the_loop_ends_before_the_data(tmp_path, capsys, ending):
+def test_work_is_paid_at_the_record_if_the_loop_is_left(tmp_path, capsys, ending):
     with open_pool(tmp_path, audit_every=None, ending=ending) as pool:
         owner = pool.owner.start()
-        has_counted(pool.machine("anna", "miner", 0).start(), owner)
+        anna = pool.machine("anna", "miner", 0).start()
+        owner.wait(lambda: "has passed an audit" in owner.said, "a record")
+        has_counted(anna, owner)
         pool.release()
         assert owner.ends() == 0 and owner.reports("end")[0]["samples"] < 640 * 24
-        anna = scores_of(pool, capsys)[0]["anna"]
-        assert anna["samples"] and not anna["unverified"]
+        account = scores_of(pool, capsys)[0]["anna"]
+        assert account["samples"] and not account["unverified"]
+
+
+def test_a_job_waits_for_its_miner_and_stops_after_the_open_audits(tmp_path, capsys):
+    with open_pool(tmp_path, audit_every=10**6, epochs=3, samples=640 * 240) as pool:
+        owner = pool.owner.start(ending="stop", awaited=1)
+        owner.wait(lambda: "waits for 1 miners" in owner.said, "the wait")
+        anna = pool.machine("anna", "miner", 0).start()
+        owner.wait(lambda: "has passed an audit" in owner.said, "the first audit")
+        has_counted(anna, owner, 2)
+        finish(pool, owner, anna)
+        account = scores_of(pool, capsys)[0]["anna"]
+        assert account["audits"] > 1 and not account["unverified"]
+        assert owner.said.count("invitation 1 ('anna') has connected") == 1
+        assert len(owner.reports("epoch")) == 1
+        own_steps = owner.reports("end")[0]["steps"]["counted"]
+        (schedule,) = owner.reports("schedule")
+        assert schedule["step"] == schedule["scheduler"] == own_steps
 
 
 def unequal_miners(pool):

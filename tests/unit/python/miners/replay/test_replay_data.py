@@ -2,7 +2,6 @@
 
 import concurrent.futures
 import itertools
-import random
 import socket
 import types
 
@@ -12,6 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from papilio._diloco.model import host_link
 from papilio._job.data.data import Indexed
+from papilio._job.data.order import Order
 from papilio._job.data.shard_rules import Place
 from papilio._job.data.shards import Reader, shards_of
 from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
@@ -20,7 +20,7 @@ from papilio._miners.rules.recipe import Recipe
 
 BATCH = 16
 SHARD = 41  # samples
-ALONE = Layout(own=0, ranks=1, accumulate=1, every=10)
+ALONE = Layout(own=0, ranks=1, accumulate=1, every=10, step=BATCH, least=2)
 
 
 class Numbers(IterableDataset):
@@ -56,17 +56,39 @@ def order_of(sharded, **options):
 @pytest.mark.parametrize("drop_last", [False, True])
 def test_arbitrary_claims_give_few_batches_that_fit(sharded, drop_last):
     order = order_of(sharded, drop_last=drop_last)
-    draw = random.Random(0)
-    for batch, accumulate, steps in itertools.product([-1, 1, 3, 17, 2**52], repeat=3):
-        claim = (Recipe(batch=batch, accumulate=accumulate), steps, ALONE)
+    for batch, count in itertools.product([-1, 1, 3, 17, 2**52], repeat=2):
+        recipe = Recipe(batch=batch, items=[[count] * 3, [0] * 3])
         if sharded:
-            data = ShardData(order, [[(0, 8, draw.choice([8, 30, 2**52]), False)], []], *claim)
+            data = ShardData(order, [[(0, 8, 2**52, False)], []], recipe, ALONE)
         else:
-            data = UnitData(order, BATCH, [[(4, 6), (0, 1)], []], *claim)
-        for batches in (data.claimed(draw.randrange(2)), data.others(2, draw)):
-            sizes = [len(batch.data) for batch in itertools.islice(batches, 100)]
-            assert len(sizes) <= SHARD
-            assert all((BATCH if drop_last else 2) <= size <= BATCH for size in sizes)
+            data = UnitData(order, BATCH, [[(4, 6), (0, 1)], []], recipe, ALONE)
+        sizes = [len(batch.data) for batch in itertools.islice(data.batches(), 100)]
+        assert len(sizes) <= SHARD
+        assert all((BATCH if drop_last else 2) <= size <= BATCH for size in sizes)
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_a_replay_follows_a_short_step_in_the_middle_of_an_update(sharded):
+    order = order_of(sharded)
+    if sharded:
+        recipe = Recipe(batch=BATCH, items=[[9, 32]])
+        data = ShardData(order, [[(0, 32, SHARD, True), (1, 0, 32, False)]], recipe, ALONE)
+    else:
+        data = UnitData(order, 8, [[(7, 9), (0, 4)]], Recipe(batch=BATCH, items=[[9, 32]]), ALONE)
+    found = [(batch.items, batch.ends_step) for batch in data.batches()]
+    assert found == [(9, True), (BATCH, False), (BATCH, True)]
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_a_limit_makes_the_batches_smaller(sharded):
+    order = order_of(sharded, drop_last=True)
+    order._usual_source = order.source
+    order._reader = order.reader
+    Order.limit_batches(order, 4)
+    batch = (
+        next(order.reader.shards.read(0, Place(0))).batch if sharded else order.source.load(0, (4,))
+    )
+    assert batch.tolist() == [0, 1, 2, 3]
 
 
 def test_a_host_shares_the_batches_of_a_miner_with_other_ranks():
@@ -74,8 +96,10 @@ def test_a_host_shares_the_batches_of_a_miner_with_other_ranks():
     found = []
     for rank in range(2):
         layout = ALONE._replace(own=rank, ranks=2)
-        data = UnitData(order, 4, [[(0, 1)], [(5, 6)], [(9, 10)]], Recipe(batch=4), 1, layout)
-        found += [(batch.data.tolist(), batch.weight) for batch in data.claimed(0) if batch.weight]
+        data = UnitData(
+            order, 4, [[(0, 1)], [(5, 6)], [(9, 10)]], Recipe(batch=4, items=[[4]] * 3), layout
+        )
+        found += [(batch.data.tolist(), batch.weight) for batch in data.batches() if batch.weight]
     assert sorted(found) == [(list(range(first, first + 4)), 2 / 3) for first in (0, 20, 36)]
 
 
@@ -85,7 +109,7 @@ def test_a_host_shares_the_batches_of_a_miner_with_other_ranks():
 )
 def test_a_false_end_of_a_shard_is_found(drop_last, stop, is_false):
     order = order_of(sharded=True, drop_last=drop_last)
-    data = ShardData(order, [[(1, 0, stop, True)]], Recipe(), 2, ALONE)
+    data = ShardData(order, [[(1, 0, stop, True)]], Recipe(), ALONE)
     assert data.has_false_end() == is_false
 
 

@@ -1,4 +1,4 @@
-"""The pure rules of pay, pauses, convictions, budgets and claims, with exact expected values."""
+"""The pure rules of pay, pauses, convictions, the queue and claims, with exact expected values."""
 
 import random
 
@@ -6,7 +6,7 @@ import pytest
 
 from papilio._diloco.rules.shares import Shares
 from papilio._miners.rules import admission, follower, lending, seats
-from papilio._miners.rules.audits import Audits, Segment
+from papilio._miners.rules.audits import Audits, Finding, Segment
 from papilio._miners.rules.messages import News, Part, Phase, Report
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Attendance, Delivery, Presence, Update
@@ -33,6 +33,7 @@ def registry_with(*keys):
     registry = Registry(Shares(), Position())
     registry.shares.begin(0, BATCH, 0)
     registry.advance(Phase.TRAINS, replays=True)
+    registry.most_steps = 4 * STEPS
     present = [Presence(key, key // 1000, 1, Report()) for key in keys]
     registry.attend({0: Attendance(present, [], [], [], [])}, 0)
     registry.standings = {key // 1000: Standing(admitted=True) for key in keys}
@@ -80,41 +81,64 @@ def test_lost_work_is_paid_once_and_at_the_record():
     assert standing.judge(verdict(Outcome.PASSED, samples=100), 0, 0, 6) == (20, 0)
 
 
-def audited_rounds(miners, rounds, cost, newcomers=False, leaves=None):
-    """Returns the rounds of the first miner's audits, and the share of steps that all cost."""
+def test_work_without_a_record_stays_pending_until_an_audit():
+    standing = Standing(pending=100, admitted=True)
+    assert not any(any(standing.on_evidence(0, round)) for round in range(20))
+    assert standing.pay_unaudited() == (0, 0) and standing.pending == 100
+    assert standing.judge(verdict(Outcome.PASSED, samples=30), 0, 0, 20) == (30, 0)
+    assert standing.pay_unaudited() == (70, 0)
+
+
+def audited_rounds(miners, rounds, leaves=None, strangers=False):
+    """Returns the rounds of each miner's audits, and the replayed steps in each round."""
     audits = Audits(80, random.Random(0))
     standings = {serial: Standing(pending=10**9) for serial in range(miners)}
-    audited = []
-    spent = 0
-    for round in range(1, rounds + 1):
+    audited = {serial: [] for serial in standings}
+    replayed = []
+    missing = 0
+    for round in range(rounds):
         present = range(bool(leaves and round > leaves), miners)
         for serial in present:
             audits.add(Update(0, serial, delivery([Part(0, 0, 1, [], [])]), 1, []), None, round)
-        if newcomers:
-            audits.add_trial(Segment(miners + round, "", [0], None, trial=True))
-        audits.on_own_steps(STEPS)
-        audits.advance(round, STEPS, standings, present)
-        while segment := audits.begin():
-            steps = 32 if segment.trial else cost
-            audits.conclude(float(not segment.trial), steps)
-            standings.get(segment.serial, Standing()).streak += 1
-            audited += [round] * (segment.serial == 0)
-            spent += steps
-    return audited, spent / (spent + rounds * STEPS)
+        if strangers:
+            audits.add_trial(Segment(miners + round, "", [0], None, round, trial=True))
+        audits.advance(round, standings, present)
+        replayed.append(0)
+        for _ in range(STEPS):
+            if not (segment := audits.begin()):
+                audits.on_own_steps(1)
+                continue
+            cost = 8 if segment.trial else STEPS
+            missing = (missing or cost) - 1
+            replayed[-1] += 1
+            if not missing:
+                audits.conclude(Finding(not segment.trial, 1.0, 0.9, steps=cost))
+                standings.get(segment.serial, Standing()).streak += 1
+                audited.get(segment.serial, []).append(round)
+    return audited, replayed
 
 
-def test_audits_come_after_twice_as_many_updates():
-    assert audited_rounds(1, 290, cost=1)[0] == [4, 12, 28, 60, 124, 204, 284]
+def test_first_audits_come_first_and_later_ones_take_the_oldest_work():
+    audited, _ = audited_rounds(16, 200, strangers=True)
+    assert max(rounds[0] for rounds in audited.values()) < 32
+    audited, _ = audited_rounds(3, 60)
+    assert list(audited.values()) == [[0, 11, 35, 59], [2, 19, 43], [3, 27, 51]]
 
 
-def test_endless_newcomers_neither_exceed_the_budget_nor_delay_a_departure():
-    audited, share = audited_rounds(10, 1000, cost=2 * STEPS, newcomers=True, leaves=15)
-    assert audited == [4, 16] and 0.12 < share < 0.14
+@pytest.mark.parametrize("miners", [1, 10])
+def test_later_audits_take_an_eighth_of_the_steps(miners):
+    _, replayed = audited_rounds(miners, 420)
+    assert sum(replayed[20:]) / (400 * STEPS) == pytest.approx(1 / 8, abs=0.005)
 
 
-@pytest.mark.parametrize("rounds", [160, 330, 500, 2000])
-def test_the_cost_stays_below_its_limit_once_the_first_audits_are_paid_for(rounds):
-    assert audited_rounds(10, rounds, cost=3 * STEPS, newcomers=True)[1] < 0.15
+def test_no_number_of_newcomers_takes_all_steps():
+    _, replayed = audited_rounds(200, 100, strangers=True)
+    assert sum(replayed) / (100 * STEPS) == pytest.approx(2 / 3, abs=0.01)
+
+
+def test_a_departure_does_not_wait_for_its_turn():
+    audited, _ = audited_rounds(10, 60, leaves=25)
+    assert audited[0][-1] <= 27
 
 
 @pytest.mark.parametrize("claimed", [0, 10**12])
@@ -130,6 +154,7 @@ def test_an_update_counts_with_the_dealt_samples(claimed, exact, counted):
 def test_only_audited_work_raises_the_weight_of_an_invitation(proven, weight):
     registry = registry_with(1000, 1001)
     registry.standings[1].proven = proven
+    registry.most_steps = 1000
     rows = {key: [delivery(part_of(registry, key, 1000))] for key in registry.seats}
     updates, _ = admission.admit(registry, rows, LIMITS)
     assert [(update.samples, update.weight) for update in updates] == [(4000, weight)] * 2
@@ -166,20 +191,35 @@ def test_the_median_miner_tightens_an_old_or_short_reference(age, steps, usual, 
     assert tight.norm * tight.growth(30, 30) == pytest.approx(limit)
 
 
-def test_a_doubtful_audit_comes_first_and_repeated_trials_block_no_newcomer():
-    audits = Audits(1, random.Random(0))
-    audits.add_trial(Segment(7, "", [0], None, trial=True, repeated=True))
-    audits.begin()
-    audits.conclude(0.0, steps=96)
+def test_a_doubtful_audit_comes_early_and_repeated_trials_block_no_newcomer():
+    audits = Audits(80, random.Random(0))
     for serial in (7, 8):
-        audits.add_trial(Segment(serial, "", [0], None, trial=True, repeated=serial == 7))
-    standings = {0: Standing(pending=1), 1: Standing(pending=1, alignment=0.0)}
+        audits.add_trial(Segment(serial, "", [0], None, 2, trial=True, repeated=serial == 7))
+    standings = {0: Standing(pending=1, streak=1), 1: Standing(pending=1, streak=1, alignment=0.0)}
     for serial in standings:
         audits.add(Update(0, serial, delivery([Part(0, 0, 1, [], [])]), 1, []), None, 1)
-    audits.advance(1, STEPS, standings, standings)
+    audits.advance(2, standings, standings, drains=True)
     while audits.begin():
-        audits.conclude(1.0, steps=8)
-    assert [decided.serial for decided in audits.verdicts] == [7, 8, 1, 0]
+        audits.conclude(Finding(True, 1.0, 0.9, steps=8))
+    assert [decided.serial for decided in audits.verdicts] == [8, 1, 7, 0]
+
+
+@pytest.mark.parametrize(
+    ("steps", "units", "end", "why"),
+    [(7, 7, 10**6, seats.SHORT), (7, 7, 100, None), (STEPS, 6 * STEPS, 10**6, seats.OVERSIZED)],
+)
+def test_an_update_may_be_short_only_at_the_end_and_never_too_large(steps, units, end, why):
+    registry = registry_with(1000)
+    rows = {0: [delivery(part_of(registry, 1000, units), steps)]}
+    _, refused = admission.admit(registry, rows, LIMITS._replace(end=end, step_size=BATCH))
+    assert refused.get(1000) == why
+
+
+def test_miners_get_no_data_once_no_validator_can_audit():
+    registry = registry_with(1000)
+    registry.reports[1000] = Report(waits=1, hungry=registry.seats[1000].dealt)
+    lending.lend(registry, lending.Terms(0, STEPS, (), is_over=True), starves=False)
+    assert registry.seats[1000].dry and not registry.shares.count(1000)
 
 
 def test_opposed_and_unauditable_updates_stay_out_and_their_data_is_dealt_again():

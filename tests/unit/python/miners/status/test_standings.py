@@ -41,7 +41,6 @@ def test_the_page_follows_the_rounds_over_a_restart(tmp_path):
         first.publish(seen)
     cleo = score(3, "cleo", score=0.0, convicted_at=5, reason="has failed")
     with opened(tmp_path) as second:
-        second.voids.extend([1, 1])
         second.publish(observation(2, [anna, ben, cleo], skipped={1: LATE, 4: AUDITS}))
     found = read(tmp_path)
     assert [
@@ -54,7 +53,7 @@ def test_the_page_follows_the_rounds_over_a_restart(tmp_path):
     ]
     assert [tuple(one.values())[1:] for one in found["history"]] == [(1, 3, 3, 3), (2, None, 2, 0)]
     text = (tmp_path / "index.html").read_text()
-    assert "6 of 9 <small>2 void" in text and "Paused." in text
+    assert "6 of 7" in text and "Paused." in text
     events = [(one["name"], one["kind"]) for one in found["events"]]
     assert events[-3:] == [("founder", "restarted"), ("ben", "left"), ("cleo", "convicted")]
     assert {one.stat().st_mode & 0o777 for one in tmp_path.iterdir()} == {0o644}

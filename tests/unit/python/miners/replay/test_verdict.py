@@ -1,0 +1,137 @@
+"""The sketches of gradients, and what an audit concludes from them."""
+
+import numpy as np
+import pytest
+import torch
+
+from papilio._diloco.model import repeatable
+from papilio._miners.replay import sketches, verdict
+from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Marks
+
+pytestmark = pytest.mark.quick
+
+STEPS = 30
+SAMPLES = 16
+SHAPES = [(40, 60), (60, 40), (60,)]
+
+
+def gradients_of(seed, common=0.0):
+    """Returns each sample's gradient by tensor and step. The second tensor's are tiny."""
+    generator = torch.Generator().manual_seed(seed)
+    signal = torch.Generator().manual_seed(99)
+    return [
+        scale * torch.randn(STEPS, SAMPLES, *shape, generator=generator)
+        + scale * common * torch.randn(shape, generator=signal)
+        for shape, scale in zip(SHAPES, (1, 1e-4, 1), strict=True)
+    ]
+
+
+def sketched(tensors):
+    """Takes the gradients by tensor and step."""
+    parameters = [torch.zeros(shape) for shape in SHAPES]
+    noted = sketches.Sketches(parameters)
+    for step in range(STEPS):
+        for parameter, gradients in zip(parameters, tensors, strict=True):
+            parameter.grad = gradients[step]
+        noted.record(step, parameters)
+    return noted.take(STEPS)
+
+
+def agreement_with_honest(tensors, common=0.0, sizes=(1,) * STEPS):
+    honest = sketched([samples.mean(1) for samples in gradients_of(0, common)])
+    return verdict.agreement(sketched(tensors), honest, sizes)
+
+
+@pytest.mark.parametrize("common", [0, 2])
+@pytest.mark.parametrize("count", [4, 8, 12, 16])
+def test_the_agreement_is_the_share_of_the_samples_whatever_they_have_in_common(count, common):
+    computed = [samples[:, :count].mean(1) for samples in gradients_of(0, common)]
+    assert agreement_with_honest(computed, common) == pytest.approx(count / SAMPLES, abs=0.05)
+
+
+@pytest.mark.parametrize("common", [0, 2])
+def test_other_data_stays_below_every_mark(common):
+    others = [samples.mean(1) for samples in gradients_of(1, common)]
+    assert agreement_with_honest(others, common) < LOWEST_MARK
+
+
+@pytest.mark.parametrize("filler", ["zeros", "repeats", "NaN"])
+def test_a_skipped_step_earns_nothing(filler):
+    tensors = [samples.mean(1) for samples in gradients_of(0, common=2)]
+    for gradients in tensors:
+        gradients[24:] = {"zeros": 0, "repeats": gradients[23], "NaN": torch.nan}[filler]
+    assert agreement_with_honest(tensors, common=2) == pytest.approx(0.8, abs=0.02)
+
+
+def test_a_step_counts_with_its_samples():
+    tensors = [samples.mean(1) for samples in gradients_of(0)]
+    for gradients in tensors:
+        gradients[5] = 0
+    sizes = [1] * 5 + [29] + [1] * 24
+    assert agreement_with_honest(tensors, sizes=sizes) == pytest.approx(0.5, abs=0.01)
+
+
+def test_a_matrix_with_tiny_gradients_cannot_be_skipped_but_a_bias_may_be_noise():
+    first, second, bias = [samples.mean(1) for samples in gradients_of(0)]
+    assert agreement_with_honest([first, 0 * second, bias]) < 0.65
+    assert agreement_with_honest([1024 * first, 1024 * second, 1024 * bias]) > 0.999
+
+
+def test_every_element_changes_the_sketch_and_parts_add_up():
+    flat = torch.randn(3 * sketches.PERIOD + 7, dtype=torch.float64)
+    assert all(sketches.fold(unit).abs().sum() == 1 for unit in torch.eye(len(flat)))
+    parts = [sketches.fold(flat[start:stop], start) for start, stop in ((0, 5), (5, 2500))]
+    assert torch.allclose(sum(parts) + sketches.fold(flat[2500:], 2500), sketches.fold(flat))
+
+
+def test_the_signs_are_equal_in_all_versions():
+    folded = sketches.fold(torch.arange(5000.0))
+    assert folded[:3].tolist() == [-4084.0, -4085.0, -4086.0]
+
+
+@pytest.mark.parametrize(
+    ("like", "unlike", "marks"),
+    [
+        (1.0, 1.0, (HIGHEST_MARK, HIGHEST_MARK)),
+        (1.0, 0.25, (HIGHEST_MARK, HIGHEST_MARK / 8)),
+        (0.5, 0.6, (0.12, 0.12)),
+        (0.1, -0.1, (LOWEST_MARK, LOWEST_MARK)),
+        (0.0, 0.0, (LOWEST_MARK, LOWEST_MARK)),
+    ],
+)
+def test_marks_follow_the_own_runs(like, unlike, marks):
+    assert Marks.of_own_runs(like, unlike) == pytest.approx(marks)
+
+
+@pytest.mark.parametrize(
+    ("factor", "noise", "fits"),
+    [
+        (1, 1, True),
+        (5, 0, True),
+        (0.1, 0, False),
+        (-1, 0, False),
+        (0, 1, False),
+        (np.nan, 0, False),
+    ],
+)
+def test_an_update_must_roughly_follow_from_its_gradients(factor, noise, fits):
+    replayed, other = np.random.default_rng(0).normal(size=(2, sketches.PERIOD))
+    assert verdict.fits(factor * replayed + noise * other, replayed, HIGHEST_MARK, False) == fits
+
+
+def test_a_replay_takes_steps_of_the_miners_size_whatever_it_reports():
+    def adam_after(steps, size):
+        weights = torch.nn.Parameter(torch.zeros(1000))
+        optimizer = torch.optim.Adam([weights])
+        for _ in range(steps):
+            weights.grad = size * torch.randn(1000)
+            optimizer.step()
+        return [optimizer]
+
+    history = repeatable.history_of(adam_after(20, 0.1))
+    repeatable.imitate(validator := adam_after(300, 1), history)
+    assert repeatable.history_of(validator) == pytest.approx(history)
+    (state,) = validator[0].state.values()
+    assert not state["exp_avg"].any()
+    repeatable.imitate(validator, (2**53 - 1, 1.7e308))
+    assert state["exp_avg_sq"].isfinite().all() and state["step"] == 1 << 20
