@@ -52,7 +52,7 @@ class Replayer:
         self._rates: dict[int, Rates] = {}  # by round
         self._least = least_batch(training.replica.model)
         self._marks: Marks | None = None
-        self._measured_in = 0  # the round of the weights from which the runs for the marks began
+        self._measured_in = -_OLDEST_MARKS  # the round of the weights of the runs for the marks
 
     def on_round(self) -> None:
         """Records the rates of the updates that begin at the current outer weights."""
@@ -146,7 +146,7 @@ class Replayer:
         if host.any(sent and sent.sketches and self.is_refuted(task, data, layout)):
             return sent and Finding(False, 0.0, 0.0)
 
-        def own_data() -> Data:
+        def own_data(layout: Layout = layout) -> Data:
             size = self._training.replica.shares.size
             return type(data).of_validator(order, size, layout, task.seed)
 
@@ -155,10 +155,12 @@ class Replayer:
         agreement = _agreement_of(sent, result, data) if sent else 0.0
         is_like = data.is_exact and task.recipe.generator == generator_id(self._job)
         first_round = task.recipe.merges[0][1]
-        if host.any(sent and self._needs_marks(agreement, task, is_like)):
-            spare = own_data()
+        # The first runs only serve to tell the owner, so they are short and do not last.
+        is_first = host.any(task.trial and self._marks is None)
+        if is_first or host.any(sent and self._needs_marks(agreement, task, is_like)):
+            spare = own_data(layout._replace(every=0) if is_first else layout)
             self._on_own_runs(spare, *(yield from replay.of_validator(spare)))
-            self._measured_in = first_round
+            self._measured_in = -_OLDEST_MARKS if is_first else first_round
         if not sent:
             return None
         mark = self._mark(task, is_like)
@@ -175,8 +177,6 @@ class Replayer:
     def _needs_marks(self, agreement: float, task: Task, is_like: bool) -> bool:
         """How well honest runs agree changes with the training. A failure therefore needs marks
         from the time of the update, and a pass needs recent ones."""
-        if self._marks is None:
-            return True
         if not LOWEST_MARK <= agreement < HIGHEST_MARK:
             return False
         age = abs(task.recipe.merges[0][1] - self._measured_in)
