@@ -216,9 +216,9 @@ class Search:
         trainer = self._trainer
         batches = trainer.draw(1, self._setup.every)
         replay = trainer.train(self._outer, self._validator, batches, momentum=0)
-        like = unlike = trainer.train(self._outer, replay.optimizer, batches)
+        like = unlike = trainer.train(self._outer, self._validator, batches)
         if trainer.has_dropout:
-            unlike = trainer.train(self._outer, like.optimizer, batches, device=1)
+            unlike = trainer.train(self._outer, self._validator, batches, device=1)
         return verdict.Marks.of_own_runs(agreement(like, replay), agreement(unlike, replay))
 
     def _search(self, shape: tuple[int, int], marks: dict[str, float]) -> Iterator[Row]:

@@ -148,7 +148,6 @@ class Replay:
         self._task = task
         self._on_step = on_step
         self._of_weights, self._of_updates = codings
-        self._is_changed = False  # the state, since it was saved
         self.own: SavedState | None = SavedState(self._replica)
 
     def _bounded_previous(self) -> Iterator[_Term]:
@@ -159,40 +158,43 @@ class Replay:
             if norm <= max(weights, self._task.reach):
                 yield self._of_updates, address, 1.0
 
-    def _restore(self) -> None:
-        if self._is_changed and self.own:
-            self.own.restore()
+    def _warm_up(self, spare: Data) -> Batches:
+        """A new optimizer first learns its moments."""
+        steps, _ = repeatable.history_of(self._replica.optimizers)
+        if self._host.any(0 <= steps < len(spare.sizes) / 2):
+            yield from self._train(spare)
 
-    def of_miner(self, data: Data, own_data: Callable[[], Data]) -> Batches:
-        """Returns a ``Result``. A new optimizer first learns its second moments on own data."""
+    def of_miner(self, data: Data, spare: Data) -> Batches:
+        """Returns a ``Result``."""
         task = self._task
-        optimizers = self._replica.optimizers
         self._training.prior.is_suspended = task.trial
         if task.trial or task.recipe.history[0] == 0:
             self._training.repeatable.reset_optimizers()
         else:
-            spare = own_data()
-            if self._host.any(0 <= repeatable.history_of(optimizers)[0] < len(spare.sizes) / 2):
-                yield from self._train(spare)
-            repeatable.imitate(optimizers, task.recipe.history)
+            yield from self._warm_up(spare)
+            repeatable.imitate(self._replica.optimizers, task.recipe.history)
         previous = [] if task.trial else list(self._bounded_previous())
         merges = zip(task.recipe.merges, task.starts, strict=False)
         later = [(step, address) for (step, _), address in merges][1:]
         return (yield from self._train(data, previous, later))
 
-    def of_validator(self, data: Data) -> Batches:
+    def of_validator(self, data: Data, spare: Data) -> Batches:
         """Returns the results of three runs on this validator's own data: one like a replay, one
         with a miner's momentum, and one that also has the random numbers of another device."""
-        optimizers = self._replica.optimizers
-        self._restore()
+
+        def run(momentum: float, factor: float = 1.0, salt: int = 0) -> Batches:
+            assert self.own is not None
+            self.own.restore()  # moments from the same batches would lower the agreement
+            if not self._task.trial:
+                yield from self._warm_up(spare)
+            repeatable.scale_momentum(self._replica.optimizers, momentum)
+            return (yield from self._train(data, factor=factor, salt=salt))
+
         self._training.prior.is_suspended = False
-        repeatable.scale_momentum(optimizers, 0)
-        replayed = yield from self._train(data)
-        repeatable.scale_momentum(optimizers, repeatable.kept_momentum())
-        like = unlike = yield from self._train(data, factor=_NUDGE)
+        replayed = yield from run(0)
+        like = unlike = yield from run(repeatable.kept_momentum(), _NUDGE)
         if self._host.any(replayed.is_random):
-            repeatable.scale_momentum(optimizers, repeatable.kept_momentum())
-            unlike = yield from self._train(data, factor=_NUDGE, salt=1 + self._task.seed)
+            unlike = yield from run(repeatable.kept_momentum(), _NUDGE, 1 + self._task.seed)
         return replayed, like, unlike
 
     def _sum(self, terms: list[_Term]) -> np.ndarray:
@@ -215,7 +217,6 @@ class Replay:
         """Begins at the task's first weights, and merges the ``later`` ones at their steps."""
         replica = self._replica
         weights = self._of_weights
-        self._is_changed = True
         if self._task.recipe.training and not replica.model.training:
             replica.model.train()
         start = [(weights, self._task.starts[0], factor), *(previous or [])]

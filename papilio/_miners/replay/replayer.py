@@ -146,11 +146,9 @@ class Replayer:
         if host.any(sent and sent.sketches and self.is_refuted(task, data, layout)):
             return sent and Finding(False, 0.0, 0.0)
 
-        def own_data(layout: Layout = layout) -> Data:
-            size = self._training.replica.shares.size
-            return type(data).of_validator(order, size, layout, task.seed)
-
-        result: Result = yield from replay.of_miner(data, own_data)
+        size = self._training.replica.shares.size
+        spare = type(data).of_validator(order, size, layout, task.seed)
+        result: Result = yield from replay.of_miner(data, spare)
         items = sum(host.gather(result.items))
         agreement = _agreement_of(sent, result, data) if sent else 0.0
         is_like = data.is_exact and task.recipe.generator == generator_id(self._job)
@@ -158,8 +156,9 @@ class Replayer:
         # The first runs only serve to tell the owner, so they are short and do not last.
         is_first = host.any(task.trial and self._marks is None)
         if is_first or host.any(sent and self._needs_marks(agreement, task, is_like)):
-            spare = own_data(layout._replace(every=0) if is_first else layout)
-            self._on_own_runs(spare, *(yield from replay.of_validator(spare)))
+            length = layout._replace(every=0) if is_first else layout
+            own = type(data).of_validator(order, size, length, task.seed + 1)
+            self._on_own_runs(own, *(yield from replay.of_validator(own, spare)))
             self._measured_in = -_OLDEST_MARKS if is_first else first_round
         if not sent:
             return None

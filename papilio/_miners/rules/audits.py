@@ -106,9 +106,6 @@ class Audits:
         segment.shards += update.shards
         segment.latest_size = update.samples + segment.latest_size * (segment.latest == round)
         segment.latest = round
-        if update.shards and update.is_implausible:
-            # Only a replay shows whether the shards have so many samples.
-            segment.opened = round - _OVERDUE * self._every
         if self._secret.random() * segment.samples < update.samples:
             segment.keys = [part.key for part in parts]
             segment.evidence = evidence

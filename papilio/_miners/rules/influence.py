@@ -53,5 +53,5 @@ def weigh(
         if update.delivery.cosine or len(known) < _LEAST_MINERS:  # a replay leaves no cosine
             weight += max(cap - usual, 0) * min(max(2 * trust - 1, 0), 1)
         share = -(-update.samples * max(round(weight), 1) // max(total, 1))
-        weighted.append(update._replace(weight=share, is_implausible=total > 2 * cap))
+        weighted.append(update._replace(weight=share))
     return weighted

@@ -85,7 +85,6 @@ class Update(NamedTuple):
     delivery: Delivery
     weight: int
     shards: ShardRanges
-    is_implausible: bool = False  # it has far more samples than the invitation has proven
 
     @property
     def key(self) -> int:

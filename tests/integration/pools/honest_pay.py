@@ -79,6 +79,12 @@ def print_row(title):
         pool.owner.start()
         ((counted, paid),) = train(pool, pool.machine("anna", "miner", 0).start())
         replays = pool.owner.reports("replay")
+        if loop:
+            logs = pool.owner.reports("log")
+            own_steps = sum(step["counts"] for step in pool.owner.reports("step"))
+            assert own_steps == settings["max_steps"], "replays have used up steps"
+            assert [log["step"] for log in logs] == list(range(1, own_steps + 1)), logs
+            assert all(1 < log["loss"] < 6 for log in logs), "a replay has entered the logged loss"
         if paid < TARGET * counted:
             print(pool.transcript(), replays, file=sys.stderr)
     lowest = min(replays, key=lambda replay: replay["agreement"] - replay["mark"])

@@ -202,6 +202,10 @@ def with_trainer(model, loader):
         def on_step_end(self, *_, **__):
             end_step(callback.job)
 
+        def on_log(self, arguments, state, control, logs, **_):
+            if "loss" in logs:
+                tell("log", step=state.global_step, loss=float(logs["loss"]))
+
     callback = DiLoCoCallback(**OPTIONS)
     arguments = transformers.TrainingArguments(
         str(FOLDER),
@@ -211,6 +215,7 @@ def with_trainer(model, loader):
         gradient_accumulation_steps=SETTINGS["accumulate"],
         learning_rate=1e-3,
         disable_tqdm=True,
+        logging_steps=1,
     )
     data = (loader.collate_fn, loader.dataset)
     transformers.Trainer(model, arguments, *data, callbacks=[callback, Steps()]).train()
@@ -223,7 +228,9 @@ def with_lightning(model, loader):
 
     class Module(lightning.LightningModule):
         def training_step(self, batch):
-            return self.network(**batch)["loss"]
+            loss = self.network(**batch)["loss"]
+            self.log("loss", loss)
+            return loss
 
         def on_train_batch_end(self, *_):
             end_step(callback.job)
@@ -231,6 +238,10 @@ def with_lightning(model, loader):
         def configure_optimizers(self):
             optimizer, scheduler = optimizer_and_scheduler(self)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    class Logger(lightning.pytorch.loggers.logger.DummyLogger):
+        def log_metrics(self, metrics, step):
+            tell("log", step=step + 1, loss=metrics["loss"])
 
     callback = DiLoCoCallback(**OPTIONS)
     module = Module()
@@ -241,6 +252,8 @@ def with_lightning(model, loader):
         callbacks=[callback],
         default_root_dir=FOLDER,
         enable_progress_bar=False,
+        logger=Logger(),
+        log_every_n_steps=1,
     ).fit(module, loader)
 
 

@@ -194,7 +194,7 @@ def plan_with_paused_miner():
 
 
 def plan_with_convictions():
-    """Two cheaters change their homes after each audit, and leave work at the other one."""
+    """Two cheaters change their homes after each audit."""
     plan = plan_with_paused_miner()
     cheaters = [plan.miners[0]._replace(step=STEP)] * 2
     return dataclasses.replace(plan, validators=2, founders=2, samples=160 * EVERY, miners=cheaters)

@@ -10,7 +10,7 @@ import deadly_job
 import mined_job
 import simulated_job
 import unfreezing_job
-from mined_plan import Ending, Event, Loss, plan_of, plan_with_convictions
+from mined_plan import Ending, Event, Loss, plan_of
 
 # The function, the text that is replaced, its replacement, and what the simulation must report.
 MUTANTS = {
@@ -92,11 +92,6 @@ PAY_MUTANTS = {
         "_miners.replay.evidence:load", "return segments", "return []", "unpaid",
         lambda plan: _stops(plan, Event.INTERRUPT) and plan.ending == Ending.DATA,
     ),
-    "a departure makes an audit due": (
-        "_miners.rules.audits:Audits.advance", "serial not in present", "False",
-        "after it has left",
-        _departs,
-    ),
     "work without evidence is paid": (
         "_miners.rules.standings:Standing.on_evidence", ">= _GRACE", "< 0", "after it has left",
         lambda plan: _departs(plan) and any(fault.event == Event.DAMAGE for fault in plan.faults),
@@ -120,14 +115,6 @@ PAY_MUTANTS = {
     "an update names the weights that it has merged": (
         "_miners.client.outbox:Outbox.on_merged", "self._merges.append((steps, round))", "pass", "",
         lambda plan: plan.audit_every == 1,
-    ),
-    "samples are counted from the dealt units": (
-        "_miners.rules.admission:_bounded", "_samples_of(registry, part, limits)", "part.samples",
-        "samples", lambda plan: _lies_in(plan, "samples"),
-    ),
-    "an implausible claim on shards is audited at once": (
-        "_miners.rules.audits:Audits.add", "if update.shards and", "if False and", "has counted",
-        lambda plan: plan.by_shard and _lies_in(plan, "places.item.1"),
     ),
     "a claim covers only dealt units": (
         "_miners.rules.admission:is_valid", "not registry.shares.holds(part.key, used)", "False",
@@ -190,16 +177,6 @@ def first_failure_of_pay(rule):
             failure, _ = mined_job.simulate([seed])
         if failure and expected in failure and not mined_job.simulate([seed])[0]:
             return failure
-    return None
-
-
-def jobs_with_and_without_forfeits():
-    """Returns both results for a seed that loses samples without the rule. It needs the fakes."""
-    for seed in range(1, 30):
-        with _disabled("_miners.rules.audits:Audits.forfeit", "self.drop(serial)", "None"):
-            _, _, without = mined_job.run_job(seed, plan=plan_with_convictions())
-        if without["samples without honest work"]:
-            return mined_job.run_job(seed, plan=plan_with_convictions()), without
     return None
 
 

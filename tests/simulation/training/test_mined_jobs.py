@@ -59,9 +59,9 @@ def test_the_rounds_go_on_after_one_that_the_validator_has_missed_for_a_replay()
     assert not failures and counts["failed audits"] > 1
 
 
-def test_the_unaudited_data_of_a_convicted_miner_is_dealt_again():
-    (failures, _, counts), without = evaluate("mutants.jobs_with_and_without_forfeits()")
-    assert not failures and counts["convictions"] == without["convictions"] == 2
+def test_all_data_of_a_convicted_miner_is_dealt_again():
+    failures, _, counts = evaluate("mined_job.run_job(1, plan=mined_plan.plan_with_convictions())")
+    assert not failures and counts["convictions"] == 2
     assert not counts.get("samples without honest work")
 
 

@@ -215,6 +215,16 @@ def test_an_update_may_be_short_only_at_the_end_and_never_too_large(steps, units
     assert refused.get(1000) == why
 
 
+def test_a_convicted_miners_data_at_another_home_is_dealt_again():
+    audits = Audits(80, random.Random(0))
+    audits.add(Update(0, 1, delivery([Part(1000, 0, 32, [(8, 16)], [])]), 32, []), None, 1)
+    audits.advance(1, {1: Standing(pending=32)}, [1])
+    audits.forfeit(1)
+    (forfeit,) = audits.verdicts
+    assert (forfeit.outcome, forfeit.undone, forfeit.spans) == (Outcome.FORFEITED, 32, [(8, 16)])
+    assert audits.next() is None
+
+
 def test_miners_get_no_data_once_no_validator_can_audit():
     registry = registry_with(1000)
     registry.reports[1000] = Report(waits=1, hungry=registry.seats[1000].dealt)
