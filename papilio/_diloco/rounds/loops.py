@@ -172,15 +172,19 @@ class DiLoCoLoops:
 
     # The loops.
 
-    def on_step(self) -> None:
-        self._loop.require_batches()
-        self._forget_skipped_batch()
-        if self._member.handoff.replays:
-            return
+    def _count_step(self) -> None:
         if not self._replica.settled:
             self._member.count(self._dealt if self._dealer else self._samples, self._items)
         self._training.step_items = max(self._training.step_items, self._items)
         self._dealt = self._items = 0
+
+    def on_step(self) -> None:
+        self._loop.require_batches()
+        self._forget_skipped_batch()
+        self._training.is_updating = False
+        if self._member.handoff.replays:
+            return
+        self._count_step()
         if not self._loop.running:
             # The script steps its scheduler later, so the schedule is still that of the old step.
             if not self._replica.settled:
@@ -314,6 +318,7 @@ class DiLoCoLoops:
         self, dealer: UnitDealer | ShardDealer, order: Order, counts: bool
     ) -> Iterator[Any]:
         for number, (batch, samples) in enumerate(dealer.batches(), 1):
+            self._training.is_updating = False
             if self._same:
                 self._same.verify(batch, self._replica.step)
             self._of_batch = 0 if self._member.handoff.data.follows else samples
@@ -322,6 +327,9 @@ class DiLoCoLoops:
             ends_step = number % order.accumulate == 0
             yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
             self._forget_skipped_batch()
+            # A GradScaler has skipped the step. A replay must not join its batches to the next.
+            if self._training.is_updating and self._job.settings.audit:
+                self._count_step()
 
     def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
         """Also returns, without data, for an audit or when the loop ends."""

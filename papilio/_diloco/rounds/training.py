@@ -45,6 +45,7 @@ class DiLoCoTraining:
         # A miner with audits sets the next two.
         self.on_gradients: Callable[[Any], None] = lambda optimizer: None
         self.fit_batches: Callable[[Order], None] = lambda order: None
+        self.is_updating = False  # from the last optimizer's attempt until its step has ended
         self.validator_ranks = 1  # of the largest validator
         self.step_items = 1  # of this rank's largest step with the current loader
         self.patience: float = job.group.option("patience")
@@ -158,6 +159,7 @@ class DiLoCoTraining:
             self.before_update()
         is_last = optimizer is self.replica.optimizers[-1]
         self.loop.on_update(is_last)
+        self.is_updating |= is_last
         is_discarded = self._host_checks.before_update()
         is_deferred = self.skips(optimizer)
         self.on_gradients(optimizer)

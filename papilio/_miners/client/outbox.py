@@ -70,7 +70,7 @@ class Outbox:
         """Whether further steps would make the update too large for an audit."""
         most = max(self._news.most_steps, workload.most_steps(self._news.every)) / self._step_size
         steps = self._handoff.steps
-        return bool(self._journal and steps and steps + self._stride_steps > most)
+        return bool(self._journal) and steps >= LEAST_STEPS and steps + self._stride_steps > most
 
     def _taken(self) -> spans.Spans:
         return spans.split(self._shares.held.get(self._rank, []), self._handoff.data.used)[0]

@@ -100,6 +100,7 @@ class Replayer:
         def on_step() -> None:
             nonlocal steps
             steps += 1
+            self._job.hangs.on_step()
             handoff.between_steps(handoff.regroups)
             called = self._host.gather(bool(handoff.outcome))
             if len(called) != layout.ranks:
