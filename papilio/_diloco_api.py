@@ -169,7 +169,7 @@ class DiLoCo(Attachment):
         replicas: which ranks form a member, as for ``attach()``: the dimension of a mesh that
             runs across the members, or a list with the ranks of each member.
         wait_for_miners: a new job with invitations begins to train when so many miners have
-            connected, or after ``wait`` seconds.
+            reached their loop, or after ``wait`` seconds.
     """
 
     _training: DiLoCoTraining
@@ -317,7 +317,8 @@ class DiLoCo(Attachment):
         """Ends ``batches()`` and ``epochs()`` for all members, after this step and the open audits.
 
         Call it in place of ``break``, which leaves no loop in which validators could replay work.
-        The loop may still yield batches for which ``counts`` is false. A miner stops only itself.
+        The loop may still yield batches for which ``counts`` is false. A miner stops only itself,
+        and with audits it ignores the call, because its ``step`` may be ahead of the job's.
         """
         self._loops.stop()
 

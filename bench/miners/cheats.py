@@ -176,13 +176,10 @@ class Trainer:
         return optimizer
 
 
-def agreement(run: Run, replay: Run) -> float:
-    return verdict.agreement(run.sketches, replay.sketches, [1] * len(run.sketches))
-
-
-def passes(run: Run, replay: Run, mark: float) -> bool:
+def compare(run: Run, replay: Run) -> verdict.Comparison:
     folded = [sketches.fold(update).numpy() for update in (run.update, replay.update)]
-    return agreement(run, replay) >= mark and verdict.fits(*folded, mark, is_orthogonal=False)
+    agreement = verdict.agreement(run.sketches, replay.sketches, [1] * len(run.sketches))
+    return verdict.Comparison(agreement, verdict.cosine(*folded))
 
 
 class Row(NamedTuple):
@@ -212,16 +209,18 @@ class Search:
         self._start = first + of_miner.update
         self._seen = self._outer + coded(of_miner.update, "int4")  # as a validator knows them
 
-    def _marks(self) -> verdict.Marks:
+    def _own_runs(self) -> verdict.OwnRuns:
         trainer = self._trainer
         batches = trainer.draw(1, self._setup.every)
         replay = trainer.train(self._outer, self._validator, batches, momentum=0)
         like = unlike = trainer.train(self._outer, self._validator, batches)
         if trainer.has_dropout:
             unlike = trainer.train(self._outer, self._validator, batches, device=1)
-        return verdict.Marks.of_own_runs(agreement(like, replay), agreement(unlike, replay))
+        return verdict.OwnRuns(compare(like, replay), compare(unlike, replay))
 
-    def _search(self, shape: tuple[int, int], marks: dict[str, float]) -> Iterator[Row]:
+    def _search(
+        self, shape: tuple[int, int], marks: dict[str, verdict.Comparison]
+    ) -> Iterator[Row]:
         trainer = self._trainer
         size, steps = shape
         most = workload.most_steps(self._setup.every)
@@ -232,18 +231,19 @@ class Search:
         batches = trainer.draw(size, steps)
         history = repeatable.history_of([trainer.optimizer_with(state)])
         replay = trainer.train(self._seen, self._validator, batches, history=history)
-        verdicts: dict[Cheat, list[bool]] = {}  # with each mark
+        found: dict[Cheat, verdict.Comparison] = {}
         for device, (miners, mark) in enumerate(marks.items()):
-            honest = trainer.train(self._start, state, batches, device=2 * device)
-            row = Row(miners, shape, mark, agreement(honest, replay), passes(honest, replay, mark))
+            run = trainer.train(self._start, state, batches, device=2 * device)
+            honest = compare(run._replace(update=coded(run.update, "int4")), replay)
+            row = Row(miners, shape, mark.agreement, honest.agreement, honest.reaches(mark))
             for family in families(len(trainer.layers)):
                 for cheat in (trainer.rounded(cheat, batches) for cheat in family):
                     if (gain := 1 / trainer.computed(cheat)) <= row.gain:
                         continue
-                    if cheat not in verdicts:
+                    if cheat not in found:
                         run = trainer.train(self._start, state, batches, 0, cheat)
-                        verdicts[cheat] = [passes(run, replay, least) for least in marks.values()]
-                    if not verdicts[cheat][device]:
+                        found[cheat] = compare(run, replay)
+                    if not found[cheat].reaches(mark):
                         break
                     row = row._replace(gain=gain, best=str(cheat))
             yield row
@@ -251,11 +251,12 @@ class Search:
     def rows(self) -> Iterator[Row]:
         for has_dropout in (False, True):
             self._trainer.has_dropout = has_dropout
-            found = self._marks()
+            runs = self._own_runs()
             for index, shape in enumerate(self._setup.shapes):
-                marks = {"Dropout, like devices" if has_dropout else "No dropout": found.like}
+                miners = "Dropout, like devices" if has_dropout else "No dropout"
+                marks = {miners: runs.mark(True, shape[1])}
                 if has_dropout and not index:
-                    marks["Dropout, unlike devices"] = found.unlike
+                    marks["Dropout, unlike devices"] = runs.mark(False, shape[1])
                 yield from self._search(shape, marks)
 
 

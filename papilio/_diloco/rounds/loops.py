@@ -11,6 +11,7 @@ from papilio._diloco.rounds.member import Member
 from papilio._diloco.rounds.rounds import AHEAD
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Outcome, Waits
+from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._job.data.order import Order
 from papilio._job.place import Place
 
@@ -29,6 +30,8 @@ class DiLoCoLoops:
         self._membership = training.membership
         self._replica = training.replica
         self._member = member
+        # Such a miner follows the validators' schedule and their end, however fast it is.
+        self._is_audited = bool(training.job.is_miner and training.job.settings.audit)
         self._samples = samples  # per step
         self._dealt = 0  # samples, in the step under way
         self._items = 0  # the same, but a batch is one item unless the job can divide it
@@ -158,7 +161,7 @@ class DiLoCoLoops:
     def stop(self) -> None:
         if "batches" not in self._loop.running:
             raise RuntimeError("papilio: job.stop() is for the body of a loop over job.batches()")
-        if not self._replica.settled:
+        if not (self._replica.settled or self._is_audited):
             self._member.handoff.close_loop(finishes=True)
 
     def save(self) -> pathlib.Path | None:
@@ -325,7 +328,8 @@ class DiLoCoLoops:
             self._dealt += self._of_batch
             self._items += samples if order.items_are_samples else samples > 0
             ends_step = number % order.accumulate == 0
-            yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
+            with without_steps(self._replica) if self._is_audited else contextlib.nullcontext():
+                yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
             self._forget_skipped_batch()
             # A GradScaler has skipped the step. A replay must not join its batches to the next.
             if self._training.is_updating and self._job.settings.audit:

@@ -4,7 +4,9 @@ The code at the top of an epoch runs again when a job resumes in the middle of t
 step a scheduler a second time. The job also holds a schedule back while ranks are absent.
 """
 
-from collections.abc import Collection
+import contextlib
+import functools
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
@@ -19,6 +21,25 @@ def schedulers_of(replica: Replica) -> dict[str, LRScheduler]:
     """Accelerate wraps a scheduler."""
     things = {name: getattr(thing, "scheduler", thing) for name, thing in replica.things.items()}
     return {name: thing for name, thing in things.items() if isinstance(thing, LRScheduler)}
+
+
+@functools.cache
+def _without_step(kind: type) -> type:
+    return type(kind.__name__, (kind,), {"step": lambda *_, **__: None})
+
+
+@contextlib.contextmanager
+def without_steps(replica: Replica) -> Iterator[None]:
+    """The schedulers ignore ``step()``. Undoing it is too late for one that raises at its end."""
+    schedulers = list(schedulers_of(replica).values())
+    kinds = list(map(type, schedulers))
+    for scheduler, kind in zip(schedulers, kinds, strict=True):
+        scheduler.__class__ = _without_step(kind)  # an attribute would enter its state_dict()
+    try:
+        yield
+    finally:
+        for scheduler, kind in zip(schedulers, kinds, strict=True):
+            scheduler.__class__ = kind
 
 
 class HeldSchedule:

@@ -162,7 +162,8 @@ class Client:
             dial = loop.create_connection(lambda: connection, *addresses.split(address))
             await asyncio.wait_for(dial, _DIAL / 2)
             await connection.answered.wait()
-        except (OSError, asyncio.TimeoutError, UnicodeError) as error:
+        # An exiting interpreter refuses the lookup of a name with a RuntimeError.
+        except (OSError, asyncio.TimeoutError, UnicodeError, RuntimeError) as error:
             connection.close(str(error) or "it does not answer")
         finally:
             del self._calls[rank]

@@ -217,6 +217,8 @@ class Miner(MemberRole):
         """Blocks until the ranks of this host have the state of one and the same stage."""
         job, loads = self._job, False
         self._replica.between_steps()
+        if not self._membership.was_member:  # a new job may wait until this script is here
+            self._link.begin_stage(Report(waits=Waits.FOR_DATA))
         while True:
             stage = -1
             least = self._await(lambda news: bool(self._client.home) and is_open(news)).stage

@@ -1,7 +1,6 @@
 """Lets the script's own loop repeat a miner's update, with the miner's weights and steps."""
 
 import contextlib
-import functools
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
@@ -12,7 +11,7 @@ from papilio._diloco.model import repeatable
 from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
-from papilio._job.checkpoints.held_schedule import schedulers_of
+from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._miners.replay import saved_state, spool
 from papilio._miners.replay.replay_data import ShardData, UnitData
 from papilio._miners.replay.saved_state import SavedState
@@ -56,24 +55,6 @@ class Result(NamedTuple):
 
 class Interrupted(Exception):
     """The audit cannot continue now."""
-
-
-@functools.cache
-def _without_step(kind: type) -> type:
-    return type(kind.__name__, (kind,), {"step": lambda *_, **__: None})
-
-
-@contextlib.contextmanager
-def _held(schedulers: list) -> Iterator[None]:
-    """Restoring them would not do, because some raise an error beyond their last step."""
-    kinds = list(map(type, schedulers))
-    for scheduler, kind in zip(schedulers, kinds, strict=True):
-        scheduler.__class__ = _without_step(kind)  # an attribute would enter its state_dict()
-    try:
-        yield
-    finally:
-        for scheduler, kind in zip(schedulers, kinds, strict=True):
-            scheduler.__class__ = kind
 
 
 class _Steps:
@@ -223,7 +204,6 @@ class Replay:
         self._move(start, adds=False)
         origin = saved_state.folded(replica)
         device = replica.weights.parameters[0].device
-        schedulers = list(schedulers_of(replica).values())
         sketches = Sketches(replica.weights.parameters)
         steps = _Steps(replica.optimizers, sketches)
         items = 0
@@ -238,11 +218,11 @@ class Replay:
                 if salt:
                     rng.generator_of(device).manual_seed(rng.derive(batch.seed, salt))
                 seeded = rng.generator_of(device).get_state()
-                with _held(schedulers):
+                with without_steps(self._replica):
                     yield batch.data, batch.weight
                 is_random |= not torch.equal(seeded, rng.generator_of(device).get_state())
                 if batch.ends_step:
-                    yield from self._complete_step(steps, data, schedulers)
+                    yield from self._complete_step(steps, data)
                 steps.count += batch.ends_step
                 if steps.is_between:
                     self._on_step()
@@ -256,10 +236,9 @@ class Replay:
         update = saved_state.folded(replica) - origin
         return Result(sketches.take(len(data.sizes), share), update, items, is_random)
 
-    @staticmethod
-    def _complete_step(steps: _Steps, data: Data, schedulers: list) -> Batches:
+    def _complete_step(self, steps: _Steps, data: Data) -> Batches:
         for _ in range(_MOST_PLACEHOLDERS):
             if steps.is_between:
                 break
-            with _held(schedulers):
+            with without_steps(self._replica):
                 yield data.placeholder(), 0.0

@@ -19,7 +19,7 @@ from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
 from papilio._miners.replay.replayable import generator_id, least_batch
 from papilio._miners.replay.saved_state import SavedState
 from papilio._miners.replay.spool import Stored
-from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Marks
+from papilio._miners.replay.verdict import LOWEST_MARK, Comparison, OwnRuns
 from papilio._miners.rules import messages, workload
 from papilio._miners.rules.audits import Finding
 from papilio._miners.rules.messages import Claim
@@ -51,8 +51,8 @@ class Replayer:
         self._codings = codings
         self._rates: dict[int, Rates] = {}  # by round
         self._least = least_batch(training.replica.model)
-        self._marks: Marks | None = None
-        self._measured_in = -_OLDEST_MARKS  # the round of the weights of the runs for the marks
+        self._own_runs: OwnRuns | None = None
+        self._measured_in = -_OLDEST_MARKS  # the round of the weights of those runs
 
     def on_round(self) -> None:
         """Records the rates of the updates that begin at the current outer weights."""
@@ -151,46 +151,59 @@ class Replayer:
         spare = type(data).of_validator(order, size, layout, task.seed)
         result: Result = yield from replay.of_miner(data, spare)
         items = sum(host.gather(result.items))
-        agreement = _agreement_of(sent, result, data) if sent else 0.0
+        found = self._compare(sent, result, data) if sent else None
         is_like = data.is_exact and task.recipe.generator == generator_id(self._job)
-        first_round = task.recipe.merges[0][1]
         # The first runs only serve to tell the owner, so they are short and do not last.
-        is_first = host.any(task.trial and self._marks is None)
-        if is_first or host.any(sent and self._needs_marks(agreement, task, is_like)):
+        is_first = host.any(task.trial and self._own_runs is None)
+        if is_first or host.any(found and self._needs_own_runs(found, task, is_like)):
             length = layout._replace(every=0) if is_first else layout
             own = type(data).of_validator(order, size, length, task.seed + 1)
             self._on_own_runs(own, *(yield from replay.of_validator(own, spare)))
-            self._measured_in = -_OLDEST_MARKS if is_first else first_round
-        if not sent:
+            self._measured_in = -_OLDEST_MARKS if is_first else task.recipe.merges[0][1]
+        if not (sent and found):
             return None
-        mark = self._mark(task, is_like)
-        update = _folded(sent.update, self._codings[1])
-        fits = verdict.fits(update, result.update, mark, self._training.rule.orthogonalize)
+        mark = self._mark(self._own_runs or OwnRuns(), task, is_like)
+        agreement = found.agreement if found.cosine >= mark.cosine else 0.0
         share = items / (sent.samples or data.claimed or 1)
-        return Finding(fits and agreement >= mark, agreement if fits else 0.0, mark, share)
+        return Finding(found.reaches(mark), agreement, mark.agreement, share)
 
-    def _mark(self, task: Task, is_like: bool) -> float:
-        marks = self._marks or Marks(HIGHEST_MARK, HIGHEST_MARK)
-        mark = marks.like if is_like else marks.unlike
-        return max(_TRIAL_FACTOR * mark, LOWEST_MARK) if task.trial else mark
+    def _compare(self, sent: Sent, result: Result, data: Data) -> Comparison:
+        """Without sketches, only the update decides."""
+        agreement = 1.0
+        for stored in sent.sketches:
+            rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
+            agreement = verdict.agreement(rows, result.sketches, data.sizes)
+        sums = torch.zeros(sketches.PERIOD, dtype=torch.float64)
+        for index, place in enumerate(self._codings[1].places):
+            sums += sketches.fold(torch.from_numpy(sent.update.read(index)), place.start)
+        return Comparison(agreement, verdict.cosine(sums.numpy(), result.update))
 
-    def _needs_marks(self, agreement: float, task: Task, is_like: bool) -> bool:
-        """How well honest runs agree changes with the training. A failure therefore needs marks
-        from the time of the update, and a pass needs recent ones."""
-        if not LOWEST_MARK <= agreement < HIGHEST_MARK:
+    def _mark(self, runs: OwnRuns, task: Task, is_like: bool) -> Comparison:
+        mark = runs.mark(is_like, task.steps, self._training.rule.orthogonalize)
+        of_trial = max(_TRIAL_FACTOR * mark.agreement, LOWEST_MARK)
+        return mark._replace(agreement=of_trial) if task.trial else mark
+
+    def _needs_own_runs(self, found: Comparison, task: Task, is_like: bool) -> bool:
+        """How well honest runs agree changes with the training. A failure therefore needs runs
+        from the time of the update, and a pass that depends on them needs recent ones."""
+        is_hopeless = found.agreement < LOWEST_MARK or found.cosine < 0
+        if is_hopeless or found.reaches(self._mark(OwnRuns(), task, is_like)):
             return False
         age = abs(task.recipe.merges[0][1] - self._measured_in)
-        if agreement < self._mark(task, is_like):
-            return age > 0
-        return age > min(self._measured_in // 2, _OLDEST_MARKS)
+        passes = found.reaches(self._mark(self._own_runs or OwnRuns(), task, is_like))
+        return age > (min(self._measured_in // 2, _OLDEST_MARKS) if passes else 0)
 
     def _on_own_runs(self, data: Data, replayed: Result, like: Result, unlike: Result) -> None:
         def agreement(run: Result, steps: int | None = None) -> float:
             pair = (run.sketches[:steps], replayed.sketches[:steps])
             return verdict.agreement(*pair, data.sizes[:steps])
 
-        is_first = self._marks is None
-        self._marks = marks = Marks.of_own_runs(agreement(like), agreement(unlike))
+        is_first = self._own_runs is None
+        self._own_runs = OwnRuns(
+            Comparison(agreement(like), verdict.cosine(like.update, replayed.update)),
+            Comparison(agreement(unlike), verdict.cosine(unlike.update, replayed.update)),
+        )
+        room = 1 - self._own_runs.mark(False, len(data.sizes)).agreement
         if not is_first:
             return
         if 0 != agreement(like, 1) < _REPEATS:
@@ -202,21 +215,6 @@ class Replayer:
             self._job.membership.say(
                 "the script draws random numbers on the model's device, which differ on another "
                 f"kind of device. A miner that reports one can therefore skip up to "
-                f"{1 - marks.unlike:.0%} of its work unnoticed. To prevent that, set the dropout "
+                f"{room:.0%} of its work unnoticed. To prevent that, set the dropout "
                 "to 0, and draw masks and augmentation in the loader"
             )
-
-
-def _agreement_of(sent: Sent, result: Result, data: Data) -> float:
-    """Without sketches, only the update is compared."""
-    for stored in sent.sketches:
-        rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
-        return verdict.agreement(rows, result.sketches, data.sizes)
-    return 1.0
-
-
-def _folded(stored: Stored, coding: Coding) -> np.ndarray:
-    sums = torch.zeros(sketches.PERIOD, dtype=torch.float64)
-    for index, place in enumerate(coding.places):
-        sums += sketches.fold(torch.from_numpy(stored.read(index)), place.start)
-    return sums.numpy()

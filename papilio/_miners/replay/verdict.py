@@ -8,7 +8,8 @@ import numpy as np
 HIGHEST_MARK = 0.9
 LOWEST_MARK = 0.05  # noise and other data stay below it
 _LEAST_SIZE = 1 / 8  # of an update, relative to the replay's
-_LEAST_COSINE = 0.2  # of an update with the replay's, relative to the mark
+_LEAST_COSINE = 0.6  # of an update with the replay's, relative to that of the own runs
+_LONG = 16  # steps; a shorter update consists more of the unknown momentum
 _LEAST_ORTHOGONAL_COSINE = -0.1  # such an update may hardly resemble its progress
 
 
@@ -34,28 +35,38 @@ def agreement(sent: np.ndarray, replayed: np.ndarray, sizes: Sequence[int]) -> f
     return float(np.average(cosines * abs(cosines), weights=larger) * weights[both].sum() / total)
 
 
-class Marks(NamedTuple):
-    """The agreements that pass."""
-
-    like: float  # for a miner whose random numbers a replay repeats
-    unlike: float
-
-    @classmethod
-    def of_own_runs(cls, like: float, unlike: float) -> "Marks":
-        """Takes the agreements of a validator's own runs with their replay. The further these are
-        below 1, the more they vary, which the exponents allow for."""
-        if like <= 0:
-            return cls(LOWEST_MARK, LOWEST_MARK)
-        mark = min(0.96 * like**3, HIGHEST_MARK)
-        other_mark = mark * min(max(unlike, 0) / like, 1) ** 1.5
-        return cls(max(mark, LOWEST_MARK), max(other_mark, LOWEST_MARK))
-
-
-def fits(sent: np.ndarray, replayed: np.ndarray, mark: float, is_orthogonal: bool) -> bool:
-    """Whether an update roughly follows from its gradients. Takes the folded updates."""
-    sent_norm = np.linalg.norm(sent)
+def cosine(update: np.ndarray, replayed: np.ndarray) -> float:
+    """Takes folded updates. It is -1 for one that is far too small, or is not finite."""
+    norm = np.linalg.norm(update)
     replayed_norm = np.linalg.norm(replayed)
-    if not 0 < _LEAST_SIZE * replayed_norm <= sent_norm < np.inf:
-        return False
-    least = _LEAST_ORTHOGONAL_COSINE if is_orthogonal else _LEAST_COSINE * mark
-    return bool(sent @ replayed >= least * sent_norm * replayed_norm)
+    if not 0 < _LEAST_SIZE * replayed_norm <= norm < np.inf:
+        return -1.0
+    return float(update @ replayed / norm / replayed_norm)
+
+
+class Comparison(NamedTuple):
+    """Of a run with its replay, or the least that passes."""
+
+    agreement: float  # of the gradients
+    cosine: float  # of the updates
+
+    def reaches(self, mark: "Comparison") -> bool:
+        return self.agreement >= mark.agreement and self.cosine >= mark.cosine
+
+
+class OwnRuns(NamedTuple):
+    """How well a validator's runs with a miner's momentum agree with their replay."""
+
+    like: Comparison = Comparison(1.0, 1.0)
+    unlike: Comparison = Comparison(1.0, 1.0)  # with the random numbers of another device
+
+    def mark(self, is_like: bool, steps: int, is_orthogonal: bool = False) -> Comparison:
+        """The further agreements are below 1, the more they vary, which the exponents allow for."""
+        like = max(self.like.agreement, LOWEST_MARK)
+        own = self.like if is_like else self.unlike
+        relative = min(max(own.agreement, 0) / like, 1)
+        agreement = min(0.96 * like**3, HIGHEST_MARK) * relative**1.5
+        least = _LEAST_COSINE * max(own.cosine, 0) * min(steps / _LONG, 1) ** 0.5
+        return Comparison(
+            max(agreement, LOWEST_MARK), _LEAST_ORTHOGONAL_COSINE if is_orthogonal else least
+        )

@@ -23,7 +23,7 @@ from papilio._ledger.ledger import MinerEntry
 from papilio._membership.invitations.folder import JobFolder
 from papilio._miners.replay.spool import Spool
 from papilio._miners.rules import admission, lending, messages, sessions, workload
-from papilio._miners.rules.messages import FIRST_KEY, Lease, News, Phase
+from papilio._miners.rules.messages import FIRST_KEY, Lease, News, Phase, Report
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Attendance
 from papilio._miners.rules.sessions import Session
@@ -50,7 +50,7 @@ class Home(Miners):
     def __init__(
         self, training: DiLoCoTraining, host: Host | ShardedHost, audit_every: int, awaited: int
     ) -> None:
-        """A new job begins when the ``awaited`` number of miners has connected."""
+        """A new job begins when the ``awaited`` number of miners is ready."""
         job, replica, links = training.job, training.replica, training.membership.links
         assert links is not None
         self._training, self._job, self._membership = training, job, training.membership
@@ -127,14 +127,15 @@ class Home(Miners):
         deadline = time.monotonic() + self._job.settings.wait
         while awaited and self._membership.joined:
             self._greet()
-            homed = len({session.serial for session in self._sessions() if session.report})
+            reports = ((session.serial, session.report) for session in self._sessions())
+            homed = len({serial for serial, report in reports if report and report != Report()})
             rows = self._membership.gather([homed, time.monotonic() > deadline]).validators.values()
             count, is_late = map(sum, zip(*rows, strict=True))
             if is_late:
                 self._membership.say(f"begins with {count:.0f} of the {awaited} awaited miners")
             if is_late or count >= awaited:
                 return
-            self._training.replica.say_once(f"waits for {awaited} miners before it trains")
+            self._training.replica.say_once(f"waits for its miners (wait_for_miners={awaited})")
             self._job.hangs.on_step()
             with self._server.changed:
                 self._server.changed.wait(_LOOK)

@@ -83,7 +83,7 @@ class Payroll:
         standing = self._registry.standings.get(verdict.serial, Standing())
         if verdict.outcome == Outcome.FAILED:
             kind = "trial" if verdict.trial else "audit"
-            why = f"with an agreement of {verdict.agreement:.2f} instead of {verdict.mark:.2f}"
+            why = f"with an agreement of {verdict.agreement:.3f} instead of {verdict.mark:.3f}"
             why = why if verdict.mark else "because its claim does not fit the data or the limits"
             say(f"the {kind} of {who} has failed at rank {home} {why}")
         elif verdict.trial and not standing.setbacks:

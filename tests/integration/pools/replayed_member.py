@@ -71,6 +71,7 @@ def delay_results():
 
 def train(settings):
     auditor.secret = random.Random(settings["seed"])
+    time.sleep(settings.get("loading", 0))  # input: stands for the preparation of the data
     if settings.get("late_results"):
         delay_results()
     loader, model, hold = loader_of(settings), network(0.1), pathlib.Path(settings["hold"])
@@ -113,9 +114,10 @@ def train(settings):
                 is_held = hold.exists() and job.counts
                 seconds = settings.get("held", 0.06) if is_held else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
-                if settings.get("ending") == "stop" and not hold.exists():
+                ending = settings.get("ending")
+                if ending == "at once" or (ending == "stop" and not hold.exists()):
                     job.stop()
-                elif settings.get("ending") and not hold.exists():
+                elif ending and not hold.exists():
                     break
         else:
             continue

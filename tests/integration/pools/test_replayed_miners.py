@@ -132,8 +132,8 @@ def test_work_is_paid_at_the_record_if_the_loop_is_left(tmp_path, capsys, ending
 def test_a_job_waits_for_its_miner_and_stops_after_the_open_audits(tmp_path, capsys):
     with open_pool(tmp_path, audit_every=10**6, epochs=3, samples=640 * 240) as pool:
         owner = pool.owner.start(ending="stop", awaited=1)
-        owner.wait(lambda: "waits for 1 miners" in owner.said, "the wait")
-        anna = pool.machine("anna", "miner", 0).start()
+        owner.wait(lambda: "waits for its miners" in owner.said, "the wait")
+        anna = pool.machine("anna", "miner", 0, ending="at once", loading=2).start()
         owner.wait(lambda: "has passed an audit" in owner.said, "the first audit")
         has_counted(anna, owner, 2)
         finish(pool, owner, anna)
@@ -141,6 +141,7 @@ def test_a_job_waits_for_its_miner_and_stops_after_the_open_audits(tmp_path, cap
         assert account["audits"] > 1 and not account["unverified"]
         assert owner.said.count("invitation 1 ('anna') has connected") == 1
         assert len(owner.reports("epoch")) == 1
+        assert anna.reports("epoch")[0]["time"] < owner.reports("round")[0]["time"]
         own_steps = owner.reports("end")[0]["steps"]["counted"]
         (schedule,) = owner.reports("schedule")
         assert schedule["step"] == schedule["scheduler"] == own_steps

@@ -6,7 +6,7 @@ import torch
 
 from papilio._diloco.model import repeatable
 from papilio._miners.replay import sketches, verdict
-from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Marks
+from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Comparison, OwnRuns
 
 pytestmark = pytest.mark.quick
 
@@ -100,13 +100,16 @@ def test_the_signs_are_equal_in_all_versions():
     ],
 )
 def test_marks_follow_the_own_runs(like, unlike, marks):
-    assert Marks.of_own_runs(like, unlike) == pytest.approx(marks)
+    runs = OwnRuns(Comparison(like, 1.0), Comparison(unlike, 1.0))
+    found = [runs.mark(is_like, STEPS).agreement for is_like in (True, False)]
+    assert found == pytest.approx(marks)
 
 
 @pytest.mark.parametrize(
     ("factor", "noise", "fits"),
     [
         (1, 1, True),
+        (1, 2, False),
         (5, 0, True),
         (0.1, 0, False),
         (-1, 0, False),
@@ -116,7 +119,8 @@ def test_marks_follow_the_own_runs(like, unlike, marks):
 )
 def test_an_update_must_roughly_follow_from_its_gradients(factor, noise, fits):
     replayed, other = np.random.default_rng(0).normal(size=(2, sketches.PERIOD))
-    assert verdict.fits(factor * replayed + noise * other, replayed, HIGHEST_MARK, False) == fits
+    found = Comparison(1.0, verdict.cosine(factor * replayed + noise * other, replayed))
+    assert found.reaches(OwnRuns().mark(True, STEPS)) == fits
 
 
 def test_a_replay_takes_steps_of_the_miners_size_whatever_it_reports():
