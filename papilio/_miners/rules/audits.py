@@ -60,7 +60,8 @@ class Segment:
 class Audits:
     """The queue of one validator in one stage.
 
-    After each audit, the validator trains for a multiple of its steps, which fixes their share.
+    After each audit, the validator trains for half as many steps. A usual audit also waits until
+    all but the first ones have stayed within their share of the steps.
     """
 
     def __init__(self, every: int, secret: random.Random) -> None:
@@ -72,8 +73,9 @@ class Audits:
         self._every = every
         self._secret = secret
         self._drains = False
-        self._cost = 0  # the steps of the latest audit
-        self._trained = 0  # steps since then
+        self._is_first = False  # the running audit
+        self._pause = 0.0  # own steps until the next audit, and until the next usual one
+        self._usual_pause = 0.0
 
     def segments(self) -> list[Segment]:
         running = [self.running] if self.running else []
@@ -114,7 +116,8 @@ class Audits:
             segment.drawn_size = segment.latest_size
 
     def on_own_steps(self, steps: int) -> None:
-        self._trained += steps
+        self._pause = max(self._pause - steps, 0)
+        self._usual_pause = max(self._usual_pause - steps, 0)
 
     def advance(
         self,
@@ -140,13 +143,12 @@ class Audits:
         if self.running or not self._queue:
             return self.running
         segment = min(self._queue, key=lambda queued: (self._queue[queued], queued.opened))
-        pause = self._every / _USUAL_MINERS - 1 if self._queue[segment] == _Urgency.USUAL else 0
-        has_paused = self._trained >= max(pause, _SHORTEST_PAUSE) * self._cost
-        return segment if has_paused or self._drains else None
+        waits = self._pause or (self._usual_pause and self._queue[segment] == _Urgency.USUAL)
+        return None if waits and not self._drains else segment
 
     def begin(self) -> Segment | None:
         if not self.running and (segment := self.next()):
-            del self._queue[segment]
+            self._is_first = self._queue.pop(segment) == _Urgency.FIRST
             self.running = (self._trials if segment.trial else self.open).pop(segment.serial)
         return self.running
 
@@ -155,8 +157,9 @@ class Audits:
         segment = self.running
         assert segment is not None
         self.running = None
-        self._cost = finding.steps
-        self._trained = 0
+        self._pause = _SHORTEST_PAUSE * finding.steps
+        if not self._is_first:
+            self._usual_pause += max(self._every / _USUAL_MINERS - 1, 0) * finding.steps
         passed = finding.passed and finding.share >= 0.5
         decided = [segment]
         if not (passed or segment.trial) and (later := self.drop(segment.serial)):

@@ -42,6 +42,7 @@ class Auditor:
         self._spool = server.spool
         self._every = every
         self._host = host
+        self._own_steps = 0  # of which the queue knows
         coding = server.spool.coding
         self._coding = Coding(coding.size, coding.dtype, "fp16")  # of the outer weights
         self._kept = min(max(_ROOM // self._coding.nbytes, _KEPT[0]), _KEPT[1])
@@ -114,7 +115,10 @@ class Auditor:
 
     @property
     def is_due(self) -> bool:
+        """The training thread asks after each step."""
         with self._server.changed:
+            self.audits.on_own_steps(self._job.local_steps - self._own_steps)
+            self._own_steps = self._job.local_steps
             return self.audits.next() is not None
 
     # On the rounds' thread.

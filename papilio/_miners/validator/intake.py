@@ -115,7 +115,6 @@ class Intake:
         fresh = self._measure(own) if own and self._job.settings.audit else None
         with self._server.changed:
             self._own = dict(self._server.sessions.ready)
-            self._auditor.audits.on_own_steps(own.steps if own else 0)
         deliveries = [self._delivery_of(upload, fresh) for upload in self._own.values()]
         row = json.dumps([list(filter(None, [fresh, self._reference])), deliveries])
         texts = self._job.group.gather_bytes(row.encode(), limit=0).validators

@@ -122,7 +122,7 @@ def test_first_audits_come_first_and_later_ones_take_the_oldest_work():
     audited, _ = audited_rounds(16, 200, strangers=True)
     assert max(rounds[0] for rounds in audited.values()) < 32
     audited, _ = audited_rounds(3, 60)
-    assert list(audited.values()) == [[0, 11, 35, 59], [2, 19, 43], [3, 27, 51]]
+    assert list(audited.values()) == [[0, 5, 29, 53], [2, 13, 37], [3, 21, 45]]
 
 
 @pytest.mark.parametrize("miners", [1, 10])
