@@ -27,7 +27,8 @@ from papilio._miners.rules.recipe import SKETCH_BYTES
 from papilio._miners.transport.pieces import Coding
 
 _KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
-_OLDEST_MARKS = 256  # rounds
+_OLDEST_MARKS = 256  # rounds, like the next one
+_YOUNGEST_FOR_TRIALS = 32
 _TRIAL_FACTOR = 0.5  # of the mark; a trial is not paid, and a new optimizer magnifies differences
 _REPEATS = 0.9  # the agreement in a first step, which has equal weights in all runs
 
@@ -190,6 +191,8 @@ class Replayer:
         if is_hopeless or found.reaches(self._mark(OwnRuns(), task, is_like)):
             return False
         age = abs(task.recipe.merges[0][1] - self._measured_in)
+        if task.trial:  # strangers can repeat it, and an honest miner loses nothing by a failure
+            return age > max(self._measured_in, _YOUNGEST_FOR_TRIALS)
         passes = found.reaches(self._mark(self._own_runs or OwnRuns(), task, is_like))
         return age > (min(self._measured_in // 2, _OLDEST_MARKS) if passes else 0)
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from papilio._diloco.rules import spans
 from papilio._miners.rules.seats import Update
-from papilio._miners.rules.standings import DOUBTFUL, Outcome, ShardRanges, Standing, Verdict
+from papilio._miners.rules.standings import Outcome, ShardRanges, Standing, Verdict
 
 _USUAL_MINERS = 10  # with whom one of `every` updates is replayed
 _OVERDUE = 2  # times `every` rounds
@@ -136,7 +136,7 @@ class Audits:
                 self._queue[segment] = _Urgency.FIRST
             else:
                 is_overdue = round - segment.opened >= _OVERDUE * self._every
-                is_urgent = is_overdue or serial not in present or standing.trust < DOUBTFUL
+                is_urgent = is_overdue or serial not in present
                 self._queue[segment] = _Urgency.URGENT if is_urgent else _Urgency.USUAL
 
     def next(self) -> Segment | None:

@@ -12,7 +12,7 @@ _CONFIRMING = 2  # of them, which other validators must have found if the job ha
 _FORGIVING = 16  # passed audits in a row, which cancel the oldest failure
 _MOST_SETBACKS = 12  # the longest pause has 2048 rounds
 _GRACE = 4  # rounds in which a restarted home can bring its evidence back
-DOUBTFUL = 0.25  # the alignment below which a miner weighs less, and is audited first
+DOUBTFUL = 0.25  # the alignment below which a miner weighs less
 
 ShardRanges = list[tuple[int, int, int, bool]]  # a shard, from, to, and whether it has ended
 

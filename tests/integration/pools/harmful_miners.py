@@ -76,7 +76,7 @@ def harm(attacks, starts):
 def cost():
     with training([{}] * 11 + [{"attack": "never passes"}] * 3) as pool:
         volunteer = pool.machines[1]
-        while sum(str(volunteer.key) in report["samples"] for report in next_round(pool)) < 15:
+        while len(next_round(pool)[-1]["audited"]) < 11:  # first audits precede a departure's
             pass
         left = len(pool.owner.reports("round"))
         volunteer.leave()

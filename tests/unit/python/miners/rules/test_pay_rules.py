@@ -191,14 +191,14 @@ def test_the_median_miner_tightens_an_old_or_short_reference(age, steps, usual, 
     assert tight.norm * tight.growth(30, 30) == pytest.approx(limit)
 
 
-def test_a_doubtful_audit_comes_early_and_repeated_trials_block_no_newcomer():
+def test_a_departure_comes_early_and_repeated_trials_block_no_newcomer():
     audits = Audits(80, random.Random(0))
     for serial in (7, 8):
         audits.add_trial(Segment(serial, "", [0], None, 2, trial=True, repeated=serial == 7))
-    standings = {0: Standing(pending=1, streak=1), 1: Standing(pending=1, streak=1, alignment=0.0)}
+    standings = {0: Standing(pending=1, streak=1), 1: Standing(pending=1, streak=1)}
     for serial in standings:
         audits.add(Update(0, serial, delivery([Part(0, 0, 1, [], [])]), 1, []), None, 1)
-    audits.advance(2, standings, standings, drains=True)
+    audits.advance(2, standings, [0], drains=True)
     while audits.begin():
         audits.conclude(Finding(True, 1.0, 0.9, steps=8))
     assert [decided.serial for decided in audits.verdicts] == [8, 1, 7, 0]
