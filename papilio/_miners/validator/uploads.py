@@ -69,6 +69,7 @@ class Receiver:
         """They precede the pieces. Those of an update that will be refused are not kept."""
         if not (self._claim and self._content.stored):
             raise ValueError("sketches belong to no claim")
+        self._bytes += len(data)
         stored = self._content.sketches = self._content.sketches or self._spool.reserve()
         if stored.size + len(data) <= min(self._claim.steps, most_steps) * SKETCH_BYTES:
             stored.append(data)
