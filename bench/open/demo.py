@@ -165,10 +165,17 @@ def flood(demo: Demo, count: int) -> Verdicts:
     demo.wait(lambda: len(demo.steps(ANNA, began)) >= 120, 600, "undisturbed rounds")
     usual, memory = demo.round_seconds(began, time.monotonic()), demo.memory()
     program = demo.bed.python(FLOOD, [str(HERE / "flood.py"), demo.code, str(count), *sources], {})
-    # Only the random bytes reach the rank, which also keeps up to 64 MiB of its rounds' results.
+    # Only the random bytes reach the rank. It also keeps up to 64 MiB of its rounds' results, so
+    # its growth during the applications shows what it would add without a flood.
+    first_round = len(demo.steps(ANNA))
     demo.wait(lambda: program.output, 1800, "the end of the applications")
-    memory[1] = demo.memory()[1]
+    second_round = len(demo.steps(ANNA))
+    peak = demo.memory()[1]
+    growth = (peak - memory[1]) / max(second_round - first_round, 1)
     assert program.wait(600) == 0, program.text()
+    expected = growth * (len(demo.steps(ANNA)) - second_round)
+    print(f"without a flood, the founder's rank would have grown by {expected:.0f} MiB", flush=True)
+    memory[1] = peak + expected
     for result in map(json.loads, re.findall(r"^\{.*", program.text(), re.MULTILINE)):
         outcomes, (start, stop) = result["outcomes"], result["period"]
         listed = ", ".join(f"{number} {outcome}" for outcome, number in outcomes.items())

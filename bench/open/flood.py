@@ -50,6 +50,10 @@ def send_noise(host: str, port: int, source: str) -> str:
             socket.create_connection((host, port), _LONGEST, (source, 0)) as connection,
             contextlib.suppress(ConnectionError),
         ):
+            # The link may drop the founder's reset, which a probe then brings again.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
             connection.sendall(noise)
             while connection.recv(4096):
                 pass

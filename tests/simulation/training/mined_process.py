@@ -15,7 +15,7 @@ from mined_plan import EVERY, STEP, Ending
 
 import papilio
 from papilio._backend.group.view import View
-from papilio._errors import DeadlineExceeded, Evicted, PeerFailed, QuorumLost
+from papilio._errors import CheckpointError, DeadlineExceeded, Evicted, PeerFailed, QuorumLost
 from papilio._internet import arrival
 from papilio._internet.entrance import Entrance, Refused
 from papilio._membership.discovery import start
@@ -27,6 +27,7 @@ _WAIT = 90.0  # seconds, like the next two
 _BUSY_TIMEOUT = 8.0
 _COLLECTIVE = 0.008
 _WITHOUT_JOB = (SystemExit, Refused, DeadlineExceeded, Evicted, PeerFailed, QuorumLost)
+_WITHOUT_JOB += (CheckpointError,)  # of a miner with a slot, during the last save
 
 
 class Process(virtual_time.Host):
