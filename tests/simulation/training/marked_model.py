@@ -83,6 +83,8 @@ class TensorGroup(FakeGroup):
         return [Chunk(0, len(values), "reduced", ranks, len(ranks))]
 
     def install(self, view):
+        if self.process.run < self.world.runs:
+            raise PeerFailed("all validators of that view have stopped")
         super().install(view)
         self.process.asks = True  # only the simulation of synchronous jobs follows the requests
 
