@@ -1,18 +1,20 @@
 """``flood.py CODE COUNT SOURCE ...`` loads the demo's founder from a host of the test bed.
 
 It applies COUNT times with new keys and a false proof. It then sends random bytes on as many
-connections, to the reception and to the rank. Each flood repeats until it has lasted long enough to
+connections, to the reception and to the rank. Each flood goes on until it has lasted long enough to
 time the rounds. It prints the outcomes as JSON.
 """
 
 import collections
 import contextlib
+import itertools
 import json
 import random
 import secrets
 import socket
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from papilio._internet.open.caller import Caller, Unreachable
@@ -20,7 +22,7 @@ from papilio._membership.invitations import addresses, join_code
 
 _CALLERS = 16
 _SHORTEST = 150  # seconds of each flood
-_LONGEST = 15  # seconds for which a connection with random bytes may stay open
+_LONGEST = 70  # seconds; a rank waits 60 for the rest of bytes that begin like a handshake
 
 
 class CallerFrom(Caller):
@@ -50,16 +52,28 @@ def send_noise(host: str, port: int, source: str) -> str:
             socket.create_connection((host, port), _LONGEST, (source, 0)) as connection,
             contextlib.suppress(ConnectionError),
         ):
-            # The link may drop the founder's reset, which a probe then brings again.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
             connection.sendall(noise)
             while connection.recv(4096):
                 pass
     except TimeoutError:
         return "timed out"
     return "disconnected"
+
+
+def flood(call: Callable[[int], str], count: int) -> dict:
+    """The period ends with the first caller, because the last ones only wait."""
+    began = time.monotonic()
+    numbers = itertools.count()
+    outcomes: list[str] = []
+
+    def keep_calling(_: int) -> float:
+        while (number := next(numbers)) < count or time.monotonic() < began + _SHORTEST:
+            outcomes.append(call(number))
+        return time.monotonic()
+
+    with ThreadPoolExecutor(_CALLERS) as pool:
+        ended = min(pool.map(keep_calling, range(_CALLERS)))
+    return {"outcomes": collections.Counter(outcomes), "period": [began, ended]}
 
 
 def main() -> None:
@@ -71,13 +85,7 @@ def main() -> None:
         "random bytes": lambda n: send_noise(host, port + n % 2, sources[n // 2 % len(sources)]),
     }
     for kind, call in kinds.items():
-        began = time.monotonic()
-        outcomes: collections.Counter[str] = collections.Counter()
-        with ThreadPoolExecutor(_CALLERS) as pool:
-            while time.monotonic() < began + _SHORTEST:
-                outcomes.update(pool.map(call, range(count)))
-        result = {"kind": kind, "outcomes": outcomes, "period": [began, time.monotonic()]}
-        print(json.dumps(result), flush=True)
+        print(json.dumps({"kind": kind, **flood(call, count)}), flush=True)
 
 
 if __name__ == "__main__":
