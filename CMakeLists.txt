@@ -41,6 +41,7 @@ set_source_files_properties(csrc/engine/kernels/kernels.cpp
                             csrc/engine/kernels/codec.cpp csrc/engine/kernels/coded_tiles.cpp
                             csrc/engine/kernels/error_feedback.cpp csrc/engine/kernels/two_bits.cpp
                             csrc/engine/kernels/outer_step.cpp
+                            csrc/engine/kernels/picks.cpp csrc/engine/kernels/pieces.cpp
                             csrc/engine/kernels/weighted_sum.cpp
                             PROPERTIES COMPILE_OPTIONS "-O3;-fno-trapping-math")
 # It asks the processor for what traps would tell.

@@ -45,7 +45,9 @@ Layout::Layout(std::uint64_t numel, std::size_t element_size, std::uint32_t n, S
     chunk_count_ = numel == 0 ? 0 : 1;
     return;
   }
-  cut(shardElements(numel, element_size, parts), alignment(element_size), near);
+  // The codec's blocks then lie alike in every layout, so a result can be encoded again as a whole.
+  const std::uint64_t align = codec == Codec::raw ? alignment(element_size) : kCodecBlock;
+  cut(roundUp(shardElements(numel, element_size, parts), align), align, near);
 }
 
 // With one chunk, a reducer that fails while it returns would leave some ranks with all of its

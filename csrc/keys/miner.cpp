@@ -1,8 +1,5 @@
 #include "keys/miner.hpp"
 
-#include <cstring>
-
-#include "engine/kernels/codec.hpp"
 #include "keys/convert.hpp"
 #include "tls/session.hpp"
 
@@ -36,51 +33,6 @@ py::object peerKeyOf(const tls::Session& session) {
   return pythonBytes(session.peer().key);
 }
 
-// A flat array of float32 or float64, and the form in which it travels.
-struct Elements {
-  Elements(Text wanted, const py::buffer& values, bool writable) : info(values.request(writable)) {
-    const bool real = info.format == "f" || info.format == "d";
-    if (!real || info.ndim != 1 || info.strides[0] != info.itemsize) {
-      throw py::value_error("papilio: a codec needs a contiguous array of float32 or float64");
-    }
-    for (const Codec one :
-         {Codec::raw, Codec::bf16, Codec::fp16, Codec::int8, Codec::int4, Codec::int2}) {
-      if (wanted != name(one)) continue;
-      form = codecFor(one, info.itemsize, info.size);
-      return;
-    }
-    throw py::value_error("papilio: unknown codec " + wanted);
-  }
-
-  std::byte* data() const { return static_cast<std::byte*>(info.ptr); }
-  std::size_t codedBytes() const { return payloadBytes(form, info.itemsize, info.size); }
-
-  py::buffer_info info;
-  Codec form = Codec::raw;
-};
-
-py::bytes encode(Text codec, const py::buffer& values) {
-  const Elements in(codec, values, /*writable=*/false);
-  if (in.form == Codec::raw) return pythonBytes({in.data(), in.codedBytes()});
-  tls::Bytes out(in.codedBytes());
-  {
-    const py::gil_scoped_release unlocked;
-    engine::encode(in.form, DType::float32, in.data(), in.info.size, out.data());
-  }
-  return pythonBytes(out);
-}
-
-void decode(Text codec, Text coded, const py::buffer& values) {
-  const Elements out(codec, values, /*writable=*/true);
-  if (coded.size() != out.codedBytes()) throw py::value_error("papilio: a piece has a wrong size");
-  const py::gil_scoped_release unlocked;
-  if (out.form == Codec::raw) {
-    std::memcpy(out.data(), coded.data(), coded.size());
-  } else {
-    engine::decode(out.form, DType::float32, rawOf(coded).data(), out.info.size, out.data());
-  }
-}
-
 }  // namespace
 
 void bindMiner(py::module_& m) {
@@ -103,8 +55,6 @@ void bindMiner(py::module_& m) {
       .def(py::init(create))
       .def("dial", dial)
       .def("answer", answer);
-  m.def("encode", &encode);
-  m.def("decode", &decode);
 }
 
 }  // namespace papilio::keys

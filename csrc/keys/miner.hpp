@@ -1,4 +1,4 @@
-// What a miner needs to talk to validators: TLS sessions and the codecs.
+// What a miner needs to talk to validators: TLS sessions.
 #pragma once
 
 #include <pybind11/pybind11.h>

@@ -3,6 +3,7 @@
 #include "control/control_plane.hpp"
 #include "keys/convert.hpp"
 #include "keys/miner.hpp"
+#include "keys/pieces.hpp"
 #include "tls/identity.hpp"
 
 namespace papilio::keys {
@@ -53,4 +54,5 @@ void bindKeys(py::module_& m) {
 PYBIND11_MODULE(_keys, m) {
   papilio::keys::bindKeys(m);
   papilio::keys::bindMiner(m);
+  papilio::keys::bindPieces(m);
 }

@@ -70,28 +70,47 @@ PAPILIO_CLONES void fromInt8(const std::int8_t* __restrict in, std::uint64_t n, 
   }
 }
 
-// One block goes through the codes of int8, of which the low four bits travel.
-using Codes = std::array<std::int8_t, kCodecBlock>;
-constexpr int kNanNibble = 8;
+using Codes = std::array<std::uint8_t, kCodecBlock>;
+constexpr std::uint32_t kNanNibble = 8;
 
 PAPILIO_CLONES void toInt4(const float* in, std::uint64_t n, float inverse, std::byte* out) {
-  Codes codes{};
-  toInt8(in, n, inverse, codes.data());
-  const auto nibble = [](std::int8_t code) { return code == kNanCode ? kNanNibble : code & 15; };
+  alignas(64) Codes codes;
+  codes[std::min(n, kCodecBlock - 1)] = 0;  // completes the last byte of an odd number
+  for (std::uint64_t i = 0; i < n; ++i) {
+    const auto code = std::bit_cast<std::uint32_t>(in[i] * inverse + kRound) & 15U;
+    const bool finite = (std::bit_cast<std::uint32_t>(in[i]) & kMagnitude) < kInfinity;
+    codes[i] = static_cast<std::uint8_t>(finite ? code : kNanNibble);
+  }
   for (std::uint64_t i = 0; i < (n + 1) / 2; ++i) {
-    out[i] = static_cast<std::byte>(nibble(codes[2 * i]) | nibble(codes[2 * i + 1]) << 4);
+    std::uint16_t two = 0;
+    std::memcpy(&two, &codes[2 * i], sizeof two);
+    out[i] = static_cast<std::byte>(two | two >> 4);
   }
 }
-PAPILIO_CLONES void fromInt4(const std::byte* in, std::uint64_t n, float scale, float* out) {
-  Codes codes{};
-  const auto code = [](int nibble) {
-    return static_cast<std::int8_t>(nibble == kNanNibble ? kNanCode : (nibble ^ 8) - 8);
+
+// Whole words go through vectors of eight, because no compiler finds these shifts by itself.
+[[gnu::flatten]] PAPILIO_CLONES void fromInt4(const std::byte* in, std::uint64_t n, float scale,
+ float* out) {
+  using Words = std::uint32_t __attribute__((vector_size(32)));
+  using Integers = std::int32_t __attribute__((vector_size(32)));
+  using Reals = float __attribute__((vector_size(32)));
+  const auto decodeWord = [scale](std::uint32_t word, float* to, std::uint64_t count) {
+    const Words shifted = (Words{} + word) << Words{28, 24, 20, 16, 12, 8, 4, 0};
+    const Integers codes = (Integers)shifted >> 28;
+    const Reals values = __builtin_convertvector(codes, Reals) * scale;
+    const Reals checked = codes == -8 ? (Reals)(Words{} + kNan) : values;
+    std::memcpy(to, &checked, count * sizeof(float));
   };
-  for (std::uint64_t i = 0; i < (n + 1) / 2; ++i) {
-    codes[2 * i] = code(std::to_integer<int>(in[i]) & 15);
-    codes[2 * i + 1] = code(std::to_integer<int>(in[i]) >> 4);
+  std::uint32_t word = 0;
+#pragma GCC unroll 4
+  for (std::uint64_t i = 0; i < n / 8; ++i) {
+    std::memcpy(&word, in + 4 * i, sizeof word);
+    decodeWord(word, out + 8 * i, 8);
   }
-  fromInt8(codes.data(), n, scale, out);
+  if (const std::uint64_t rest = n % 8; rest != 0) {
+    std::memcpy(&word, in + n / 8 * 4, (rest + 1) / 2);
+    decodeWord(word, out + n - rest, rest);
+  }
 }
 
 template <class Block>

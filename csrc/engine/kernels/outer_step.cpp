@@ -5,6 +5,7 @@
 #include <numeric>
 #include <type_traits>
 
+#include "core/checksum.hpp"
 #include "engine/kernels/clones.hpp"
 #include "engine/kernels/half.hpp"
 
@@ -149,6 +150,41 @@ auto withTypes(const OuterArrays& arrays, Action action) {
   return withNarrowType<float>(arrays, action);
 }
 
+// Returns the sum of use(arrays of a tile, its number).
+template <class Use>
+std::uint32_t sumOverTiles(const OuterArrays& arrays, std::uint64_t start, Use use) {
+  const std::size_t wide = elementSize(arrays.wide);
+  const auto at = [](std::byte* array, std::uint64_t offset) {
+    return array == nullptr ? nullptr : array + offset;
+  };
+  std::uint32_t sum = 0;
+  for (std::uint64_t done = 0; done < arrays.numel;) {
+    const std::uint64_t n = std::min(arrays.numel - done, kDigestTile - (start + done) % kDigestTile);
+    const OuterArrays tile{arrays.wide,
+                           arrays.narrow,
+                           n,
+                           at(arrays.buffer, done * wide),
+                           at(arrays.base, done * elementSize(arrays.narrow)),
+                           at(arrays.weights, done * wide),
+                           at(arrays.momentum, done * wide)};
+    sum += use(tile, static_cast<std::uint32_t>((start + done) / kDigestTile));
+    done += n;
+  }
+  return sum;
+}
+
+std::uint32_t digestOfTile(const OuterArrays& tile, std::uint32_t number) {
+  const std::size_t bytes = tile.numel * elementSize(tile.wide);
+  std::uint32_t sum = checksum({tile.weights, bytes}, number);
+  if (tile.momentum != nullptr) sum = checksum({tile.momentum, bytes}, sum);
+  // A CRC is linear, so equal damage to two tiles could otherwise cancel in the sum.
+  return (sum ^ sum >> 16) * 0x9e3779b1U;
+}
+
+[[gnu::flatten]] PAPILIO_CLONES void applyToTile(const OuterArrays& tile, const OuterStep& step) {
+  withTypes(tile, [&step](const auto typed) { typed.apply(step); });
+}
+
 }  // namespace
 
 // Templates cannot be cloned, so each clone inlines them.
@@ -165,8 +201,15 @@ auto withTypes(const OuterArrays& arrays, Action action) {
   withTypes(arrays, [looks_ahead](const auto typed) { typed.correct(looks_ahead); });
 }
 
-[[gnu::flatten]] PAPILIO_CLONES void applyMean(const OuterArrays& arrays, const OuterStep& step) {
-  withTypes(arrays, [&step](const auto typed) { typed.apply(step); });
+std::uint32_t outerDigest(const OuterArrays& arrays, std::uint64_t start) {
+  return sumOverTiles(arrays, start, digestOfTile);
+}
+
+std::uint32_t applyMean(const OuterArrays& arrays, const OuterStep& step, std::uint64_t start) {
+  return sumOverTiles(arrays, start, [&step](const OuterArrays& tile, std::uint32_t number) {
+    applyToTile(tile, step);
+    return digestOfTile(tile, number);
+  });
 }
 
 }  // namespace papilio::engine

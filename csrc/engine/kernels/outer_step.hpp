@@ -46,7 +46,12 @@ double scaleBuffer(const OuterArrays& arrays, double factor);
 // base.
 void leaveCorrection(const OuterArrays& arrays, bool looks_ahead);
 
-// Applies the mean, and then does what leaveCorrection() does.
-void applyMean(const OuterArrays& arrays, const OuterStep& step);
+// A checksum of the weights and the momentum, whose elements lie in the whole arrays from `start`
+// on. The checksums of ranges that meet at multiples of kDigestTile add up, modulo 2^32.
+inline constexpr std::uint64_t kDigestTile = 16384;
+std::uint32_t outerDigest(const OuterArrays& arrays, std::uint64_t start);
+
+// Applies the mean, and then does what leaveCorrection() does. Returns the new outerDigest().
+std::uint32_t applyMean(const OuterArrays& arrays, const OuterStep& step, std::uint64_t start);
 
 }  // namespace papilio::engine

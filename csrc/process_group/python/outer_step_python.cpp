@@ -49,9 +49,16 @@ void leaveCorrectionOf(const at::Tensor& buffer, const at::Tensor& base, const a
   engine::leaveCorrection(arraysOf(buffer, base, weights, ahead), ahead.has_value());
 }
 
-void applyMeanOf(const at::Tensor& buffer, const at::Tensor& base, const at::Tensor& weights,
-                 const OptionalTensor& velocity, bool looks_ahead, double rate, double momentum) {
-  engine::applyMean(arraysOf(buffer, base, weights, velocity), {looks_ahead, rate, momentum});
+std::uint32_t outerDigestOf(const at::Tensor& weights, const OptionalTensor& momentum,
+                            std::uint64_t start) {
+  return engine::outerDigest(arraysOf(weights, {}, weights, momentum), start);
+}
+
+std::uint32_t applyMeanOf(const at::Tensor& buffer, const at::Tensor& base,
+                          const at::Tensor& weights, const OptionalTensor& velocity,
+                          std::uint64_t start, bool looks_ahead, double rate, double momentum) {
+  return engine::applyMean(arraysOf(buffer, base, weights, velocity), {looks_ahead, rate, momentum},
+                           start);
 }
 
 }  // namespace
@@ -61,6 +68,7 @@ void bindOuterStep(py::module_& m) {
   m.def("take_progress", &takeProgressOf, Unlocked());
   m.def("scale_buffer", &scaleBufferOf, Unlocked());
   m.def("leave_correction", &leaveCorrectionOf, Unlocked());
+  m.def("outer_digest", &outerDigestOf, Unlocked());
   m.def("apply_mean", &applyMeanOf, Unlocked());
 }
 
