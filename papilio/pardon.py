@@ -1,4 +1,4 @@
-"""``papilio pardon anna`` lifts a member's ban and tells the running job."""
+"""``papilio pardon anna`` lifts a member's conviction and tells the running job."""
 
 import argparse
 import pathlib

@@ -29,7 +29,7 @@ def find_job(
             link.pause()
     if refusal.kind == "banned":
         raise RefusedForGood(
-            f"the validators have banned it, because it {refusal.why}. The job's owner can lift "
-            f"the ban with `papilio pardon {link.invitation.serial}`"
+            f"the validators have convicted it, because it {refusal.why}. The job's owner can lift "
+            f"the conviction with `papilio pardon {link.invitation.serial}`"
         )
     raise RefusedForGood(refusal.why)

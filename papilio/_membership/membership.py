@@ -304,8 +304,8 @@ class Membership:
         else:
             command = f"papilio pardon --rank {self.rank} --ledger FILE"
         logger.error(
-            f"papilio: rank {self.rank} cannot join the job: the validators have banned it, "
-            f"because it {why}. The job's owner can lift the ban with `{command}`"
+            f"papilio: rank {self.rank} cannot join the job: the validators have convicted it, "
+            f"because it {why}. The job's owner can lift the conviction with `{command}`"
         )
         raise SystemExit(EXIT_REFUSED)
 

@@ -114,7 +114,7 @@ class Steps:
     def _leave_unconvicted(self, cause: str) -> NoReturn:
         logger.error(
             f"papilio: rank {self._membership.rank} leaves the job, because the validators cannot "
-            f"reproduce its work: {cause}. It is not banned, and can join again once this is "
+            f"reproduce its work: {cause}. It is not convicted, and can join again once this is "
             "corrected"
         )
         self._membership.withdraw()

@@ -21,7 +21,7 @@ def test_a_lying_miner_harms_nobody_and_stays_banned_until_its_pardon(
         job.issue(2, "ben", role="miner")
         for host in (2, 3):  # the second host has a new key
             liar = job.join(host, using=job.invitation(2))
-            assert liar.ends() == 2 and "the validators have banned it" in liar.text()
+            assert liar.ends() == 2 and "the validators have convicted it" in liar.text()
             assert "audits up to step" in liar.text() and "`papilio pardon ben`" in liar.text()
         honest.says("['invitation 2']")
         founder.says("is convicted")

@@ -20,7 +20,7 @@ def test_a_majority_of_miners_decides_nothing_and_stops_without_the_validator(tm
         for member in (founder, anna):
             member.says("weights [2.0, 0.0, 2.0, 2.0, 0.0]")
         founder.says("rank 2, 3 had drifted")
-        assert ben.ends() == 2 and "the validators have banned it" in ben.text()
+        assert ben.ends() == 2 and "the validators have convicted it" in ben.text()
         founder.crash_rank()
         assert anna.ends() == 2 and "no validator of the group is left" in anna.text()
 

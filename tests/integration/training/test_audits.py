@@ -45,7 +45,7 @@ def convict(ranks, cheater, cheat, arguments="", steps=60):
     source = CHEATS.format(cheater=cheater, cheat=cheat, arguments=arguments, steps=steps)
     answers = ranks.all("collective", source=PREAMBLE + source)
     assert "leaving" in answers.pop(cheater), answers
-    await_line(ranks[cheater], "the validators have banned it")
+    await_line(ranks[cheater], "the validators have convicted it")
     first, second = results_of(answers)
     assert first == second and first["convicted"] == [f"rank {cheater}"]
     return first
