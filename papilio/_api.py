@@ -200,7 +200,12 @@ def strict() -> contextlib.AbstractContextManager[None]:
 
 
 def tolerant() -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which collectives tolerate failed ranks despite ``mode="strict"``."""
+    """Returns a context in which collectives continue without a failed rank.
+
+    It overrides ``mode="strict"``, and declares that the ranks are replicas. Under ``attach()`` or
+    ``DiLoCo``, it also lets the substitute for an absent rank reach the model, which would
+    otherwise discard the step or raise ``PeerFailed``. All ranks must use it around the same calls.
+    """
     return _program_override(strict=False)
 
 

@@ -77,7 +77,7 @@ signals:
 _STATUSES: dict[int | str, str] = {
     0: "every rank ended with status 0, or an unmodified script has finished without killed "
     "ranks (with --keep-going: at least one rank ended with 0), or a spare node was not needed",
-    EXIT_SOME_FAILED: "some ranks failed, the others ended well",
+    EXIT_SOME_FAILED: "some ranks failed, and the others ended with status 0",
     EXIT_ALL_FAILED: "all ranks failed",
     EXIT_USAGE: "wrong arguments",
     EXIT_CANNOT_START: "the store or a rank could not be started",
@@ -198,7 +198,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--keep-going",
         action="store_true",
-        help="exit 0 as long as one rank ended well (for jobs that survive their dead)",
+        help="exit with 0 if at least one rank ended with 0, even if others have failed",
     )
     parser.add_argument(
         "--port", type=int, help="port of the store (default on one node: a free one)"
