@@ -38,7 +38,7 @@ def _conditions(results: list[runs.Result]) -> str:
 def _worth(results: Results) -> list[str]:
     pools = [trial for trial in worth_runs.trials("llama") if trial.processes > 1]
     delay = statistics.mean(results[trial.name]["delay"] for trial in pools)
-    rows = [row.cells for row in worth_verdict.judge(results)]
+    rows = [row.cells[:2] for row in worth_verdict.judge(results)]
     races = [results[name] for name in worth_runs.RACES]
     ours = " and ".join(f"{race['seconds']['papilio']:.0f}" for race in races)
     theirs = " and ".join(f"{race['seconds'][race['rival']]:.0f}" for race in races)
@@ -50,7 +50,7 @@ def _worth(results: Results) -> list[str]:
         f"to {100 * overrun:.1f} % of their time."
     )
     return [
-        _table(["Figure", "Measured", "Target", "Result"], rows),
+        _table(["Figure", "Measured"], rows),
         _image(plots.worth(results), "worth", "Held-out loss over time for 1, 4 and 8 members"),
         textwrap.fill(notes, 120),
         _table(
@@ -65,11 +65,10 @@ def _links(results: Results) -> list[str]:
         run, result = runs.TABLE[name], results[name]
         whole = result if run.needs_all_tokens else results[f"{name.rpartition('-')[0]}-0"]
         speed = result["tokens_per_second"]
-        missed = ", **target missed**" if name in runs.too_slow(results) else ""
         return [
             str(run.mbit or "no network"),
             run.label,
-            f"{speed:.0f} ({100 * speed / results['alone']['tokens_per_second']:.1f} %){missed}",
+            f"{speed:.0f} ({100 * speed / results['alone']['tokens_per_second']:.1f} %)",
             f"{result['bytes_per_step'] / 1e3:.0f}",
             f"{numpy.interp(runs.STEPS, whole['steps'], whole['losses']):.3f}",
             f"{numpy.interp(runs.SECONDS, result['seconds'], result['losses']):.3f}",
@@ -121,9 +120,9 @@ def _finetune(results: Results) -> list[str]:
 
 
 def _soak(results: Results) -> list[str]:
-    rows = [[each.name, each.text, each.target] for each in verdict.judge(results["soak"])]
+    rows = [[each.name, each.value] for each in verdict.judge(results["soak"])]
     image = _image(plots.soak(results["soak"]), "soak", "Members, returns and loss over time")
-    return [_table(["Figure", "Measured", "Target"], rows), image]
+    return [_table(["Figure", "Measured"], rows), image]
 
 
 _SECTIONS = {

@@ -114,7 +114,10 @@ def main() -> int:
     if missing := page.missing("worth"):
         print(f"the table needs {len(missing)} more runs, which --missing makes")
         return 0
-    return 0 if all(all(row.met) for row in worth_verdict.judge(runs.kept())) else 1
+    missed = [row for row in worth_verdict.judge(runs.kept()) if not all(row.met)]
+    for row in missed:
+        print("; ".join(row.cells))
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":

@@ -18,19 +18,16 @@ Cells = dict[tuple[int, str, str], Cell]  # by row, congestion control and backe
 
 
 def _entry(cell: Cell) -> str:
-    text = cell.failure or f"{cell.percent:.0f} % ({statistics.median(cell.durations):.2f} s)"
-    return f"{text}, **target missed**" if cell.missed else text
+    return cell.failure or f"{cell.percent:.0f} % ({statistics.median(cell.durations):.2f} s)"
 
 
 def _table(cells: Cells) -> str:
-    head = ["Links and round trip", "Work", "Best time", "Target"]
+    head = ["Links and round trip", "Work", "Best time"]
     head += ["Papilio", "Gloo", "Papilio, Reno", "Gloo, Reno"]
     lines = [head, ["---"] * len(head)]
     for number, row in ROWS.items():
-        default, reno = row.targets
-        target = f"{default} %" + (f", Reno {reno} %" if reno != default else "")
         entries = [_entry(cells[number, c, b]) for c in CONGESTIONS for b in BACKENDS]
-        lines.append([row.name, row.work, f"{row.best_seconds():.2f} s", target, *entries])
+        lines.append([row.name, row.work, f"{row.best_seconds():.2f} s", *entries])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -64,8 +61,6 @@ def _plot(cells: Cells) -> Figure:
                 axes.text(
                     1, place, text, va="center", color="white" if cell.percent > 8 else "black"
                 )
-            if backend == "papilio":
-                axes.plot([c.target for c in column], places, "k|", ms=18, mew=2, label="Target")
         axes.set(title=title, xlim=(0, 100), xlabel="best time / measured time (%)")
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].set_yticks(
@@ -73,7 +68,7 @@ def _plot(cells: Cells) -> Figure:
     )
     panels[0].invert_yaxis()
     legend = panels[0].get_legend_handles_labels()
-    figure.legend(*legend, loc="outside lower center", ncols=3, frameon=False)
+    figure.legend(*legend, loc="outside lower center", ncols=2, frameon=False)
     return figure
 
 
