@@ -39,7 +39,7 @@ nav:
       - Install: install.md
       - Tutorial: tutorial.md
       - Choose a setup: setup.md
-  - Training:
+  - In a cluster:
       - Recover an unmodified script: scripts.md
       - Let ranks rejoin: restarts.md
       - The training state: state.md
@@ -52,16 +52,20 @@ nav:
       - Train on GPUs: gpu.md
       - Run on several nodes: clusters.md
       - Use RDMA: rdma.md
-      - Operate a job: operations.md
+      - Monitor and tune a job: operations.md
   - Over the internet:
-      - Start and join a job: internet.md
+      - Join as a volunteer: volunteer.md
+      - Start a job and invite members: internet.md
       - Train over slow links: diloco.md
+      - Plan for a model size: model-size.md
       - Pool unequal machines: pools.md
       - Audit members: validation.md
       - Train with many miners: miners.md
       - Score members: scores.md
       - Run an open job: open.md
       - Reward on Bittensor: bittensor.md
+  - Troubleshooting: troubleshooting.md
+  - Performance: performance.md
   - Reference:
       - Fault guarantees: guarantees.md
       - Security: security.md
@@ -70,18 +74,30 @@ nav:
       - Commands: commands.md
       - Collectives: collectives.md
       - Process groups: groups.md
+      - Loops and data: loops.md
+      - Framework integrations: integrations.md
+      - Cluster settings: cluster-reference.md
       - What members must have in common: members.md
       - Links: links.md
       - Glossary: glossary.md
-  - Measurements:
-      - Benchmarks: benchmarks.md
-      - Fault tests: results.md
-      - Internet links: internet-results.md
-      - DiLoCo: diloco-results.md
-      - Miners: miners-results.md
-      - Checks, audits and GPUs: training-results.md
   - Design:
       - Algorithms: algorithms.md
       - Protocol: protocol.md
       - Architecture: architecture.md
+      - The GPU paths: gpu-design.md
+      - File formats: formats.md
+      - Rules:
+          - Recovery: recovery-rules.md
+          - State and checkpoints: state-rules.md
+          - Replicas: replica-rules.md
+          - DiLoCo: diloco-rules.md
+          - Audits: audit-rules.md
+          - Scores: score-rules.md
+      - Measurements:
+          - Benchmarks: benchmarks.md
+          - Fault tests: results.md
+          - Internet links: internet-results.md
+          - DiLoCo: diloco-results.md
+          - Miners: miners-results.md
+          - Fine-tuning, audits and GPUs: training-results.md
       - Decision records: adr/README.md
