@@ -15,7 +15,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from papilio import _torch_compat
 from papilio._backend.group.group import Group
 from papilio._backend.monitoring import _glance
-from papilio._diloco.model import division
+from papilio._diloco.model import division, footprint
 from papilio._diloco.model.admission import DiLoCoMembership, MemberUnit
 from papilio._diloco.model.replica import OuterReplica
 from papilio._diloco.model.sharded import ShardedReplica
@@ -50,7 +50,10 @@ _AUDITED_EVERY = 30  # each update of a miner begins with half of its momentum
 def _checked_codec(codec: Any, group: Any) -> str:
     of_group = Group.of(group).option("codec")
     codec = codec or ("int4" if of_group == "raw" else of_group)
-    Options(codec=codec).validate()
+    try:
+        Options(codec="int2" if codec == "sparse" else codec).validate()
+    except ValueError as error:
+        raise ValueError(f"{error}; DiLoCo also takes 'sparse'") from None
     if codec == "raw" != of_group:
         raise ValueError(f"papilio: codec='raw' needs a group without a codec, not {of_group!r}")
     return codec
@@ -150,6 +153,7 @@ class DiLoCo(Attachment):
         samples: this member's samples per optimizer step, by which its progress is weighted.
             ``batches()`` counts them itself.
         codec: how the progress travels. The default is the group's codec, or else "int4".
+            With "sparse", miners upload half a bit per parameter, and all else travels as "int2".
         outer_lr: the factor with which the mean progress is applied. If neither this nor
             ``outer_momentum`` is given, the momentum follows the size of the pool. Otherwise
             they default to 1 and 0.
@@ -249,6 +253,13 @@ class DiLoCo(Attachment):
             replica = kind(*state, divided)
         link = divided.link if divided else None
         job = _open_job(replica, divided, group, settings)
+        try:
+            is_home = audit and job.definition.invited
+            needed = footprint.of(replica, rule, job.is_miner, is_home)
+            footprint.require_room(needed, job.group.rank)
+        except MemoryError:
+            job.close(False)
+            raise
         training = DiLoCoTraining(job, replica, rule)
         _describe_parameters(job, replica)
         try:

@@ -22,12 +22,13 @@ import torch
 from torch.nn.utils import parameters_to_vector
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from bench.diloco.uploads import received
 from examples import finetune_diloco as example
 from papilio._diloco.model import repeatable
+from papilio._diloco.model.coding import Coding
 from papilio._miners.replay import sketches, verdict
 from papilio._miners.rules import workload
 from papilio._miners.rules.messages import LEAST_STEPS
-from papilio._miners.transport.pieces import Coding
 
 LIMIT = 1.2
 LENGTH = example.LENGTH
@@ -84,12 +85,6 @@ class Run(NamedTuple):
     update: torch.Tensor
     optimizer: dict
     sketches: np.ndarray
-
-
-def coded(values: torch.Tensor, codec: str) -> torch.Tensor:
-    coding = Coding(len(values), np.dtype("float32"), codec)
-    pieces = enumerate(coding.split_without_feedback(values.numpy()))
-    return torch.from_numpy(np.concatenate([coding.decode(*piece) for piece in pieces]))
 
 
 class Trainer:
@@ -193,7 +188,9 @@ class Row(NamedTuple):
 
 
 class Search:
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, codec: str) -> None:
+        self._codec = codec
+        self._cosine = Coding(1 << 16, "float32", codec).cosine
         self._trainer = trainer = Trainer(name)
         self._setup = setup = trainer.setup
         outer = trainer.weights()
@@ -205,9 +202,14 @@ class Search:
             self._miner = of_miner.optimizer
             self._validator = own.optimizer
             outer = outer + (of_miner.update + own.update) / 2
-        self._outer = coded(first, "fp16")
-        self._start = first + of_miner.update
-        self._seen = self._outer + coded(of_miner.update, "int4")  # as a validator knows them
+        self._outer = received(first, "fp16")
+        previous = self._cosine * received(of_miner.update, codec)
+        self._start = first + (previous if codec == "sparse" else of_miner.update)
+        self._seen = self._outer + previous  # as a validator knows them
+
+    def _judge(self, run: Run, replay: Run) -> verdict.Comparison:
+        found = compare(run._replace(update=received(run.update, self._codec)), replay)
+        return found._replace(cosine=found.cosine / self._cosine)
 
     def _own_runs(self) -> verdict.OwnRuns:
         trainer = self._trainer
@@ -234,7 +236,7 @@ class Search:
         found: dict[Cheat, verdict.Comparison] = {}
         for device, (miners, mark) in enumerate(marks.items()):
             run = trainer.train(self._start, state, batches, device=2 * device)
-            honest = compare(run._replace(update=coded(run.update, "int4")), replay)
+            honest = self._judge(run, replay)
             row = Row(miners, shape, mark.agreement, honest.agreement, honest.reaches(mark))
             for family in families(len(trainer.layers)):
                 for cheat in (trainer.rounded(cheat, batches) for cheat in family):
@@ -242,7 +244,7 @@ class Search:
                         continue
                     if cheat not in found:
                         run = trainer.train(self._start, state, batches, 0, cheat)
-                        found[cheat] = compare(run, replay)
+                        found[cheat] = self._judge(run, replay)
                     if not found[cheat].reaches(mark):
                         break
                     row = row._replace(gain=gain, best=str(cheat))
@@ -263,13 +265,15 @@ class Search:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--models", nargs="+", choices=list(SETUPS), default=list(SETUPS))
+    parser.add_argument("--codec", choices=["int4", "sparse"], default="int4")
+    options = parser.parse_args()
     torch.set_flush_denormal(True)
     print("| Model | Miners | Update | Mark | Honest | Best cheat | Its pay |")
     print("| --- | --- | --- | --- | --- | --- | --- |")
     is_met = True
-    for name in parser.parse_args().models:
+    for name in options.models:
         torch.manual_seed(0)
-        for row in Search(name).rows():
+        for row in Search(name, options.codec).rows():
             update = f"{row.shape[1]} steps of {row.shape[0]}"
             figures = f"{row.mark:.2f} | {row.honest:.2f} | {row.best} | {row.gain:.2f}"
             print(f"| {name} | {row.miners} | {update} | {figures} |", flush=True)

@@ -10,13 +10,13 @@ import zlib
 
 import numpy as np
 
+from papilio._diloco.model.coding import Coding
 from papilio._diloco.rules import spans
 from papilio._diloco.rules.shares import ENDLESS
 from papilio._membership.invitations.invitation import Invitation
 from papilio._miners.client.client import Client
 from papilio._miners.rules.follower import Follower
 from papilio._miners.rules.messages import FIRST_KEY, Phase, Recipe, Report
-from papilio._miners.transport.pieces import Coding
 
 SIZE = 8192  # elements of float64, which are 64 KiB
 MARK = "round record: "

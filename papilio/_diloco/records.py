@@ -39,6 +39,15 @@ class Rule:
             return Momentum.LOOK_AHEAD
         return Momentum.NESTEROV if self.outer_momentum else Momentum.NONE
 
+    @property
+    def mean_codec(self) -> str:
+        """Of the validators' average. A sparse one would lose more, the more members there are."""
+        return "int2" if self.codec == "sparse" else self.codec
+
+    def upload_codec(self, audited: bool) -> str:
+        """A replay cannot know the error feedback on which int2 depends."""
+        return "int4" if audited and self.codec == "int2" else self.codec
+
     def describe(self) -> dict[str, Any]:
         fixed = f"outer_lr={self.outer_lr}, outer_momentum={self.outer_momentum}"
         return {

@@ -6,10 +6,10 @@ import shutil
 import numpy as np
 import pytest
 
+from papilio._diloco.model.coding import Coding
 from papilio._miners.replay import evidence
 from papilio._miners.replay.evidence import Context
 from papilio._miners.replay.spool import Spool
-from papilio._miners.transport.pieces import Coding
 
 SAMPLE = pathlib.Path(__file__).parents[1] / "released/evidence/format-1"
 
@@ -25,12 +25,13 @@ def test_format_1_opens_and_an_older_checkpoint_deals_its_data_only_once(spool, 
     assert (segment.name, segment.samples, segment.units) == ("anna", 64, units)
     assert segment.evidence.task.units == [[(8, 16)]]
     assert segment.evidence.task.recipe.items == [[4] * 8] and not segment.evidence.sketches
-    assert segment.evidence.update.read(0).tolist() == [0, 1, 2, 3]
+    assert spool.coding.decode(0, segment.evidence.update.read(0)).tolist() == [0, 1, 2, 3]
     assert all(file.is_intact() for file in segment.evidence.files)
 
 
-def test_format_2_opens_with_its_sketches(tmp_path):
-    folder = shutil.copytree(SAMPLE.with_name("format-2"), tmp_path / "evidence")
+@pytest.mark.parametrize("sample", ["format-2", "format-3"])
+def test_later_formats_open_with_their_sketches(sample, tmp_path):
+    folder = shutil.copytree(SAMPLE.with_name(sample), tmp_path / "evidence")
     spool = Spool(Coding(4, np.float32, "raw"), folder)
     (segment,) = evidence.load(spool, Context("the job", "a run", 9))
     recipe = segment.evidence.task.recipe
@@ -44,3 +45,11 @@ def test_damaged_evidence_and_that_of_a_changed_job_are_not_used(spool):
     (segment,) = evidence.load(spool, Context("the job", "", 9))
     pathlib.Path(segment.evidence.update.address).write_bytes(bytes(16))
     assert not segment.evidence.update.is_intact()
+
+
+def test_the_new_checksums_do_not_cover_up_older_damage(spool):
+    for path in spool.folder.iterdir():
+        if path.suffix != ".json":
+            path.write_bytes(bytes([1]) * path.stat().st_size)
+    (segment,) = evidence.load(spool, Context("the job", "", 9))
+    assert not any(file.is_intact() for file in segment.evidence.files)

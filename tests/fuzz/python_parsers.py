@@ -23,13 +23,13 @@ if __name__ == "__main__":
     instrumented = atheris.instrument_imports(include=["papilio"])
 
 with instrumented:
+    from papilio._diloco.model.coding import Coding
     from papilio._internet.open import consent, manifest, reception
     from papilio._internet.open.shared_files import SharedFiles
     from papilio._membership.invitations import join_code
     from papilio._miners.replay.spool import Spool
     from papilio._miners.rules.messages import PROTOCOL, Claim, Part, Recipe, Report, pack, unpack
     from papilio._miners.transport.library import Library
-    from papilio._miners.transport.pieces import Coding
     from papilio._miners.validator.server import Server
     from papilio.admission import Applicant, Refused
 
@@ -78,7 +78,7 @@ def open_spool():
 
 def serve_miner(data):
     gate, library = SimpleNamespace(refusal=nothing, on_notice=nothing), Library(0)
-    library.add_result(1, b"{}", [b"mean"])
+    library.add_result(1, b"{}", [b"mean"], 4)
     server = Server(SimpleNamespace(send=nothing), open_spool()[0], library, gate)
     server.set_validators({"all": []})
     for index, message in enumerate(data.split(SEPARATOR)):

@@ -1,6 +1,8 @@
 """Host memory for a copy of some parameters."""
 
+import bisect
 import itertools
+from collections.abc import Iterator
 
 import torch
 
@@ -25,6 +27,13 @@ class ParameterArray:
             self.runs.append((slice(start, start := start + size), run[0]))
             sizes[dtype] += size
         self.arrays = {dtype: HostArray(size, dtype, shared) for dtype, size in sizes.items()}
+
+    def runs_within(self, place: slice) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Divides any place into those that lie within one run."""
+        first = bisect.bisect_right(self.runs, place.start, key=lambda run: run[0].stop)
+        end = bisect.bisect_left(self.runs, place.stop, key=lambda run: run[0].start)
+        for run, parameter in self.runs[first:end]:
+            yield slice(max(run.start, place.start), min(run.stop, place.stop)), parameter
 
     def _own(self, place: slice, parameter: torch.Tensor) -> slice:
         offset = self._offsets[id(parameter)]

@@ -1,12 +1,12 @@
 """Makes a miner's steps depend only on what its validators know, so that they can replay them."""
 
-import copy
 import math
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
+from papilio._diloco.model.parking import Parking, restored
 from papilio._diloco.model.replica import OuterReplica
 from papilio._state import dtensors
 from papilio._state.snapshot import unpack
@@ -19,39 +19,6 @@ _MOST_CHANGE = 10.0  # of the logarithm of the second moments, for a replay
 _MOST_STEPS = 1 << 20  # after which an optimizer's bias correction is 1
 
 Rates = list[list[tuple[str, list[float]]]]  # the scheduled values of each parameter group
-
-
-class _Parked(NamedTuple):
-    """A tensor in host memory, because a GPU may have no room for a second optimizer."""
-
-    values: torch.Tensor
-    device: torch.device
-    layout: Any  # of a DTensor
-
-    def restore(self) -> torch.Tensor:
-        values = self.values.to(self.device, copy=True)
-        if self.layout is None:
-            return values
-        kind, mesh, placements, shape, stride = self.layout
-        tensor = kind.from_local(values, mesh, placements, shape=shape, stride=stride)
-        return tensor.to(self.device)  # it may have been offloaded
-
-
-def _copied(value: Any) -> Any:
-    """Returns a copy in which tensors are parked, and parked ones are restored."""
-    if isinstance(value, _Parked):
-        return value.restore()
-    if torch.is_tensor(value):
-        local = dtensors.local(value).detach()
-        layout = None
-        if dtensors.is_sharded(value):
-            layout = (type(value), value.device_mesh, value.placements, value.shape, value.stride())
-        return _Parked(local.to("cpu", copy=True), local.device, layout)
-    if type(value) is dict:
-        return {key: _copied(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map(_copied, value))
-    return copy.deepcopy(value)
 
 
 def _groups(optimizers: list) -> list[dict]:
@@ -121,20 +88,24 @@ def imitate(optimizers: list, history: tuple[int, float]) -> None:
 class OptimizerStates:
     """A copy of what the optimizers have learned, without their schedule."""
 
-    def __init__(self, optimizers: list) -> None:
+    def __init__(self, optimizers: list, parking: Parking) -> None:
         self._optimizers = optimizers
-        self._states = [_copied(dict(optimizer.state)) for optimizer in optimizers]
-        self._counters = [_copied(_counters(group)) for group in _groups(optimizers)]
+        self._states = [parking.park(dict(optimizer.state)) for optimizer in optimizers]
+        self._counters = [parking.park(_counters(group)) for group in _groups(optimizers)]
 
     def restore(self, keeps_setup: bool = False) -> None:
         """With ``keeps_setup``, the groups keep their switches and the keys that were added."""
         for optimizer, state in zip(self._optimizers, self._states, strict=True):
+            # Each entry is replaced by itself, so that a GPU never holds two states.
+            replaced = dict(optimizer.state)
             optimizer.state.clear()
-            optimizer.state.update(_copied(state))
+            for key, entry in state.items():
+                optimizer.state[key] = restored(entry)
+                replaced.pop(key, None)
         for group, saved in zip(_groups(self._optimizers), self._counters, strict=False):
             for key in () if keeps_setup else _counters(group):
                 del group[key]
-            for key, value in _copied(saved).items():
+            for key, value in restored(saved).items():
                 if not (keeps_setup and isinstance(value, bool)):
                     group[key] = value
 
@@ -161,7 +132,7 @@ class Repeatable:
 
     def __init__(self, replica: OuterReplica, audited: bool) -> None:
         self._replica = replica
-        self._initial = OptimizerStates(replica.optimizers if audited else [])
+        self._initial = OptimizerStates(replica.optimizers if audited else [], Parking())
         self._held: Rates = []
         self._replaced: list[tuple[dict, str, Any]] = []  # during an optimizer step
         self._hooks: list = []

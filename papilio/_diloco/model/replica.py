@@ -76,8 +76,13 @@ class OuterReplica(Replica):
     is_sharded = False  # the member's ranks divide the model
     tensors: MemberTensors | None = None
 
+    @property
+    def shares_memory(self) -> bool:
+        """Whether other ranks of this host hold the same outer state."""
+        return self.is_sharded or any(ddp.process_group.size() > 1 for ddp in self.wrappers)
+
     def open(self, momentum: Momentum) -> None:
-        shared = self.is_sharded or any(ddp.process_group.size() > 1 for ddp in self.wrappers)
+        shared = self.shares_memory
         self.weights = OuterWeights(self.trained(), momentum, self.optimizers, shared, self.tensors)
         self.totals = Totals()
         self.shares = Shares()

@@ -1,21 +1,27 @@
 """The outer weights, and the arithmetic between them and this member's own parameters."""
 
+import bisect
 import enum
 import math
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
+import numpy as np
 import torch
 
 from papilio import _native
+from papilio._diloco.model import parallel
+from papilio._diloco.model.coding import Coding, root_of
 from papilio._diloco.model.host_memory import HostArray, transfer_buffer
 from papilio._diloco.model.member_tensors import MemberTensors
 from papilio._diloco.model.own_parameters import OwnParameters, Part
 from papilio._diloco.model.parameter_array import ParameterArray
 from papilio._diloco.records import Momentum, Step
+from papilio._reports import Chunk
 
-_SLICE = 1 << 16  # elements, which the checksum finds in the cache after a step
+_DIGESTS = 1 << 32  # the digests of parts add up, modulo this number
+_Result = TypeVar("_Result")
 
 
 class _Holds(enum.Enum):
@@ -27,18 +33,29 @@ class _Holds(enum.Enum):
 
 
 class _Slice(NamedTuple):
-    """The same elements of all arrays."""
+    """The same elements of all arrays, which belong to parameters of one dtype."""
 
-    place: slice
     buffer: torch.Tensor
     base: torch.Tensor
     outer: torch.Tensor
     momentum: torch.Tensor | None
+    start: int
 
 
-def _norm(squares: float) -> float:
-    """It is inf if and only if one of the values is not finite."""
-    return math.sqrt(squares) if math.isfinite(squares) else math.inf
+class _Scales:
+    """The factors that turn an average of scaled buffers into the weighted mean of each chunk."""
+
+    def __init__(self, chunks: Sequence[Chunk], factors: Mapping[int, float]) -> None:
+        self._chunks = chunks
+        totals = (math.fsum(factors.get(rank, 0) for rank in c.contributors) for c in chunks)
+        pairs = zip(chunks, totals, strict=True)
+        self._scales = [chunk.weight / total if total else 0.0 for chunk, total in pairs]
+
+    def within(self, place: slice) -> Iterator[tuple[slice, float]]:
+        first = bisect.bisect_right(self._chunks, place.start, key=lambda chunk: chunk.stop)
+        end = bisect.bisect_left(self._chunks, place.stop, key=lambda chunk: chunk.start)
+        for chunk, scale in zip(self._chunks[first:end], self._scales[first:end], strict=True):
+            yield slice(max(chunk.start, place.start), min(chunk.stop, place.stop)), scale
 
 
 class OuterWeights:
@@ -74,11 +91,9 @@ class OuterWeights:
         self._base = ParameterArray(parameters, shared)
         self.buffer = transfer_buffer(size, wide, next(iter(self._gpus), None))
         self.outer = self.views(self._flat)
-        self._slices = [
-            (self._slice(slice(at, min(at + _SLICE, run.stop)), first), first)
-            for run, first in self._base.runs
-            for at in range(run.start, run.stop, _SLICE)
-        ]
+        self.values = self.buffer.numpy()
+        self._shared = shared
+        self._raw = self.coding("raw", travels=False)
         self._holds = _Holds.NOTHING
         self._copies: list[tuple[torch.device, torch.cuda.Event]] = []  # of the buffer, under way
         self.lock = threading.Lock()  # held while a round changes the outer weights
@@ -89,15 +104,34 @@ class OuterWeights:
         parts = flat.split([parameter.numel() for parameter in self.parameters])
         return [part.view(p.shape) for part, p in zip(parts, self.parameters, strict=True)]
 
-    def _slice(self, place: slice, parameter: torch.Tensor) -> _Slice:
-        momentum = None if self.momentum is None else self.momentum[place]
-        base = self._base.at(place, parameter)
-        return _Slice(place, self.buffer[place], base, self._flat[place], momentum)
+    def coding(self, codec: str, travels: bool = True) -> Coding:
+        return Coding(len(self.values), self.values.dtype, codec, travels)
 
-    def _writing_base(self) -> Iterator[_Slice]:
-        for one, parameter in self._slices:
-            yield one
-            self._base.share(one.place, parameter)
+    def _slices(self, place: slice) -> Iterator[_Slice]:
+        for within, parameter in self._base.runs_within(place):
+            momentum = None if self.momentum is None else self.momentum[within]
+            base = self._base.at(within, parameter)
+            yield _Slice(self.buffer[within], base, self._flat[within], momentum, within.start)
+
+    def _pass(
+        self, work: Callable[[int], _Result], coding: Coding, steps: bool = False
+    ) -> Iterator[_Result]:
+        """Calls ``work`` for each part. It may write the base, and with ``steps`` all arrays."""
+        results = parallel.in_order(work, range(len(coding.places)))
+        for result, place in zip(results, coding.places, strict=True):
+            for within, parameter in self._base.runs_within(place) if self._shared else ():
+                self._base.share(within, parameter)
+            if steps and self._shared:
+                self._share_state(place)
+            yield result
+
+    def _change_slices(self, change: Callable[[_Slice], float | None]) -> float:
+        """Returns the sum of the results."""
+
+        def change_part(index: int) -> float:
+            return sum(change(arrays) or 0 for arrays in self._slices(self._raw.places[index]))
+
+        return sum(self._pass(change_part, self._raw))
 
     def _parts(self, gathers: bool = False) -> Iterator[tuple[Part, torch.Tensor]]:
         """Yields the parts of the parameters with their base, which may be written."""
@@ -113,17 +147,12 @@ class OuterWeights:
         """The point from which the members train."""
         return self._flat[place] if self._ahead is None else self._flat[place] + self._ahead[place]
 
-    def _checksum(self, one: _Slice, before: int) -> int:
-        total = self._kernels.payload_checksum(one.outer, before)
-        if one.momentum is None:
-            return total
-        return self._kernels.payload_checksum(one.momentum, total)
-
     def digest(self) -> int:
-        total = 0
-        for one, _ in self._slices:
-            total = self._checksum(one, total)
-        return total
+        def of_part(place: slice) -> int:
+            digest = self._kernels.outer_digest
+            return sum(digest(s.outer, s.momentum, s.start) for s in self._slices(place))
+
+        return sum(parallel.in_order(of_part, self._raw.places)) % _DIGESTS
 
     # On the training thread. The methods that read sharded parameters are collectives.
 
@@ -148,12 +177,16 @@ class OuterWeights:
         self._share_state(slice(0, len(self._flat)))
         self.expected_digest = self.digest()
 
-    def reset(self, trains: bool = False) -> None:
-        """Discards the unsent progress. Only a member that ``trains`` on gets the look-ahead."""
+    def reset(self, trains: bool = False, of_buffer: float = 0.0) -> None:
+        """Discards the unsent progress. Only a member that ``trains`` on gets the look-ahead.
+
+        The parameters also get this multiple of the buffer, which does not count as progress.
+        """
         self.own.find_masters()
         self._holds = _Holds.NOTHING
         for part, base in self._parts():
-            base.copy_(self.start_at(part.place) if trains else self._flat[part.place])
+            start = self.start_at(part.place) if trains else self._flat[part.place]
+            base.copy_(start + of_buffer * self.buffer[part.place] if of_buffer else start)
             part.values.copy_(part.select(base))
         self.own.update_masters()
 
@@ -190,49 +223,104 @@ class OuterWeights:
     # On the rounds' thread. The kernels give the same bits on all processors, which torch's
     # optimizers do not promise.
 
-    def begin_round(self) -> float:
-        """Leaves the staged progress in the buffer, if there is any, and returns its norm."""
+    def _take_buffer(self) -> _Holds:
         for gpu, event in self._copies:
             torch.cuda.set_device(gpu)  # a new thread would create a context on GPU 0
             event.synchronize()
-        holds, self._holds, self._copies = self._holds, _Holds.NOTHING, []
+        holds = self._holds
+        self._holds = _Holds.NOTHING
+        self._copies = []
+        return holds
+
+    def _take_progress(self, arrays: _Slice) -> float:
+        return self._kernels.take_progress(arrays.buffer, arrays.base)
+
+    def _undo_correction(self, arrays: _Slice) -> None:
+        start = self.start_at(slice(arrays.start, arrays.start + len(arrays.buffer)))
+        arrays.base.copy_(start - arrays.buffer)
+
+    def begin_round(self) -> float:
+        """Leaves the staged progress in the buffer, if there is any, and returns its norm.
+
+        The norm is inf if and only if one of the values is not finite.
+        """
+        holds = self._take_buffer()
         if holds is _Holds.PARAMETERS:
-            take = self._kernels.take_progress
-            return _norm(sum(take(one.buffer, one.base) for one in self._writing_base()))
+            return root_of(self._change_slices(self._take_progress))
         if holds is _Holds.CORRECTION:
             # This member has not merged the last round, so the next correction covers both.
-            for one in self._writing_base():
-                one.base.copy_(self.start_at(one.place) - one.buffer)
+            self._change_slices(self._undo_correction)
         return 0.0
 
+    def take_progress(
+        self, coding: Coding, use: Callable[[slice, np.ndarray], _Result]
+    ) -> Iterator[_Result]:
+        """Does the work of ``begin_round()`` after ``stage()``, and hands over each part while it
+        is in the cache."""
+        holds = self._take_buffer()
+        assert holds is _Holds.PARAMETERS
+
+        def take(index: int) -> _Result:
+            place = coding.places[index]
+            for arrays in self._slices(place):
+                self._take_progress(arrays)
+            return use(place, self.values[place])
+
+        return self._pass(take, coding)
+
     def scale(self, factor: float) -> None:
-        if factor != 1:
-            self._kernels.scale_buffer(self.buffer, factor)
+        def scale_part(place: slice) -> None:
+            self._kernels.scale_buffer(self.buffer[place], factor)
 
-    def normalize(self, chunks: list, factors: Mapping[int, float]) -> float:
-        """Turns the average of the scaled buffers into the weighted mean of their contributors,
-        and returns its norm."""
-        squares = 0.0
-        for chunk in chunks:
-            total = math.fsum(factors.get(rank, 0) for rank in chunk.contributors)
-            values = self.buffer[chunk.start : chunk.stop]
-            squares += self._kernels.scale_buffer(values, chunk.weight / total if total else 0)
-        return _norm(squares)
+        parallel.each(scale_part, self._raw.places if factor != 1 else [])
 
-    def step(self, step: Step) -> None:
-        """Applies the mean in the buffer, and leaves the correction there."""
-        total = 0
+    def norm_of_mean(self, chunks: list[Chunk], factors: Mapping[int, float]) -> float:
+        """The buffer holds the average of the members' progress, each times its factor."""
+        scales = _Scales(chunks, factors)
+
+        def squares_of(place: slice) -> float:
+            parts = [(self.values[within], by) for within, by in scales.within(place) if by]
+            return sum(by * by * self._raw.format.squares(part, len(part)) for part, by in parts)
+
+        return root_of(sum(parallel.in_order(squares_of, self._raw.places)))
+
+    def step(
+        self,
+        step: Step,
+        chunks: list[Chunk],
+        factors: Mapping[int, float],
+        coding: Coding | None = None,
+        fill: Callable[[int, np.ndarray], None] | None = None,
+    ) -> None:
+        """Applies that mean, and leaves the correction in the buffer.
+
+        ``fill`` may first overwrite each part of the ``coding`` in the buffer.
+        """
+        scales = _Scales(chunks, factors)
+        coding = coding or self._raw
+        looks_ahead = self._ahead is not None
+
+        def apply(index: int) -> int:
+            place = coding.places[index]
+            if fill:
+                fill(index, self.values[place])
+            for within, scale in scales.within(place):
+                if scale != 1:
+                    self._kernels.scale_buffer(self.buffer[within], scale)
+            apply_mean = self._kernels.apply_mean
+            return sum(apply_mean(*arrays, looks_ahead, *step) for arrays in self._slices(place))
+
         with self.lock:
-            for one in self._writing_base():
-                self._kernels.apply_mean(*one[1:], self._ahead is not None, *step)
-                total = self._checksum(one, total)
-                self._share_state(one.place)
-        self.expected_digest, self._holds = total, _Holds.CORRECTION
+            self.expected_digest = sum(self._pass(apply, coding, steps=True)) % _DIGESTS
+        self._holds = _Holds.CORRECTION
 
     def end_round(self) -> None:
         """Leaves the correction in the buffer, also if the round had no step."""
+
+        def leave_correction(arrays: _Slice) -> None:
+            ahead = None if self._ahead is None else arrays.momentum
+            self._kernels.leave_correction(arrays.buffer, arrays.base, arrays.outer, ahead)
+
         if self._holds is not _Holds.CORRECTION:
-            for one in self._writing_base():
-                ahead = None if self._ahead is None else one.momentum
-                self._kernels.leave_correction(one.buffer, one.base, one.outer, ahead)
+            self._change_slices(leave_correction)
         self._holds = _Holds.CORRECTION

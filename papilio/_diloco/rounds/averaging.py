@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from papilio import _native
 from papilio._diloco.model import orthogonal
-from papilio._diloco.records import Round
-from papilio._diloco.rounds.catch_up import Mean
+from papilio._diloco.records import Round, Step
 from papilio._diloco.rounds.handoff import Offer
+from papilio._diloco.rounds.means import Mean
 from papilio._diloco.rounds.miners import OTHERS, Contribution, Miners
 from papilio._diloco.rounds.pace import Pace
 from papilio._diloco.rounds.training import DiLoCoTraining
@@ -206,10 +206,10 @@ class Averaging:
             }
             scales = {rank: n / mean * lengths[rank] for rank, n in samples.items()}
             directions = Directions(job.group, scales, self._judge.peak)
-            chunks = job.group.average(buffer, self._rule.codec, directions.clipping)
+            chunks = job.group.average(buffer, self._rule.mean_codec, directions.clipping)
             job.accounts.audits += directions.audits(buffer.dtype, job.position.step)
         else:
-            chunks = job.group.average(buffer, self._rule.codec)
+            chunks = job.group.average(buffer, self._rule.mean_codec)
         factors = {rank: n / mean * entries[rank].weight for rank, n in samples.items()}
         return _Average(chunks, factors, alone=len(entries) == 1)
 
@@ -225,7 +225,7 @@ class Averaging:
         self._weights.scale(own.get(self._membership.rank, 0) / mean)
         self._miners.add(1 / mean)
         equally = _native.load().Clipping.without_limit()
-        chunks = self._job.group.average(self._weights.buffer, self._rule.codec, equally)
+        chunks = self._job.group.average(self._weights.buffer, self._rule.mean_codec, equally)
         factors = {rank: total / mean for rank, total in totals.items()}
         return _Average(chunks, factors, alone=len(entries) == 1)
 
@@ -238,17 +238,11 @@ class Averaging:
         hosts = {r: one.host for r, one in counted.items()} | {one.rank: one.rank for one in mined}
         steps = max([0, *(one.steps for one in counted.values()), *(one.steps for one in mined)])
         pool = outer_rules.machines(samples, hosts)
-        step, mean = outer_rules.next_step(self._rule, self._totals, pool, steps), None
-        catch_up = self._catch_up if self._catch_up and self._catch_up.wants_mean() else None
-        if catch_up or self._miners.listens:
-            chunks, factors, alone = average
-            mean = Mean.of(self._weights, self._rule.codec, chunks, factors, step, alone)
-        if catch_up and mean:
-            catch_up.record(mean)
-        if (norm := self._weights.normalize(average.chunks, average.factors)) < math.inf:
-            self._weights.step(step)
+        step = outer_rules.next_step(self._rule, self._totals, pool, steps)
+        mean = None
+        if (norm := self._weights.norm_of_mean(average.chunks, average.factors)) < math.inf:
+            mean = self._apply(average, step)
         else:
-            mean = None
             self._membership.say("the mean of this round is not finite, and is not applied")
         self._idle = 0 if norm else self._idle + 1
         if self._idle == _IDLE_ROUNDS:
@@ -257,6 +251,21 @@ class Averaging:
                 "rate is above 0, and that the loss depends on the trained parameters"
             )
         return norm, mean
+
+    def _apply(self, average: _Average, step: Step) -> Mean | None:
+        chunks, factors, alone = average
+        catch_up = self._catch_up
+        is_missed = bool(catch_up and catch_up.wants_mean())
+        is_wanted = is_missed or self._miners.listens
+        # Over links, somebody may download the mean from another validator.
+        if not (is_wanted or (catch_up and not alone)):
+            self._weights.step(step, chunks, factors)
+            return None
+        before = self._weights.expected_digest
+        mean = self._training.means.encode_and_apply(chunks, factors, step, alone, is_wanted)
+        if catch_up and mean and is_missed:
+            catch_up.record(before, mean)
+        return mean
 
     def _estimate_noise(
         self, counted: dict[int, Entry], mined: list[Contribution], norm: float

@@ -8,67 +8,30 @@ transfer at the admission compares everything, so a failure here costs only time
 import contextlib
 import json
 import math
-import zlib
-from collections.abc import Mapping
-from typing import NamedTuple
 
 from papilio._backend.group.untrusted import number, parse
+from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.replica import OuterReplica
-from papilio._diloco.model.weights import OuterWeights
-from papilio._diloco.records import Step
-from papilio._diloco.rounds import means
+from papilio._diloco.rounds.means import Mean
 from papilio._job.transfer import pieces, transfer
-from papilio._job.transfer.early import Download, Prefetch
+from papilio._job.transfer.early import WINDOW, Download, Prefetch
 from papilio._membership.links.link_discovery import LinkDiscovery
-from papilio._reports import Chunk
 from papilio._state.snapshot import Received, Snapshot
 from papilio._state.tree import as_tensor
 
-_IN_FLIGHT = 3  # requests
+_MOST_REQUESTS = 32  # in flight; each takes a thread
 _UNASKED = 4  # rounds for which a validator keeps the means, once its copy is no longer wanted
-_KEPT = 4  # times the size of the outer weights, at most
-
-
-class Mean(NamedTuple):
-    """The average of a round, from which any member can repeat its outer step."""
-
-    chunks: list[Chunk]
-    factors: list[tuple[int, float]]
-    ends: tuple[int, ...]
-    step: Step
-    parts: tuple[bytes, ...]
-
-    @classmethod
-    def of(
-        cls,
-        weights: OuterWeights,
-        codec: str,
-        chunks: list[Chunk],
-        factors: Mapping[int, float],
-        step: Step,
-        alone: bool,
-    ) -> "Mean":
-        """The buffer holds the average, which has skipped the codec if this member is ``alone``."""
-        ends, parts = zip(*means.encode(weights.buffer.numpy(), codec, rounds=alone), strict=True)
-        return cls(chunks, list(factors.items()), ends, step, parts)
-
-    @property
-    def size(self) -> int:
-        return sum(map(len, self.parts))
-
-    def apply_to(self, weights: OuterWeights) -> None:
-        values = weights.buffer.numpy()
-        for start, stop, part in zip((0, *self.ends), self.ends, self.parts, strict=False):
-            means.decode(part, values[start:stop])
-        weights.normalize(self.chunks, dict(self.factors))
-        weights.step(self.step)
+KEPT = 4  # times the size of the outer weights, at most
 
 
 class CatchUp(Prefetch):
-    def __init__(self, links: LinkDiscovery, replica: OuterReplica, wait: float) -> None:
+    def __init__(
+        self, links: LinkDiscovery, replica: OuterReplica, coding: Coding, wait: float
+    ) -> None:
         super().__init__(links, replica, wait, None)
         self._outer = replica
         self._weights = replica.weights
+        self._coding = coding
         self._means: dict[int, Mean] = {}  # oldest first; it is replaced, and never changed
         self._rounds_left = 0
         self._donor = ""
@@ -91,13 +54,10 @@ class CatchUp(Prefetch):
         self._means = self._means if self._rounds_left else {}
         return bool(self._rounds_left)
 
-    def record(self, mean: Mean) -> None:
-        """Call it before the outer step."""
-        kept = self._means | {self._weights.expected_digest: mean}
-        room = min(_KEPT * self._weights.buffer.nbytes, transfer.available_memory() // 2)
-        while sum(one.size for one in kept.values()) > room:
-            del kept[next(iter(kept))]
-        self._means = kept
+    def record(self, digest: int, mean: Mean) -> None:
+        """``digest`` is that of the weights before the outer step."""
+        most = KEPT * self._weights.buffer.nbytes // self._coding.nbytes
+        self._means = dict([*self._means.items(), (digest, mean)][-most:])
 
     def _on_wanted(self, sender: str, head: dict, data: bytes) -> bytes | None:
         kept, digest = self._means, number(head["digest"])
@@ -106,8 +66,8 @@ class CatchUp(Prefetch):
         self._rounds_left = _UNASKED
         if "part" in head:
             return mean.parts[number(head["part"], len(mean.parts))]
-        missed = list(kept.values())[list(kept).index(digest) :]
-        return json.dumps([*mean[:4], sum(one.size for one in missed)]).encode()
+        missed = len(kept) - list(kept).index(digest)
+        return json.dumps([mean.head, missed * self._coding.nbytes]).encode()
 
     # Outside the job.
 
@@ -150,9 +110,9 @@ class CatchUp(Prefetch):
     def _repeat_rounds(self) -> None:
         """Ends when no round is missing, or when a download of the weights would be shorter."""
         backlogs = [math.inf] * 3
-        with contextlib.suppress(OSError, ValueError, TypeError, zlib.error):
+        with contextlib.suppress(OSError, ValueError, TypeError):
             while self._donor and (found := self._describe()):
-                chunks, factors, ends, step, backlog = found
+                head, backlog = found
                 if backlog >= backlogs[-3] and backlog > self._weights.buffer.nbytes:
                     self._outer.say_once(
                         "this rank receives the results more slowly than the rounds produce them, "
@@ -165,16 +125,14 @@ class CatchUp(Prefetch):
                 self._links.contacts.group.say(
                     f"repeats the rounds that it has missed: {backlog / 2**20:.1f} MiB left"
                 )
-                self._repeat([Chunk(*one) for one in chunks], dict(factors), ends, Step(*step))
+                self._repeat(Mean.from_head(head))
 
-    def _repeat(
-        self, chunks: list[Chunk], factors: dict[int, float], ends: list[int], step: Step
-    ) -> None:
-        values = self._weights.buffer.numpy()
+    def _repeat(self, mean: Mean) -> None:
+        coding = self._coding
 
         def take(donor: str, part: int) -> None:
-            means.decode(self._ask(part=part), values[ends[part - 1] if part else 0 : ends[part]])
+            coding.format.decode(self._ask(part=part), self._weights.values[coding.places[part]])
 
-        transfer.fetch(range(len(ends)), [self._donor] * _IN_FLIGHT, take)
-        self._weights.normalize(chunks, factors)
-        self._weights.step(step)
+        requests = min(WINDOW // coding.stride, len(coding.places), _MOST_REQUESTS)
+        transfer.fetch(range(len(coding.places)), [self._donor] * requests, take)
+        self._weights.step(mean.step, mean.chunks, dict(mean.factors))

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
 from papilio._diloco.records import Round
-from papilio._diloco.rounds.catch_up import Mean
 from papilio._diloco.rounds.handoff import Handoff
+from papilio._diloco.rounds.means import Mean
 from papilio._diloco.rules.meeting_rules import Meeting, Status
 from papilio._diloco.rules.round_rules import Entry
 

@@ -11,6 +11,7 @@ _FEWER_MINERS = (
     "Longer rounds can cost more than further miners add, so admit fewer miners, prefer those with "
     "fast links, or add validators"
 )
+_SPARSE = 'If the miners have home links, codec="sparse" needs a fifth of the time'
 
 
 class Pace:
@@ -42,14 +43,20 @@ class Pace:
                 self._told = training.every
                 training.membership.say(
                     f"rounds now have {self._told} steps, because {self._cause()}"
-                    + (f". {_FEWER_MINERS}" if grew and self._waits_for_miners else "")
+                    + (f". {self._remedy()}" if grew and self._waits_for_miners else "")
                 )
         elif self._overlong >= _IN_A_ROW and steps >= _MUCH_LONGER * self._told:
             self._told = steps
             training.membership.say(
                 f"rounds take {steps} steps instead of every={training.every}, because "
-                f"{self._cause()}. {_FEWER_MINERS if self._waits_for_miners else _FEWER_BYTES}"
+                f"{self._cause()}. {self._remedy()}"
             )
+
+    def _remedy(self) -> str:
+        if not self._waits_for_miners:
+            return _FEWER_BYTES
+        is_sparse = self._training.rule.codec == "sparse"
+        return _FEWER_MINERS if is_sparse else f"{_SPARSE}. {_FEWER_MINERS}"
 
     def _cause(self) -> str:
         if self._work > self._transfer:

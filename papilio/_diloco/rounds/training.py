@@ -1,6 +1,7 @@
 """A job whose members share the outer weights, and take their optimizer steps alone."""
 
 import contextlib
+import pathlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -12,6 +13,7 @@ from papilio._diloco.model.replica import OuterReplica
 from papilio._diloco.records import Rule
 from papilio._diloco.rounds.catch_up import CatchUp
 from papilio._diloco.rounds.deadly_data import DeadlyData
+from papilio._diloco.rounds.means import Means
 from papilio._diloco.rounds.miners import OTHERS
 from papilio._diloco.rules import outer_rules
 from papilio._job.checks.gradients import Gradients
@@ -24,9 +26,22 @@ from papilio._job.loop import Loop
 from papilio._job.step_hooks import StepHooks
 from papilio._job.transfer import sharing
 from papilio._job.transfer.sync import synchronize
+from papilio._membership.invitations.folder import JobFolder
 from papilio._state import companions
 
 _MINER_LEAD = 10  # in work, beyond which a validator's buffers deserve a warning
+
+
+def _folder_of(job: Job) -> pathlib.Path | None:
+    """Where a validator keeps what others download, and its miners' updates.
+
+    Evidence belongs to the checkpoints. TMPDIR is often in memory, and does not last.
+    """
+    if job.group.credentials is None:
+        return None
+    checkpoints = job.settings.checkpoint if job.settings.audit else None
+    parent = pathlib.Path(checkpoints or JobFolder(job.group.credentials.owner).path)
+    return parent.expanduser().absolute() / f".miners-{job.group.rank}"
 
 
 class DiLoCoTraining:
@@ -65,9 +80,13 @@ class DiLoCoTraining:
             **rule.describe(),
             "the number of trained parameters": trained,
         }
+        self.folder = _folder_of(job)
+        self.means = Means(replica.weights, rule.mean_codec, self.folder)
         self.catch_up: CatchUp | None = None
         if (links := job.membership.links) and not job.is_miner:
-            job.prefetch = self.catch_up = CatchUp(links, replica, job.settings.wait)
+            job.prefetch = self.catch_up = CatchUp(
+                links, replica, self.means.coding, job.settings.wait
+            )
         self._host_checks = HostChecks(job.membership, replica)
         self.bad_steps = BadSteps(job.membership, replica, self.loop.skips)
         self._hooks = StepHooks(replica.optimizers, self._before_update)

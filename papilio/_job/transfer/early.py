@@ -6,6 +6,7 @@ bytes. A torn or outdated piece therefore has a name for which the transfer neve
 """
 
 import contextlib
+import math
 import struct
 import threading
 import time
@@ -26,7 +27,7 @@ _MOST_PAGES = 1024  # enough for 1 TiB
 _READY = b"+"  # precedes a page
 _HASHING = b"-"  # precedes the number of pieces that the member has hashed so far
 _SMALL = 1 << 20  # bytes of a state that is not worth the steps that an offer takes
-_IN_FLIGHT = 3  # requests per donor
+WINDOW = 4 << 20  # bytes that a download has asked for, which fill 130 Mbit/s at 250 ms
 _POLL = 0.1  # seconds between requests for an offer
 _UNUSED = 30.0  # seconds after which a member drops its offer
 
@@ -235,7 +236,8 @@ class Download:
                 progress.add(at)
 
         with Progress("fetches the state", total, say=group.say) as progress:
-            transfer.fetch(batches, donors * _IN_FLIGHT, take)
+            requests = math.ceil(WINDOW / pieces.SIZE / len(donors))  # to each donor
+            transfer.fetch(batches, donors * requests, take)
 
 
 class Prefetch:

@@ -24,6 +24,7 @@ SIZE = 256 << 10  # bytes of a piece at most
 _LABEL = 16
 NAME = _LABEL + 32  # bytes
 _THREADS = 8  # at most, for hashing while the members wait
+_BATCH = 16  # pieces that a thread takes at once
 _REMIND = 2.0  # seconds
 
 
@@ -77,12 +78,12 @@ def names(
             name_of(piece.label, state.read(piece.start, piece.stop).numpy()) for piece in batch
         ]
 
-    if threads == 1:
+    if threads == 1 or len(chosen) <= _BATCH:
         for piece in chosen:
             yield from hashed([piece])
         return
     with concurrent.futures.ThreadPoolExecutor(min(threads, len(os.sched_getaffinity(0)))) as pool:
-        batches = (chosen[first : first + 16] for first in range(0, len(chosen), 16))
+        batches = (chosen[first : first + _BATCH] for first in range(0, len(chosen), _BATCH))
         for batch in pool.map(hashed, batches):
             yield from batch
 

@@ -58,6 +58,7 @@ class Client:
         self.addresses: dict[int, list[str]] = {}  # of the validators
         self.setups: dict[int, dict[str, str]] = {}  # the same
         self.connections: set[Connection] = set()
+        self.encoded = asyncio.Event()  # set it after further parts of the upload are there
         self._receipted = 0  # a round
         self._sent = 0  # bytes, on connections that have ended
         self._invitation, self._on_change = invitation, on_change
@@ -249,7 +250,7 @@ class Client:
         previous: Sequence[bytes] = (),
         sketches: bytes = b"",
     ) -> None:
-        """Sends it to each home, until ``end_upload()``."""
+        """Sends it to each home, until ``end_upload()``. It waits for pieces that are empty."""
         self._upload = _Upload(claim, pieces, previous, sketches)
         self._start_upload()
 
@@ -271,8 +272,13 @@ class Client:
         home.send("claim", [upload.claim, bool(previous)])
         for start in range(0, len(upload.sketches), _SKETCHES):
             await home.send_when_free("sketches", None, upload.sketches[start : start + _SKETCHES])
-        for piece in (*previous, *upload.pieces):
+        for piece in previous:
             await home.send_when_free("piece", None, piece)
+        for index in range(len(upload.pieces)):
+            while not upload.pieces[index]:
+                self.encoded.clear()
+                await self.encoded.wait()
+            await home.send_when_free("piece", None, upload.pieces[index])
         self._delivered = home
 
     async def fetch(self, name: str) -> list[bytes]:

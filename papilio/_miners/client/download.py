@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
 from papilio._backend.runtime import _progress
-from papilio._diloco.records import Round, Step
-from papilio._diloco.rounds.catch_up import Mean
+from papilio._diloco.records import Round
+from papilio._diloco.rounds.means import Mean
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._errors import Diverged
 from papilio._job.transfer import pieces, transfer
@@ -17,11 +17,11 @@ from papilio._job.transfer.progress import Progress
 from papilio._miners.client.link import Link
 from papilio._miners.transport.copies import parts_for_miners
 from papilio._miners.transport.wire import Connection
-from papilio._reports import Chunk
 from papilio._state.snapshot import Received
 from papilio._state.tree import as_tensor
 
 _SMALL = 1 << 20  # bytes of a download that needs no progress bar
+SLOW_LINK = 'Use a faster one, or ask the owner for a larger `every` or codec="sparse"'
 
 
 class Result(NamedTuple):
@@ -54,9 +54,7 @@ class Download:
         head = json.loads(b"".join(await client.fetch(f"result/{round}")))
         mean, fields = None, head["round"]
         if head["mean"]:
-            chunks, factors, ends, step = head["mean"]
-            parts = tuple(await client.fetch(f"mean/{round}"))
-            mean = Mean([Chunk(*one) for one in chunks], factors, ends, Step(*step), parts)
+            mean = Mean.from_head(head["mean"], await client.fetch(f"mean/{round}"))
         tables = {n: {int(k): v for k, v in fields[n].items()} for n in ("samples", "skipped")}
         one = Round(**fields | tables)
         one.transfer_seconds += time.monotonic() - began
@@ -67,7 +65,7 @@ class Download:
         weights, totals = self._replica.weights, self._replica.totals
         weights.begin_round()
         if result.mean:
-            result.mean.apply_to(weights)
+            self._training.means.apply(result.mean)
         weights.end_round()
         if weights.expected_digest != result.round.digest:
             self._training.membership.say(
@@ -116,15 +114,15 @@ class Download:
         return stage
 
     def _fill(self, home: Connection, number: int, received: Received, names: bytes) -> None:
-        own = pieces.named(received, 1, lambda: self.wait(home.get(f"keep/{number}", 0)))
+        own = pieces.named(received, remind=lambda: self.wait(home.get(f"keep/{number}", 0)))
         every = list(own.values())
-        missing = [
-            index
+        missing = {
+            index: every[index].size
             for index, name in enumerate(own)
             if name != names[index * pieces.NAME : (index + 1) * pieces.NAME]
-        ]
+        }
         with contextlib.ExitStack() as stack:
-            total, progress = sum(every[index].size for index in missing), None
+            total, progress = sum(missing.values()), None
             if total >= _SMALL:
                 say = self._training.job.group.say
                 progress = stack.enter_context(Progress("fetches the state", total, say=say))

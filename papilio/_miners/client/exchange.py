@@ -3,68 +3,22 @@
 import concurrent.futures
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
-import numpy as np
-
-from papilio._diloco.model import orthogonal
 from papilio._diloco.records import Round
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.miners import OTHERS
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Outcome
 from papilio._job import machine
-from papilio._membership.links.backups import LARGEST_OF_MINER
-from papilio._miners.client.download import Download, Result
+from papilio._miners.client.download import SLOW_LINK, Download, Result
 from papilio._miners.client.link import Link
 from papilio._miners.client.outbox import Outbox
-from papilio._miners.rules.messages import FIRST_KEY, Claim, Lease
-from papilio._miners.transport.pieces import Coding, upload_codec
+from papilio._miners.client.sender import Sender
+from papilio._miners.rules.messages import FIRST_KEY, Lease
 from papilio._miners.transport.wire import Missing
 
 _LOOK = 0.05  # seconds
-
-
-class Sender:
-    """Encodes the progress in the buffer, and uploads it."""
-
-    def __init__(self, training: DiLoCoTraining, link: Link) -> None:
-        self._training, self._link, self._weights = training, link, training.replica.weights
-        values, audited = self._weights.buffer.numpy(), bool(training.job.settings.audit)
-        self._coding = Coding(len(values), values.dtype, upload_codec(training.rule.codec, audited))
-        # Other codecs round off too little for error feedback to matter.
-        coarse = self._coding.codec in ("int4", "int2") and not audited
-        self._residual = np.zeros_like(values) if coarse else None
-        self._previous: list[bytes] = []
-        self._matrices = training.matrices()
-
-    def send(self, claim: Claim | None, sketches: bytes, replays: bool) -> None:
-        norm, pieces = self._weights.begin_round(), []
-        if claim is None:
-            return
-        if claim.steps:
-            if norm < float("inf"):
-                orthogonal.orthogonalize_progress(self._weights, self._matrices)
-            pieces = list(self._encode(norm < float("inf")))
-        previous = self._previous if claim.recipe.carries else []
-        self._link.soon(self._link.client.upload, claim, pieces, previous, sketches)
-        self._previous = pieces if replays else []
-        links = self._training.membership.links
-        state = links.backups.own("own") if links and self._link.key < FIRST_KEY else b""
-        if 0 < len(state) <= LARGEST_OF_MINER:
-            self._link.soon(self._link.client.tell, "backup", None, state)
-
-    def _encode(self, is_finite: bool) -> Iterator[bytes]:
-        values, coding = self._weights.buffer.numpy(), self._coding
-        if self._residual is None or not is_finite:
-            yield from coding.split_without_feedback(values)
-            return
-        for index, place in enumerate(coding.places):
-            residual = self._residual[place]
-            residual += values[place]
-            residual[values[place] == 0] = 0  # a frozen parameter must not move
-            yield (piece := coding.encode(residual))
-            residual -= coding.decode(index, piece)
 
 
 class Exchange(threading.Thread):
@@ -162,7 +116,7 @@ class Exchange(threading.Thread):
         except Missing:
             self._membership.say(
                 "this rank has fallen too far behind the rounds, and fetches the state again; its "
-                "link may be too slow for this job"
+                f"link may be too slow for this job. {SLOW_LINK}"
             )
             raise
         except ConnectionError:  # the next home has it too

@@ -24,10 +24,11 @@ from papilio._job.place import Place
 from papilio._ledger import lines
 from papilio._log import logger
 from papilio._membership.membership import end
-from papilio._miners.client.download import Download
-from papilio._miners.client.exchange import Exchange, Sender
+from papilio._miners.client.download import SLOW_LINK, Download
+from papilio._miners.client.exchange import Exchange
 from papilio._miners.client.link import Link
 from papilio._miners.client.outbox import Outbox
+from papilio._miners.client.sender import Sender
 from papilio._miners.replay import replayable
 from papilio._miners.rules import seats
 from papilio._miners.rules.messages import News, Phase, Report
@@ -234,7 +235,7 @@ class Miner(MemberRole):
                     loads = True
                     self._replica.say_once(
                         "this rank receives the state more slowly than the rounds replace it; its "
-                        "link may be too slow for this job"
+                        f"link may be too slow for this job. {SLOW_LINK}"
                     )
                     raise
                 job.definition.verify_joiner()
@@ -313,7 +314,9 @@ class Miner(MemberRole):
     def offer(self, handoff: Handoff, due: bool) -> None:
         assert self._outbox is not None
         self._outbox.offer(self._host)
+        replays = self._client.news.replays and handoff.steps > 0
         super().offer(handoff, due)
+        self._sender.on_staged(self._host, replays)
         self._outbox.update()
 
     def _close_outbox(self) -> None:

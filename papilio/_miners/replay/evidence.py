@@ -4,14 +4,16 @@ import contextlib
 import functools
 import json
 import os
+import zlib
 from typing import Any, NamedTuple
 
+from papilio import _native
 from papilio._miners.replay.replay import Task
 from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages
 from papilio._miners.rules.audits import Segment
 
-FORMAT = 2
+FORMAT = 3
 _INDEX = "segments.json"
 
 
@@ -68,12 +70,18 @@ def _recipe_of_format_1(task: list, unit: int) -> list:
 
 def load(spool: Spool, context: Context) -> list[Segment]:
     """Returns no segments if the index is missing or damaged, or if the job has changed."""
-    file_of = functools.cache(
-        lambda name, checksum: Stored(spool, os.path.basename(name), checksum)
-    )
+
+    @functools.cache
+    def file_of(name: str, checksum: int) -> Stored:
+        """Before format 3, the checksum was zlib's."""
+        file = Stored(spool, os.path.basename(name), checksum)
+        if index["format"] < FORMAT and file.checksum_now(zlib.crc32) == checksum:
+            file.checksum = file.checksum_now(_native.keys().crc32c) or 0
+        return file
+
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         index = json.loads((spool.folder / _INDEX).read_bytes())
-        if index["format"] not in (1, FORMAT) or index["fingerprint"] != context.fingerprint:
+        if index["format"] not in (1, 2, FORMAT) or index["fingerprint"] != context.fingerprint:
             return []
         segments = [Segment(**fields) for fields in index["segments"]]
         for segment in segments:

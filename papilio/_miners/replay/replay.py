@@ -1,6 +1,7 @@
 """Lets the script's own loop repeat a miner's update, with the miner's weights and steps."""
 
 import contextlib
+import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
@@ -8,16 +9,17 @@ import numpy as np
 import torch
 
 from papilio._diloco.model import repeatable
+from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._job.checkpoints.held_schedule import without_steps
-from papilio._miners.replay import saved_state, spool
+from papilio._miners.replay import spool, stored_weights
 from papilio._miners.replay.replay_data import ShardData, UnitData
 from papilio._miners.replay.saved_state import SavedState
 from papilio._miners.replay.sketches import Sketches
+from papilio._miners.replay.stored_weights import Term
 from papilio._miners.rules.recipe import Recipe
-from papilio._miners.transport.pieces import Coding, norm_of
 from papilio._state import dtensors, rng
 from papilio._state.parts import parameters_of
 
@@ -26,7 +28,6 @@ _NUDGE = 1 + 2**-10  # a factor for the weights, which changes the rounding erro
 
 Batches = Generator[tuple[Any, float], None, Any]
 Data = UnitData | ShardData
-_Term = tuple[Coding, spool.Address, float]  # a stored array and its factor
 
 
 class Task(NamedTuple):
@@ -121,6 +122,7 @@ class Replay:
         task: Task,
         codings: tuple[Coding, Coding],
         on_step: Callable[[], None],
+        own: SavedState,
     ) -> None:
         """The codings are those of the outer weights and of updates."""
         self._training = training
@@ -129,15 +131,17 @@ class Replay:
         self._task = task
         self._on_step = on_step
         self._of_weights, self._of_updates = codings
-        self.own: SavedState | None = SavedState(self._replica)
+        self.own: SavedState | None = own
+        self.seconds = 0.0  # in the script's steps
 
-    def _bounded_previous(self) -> Iterator[_Term]:
+    def _bounded_previous(self) -> Iterator[Term]:
         """The script may raise an error at weights that are far from any honest ones."""
         for address in self._task.previous:
-            weights = norm_of(self._sum([(self._of_weights, self._task.starts[0], 1.0)]))
-            norm = norm_of(self._sum([(self._of_updates, address, 1.0)]))
-            if norm <= max(weights, self._task.reach):
-                yield self._of_updates, address, 1.0
+            previous = Term(self._of_updates, address, self._of_updates.cosine)
+            norm = previous.norm()
+            weights = Term(self._of_weights, self._task.starts[0])
+            if norm <= self._task.reach or norm <= weights.norm():
+                yield previous
 
     def _warm_up(self, spare: Data) -> Batches:
         """A new optimizer first learns its moments."""
@@ -178,19 +182,10 @@ class Replay:
             unlike = yield from run(repeatable.kept_momentum(), _NUDGE, 1 + self._task.seed)
         return replayed, like, unlike
 
-    def _sum(self, terms: list[_Term]) -> np.ndarray:
-        flat = np.zeros(self._of_weights.size, self._of_weights.dtype)
-        for term in terms:
-            spool.add_to(flat, *term)
-        return flat
-
-    def _move(self, terms: list[_Term], adds: bool) -> None:
-        saved_state.write(self._replica, torch.from_numpy(self._sum(terms)), adds)
-
     def _train(
         self,
         data: Data,
-        previous: list[_Term] | None = None,
+        previous: list[Term] | None = None,
         later: list[tuple[int, spool.Address]] | None = None,
         factor: float = 1.0,
         salt: int = 0,
@@ -200,9 +195,9 @@ class Replay:
         weights = self._of_weights
         if self._task.recipe.training and not replica.model.training:
             replica.model.train()
-        start = [(weights, self._task.starts[0], factor), *(previous or [])]
-        self._move(start, adds=False)
-        origin = saved_state.folded(replica)
+        start = [Term(weights, self._task.starts[0], factor), *(previous or [])]
+        stored_weights.write(replica, start, adds=False)
+        origin = stored_weights.folded(replica)
         device = replica.weights.parameters[0].device
         sketches = Sketches(replica.weights.parameters)
         steps = _Steps(replica.optimizers, sketches)
@@ -218,8 +213,10 @@ class Replay:
                 if salt:
                     rng.generator_of(device).manual_seed(rng.derive(batch.seed, salt))
                 seeded = rng.generator_of(device).get_state()
+                began = time.monotonic()
                 with without_steps(self._replica):
                     yield batch.data, batch.weight
+                self.seconds += time.monotonic() - began
                 is_random |= not torch.equal(seeded, rng.generator_of(device).get_state())
                 if batch.ends_step:
                     yield from self._complete_step(steps, data)
@@ -227,13 +224,13 @@ class Replay:
                 if steps.is_between:
                     self._on_step()
                 while steps.is_between and later and later[0][0] <= steps.count:
-                    before = saved_state.folded(replica)
-                    undone = [(coding, address, -1.0) for coding, address, _ in start]
-                    start = [(weights, later.pop(0)[1], 1.0)]
-                    self._move([*start, *undone], adds=True)
-                    origin += saved_state.folded(replica) - before
+                    before = stored_weights.folded(replica)
+                    undone = [term._replace(factor=-term.factor) for term in start]
+                    start = [Term(weights, later.pop(0)[1])]
+                    stored_weights.write(replica, [*start, *undone], adds=True)
+                    origin += stored_weights.folded(replica) - before
         share = self._host.share if replica.is_sharded else None
-        update = saved_state.folded(replica) - origin
+        update = stored_weights.folded(replica) - origin
         return Result(sketches.take(len(data.sizes), share), update, items, is_random)
 
     def _complete_step(self, steps: _Steps, data: Data) -> Batches:

@@ -3,28 +3,30 @@
 import contextlib
 import itertools
 import json
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
+from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
-from papilio._miners.replay import sketches, verdict
+from papilio._miners.replay import verdict
 from papilio._miners.replay.replay import Batches, Data, Interrupted, Replay, Result, Task
 from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
 from papilio._miners.replay.replayable import generator_id, least_batch
 from papilio._miners.replay.saved_state import SavedState
 from papilio._miners.replay.spool import Stored
+from papilio._miners.replay.stored_weights import Term
 from papilio._miners.replay.verdict import LOWEST_MARK, Comparison, OwnRuns
-from papilio._miners.rules import messages, workload
+from papilio._miners.rules import audits, messages, workload
 from papilio._miners.rules.audits import Finding
 from papilio._miners.rules.messages import Claim
 from papilio._miners.rules.recipe import SKETCH_BYTES
-from papilio._miners.transport.pieces import Coding
 
 _KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
 _OLDEST_MARKS = 256  # rounds, like the next one
@@ -52,6 +54,7 @@ class Replayer:
         self._codings = codings
         self._rates: dict[int, Rates] = {}  # by round
         self._least = least_batch(training.replica.model)
+        self._spare: list[torch.Tensor] = []  # the memory of the latest SavedState
         self._own_runs: OwnRuns | None = None
         self._measured_in = -_OLDEST_MARKS  # the round of the weights of those runs
 
@@ -107,26 +110,37 @@ class Replayer:
             if len(called) != layout.ranks:
                 raise Interrupted
             if any(called) and (own := replay.own):
-                paused, replay.own = SavedState(self._training.replica), None
-                own.restore()
+                paused = self._save()
+                replay.own = None
+                self._restore(own)
                 if not resume():
                     raise Interrupted
-                replay.own = SavedState(self._training.replica)
+                replay.own = self._save()
                 paused.restore()
 
         task = messages.read(Task, task)
-        replay = Replay(self._training, self._host, task, self._codings, on_step)
+        began = time.monotonic()
+        replay = Replay(self._training, self._host, task, self._codings, on_step, self._save())
         handoff.set_replaying(True)
+        finding = None
         try:
             with contextlib.suppress(Interrupted):
-                finding = yield from self._audit(
-                    replay, task, layout, sent if owner == index else None
-                )
-                return finding and finding._replace(steps=steps)
+                own_sent = sent if owner == index else None
+                finding = yield from self._audit(replay, task, layout, own_sent)
         finally:
             handoff.set_replaying(False)
             if replay.own:
-                replay.own.restore()
+                self._restore(replay.own)
+        return finding and finding._replace(
+            steps=audits.cost(steps, replay.seconds, time.monotonic() - began)
+        )
+
+    def _save(self) -> SavedState:
+        return SavedState(self._training.replica, self._spare)
+
+    def _restore(self, state: SavedState) -> None:
+        state.restore()
+        self._spare = state.copies
 
     def is_refuted(self, task: Task, data: Data, layout: Layout) -> bool:
         """Whether the claim alone shows that no honest miner has made it."""
@@ -174,10 +188,9 @@ class Replayer:
         for stored in sent.sketches:
             rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
             agreement = verdict.agreement(rows, result.sketches, data.sizes)
-        sums = torch.zeros(sketches.PERIOD, dtype=torch.float64)
-        for index, place in enumerate(self._codings[1].places):
-            sums += sketches.fold(torch.from_numpy(sent.update.read(index)), place.start)
-        return Comparison(agreement, verdict.cosine(sums.numpy(), result.update))
+        coding = self._codings[1]
+        cosine = verdict.cosine(Term(coding, sent.update.address).folded(), result.update)
+        return Comparison(agreement, cosine / coding.cosine)
 
     def _mark(self, runs: OwnRuns, task: Task, is_like: bool) -> Comparison:
         mark = runs.mark(is_like, task.steps, self._training.rule.orthogonalize)

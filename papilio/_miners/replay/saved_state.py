@@ -2,14 +2,13 @@
 
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
+from papilio._diloco.model.parking import Parking
 from papilio._diloco.model.repeatable import OptimizerStates
 from papilio._diloco.model.replica import OuterReplica
 from papilio._job.transfer import sharing
-from papilio._miners.replay import sketches
 from papilio._state import companions, dtensors, rng, subclasses
 from papilio._state.snapshot import unpack
 
@@ -32,7 +31,11 @@ class SavedState:
     The ranks of a host create and restore it together.
     """
 
-    def __init__(self, replica: OuterReplica) -> None:
+    def __init__(self, replica: OuterReplica, spare: list[torch.Tensor]) -> None:
+        """It takes the memory of ``spare``, which has the ``copies`` of an earlier one."""
+        parking = Parking(spare)
+        spare.clear()
+        self.copies = parking.copies
         replica.between_steps()
         self._replica = replica
         buffers = sharing.buffers_of(replica, skipped=replica.followers()).values()
@@ -49,8 +52,8 @@ class SavedState:
                 is_base = parameter.numel() > _LARGE and parameter.shape not in shapes
                 (self._base if is_base else self._tensors).append(local.detach())
         self._base_digest = replica.snapshot({}, base=self._base).digest()
-        self._values = [dtensors.local(one).detach().to("cpu", copy=True) for one in self._tensors]
-        self._optimizers = OptimizerStates(replica.optimizers)
+        self._values = list(map(parking.copy_of, self._tensors))
+        self._optimizers = OptimizerStates(replica.optimizers, parking)
         self._companions = _companions(replica)
         self._packed = replica.snapshot(self._companions).pack()
         self._schedule = replica.schedule()
@@ -73,23 +76,3 @@ class SavedState:
                 "the script has changed a large frozen parameter during a replay, which is NOT "
                 "undone; make it a buffer, or change it only if job.counts is true"
             )
-
-
-def write(replica: OuterReplica, flat: torch.Tensor, adds: bool) -> None:
-    """Sets the parameters to these values, or adds them."""
-    replica.between_steps()
-    own = replica.weights.own
-    own.find_masters()
-    for part in own.parts():
-        values = part.select(flat[part.place]).to(part.values.device)
-        part.values.add_(values) if adds else part.values.copy_(values)
-    own.update_masters()
-
-
-def folded(replica: OuterReplica) -> np.ndarray:
-    """Of the parameters. It is a collective of the ranks that share sharded ones."""
-    replica.between_steps()
-    sums = torch.zeros(sketches.PERIOD, dtype=torch.float64)
-    for part in replica.weights.own.parts(gathers=True):
-        sums += sketches.fold(part.values.reshape(-1).double(), part.place.start).cpu()
-    return sums.numpy()

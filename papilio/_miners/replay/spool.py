@@ -5,14 +5,13 @@ import os
 import pathlib
 import secrets
 import weakref
-import zlib
 from collections.abc import Callable, Iterable
 
-import numpy as np
-
-from papilio._miners.transport.pieces import Coding
+from papilio import _native
+from papilio._diloco.model.coding import Coding
 
 Address = str  # a path, for the other processes of this host
+_BLOCK = 256 << 10  # bytes
 
 
 class Stored:
@@ -35,18 +34,22 @@ class Stored:
                 if not self._spool.make_room(error):
                     raise
         self.size += len(piece)
-        self.checksum = zlib.crc32(piece, self.checksum)
+        self.checksum = _native.keys().crc32c(piece, self.checksum)
 
-    def read(self, index: int) -> np.ndarray:
-        return _read(self._spool.coding, self.address, index)
+    def read(self, index: int) -> bytes:
+        return read(self._spool.coding, self.address, index)
+
+    def checksum_now(self, add: Callable[[memoryview, int], int]) -> int | None:
+        checksum = 0
+        block = memoryview(bytearray(_BLOCK))
+        with contextlib.suppress(OSError), open(self.address, "rb", buffering=0) as file:
+            while size := file.readinto(block):
+                checksum = add(block[:size], checksum)
+            return checksum
+        return None
 
     def is_intact(self) -> bool:
-        checksum = 0
-        with contextlib.suppress(OSError), open(self.address, "rb") as file:
-            while block := file.read(1 << 20):
-                checksum = zlib.crc32(block, checksum)
-            return checksum == self.checksum
-        return False
+        return self.checksum_now(_native.keys().crc32c) == self.checksum
 
 
 class Spool:
@@ -86,15 +89,14 @@ class Spool:
             self.folder.rmdir()
 
 
-def _read(coding: Coding, address: Address, index: int) -> np.ndarray:
-    size = coding.last if index == len(coding.places) - 1 else coding.stride
-    with open(address, "rb", buffering=0) as file:
-        piece = os.pread(file.fileno(), size, index * coding.stride)
-    if len(piece) < size:
+def read(coding: Coding, address: Address, index: int) -> bytes:
+    """Returns one part of the stored array."""
+    size = coding.part_bytes(index)
+    descriptor = os.open(address, os.O_RDONLY)
+    try:
+        part = os.pread(descriptor, size, index * coding.stride)
+    finally:
+        os.close(descriptor)
+    if len(part) < size:
         raise OSError(f"{address} is truncated")
-    return coding.decode(index, piece)
-
-
-def add_to(values: np.ndarray, coding: Coding, address: Address, factor: float = 1.0) -> None:
-    for index, place in enumerate(coding.places):
-        values[place] += factor * _read(coding, address, index)
+    return part

@@ -19,6 +19,8 @@ from papilio._miners.rules.standings import Outcome, ShardRanges, Standing, Verd
 _USUAL_MINERS = 10  # with whom one of `every` updates is replayed
 _OVERDUE = 2  # times `every` rounds
 _SHORTEST_PAUSE = 0.5  # own steps after an audit, for each of its steps
+_FREE_SECONDS = 2.0  # of an audit, beside its steps
+_MOST_BESIDES = 3.0  # times its steps; a checkpoint may have interrupted it
 
 
 class _Urgency(enum.IntEnum):
@@ -35,6 +37,12 @@ class Finding(NamedTuple):
     mark: float  # that it needed
     share: float = 1.0  # of the counted samples, which the replay has found in the data
     steps: int = 0  # that the audit has cost
+
+
+def cost(steps: int, step_seconds: float, seconds: float) -> int:
+    """An audit's duration in steps. With a large model, moving the weights takes much of it."""
+    besides = max(seconds - step_seconds - _FREE_SECONDS, 0)
+    return steps + int(steps * min(besides / (step_seconds or 1), _MOST_BESIDES))
 
 
 @dataclasses.dataclass(eq=False)

@@ -11,6 +11,8 @@ from papilio._miners.rules.seats import Attendance, Delivery, Presence
 from papilio._miners.rules.standings import Verdict
 
 _FIRST_LOOK = 0.05  # seconds
+_GAIN = 1.1  # of the total rate
+_CROWD = 1.25  # of the number of uploads
 
 
 @dataclasses.dataclass(slots=True)
@@ -58,6 +60,25 @@ def _is_plain(some: spans.Spans) -> bool:
 def pause(miners: int, round_seconds: float) -> float:
     """The least seconds between meetings that miners cause. Each has a row for every miner."""
     return max(miners / 1000, min(miners / 200, round_seconds / 10))
+
+
+class Load:
+    """Tells a validator that is full from one whose miners are slow.
+
+    The validator is the limit if a quarter more uploads have hardly raised their total rate.
+    """
+
+    def __init__(self) -> None:
+        self._rate = 0.0  # the highest total so far, in bytes per second
+        self._uploads = 0  # in the round that had it
+
+    def seconds(self, rates: Collection[float], size: int) -> float:
+        """Returns how long a round's uploads occupy the validator, or 0 if that is unknown."""
+        if sum(rates) > _GAIN * self._rate:
+            self._rate = sum(rates)
+            self._uploads = len(rates)
+        is_limit = self._rate > 0 and len(rates) > _CROWD * self._uploads + 1
+        return len(rates) * size / self._rate if is_limit else 0.0
 
 
 class Sessions:

@@ -3,10 +3,13 @@
 import dataclasses
 import itertools
 import json
+import pathlib
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, overload
+from collections.abc import Callable, Container, Sequence
+from typing import Any
 
+from papilio._diloco.model import parallel
+from papilio._diloco.model.kept_parts import KeptParts
 from papilio._diloco.model.replica import OuterReplica
 from papilio._job.transfer import pieces, sharing
 from papilio._miners.transport.library import Item, Library, parts_of
@@ -28,19 +31,26 @@ def parts_for_miners(replica: OuterReplica) -> dict[str, Any]:
 
 
 class _Pieces(Sequence[bytes]):
-    def __init__(self, state: Snapshot) -> None:
-        self._state, self._pieces = state, pieces.split(state)
+    """Copies the pieces that can change, and reads the frozen ones from the model."""
+
+    def __init__(self, state: Snapshot, frozen: Container[int], folder: pathlib.Path) -> None:
+        self._state = state
+        self.all = pieces.split(state)
+        changing = [at for at, piece in enumerate(self.all) if piece.tensor not in frozen]
+        nbytes = sum(self.all[index].size for index in changing)
+        self._kept = KeptParts(len(self.all), pieces.SIZE, nbytes, folder)
+        for index in changing:
+            self._kept[index] = self[index]
 
     def __len__(self) -> int:
-        return len(self._pieces)
+        return len(self.all)
 
-    @overload
-    def __getitem__(self, index: int) -> bytes: ...
-    @overload
-    def __getitem__(self, index: slice) -> Sequence[bytes]: ...
     def __getitem__(self, index: Any) -> Any:
-        piece = self._pieces[index]
-        return self._state.read(piece.start, piece.stop).numpy().tobytes()
+        piece = self.all[index]
+        return self._kept[index] or self._state.read(piece.start, piece.stop).numpy().tobytes()
+
+    def name(self, index: int) -> bytes:
+        return pieces.name_of(self.all[index].label, self[index])
 
 
 @dataclasses.dataclass
@@ -56,8 +66,11 @@ class _Copy:
 class Copies:
     """The thread that has the group makes them, and the server's thread reads them."""
 
-    def __init__(self, replica: OuterReplica, library: Library, spawn: Callable) -> None:
+    def __init__(
+        self, replica: OuterReplica, library: Library, spawn: Callable, folder: pathlib.Path
+    ) -> None:
         self._replica, self._library, self._spawn = replica, library, spawn
+        self._folder = folder
         self._current: list[_Copy] = []  # of this stage; it is replaced, and never changed
         self._settled: _Copy | None = None
         self._numbers = itertools.count()
@@ -117,14 +130,17 @@ class Copies:
         replica = self._replica
         state = replica.snapshot(parts_for_miners(replica))
         buffers = {one.tensor.data_ptr() for one in sharing.buffers_of(replica).values()}
-        for index, (tensor, paths) in enumerate(zip(state.tensors, state.paths, strict=True)):
-            frozen = paths[0].partition(".")[0] == "model" and tensor.data_ptr() not in buffers
-            if replica.is_outer(tensor) or not frozen:
-                state.tensors[index] = tensor.to("cpu", copy=True)
-        copy = _Copy(next(self._numbers), stage, replica.totals.rounds, _Pieces(state))
+        frozen = {
+            index
+            for index, (tensor, paths) in enumerate(zip(state.tensors, state.paths, strict=True))
+            if paths[0].partition(".")[0] == "model"
+            if not (tensor.data_ptr() in buffers or replica.is_outer(tensor))
+        }
+        copied = _Pieces(state, frozen, self._folder)
+        copy = _Copy(next(self._numbers), stage, replica.totals.rounds, copied)
 
         def describe() -> None:
-            names = b"".join(pieces.names(state, pieces.split(state), threads=1))
+            names = b"".join(parallel.in_order(copied.name, range(len(copied))))
             copy.used = time.monotonic()  # no miner could use it until now
             copy.manifest = parts_of(state.description() + b"\n" + names)
 

@@ -32,8 +32,9 @@ class Library:
     def has_result(self, round: int) -> bool:
         return f"result/{round}" in self._results
 
-    def add_result(self, round: int, head: bytes, mean: Item) -> None:
-        size = len(head) + sum(map(len, mean))
+    def add_result(self, round: int, head: bytes, mean: Item, size: int) -> None:
+        """``size`` has the bytes of the mean."""
+        size += len(head)
         self._results |= {f"mean/{round}": mean, f"result/{round}": parts_of(head)}
         self._sizes.append((round, size))
         self._size += size

@@ -1,12 +1,13 @@
 """A miner's TLS connection to a validator, for asyncio. It needs no torch."""
 
 import asyncio
+import collections
 import contextlib
 import itertools
 import socket
 import struct
 import time
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Mapping
 from typing import Any, cast
 
 from papilio._miners.rules import messages
@@ -16,7 +17,8 @@ _REFUSAL, _CLIENT = 2, 20
 _FINAL = b"[final] "  # marks a refusal; see csrc/control/clients/clients.cpp
 _LARGEST = 1 << 20  # bytes of a frame
 _UNSENT = 64 << 10  # bytes that wait in the kernel, so that a report overtakes most of an upload
-_IN_FLIGHT = 8  # requests
+_WINDOW = 4 << 20  # bytes of the parts that have been requested; a validator buffers twice that
+_LEAST_PART = 16 << 10  # bytes with which a request counts
 
 
 class Missing(ConnectionError):
@@ -128,35 +130,41 @@ class Connection(asyncio.Protocol):
                 request.set_result((-1, b""))
         self._on_message(self, "end", self.why)
 
-    async def get(self, name: str, index: int) -> tuple[int, bytes]:
-        """Returns the number of parts, and one of them. Raises ConnectionError."""
+    def _ask(self, name: str, index: int) -> asyncio.Future:
         number = next(self._numbers)
         request = self._requests[number] = asyncio.get_running_loop().create_future()
         self.send("get", [number, name, index])
-        count, data = (-1, b"") if self.why else await request
+        return request
+
+    async def _answer(self, name: str, request: asyncio.Future) -> tuple[int, bytes]:
+        count, data = (-1, b"") if self.why and not request.done() else await request
         if count < 0:
             raise ConnectionError(self.why) if self.why else Missing(f"it does not have {name}")
         return count, data
 
+    async def get(self, name: str, index: int) -> tuple[int, bytes]:
+        """Returns the number of parts, and one of them. Raises ConnectionError."""
+        return await self._answer(name, self._ask(name, index))
+
     async def get_each(
-        self, name: str, indices: Iterable[int], take: Callable[[int, bytes], object]
+        self, name: str, sizes: Mapping[int, int], take: Callable[[int, bytes], object]
     ) -> None:
-        missing = iter(indices)
-
-        async def work() -> None:
-            for index in missing:
-                take(index, (await self.get(name, index))[1])
-
-        tasks = [asyncio.ensure_future(work()) for _ in range(_IN_FLIGHT)]
-        try:
-            await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
+        """``sizes`` has the most bytes of each wanted part, by its index."""
+        waiting = collections.deque(sizes)
+        asked: collections.deque[tuple[int, asyncio.Future]] = collections.deque()
+        room = _WINDOW
+        while waiting or asked:
+            while waiting and room > 0:
+                index = waiting.popleft()
+                room -= max(sizes[index], _LEAST_PART)
+                asked.append((index, self._ask(name, index)))
+            index, request = asked.popleft()
+            take(index, (await self._answer(name, request))[1])
+            room += max(sizes[index], _LEAST_PART)
 
     async def get_all(self, name: str) -> list[bytes]:
+        """No part may be larger than the first one."""
         count, first = await self.get(name, 0)
         parts = [first] * count
-        if count > 1:
-            await self.get_each(name, range(1, count), parts.__setitem__)
+        await self.get_each(name, dict.fromkeys(range(1, count), len(first)), parts.__setitem__)
         return parts

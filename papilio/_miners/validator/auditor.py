@@ -5,6 +5,7 @@ import hashlib
 import random
 from collections.abc import Callable
 
+from papilio._diloco.model import parallel
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
@@ -19,7 +20,6 @@ from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Update
 from papilio._miners.rules.sessions import Upload
 from papilio._miners.rules.standings import ShardRanges, Standing, Verdict
-from papilio._miners.transport.pieces import Coding
 from papilio._miners.validator.server import Server
 
 _KEPT = (8, 256)  # the least and most rounds whose outer weights a validator keeps
@@ -43,10 +43,9 @@ class Auditor:
         self._every = every
         self._host = host
         self._own_steps = 0  # of which the queue knows
-        coding = server.spool.coding
-        self._coding = Coding(coding.size, coding.dtype, "fp16")  # of the outer weights
+        self._coding = training.replica.weights.coding("fp16", travels=False)  # of the weights
         self._kept = min(max(_ROOM // self._coding.nbytes, _KEPT[0]), _KEPT[1])
-        self._replayer = Replayer(training, host, (self._coding, coding))
+        self._replayer = Replayer(training, host, (self._coding, server.spool.coding))
         self._handoff = Handoff()
         self._fingerprint = ""
         server.spool.make_room = self._make_room
@@ -129,9 +128,12 @@ class Auditor:
         if not self._server.news.replays or replica.totals.rounds in self._server.starts:
             return
         self._replayer.on_round()
-        values = (replica.weights.start_at(place).numpy() for place in self._coding.places)
+
+        def encode(place: slice) -> bytes:
+            return self._coding.encode(replica.weights.start_at(place).numpy())
+
         try:
-            stored = self._spool.store(map(self._coding.encode, values))
+            stored = self._spool.store(parallel.in_order(encode, self._coding.places))
         except OSError:
             return
         with self._server.changed:
@@ -224,7 +226,12 @@ class Auditor:
             if not proof or all(file.is_intact() for file in proof.files):
                 raise
             finding = task = None
-        if proof and finding and not all(file.is_intact() for file in proof.files):
+        if (
+            proof
+            and finding
+            and not finding.passed
+            and not all(file.is_intact() for file in proof.files)
+        ):
             finding = task = None  # the replay may have read damaged files
         with self._server.changed:
             if proof and finding:

@@ -3,24 +3,22 @@
 import base64
 import dataclasses
 import json
-import pathlib
 import statistics
 import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from papilio._diloco.records import Round
-from papilio._diloco.rounds.catch_up import Mean
+from papilio._diloco.rounds.catch_up import KEPT
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
+from papilio._diloco.rounds.means import Mean
 from papilio._diloco.rounds.miners import OTHERS, Contribution, Miners
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Meeting, Status, Waits
 from papilio._diloco.rules.round_rules import Entry
 from papilio._job import machine, setup
-from papilio._job.job import Job
 from papilio._ledger.ledger import MinerEntry
-from papilio._membership.invitations.folder import JobFolder
 from papilio._miners.replay.spool import Spool
 from papilio._miners.rules import admission, lending, messages, sessions, workload
 from papilio._miners.rules.messages import FIRST_KEY, Lease, News, Phase, Report
@@ -30,7 +28,6 @@ from papilio._miners.rules.sessions import Session
 from papilio._miners.transport import slots
 from papilio._miners.transport.copies import Copies
 from papilio._miners.transport.library import Library, parts_of
-from papilio._miners.transport.pieces import Coding, upload_codec
 from papilio._miners.validator.auditor import Auditor
 from papilio._miners.validator.gate import Gate
 from papilio._miners.validator.intake import Intake
@@ -38,7 +35,6 @@ from papilio._miners.validator.payroll import Payroll, name_of
 from papilio._miners.validator.server import Server
 
 _LOOK = 0.2  # seconds
-_KEPT = 4  # times the size of the outer weights, for results
 _HORIZON = 256  # rounds of data beyond the dealt units, in which a validator looks for their end
 
 
@@ -52,23 +48,22 @@ class Home(Miners):
     ) -> None:
         """A new job begins when the ``awaited`` number of miners is ready."""
         job, replica, links = training.job, training.replica, training.membership.links
-        assert links is not None
+        assert links is not None and training.folder is not None
         self._training, self._job, self._membership = training, job, training.membership
         self._totals = replica.totals
         self._registry = replica.runtime["miners"] = Registry(replica.shares, job.position)
-        values = replica.weights.buffer.numpy()
-        codec = upload_codec(training.rule.codec, bool(job.settings.audit))
-        coding, mail = Coding(len(values), values.dtype, codec), links.contacts.mail
-        self._library = Library(_KEPT * values.nbytes)
+        coding = replica.weights.coding(training.rule.upload_codec(bool(job.settings.audit)))
+        mail = links.contacts.mail
+        self._library = Library(KEPT * replica.weights.buffer.nbytes)
         self._library.shelves |= {
             "start": lambda _: parts_of(links.first_results) if links.first_results else None,
             "epoch": lambda _: [str(job.position.epoch).encode()],
             "definition": lambda _: parts_of(json.dumps(job.position.definition).encode()),
         }
-        self._copies = Copies(replica, self._library, mail.spawn)
+        self._copies = Copies(replica, self._library, mail.spawn, training.folder)
         self._gate = Gate(training, self._registry)
         port = job.group.network().serve_clients()
-        self._server = Server(port, Spool(coding, _folder_of(job)), self._library, self._gate)
+        self._server = Server(port, Spool(coding, training.folder), self._library, self._gate)
         self._auditor = Auditor(training, host, self._server, audit_every)
         self._intake = Intake(training, self._registry, self._server, self._auditor)
         self._payroll = Payroll(training, self._registry)
@@ -343,11 +338,8 @@ class Home(Miners):
             self._publish(collects=True)
 
     def collect(self) -> float:
-        if not self.present:
-            return 0.0
-        self._intake.collect(self.on_wait)
-        self._gate.is_full = 2 * self._intake.seconds > self._job.settings.busy_timeout
-        return self._intake.seconds
+        self._gate.is_full = self.present and self._intake.is_full
+        return self._intake.collect(self.on_wait) if self.present else 0.0
 
     def admit(self, own: Entry | None, length: int) -> list[Contribution]:
         if not self.present:
@@ -378,9 +370,10 @@ class Home(Miners):
             "round": vars(_for_miners(one)),
             "samples": self._totals.samples,
             "schedule": base64.b64encode(self._totals.schedule).decode(),
-            "mean": mean and mean[:4],
+            "mean": mean and mean.head,
         }
-        self._library.add_result(one.number, json.dumps(head).encode(), mean.parts if mean else [])
+        parts, size = (mean.parts, self._training.means.coding.nbytes) if mean else ([], 0)
+        self._library.add_result(one.number, json.dumps(head).encode(), parts, size)
 
     def end_round(self) -> None:
         if self.present:
@@ -397,14 +390,6 @@ class Home(Miners):
 
     def replay(self, resume: Callable[[], bool]) -> Iterator[tuple[Any, float]]:
         return self._auditor.replay(resume)
-
-
-def _folder_of(job: Job) -> pathlib.Path:
-    """Evidence belongs to the checkpoints. TMPDIR is often in memory, and does not last."""
-    assert job.group.credentials is not None
-    checkpoints = job.settings.checkpoint if job.settings.audit else None
-    parent = pathlib.Path(checkpoints or JobFolder(job.group.credentials.owner).path)
-    return parent.expanduser().absolute() / f".miners-{job.group.rank}"
 
 
 def _for_miners(one: Round) -> Round:

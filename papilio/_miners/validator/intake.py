@@ -16,7 +16,7 @@ from papilio._miners.rules import admission, messages, seats, workload
 from papilio._miners.rules.admission import UNLIMITED, Limits
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Delivery, Update
-from papilio._miners.rules.sessions import Collector, Upload
+from papilio._miners.rules.sessions import Collector, Load, Upload
 from papilio._miners.rules.standings import Standing
 from papilio._miners.validator import summation
 from papilio._miners.validator.auditor import Auditor
@@ -38,17 +38,18 @@ class Intake:
     def __init__(
         self, training: DiLoCoTraining, registry: Registry, server: Server, auditor: Auditor
     ) -> None:
-        self.seconds = 0.0  # of the last collection
+        self.is_full = False  # this validator's link or processor carries no more miners
         self._training, self._job = training, training.job
         self._registry, self._server = registry, server
         self._auditor = auditor
         self._weights = training.replica.weights
         sizes = [parameter.numel() for parameter in self._weights.parameters]
-        self._summation = Summation(server.spool.coding, sizes)
+        self._summation = Summation(server.spool.coding, sizes, self._show_progress)
+        self._load = Load()
         self._reference: Reference | None = None
         self._limit: Reference | None = None  # to which the updates of this round are clipped
         self.begin()
-        self._opened = self._ended = time.monotonic()  # of the last round
+        self._opened = self._ended = self._shown = time.monotonic()  # of the last round
         self._collector: Collector | None = None
         self._own: dict[int, Upload] = {}
         self._updates: list[Update] = []
@@ -70,8 +71,8 @@ class Intake:
             sessions, quiet = self._server.sessions, self._training.patience
             self._collector = Collector(sessions, stage, now, least, quiet, most)
 
-    def collect(self, on_wait: Callable[[], None]) -> None:
-        """A collective."""
+    def collect(self, on_wait: Callable[[], None]) -> float:
+        """A collective. Returns its seconds."""
         collector, changed, membership = self._collector, self._server.changed, self._job.membership
         while collector and membership.joined:
             until = collector.next_look(time.monotonic())
@@ -88,11 +89,17 @@ class Intake:
                     time.monotonic(), *map(int, map(sum, zip(*rows, strict=True)))
                 ):
                     break
-        self.seconds = time.monotonic() - self._opened
+        return time.monotonic() - self._opened
+
+    def _show_progress(self) -> None:
+        """Validators with fewer miners wait for this one as long as its sums advance."""
+        if time.monotonic() - self._shown > self._job.settings.busy_timeout / 4:
+            self._shown = time.monotonic()
+            self._job.group.excuse(self._training.busy_limit)
 
     def _measure(self, own: Entry) -> Reference | None:
         trained = [parameter.requires_grad for parameter in self._weights.parameters]
-        norm, largest = self._summation.measure(self._weights.buffer.numpy(), trained)
+        norm, largest = self._summation.measure(self._weights.values, trained)
         self._own_steps += own.steps
         self._own_samples += own.samples
         size = self._own_samples / self._own_steps
@@ -100,22 +107,29 @@ class Intake:
         found = Reference(round, own.steps, norm, largest, size, size / self._accumulate)
         return found if size and 0 < norm < math.inf else None
 
-    def _delivery_of(self, upload: Upload, fresh: Reference | None) -> Delivery:
+    @staticmethod
+    def _delivery_of(upload: Upload, product: float | OSError, own_norm: float) -> Delivery:
         delivery = upload.delivery()
-        try:
-            product = self._summation.product(self._weights.buffer.numpy(), upload.content)
-        except OSError:
+        if isinstance(product, OSError):
             return delivery._replace(flaw=seats.UNREADABLE)
-        if fresh and upload.norm > 0 and math.isfinite(product):
-            return delivery._replace(cosine=product / fresh.norm / upload.norm)
+        if own_norm > 0 and upload.norm > 0 and math.isfinite(product):
+            return delivery._replace(cosine=product / own_norm / upload.norm)
         return delivery
 
     def exchange(self, own: Entry | None) -> dict[int, list[Delivery]]:
         """A collective. ``own`` describes the progress in the buffer, if that is sound."""
+        self._shown = time.monotonic()
         fresh = self._measure(own) if own and self._job.settings.audit else None
         with self._server.changed:
             self._own = dict(self._server.sessions.ready)
-        deliveries = [self._delivery_of(upload, fresh) for upload in self._own.values()]
+        uploads = list(self._own.values())
+        rates = [upload.rate for upload in uploads if upload.content.stored]
+        seconds = self._load.seconds(rates, self._server.spool.coding.nbytes)
+        self.is_full = 2 * seconds > self._job.settings.busy_timeout
+        products = self._summation.products(self._weights.values, [u.content for u in uploads])
+        own_norm = own.norm if own and fresh else 0.0
+        pairs = zip(uploads, products, strict=True)
+        deliveries = [self._delivery_of(*pair, own_norm) for pair in pairs]
         row = json.dumps([list(filter(None, [fresh, self._reference])), deliveries])
         texts = self._job.group.gather_bytes(row.encode(), limit=0).validators
         rows = {rank: messages.read(_Row, json.loads(text)) for rank, text in texts.items() if text}
@@ -171,15 +185,16 @@ class Intake:
         return min(sent.norm, reference.norm * reference.growth(sent.steps, self._training.every))
 
     def add(self, factor: float) -> None:
-        values = self._weights.buffer.numpy()
-        for update in self._updates:
-            if update.home == self._job.group.rank:
-                content = self._own[update.key].content
-                term = Term(content, factor * update.weight, update.delivery.steps)
-                try:
-                    self._summation.add(values, term, self._limit, self._training.every)
-                except OSError as error:
-                    self._job.membership.say(f"has lost the update of rank {update.key}: {error}")
+        mine = [update for update in self._updates if update.home == self._job.group.rank]
+        terms = [
+            Term(self._own[update.key].content, factor * update.weight, update.delivery.steps)
+            for update in mine
+        ]
+        self._shown = time.monotonic()
+        errors = self._summation.add(self._weights.values, terms, self._limit, self._training.every)
+        for update, error in zip(mine, errors, strict=True):
+            if error:
+                self._job.membership.say(f"has lost the update of rank {update.key}: {error}")
 
     def commit(self, lost: Collection[int], round: int, best: int) -> dict[int, str]:
         """The updates of ``lost`` homes stay open. Returns why miners did not count."""

@@ -2,12 +2,13 @@
 
 import math
 import statistics
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from papilio._miners.transport.pieces import Coding, norm_of
+from papilio._diloco.model import parallel
+from papilio._diloco.model.coding import Coding, root_of
 from papilio._miners.validator.uploads import Content
 
 _OLD = 10  # rounds, after which any progress of a validator replaces the reference
@@ -59,39 +60,87 @@ def tightened(
 
 
 class Summation:
-    def __init__(self, coding: Coding, sizes: Sequence[int]) -> None:
+    """Each pass takes a part of the sum through all updates, while that part is in the cache."""
+
+    def __init__(
+        self, coding: Coding, sizes: Sequence[int], on_part: Callable[[], None] = lambda: None
+    ) -> None:
         """``sizes`` has the elements of each tensor."""
         self._coding = coding
-        self._borders = np.cumsum([0, *sizes])
+        self._raw = Coding(coding.size, coding.dtype, "raw").format
+        self._ends = np.cumsum(sizes)
+        self._on_part = on_part
 
     def measure(self, values: np.ndarray, trained: Sequence[bool]) -> tuple[float, list[float]]:
         """Returns the norm, and the largest element of each tensor. A trained tensor that this
         data has not reached, such as a rare expert, gets the median of the others."""
-        tensors = np.split(values, self._borders[1:-1])
-        largest = [float(max(part.max(initial=0), -part.min(initial=0))) for part in tensors]
-        usual = statistics.median([size for size in largest if size] or [0.0])
-        norm = math.hypot(*(norm_of(values[place]) for place in self._coding.places))
-        return norm, [size or usual * moves for size, moves in zip(largest, trained, strict=True)]
+        coding = self._coding
+        largest = np.zeros(len(self._ends))
 
-    def product(self, values: np.ndarray, content: Content) -> float:
-        """Returns their inner product. Raises OSError."""
-        if (stored := content.stored) is None:
-            return 0.0
-        pairs = ((values[place], stored.read(at)) for at, place in enumerate(self._coding.places))
-        with np.errstate(all="ignore"):
-            return sum(float(np.einsum("i,i", *pair)) for pair in pairs)
+        def measure_part(index: int) -> tuple[float, int, list[float]]:
+            place = coding.places[index]
+            part = values[place]
+            if coding.codec == "sparse":  # it enlarges an honest update
+                part = coding.decode(index, coding.encode(part))
+            first, last = self._ends.searchsorted([place.start, place.stop - 1], "right")
+            tensors = np.split(part, self._ends[first:last] - place.start)
+            sizes = [self._raw.largest(tensor, len(tensor)) for tensor in tensors]
+            return self._raw.squares(part, len(part)), first, sizes
 
-    def add(self, values: np.ndarray, term: Term, reference: Reference | None, every: int) -> None:
-        """Without a reference, nothing is clipped. Raises OSError."""
-        stored = term.content.stored
-        if stored is None or not term.content.norm:
-            return
-        for index, place in enumerate(self._coding.places):
-            piece = stored.read(index)
-            if reference:
+        total = 0.0
+        for squares, first, sizes in parallel.in_order(measure_part, range(len(coding.places))):
+            total += squares
+            known = largest[first : first + len(sizes)]
+            np.maximum(known, sizes, out=known)
+        usual = np.median(largest[largest > 0]) if largest.any() else 0.0
+        return root_of(total), np.where(largest > 0, largest, usual * np.array(trained)).tolist()
+
+    def _pass(
+        self, contents: Sequence[Content], use: Callable[[int, slice, bytes], float | None]
+    ) -> list[float | OSError]:
+        """Calls ``use`` with each part of each update. Returns the sums of its results."""
+        errors: dict[int, OSError] = {}
+
+        def visit(index: int) -> np.ndarray:
+            results = np.zeros(len(contents))
+            for number, content in enumerate(contents):
+                try:
+                    if content.stored and content.norm:
+                        part = content.stored.read(index)
+                        results[number] = use(number, self._coding.places[index], part) or 0
+                except OSError as error:
+                    errors[number] = error.with_traceback(None)
+            return results
+
+        sums = np.zeros(len(contents))
+        for results in parallel.in_order(visit, range(len(self._coding.places) if contents else 0)):
+            with np.errstate(all="ignore"):
+                sums += results
+            self._on_part()
+        return [errors.get(number, total) for number, total in enumerate(sums.tolist())]
+
+    def products(self, values: np.ndarray, contents: Sequence[Content]) -> list[float | OSError]:
+        """Returns the inner product with each update."""
+        product = self._coding.format.product
+        return self._pass(contents, lambda _, place, part: product(part, values[place]))
+
+    def add(
+        self, values: np.ndarray, terms: Sequence[Term], reference: Reference | None, every: int
+    ) -> list[OSError | None]:
+        """Without a reference, nothing is clipped."""
+        ends = self._ends if reference else self._ends[:0]
+        factors = [term.weight for term in terms]
+        limits = [np.zeros(0)] * len(terms)
+        for number, term in enumerate(terms):
+            if reference and term.content.norm:
                 growth = reference.growth(term.steps, every)
-                piece *= min(1, growth * reference.norm / term.content.norm)
-                counts = np.diff(self._borders.clip(place.start, place.stop))
-                limits = (growth * np.array(reference.largest, piece.dtype)).repeat(counts)
-                piece.clip(-limits, limits, out=piece)
-            values[place] += term.weight * piece
+                shrinking = min(1, growth * reference.norm / term.content.norm)
+                factors[number] *= shrinking
+                limits[number] = growth / shrinking * np.array(reference.largest)
+
+        def add_part(number: int, place: slice, part: bytes) -> None:
+            add = self._coding.format.add
+            add(part, values[place], factors[number], place.start, ends, limits[number])
+
+        results = self._pass([term.content for term in terms], add_part)
+        return [result if isinstance(result, OSError) else None for result in results]

@@ -9,7 +9,6 @@ from papilio._miners.rules import seats
 from papilio._miners.rules.messages import Claim
 from papilio._miners.rules.recipe import SKETCH_BYTES
 from papilio._miners.rules.sessions import Session, Upload
-from papilio._miners.transport.pieces import norm_of
 
 _MOST_MERGES = 256
 _SHORTEST, _LARGE = 0.05, 1 << 20  # an upload shows a rate if it has these seconds or bytes
@@ -78,7 +77,7 @@ class Receiver:
         if not (self._claim and self._missing and (stored := self._missing[0].stored)):
             raise ValueError("a piece belongs to no claim")
         norms, coding = self._missing[0].norms, self._spool.coding
-        norm = norm_of(coding.decode(len(norms), piece))
+        norm = coding.norm(len(norms), piece)
         stored.append(piece)
         norms.append(norm)
         self._bytes += len(piece)

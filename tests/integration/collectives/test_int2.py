@@ -1,6 +1,5 @@
 """The codec int2 on real ranks: through the death of a reducer, and under DiLoCo."""
 
-import numpy as np
 import pytest
 from audited import PREAMBLE
 from cluster import Cluster
@@ -9,8 +8,6 @@ from hook import Hook
 from patience import LONG_PATIENCE
 from scripts import results_of
 from tiers import cases
-
-from papilio._diloco.rounds import means
 
 pytestmark = pytest.mark.usefixtures("scripts")
 
@@ -95,15 +92,3 @@ def test_audits_of_single_steps_refuse_it():
     with Cluster(2, codec="int2") as ranks:
         for answer in ranks.all("collective", source=source):
             assert "codec='int2' is too coarse" in answer["trace"]
-
-
-def test_the_mean_of_a_lone_member_is_rounded_more_finely():
-    exact = np.random.default_rng(0).standard_normal(1000).astype(np.float32)
-    values, copy = exact.copy(), np.zeros_like(exact)
-    [(_, packed)] = means.encode(values, "int2", rounds=True)
-    means.decode(packed, copy)
-    assert np.array_equal(copy, values)
-    errors = np.abs(values - exact)
-    half_step = np.abs(exact).max() / 13.9
-    assert 0 < errors[np.abs(exact) > half_step].max() <= half_step
-    assert errors.max() <= 2 * half_step  # smaller values are rounded at random

@@ -104,8 +104,9 @@ def test_parameters_of_several_dtypes_follow_the_step(widest):
     norm = torch.cat([one.flatten() for one in progress]).double().norm().item()
     assert weights.begin_round() == pytest.approx(norm)
     chunk = Chunk(0, len(weights.buffer), *[None] * (len(Chunk._fields) - 2))
-    assert weights.normalize([chunk._replace(contributors=[0], weight=2)], {0: 1}) > 1.99 * norm
-    weights.step(Step(1, 0.5))
+    average = [chunk._replace(contributors=[0], weight=2)], {0: 1}
+    assert weights.norm_of_mean(*average) == pytest.approx(2 * norm)
+    weights.step(Step(1, 0.5), *average)
     weights.merge()
     assert weights.digest() == weights.expected_digest
     for own, outer, old, one in zip(parameters, weights.outer, start, progress, strict=True):

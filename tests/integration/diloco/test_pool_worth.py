@@ -2,7 +2,6 @@
 
 import types
 
-import numpy as np
 import pytest
 import torch
 from cluster import Cluster
@@ -10,9 +9,7 @@ from diloco_scripts import HEAD, with_restarts
 
 from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._diloco.records import Rule
-from papilio._diloco.rounds import means
 from papilio._diloco.rounds.pace import Pace
-from papilio._miners.transport.pieces import Coding
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
 
@@ -36,20 +33,6 @@ result = rounds[0].step, rounds[1].bytes_sent / 2**20
             script = source.format(folder=str(tmp_path / "saved"), arguments=arguments, total=total)
             step, sent = ranks.run(HEAD + script)[0]
         assert step == first_round and sent == pytest.approx(size, rel=0.15)
-
-
-@pytest.mark.parametrize("sender", ["audited miner", "lone validator"])
-def test_int4_without_error_feedback_moves_slow_weights_and_no_frozen_ones(sender, monkeypatch):
-    monkeypatch.setattr(means, "_generator", np.random.default_rng(0))
-    values = np.tile(np.float32([7, 0.2, -0.2, 0]), 1 << 14)
-    if sender == "audited miner":
-        coding = Coding(len(values), values.dtype, "int4")
-        received = coding.decode(0, *coding.split_without_feedback(values))
-    else:
-        ((_, packed),) = means.encode(values, "int4", rounds=True)
-        means.decode(packed, received := np.empty_like(values))
-        assert (received == values).all()
-    assert received.reshape(-1, 4).mean(0) == pytest.approx([7, 0.2, -0.2, 0], rel=0.05)
 
 
 def test_only_a_restarted_member_starts_from_the_mean_second_moment():

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
 import papilio
-from papilio._miners.client.exchange import Sender
+from papilio._diloco.model.coding import Encoder
 from papilio._miners.rules.follower import Follower
 
 CONTEXT = 8
@@ -22,17 +22,18 @@ HELD_OUT = 4096
 
 
 def falsify_uploads(attack, is_active):
-    encode = Sender._encode
+    encode = Encoder.encode
     claim = Follower.claim
 
-    def encode_falsely(sender, *arguments):
-        update = sender._weights.buffer
-        drift = torch.randn(len(update), generator=torch.Generator().manual_seed(0))
+    def encode_falsely(encoder, place, values, seed=None):
+        update = torch.from_numpy(values)
+        seeded = torch.Generator().manual_seed(place.start)
+        drift = torch.randn(len(update), generator=seeded)
         drift *= update.norm() / drift.norm()
         factors = {"flip": (-3, 0), "drift": (1, 3), "claims": (0, 8)}
         if attack in factors and is_active():
             update.mul_(factors[attack][0]).add_(drift, alpha=factors[attack][1])
-        return encode(sender, *arguments)
+        return encode(encoder, place, values, seed)
 
     def claim_falsely(follower, steps, trial, parts, recipe):
         if attack == "claims" and is_active():
@@ -40,7 +41,7 @@ def falsify_uploads(attack, is_active):
             parts = [part._replace(samples=1000 * part.samples) for part in parts]
         return claim(follower, steps, trial, parts, recipe)
 
-    Sender._encode = encode_falsely
+    Encoder.encode = encode_falsely
     Follower.claim = claim_falsely
 
 

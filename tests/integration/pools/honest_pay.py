@@ -34,6 +34,11 @@ ROWS = {
     for variant, settings in VARIANTS.items()
     for model, title in MODELS.items()
 }
+for _name, _options in (
+    ("sparse", {"codec": "sparse"}),
+    ("orthogonalize", {"orthogonalize": True}),
+):
+    ROWS[f"GPT-2 with dropout, {_name}"] = {"model": "gpt2", "options": _options}
 _LIMITED = {"max_steps": 250, "samples": 40_000}
 ROWS["GPT-2, Trainer with max_steps"] = dict(_LIMITED, model="gpt2", loop="trainer", accumulate=2)
 ROWS["Masked language model, Lightning with max_steps"] = dict(

@@ -141,7 +141,8 @@ def report_replays():
 
     def reporting(audits, finding):
         task = audits.running.evidence.task
-        tell("replay", trial=task.trial, length=task.steps, **finding._asdict())
+        facts = {"trial": task.trial, "length": task.steps, "carries": task.recipe.carries}
+        tell("replay", **facts, **finding._asdict())
         conclude(audits, finding)
 
     Audits.conclude = reporting

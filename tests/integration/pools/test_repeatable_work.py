@@ -45,6 +45,17 @@ def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
             assert traces["seed"] == 1
 
 
+@pytest.mark.parametrize("option", tiers.cases(["sparse", "orthogonalize"], ci=["sparse"]))
+def test_a_miner_continues_from_the_update_that_its_validator_knows(tmp_path, option):
+    options = {"codec": "sparse"} if option == "sparse" else {"orthogonalize": True}
+    with open_pool(tmp_path, options=options | {"every": 12, "audit_every": 1}) as pool:
+        owner = pool.owner.start()
+        ((counted, paid),) = train(pool, pool.machine("anna", "miner", 0).start())
+        audits = [replay for replay in owner.reports("replay") if replay["carries"]]
+        assert paid == counted > 0 and audits
+        assert min(audit["agreement"] for audit in audits) > 0.9, audits
+
+
 def test_a_miner_is_refused_if_its_batches_cannot_be_repeated(tmp_path):
     with open_pool(tmp_path) as pool:
         pool.owner.start()
@@ -76,10 +87,13 @@ def test_a_miner_with_other_dropout_masks_is_paid(tmp_path):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("of_validator", "of_miner"), [("fsdp", ""), ("ddp", ""), ("", "fsdp")])
-def test_members_may_have_different_numbers_of_ranks(tmp_path, of_validator, of_miner):
+@pytest.mark.parametrize("codec", ["int4", "sparse"])
+@pytest.mark.parametrize(
+    ("of_validator", "of_miner"), [("fsdp", ""), ("ddp", ""), ("", "fsdp"), ("", "ddp")]
+)
+def test_members_may_have_different_numbers_of_ranks(tmp_path, of_validator, of_miner, codec):
     settings = dict(model="images", data="indexed", samples=40_000, batch=8, accumulate=1)
-    settings |= dict(seconds=0.02, hold="", options={"every": 20})
+    settings |= dict(seconds=0.02, hold="", options={"every": 20, "codec": codec})
     flags = {
         host: [
             json.dumps(

@@ -208,18 +208,17 @@ result = [sizes, digests, float(ema.module.counts.sum()), float(model.counts.sum
 )
 def test_a_missed_mean_is_sent_exactly_and_in_the_size_of_its_codec(codec):
     source = f"""
-from papilio._diloco.rounds import means
+from papilio._diloco.model.coding import Coding
 mean = torch.randn(700_001, generator=torch.Generator().manual_seed(rank))
 papilio._Group.of().average(mean, {codec!r})
-copy, start, size = torch.zeros_like(mean), 0, 0
-for stop, packed in means.encode(mean.numpy(), {codec!r}, rounds=False):
-    means.decode(packed, copy.numpy()[start:stop])
-    start, size = stop, size + len(packed)
-result = [torch.equal(copy, mean), size / len(mean)]
+coding = Coding(len(mean), "float32", {codec!r})
+parts = list(coding.split(mean.numpy()))
+copy = torch.cat([torch.from_numpy(coding.decode(*part)) for part in enumerate(parts)])
+result = [torch.equal(copy, mean), sum(map(len, parts)) / len(mean)]
 """
     with Cluster(3, patience=60.0) as ranks:
         equal, size = ranks.run(HEAD + source)[0]
-    limits = {"int8": 1.05, "int4": 0.6, "int2": 0.28, "bf16": 2.05, "raw": 4.05}
+    limits = {"int8": 1.05, "int4": 0.52, "int2": 0.27, "bf16": 2.05, "raw": 4.05}
     assert equal and size < limits[codec]
 
 

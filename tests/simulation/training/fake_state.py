@@ -64,6 +64,8 @@ class Stream:
 
 
 class Dataset(Stream, Indexed):
+    by_sample = True
+
     def load_lists(self, lists, salt=0):
         return map(self.load_items, lists)
 
@@ -133,8 +135,11 @@ class Weights:
     def step(self, *_):
         self.load_state_dict(self.outer + self.buffer)
 
-    def normalize(self, *_):
+    def norm_of_mean(self, *_):
         return 1.0
+
+    def coding(self, codec):
+        return types.SimpleNamespace(codec="raw")
 
     merge = look_ahead = end_round = _NOTHING
 

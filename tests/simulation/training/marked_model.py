@@ -163,7 +163,7 @@ def run_replay(replayer, handoff, task, sent, resume):
     batches = [] if replayer.is_refuted(task, data, layout) else list(data.batches())
     expected = _repeat(task, batches, *replayer._codings)
     with np.errstate(all="ignore"):
-        error = np.linalg.norm(sent.update.read(0)[:WIDTH] - expected)
+        error = np.linalg.norm(_read(replayer._codings[1], sent.update.address) - expected)
     passes = error < _TOLERANCE * np.linalg.norm(expected) and not process.replays_wrongly
     samples = [sample for batch in batches for _, sample in batch.data[: batch.items]]
     kind = f"{'passed' if passes else 'failed'} {'trials' if task.trial else 'audits'}"
@@ -173,9 +173,7 @@ def run_replay(replayer, handoff, task, sent, resume):
 
 
 def _read(coding, address):
-    values = np.zeros(coding.size, coding.dtype)
-    spool.add_to(values, coding, address)
-    return values[:WIDTH]
+    return coding.decode(0, spool.read(coding, address, 0))[:WIDTH]
 
 
 def _repeat(task, batches, of_weights, of_updates):

@@ -97,7 +97,7 @@ PAY_MUTANTS = {
         lambda plan: _departs(plan) and any(fault.event == Event.DAMAGE for fault in plan.faults),
     ),
     "damaged evidence is not replayed": (
-        "_miners.replay.spool:Stored.is_intact", "checksum == self.checksum", "True", "",
+        "_miners.replay.spool:Stored.is_intact", "== self.checksum", "!= -1", "",
         lambda plan: any(fault.event == Event.DAMAGE for fault in plan.faults),
     ),
     "samples are decided once": (
@@ -126,7 +126,8 @@ PAY_MUTANTS = {
         lambda plan: _lies_in(plan, "refusal"),
     ),
     "updates are clipped": (
-        "_miners.validator.summation:Summation.add", "if reference:", "if False:", "too far",
+        "_miners.validator.summation:Summation.add", "ends = self._ends if",
+        "reference = None; ends = self._ends if", "too far",
         lambda plan: _cheats(plan, 7.0),
     ),
     "a failed audit pays nothing": (

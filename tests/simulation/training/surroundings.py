@@ -6,7 +6,6 @@ import gc
 import sys
 import threading
 import time
-import types
 from unittest import mock
 
 import fake_links
@@ -22,8 +21,16 @@ from papilio._membership.invitations.folder import JobFolder
 from papilio._membership.links import link_discovery, mail
 
 
+class _Nowhere:
+    def __fspath__(self):
+        return "/dev/null"
+
+    def mkdir(self, **_):
+        pass
+
+
 class _EmptyFolder:
-    path = types.SimpleNamespace(mkdir=lambda **_: None)
+    path = _Nowhere()
 
     def __init__(self, owner):
         pass

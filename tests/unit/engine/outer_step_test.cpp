@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <cmath>
 #include <limits>
 #include <random>
@@ -52,10 +53,29 @@ TEST_P(OuterStepOf, ProgressIsTheDifferenceFromTheBase) {
   EXPECT_NEAR(squares, expected, expected * 1e-12);
 }
 
+TEST(OuterDigest, AddsUpOverRangesAndNoticesEachTile) {
+  OuterState state(3 * kDigestTile + 5);
+  const std::uint32_t whole = applyMean(state.arrays(), {true, 0.3, 0.6}, 0);
+  OuterArrays head = state.arrays();
+  OuterArrays tail = head;
+  head.numel = kDigestTile;
+  tail.numel -= kDigestTile;
+  tail.weights += kDigestTile * sizeof(float);
+  tail.momentum += kDigestTile * sizeof(float);
+  EXPECT_EQ(whole, outerDigest(head, 0) + outerDigest(tail, kDigestTile));
+  state.momentum.back() += 1;
+  const std::uint32_t changed = outerDigest(state.arrays(), 0);
+  EXPECT_NE(whole, changed);
+  for (std::vector<float>* values : {&state.weights, &state.momentum}) {
+    std::swap_ranges(values->begin(), values->begin() + kDigestTile, values->begin() + kDigestTile);
+  }
+  EXPECT_NE(changed, outerDigest(state.arrays(), 0));
+}
+
 TEST_P(OuterStepOf, LookingAheadRoundsEachOperationOnce) {
   const OuterState old(GetParam());
   OuterState now = old;
-  applyMean(now.arrays(), {true, 0.3, 0.6});
+  applyMean(now.arrays(), {true, 0.3, 0.6}, 0);
   for (std::uint64_t i = 0; i < GetParam(); ++i) {
     const float used = times(0.3F, old.momentum[i]);
     const float update = plus(used, old.buffer[i]);
@@ -70,7 +90,7 @@ TEST_P(OuterStepOf, LookingAheadRoundsEachOperationOnce) {
 TEST_P(OuterStepOf, NesterovRoundsEachOperationOnce) {
   const OuterState old(GetParam());
   OuterState now = old;
-  applyMean(now.arrays(), {false, 0.7, 0.9});
+  applyMean(now.arrays(), {false, 0.7, 0.9}, 0);
   for (std::uint64_t i = 0; i < GetParam(); ++i) {
     ASSERT_EQ(now.momentum[i], plus(times(0.9F, old.momentum[i]), old.buffer[i]));
     const float update = plus(old.buffer[i], times(0.9F, now.momentum[i]));

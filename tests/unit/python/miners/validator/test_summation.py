@@ -1,10 +1,12 @@
 """A home limits its miners' updates by the validators' own progress."""
 
+import os
+
 import numpy as np
 import pytest
 
+from papilio._diloco.model.coding import Coding
 from papilio._miners.replay.spool import Spool
-from papilio._miners.transport.pieces import Coding, norm_of
 from papilio._miners.validator.summation import Reference, Summation, Term, choose
 from papilio._miners.validator.uploads import Content
 
@@ -29,10 +31,10 @@ def added(tmp_path):
 
     def add(update, steps=EVERY, own_steps=EVERY, clips=True):
         reference = Reference(0, own_steps, *summation.measure(OWN, TRAINED), 1.0, 1.0)
-        norms = [norm_of(update[place]) for place in coding.places]
+        norms = [coding.norm(*part) for part in enumerate(coding.split(update))]
         content = Content(Spool(coding, tmp_path).store(coding.split(update)), norms)
         total = np.zeros_like(update)
-        summation.add(total, Term(content, 1, steps), reference if clips else None, EVERY)
+        summation.add(total, [Term(content, 1, steps)], reference if clips else None, EVERY)
         return total
 
     return add
@@ -60,3 +62,38 @@ def test_a_job_without_audits_clips_nothing(added):
 def test_a_short_progress_replaces_only_an_old_reference(round, steps, chosen):
     full = Reference(1, EVERY, 1.0, [], 1.0, 1.0)
     assert choose([full, full._replace(round=round, steps=steps)], EVERY).round == chosen
+
+
+@pytest.mark.parametrize("codec", ["int4", "sparse", "fp16"])
+def test_a_lost_update_spoils_neither_the_products_nor_the_sum_of_the_others(codec, tmp_path):
+    coding = Coding(sum(SIZES), np.float32, codec)
+    own, *updates = np.random.default_rng(0).standard_normal((4, sum(SIZES)), np.float32)
+    spool = Spool(coding, tmp_path)
+    contents = [Content(spool.store(coding.split(update)), [1.0]) for update in updates]
+    first, _, last = (
+        np.concatenate([coding.decode(*part) for part in enumerate(coding.split(update))])
+        for update in updates
+    )
+    os.truncate(contents[1].stored.address, 10)
+    summation = Summation(coding, SIZES)
+
+    products = summation.products(own, contents)
+    assert isinstance(products[1], OSError)
+    assert products[::2] == pytest.approx([own @ first, own @ last], abs=0.01)
+
+    total = own.copy()
+    errors = summation.add(total, [Term(content, 0.5, 1) for content in contents], None, EVERY)
+    assert [bool(error) for error in errors] == [False, True, False]
+    np.testing.assert_allclose(total, own + (first + last) / 2, atol=1e-5)
+
+
+def test_an_honest_sparse_update_is_hardly_clipped(tmp_path):
+    coding = Coding(sum(SIZES), np.float32, "sparse")
+    own, update = np.random.default_rng(0).standard_normal((2, sum(SIZES)), np.float32)
+    summation = Summation(coding, SIZES)
+    reference = Reference(0, EVERY, *summation.measure(own, TRAINED), 1.0, 1.0)
+    norms = [coding.norm(*part) for part in enumerate(coding.split(update))]
+    content = Content(Spool(coding, tmp_path).store(coding.split(update)), norms)
+    total = np.zeros_like(own)
+    summation.add(total, [Term(content, 1, EVERY)], reference, EVERY)
+    assert total @ update / (update @ update) == pytest.approx(1, abs=0.02)
