@@ -139,7 +139,7 @@ class Weights:
         return 1.0
 
     def coding(self, codec):
-        return types.SimpleNamespace(codec="raw")
+        return types.SimpleNamespace(codec="raw", places=[], stride=1, nbytes=1)
 
     merge = look_ahead = end_round = _NOTHING
 
