@@ -196,6 +196,8 @@ class Averaging:
             return self._average_with_miners(entries, samples, mined)
         if not samples:
             return None
+        if len(entries) == 1:
+            return self._own_average()
         job, mean = self._job, sum(samples.values()) / len(samples)
         self._weights.scale(samples.get(self._membership.rank, 0) / mean)
         buffer = self._weights.buffer
@@ -211,7 +213,13 @@ class Averaging:
         else:
             chunks = job.group.average(buffer, self._rule.mean_codec)
         factors = {rank: n / mean * entries[rank].weight for rank, n in samples.items()}
-        return _Average(chunks, factors, alone=len(entries) == 1)
+        return _Average(chunks, factors, alone=False)
+
+    def _own_average(self) -> _Average:
+        """The only validator needs no all-reduce, which would round its buffer."""
+        rank = self._membership.rank
+        chunk = Chunk(0, len(self._weights.buffer), "local", (rank,), 1.0)
+        return _Average([chunk], {rank: 1.0}, alone=True)
 
     def _average_with_miners(
         self, entries: dict[int, Entry], samples: dict[int, int], mined: list[Contribution]
@@ -224,10 +232,12 @@ class Averaging:
         mean = math.fsum(totals.values()) / len(totals)
         self._weights.scale(own.get(self._membership.rank, 0) / mean)
         self._miners.add(1 / mean)
+        if len(entries) == 1:
+            return self._own_average()
         equally = _native.load().Clipping.without_limit()
         chunks = self._job.group.average(self._weights.buffer, self._rule.mean_codec, equally)
         factors = {rank: total / mean for rank, total in totals.items()}
-        return _Average(chunks, factors, alone=len(entries) == 1)
+        return _Average(chunks, factors, alone=False)
 
     def _step(
         self, average: _Average, counted: dict[int, Entry], mined: list[Contribution]

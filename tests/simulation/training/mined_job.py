@@ -42,6 +42,7 @@ from virtual_time import current_host
 from papilio import _diloco_api, _native
 from papilio._backend.group import group
 from papilio._diloco.rounds import training
+from papilio._diloco.rounds.averaging import Averaging
 from papilio._internet import entrance
 from papilio._job import job
 from papilio._job.audits import auditor as gradient_auditor
@@ -258,6 +259,18 @@ def _stable_hash(connection):
     return connection.hash
 
 
+def _observed(own_average):
+    """The oracle checks the inputs of each average, also those of a validator that is alone."""
+
+    def average(averaging):
+        process = current_host()
+        values = averaging._weights.values.copy()
+        process.world.on_average(process, {averaging._membership.rank: values})
+        return own_average(averaging)
+
+    return average
+
+
 def fakes():
     seeded = types.SimpleNamespace(
         randbits=random.getrandbits, token_hex=lambda size: random.randbytes(size).hex()
@@ -282,6 +295,7 @@ def fakes():
         (checkpoint_files, "read", marked_model.read_checkpoint),
         (spool.Spool, "write", fake_disk.unless_full(spool.Spool.write)),
         (replayable, "_loads_randomly", lambda order: False),
+        (Averaging, "_own_average", _observed(Averaging._own_average)),
         (Replayer, "run", marked_model.run_replay),
         (Agreement, "add_line", _forging(Agreement.add_line)),
         (invitation, "read", lambda path: current_host().invitation),
